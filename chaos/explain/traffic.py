@@ -9,6 +9,7 @@ from chaos.explain.sentence import Sentence, TimedSentence, bursts, duration, jo
 from chaos.trace.events import Trace
 from chaos.trace.faults import fault_intervals
 from chaos.trace.members import member_links, member_name, members_at, observed_period_s
+from chaos.traffic.coverage import first_between
 from chaos.traffic.links import Links, Silence, links_of
 from chaos.traffic.model import Packet, Traffic
 from skerry.base.effects import Pair
@@ -144,8 +145,12 @@ def _after_heal(trace: Trace, links: Links, fault: DescribedFault, until_us: int
             unresumed.setdefault("but the capture is incomplete", []).append(link)
         else:
             sent = (packet for packet in links.sent[link] if healed_us < packet.sent_us < until_us)
-            has_tried = any(packet.kind in ("data", "open") for packet in sent)
-            remark = "despite new attempts" if has_tried else "and nothing new was sent"
+            if any(packet.kind in ("data", "open") for packet in sent):
+                remark = "despite new attempts"
+            elif first_between(links.unrouted_us.get(link[0], ()), healed_us, until_us) is not None:
+                remark = "although packets were sent to a service"
+            else:
+                remark = "and nothing new was sent"
             unresumed.setdefault(f"in the remaining {_range([until_us - healed_us])}, {remark}", []).append(link)
     narration = [
         _at(healed_us, f"After {fault.name} ended, no data was seen {routes(group)} again, {remark}.")

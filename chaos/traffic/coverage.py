@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
 from ipaddress import IPv4Address
 from operator import attrgetter, itemgetter
 
@@ -38,6 +39,11 @@ class Coverage:
         index = bisect_right(owners, at_us, key=_SINCE)
         return owners[index - 1].member if index else ""
 
+    def has_gap_after(self, member: str, at_us: int) -> bool:
+        """Return whether `member` has a gap between this time and the end of the capture."""
+        gaps = self._gaps.get(member)
+        return gaps is not None and gaps[-1][1] >= at_us
+
     def is_complete(self, member: str, since_us: int, until_us: int) -> bool:
         """Return whether all packets of `member` in this time were recorded. "" stands for every member."""
         since_us -= self._info.clock_error_us
@@ -47,3 +53,9 @@ class Coverage:
         gaps = self._gaps.get(member, ())
         index = bisect_right(gaps, until_us, key=_START)
         return not index or gaps[index - 1][1] < since_us
+
+
+def first_between(times_us: Sequence[int], since_us: int, until_us: int) -> int | None:
+    """Return the first of the sorted times that is in an interval."""
+    index = bisect_left(times_us, since_us)
+    return times_us[index] if index < len(times_us) and times_us[index] <= until_us else None

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
+from bisect import bisect_right
 from collections import defaultdict
 from typing import Final
 
 from msgspec import Struct
 
 from chaos.trace.events import Trace
-from chaos.traffic.coverage import Coverage
+from chaos.traffic.coverage import Coverage, first_between
 from chaos.traffic.model import Packet, Traffic
 from chaos.traffic.reader import traffic_of
 from skerry.base.effects import Pair
@@ -38,23 +38,35 @@ class Links:
         self.traffic = traffic
         self.sent: dict[Pair, list[Packet]] = {}
         self._coverage = Coverage(traffic.info)
+        self.unrouted_us: dict[str, list[int]] = {}
+        """By source, when packets were sent to a service that may have chosen any member."""
         for packet in traffic.packets:
+            if not packet.target:
+                self.unrouted_us.setdefault(packet.source, []).append(packet.sent_us)
             if packet.target and packet.source not in ("", packet.target) and not packet.is_forged:
                 self.sent.setdefault((packet.source, packet.target), []).append(packet)
+        self._anonymous_us: dict[str, list[int]] = {}
+        """When data from an unknown member arrived, by target."""
+        for (source, target), times_us in traffic.unpaired_us.items():
+            if source:
+                self.sent.setdefault((source, target), [])
+            else:
+                self._anonymous_us[target] = times_us
         self._data_arrivals_us = {
-            link: _arrivals_us([packet for packet in packets if packet.kind == "data"])
+            link: self._arrivals_us(link, [packet for packet in packets if packet.kind == "data"])
             for link, packets in self.sent.items()
         }
 
     def is_recorded(self, members: tuple[str, ...], since_us: int, until_us: int) -> bool:
         """Return whether the capture has all packets of these members in this time. "" stands for every member."""
+        for target, times_us in self._anonymous_us.items():
+            if (target in members or "" in members) and first_between(times_us, since_us, until_us) is not None:
+                return False
         return all(self._coverage.is_complete(member, since_us, until_us) for member in members)
 
     def first_data_us(self, link: Pair, since_us: int, until_us: int) -> int | None:
         """Return when data first arrived over a link in this time."""
-        arrivals_us = self._data_arrivals_us.get(link, [])
-        index = bisect_left(arrivals_us, since_us)
-        return arrivals_us[index] if index < len(arrivals_us) and arrivals_us[index] <= until_us else None
+        return first_between(self._data_arrivals_us.get(link, []), since_us, until_us)
 
     def silences(self) -> list[Silence]:
         """Return the silences of all links, in order."""
@@ -62,7 +74,7 @@ class Links:
         return sorted(silences, key=lambda silence: silence.since_us)
 
     def _silences(self, link: Pair) -> list[Silence]:
-        arrivals_us = _arrivals_us(self.sent[link])
+        arrivals_us = self._arrivals_us(link, self.sent[link])
         by_next_arrival = defaultdict[int, list[Packet]](list)
         for packet in self.sent[link]:
             if packet.fate in ("dropped", "delayed"):
@@ -82,9 +94,9 @@ class Links:
             silences.append(Silence(link, since_us, until_us, len(packets)))
         return silences
 
-
-def _arrivals_us(packets: list[Packet]) -> list[int]:
-    return sorted(packet.received_us for packet in packets if packet.received_us is not None)
+    def _arrivals_us(self, link: Pair, packets: list[Packet]) -> list[int]:
+        paired_us = [packet.received_us for packet in packets if packet.received_us is not None]
+        return sorted(paired_us + self.traffic.unpaired_us.get(link, []))
 
 
 def links_of(trace: Trace) -> Links | None:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict, deque
+from collections.abc import Sequence
 from itertools import islice
 from operator import attrgetter
 from typing import Final
@@ -19,7 +20,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from chaos.errors import TraceUnreadable
-from chaos.traffic.coverage import Coverage
+from chaos.traffic.coverage import Coverage, first_between
 from chaos.traffic.flows import MOVES_PER_STEP, Budget, Flow, Message
 from chaos.traffic.headers import ACK, SYN, Endpoint, Header, Protocol, read_header
 from chaos.traffic.model import Capture, CaptureInfo, Fate, Packet, Sighting, Traffic
@@ -29,6 +30,8 @@ PROMPT_US: Final = 1_000
 DELAYED_US: Final = 10_000
 TRANSIT_US_MAX: Final = 1_000_000
 """How long a packet may be under way, in addition to known delays."""
+UNSPLIT_BYTES_MAX: Final = 1472
+"""The UDP payload of an Ethernet frame."""
 SIGHTINGS_MAX: Final = 6_000_000
 STEPS_PER_SIGHTING: Final = 20
 SENDERS_MAX: Final = 32
@@ -37,16 +40,18 @@ SENDERS_MAX: Final = 32
 _SENT: Final = attrgetter("sent_us")
 
 Fingerprint = tuple[object, ...]
+Periods = Sequence[tuple[float, float]]
 
 
-def match(capture: Capture, delay_us_max: int = 0) -> Traffic:
+def match(capture: Capture, delay_us_max: int = 0, slowed_us: Periods = ()) -> Traffic:
     """Return what became of each packet. A damaged capture gives the packets before the damage.
 
     Args:
         delay_us_max: The longest time for which the run's faults may have held a packet back.
+        slowed_us: The start and end of each fault that delays packets or limits the bandwidth.
     """
     info, damage = capture.info, ""
-    matcher = _Matcher(info, delay_us_max)
+    matcher = _Matcher(info, delay_us_max, slowed_us)
     try:
         for count, sighting in enumerate(capture.sightings):
             if count >= SIGHTINGS_MAX:
@@ -56,12 +61,19 @@ def match(capture: Capture, delay_us_max: int = 0) -> Traffic:
     except TraceUnreadable as error:
         damage = str(error)
         info = replace(info, until_us=max(info.since_us, min(info.until_us, matcher.now_us - info.clock_error_us)))
-    return Traffic(info, matcher.packets(Coverage(info)), damage)
+    return Traffic(info, matcher.packets(Coverage(info)), damage, matcher.unpaired_us)
 
 
 class _Matcher:
-    def __init__(self, info: CaptureInfo, delay_us_max: int) -> None:
+    def __init__(self, info: CaptureInfo, delay_us_max: int, slowed_us: Periods) -> None:
         self.now_us = 0
+        self.unpaired_us: dict[tuple[str, str], list[int]] = {}
+        self._parts_us: dict[tuple[str, str], list[int]] = {}
+        """Like `unpaired_us`, but only the datagrams that nobody was seen to send. The target "" has all targets."""
+        self._socket_parts_us: dict[Flow, list[int]] = {}
+        """The same, by receiving socket."""
+        self._slowed_starts_us = sorted(since_us for since_us, _ in slowed_us)
+        self._slowed_ends_us = sorted(until_us for _, until_us in slowed_us)
         self._info = info
         self._delay_us_max = delay_us_max
         self._coverage = Coverage(info)
@@ -128,6 +140,17 @@ class _Matcher:
             sender.peer, receiver.peer = receiver, sender
         elif header.kind in ("refuse", "reset"):
             self._add_forged(header, sighting.at_us, receiver)
+        elif header.payload_bytes:
+            source, _ = self._remote_end(receiver, receiver.peer, sighting.at_us)
+            self._add_unpaired(source, receiver.member, sighting.at_us)
+            if header.protocol == "udp":
+                self._socket_parts_us.setdefault(receiver, []).append(sighting.at_us)
+                for target in (receiver.member, ""):
+                    self._parts_us.setdefault((source, target), []).append(sighting.at_us)
+
+    def _add_unpaired(self, source: str, target: str, at_us: int) -> None:
+        if source != target:
+            self.unpaired_us.setdefault((source, target), []).append(at_us)
 
     def _deliver_segment(self, header: Header, at_us: int, receiver: Flow, untranslated: Flow | None) -> Flow | None:
         for flow in (untranslated, receiver.peer):
@@ -158,7 +181,9 @@ class _Matcher:
         if flow is None:
             return None
         pending = senders[flow]
-        index = self._choose_among_identical(pending, at_us)
+        index = self._mark_ambiguous(pending, at_us) if header.kind == "data" and len(pending) > 1 else None
+        if index is None:
+            index = self._choose_among_identical(pending, at_us)
         sent_us = pending[index].sent_us
         is_stale = at_us - sent_us > TRANSIT_US_MAX + self._delay_us_max + self._info.clock_error_us
         if is_stale and (header.kind != "data" or not self._coverage.is_complete(flow.member, sent_us, at_us)):
@@ -171,6 +196,22 @@ class _Matcher:
         if not senders:
             del self._datagrams[fingerprint]
         return flow
+
+    def _mark_ambiguous(self, pending: list[Message], at_us: int) -> int | None:
+        """If a fault may be holding several identical datagrams, mark them and return the oldest.
+
+        Timing proves nothing then: with a delay of ten heartbeats, each seems to arrive at the moment it is sent.
+        """
+        earliest_us = at_us - TRANSIT_US_MAX - self._delay_us_max - self._info.clock_error_us
+        faults = bisect_right(self._slowed_starts_us, at_us) - bisect_left(self._slowed_ends_us, earliest_us)
+        oldest = bisect_left(pending, earliest_us, key=_SENT)
+        if not faults or len(pending) - oldest < 2 or at_us - pending[oldest].sent_us <= PROMPT_US:
+            return None
+        for message in islice(reversed(pending), len(pending) - oldest):
+            if message.is_ambiguous:  # and so are all before it
+                break
+            message.is_ambiguous = True
+        return oldest
 
     def _choose_among_identical(self, pending: list[Message], at_us: int) -> int:
         """Return the datagram that was just sent, or else the oldest that can still be under way.
@@ -215,6 +256,7 @@ class _Matcher:
 
     def packets(self, coverage: Coverage) -> list[Packet]:
         """Decide the fate of every message. `coverage` describes the part of the capture that could be read."""
+        self._unpair_ambiguous()
         # A bandwidth limit delays packets by as much as its queue holds, which only the capture shows.
         transits_us = (
             message.received_us - message.last_sent_us for message in self._messages if message.received_us is not None
@@ -249,16 +291,50 @@ class _Matcher:
             packets.append(packet)
         return sorted(packets + self._forged, key=_SENT)
 
+    def _unpair_ambiguous(self) -> None:
+        """Take back the arrivals that may be another datagram's. A part of a batch can look like a single datagram."""
+        for message in self._messages:
+            at_us, receiver = message.received_us, message.receiver
+            if at_us is None or receiver is None or message.kind != "data":
+                continue
+            if parts_us := self._socket_parts_us.get(receiver):
+                message.is_ambiguous |= first_between(parts_us, at_us - DELAYED_US, at_us + DELAYED_US) is not None
+            if message.is_ambiguous:
+                message.received_us = None
+                self._add_unpaired(message.flow.member, receiver.member, at_us)
+        for times_us in self.unpaired_us.values():
+            times_us.sort()
+
     def _fate(self, message: Message, target: str, coverage: Coverage, transit_us_max: int) -> Fate:
         sent_us, received_us = message.sent_us, message.received_us
         if received_us is None:
-            is_certain = coverage.is_complete(target, sent_us, message.last_sent_us + transit_us_max)
-            return "dropped" if is_certain else "unknown"
+            until_us = message.last_sent_us + transit_us_max
+            is_recorded = coverage.is_complete(target, sent_us, until_us)
+            return "dropped" if is_recorded and not self._may_have_arrived(message, target, until_us) else "unknown"
         if not message.needed_retransmission and received_us - sent_us <= DELAYED_US + self._info.clock_error_us:
             return "delivered"
         # The original may have arrived in a gap, and only its acknowledgement have been lost.
         may_be_copy = message.flow.protocol == "tcp"
         return "unknown" if may_be_copy and not coverage.is_complete(target, sent_us, received_us) else "delayed"
+
+    def _may_have_arrived(self, message: Message, target: str, until_us: int) -> bool:
+        """Return whether a message without an arrival may have had one, although its target was recorded."""
+        flow, coverage = message.flow, self._coverage
+        if flow.protocol == "tcp":
+            # `selection` recognizes the arrivals of a masqueraded connection only if it has seen the SYN.
+            if not target and flow.initial_sequence is None:
+                return True
+            # A much later retransmission may be missing at both ends.
+            return all(coverage.has_gap_after(member, message.last_sent_us) for member in (flow.member, target))
+        if message.is_ambiguous:
+            return True
+        # With segmentation offload, as in QUIC, a batch leaves as one datagram and may arrive as several. Successive
+        # batches reuse IP IDs, so the parts cannot be assigned. If they are masqueraded, `selection` omits them.
+        if message.payload_bytes > UNSPLIT_BYTES_MAX and not coverage.owner(flow.target[0], message.sent_us):
+            return True
+        since_us = message.sent_us - self._info.clock_error_us
+        parts_us = (self._parts_us.get((source, target), ()) for source in (flow.member, ""))
+        return any(first_between(times_us, since_us, until_us) is not None for times_us in parts_us)
 
 
 def _tcp_number(header: Header) -> int:

@@ -99,3 +99,8 @@ class Traffic(Struct, frozen=True):
     packets: list[Packet]
     damage: str = ""
     """Why the capture could not be read to its end. `info` then ends where the readable part does."""
+    unpaired_us: dict[tuple[str, str], list[int]] = {}
+    """By (source, target), the sorted times at which data arrived that belongs to no particular packet.
+
+    It was sent in a gap, is a part of a UDP batch, or is one of several identical datagrams. The source may be "".
+    """

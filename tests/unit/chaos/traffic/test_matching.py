@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from chaos.trace.events import Trace
 from chaos.traffic import flows
+from chaos.traffic.links import Links
 from chaos.traffic.matching import match
 from chaos.traffic.model import Address, Capture, CaptureInfo, Gap, Sighting
 from chaos.traffic.pcapng import write_capture
@@ -38,8 +39,8 @@ def tcp(source, target, sequence, size=0, flags=TH_ACK, ack=77, id=0):
     return ip(source, target, 6, body, id=id % 2**16)
 
 
-def udp(source, target, id=0):
-    return ip(source, target, 17, dpkt.udp.UDP(sport=source[1], dport=target[1], ulen=12, data=b"hi\r\n"), id=id)
+def udp(source, target, id=0, data=b"hi\r\n"):
+    return ip(source, target, 17, dpkt.udp.UDP(sport=source[1], dport=target[1], ulen=8 + len(data), data=data), id=id)
 
 
 def sent(at_s, member, data):
@@ -218,3 +219,53 @@ def test_truncated_file_is_reported_and_shows_no_loss(tmp_path):
         assert traffic.damage
         assert "dropped" not in {packet.fate for packet in traffic.packets}
     assert [packet.fate for packet in traffic.packets] == ["delivered", "delivered", "unknown"]
+
+
+@pytest.mark.parametrize(("called", "caller"), [(B, A), (SERVICE, A), (PUBLISHED, MASQUERADED)])
+def test_udp_batch_that_is_split_on_the_way_is_not_dropped(called, caller):
+    sightings = [sent(at_s, "a", udp(A, called, at_s, bytes(900))) for at_s in (1, 2, 9)]
+    sightings += [received(at_s, "b", udp(caller, B, at_s + part, bytes(300))) for at_s in (1, 2) for part in range(3)]
+    traffic = match(capture(sightings))
+    assert [packet.fate for packet in traffic.packets] == ["unknown", "unknown", "dropped"]
+    assert not Links(traffic).silences()
+
+
+@pytest.mark.parametrize(
+    "data", [udp(A, PUBLISHED, data=bytes(3600)), tcp(A, PUBLISHED, 9, 5)], ids=["batch", "no SYN"]
+)
+def test_masqueraded_packet_whose_arrival_cannot_be_selected_is_not_dropped(data):
+    assert summary([sent(1, "a", data)]) == ["a> data unknown"]
+
+
+def test_data_that_was_sent_in_a_gap_is_not_silence():
+    sightings = [sent(at_s, "a", udp(A, B, at_s)) for at_s in (3, 4)]
+    sightings += [received(3.5, "b", tcp(A, B, 1, 5)), received(7, "c", tcp(SERVICE, C, 1, 5))]
+    links = Links(match(capture(sightings, gaps=(Gap("a", SECOND, 2 * SECOND, "overflow"),)), 6 * SECOND))
+    assert not links.silences()
+    assert links.first_data_us(("a", "b"), 0, END) == 3.5 * SECOND
+    assert not links.is_recorded(("",), 6 * SECOND, 8 * SECOND)
+
+
+@pytest.mark.parametrize(("members", "fate"), [("a", "dropped"), ("b", "dropped"), ("ab", "unknown")])
+def test_retransmission_may_be_in_a_later_gap_of_both_ends(members, fate):
+    gaps = tuple(Gap(member, 7 * SECOND, 9 * SECOND, "overflow") for member in members)
+    assert summary([sent(at_s, "a", tcp(A, B, 1, 5)) for at_s in (1, 2, 4)], gaps=gaps) == [f"a>b data {fate}"]
+
+
+@given(st.lists(st.sampled_from([None, 0.05, 0.1, 0.1003]), max_size=40), st.sampled_from([0.005, 0.05, 0.1]))
+def test_identical_datagrams_under_loss_and_delay_get_no_wrong_fate(delays_s, period_s):
+    sightings = passed(20, udp(A, B))
+    for number, delay_s in enumerate(delays_s):
+        sightings.append(sent(1 + number * period_s, "a", udp(A, B)))
+        if delay_s:
+            sightings.append(received(1 + number * period_s + delay_s, "b", udp(A, B)))
+    *slowed, healed = match(capture(sightings), 100_000, [(SECOND, 6 * SECOND)]).packets
+    for packet, delay_s in zip(slowed, delays_s, strict=True):
+        assert packet.fate in ("unknown", "delayed" if delay_s else "dropped")
+    assert healed.fate == "delivered"
+
+
+def test_part_of_a_batch_does_not_deliver_a_lost_datagram_with_its_id_and_size():
+    sightings = [sent(1, "a", udp(A, B, 1, bytes(600))), sent(1, "a", udp(A, B, 2, bytes(300)))]
+    sightings += [received(1.1, "b", udp(A, B, id, bytes(300))) for id in (1, 2)]
+    assert summary(sightings) == ["a>b data unknown"] * 2

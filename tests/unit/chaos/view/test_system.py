@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 import pytest
+from msgspec.structs import replace
 
 from chaos.checkers import Finding
 from chaos.explain.headlines import headlines
@@ -306,6 +307,7 @@ DROPPED = [packet(1100, None), packet(2100, None)]
         ([packet(4000, 4100)], (), "flowed again from db.1 to db.0, 1.1 s after", "hearing"),
         (DROPPED[:1], (), "nothing new was sent", "hearing"),
         ([*DROPPED, packet(4000, None)], (), "despite new attempts", "flowed"),
+        ([replace(packet(4000, None, "open"), target="")], (), "sent to a service", "nothing new"),
         (DROPPED, (1500, 5000), "the capture is incomplete", "hearing"),
         ([*DROPPED, packet(6000, 6100)], (3500, 5000), "at most 3.1 s after", "for 5.0 s"),
         ([packet(ms, ms, "refuse") for ms in (4000, 4500)], (), "db.1 refused 2 connections from db.0", "flowed"),
