@@ -23,7 +23,7 @@ from chaos.explain.sentence import (
 from chaos.faults.registry import FAULTS
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import HEALTHY, FaultInterval, fault_intervals
-from chaos.trace.members import member_links, member_name, member_roles, members_at
+from chaos.trace.members import member_links, member_name, member_roles, members_at, target_name
 from chaos.trace.reachability import Phase, Shape, reachability, shape_of
 from skerry.base.effects import LinkEffect, Pair
 
@@ -104,14 +104,14 @@ def _machine_fault(trace: Trace, each: FaultInterval) -> DescribedFault:
         offset=f"{duration(abs(offset_ms))} {'back' if offset_ms < 0 else 'ahead'}",
         drift=f"{abs(drift_ppm) / 10_000:.3g}% {'slow' if drift_ppm < 0 else 'fast'}",
     )
-    return DescribedFault(text, _fault_name(each), (each,))
+    return DescribedFault(text, _fault_name(trace, each), (each,))
 
 
 def _network_fault(trace: Trace, burst: list[FaultInterval]) -> DescribedFault:
     first = burst[0]
     links = {pair for each in burst for pair in each.links}
     leader = leader_at(trace, first.fault)
-    name = f"the {first.kind} toxic on {pluralise(len(links), 'link')}" if first.is_toxic else _fault_name(first)
+    name = f"the {first.kind} toxic on {pluralise(len(links), 'link')}" if first.is_toxic else _fault_name(trace, first)
     period_ms = first.period_ms if _is_flap(first) and len(burst) > 1 else 0
 
     def describe(pairs: Collection[Pair]) -> str:
@@ -147,11 +147,11 @@ def _member_labels(members: dict[str, Event]) -> dict[str, str]:
     return {allocation: member_name(allocation) + (f" ({held})" if held else "") for allocation, held in roles.items()}
 
 
-def _fault_name(each: FaultInterval) -> str:
+def _fault_name(trace: Trace, each: FaultInterval) -> str:
     links = {*each.links, *each.workload_links}
     separator = " | " if all((target, source) in links for source, target in links) else " -> "
-    sides = separator.join(", ".join(map(member_name, side)) for side in each.sides)
-    nodes = join_names([*map(member_name, each.nodes)])
+    sides = separator.join(", ".join(target_name(trace, node) for node in side) for side in each.sides)
+    nodes = join_names([target_name(trace, node) for node in each.nodes])
     return f"the {each.kind} fault ({sides})" if sides else f"the {each.kind} fault on {nodes}"
 
 

@@ -8,7 +8,7 @@ from chaos.explain.faults import CLAUSES_MAX, DescribedFault, described_faults, 
 from chaos.explain.sentence import Sentence, TimedSentence, bursts, duration, join_names, join_some, pluralise
 from chaos.trace.events import Trace
 from chaos.trace.faults import fault_intervals
-from chaos.trace.members import member_links, member_name, members_at, observed_period_s
+from chaos.trace.members import member_links, member_name, members_at, observed_period_s, target_name
 from chaos.traffic.coverage import first_between
 from chaos.traffic.links import Links, Silence, links_of
 from chaos.traffic.model import Packet, Traffic
@@ -46,7 +46,9 @@ def _is_target_down(trace: Trace, silence: Silence) -> bool:
     _, target = silence.link
     at_s = silence.since_us / 1e6
     faults = (fault for fault in trace.derive(fault_intervals) if fault.overlaps(at_s, at_s))
-    return any(fault.node_effect.is_down and target in map(member_name, fault.nodes) for fault in faults)
+    return any(
+        target_name(trace, node) == target for fault in faults if fault.node_effect.is_down for node in fault.nodes
+    )
 
 
 def _at(at_us: int, text: str, topic: str = "") -> TimedSentence:

@@ -30,6 +30,12 @@ def member_name(allocation: str) -> str:
     return allocation.rpartition("/")[2]
 
 
+def target_name(trace: Trace, target: str) -> str:
+    """Name a fault's target. One outside the system keeps its namespace, as a concurrent run has the same names."""
+    namespaces = {allocation.partition("/")[0] for _, allocation in trace.derive(member_histories)}
+    return target if namespaces and target.partition("/")[0] not in namespaces else member_name(target)
+
+
 def member_restarts(trace: Trace) -> dict[Event, Event]:
     """Return the `member` events that first show a new process, each with the last event of the process before it."""
     restarts = {}

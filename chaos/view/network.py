@@ -14,7 +14,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from chaos.trace.faults import HEALTHY, fault_intervals
-from chaos.trace.members import member_name, member_phase
+from chaos.trace.members import member_phase, target_name
 from chaos.trace.reachability import Phase, reachability
 from chaos.view.markup import render_template
 from chaos.view.timeline import Timeline
@@ -126,7 +126,7 @@ def bands(timeline: Timeline, member_lanes: Mapping[str, int] | None = None) -> 
         if not each.on_links or each.link_effect == HEALTHY:
             start = timeline.us(each.fault)
             end = timeline.end if each.heal is None else max(start, timeline.us(each.heal))
-            targets = " ".join(map(member_name, each.fault.text("target").split(",")))
+            targets = " ".join(target_name(timeline.trace, target) for target in each.fault.text("target").split(","))
             process = each.node_effect.is_down or each.suspends
             found.append(Band(start, end, f"{each.kind} {targets}", timeline.at(each.fault), process=process))
     return sorted(found, key=lambda band: band.start)

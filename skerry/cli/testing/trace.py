@@ -21,7 +21,7 @@ from chaos.trace.export import FORMATS
 from chaos.trace.reader import check_version, damage, read_trace, unexplained_truncations
 from chaos.view.page import view_directory
 from skerry.cli.common import REFS_SHOWN, Target, output_option, print_findings, target_options, verbose_option
-from skerry.cli.output import print_json, progress
+from skerry.cli.output import echo, print_json, progress
 from skerry.client.trace_fetch import fetch_trace
 from skerry.errors import FAILED, OK, TraceTruncated, UsageError
 
@@ -140,12 +140,12 @@ def explain(directory: Path, with_skerry: bool, output: str, verbose: bool) -> i
         print_json(msgspec.to_builtins({"summary": summary, "sentences": sentences}))
         return OK
     for line in summary:
-        print(f"{line.label + ':':<13} {line.text}")
+        echo(f"{line.label + ':':<13} {line.text}")
     print()
     for sentence in sentences:
         more = f" +{len(sentence.refs) - REFS_SHOWN}" if len(sentence.refs) > REFS_SHOWN else ""
         evidence = ", ".join(sentence.refs[:REFS_SHOWN])
-        print(f"{sentence.text}  [{evidence}{more}]" if evidence and verbose else sentence.text)
+        echo(f"{sentence.text}  [{evidence}{more}]" if evidence and verbose else sentence.text)
     return OK
 
 

@@ -401,3 +401,10 @@ def test_story_quotes_the_packet_that_brought_an_affected_value(monkeypatch):
 def test_killed_member_does_not_stop_hearing(monkeypatch):
     made = isolated_leader(monkeypatch, DROPPED).fault(900, 3000, "kill", target="r/db.0", **KILLED)
     assert "hearing" not in story(made)
+
+
+def test_fault_of_a_concurrent_run_is_not_told_as_hitting_a_member(monkeypatch):
+    made = isolated_leader(monkeypatch, DROPPED).fault(900, 5000, "kill", target="other/db.0", **KILLED)
+    assert "kill fault on other/db.0 ended" in story(made)
+    assert "db.0 stopped hearing" in story(made)
+    assert "kill db.0" not in report(made.trace())

@@ -14,6 +14,8 @@ import pytest
 
 from chaos.scenario.results import RunResult, write_result
 from chaos.trace.reader import read_trace
+from chaos.traffic.model import Capture, CaptureInfo, Gap
+from chaos.traffic.pcapng import TIME_US_MAX, write_capture
 from skerry.cli.main import run
 from tests.support.traces.builder import ALL, good_run
 
@@ -33,6 +35,15 @@ def test_explain_starts_with_five_lines(trace: Run, tmp_path: Path) -> None:
     assert (code, err) == (0, "")
     labels = [line.partition(":")[0] for line in out.splitlines()[:6]]
     assert labels == ["Faults", "Leadership", "Availability", "Latency", "Workloads", "Safety"]
+
+
+def test_explain_escapes_control_characters_from_a_capture(trace: Run, tmp_path: Path) -> None:
+    made = good_run()
+    made.at(0, "client", "member", run="r", allocation="r/db.0", node="a1", attempt=1, state="running", roles=[])
+    made.write(tmp_path / "trace")
+    gap = Gap("db.0", 0, TIME_US_MAX, "\x1b]52;clipboard")
+    write_capture(tmp_path / "traffic.pcapng", Capture(CaptureInfo(0, TIME_US_MAX, gaps=(gap,)), []))
+    assert r"\x1b]52;clipboard" in trace("explain", tmp_path)[1]
 
 
 def test_summary_of_a_run_leaves_out_earlier_faults_on_the_same_cluster(trace: Run, tmp_path: Path) -> None:
