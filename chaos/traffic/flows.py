@@ -56,6 +56,8 @@ class Message(Struct, eq=False):
     retransmission_ip_id: int = 0
     """Of the first retransmission. A socket numbers its packets, so this tells copies from the original."""
     needed_retransmission: bool = False
+    exceeds_mtu: bool = False
+    """True for a batch of datagrams. A single large datagram leaves in fragments."""
     is_ambiguous: bool = False
     """Whether an arrival could have been this datagram or an identical one."""
 

@@ -30,8 +30,7 @@ PROMPT_US: Final = 1_000
 DELAYED_US: Final = 10_000
 TRANSIT_US_MAX: Final = 1_000_000
 """How long a packet may be under way, in addition to known delays."""
-UNSPLIT_BYTES_MAX: Final = 1472
-"""The UDP payload of an Ethernet frame."""
+MTU_BYTES: Final = 1500
 SIGHTINGS_MAX: Final = 6_000_000
 STEPS_PER_SIGHTING: Final = 20
 SENDERS_MAX: Final = 32
@@ -118,6 +117,7 @@ class _Matcher:
         flow = self._flow(sighting.member, *key)
         if header.kind is not None:
             message = Message(flow, flow.peer, header.kind, at_us, at_us, header.payload_bytes, header.text)
+            message.exceeds_mtu = sighting.size_bytes > MTU_BYTES
             self._messages.append(message)
             senders = self._datagrams.setdefault(_fingerprint(header), OrderedDict())
             senders.setdefault(flow, []).append(message)
@@ -330,7 +330,7 @@ class _Matcher:
             return True
         # With segmentation offload, as in QUIC, a batch leaves as one datagram and may arrive as several. Successive
         # batches reuse IP IDs, so the parts cannot be assigned. If they are masqueraded, `selection` omits them.
-        if message.payload_bytes > UNSPLIT_BYTES_MAX and not coverage.owner(flow.target[0], message.sent_us):
+        if message.exceeds_mtu and not coverage.owner(flow.target[0], message.sent_us):
             return True
         since_us = message.sent_us - self._info.clock_error_us
         parts_us = (self._parts_us.get((source, target), ()) for source in (flow.member, ""))

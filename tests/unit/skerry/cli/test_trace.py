@@ -39,7 +39,7 @@ def test_explain_starts_with_five_lines(trace: Run, tmp_path: Path) -> None:
 
 def test_explain_escapes_control_characters_from_a_capture(trace: Run, tmp_path: Path) -> None:
     made = good_run()
-    made.at(0, "client", "member", run="r", allocation="r/db.0", node="a1", attempt=1, state="running", roles=[])
+    made.emit("client", "member", run="r", allocation="r/db.0", node="a1", attempt=1, state="running", roles=[])
     made.write(tmp_path / "trace")
     gap = Gap("db.0", 0, TIME_US_MAX, "\x1b]52;clipboard")
     write_capture(tmp_path / "traffic.pcapng", Capture(CaptureInfo(0, TIME_US_MAX, gaps=(gap,)), []))
