@@ -69,7 +69,7 @@ from skerry.lab.experiments.runs import (
     spread,
 )
 from skerry.lab.experiments.search import SearchDirectory, base_scenario
-from skerry.lab.experiments.sweep import DEFAULT_METRICS, check_metrics, prepare_sweep, run_sweep, table, write_sweep
+from skerry.lab.experiments.sweep import check_metrics, default_metrics, prepare_sweep, run_sweep, table, write_sweep
 
 DASHBOARD_RUNS_VARIABLE = "SKERRY_DASHBOARD_RUNS"
 DASHBOARD_FILES = (REPORT_FILE, CAPTURE_FILE, MINIMAL_FILE, STATE_FILE, RESULT_FILE)
@@ -378,11 +378,12 @@ def sweep_scenario(scenario: str, vary: str, seeds: int, metrics: tuple[str, ...
     runner = options.runner(first, (lambda _: None) if options.backend == "sim" else progress)
     directory = options.results_directory(f"{first.scenario.name}-sweep")
     sweep = run_sweep(runner, vary.partition("=")[0], experiments, options.seeds(first, seeds), directory, progress)
-    write_sweep(sweep, metrics or DEFAULT_METRICS, directory)
+    shown = metrics or default_metrics(sweep)
+    write_sweep(sweep, shown, directory)
     if options.output == "json":
         print_json(msgspec.to_builtins(sweep))
     else:
-        print_table(*table(sweep, metrics or DEFAULT_METRICS))
+        print_table(*table(sweep, shown))
         print(f"plot: {sweep.plot}\ndata: {sweep.csv}")
     return EXIT_BY_VERDICT[sweep.verdict]
 
@@ -646,6 +647,9 @@ def _print_result(result: RunResult, verbose: bool) -> None:
     for allocation, figures in clients.items():
         print(f"  client {allocation}: {', '.join(figures)}")
     print(f"  trace: {result.trace}")
+    capture = Path(result.trace).parent / CAPTURE_FILE
+    if capture.is_file():
+        print(f"  packets: {capture}")
     if result.report:
         print(f"  report: {result.report}")
 

@@ -16,14 +16,14 @@ from chaos.errors import ScenarioInvalid
 from chaos.faults.parameters import parse_seconds
 from chaos.scenario.results import RunResult, prepare_run_directory, worst_verdict
 from chaos.scenario.runner import Progress
-from chaos.scenario.schema import BUDGET, MINIMUMS, PER_SIDE, UNBUDGETED, Scenario
+from chaos.scenario.schema import BUDGET, MINIMUMS, PER_ALLOCATION, PER_SIDE, UNBUDGETED, Scenario
 from chaos.view.page import document
 from chaos.view.plot import Axis, Plot, Series, figure
 from skerry.errors import UsageError
 from skerry.lab.experiments.runs import Experiment, Overrides, Runner, prepare, spread
 
 VALUES_MAX: Final = 64
-DEFAULT_METRICS: Final = ("leader_write_p50_ms", "write_p50_ms", "write_p99_ms", "unavailable_ms", "availability_pct")
+LOAD_METRICS: Final = ("leader_write_p50_ms", "write_p50_ms", "write_p99_ms", "unavailable_ms", "availability_pct")
 CSV_FILE, JSON_FILE, PLOT_FILE = "sweep.csv", "sweep.json", "sweep.html"
 LOG_AXIS_RATIO: Final = 1000
 """The x axis is logarithmic if the largest value is at least this many times the smallest."""
@@ -80,7 +80,8 @@ def check_metrics(names: Sequence[str], scenario: Scenario) -> None:
     overall = (*BUDGET, *MINIMUMS, *UNBUDGETED)
     known = {*overall, *(f"{metric}.{side}" for metric in PER_SIDE for side in scenario.side_names)}
     for name in names:
-        if name not in known:
+        is_of_clients = scenario.clients is not None and name.partition(".")[0] in PER_ALLOCATION
+        if name not in known and not is_of_clients:
             raise UsageError(f"there is no metric {name!r}", hint=f"the metrics are {', '.join(overall)}")
 
 
@@ -105,6 +106,12 @@ def run_sweep(
     verdict = worst_verdict(run for point in points for run in point.runs)
     scenario = points[0].runs[0].scenario
     return Sweep(scenario, parameter, verdict, tuple(points), str(directory / CSV_FILE), str(directory / PLOT_FILE))
+
+
+def default_metrics(sweep: Sweep) -> list[str]:
+    """Return the main metrics of Skerry's load and of a system's clients, without those that no run measured."""
+    measured = {name for point in sweep.points for name in point.metrics}
+    return [name for name in (*LOAD_METRICS, *PER_ALLOCATION) if name in measured]
 
 
 def table(sweep: Sweep, metrics: Sequence[str]) -> tuple[list[str], list[list[str]]]:

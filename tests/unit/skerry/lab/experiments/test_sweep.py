@@ -1,10 +1,12 @@
-"""A sweep's values are placed on the x axis by size where they have one."""
+"""A sweep shows the metrics that its runs have, and places its values on the x axis by size where they have one."""
 
 from __future__ import annotations
 
 import pytest
 
-from skerry.lab.experiments.sweep import x_axis
+from chaos.scenario.schema import load_scenario
+from skerry.errors import UsageError
+from skerry.lab.experiments.sweep import Sweep, SweepPoint, check_metrics, default_metrics, x_axis
 
 
 @pytest.mark.parametrize(
@@ -20,3 +22,16 @@ from skerry.lab.experiments.sweep import x_axis
 def test_x_axis(values, positions, unit, log):
     found, axis = x_axis("x", values)
     assert (found, axis.unit, axis.log) == (positions, unit, log)
+
+
+@pytest.mark.parametrize("metric", ["client_recovery_ms", "write_p50_ms"])
+def test_default_metrics_are_those_that_some_run_measured(metric):
+    points = (SweepPoint("1", "unknown", {}, ()), SweepPoint("2", "pass", {metric: {}, "elections": {}}, ()))
+    assert default_metrics(Sweep("demo", "x", "unknown", points, "", "")) == [metric]
+
+
+def test_metric_of_one_client_needs_a_scenario_with_clients():
+    names = ["client_recovery_ms.store.0"]
+    check_metrics(names, load_scenario("store-lost-writes"))
+    with pytest.raises(UsageError):
+        check_metrics(names, load_scenario("steady-delay"))
