@@ -64,7 +64,6 @@ class _Active:
     proof: Proof
     parent: _Active | None = None
     """The fault that injected this one as its part."""
-    began_s: float = 0.0
     effective_since_s: float | None = None
     busy: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Held while the fault is injected or healed."""
@@ -223,7 +222,7 @@ class Engine:
             with _blaming(faults, "injected"):
                 descriptions = await self._inject_together(faults, on_begin)
             for fault, description in zip(faults, descriptions, strict=True):
-                tell(self._active[fault.id].began_s if fault.id in self._active else _now_s(), description)
+                tell(self._active[fault.id].proof.injecting_s if fault.id in self._active else _now_s(), description)
             if started := [fault for fault in faults if fault.id in self._active]:
                 on_change(True)
             return started
@@ -354,6 +353,7 @@ class Engine:
             await self._undo(active)
             del self._active[id]
             active.proof.healed = True
+            active.proof.healed_s = _now_s()
         return active.fault.description
 
     async def heal_all(self) -> list[str]:
@@ -387,7 +387,7 @@ class Engine:
         async with active.busy:
             if active.ending.is_set():
                 return
-            active.began_s = _now_s()
+            active.proof.injecting_s = _now_s()
             await self._apply(active, active.name)
             active.proof.began_s = _now_s()
             if isinstance(definition, WatchingFault):

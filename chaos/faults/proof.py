@@ -39,8 +39,10 @@ class Proof:
         down: The result of `Workloads.wait_for_start` after the heal.
         undamaged: The nodes on which the fault's action did nothing.
         healed: The fault has ended, so the counts are final.
-        began_s: When the fault was first fully in effect, on the event loop's clock.
+        injecting_s: When the fault's injection began, on the event loop's clock.
+        began_s: When it was first fully in effect.
         ended_s: When its heal began.
+        healed_s: When its heal was complete.
     """
 
     def __init__(self, fault: ResolvedFault, has_system: bool) -> None:
@@ -53,7 +55,7 @@ class Proof:
         self.down: dict[str, str | None] = {}
         self.undamaged: list[str] = []
         self.healed = False
-        self.began_s = self.ended_s = 0.0
+        self.injecting_s = self.began_s = self.ended_s = self.healed_s = 0.0
         self._fault = fault
         self._has_system = has_system
         self._lapsed: set[str] = set()

@@ -41,10 +41,13 @@ _CLOSERS = {
 }
 
 
-def nemesis_ops(description: str, began_ns: int, ended_ns: int | None) -> list[Op]:
-    """Return a fault's events. As in Jepsen, `start` and `stop` are each invoked and completed with an `info`."""
-    moments = [("start", began_ns)] if ended_ns is None else [("start", began_ns), ("stop", ended_ns)]
-    return [Op(NEMESIS, "info", f, description, time=time_ns) for f, time_ns in moments for _ in range(2)]
+def nemesis_ops(description: str, times_ns: Sequence[int]) -> list[Op]:
+    """Return a fault's events. As in Jepsen, `start` and `stop` are each invoked and completed with an `info`.
+
+    `times_ns` has the times of these four events, or fewer if the fault was not healed.
+    """
+    moments = zip(("start", "start", "stop", "stop"), times_ns, strict=False)
+    return [Op(NEMESIS, "info", f, description, time=time_ns) for f, time_ns in moments]
 
 
 def _time_ns(op: Op) -> int:

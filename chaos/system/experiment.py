@@ -236,8 +236,8 @@ class SystemExperiment:
         if pool is not None:
             self.unknowns += await pool.problems()
             for proof in (proof for proof in proofs() if proof.began_s):
-                ended_ns = pool.time_ns(proof.ended_s) if proof.ended_s else None
-                self._faults += nemesis_ops(proof.description, pool.time_ns(proof.began_s), ended_ns)
+                times_s = (proof.injecting_s, proof.began_s, proof.ended_s, proof.healed_s)
+                self._faults += nemesis_ops(proof.description, [pool.time_ns(at_s) for at_s in times_s if at_s])
         self._tracer.emit("note", text=OBSERVATION_ENDED, run=self._run)
 
     async def _recover(self) -> Claim:

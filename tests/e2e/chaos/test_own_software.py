@@ -118,7 +118,9 @@ def test_store_that_forgets_fails_and_leaves_the_users_job_alone(cluster, scenar
     assert json.loads((tmp_path / "run" / "result.json").read_text())["history"]["counts"]["lost"] > 0
     assert (tmp_path / "run" / "output" / "store.0.log").read_text() == "starting with tmp\n" * 2
     assert "<failure" in (tmp_path / "run" / "junit.xml").read_text()
-    assert ":process :nemesis" in (tmp_path / "run" / "history.edn").read_text()
+    assert f"packets: {tmp_path / 'run' / 'traffic.pcapng'}" in ran.stdout
+    fault_times = re.findall(r":process :nemesis.*:time (\d+)", (tmp_path / "run" / "history.edn").read_text())
+    assert len(set(fault_times)) == len(fault_times) >= 4
     story = cluster.run("trace", "explain", str(tmp_path / "run")).stdout
     assert re.search("Affected: .* acknowledged in store.0", story)
     assert "Skerry's own API" not in story
