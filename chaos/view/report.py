@@ -43,7 +43,7 @@ PERIOD_MIN_S = 0.1
 
 _OUTCOMES = {False: "violated", True: "held", None: "not checked"}
 _TILES = (
-    ("client_availability_pct", "Operations that succeeded"),
+    ("client_availability_pct", "Operations that succeeded under load"),
     ("client_unavailable_ms", "Longest outage of all clients"),
     ("client_recovery_ms", "First write after heal"),
     ("http_failed", "HTTP failures"),

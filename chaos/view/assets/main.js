@@ -22,7 +22,7 @@ function present(runs, run, before) {
   const { signal } = listeners;
   const { affected, operations, traffic } = run;
   const lastBand = run.bands.findLast((band) => band.end >= run.zero); // earlier ones belong to other runs
-  const state = { picked: -1, packet: -1, cursor: lastBand ? (lastBand.start + lastBand.end) / 2 : run.end, cone: null, hits: null, hit: -1, query: '', lost: true, classes: run.messages.classes.map(() => true) };
+  const state = { picked: -1, packet: -1, cursor: lastBand ? (lastBand.start + lastBand.end) / 2 : run.end, cone: null, hits: null, packetHits: [], hit: -1, query: '', lost: true, classes: run.messages.classes.map(() => true) };
   ZERO = run.zero;
   const view = new View(run.end);
   const layout = new Layout(run);
@@ -85,6 +85,15 @@ function present(runs, run, before) {
     panel.open('event');
   }
 
+  /** Select a packet, and zoom in until there are few enough for arrows. */
+  function visitPacket(packet) {
+    let width = Math.min(view.last - view.first, 1e6);
+    while (width > 100 && !traffic.within(packet.sent - width, packet.sent + width, PACKET_ARROWS_MAX)) width /= 2;
+    view.show(packet.sent - width / 2, width);
+    showLane(packet.source < 0 ? packet.target : packet.source);
+    pickPacket(packet, packet.sent);
+  }
+
   function click(x, y) {
     const [e, target] = [picker.at(x, y), picker.target(x, y)];
     if (e >= 0) pick(e);
@@ -139,6 +148,7 @@ function present(runs, run, before) {
     point(sentence.timed ? sentence.x : high);
     panel.here(sentence);
     state.hits = sentence.refs;
+    state.packetHits = [];
     state.query = '';
     moved();
   }
@@ -237,22 +247,27 @@ function present(runs, run, before) {
     state.query = query.trim();
     state.hit = -1;
     state.hits = null;
+    state.packetHits = [];
     if (state.query) {
       const exact = run.find(state.query);
       if (exact >= 0) { state.hits = [exact]; panel.found(state.query, state.hits); pick(exact, true); return; }
       const wanted = state.query.toLowerCase();
       state.hits = [];
       for (let e = 0; e < run.count; e++) if (run.text(e).includes(wanted)) state.hits.push(e);
+      if (traffic?.hasPayloads) state.packetHits = traffic.find(state.query);
     }
-    panel.found(state.query, state.hits || []);
+    panel.found(state.query, state.hits || [], state.packetHits);
     if (state.query) panel.open('found');
     moved();
   }
 
   function nextHit(step) {
-    if (!state.hits || !state.hits.length) return;
-    state.hit = (state.hit + step + state.hits.length) % state.hits.length;
-    pick(state.hits[state.hit], true);
+    const { hits, packetHits } = state;
+    const count = hits ? hits.length + packetHits.length : 0;
+    if (!count) return;
+    state.hit = (state.hit + step + count) % count;
+    if (state.hit < hits.length) pick(hits[state.hit], true);
+    else visitPacket(traffic.packet(packetHits[state.hit - hits.length]));
   }
 
   /** Go to the other end of the selected message, or else to the next leader. */
@@ -298,7 +313,7 @@ function present(runs, run, before) {
   };
 
   const actions = {
-    moved, pick, pickPacket, click, tell, neighbour, leaveReport, toInvariant, load,
+    moved, pick, pickPacket, visitPacket, click, tell, neighbour, leaveReport, toInvariant, load,
     causes: (e) => causes.before.get(e) || [],
     effects: (e) => causes.after.get(e) || [],
     key: (key, shift) => { if (!keys[key]) return false; if (key !== 'r') $('timeline').scrollIntoView(); keys[key](shift); moved(); return true; },

@@ -1,5 +1,7 @@
 // The side panel: summary, selected event and search results. Trace content is inserted as text, never as markup.
 
+const HITS_LISTED_MAX = 300;
+
 const $ = (id) => document.getElementById(id);
 
 /** Create an element with text or children. Attributes never contain script. */
@@ -126,16 +128,33 @@ class Panel {
     return row;
   }
 
-  found(query, hits, more = 0) {
-    const list = element('ol', { class: 'hits' });
-    for (const e of hits.slice(0, 300)) {
-      const button = element('button', { type: 'button' }, element('time', {}, milliseconds(this.run.x[e])), marked(describeEvent(this.run, e), query));
-      button.onclick = () => this.actions.pick(e, true);
-      list.append(element('li', {}, button));
+  found(query, hits, packetHits = []) {
+    const { run, actions } = this;
+    const { traffic } = run;
+    const pane = $('pane-found');
+    const note = (text) => pane.append(element('p', { class: 'empty' }, text));
+    const row = (us, text, select) => {
+      const button = element('button', { type: 'button' }, element('time', {}, milliseconds(us)), marked(text, query));
+      button.onclick = select;
+      return element('li', {}, button);
+    };
+    const list = (noun, indexes, toRow) => {
+      note(`${counted(indexes.length, noun)} with “${query}”${indexes.length > HITS_LISTED_MAX ? `; the first ${HITS_LISTED_MAX}` : ''}`);
+      pane.append(element('ol', { class: 'hits' }, ...indexes.slice(0, HITS_LISTED_MAX).map(toRow)));
+    };
+    pane.replaceChildren();
+    if (!query) {
+      note(run.system ? 'Type any text above to search operations, log lines and captured payloads.'
+        : 'Type a ref (node/incarnation/number) or any text above, such as a job name, term=4 or an error code.');
+      return;
     }
-    const total = hits.length + more;
-    const head = query ? `${counted(total, 'event')} with “${query}”${total > 300 ? '; the first 300' : ''}` : 'Type a ref (node/incarnation/number) or any text above, such as a job name, term=4 or an error code.';
-    $('pane-found').replaceChildren(element('p', { class: 'empty' }, head), list);
+    list('event', hits, (e) => row(run.x[e], describeEvent(run, e), () => actions.pick(e, true)));
+    if (!traffic?.hasPayloads) return;
+    list('packet', packetHits, (index) => {
+      const packet = traffic.packet(index);
+      return row(packet.sent, `${traffic.describe(packet)}: ${packet.text}`, () => actions.visitPacket(packet));
+    });
+    note(`The page has only the start of each payload${traffic.counted.length ? ', and none where it says “counts only”' : ''}. traffic.pcapng has more.`);
   }
 }
 

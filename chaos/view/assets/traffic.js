@@ -12,6 +12,7 @@ class Traffic {
     this.clockError = raw.clock_error_us;
     this.hasPayloads = raw.has_payloads;
     this.columns = Object.entries(raw.columns).map(([name, column]) => [name, readColumn(column)]);
+    this.text = readColumn(raw.columns.text);
     this.sent = sums(raw.sent);
     const flight = readColumn(raw.columns.flight_us);
     const received = this.sent.map((sent, index) => sent + Math.max(0, flight(index)));
@@ -40,6 +41,15 @@ class Traffic {
     const arrived = this.byArrival.subarray(firstNotBelow(this.arrivals, from), firstNotBelow(this.arrivals, to));
     if (last - first > most || arrived.length > most) return null;
     return [...new Set([...Array.from({ length: last - first }, (_, at) => first + at), ...arrived])];
+  }
+
+  /** Return the indexes of the packets whose payload has every word. Protocols put their own bytes between the words. */
+  find(query) {
+    const words = query.toLowerCase().split(/\s+/);
+    return Array.from(this.sent.keys()).filter((index) => {
+      const text = this.text(index).toLowerCase();
+      return words.every((word) => text.includes(word));
+    });
   }
 
   /** Return the number of a link's packets by outcome, in the bins that start in [from, to). */

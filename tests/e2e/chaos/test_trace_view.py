@@ -433,6 +433,21 @@ async def test_click_on_an_arrow_shows_what_became_of_the_packet(page, written):
     assert await page.evaluate("window.hacked") is None
 
 
+async def test_search_finds_a_payload_and_zooms_in_to_its_arrow(page, written):
+    packets = [*busy_traffic(5000), packet(7000, text=f"SADD..$2..25..{EVIL}"), packet(7001, text="SADD..$2..26")]
+    await load(page, written(*lossy_run(sorted(packets, key=lambda packet: packet.sent_us))) + "#t=0&w=10")
+    await page.fill("#find", "sadd 25")
+    await page.locator("#pane-found button").click()
+    await settle(page)
+    assert EVIL in await page.inner_text("#pane-event")
+    assert await page.evaluate("skerry.figures.arrows") > 0
+    await page.fill("#find", "sadd 26")
+    await page.keyboard.press("Enter")
+    await settle(page)
+    assert await page.inner_text("#cursor-time") == "7.001 s"
+    assert await page.evaluate("window.hacked") is None
+
+
 async def test_links_zoom_into_packets_and_the_page_says_where_it_has_only_counts(page, written, monkeypatch):
     monkeypatch.setattr("chaos.view.packets.PACKETS_MAX", 3500)
     await load(page, written(*lossy_run(busy_traffic(5000))) + "#t=0&w=10.1")
