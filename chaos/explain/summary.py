@@ -6,7 +6,7 @@ appends the checkers' results.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
@@ -47,6 +47,7 @@ from chaos.trace.clock import run_clock
 from chaos.trace.events import Event, Trace
 from chaos.trace.members import system_run
 from chaos.trace.operations import numbered_operations
+from chaos.verdict.claims import Claim
 
 NARRATORS: tuple[Callable[[Trace], list[TimedSentence]], ...] = (
     overview,
@@ -85,11 +86,13 @@ REPEATS_MIN = 3
 """An event that repeats this often during a flap is reported once, with a count."""
 
 
-def explain_trace(trace: Trace, run: str = "", history: Verdict | None = None) -> list[Sentence]:
+def explain_trace(
+    trace: Trace, run: str = "", history: Verdict | None = None, claims: Sequence[Claim] = ()
+) -> list[Sentence]:
     """Return the summary in chronological order. Each sentence starts with its time.
 
     With `run`, times are on that run's clock, and the cluster's past is left out. `history` is the verdict on the
-    run's clients.
+    run's clients, and `claims` are those of its result.
     """
     if not trace.events:
         return []
@@ -117,6 +120,13 @@ def explain_trace(trace: Trace, run: str = "", history: Verdict | None = None) -
     if history is not None and history.ok is False:
         refs = tuple(operation.ended.ref for operation in numbered_operations(trace, run, history.affected[:REFS_MAX]))
         story.append(Sentence(f"VIOLATED: {history.summary}", refs))
+    if system:
+        story += [
+            Sentence(f"VIOLATED {claim.reason.removesuffix('.')}.", (), at_s=claim.at_s)
+            for claim in claims
+            if claim.status == "violated" and not claim.waived
+            if history is None or claim.summary != history.summary
+        ]
     return story + [each.sentence for each in about_skerry(_closing(trace, first))]
 
 

@@ -8,7 +8,15 @@ from chaos.explain.faults import CLAUSES_MAX, DescribedFault, described_faults, 
 from chaos.explain.sentence import Sentence, TimedSentence, bursts, duration, join_names, join_some, pluralise
 from chaos.trace.events import Trace
 from chaos.trace.faults import fault_intervals
-from chaos.trace.members import member_links, member_name, members_at, observed_period_s, target_name
+from chaos.trace.members import (
+    member_links,
+    member_name,
+    member_state,
+    members_at,
+    observed_period_s,
+    state_changes,
+    target_name,
+)
 from chaos.traffic.coverage import first_between
 from chaos.traffic.links import Links, Silence, links_of
 from chaos.traffic.model import Packet, Traffic
@@ -35,7 +43,7 @@ def traffic_story(trace: Trace, run: str) -> list[TimedSentence]:
     ]
     faults = [fault for fault in trace.derive(described_faults) if fault.began.text("id").startswith(f"{run}-")]
     narration = _gaps(links.traffic, since_us, until_us)
-    narration += _limited([_silence(group) for group in groups], "silent links")
+    narration += _limited([_silence(trace, run, group) for group in groups], "silent links")
     narration += _limited(_connections(failures, faults), "refused or reset connections")
     for fault in faults:
         narration += _after_heal(trace, links, fault, min(until_us, links.traffic.info.until_us))
@@ -80,7 +88,7 @@ def _range(lengths_us: Collection[int]) -> str:
     return " to ".join(dict.fromkeys(duration(us / 1000) for us in (min(lengths_us), max(lengths_us))))
 
 
-def _silence(group: Sequence[Silence]) -> TimedSentence:
+def _silence(trace: Trace, run: str, group: Sequence[Silence]) -> TimedSentence:
     clauses = []
     for sources, targets, both_ways in link_blocks({silence.link for silence in group}):
         if not targets:
@@ -92,7 +100,19 @@ def _silence(group: Sequence[Silence]) -> TimedSentence:
     lengths_us = [silence.until_us - silence.since_us for silence in group if silence.until_us is not None]
     length = f", for {_range(lengths_us)}" if len(lengths_us) == len(group) else ""
     packets = pluralise(sum(silence.packets for silence in group), "packet was", "packets were")
-    return _at(group[0].since_us, f"{topic}{length}: {packets} dropped or held up.", topic)
+    text = f"{topic}{length}: {packets} dropped or held up."
+    if exited := {silence.link[1] for silence in group if _had_target_exited(trace, run, silence)}:
+        text += f" {join_names(sorted(exited))} had exited."
+    return _at(group[0].since_us, text, topic)
+
+
+def _had_target_exited(trace: Trace, run: str, silence: Silence) -> bool:
+    _, target = silence.link
+    for (own, allocation), events in trace.derive(state_changes).items():
+        if own == run and member_name(allocation) == target:
+            earlier = [event for event in events if event.t <= silence.since_us / 1e6]
+            return bool(earlier) and member_state(trace, earlier[-1]) == "exited"
+    return False
 
 
 def _connections(failures: Sequence[Packet], faults: Sequence[DescribedFault]) -> list[TimedSentence]:
@@ -112,6 +132,8 @@ def _connections(failures: Sequence[Packet], faults: Sequence[DescribedFault]) -
         if kind == "refuse":
             ports = [str(port) for port in sorted({packet.source_port for packet in packets})]
             text = f"{subject} refused {count} from {peers} to port {join_some(ports, CLAUSES_MAX, ', ')}"
+            if destinations := {packet.source or "a service" for packet in packets} - {subject}:
+                text += f" of {join_names(sorted(destinations))}"
         else:
             text = f"{subject} reset {count} of {peers}"
         if length_ms := (packets[-1].sent_us - packets[0].sent_us) // 1000:

@@ -63,8 +63,32 @@ def member_starts(trace: Trace) -> dict[Event, Event]:
     }
 
 
+def state_changes(trace: Trace) -> dict[tuple[str, str], list[Event]]:
+    """Return the `member_histories` with the nodes' exits and starts, which polling sees late or not at all."""
+    by_allocation: dict[str, list[Event]] = {}
+    for event in trace.kind("run"):
+        if event.text("do") in ("start", "exit"):
+            by_allocation.setdefault(event.text("allocation"), []).append(event)
+    changes: dict[tuple[str, str], list[Event]] = {}
+    for (run, allocation), polled in trace.derive(member_histories).items():
+        kept = changes[run, allocation] = []
+        for event in sorted([*polled, *by_allocation.get(allocation, ())], key=lambda event: event.hlc):
+            is_same_attempt = bool(kept) and kept[-1].number("attempt") == event.number("attempt")
+            follows_exit = is_same_attempt and kept[-1].k == "run" and kept[-1].text("do") == "exit"
+            repeats_exit = follows_exit and event.k == "member" and event.text("state") == "exited"
+            if (event.k == "member" or is_same_attempt) and not repeats_exit:
+                kept.append(event)
+    return changes
+
+
 def member_state(trace: Trace, member: Event) -> str:
-    """Return the state to show for a `member` event. A node lists a member that a fault keeps down as `starting`."""
+    """Return the state to show for one of the `state_changes`."""
+    if member.k == "run":
+        if member.text("do") == "start":
+            return "running"
+        reason = str(member.mapping("exit").get("reason"))
+        return reason if reason in ("killed", "stopped") else "exited"
+    # A node lists a member that a fault keeps down as `starting`.
     if member.text("state") == "starting":
         for fault in trace.derive(fault_intervals):
             is_hit = fault.touches(member.text("allocation")) and fault.overlaps(member.t, member.t)
@@ -74,8 +98,8 @@ def member_state(trace: Trace, member: Event) -> str:
 
 
 def member_roles(member: Event) -> list[str]:
-    """Return the roles in a `member` event."""
-    return [str(role) for role in member.sequence("roles")]
+    """Return the roles in one of the `state_changes`. A process that has just started or exited has none."""
+    return [str(role) for role in member.sequence("roles")] if member.k == "member" else []
 
 
 def member_histories(trace: Trace) -> dict[tuple[str, str], list[Event]]:

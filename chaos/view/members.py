@@ -22,6 +22,7 @@ from chaos.trace.members import (
     member_starts,
     member_state,
     members_at,
+    state_changes,
 )
 from chaos.trace.operations import ClientOperation, client_operations, numbered_operations
 from chaos.view.network import Band, bands
@@ -57,6 +58,7 @@ class MemberTimeline(Timeline):
         self, host: Timeline, run: str, verdict: Verdict | None, peers: Collection[str], events_max: int
     ) -> None:
         self.host = host
+        self._run = run
         self._operations = host.trace.derive(client_operations).get(run, [])
         histories = host.trace.derive(member_histories)
         self._histories = {allocation: events for (own, allocation), events in histories.items() if own == run}
@@ -99,12 +101,10 @@ class MemberTimeline(Timeline):
         """Build bars for the members' states. `label` has the roles, and `number` identifies that set of roles."""
         numbers = {"": 0}
         bars = []
-        for events in self._state_changes():
+        for allocation in self._histories:
+            events = self.host.trace.derive(state_changes)[self._run, allocation]
             for event, following in zip_longest(events, events[1:]):
-                if event.k == "member":
-                    state, roles = member_state(self.host.trace, event), ", ".join(member_roles(event))
-                else:
-                    state, roles = "exited" if event.text("do") == "exit" else "running", ""
+                state, roles = member_state(self.host.trace, event), ", ".join(member_roles(event))
                 bar = Bar(
                     lane=self.lane(event),
                     start=self.us(event),
@@ -117,15 +117,6 @@ class MemberTimeline(Timeline):
                 )
                 bars.append(bar)
         return sorted(bars, key=lambda bar: bar.start)
-
-    def _state_changes(self) -> Iterable[list[Event]]:
-        """Return each member's polled states, with the exits and starts in between, which polling may miss."""
-        changes: dict[str, list[Event]] = {allocation: [] for allocation in self._histories}
-        for event in (event for event in self.trace if event.k in ("member", "run")):
-            earlier = changes[event.text("allocation")]
-            if event.k == "member" or (earlier and earlier[-1].number("attempt") == event.number("attempt")):
-                earlier.append(event)
-        return changes.values()
 
     def restarts(self) -> list[int]:
         """Return the positions of the events at which members restarted."""

@@ -102,7 +102,7 @@ def render(trace: Trace, result: RunResult | None = None, *, title: str) -> str:
     findings = trace.derive(check_trace).invariants if result is None else result.invariants
     report = Report(trace.derive(timeline_of), result, findings).html(title)
     run, history, claims = ("", None, ()) if result is None else (result.run, result.history, result.claims)
-    story = explain_trace(trace, run, history)
+    story = explain_trace(trace, run, history, claims)
     data = []
     system = run or system_run(trace)
     if has_system(trace, system):

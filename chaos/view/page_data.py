@@ -405,6 +405,8 @@ def _story(timeline: Timeline, sentences: Sequence[Sentence], zero_us: int) -> l
         refs = [positions[ref] for ref in sentence.refs if ref in positions]
         head = _TIME.match(sentence.text)
         at = zero_us + round(float(head[0].strip().split(" ")[0]) * 1e6) if head else timeline.end
+        if head is None and sentence.at_s is not None:
+            at = timeline.place(sentence.at_s)
         text = sentence.text[head.end() if head else 0 :]
         found.append(StoryLine(x=min(at, timeline.end), timed=head is not None, text=text, refs=refs))
     return found

@@ -18,6 +18,7 @@ from chaos.trace.members import (
     member_restarts,
     member_roles,
     member_state,
+    state_changes,
     usual_holders,
 )
 from chaos.trace.operations import ClientOperation, by_client, client_operations, measured_outages, numbered_operations
@@ -68,6 +69,11 @@ class SystemReport:
             for (own, allocation), events in trace.derive(member_histories).items()
             if own == run
         }
+        self._changes = {
+            member_name(allocation): events
+            for (own, allocation), events in trace.derive(state_changes).items()
+            if own == run
+        }
         usual = usual_holders(trace, run)
         self._roles = sorted(
             {role for events in self.members.values() for event in events for role in member_roles(event)}
@@ -103,7 +109,7 @@ class SystemReport:
             own = clients.get(name, [])
             operations = [self._operation(operation) for operation in own if operation not in affected]
             marks = [self._affected_mark(operation, axis.high or 0) for operation in own if operation in affected]
-            rows.append((name, self._states(self.members.get(name, ()), colours, axis.high or 0)))
+            rows.append((name, self._states(self._changes.get(name, ()), colours, axis.high or 0)))
             rows += [("↳ log", ticks)] if ticks else []
             rows += [("↳ client", operations)] if own else []
             rows += [("↳ affected", marks)] if marks else []
@@ -164,11 +170,16 @@ class SystemReport:
 
     def _states(self, events: Sequence[Event], colours: dict[str, str], until_s: float) -> list[Span]:
         spans = []
+        follows_start = False
         for event, following in zip_longest(events, events[1:]):
             roles, state = member_roles(event), member_state(self._timeline.trace, event)
             label = ", ".join(roles) or state
-            if event in self._restarts:
+            is_start = event.k == "run" and state == "running"
+            if is_start and (event.number("restarts") > 0 or following in self._restarts):
+                label = f"{label}, restarted on {event.n}"
+            elif event in self._restarts and not follows_start:
                 label = f"{label}, restarted on {event.text('node')}"
+            follows_start = is_start
             colour = colours[roles[0]] if roles else STATE_COLOURS.get(state, "soft")
             spans.append(Span(self._s(event), self._s(following) if following else until_s, label, colour))
         return spans

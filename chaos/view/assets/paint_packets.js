@@ -154,8 +154,9 @@ function crossingAt([x1, y1, x2, y2], y) {
 /** Label the arrows that have room for it, with their payload or their kind. */
 function namePackets(p, arrows) {
   const taken = [];
-  for (const { line: [x1, y1, x2, y2], packet, colour, label, arrives } of arrows) {
-    const along = !arrives ? 1 : Math.min(1, (y2 > y1 ? 48 : 30) / Math.abs(y2 - y1));
+  for (const { line: [x1, y1, x2, y2], packet, colour, label, departs, arrives } of arrows) {
+    let along = Math.min(1, (y2 > y1 ? 48 : 30) / Math.abs(y2 - y1));
+    if (departs !== arrives) along = departs ? 1 : 0.3; // a stub's label stays clear of the lane's bar
     const [x, y] = [x1 + (x2 - x1) * along + 6, y1 + (y2 - y1) * along];
     const crossing = arrows.map((other) => crossingAt(other.line, y)).filter((at) => at > x);
     const room = Math.min(280, p.view.width - x - 8, ...crossing.map((at) => at - x - 5));

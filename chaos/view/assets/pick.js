@@ -135,8 +135,10 @@ function describeOperation(run, e) {
 
 function describeProcess(run, e) {
   if (run.field(e, 'do') === 'start') return run.restarts.has(e) ? 'restarted' : 'started';
-  const { signal, code } = run.field(e, 'exit') ?? {};
-  return signal ? `exited on signal ${plain(signal)}` : `exited with code ${plain(code ?? 'unknown')}`;
+  const { signal, code, reason } = run.field(e, 'exit') ?? {};
+  const how = signal ? `exited on signal ${plain(signal)}` : `exited with code ${plain(code ?? 'unknown')}`;
+  if (reason === 'stopped' || reason === 'killed') return `was ${reason} by Skerry, and ${how}`;
+  return !reason || reason === 'exited' || reason === 'signaled' ? how : `${how} (${plain(reason)})`;
 }
 
 function describeMember(run, e) {

@@ -131,10 +131,10 @@ def explain(directory: Path, with_skerry: bool, output: str, verbose: bool) -> i
     found = _read(directory)
     result = read_result(directory.parent if directory.name == TRACE_DIRECTORY else directory)
     run, started_s = ("", None) if result is None else (result.run, result.started_s)
-    history = None if result is None else result.history
+    history, claims = (None, ()) if result is None else (result.history, result.claims)
     summary = headlines(found, since_s=run_since_s(found, run, started_s), run=run, history=history)
     sentences = [
-        sentence for sentence in explain_trace(found, run, history) if with_skerry or not sentence.is_background
+        sentence for sentence in explain_trace(found, run, history, claims) if with_skerry or not sentence.is_background
     ]
     if output == "json":
         print_json(msgspec.to_builtins({"summary": summary, "sentences": sentences}))

@@ -118,7 +118,7 @@ export const runsPage = {
     heading('Runs', ['Results and traces in ', h('code', directory)]),
     card(plural(runs.length, 'run'), null, table(['Scenario', 'Verdict', 'Finished', 'Backend', '#Writes', '#Longest outage', '#Write p99', ''], runs.map((run) => [
       h('a', { href: `#/runs/${run.id}` }, run.scenario), badge(run.verdict), when(run), run.backend, run.metrics.acked,
-      milliseconds(run.metrics.unavailable_ms), milliseconds(run.metrics.write_p99_ms), h('div.tools', reportLink(run, 'Report'))]),
+      milliseconds(run.metrics.client_unavailable_ms ?? run.metrics.unavailable_ms), milliseconds(run.metrics.write_p99_ms), h('div.tools', reportLink(run, 'Report'))]),
     'No runs yet. Run a scenario, or open the trace of the faults that you injected.')),
   ],
 };

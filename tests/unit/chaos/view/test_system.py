@@ -17,6 +17,7 @@ from chaos.trace.events import Event, Trace
 from chaos.trace.operations import client_operations, client_outages
 from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED
 from chaos.traffic.model import CaptureInfo, Gap, Packet, Traffic
+from chaos.verdict.claims import Claim
 from chaos.view.network import matrix
 from chaos.view.page_data import page_data
 from chaos.view.plot import Axis, Span, strips
@@ -312,6 +313,7 @@ DROPPED = [packet(1100, None), packet(2100, None)]
         ([*DROPPED, packet(6000, 6100)], (3500, 5000), "at most 3.1 s after", "for 5.0 s"),
         ([packet(ms, ms, "refuse") for ms in (4000, 4500)], (), "db.1 refused 2 connections from db.0", "flowed"),
         ([packet(4000, 4000, "reset", is_forged=True)], (), "The network reset 1 connection", "db.1 reset"),
+        ([packet(4000, 4000, "refuse", is_forged=True)], (), "from db.0 to port 80 of db.1", "db.1 refused"),
     ],
 )
 def test_story_tells_only_what_the_capture_shows(monkeypatch, packets, gap_ms, told, untold):
@@ -350,6 +352,37 @@ def test_killed_member_is_not_shown_as_starting():
     fault(made, "kill", "r/db.1", KILLED, {})
     member(made, 1500, 1, state="starting")
     assert "<title>killed</title>" in report(made.trace())
+
+
+@pytest.mark.parametrize(("reason", "state"), [("killed", "killed"), ("stopped", "stopped"), ("signaled", "exited")])
+def test_plot_shows_an_exit_between_two_polls(reason, state):
+    made = system()
+    made.at(1000, "a1", "run", do="exit", exit={"reason": reason, "signal": 9}, allocation="r/db.1", attempt=1)
+    made.at(2000, "a1", "run", do="start", allocation="r/db.1", attempt=1, restarts=1)
+    member(made, 2500, 1, restarts=1)
+    write(made, 4000, 5, 1)
+    page = report(made.trace())
+    assert f"<title>{state}</title>" in page
+    assert page.count("<title>running, restarted on a1</title>") == 1
+
+
+@pytest.mark.parametrize(("exit_ms", "is_told"), [(900, True), (5000, False)])
+def test_silence_says_that_its_target_had_exited(monkeypatch, exit_ms, is_told):
+    made = isolated_leader(monkeypatch, DROPPED)
+    made.at(exit_ms, "a0", "run", do="exit", exit={"reason": "exited", "code": 1}, allocation="r/db.0", attempt=1)
+    assert ("held up. db.0 had exited." in story(made)) == is_told
+
+
+def test_story_tells_each_violated_claim_once():
+    claims = [
+        Claim("no-lost-elements", "safety", "violated", "Lost."),
+        Claim("converged", "liveness", "violated", "db.0 lacks 7"),
+        Claim("no-crash", "safety", "violated", "db.0 exited", waived=True),
+        Claim("recovered", "liveness", "undecided", "the machine stalled"),
+    ]
+    sentences = explain_trace(system().trace(), "r", Verdict(False, "set", "Lost."), claims)
+    violations = [sentence.text for sentence in sentences if "VIOLATED" in sentence.text]
+    assert violations == ["VIOLATED: Lost.", "VIOLATED converged: db.0 lacks 7."]
 
 
 def test_crash_loop_is_told_once():
