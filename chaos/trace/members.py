@@ -83,18 +83,20 @@ def state_changes(trace: Trace) -> dict[tuple[str, str], list[Event]]:
 
 def member_state(trace: Trace, member: Event) -> str:
     """Return the state to show for one of the `state_changes`."""
-    if member.k == "run":
-        if member.text("do") == "start":
-            return "running"
+    if member.k == "member":
+        state = member.text("state")
+    elif member.text("do") == "start":
+        state = "running"
+    else:
         reason = str(member.mapping("exit").get("reason"))
-        return reason if reason in ("killed", "stopped") else "exited"
-    # A node lists a member that a fault keeps down as `starting`.
-    if member.text("state") == "starting":
+        state = reason if reason in ("killed", "stopped") else "exited"
+    # A node reports even a fault's graceful stop as `killed`, and then lists the member as `starting`.
+    if state in ("killed", "starting"):
         for fault in trace.derive(fault_intervals):
             is_hit = fault.touches(member.text("allocation")) and fault.overlaps(member.t, member.t)
             if is_hit and fault.node_effect.is_down:
                 return "stopped" if fault.node_effect.stopped else "killed"
-    return member.text("state")
+    return state
 
 
 def member_roles(member: Event) -> list[str]:

@@ -137,7 +137,8 @@ function describeProcess(run, e) {
   if (run.field(e, 'do') === 'start') return run.restarts.has(e) ? 'restarted' : 'started';
   const { signal, code, reason } = run.field(e, 'exit') ?? {};
   const how = signal ? `exited on signal ${plain(signal)}` : `exited with code ${plain(code ?? 'unknown')}`;
-  if (reason === 'stopped' || reason === 'killed') return `was ${reason} by Skerry, and ${how}`;
+  if (reason === 'killed') return `${how}, because of a fault`;
+  if (reason === 'stopped') return `${how}, because Skerry stopped it`;
   return !reason || reason === 'exited' || reason === 'signaled' ? how : `${how} (${plain(reason)})`;
 }
 
