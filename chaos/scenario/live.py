@@ -34,6 +34,7 @@ async def run_scenario(
     say: Progress = no_progress,
     out: Path | None = None,
     own_trace: Path | None = None,
+    has_past: bool = True,
 ) -> RunResult:
     """Run a scenario and return its result. All faults are healed on exit, even after cancellation.
 
@@ -44,11 +45,12 @@ async def run_scenario(
         say: Called with each line of progress output.
         out: A directory for the history and the logs of the scenario's system.
         own_trace: A directory for the run's own part of the trace. Without it, the cluster's whole trace is checked.
+        has_past: See `RunTrace`.
     """
     chosen = scenario.seed if seed is None else seed
     # The dashboard hides jobs that are named after a run. The last letter tells them from a user's c20261229-1.
     id = f"c{new_incarnation(SystemRng())[:-1]}f"
-    run_trace = None if own_trace is None else await _begin_trace(cluster, own_trace)
+    run_trace = None if own_trace is None else await _begin_trace(cluster, own_trace, has_past)
     async with open_backend(cluster, scenario=scenario.name, seed=chosen) as backend:
         run = Run(replace(scenario, seed=chosen), backend, id, Random(f"scenario:{chosen}"), say)  # noqa: S311
         with run.stalls.measuring():
@@ -78,12 +80,12 @@ async def run_scenario(
     return await asyncio.to_thread(evaluate_run, scenario, trace, run, str(directory))
 
 
-async def _begin_trace(cluster: Cluster, out: Path) -> RunTrace:
+async def _begin_trace(cluster: Cluster, out: Path, has_past: bool) -> RunTrace:
     """Read what the cluster has traced since the last run. Everything after that belongs to the new run."""
     checkpoint = await asyncio.to_thread(load_checkpoint, cluster.checkpoint)
     skipped = cluster.skip_trace(checkpoint.offsets)
     await cluster.collect_trace()
-    return await asyncio.to_thread(RunTrace, cluster.trace, checkpoint, skipped, out)
+    return await asyncio.to_thread(RunTrace, cluster.trace, checkpoint, skipped, out, has_past=has_past)
 
 
 async def hold_fault(

@@ -91,19 +91,22 @@ class RunTrace:
         checkpoint: What an earlier run left. It is ignored if it names none of the files: the cluster was recreated.
         skipped: The number of bytes that each file in `directory` lacks at its start, because it is a download.
         out: The directory for the run's trace.
+        has_past: False if the cluster was started for this run, so that its start belongs to the run too.
 
     Raises:
         TraceUnreadable: A file is unreadable or corrupt, or a limit is exceeded.
     """
 
-    def __init__(self, directory: Path, checkpoint: Checkpoint, skipped: Mapping[str, int], out: Path) -> None:
+    def __init__(
+        self, directory: Path, checkpoint: Checkpoint, skipped: Mapping[str, int], out: Path, *, has_past: bool = True
+    ) -> None:
         if checkpoint.offsets.keys().isdisjoint(file.name for file in directory.glob("*.jsonl")):
             checkpoint, skipped = Checkpoint(), {}
         self._directory = directory
         self._out = out
         self._skipped = skipped
         offsets = {name: offset - skipped.get(name, 0) for name, offset in checkpoint.offsets.items()}
-        self._past = advance(replace(checkpoint, offsets=offsets), directory)
+        self._past = advance(replace(checkpoint, offsets=offsets), directory) if has_past else Checkpoint()
         self._own = Checkpoint(offsets=self._past.offsets)
 
     def mark_end(self) -> None:

@@ -88,6 +88,11 @@ def write_report(trace: Trace, result: RunResult | None, path: Path, *, title: s
     """
     page = render(trace, result, title=title if result is None else result.scenario)
     path.parent.mkdir(parents=True, exist_ok=True)
+    traffic = trace.derive(traffic_of)
+    if traffic is not None and traffic.info.has_payloads:  # they may hold passwords
+        path.touch(0o600)
+        if path.is_file():
+            path.chmod(0o600)
     path.write_text(page, encoding="utf-8", errors="replace")
 
 

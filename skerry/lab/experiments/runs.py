@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import shutil
 import signal
@@ -27,7 +26,7 @@ from chaos.scenario.schema import Scenario, file_warnings, parse_scenario, scena
 from chaos.scenario.settings import as_text, check_settings
 from chaos.sim.scenarios import run_scenario
 from chaos.system.check_command import apply_check
-from chaos.trace.reader import read_trace
+from chaos.trace.reader import CAPTURE_FILE, read_trace
 from chaos.view.junit import write_run_junit
 from chaos.view.page import write_report
 from skerry.errors import RunAborted, UsageError
@@ -146,6 +145,9 @@ class Runner:
         if scenario.expect.check is not None and result.started_s is not None:
             self._say("running the check command")
             result = run_with_cleanup(apply_check(result, scenario.expect.check, experiment.home, directory), self._say)
+        copy.write_text(experiment.text, encoding="utf-8")
+        if (directory / CAPTURE_FILE).exists():  # the kernel may kill this process for the memory of a large one
+            write_result(directory, replace(result, report=""))
         try:
             if result.verdict not in no_report_for:
                 write_report(read_trace(traces), result, directory / REPORT_FILE)
@@ -156,7 +158,6 @@ class Runner:
             why = error.message if isinstance(error, TraceUnreadable) else str(error) or "out of memory"
             self._say(f"no report was written: {why}")
             result = replace(result, report="")
-        copy.write_text(experiment.text, encoding="utf-8")
         write_run_junit(result, directory / JUNIT_FILE)
         write_result(directory, result)
         return result
@@ -172,15 +173,17 @@ class Runner:
         self, scenario: Scenario, seed: int, connecting: Coroutine[Any, Any, live.Cluster], traces: Path
     ) -> RunResult:
         async def run() -> RunResult:
-            own_trace = traces if self.reuses_cluster else None  # the start of a temporary cluster is part of its run
             return await run_live(
-                scenario, await connecting, seed=seed, say=self._say, out=traces.parent, own_trace=own_trace
+                scenario,
+                await connecting,
+                seed=seed,
+                say=self._say,
+                out=traces.parent,
+                own_trace=traces,
+                has_past=self.reuses_cluster,
             )
 
-        result = run_with_cleanup(run(), self._say)
-        if Path(result.trace) != traces:
-            copy_trace(Path(result.trace), traces)
-        return result
+        return run_with_cleanup(run(), self._say)
 
     def _run_temporary(self, scenario: Scenario, seed: int, directory: Path) -> RunResult:
         """Run on a new cluster. Its data is removed afterwards, and its logs are kept in the run directory."""
@@ -248,15 +251,6 @@ def dev_cluster(info: dict[str, Any]) -> Connect:
         return DevCluster(info)
 
     return connect
-
-
-def copy_trace(source: Path, target: Path) -> None:
-    """Copy the trace of a running cluster, without the lines that its processes are still writing."""
-    target.mkdir(exist_ok=True)
-    for file in source.glob("*.jsonl"):
-        with contextlib.suppress(FileNotFoundError):  # rotated away
-            data = file.read_bytes()
-            (target / file.name).write_bytes(data[: data.rfind(b"\n") + 1])
 
 
 def run_with_cleanup(run: Coroutine[Any, Any, Returned], say: Progress) -> Returned:

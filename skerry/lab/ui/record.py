@@ -1,6 +1,6 @@
 """Turn the trace of an experiment by hand into a run directory.
 
-Usage: ``python -m skerry.lab.ui.record TRACE DIRECTORY RUN SINCE_S``.
+Usage: ``python -m skerry.lab.ui.record TRACE DIRECTORY RUN SINCE_S UNTIL_S``.
 """
 
 from __future__ import annotations
@@ -22,15 +22,16 @@ from cluster.telemetry.trace import hybrid_floor
 from skerry.base.errors import SkerryError
 
 
-def record(source: Path, directory: Path, run: str, since_s: float) -> None:
-    """Copy the trace in `source` from the Unix time `since_s` on, check it, and write the report and the result.
+def record(source: Path, directory: Path, run: str, since_s: float, until_s: float) -> None:
+    """Copy the trace in `source` between two Unix times, check it, and write the report and the result.
 
     `run` is the ID of the load to which the plots and metrics are limited, or "" to plot the whole trace.
     """
     (directory / SCENARIO_FILE).unlink(missing_ok=True)
     copy = directory / TRACE_DIRECTORY
     cut_hlc = hybrid_floor(int(since_s * 1e9))
-    whole = Trace(advance(Checkpoint(), source, cut_hlc).events)
+    # Processes flush at different moments, so the ends of their files have effects that lack their causes.
+    whole = Trace(event for event in advance(Checkpoint(), source, cut_hlc).events if event.ms <= until_s * 1000)
     write_trace(compact(whole, cut_hlc), copy)
     trace = read_trace(copy)
     checked = check_trace(trace)
@@ -55,6 +56,6 @@ def record(source: Path, directory: Path, run: str, since_s: float) -> None:
 
 if __name__ == "__main__":
     try:
-        record(Path(sys.argv[1]), Path(sys.argv[2]), sys.argv[3], float(sys.argv[4]))
+        record(Path(sys.argv[1]), Path(sys.argv[2]), sys.argv[3], float(sys.argv[4]), float(sys.argv[5]))
     except (SkerryError, OSError) as error:
         sys.exit(str(error))

@@ -123,10 +123,10 @@ class Library:
         """Return the report of a run, or of a search's finding. Raise DashboardNotFound if there is none."""
         return _child_of(_child_of(self.directory, id), REPORT_FILE)
 
-    async def record(self, trace: Path, run: str, since_s: float) -> str:
-        """Save a trace from `since_s` on as a new run, check it and write its report. Return the run's ID."""
+    async def record(self, trace: Path, run: str, since_s: float, until_s: float) -> str:
+        """Save a trace between two Unix times as a new run, check it and write its report. Return the run's ID."""
         directory = new_run_directory(self.directory, "dashboard")
-        process = await _spawn("skerry.lab.ui.record", str(trace), str(directory), run, str(since_s))
+        process = await _spawn("skerry.lab.ui.record", str(trace), str(directory), run, str(since_s), str(until_s))
         try:
             async with asyncio.timeout(REPORT_S):
                 _, output = await process.communicate()

@@ -432,12 +432,13 @@ class Dashboard(_Pages):
         if self._recording.locked():
             raise DashboardConflict("a trace is already being collected", hint="it will appear under Runs")
         async with self._recording:
+            until_s = time.time()
             await asyncio.sleep(FLUSH_MS / 1000)  # let the processes flush their last events
             await self._cluster.collect_trace()
             run = self._load.run_covering(self._faults.history)
             starts_s = [self._load.started_s] if run else [fault.start_s for fault in self._faults.history]
             since_s = min(starts_s) - RECORDED_BEFORE_S if starts_s else 0.0
-            return {"id": await self._library.record(self._cluster.trace, run, since_s)}
+            return {"id": await self._library.record(self._cluster.trace, run, since_s, until_s)}
 
     # --- scenarios and runs -------------------------------------------------------------------
 

@@ -18,6 +18,7 @@ from chaos.trace.checkpoint import RunTrace, load_checkpoint, save_checkpoint
 from chaos.trace.events import Trace
 from chaos.trace.reader import damage, read_trace
 from chaos.view.timeline import timeline_of
+from skerry.lab.ui.record import record
 
 
 class Cluster:
@@ -57,9 +58,11 @@ class Cluster:
             self.apply(kind, **fields)
 
     @contextlib.contextmanager
-    def run(self) -> Iterator[RunTrace]:
+    def run(self, **options: bool) -> Iterator[RunTrace]:
         shutil.rmtree(self.home / "run", ignore_errors=True)
-        own = RunTrace(self.home / "cluster", load_checkpoint(self.home / "checkpoint"), {}, self.home / "run")
+        own = RunTrace(
+            self.home / "cluster", load_checkpoint(self.home / "checkpoint"), {}, self.home / "run", **options
+        )
         yield own
         save_checkpoint(self.home / "checkpoint", own.finish("own"))
         self.trace = read_trace(self.home / "run")
@@ -192,3 +195,20 @@ def test_all_files_of_a_run_end_at_the_same_moment(cluster: Cluster) -> None:
     with cluster.run():
         cluster.emit("note", text="idle")
     assert [event.text("job") for event in cluster.trace.kind("place")] == ["old", "later"]
+
+
+def test_start_of_a_temporary_cluster_belongs_to_its_run(cluster: Cluster) -> None:
+    cluster.place("first")
+    cluster.place("second")
+    with cluster.run(has_past=False):
+        cluster.emit("note", text="idle")
+    assert cluster.violated == ["capacity"]
+    assert not any(event.is_past for event in cluster.trace)
+
+
+def test_recording_by_hand_ends_when_it_was_requested(cluster: Cluster) -> None:
+    cluster.place("first")
+    requested_s = cluster.numbers.total()
+    cluster.place("later")
+    record(cluster.home / "cluster", cluster.home / "run", "", 0, requested_s)
+    assert [event.text("job") for event in read_trace(cluster.home / "run").kind("place")] == ["first"]

@@ -12,7 +12,7 @@ from chaos.history.jepsen import Op, Verdict
 from chaos.trace.operations import client_operations
 from chaos.traffic.reader import traffic_of
 from chaos.view.members import MemberTimeline, cited_operations
-from chaos.view.page import render
+from chaos.view.page import render, write_report
 from chaos.view.page_data import PageData, system_data
 from chaos.view.timeline import timeline_of
 from tests.support.traces.system_runs import LOST_MS, busy_traffic, lossy_run, packet, unix_us
@@ -98,3 +98,10 @@ def test_time_before_the_capture_is_a_gap_too():
         (9_000_000, 9_500_000, "the buffer was full"),
         (0, 1_000_000, "the capture had not started"),
     ]
+
+
+def test_only_its_owner_can_read_a_report_with_payloads(tmp_path):
+    report = tmp_path / "report.html"
+    report.touch(0o644)
+    write_report(*lossy_run([packet(1, text="AUTH secret")]), report)
+    assert report.stat().st_mode & 0o077 == 0
