@@ -42,12 +42,15 @@ class Checkpoint(Struct, frozen=True):
     cut_hlc: int = 0
 
 
+_decode = msgspec.json.Decoder(Checkpoint).decode
+
+
 def load_checkpoint(file: Path) -> Checkpoint:
     """Read a checkpoint. Return an empty one if it is missing, damaged or another user's."""
     with contextlib.suppress(OSError, msgspec.MsgspecError):
         status = file.lstat()
         if status.st_uid == os.getuid() and status.st_size <= BYTES_MAX:
-            checkpoint = msgspec.json.decode(file.read_bytes(), type=Checkpoint)
+            checkpoint = _decode(file.read_bytes())
             if checkpoint.format == FORMAT:
                 return checkpoint
     return Checkpoint()

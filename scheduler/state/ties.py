@@ -41,11 +41,11 @@ def node_of_sharers(store: StateStore, job: JobRecord) -> str:
     new = [f"{job.namespace}/{volume.name}" for volume in local]
     if not new or any(volume in store.volumes.named for volume in new):
         return ""
-    services = {row.job for row in store.volumes.named if row.job.startswith(f"{job.namespace}/")}
+    services = [row.job for row in store.volumes.named if row.job.startswith(f"{job.namespace}/")]
     # After `skerry app rm`, a service has no container volume, but may still have its copy of a mounted file.
     application = store.applications.owner(Member("job", job.namespace, job.spec.owner))
-    services |= {member.id for member in store.applications.members(application) if member.kind == "job"}
-    for other in map(store.jobs.get, sorted(services)):
+    services += [member.id for member in store.applications.members(application) if member.kind == "job"]
+    for other in map(store.jobs.get, sorted(dict.fromkeys(services))):
         if other is None or other.stopped:
             continue
         claims = claims_of(other.spec.workload, 0)
