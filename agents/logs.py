@@ -18,7 +18,7 @@ import os
 import re
 import stat
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from msgspec import Struct
@@ -90,24 +90,26 @@ def decode_cursor(text: str) -> Cursor | None:
     return Cursor(epoch, (StreamPosition(rest[0], rest[1]), StreamPosition(rest[2], rest[3])))
 
 
-def split_lines(data: bytes, *, final: bool, lines_max: int) -> tuple[list[Piece], int]:
+def split_lines(data: bytes, *, final: bool, lines_max: int, restarts: Sequence[int] = ()) -> tuple[list[Piece], int]:
     """Return the complete lines in `data` and the number of bytes they consume.
 
     Lines longer than `LINE_BYTES_MAX` are split at character boundaries. Trailing bytes without a newline count as a
-    line only if `final`, meaning that nothing more will be appended.
+    line only if `final`, meaning that nothing more will be appended. A line also ends at each offset in `restarts`,
+    where the output of a new process begins.
     """
     lines: list[Piece] = []
     at = 0
     while at < len(data) and len(lines) < lines_max:
-        end = data.find(b"\n", at, at + LINE_BYTES_MAX + 1)
-        partial = end < 0 and len(data) - at > LINE_BYTES_MAX
+        stop = min((restart for restart in restarts if at < restart <= len(data)), default=len(data))
+        end = data.find(b"\n", at, min(stop, at + LINE_BYTES_MAX + 1))
+        partial = end < 0 and stop - at > LINE_BYTES_MAX
         if end >= 0:
             piece, after = data[at:end].removesuffix(b"\r"), end + 1
         elif partial:
             after = at + _utf8_safe_length(data, at, LINE_BYTES_MAX)
             piece = data[at:after]
-        elif final:
-            piece, after = data[at:], len(data)
+        elif final or stop in restarts:
+            piece, after = data[at:stop], stop
         else:
             break
         lines.append(Piece(piece.decode("utf-8", errors="replace"), after, partial))
@@ -282,7 +284,9 @@ def _read_stream(
         cut = _partial_line_length(data)
         offset, data = offset + cut, data[cut:]
     whole = offset + len(data) >= size
-    pieces, consumed = split_lines(data, final=final and whole, lines_max=lines_max)
+    starts = run_starts(str(directory)) if data else {}
+    restarts = [offsets[STREAMS.index(stream)] - offset for offsets in starts.values()]
+    pieces, consumed = split_lines(data, final=final and whole, lines_max=lines_max, restarts=restarts)
     at_end = whole and (consumed == len(data) or (lines_max > len(pieces) and not final))
     marks = _marks(directory / stream, [offset + piece.end for piece in pieces], info.st_ctime) if pieces else []
     lines = []

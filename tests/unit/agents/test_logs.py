@@ -321,3 +321,16 @@ def test_index_is_bounded_and_lines_whose_marks_were_dropped_say_so(node, monkey
     assert node.file("stdout.times").stat().st_blocks * 512 <= 8192
     lines = node.read(lines_max=1000).lines
     assert (len(lines), lines[0].earliest, lines[-1].earliest) == (1000, 0, None)
+
+
+def test_unterminated_line_ends_at_a_restart_and_keeps_its_time(tmp_path):
+    node = Node(tmp_path)
+    node.live = (5,)
+    outputs = node.sandboxer()
+    _, crashed = node.timed_write(b"panic")
+    outputs.unwatch("default_web.0@5")
+    outputs.begin_run("default_web.0@5", 1)
+    node.timed_write(b"starting\nunfinished")
+    lines = node.read().lines
+    assert [line.text for line in lines] == ["panic", "starting"]
+    assert lines[0].t <= crashed
