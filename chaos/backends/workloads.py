@@ -530,7 +530,9 @@ class AgentWorkloads:
             await self._locate_again()
             found = self._known().get(allocation)
         if found is None or found.state != "running":
-            raise NotSent(f"{allocation} is {'unknown' if found is None else found.state}")
+            state = "unknown" if found is None else found.state
+            # A node also lists a member as starting while a fault or a backoff keeps it down.
+            raise NotSent(f"{allocation} is {'not running' if state == 'starting' else state}")
         return await self._agents[found.node].session.ws_connect("/v1/exec", params={"allocation": allocation})
 
     async def _locate_again(self) -> None:

@@ -33,7 +33,13 @@ from chaos.trace.members import (
     system_run,
     usual_holders,
 )
-from chaos.trace.operations import ClientOperation, ClientOutage, client_operations, measured_outages
+from chaos.trace.operations import (
+    ClientOutage,
+    client_operations,
+    lasting_failures,
+    measured_operations,
+    measured_outages,
+)
 from chaos.trace.writes import measured_writes
 
 ITEMS_MAX = 5
@@ -171,8 +177,11 @@ def client_outcomes(trace: Trace) -> list[TimedSentence]:
                     series.setdefault(None if _predates_faults(trace, outage) else faults, []).append(outage)
             told = [_longest_outage(trace, group, client) for group in series.values()]
             narration += sorted(told, key=lambda sentence: -sentence.lasted_ms)[:OUTAGES_MAX]
+        for function, outage in lasting_failures(trace, run).items():
+            text = f"From here on, no {function} of any client succeeded, in {duration(outage.duration_ms)} of trying."
+            narration.append(sentence_at(outage.began, text, [outage.began, outage.ended], rank=2))
         last = max((operation.ended for operation in operations), key=lambda event: event.hlc)
-        narration.append(sentence_at(last, _totals(operations), [operations[0].sent, last], rank=2))
+        narration.append(sentence_at(last, _totals(trace, run), [operations[0].sent, last], rank=2))
     return narration
 
 
@@ -228,17 +237,31 @@ def _length(outage: ClientOutage) -> str:
     return f"{'' if outage.resumed else 'at least '}{duration(outage.duration_ms)}"
 
 
-def _totals(operations: Sequence[ClientOperation]) -> str:
+def _totals(trace: Trace, run: str) -> str:
+    operations = trace.derive(client_operations)[run]
     counts = Counter(operation.outcome for operation in operations)
-    return (
+    text = (
         f"The clients ran {pluralise(len(operations), 'operation')}: {counts['ok']} succeeded, "
         f"{counts['fail']} failed, and {counts['info']} had an unknown outcome."
     )
+    measured = [operation for operation in trace.derive(measured_operations)[run][""] if not operation.is_mismatch]
+    if 0 < len(measured) < len(operations):
+        succeeded = sum(operation.outcome == "ok" for operation in measured)
+        has_mismatch = any(operation.is_mismatch for operation in operations)
+        exception = ", not counting any cas that found another value" if has_mismatch else ""
+        text += f" Under load, {succeeded} of {len(measured)} succeeded{exception}."
+    return text
+
+
+def describe_lasting_failures(trace: Trace, run: str) -> str:
+    """Name the functions that never worked again, each with how long it was tried. Return "" if there are none."""
+    told = [f"{function} ({_length(outage)})" for function, outage in lasting_failures(trace, run).items()]
+    return f"Never worked again: {join_some(told, ITEMS_MAX, ', ')}." if told else ""
 
 
 def describe_clients(trace: Trace, run: str) -> str:
     """Sum up the operations and outages of a run's clients. Return "" if it had none."""
-    if not (operations := trace.derive(client_operations).get(run)):
+    if run not in trace.derive(client_operations):
         return ""
     longest, never, late = {}, [], []
     for client, found in trace.derive(measured_outages)[run].items():
@@ -254,5 +277,8 @@ def describe_clients(trace: Trace, run: str) -> str:
     told = [f"{length} {f'in {client}' if client else 'for all clients'}" for client, length in longest.items()]
     parts = [f"No write ever succeeded {join_some(never, ITEMS_MAX, ' or ')}."] if never else []
     parts += [f"From the start, no write succeeded {join_some(late, ITEMS_MAX, ', ')}."] if late else []
-    parts += [f"Longest {'other ' if parts else ''}outage: {join_some(told, ITEMS_MAX, ', ')}."] if told else []
-    return f"{_totals(operations)} {' '.join(parts) or 'No client had an outage.'}"
+    if told:
+        parts.append(f"Longest {'other ' if parts else ''}write outage under load: {join_some(told, ITEMS_MAX, ', ')}.")
+    if lasting := describe_lasting_failures(trace, run):
+        parts.append(lasting)
+    return f"{_totals(trace, run)} {' '.join(parts) or 'No client had an outage.'}"

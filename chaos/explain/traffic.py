@@ -24,6 +24,7 @@ from skerry.base.effects import Pair
 
 SILENT_TOGETHER_US = 2_000_000
 RESUMED_TOGETHER_US = 500_000
+LATE_REFUSAL_US = 100_000
 SENTENCES_MAX = 20
 """The most sentences about silences, and the most about connections."""
 
@@ -44,7 +45,7 @@ def traffic_story(trace: Trace, run: str) -> list[TimedSentence]:
     faults = [fault for fault in trace.derive(described_faults) if fault.began.text("id").startswith(f"{run}-")]
     narration = _gaps(links.traffic, since_us, until_us)
     narration += _limited([_silence(trace, run, group) for group in groups], "silent links")
-    narration += _limited(_connections(failures, faults), "refused or reset connections")
+    narration += _limited(_connections(failures, faults, _late_refusals(links.traffic)), "refused or reset connections")
     for fault in faults:
         narration += _after_heal(trace, links, fault, min(until_us, links.traffic.info.until_us))
     return narration
@@ -115,11 +116,30 @@ def _had_target_exited(trace: Trace, run: str, silence: Silence) -> bool:
     return False
 
 
-def _connections(failures: Sequence[Packet], faults: Sequence[DescribedFault]) -> list[TimedSentence]:
+def _late_refusals(traffic: Traffic) -> dict[Packet, int]:
+    """Return the refusals that the network sent late, each with the time of the attempt to connect.
+
+    The kernel looks for a dead member's address for seconds, so its refusal can come after the heal.
+    """
+    attempts_us: dict[tuple[str, int], int] = {}
+    late = {}
+    for packet in traffic.packets:
+        if packet.kind == "open":
+            attempts_us[packet.source, packet.source_port] = packet.sent_us
+        elif packet.kind == "refuse" and packet.is_forged and packet.protocol == "tcp":
+            attempt_us = attempts_us.get((packet.target, packet.target_port), packet.sent_us)
+            if packet.sent_us - attempt_us >= LATE_REFUSAL_US:
+                late[packet] = attempt_us
+    return late
+
+
+def _connections(
+    failures: Sequence[Packet], faults: Sequence[DescribedFault], attempts_us: dict[Packet, int]
+) -> list[TimedSentence]:
     """Tell each member's refusals and resets, once between one fault and the next."""
     groups: dict[tuple[int, str, str], dict[tuple[str, int, int], Packet]] = {}
     for packet in failures:
-        period = sum(fault.began.t * 1e6 <= packet.sent_us for fault in faults)
+        period = sum(fault.began.t * 1e6 <= attempts_us.get(packet, packet.sent_us) for fault in faults)
         subject = "The network" if packet.is_forged or not packet.source else packet.source
         # A closed socket answers every packet with another reset.
         connection = packet.target, packet.source_port, packet.target_port
@@ -138,7 +158,9 @@ def _connections(failures: Sequence[Packet], faults: Sequence[DescribedFault]) -
             text = f"{subject} reset {count} of {peers}"
         if length_ms := (packets[-1].sent_us - packets[0].sent_us) // 1000:
             text += f" within {duration(length_ms)}"
-        narration.append(_at(packets[0].sent_us, f"{text}."))
+        if waits_us := [packet.sent_us - attempts_us[packet] for packet in packets if packet in attempts_us]:
+            text += f". The attempts began here, and were refused up to {duration(max(waits_us) / 1000)} later"
+        narration.append(_at(min(attempts_us.get(packet, packet.sent_us) for packet in packets), f"{text}."))
     return narration
 
 

@@ -14,7 +14,11 @@ import math
 from collections import Counter
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from chaos.explain.sentence import pluralise
+from chaos.history.jepsen import pair_calls
+from chaos.history.wording import operation_rows
 from chaos.system.clients import CATCHING_UP_S, DEFECTS_MAX, READ_ATTEMPTS, ClientPool, Process
 from chaos.system.waiting import Obstacle, Wait
 from chaos.trace.members import member_name
@@ -25,6 +29,7 @@ PAUSE_S_MIN: Final = 0.1
 PAUSE_S_MAX: Final = 2.0
 VALUES_PER_S_MAX: Final = 20_000
 """Limits how fast repeated reads of a large set make the history grow."""
+WRITES_SHOWN: Final = 5
 AGREEMENTS: Final = 3
 AGREEMENTS_IF_UNSTEADY: Final = 20
 """How many rounds in a row must agree on a set or log: normally, and once a client's result has shrunk.
@@ -89,7 +94,22 @@ class FinalReads:
                 f"the members agree with each other; for the missing writes, see {self._model.claim}",
             )
         claim = self._wait.claim(CONVERGED, f"after {deadline.elapsed_s:.0f} s, {obstacle.text}", is_met=False)
+        claim = replace(claim, evidence=self._disputed_writes())
         return claim.excused("" if is_last else "a client does not work")
+
+    def _disputed_writes(self) -> tuple[str, ...]:
+        """Describe the first writes whose values only some of the members returned."""
+        disputed: dict[str, set[Any]] = {}
+        for key, results in self._compared.items():
+            values = [set(result) if isinstance(result, list) else {result} for result in results.values()]
+            disputed[key] = set.union(*values) - set.intersection(*values) if values else set()
+        writes = []
+        for call in pair_calls(self._pool.history):
+            written = call.value[1] if call.f == "cas" else call.value
+            if call.f in self._model.writes and written in disputed.get(call.invocation.key, ()):
+                writes.append(call)
+        ops = [op for call in writes[:WRITES_SHOWN] for op in (call.invocation, call.completion) if op is not None]
+        return tuple(" | ".join(row) for row in operation_rows(ops))
 
     def _shows_last_write(self) -> bool:
         last = next(op for op in reversed(self._pool.history) if op.type == "ok" and op.f in self._model.writes)

@@ -120,6 +120,27 @@ def measured_outages(trace: Trace) -> dict[str, dict[str, list[ClientOutage]]]:
     return by_run
 
 
+def lasting_failures(trace: Trace, run: str) -> dict[str, ClientOutage]:
+    """Return the functions, such as `read`, that stopped working for good. Unlike outages, these outlast the load."""
+    stopped = load_note(trace, run, LOAD_STOPPED)
+    by_function: dict[str, list[ClientOperation]] = {}
+    for operation in trace.derive(client_operations).get(run, []):
+        if not operation.is_mismatch:
+            by_function.setdefault(operation.sent.text("f"), []).append(operation)
+    lasting = {}
+    for function, operations in by_function.items():
+        success = next((operation for operation in reversed(operations) if operation.outcome == "ok"), None)
+        if success is None or stopped is None:
+            continue
+        failed = [operation for operation in operations if operation.sent.hlc > success.sent.hlc]
+        # A standby may refuse forever, so the client that worked last must have failed too.
+        if any(operation.client == success.client and operation.sent.hlc > stopped.hlc for operation in failed):
+            outage = ClientOutage(failed[0].sent, failed[-1].ended, None)
+            if outage.duration_ms >= OUTAGE_MIN_MS:
+                lasting[function] = outage
+    return lasting
+
+
 def _stall_ms(trace: Trace, run: str, operations: Sequence[ClientOperation]) -> int:
     """Return the wait after which an operation has stalled, judged by the successful writes that met no fault."""
     faults = [fault for fault in trace.derive(fault_intervals) if fault.fault.text("id").startswith(f"{run}-")]

@@ -82,8 +82,9 @@ class MemberExits:
             evidence = filter(None, [self.interference()])
             return Claim(NO_CRASH, "safety", "held", "no member exited by itself", tuple(evidence))
         first, *others = crashes
+        logged = [line for line in self._lines_before(first) if line.strip()]
         lines = (
-            *(f"log: {line[:LOG_LINE_LENGTH_MAX]}" for line in self._lines_before(first)[-LOG_LINES:]),
+            *(f"log: {line[:LOG_LINE_LENGTH_MAX]}" for line in logged[-LOG_LINES:]),
             *map(self._describe, others[:EXITS_SHOWN]),
             f'Exits by design are allowed by waive = ["{NO_CRASH}"] in [expect].',
         )

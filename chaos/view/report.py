@@ -19,6 +19,7 @@ from chaos.checkers import CHECKERS, Finding
 from chaos.explain.faults import by_failed_direction, failed_direction
 from chaos.explain.headlines import headlines
 from chaos.explain.sentence import duration, pluralise, wall_time
+from chaos.explain.system import describe_lasting_failures
 from chaos.history.wording import COLUMNS, operation_rows
 from chaos.scenario.results import RunResult
 from chaos.scenario.schema import MINIMUMS
@@ -44,7 +45,7 @@ PERIOD_MIN_S = 0.1
 _OUTCOMES = {False: "violated", True: "held", None: "not checked"}
 _TILES = (
     ("client_availability_pct", "Operations that succeeded under load"),
-    ("client_unavailable_ms", "Longest outage of all clients"),
+    ("client_unavailable_ms", "Longest full write outage under load"),
     ("client_recovery_ms", "First write after heal"),
     ("http_failed", "HTTP failures"),
     ("http_p99_ms", "HTTP p99"),
@@ -166,7 +167,7 @@ class Report:
             history_rows=operation_rows(result.history.operations) if result and result.history else (),
             violations=[self._violation(finding, event) for finding, event in self._violations],
             reasons=self._other_reasons(),
-            tiles=_tiles(metrics, result) if result else (),
+            tiles=_tiles(metrics, result, describe_lasting_failures(self._trace, self._run)) if result else (),
             headlines=headlines(
                 self._trace, self._findings, since_s=since_s, run=self._run, history=result.history if result else None
             ),
@@ -455,7 +456,7 @@ class Report:
         return metrics
 
 
-def _tiles(metrics: dict[str, _Metric], result: RunResult) -> list[tuple[str, _Metric, str]]:
+def _tiles(metrics: dict[str, _Metric], result: RunResult, lasting_failures: str) -> list[tuple[str, _Metric, str]]:
     """Return the main metrics, each with its label and a remark, which may be empty."""
     hidden = ("write_p50_ms", "write_p99_ms") if result.metrics.get("http_requests") else ()  # keep to one row
     remarks = {"recovery_ms": "until everything caught up"}
@@ -465,6 +466,8 @@ def _tiles(metrics: dict[str, _Metric], result: RunResult) -> list[tuple[str, _M
         worst = max(by_side, key=lambda key: by_side[key], default="")
         if worst and by_side[worst] > (result.metrics.get(name) or 0):
             remarks[name] = f"via {worst.partition('.')[2]}: {metrics[worst].value}"
+    if lasting_failures:
+        remarks["client_unavailable_ms"] = lasting_failures
     return [
         (label, metrics[name], remarks.get(name, ""))
         for name, label in _TILES

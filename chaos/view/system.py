@@ -122,7 +122,8 @@ class SystemReport:
         rows += [("all clients", outages)] if outages else []
         legend = [*colours.items(), *((name, colour) for name, colour, _ in OUTCOMES.values() if clients)]
         legend += [("violation", "bad")] if self._cited else []
-        note = "Roles are probed about once per second. Point at an operation or a log line to read it."
+        note = "Roles are probed about once per second. " if self._roles else ""
+        note += "Point at an operation or a log line to read it."
         note += " A red operation outside the plot is drawn at its edge." if self._cited else ""
         if len(names) > LANES_MAX:
             note += f" Only the first {LANES_MAX} of {len(names)} allocations are shown."

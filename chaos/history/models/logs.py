@@ -65,7 +65,7 @@ class LogModel(SetModel):
         counts |= {"checked": len(log.before), "lost": lost.counts["lost"], "duplicates": log.duplicates}
         counts["unread"] = sum(append.outcome == "ok" and append.value not in log.first_reader for append in appends)
         if problem := log.duplicate or log.disagreement:
-            streams = _by_credibility(calls)
+            streams = _by_credibility(calls, by_entry)
             return KeyVerdict(False, counts, *problem, affected=[*_Log(by_entry, streams).affected, *lost.affected])
         if problem := log.order_problem():
             return KeyVerdict(False, counts, *problem, affected=[*log.affected, *lost.affected])
@@ -88,10 +88,11 @@ def _streams(calls: Sequence[Call]) -> Iterator[Stream]:
     yield from polled.values()
 
 
-def _by_credibility(calls: Sequence[Call]) -> list[Stream]:
+def _by_credibility(calls: Sequence[Call], appends: dict[Hashable, Call]) -> list[Stream]:
     """Order the streams so that, of two that disagree, the later one is to blame.
 
-    Final reads come first. A reader that skipped an entry has fewer, and one that reordered them has less support.
+    A stream that contradicts real time comes last, even if all final reads agree with it. Otherwise final reads come
+    first. A reader that skipped an entry has fewer, and one that reordered them has less support.
     """
     streams = list(filter(None, _streams(calls)))
     finals = set(final_reads(calls))
@@ -100,9 +101,18 @@ def _by_credibility(calls: Sequence[Call]) -> list[Stream]:
     def credibility(stream: Stream) -> tuple[float, ...]:
         entries = tuple(entry for entry, _ in stream)
         _, reader = stream[-1]
-        return reader in finals, reader.f == "read", len(set(entries)), support[entries], reader.end
+        is_ordered = _respects_real_time([appends[entry] for entry in dict.fromkeys(entries) if entry in appends])
+        return is_ordered, reader in finals, reader.f == "read", len(set(entries)), support[entries], reader.end
 
     return sorted(streams, key=credibility, reverse=True)
+
+
+def _respects_real_time(appends: Sequence[Call]) -> bool:
+    """Return whether no append was acknowledged before one that precedes it began."""
+    latest_starts = accumulate((append.start for append in appends), max)
+    return all(
+        append.outcome != "ok" or append.end > start for append, start in zip(appends, latest_starts, strict=True)
+    )
 
 
 def _received(reader: Call, previous: Hashable, entry: Hashable) -> str:

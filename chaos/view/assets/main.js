@@ -243,6 +243,14 @@ function present(runs, run, before) {
     dataset.theme = dark ? 'light' : 'dark';
   }
 
+  /** A system's operation is one hit, at its invocation. It matches as displayed, or by the fields of either event. */
+  function isHit(e, wanted) {
+    const b = run.system ? run.operationOf.get(e) : undefined;
+    if (b === undefined) return run.text(e).includes(wanted);
+    if (e !== operations.first[b]) return false;
+    return [describeEvent(run, e).toLowerCase(), run.text(e), run.text(operations.last[b])].some((text) => text.includes(wanted));
+  }
+
   function find(query) {
     state.query = query.trim();
     state.hit = -1;
@@ -253,7 +261,7 @@ function present(runs, run, before) {
       if (exact >= 0) { state.hits = [exact]; panel.found(state.query, state.hits); pick(exact, true); return; }
       const wanted = state.query.toLowerCase();
       state.hits = [];
-      for (let e = 0; e < run.count; e++) if (run.text(e).includes(wanted)) state.hits.push(e);
+      for (let e = 0; e < run.count; e++) if (isHit(e, wanted)) state.hits.push(e);
       if (traffic?.hasPayloads) state.packetHits = traffic.find(state.query);
     }
     panel.found(state.query, state.hits || [], state.packetHits);

@@ -144,7 +144,7 @@ async def test_kill_holds_the_allocation_back_until_the_heal(cluster: IsolatedCl
         await workloads.hold("f1", [FIRST], NodeEffect(killed=True))
         await in_state(workloads, FIRST, "starting")
         await asyncio.sleep(0.5)
-        with pytest.raises(NotSent, match="starting"):
+        with pytest.raises(NotSent, match="not running"):
             await workloads.run(FIRST, ["true"])
         evidence = await workloads.heal("f1")
         assert (evidence.touched, evidence.lapsed) == ({FIRST: 3}, ())

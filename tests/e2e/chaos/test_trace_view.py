@@ -456,3 +456,11 @@ async def test_links_zoom_into_packets_and_the_page_says_where_it_has_only_count
     await _click_target(page, "db.1 → db.2")
     assert await page.evaluate("skerry.figures.arrows") > 0
     assert "counts only" not in await page.inner_text("#status")
+
+
+async def test_search_finds_an_operation_once_and_as_it_is_displayed(page, written):
+    await load(page, written(*lossy_run([])))
+    for query in ("add 2100", "value=2100"):
+        await page.fill("#find", query)
+        await page.keyboard.press("Enter")
+        assert f"1 event with “{query}”" in await page.text_content("#pane-found")

@@ -1000,3 +1000,15 @@ def test_check_does_not_take_a_fault_for_an_unknown_outcome(run, tmp_path):
     result = run(Cluster(), REGISTER, KILL)
     command = 'grep -q invoke "$HISTORY" && ! grep nemesis "$HISTORY"'
     assert asyncio.run(check_command.apply_check(result, command, tmp_path, tmp_path)).verdict == "pass"
+
+
+def test_divergence_shows_who_wrote_the_missing_elements(run):
+    evidence = claim_of(run(after_heal("all", EMPTY, IDS[1:]), SET, KILL), "converged").evidence
+    assert evidence
+    assert all(" s | db." in line and " | add " in line for line in evidence)
+
+
+def test_crash_evidence_omits_blank_lines(run):
+    cluster = exiting(reason="exited", code=3)
+    cluster.log.append({"stream": "stdout", "text": "", "t": 1.0})
+    assert claim_of(run(cluster, SET, KILL), "no-crash").evidence[:-1] == ("log: hello",)

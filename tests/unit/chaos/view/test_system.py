@@ -233,7 +233,7 @@ def test_story_report_and_timeline_count_from_the_start_of_the_scenario():
     [
         (("fail", "fail", "fail"), "No write in db.1 ever succeeded.", "No write ever succeeded in db.1."),
         (("fail", "fail", "ok"), "No write in db.1 succeeded in the first", "From the start, no write succeeded"),
-        (("ok", "fail", "fail"), "In effect: the pause", "Longest outage: at least"),
+        (("ok", "fail", "fail"), "In effect: the pause", "Longest write outage under load: at least"),
     ],
 )
 def test_fault_is_not_blamed_for_writes_that_failed_from_the_start(outcomes, told, summed_up):
@@ -441,3 +441,30 @@ def test_fault_of_a_concurrent_run_is_not_told_as_hitting_a_member(monkeypatch):
     assert "kill fault on other/db.0 ended" in story(made)
     assert "db.0 stopped hearing" in story(made)
     assert "kill db.0" not in report(made.trace())
+
+
+@pytest.mark.parametrize(("client", "last", "is_lasting"), [(0, "fail", True), (0, "ok", False), (1, "fail", False)])
+def test_reads_that_never_work_again_are_told_beyond_the_load(client, last, is_lasting):
+    made = system()
+    write(made, 100, 5, 0, f="read")
+    write(made, 1000, 5, client, "fail", f="read")
+    made.at(2000, "client", "note", text=LOAD_STOPPED, run="r")
+    write(made, 31_000, 5, client, last, f="read")
+    assert ("1.000 s  From here on, no read of any client succeeded" in story(made)) == is_lasting
+    assert "Under load, 1 of 2 succeeded." in story(made)
+    result = replace(RunResult("demo", "fail", (), (), {}, {}, "", run="r"), metrics={"client_unavailable_ms": 0})
+    page = Report(made.line(), result, ()).html("demo")
+    assert ("<small>Never worked again: read (at least 30.0 s)" in page) == is_lasting
+
+
+def test_late_refusal_is_told_at_the_attempt_to_connect(monkeypatch):
+    attempt = replace(packet(1100, None, "open"), source="db.0", target="db.1", source_port=4100, target_port=80)
+    made = isolated_leader(monkeypatch, [attempt, packet(4100, 4100, "refuse", is_forged=True)])
+    assert re.search(r"1\.100 s  The network refused .* up to 3\.0 s later", story(made))
+
+
+def test_probing_is_mentioned_only_with_roles():
+    made = Made().replicas(1)
+    member(made, 10, 0)
+    assert "Roles are probed" not in report(made.trace())
+    assert "Roles are probed" in report(system().trace())
