@@ -25,7 +25,7 @@ _WRITE_OUTCOMES = {"ok": "acknowledged", "fail": "reported as failed"}
 
 def affected_operations(trace: Trace, run: str, history: Verdict | None) -> list[TimedSentence]:
     """Tell the affected operations in order, grouped by member, function, outcome, role and active faults."""
-    if history is None or history.ok is not False:
+    if history is None or not history.affected:
         return []
     groups: dict[tuple[object, ...], list[ClientOperation]] = {}
     for operation in sorted(numbered_operations(trace, run, history.affected), key=lambda each: _moment(each).hlc):
@@ -51,7 +51,7 @@ def affected_operations(trace: Trace, run: str, history: Verdict | None) -> list
 
 def describe_violation(trace: Trace, run: str, history: Verdict | None) -> str:
     """Say where the affected operations ran, and which faults preceded the first. Return "" if there are none."""
-    if history is None or history.ok is not False:
+    if history is None or not history.affected:
         return ""
     if not (operations := numbered_operations(trace, run, history.affected)):
         return ""

@@ -50,7 +50,8 @@ class Verdict(Struct, frozen=True):
         operations: The invocations and completions of the few operations that show a violation.
         counts: Operations by outcome, and the model's own figures, such as `lost`.
         affected: Every operation that the violation affects, on any key, such as each lost write and each read that
-            returned one. An operation is identified by the number of invocations before its own.
+            returned one. An operation is identified by the number of invocations before its own. A run adds the
+            writes on which the members did not converge, even if the model holds.
     """
 
     ok: bool | None

@@ -17,7 +17,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from chaos.explain.sentence import pluralise
-from chaos.history.jepsen import pair_calls
+from chaos.history.jepsen import Call, pair_calls
 from chaos.history.wording import operation_rows
 from chaos.system.clients import CATCHING_UP_S, DEFECTS_MAX, READ_ATTEMPTS, ClientPool, Process
 from chaos.system.waiting import Obstacle, Wait
@@ -43,10 +43,12 @@ class FinalReads:
 
     Attributes:
         why_not_final: Why a write that the last reads lack may still exist, or "".
+        affected: The writes that did not reach every member or poller, numbered as in `Verdict.affected`.
     """
 
     def __init__(self, pool: ClientPool, wait: Wait) -> None:
         self.why_not_final = ""
+        self.affected: tuple[int, ...] = ()
         self._pool = pool
         self._model = pool.model
         self._wait = wait
@@ -94,22 +96,26 @@ class FinalReads:
                 f"the members agree with each other; for the missing writes, see {self._model.claim}",
             )
         claim = self._wait.claim(CONVERGED, f"after {deadline.elapsed_s:.0f} s, {obstacle.text}", is_met=False)
-        claim = replace(claim, evidence=self._disputed_writes())
+        writes = self._disputed_writes()
+        self.affected = tuple(writes)
+        shown = list(writes.values())[:WRITES_SHOWN]
+        ops = [op for call in shown for op in (call.invocation, call.completion) if op is not None]
+        claim = replace(claim, evidence=tuple(" | ".join(row) for row in operation_rows(ops)))
         return claim.excused("" if is_last else "a client does not work")
 
-    def _disputed_writes(self) -> tuple[str, ...]:
-        """Describe the first writes whose values only some of the members returned."""
+    def _disputed_writes(self) -> dict[int, Call]:
+        """Return the writes whose values only some of the members and pollers returned, by their numbers."""
+        received = [poller.received for poller in self._pool.pollers if poller.received]
         disputed: dict[str, set[Any]] = {}
         for key, results in self._compared.items():
             values = [set(result) if isinstance(result, list) else {result} for result in results.values()]
-            disputed[key] = set.union(*values) - set.intersection(*values) if values else set()
-        writes = []
-        for call in pair_calls(self._pool.history):
+            disputed[key] = set.union(*values) - set.intersection(*values, *received) if values else set()
+        writes = {}
+        for number, call in enumerate(pair_calls(self._pool.history)):
             written = call.value[1] if call.f == "cas" else call.value
             if call.f in self._model.writes and written in disputed.get(call.invocation.key, ()):
-                writes.append(call)
-        ops = [op for call in writes[:WRITES_SHOWN] for op in (call.invocation, call.completion) if op is not None]
-        return tuple(" | ".join(row) for row in operation_rows(ops))
+                writes[number] = call
+        return writes
 
     def _shows_last_write(self) -> bool:
         last = next(op for op in reversed(self._pool.history) if op.type == "ok" and op.f in self._model.writes)

@@ -96,6 +96,7 @@ class SystemExperiment:
         self._claims: list[Claim] = []
         self._faults: list[Op] = []
         self._why_reads_not_final = "the final reads did not take place"
+        self._disputed_writes: tuple[int, ...] = ()
         self._deployment = Deployment(system, bundle, backend.api, backend.workloads, run)
         self._traffic = TrafficRecorder(backend.workloads, run, has_payloads=system.capture == "payloads")
         self._per_rng = Random(f"per:{scenario.seed}")  # noqa: S311
@@ -308,6 +309,7 @@ class SystemExperiment:
         async with self._deployment.pausing(wait.deadline):
             claim = await reads.repeat()
         self._why_reads_not_final = reads.why_not_final
+        self._disputed_writes = reads.affected
         return claim
 
     def _fault_times_s(self) -> list[float]:
@@ -369,7 +371,9 @@ class SystemExperiment:
         if history.anomaly == "loss":
             claim = claim.excused(self._why_reads_not_final or unhealed)
         if claim.status == "undecided":
-            history = replace(history, ok=None, summary=claim.summary)
+            history = replace(history, ok=None, summary=claim.summary, affected=())
+        if any(other.name == CONVERGED and other.status == "violated" for other in claims):
+            history = replace(history, affected=tuple(sorted({*history.affected, *self._disputed_writes})))
         return history, [claim, *claims]
 
     def export_traffic(self, directory: Path) -> list[str]:

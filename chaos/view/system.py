@@ -79,7 +79,7 @@ class SystemReport:
             {role for events in self.members.values() for event in events for role in member_roles(event)}
         )
         self.rarest_role = min(self._roles, key=lambda role: (role not in usual, usual[role]), default="")
-        self._affected = numbered_operations(trace, run, verdict.affected if verdict and verdict.ok is False else ())
+        self._affected = numbered_operations(trace, run, verdict.affected if verdict else ())
         self._restarts = trace.derive(member_restarts)
         self._logs: dict[str, list[tuple[float, str]]] = {}
         for event in trace.kind("output"):

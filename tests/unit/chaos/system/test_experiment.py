@@ -1003,8 +1003,9 @@ def test_check_does_not_take_a_fault_for_an_unknown_outcome(run, tmp_path):
 
 
 def test_divergence_shows_who_wrote_the_missing_elements(run):
-    evidence = claim_of(run(after_heal("all", EMPTY, IDS[1:]), SET, KILL), "converged").evidence
-    assert evidence
+    result = run(after_heal("all", EMPTY, IDS[1:]), SET, KILL)
+    evidence = claim_of(result, "converged").evidence
+    assert 0 < len(evidence) < len(result.history.affected)
     assert all(" s | db." in line and " | add " in line for line in evidence)
 
 
