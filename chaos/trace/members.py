@@ -23,6 +23,7 @@ OBSERVATION_ENDED = "the observation of the system has ended"
 """The text of the note after which the harness removes the system."""
 MEMBERS_MAX = 64
 """The most allocations whose links are worked out. The work grows with the square of their number."""
+_DOWN = ("exited", "killed", "stopped")
 
 
 def member_name(allocation: str) -> str:
@@ -75,7 +76,7 @@ def state_changes(trace: Trace) -> dict[tuple[str, str], list[Event]]:
         for event in sorted([*polled, *by_allocation.get(allocation, ())], key=lambda event: event.hlc):
             is_same_attempt = bool(kept) and kept[-1].number("attempt") == event.number("attempt")
             follows_exit = is_same_attempt and kept[-1].k == "run" and kept[-1].text("do") == "exit"
-            repeats_exit = follows_exit and event.k == "member" and event.text("state") == "exited"
+            repeats_exit = follows_exit and event.k == "member" and member_state(trace, event) in _DOWN
             if (event.k == "member" or is_same_attempt) and not repeats_exit:
                 kept.append(event)
     return changes

@@ -347,6 +347,14 @@ def test_skerrys_story_is_background_unless_a_fault_hits_skerry(target, has_back
     assert any(sentence.is_background for sentence in explain_trace(made.trace(), "r")) == has_background
 
 
+def test_one_kill_is_one_bar():
+    made = system()
+    fault(made, "kill", "r/db.1", KILLED, {})
+    made.at(1100, "a1", "run", do="exit", exit={"reason": "killed", "signal": 9}, allocation="r/db.1", attempt=1)
+    member(made, 1500, 1, state="starting")
+    assert report(made.trace()).count("<title>killed</title>") == 1
+
+
 def test_killed_member_is_not_shown_as_starting():
     made = system()
     fault(made, "kill", "r/db.1", KILLED, {})
