@@ -70,13 +70,15 @@ def state_changes(trace: Trace) -> dict[tuple[str, str], list[Event]]:
     for event in trace.kind("run"):
         if event.text("do") in ("start", "exit"):
             by_allocation.setdefault(event.text("allocation"), []).append(event)
+    exits = {event for event in trace.kind("run") if event.text("do") == "exit"}
     changes: dict[tuple[str, str], list[Event]] = {}
     for (run, allocation), polled in trace.derive(member_histories).items():
         kept = changes[run, allocation] = []
         for event in sorted([*polled, *by_allocation.get(allocation, ())], key=lambda event: event.hlc):
             is_same_attempt = bool(kept) and kept[-1].number("attempt") == event.number("attempt")
-            follows_exit = is_same_attempt and kept[-1].k == "run" and kept[-1].text("do") == "exit"
-            repeats_exit = follows_exit and event.k == "member" and member_state(trace, event) in _DOWN
+            follows_exit = is_same_attempt and kept[-1] in exits
+            is_still_down = follows_exit and member_state(trace, event) in _DOWN
+            repeats_exit = is_still_down and event.k == "member"
             if (event.k == "member" or is_same_attempt) and not repeats_exit:
                 kept.append(event)
     return changes
