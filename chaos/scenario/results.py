@@ -155,13 +155,16 @@ def write_result(directory: Path, result: RunResult) -> None:
     partial.replace(directory / RESULT_FILE)
 
 
-def publish_results(files: Iterable[Path], runs: Path, label: str) -> None:
+def publish_results(files: Iterable[Path], runs: Path, label: str, *, is_private_volume: bool = False) -> None:
     """Copy the files that exist to a new directory under a dashboard's `runs`. Raise OSError or RunDirectoryError."""
     copy = new_run_directory(runs, label)
-    # The dashboard of the Compose cluster is another user. The cluster's directory or volume keeps others out.
     copy.chmod(0o755)
     for file in filter(Path.exists, files):
-        shutil.copyfile(file, copy / file.name).chmod(0o644)
+        target = copy / file.name
+        target.touch(file.stat().st_mode & 0o666)  # files with payloads are private
+        shutil.copyfile(file, target)
+        if is_private_volume:  # the dashboard of the Compose cluster is another user, and the volume keeps others out
+            target.chmod(0o644)
 
 
 def read_result(directory: Path) -> RunResult | None:

@@ -269,7 +269,7 @@ class _Matcher:
                 target, port = receiver.member, receiver.source[1]
                 received_us = max(received_us, message.sent_us)
             else:
-                # A connection has one peer for life, but a service may choose anew for a datagram.
+                # A connection has one peer for life, but a service may choose again for a datagram.
                 peer = receiver or (flow.peer if flow.protocol == "tcp" else None)
                 target, port = self._remote_end(flow, peer, message.sent_us)
             if target == flow.member:

@@ -229,14 +229,16 @@ class ExperimentOptions(msgspec.Struct, frozen=True):
     def show_in_dashboard(self, directory: Path, label: str) -> None:
         """Copy a report to the running cluster's dashboard, unless that lists `directory` already."""
         if self.address is None and read_cluster_info(self.home):
-            runs = self.home / RUNS
+            runs, is_volume = self.home / RUNS, False
         elif os.environ.get(DASHBOARD_RUNS_VARIABLE):
-            runs = Path(os.environ[DASHBOARD_RUNS_VARIABLE])
+            runs, is_volume = Path(os.environ[DASHBOARD_RUNS_VARIABLE]), True
         else:
             return
         if directory.parent.resolve() != runs.resolve():
             try:
-                publish_results((directory / name for name in DASHBOARD_FILES), runs, label)
+                publish_results(
+                    (directory / name for name in DASHBOARD_FILES), runs, label, is_private_volume=is_volume
+                )
             except (OSError, RunDirectoryError) as error:  # the verdict is worth more than the copy
                 progress(f"warning: the dashboard will not list this run: {error}")
 

@@ -202,11 +202,13 @@ class SearchDirectory:
     def _publish_report(self, number: int) -> None:
         (self._directory / REPORT_FILE).unlink(missing_ok=True)
         with contextlib.suppress(FileNotFoundError):  # the run could not write one, and said so
-            _replace_file(self._directory / REPORT_FILE, (self._run_directory(number) / REPORT_FILE).read_bytes())
+            report = self._run_directory(number) / REPORT_FILE
+            _replace_file(self._directory / REPORT_FILE, report.read_bytes(), report.stat().st_mode & 0o666)
 
 
-def _replace_file(file: Path, data: bytes) -> None:
+def _replace_file(file: Path, data: bytes, mode: int = 0o666) -> None:
     partial = file.with_name(f"{file.name}.new")
+    partial.touch(mode)
     partial.write_bytes(data)
     partial.replace(file)
 
