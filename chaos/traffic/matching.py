@@ -68,9 +68,9 @@ class _Matcher:
         self.now_us = 0
         self.unpaired_us: dict[tuple[str, str], list[int]] = {}
         self._parts_us: dict[tuple[str, str], list[int]] = {}
-        """Like `unpaired_us`, but only the datagrams that nobody was seen to send. The target "" has all targets."""
+        """The times of datagrams whose sending was not captured, keyed as `unpaired_us`. The target "" means any."""
         self._socket_parts_us: dict[Flow, list[int]] = {}
-        """The same, by receiving socket."""
+        """The times of datagrams whose sending was not captured, by receiving socket."""
         self._slowed_starts_us = sorted(since_us for since_us, _ in slowed_us)
         self._slowed_ends_us = sorted(until_us for _, until_us in slowed_us)
         self._info = info

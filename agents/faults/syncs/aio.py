@@ -15,7 +15,7 @@ from agents.sandboxer.linux import seccomp
 REQUESTS_MAX: Final = 1024
 """How many requests of one submission are examined."""
 _REQUEST: Final = struct.Struct("=12xIH2xIQ32x")
-"""Of `struct iocb`: the RWF flags, the operation, the descriptor and the buffer."""
+"""The fields of `struct iocb` that matter: the RWF flags, the operation, the descriptor and the buffer."""
 _EVENT: Final = struct.Struct("=16xq8x")
 _POINTER: Final = struct.Struct("=Q")
 _PWRITE, _FSYNC, _FDSYNC, _POLL, _PWRITEV = 1, 2, 3, 5, 8

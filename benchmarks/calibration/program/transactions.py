@@ -2,20 +2,12 @@
 
 import json
 
-from .store import PRIMARY, Message, Session, fail, info, ok
-from .witness import Witness
+from .services import Service
+from .store import Message, fail, ok
 
 
-class Transactions(Witness):
+class Transactions(Service):
     """The primary runs one transaction at a time, and aborts one in five."""
-
-    def respond(self, request: Message, session: Session) -> Message:
-        if self.index == PRIMARY or self.is_cut_off:
-            return super().respond(request, session)
-        try:
-            return self.call(PRIMARY, request)
-        except OSError as error:
-            return info(str(error))
 
     def execute(self, request: Message) -> Message:
         if request["f"] != "txn":

@@ -21,7 +21,7 @@ class CustomGenerator(Generator):
     def __init__(self, clients: Clients, rng: Random) -> None:
         super().__init__(clients, rng)
         self._operations = clients.custom
-        # An operation that is only final may do what cannot be undone, such as closing the books.
+        # An operation that is only final may do what cannot be undone, such as draining a queue.
         self.probed = tuple(name for name, given in self._operations.items() if given.weight or given.read_only)
         self.final = tuple(name for name, given in self._operations.items() if given.final)
 

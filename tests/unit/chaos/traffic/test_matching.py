@@ -123,7 +123,7 @@ def test_udp_agrees_with_a_model(route, later_fates, has_ids, skew_us):
     assert [(packet.target, packet.fate, packet.text) for packet in packets] == [("b", fate, "hi..") for fate in fates]
 
 
-def test_fragments_are_one_datagram_even_if_they_are_cut_anew():
+def test_fragments_are_one_datagram_even_if_they_are_fragmented_again():
     datagram = bytes(dpkt.udp.UDP(sport=A[1], dport=B[1], ulen=3008, data=b"x" * 3000))
     sightings = [
         see(1, member, ip(A, B, 17, datagram[start : start + size], _flags_offset=start // 8))
