@@ -24,6 +24,7 @@ class SystemDisks:
         self._namespace = namespace
         self._steps = [step for step in steps if step.fault and step.workloads_only and step.definition.on_disks]
         self._nodes: list[str] = []
+        self._registration_errors: dict[str, str] = {}
 
     @property
     def notes(self) -> list[str]:
@@ -65,15 +66,27 @@ class SystemDisks:
     async def _keep_in_place(self) -> None:
         """Register without disks, so that nodes restart a member in a crash loop instead of discarding its files."""
         for node in self._workloads.nodes:
-            with contextlib.suppress(ChaosError):  # without disk faults, a run does not need every agent
+            try:
                 await self._workloads.begin_experiment(node, self._namespace, Experiment(has_disks=False))
+            except ChaosError as error:  # without disk faults, only the nodes that get a member matter
+                self._registration_errors[node] = str(error)
+            else:
                 self._nodes.append(node)
+
+    async def _require_registered_nodes(self) -> None:
+        for member in await self._workloads.allocations():
+            error = self._registration_errors.get(member.node)
+            if error and member.id.startswith(f"{self._namespace}/"):
+                message = f"cannot tell {member.node} to keep the emptyDir volumes of {member.id}: {error}"
+                raise FaultUnsupported(message, hint="repeat the run, or upgrade that node's agent")
 
     async def start(self) -> None:
         """Make the ready system's files durable, and check the faults' targets. Raises like `register`.
 
         Only now are the volumes known, because an image can declare some.
         """
+        if self._registration_errors:
+            await self._require_registered_nodes()
         if not self._steps:
             return
         reports = await asyncio.gather(*(self._report(node, sync=True) for node in self._nodes))

@@ -12,7 +12,7 @@ import asyncio
 import math
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from pathlib import Path
 from random import Random
 from typing import Final
@@ -52,7 +52,7 @@ from chaos.trace.operations import numbered_operations
 from chaos.trace.reader import CAPTURE_FILE
 from chaos.verdict.claims import COMPLETE_HISTORY, CONVERGED, RECOVERED, STATUS_OF, Claim
 from chaos.verdict.exits import MemberExits
-from chaos.verdict.full_disks import UNNOTICED, has_target_reacted, have_operations_failed
+from chaos.verdict.full_disks import UNNOTICED, has_other_cause, has_target_reacted, have_operations_failed
 from chaos.verdict.stalls import Deadline, StallMeter, now_s
 from chaos.verdict.steps import failed_step
 
@@ -408,21 +408,25 @@ class SystemExperiment:
             self._say(self.unknowns[-1])  # an interrupted run prints no verdict
         await self._disks.unregister()
 
-    def unexercised(self, proofs: Iterable[Proof], trace: Trace) -> list[str]:
+    def unexercised(self, proofs: Collection[Proof], trace: Trace) -> list[str]:
         """Describe the faults that no client operation met, and the full disks that refused no write."""
         problems = []
         for proof in proofs:
             if self._pool is not None and not self._pool.has_exercised(proof):
                 advice = "make it longer, or raise clients.rate"
                 problems.append(f"no client tried an operation during {proof.description}; {advice}")
-            elif proof.fills_volumes and not (has_target_reacted(trace, proof.phases) or self._clients_noticed(proof)):
+            elif proof.fills_volumes and not self._has_noticed_full_disk(proof, proofs, trace):
                 problems.append(f"{proof.description} may have refused no write: {UNNOTICED}")
         return problems
 
-    def _clients_noticed(self, proof: Proof) -> bool:
-        if (pool := self._pool) is None:
+    def _has_noticed_full_disk(self, proof: Proof, proofs: Iterable[Proof], trace: Trace) -> bool:
+        needs_error = has_other_cause(proof, proofs)
+        if has_target_reacted(trace, proof.phases, needs_error=needs_error):
+            return True
+        if self._pool is None:
             return False
-        return have_operations_failed(pool.history, pool.time_ns(proof.began_s), pool.time_ns(proof.healed_s))
+        since_ns, until_ns = self._pool.time_ns(proof.began_s), self._pool.time_ns(proof.healed_s)
+        return have_operations_failed(self._pool.history, since_ns, until_ns, needs_error=needs_error)
 
     def judge(self, trace: Trace, stall: str, unhealed: str) -> tuple[Verdict | None, list[Claim]]:
         """Return the verdict on the history, and the claims about the system. This can take seconds of CPU.
@@ -435,7 +439,8 @@ class SystemExperiment:
             return None, []
         exits = MemberExits(trace, self._run, self._deployment.jobs, self._deployment.servers)
         excuse = exits.interference() or unhealed
-        claims = [exits.claim(stall, self._logs.is_complete), *(claim.excused(excuse) for claim in self._claims)]
+        claims = [exits.claim(stall, self._logs.is_complete)]
+        claims += [claim.excused(excuse or exits.awaited_repair()) for claim in self._claims]
         claims = [claim.excused(self._disk_limit) for claim in claims]
         if self._clients is None or self._pool is None:
             return None, claims

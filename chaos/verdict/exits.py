@@ -36,7 +36,7 @@ PROMPT_EXIT_S: Final = 5.0
 """An announced exit this soon after its step is put down to that step, whatever its code."""
 PROBE_DELAY_S: Final = 2.0
 DAMAGE_NOTICED_S: Final = 10.0
-"""A member that has stayed up for this long on a wiped or corrupted volume may exit for any other reason."""
+"""A member that has stayed up for this long has accepted its wiped or corrupted volume."""
 
 _UNINTENDED_SIGNALS: Final = (signal.SIGSEGV, signal.SIGILL, signal.SIGFPE)
 _CRASH_SIGNALS: Final = (signal.SIGSEGV, signal.SIGABRT, signal.SIGBUS, signal.SIGILL, signal.SIGFPE)
@@ -51,7 +51,8 @@ _UNCAUGHT_ERROR: Final = re.compile(
 )
 """How Go, Java, Node.js and Python die. Python also logs handled errors in this way, so a traceback must be last."""
 _MAYBE_HANDLED_ERROR: Final = re.compile(r"Traceback \(most recent call last\)|Exception in thread|\bpanic(:|ked at)")
-_CORRUPTION: Final = re.compile(r"corrupt|checksum|\bcrc", re.IGNORECASE)
+_CORRUPTION: Final = re.compile(r"corrupt|checksum|\bcrc|damaged|malformed|bad file format", re.IGNORECASE)
+_MISSING_DATA: Final = re.compile(r"corrupt|no such file|ENOENT|\bmissing\b|been bootstrapped", re.IGNORECASE)
 _EINTR_DOUBT: Final = "Skerry's interception of its syncs may have caused EINTR, if a signal handler lacks SA_RESTART"
 _SMALL_DISK_DOUBT: Final = "it logged a lack of space on the disk that Skerry gave it; raise system.disk_size"
 _NODE_LOSS: Final = (ExitReason.STOPPED, ExitReason.LOST, ExitReason.LEASE)
@@ -97,6 +98,24 @@ class MemberExits:
         events = (event for event in earlier if self._blame(event) == "skerry")
         failure = failed_step(self._trace, self._run, began_by_s=self._start.t + until_s)
         return next((f"Skerry disturbed the system: {self._describe(event)}" for event in events), failure)
+
+    def awaited_repair(self) -> str:
+        """Describe a member that still refused its damaged files when the run ended, or return "".
+
+        Many correct systems leave that repair to an operator.
+        """
+        last_exits = {(event.text("allocation"), event.text("container")): event for event in self._exits}
+        for (allocation, _), event in last_exits.items():
+            own = (run for run in self._trace.kind("run") if run.text("allocation") == allocation)
+            restarts_s = [run.t for run in own if run.text("do") == "start" and run.hlc > event.hlc]
+            if self._end.t - min(restarts_s, default=math.inf) > DAMAGE_NOTICED_S:
+                continue
+            for fault in self._volume_faults_before(event):
+                has_crashed = self._died_of_other_error(event, _error_of(fault), self._log_window_s(event))
+                if not fault.node_effect.disk_full and not has_crashed:
+                    advice = "add the repair as a later step"
+                    return f"{member_name(allocation)} may be waiting for an operator after {fault.kind}; {advice}"
+        return ""
 
     def claim(self, stall: str, has_log: Callable[[str, float, float], bool]) -> Claim:
         """Return the claim that no member crashed.
@@ -177,20 +196,27 @@ class MemberExits:
 
     def _follows_failed_sync(self, event: Event) -> bool:
         """Return whether a program reported an injected error of one of its syncs, and stopped at once."""
-        if not self._had_failed_sync(event, FAILURE_REACTION_S):
-            return False
+        is_prompt = self._had_failed_sync(event, FAILURE_REACTION_S)
+        return is_prompt and self._names_cause(event, IO_ERROR, FAILURE_REACTION_S)
+
+    def _names_cause(self, event: Event, error: re.Pattern[str], within_s: float) -> bool:
+        """Return whether a program logged an error shortly before its exit, and did not die of another."""
+        is_logged = any(map(error.search, self._lines_before(event, event.t - within_s)))
+        return is_logged and not self._died_of_other_error(event, error, within_s)
+
+    def _died_of_other_error(self, event: Event, error: re.Pattern[str], within_s: float) -> bool:
         for stream in ("stderr", "stdout"):
-            log = "\n".join(self._lines_before(event, event.t - FAILURE_REACTION_S, stream))
+            log = "\n".join(self._lines_before(event, event.t - within_s, stream))
             uncaught = _UNCAUGHT_ERROR.search(log)
-            # It died of another error. Node.js prints its version only after the error.
-            if uncaught and not uncaught[0].startswith("Node.js") and not IO_ERROR.search(log, uncaught.start()):
-                return False
-        return any(map(IO_ERROR.search, self._lines_before(event, event.t - FAILURE_REACTION_S)))
+            # Node.js prints its version only after the error.
+            if uncaught and not uncaught[0].startswith("Node.js") and not error.search(log, uncaught.start()):
+                return True
+        return False
 
     def _had_failed_sync(self, event: Event, within_s: float = math.inf) -> bool:
         """Return whether an exit can be deliberate, and one of the program's syncs had got an injected error."""
         status = event.mapping("exit")
-        number = status.get("signal") or (status.get("code") or 0) - _SIGNAL_CODE_BASE
+        number = _signal_of(event)
         if status.get("reason") not in (*_OWN, ExitReason.KILLED) or number in (*_UNINTENDED_SIGNALS, signal.SIGKILL):
             return False
         return self._syncs.follows_failure(event, within_s)
@@ -231,7 +257,7 @@ class MemberExits:
         Databases abort on such errors, and a mapped file raises SIGBUS. A segmentation fault is never deliberate.
         """
         status = event.mapping("exit")
-        number = status.get("signal") or (status.get("code") or 0) - _SIGNAL_CODE_BASE
+        number = _signal_of(event)
         if status.get("reason") not in _OWN or number in _UNINTENDED_SIGNALS:
             return []
         allocation = event.text("allocation")
@@ -243,28 +269,31 @@ class MemberExits:
         return [fault for fault in earlier if fault.action.flip_bit or fault.action.wipe or fault.node_effect.disk_full]
 
     def _is_disk_error(self, event: Event) -> bool:
-        """Return whether the time or the log of an exit ties it to a fault on the member's volumes."""
-        status, job = event.mapping("exit"), self._jobs[job_of(event.text("allocation"))]
-        delay_s = REACTION_S
-        if status.get("reason") == ExitReason.UNHEALTHY:
-            delay_s += job.get("terminationGracePeriodSeconds", GRACE_DEFAULT_S)
+        """Return whether an exit's log ties it to a fault on the member's volumes. Its time alone proves nothing."""
+        status = event.mapping("exit")
+        # Neither a failed probe nor a write to a mapped file gives the program a chance to log the error.
+        is_silent = status.get("reason") == ExitReason.UNHEALTHY or _signal_of(event) == signal.SIGBUS
         for fault in self._volume_faults_before(event):
+            is_named = self._names_cause(event, _error_of(fault), self._log_window_s(event))
             if fault.node_effect.disk_full:
-                if event.t <= fault.until_s + delay_s:
+                if self._is_during(event, fault) and (is_named or is_silent):
                     return True
-            elif not self._has_stayed_up(event, fault.until_s) or self._has_logged(event, _CORRUPTION):
+            elif is_named:
                 return True
         return False
 
-    def _has_stayed_up(self, event: Event, since_s: float) -> bool:
-        """Return whether a container ran for `DAMAGE_NOTICED_S` on end, between a time and this exit."""
-        own = (run for run in self._trace.kind("run") if run.text("allocation") == event.text("allocation"))
-        starts_s = [run.t for run in own if run.text("do") == "start"]
-        for end in self._exits_until(event):
-            started_s = max([since_s, *(start_s for start_s in starts_s if start_s < end.t)])
-            if end.t - started_s > DAMAGE_NOTICED_S:
-                return True
-        return False
+    def _is_during(self, event: Event, fault: FaultInterval) -> bool:
+        """Return whether an exit began before an earlier fault had ended, or just after."""
+        delay_s = REACTION_S
+        if event.mapping("exit").get("reason") == ExitReason.UNHEALTHY:
+            job = self._jobs[job_of(event.text("allocation"))]
+            delay_s += job.get("terminationGracePeriodSeconds", GRACE_DEFAULT_S)
+        return event.t <= fault.until_s + delay_s
+
+    def _log_window_s(self, event: Event) -> float:
+        """Return how far back to look for the cause of an exit. What an earlier process logged does not count."""
+        earlier_s = [end.t for end in self._exits_until(event)[:-1]]
+        return min(SHUTDOWN_S, event.t - max(earlier_s, default=0))
 
     def _has_logged(self, event: Event, error: re.Pattern[str]) -> bool:
         return any(map(error.search, self._lines_before(event, event.t - SHUTDOWN_S)))
@@ -286,7 +315,7 @@ class MemberExits:
         """Return whether a member that a fault was stopping died of an error of its own."""
         status = event.mapping("exit")
         code = status.get("code") or 0
-        if (status.get("signal") or code - _SIGNAL_CODE_BASE) in _CRASH_SIGNALS:
+        if _signal_of(event) in _CRASH_SIGNALS:
             return True
         if (since_s := self._unclean_stop_began_s(event)) is None:
             return False
@@ -319,7 +348,9 @@ class MemberExits:
         if self._has_outgrown_loop_disk(event):
             return _SMALL_DISK_DOUBT
         for fault in self._volume_faults_before(event):
-            if not fault.node_effect.disk_full or self._has_logged(event, NO_SPACE):
+            if not fault.node_effect.disk_full or self._is_during(event, fault):
+                return f"its log does not show whether {fault.kind} was the cause (if so, waive {NO_CRASH})"
+            if self._has_logged(event, NO_SPACE):
                 return f"that may be a late reaction to {fault.kind}"
         if self._syncs.gate_death([job_of(event.text("allocation"))]):
             return "Skerry's sync gate died, which made its syncs fail"
@@ -355,7 +386,7 @@ class MemberExits:
             if not steps or any(allocation in step.fault.sequence("removes") for step in steps):
                 continue
             delay_s = event.t - max(step.until_s for step in steps)
-            number = status.get("signal") or (status.get("code") or 0) - _SIGNAL_CODE_BASE
+            number = _signal_of(event)
             is_clean = status.get("code") == 0 or number == signal.SIGTERM
             is_first = not any(
                 (other.text("allocation"), other.text("container")) == (allocation, event.text("container"))
@@ -421,6 +452,19 @@ class MemberExits:
             return [text.removeprefix(prefix) for text in texts if text.startswith(prefix)]
         prefixes = tuple(f"[{other['name']}] " for other in _other_containers(self._jobs[job_of(allocation)]))
         return [text for text in texts if not text.startswith(prefixes)]
+
+
+def _signal_of(event: Event) -> int:
+    """Return the signal that ended a process or its shell's child. Without one, the result is no signal's number."""
+    status = event.mapping("exit")
+    return int(status.get("signal") or (status.get("code") or 0) - _SIGNAL_CODE_BASE)
+
+
+def _error_of(fault: FaultInterval) -> re.Pattern[str]:
+    """Return what programs log when they notice a fault on their volumes."""
+    if fault.node_effect.disk_full:
+        return NO_SPACE
+    return _MISSING_DATA if fault.action.wipe else _CORRUPTION
 
 
 def _delays_probes(fault: FaultInterval) -> bool:

@@ -699,19 +699,71 @@ class ClusterWithDisks(Cluster):
         return Evidence(disks=dict.fromkeys(self.targets, self.proof))
 
 
+def log_and_exit(cluster, logged, signal):
+    cluster.log = [*cluster.log, {"stream": "stderr", "text": logged, "t": 1000 + now_s()}]
+    cluster.trace_exit(reason="signaled", signal=signal)
+
+
 @pytest.mark.parametrize(
-    ("fault", "target", "signal", "verdict"),
+    ("fault", "target", "signal", "logged", "verdict"),
     [
-        ("full-disk", "db/0", 6, "pass"),
-        ("bit-rot", "db/0", 6, "pass"),
-        ("bit-rot", "db/0", 11, "fail"),
-        ("bit-rot", "db/1", 6, "fail"),
-        ("power", "db/0", 6, "fail"),
+        ("full-disk", "db/0", 6, "No space left on device", "pass"),
+        ("full-disk", "db/0", 7, "", "pass"),
+        ("full-disk", "db/0", 6, "", "unknown"),
+        ("full-disk", "db/0", 6, "No space left on device\npanic: index out of range", "unknown"),
+        ("bit-rot", "db/0", 6, "bad checksum", "pass"),
+        ("bit-rot", "db/0", 6, "panic: index out of range", "unknown"),
+        ("wipe", "db/0", 6, "open wal: no such file or directory", "pass"),
+        ("wipe", "db/0", 6, "", "unknown"),
+        ("bit-rot", "db/0", 11, "bad checksum", "fail"),
+        ("bit-rot", "db/1", 6, "bad checksum", "fail"),
+        ("power", "db/0", 6, "bad checksum", "fail"),
     ],
 )
-def test_only_a_deliberate_exit_on_a_damaged_volume_is_no_crash(run, fault, target, signal, verdict):
-    cluster = exiting(ClusterWithDisks(), reason="signaled", signal=signal)
+def test_only_a_deliberate_exit_on_a_damaged_volume_is_no_crash(run, fault, target, signal, logged, verdict):
+    cluster = ClusterWithDisks()
+    cluster.on_heal = partial(log_and_exit, cluster, logged, signal)
     assert run(cluster, SET, KILL.replace("kill", fault).replace("db/1", target)).verdict == verdict
+
+
+@pytest.mark.parametrize(
+    ("fault", "logged", "stays_up", "status"),
+    [
+        ("bit-rot", "bad checksum", False, "undecided"),
+        ("wipe", "this member has no data", False, "undecided"),
+        ("bit-rot", "bad checksum", True, "violated"),
+        ("bit-rot", "panic: index out of range", False, "violated"),
+        ("full-disk", "No space left on device", False, "violated"),
+    ],
+)
+def test_member_that_waits_for_a_repair_is_not_accused(run, fault, logged, stays_up, status):
+    def refuse_the_files():
+        log_and_exit(cluster, logged, signal=6)
+        if stays_up:
+            cluster.tracer.emit("run", do="start", pid=2, allocation=IDS[0])
+
+    cluster = ClusterWithDisks(lambda allocation, operation: REFUSED if cluster.is_healed else None)
+    cluster.on_heal = refuse_the_files
+    result = run(cluster, SET, KILL.replace("kill", fault).replace("db/1", "db/0"), duration="6s")
+    assert claim_of(result, "recovered").status == status
+
+
+def test_failures_of_another_fault_do_not_prove_a_full_disk(run):
+    async def fill(fault, disks):
+        cluster.targets = disks.allocations
+
+    cluster = ClusterWithDisks(lambda allocation, operation: REFUSED if cluster.killed else None)
+    cluster.impair_disks = fill
+    result = run(cluster, SET, KILL.replace("kill", "full-disk") + KILL.replace("100ms", "150ms"))
+    assert "may have refused no write" in claim_of(result, "exercised").summary
+
+
+def test_run_is_refused_if_a_node_may_discard_an_empty_dir(run, tmp_path):
+    (tmp_path / "db.yaml").write_text("name: db\nreplicas: 2\ncommand: [db]\nvolumes: [{name: data, emptyDir: {}}]")
+    cluster = ClusterWithDisks()
+    cluster.begin_experiment = AsyncMock(side_effect=ChaosError("timed out"))
+    with pytest.raises(FaultUnsupported, match="cannot tell a1 to keep the emptyDir"):
+        run(cluster, SET, KILL)
 
 
 @pytest.mark.parametrize(
