@@ -23,7 +23,6 @@ from agents.faults.volume_files import File, checksums, describe_losses, flip_bi
 from agents.sandboxer import events
 from agents.sandboxer.protocol import directory_name, split_name
 from agents.storage.volume_mounts import INITIALIZED
-from skerry.base.loop_disk import STAMP_AGE_NS_MAX
 
 EXIT_TIMEOUT_S: Final = 20.0
 EXIT_POLL_S: Final = 0.02
@@ -144,9 +143,9 @@ class VolumeFaults:
             sums = {name: checksums(self._written(name, "disk")) for name in allocations}
             cut_ns = time.time_ns()
             since_ns = {place.disk.data: max(place.disk.clean_ns, cut_ns - WRITEBACK_NS) for place in places}
-            stamps_ns = {place.disk.data: place.disk.cut_power() for place in places}
+            writebacks_ns = {place.disk.data: place.disk.cut_power() for place in places}
             losses = {name: describe_losses(before[name], sums[name], self._files(name)) for name in allocations}
-            proofs = {name: _prove_cut(before[name], losses[name], since_ns, stamps_ns) for name in allocations}
+            proofs = {name: _prove_cut(before[name], losses[name], since_ns, writebacks_ns) for name in allocations}
         empty = DiskProof(problem="its volumes held no file")
         return {
             name: self._with_unreached(name, proofs[name] if before[name] else empty, fault) for name in allocations
@@ -204,13 +203,13 @@ class VolumeFaults:
 
 
 def _prove_cut(
-    files: Sequence[File], losses: Sequence[str], since_ns: dict[Path, int], stamps_ns: dict[Path, int]
+    files: Sequence[File], losses: Sequence[str], since_ns: dict[Path, int], writebacks_ns: dict[Path, int]
 ) -> DiskProof:
     """Decide whether a power cut would have exposed a missing sync. A correct program loses nothing either.
 
     Args:
         since_ns: For each disk, the Unix time before which all writes were durable in any case.
-        stamps_ns: The result of each disk's `cut_power`.
+        writebacks_ns: The result of each disk's `cut_power`.
     """
     written_ns: dict[Path, int] = {}
     for file in files:
@@ -218,7 +217,7 @@ def _prove_cut(
             written_ns[file.root] = max(file.status.st_ctime_ns, written_ns.get(file.root, 0))
     if not written_ns and not losses:
         return DiskProof("it had no recent write to lose", is_idle=True)
-    is_hidden = any(last_ns <= stamps_ns[disk] + STAMP_AGE_NS_MAX for disk, last_ns in written_ns.items())
+    is_hidden = any(last_ns <= writebacks_ns[disk] for disk, last_ns in written_ns.items())
     return DiskProof(_some(losses) or "no unsynced data was found", WRITTEN_BACK if is_hidden else "")
 
 

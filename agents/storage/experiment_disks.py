@@ -125,17 +125,15 @@ class ExperimentDisk:
         """Discard the unsynced writes. The disk's users must have exited.
 
         Returns:
-            The last `stamp` before something else wrote the whole disk back, or 0 if nothing has since `clean_ns`.
+            The latest Unix time at which something else may have written the whole disk back since `clean_ns`, or 0.
         """
-        clean_ns = self.clean_ns
         self._cutting.touch()
-        self._loop.cut_power()
+        writeback_ns = self._loop.cut_power(self.clean_ns)
         self._cutting.unlink()
-        stamp_ns = self._loop.read_stamp_ns()
         self._mark_clean()
         if self._filled.exists():  # syncing the ballast would have committed the workload's metadata too
             self._loop.fill()
-        return stamp_ns if stamp_ns >= clean_ns else 0
+        return writeback_ns
 
     def set_full(self, is_full: bool) -> None:
         """Fill or free a mounted loop disk. As on a real one, space that the workload frees meanwhile is its own."""

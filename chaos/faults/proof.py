@@ -218,6 +218,8 @@ class Proof:
         for node, evidence in sorted(self.nodes.items()):
             if why := why_unproven(self._fault.definition.effect(), self._fault.definition.action(), evidence):
                 return f"{self.description} is not proven for {node}: {why}"
+        if self.nodes and all(evidence.is_idle for evidence in self.nodes.values()):
+            return f"{self.description} is not proven for {list_names(sorted(self.nodes))}: {NO_WRITE}"
         if self._lapse and (self._fault.workloads_only or self._has_system or self.touched):
             return self._lapse
         # A system is ready only if none of its allocations is on such a node.

@@ -170,6 +170,7 @@ class NodeEvidence(Struct, frozen=True, kw_only=True, omit_defaults=True):
         io_errors: The writes and syncs that got EIO.
         unsynced_files: The files that a power cut changed or removed. None means that there was no power cut.
         written_back: The whole disk was written back after its last write, so the cut could not show a missing sync.
+        is_idle: It had not written to its log since its previous power cut, so it had nothing to lose.
         flipped_bit: Which bit of its log was flipped.
         erased_files: The number of files that a wipe removed.
         undamaged: The fault's action found too little data, and did nothing.
@@ -182,6 +183,7 @@ class NodeEvidence(Struct, frozen=True, kw_only=True, omit_defaults=True):
     io_errors: int = 0
     unsynced_files: tuple[str, ...] | None = None
     written_back: bool = False
+    is_idle: bool = False
     flipped_bit: str = ""
     erased_files: int = 0
     undamaged: bool = False

@@ -34,10 +34,10 @@ _LOOP_GET_STATUS64: Final = 0x4C05
 _LOOP_INFO_BYTES: Final = 232
 
 STAMP_INTERVAL_S: Final = 0.1
-STAMP_AGE_NS_MAX: Final = 300_000_000
-"""How long after a stamp the writeback that saved it may have happened. Stamps are late on a busy machine."""
 
-_STAMP_BYTES: Final = 8
+_WRITEBACK_NS_MAX: Final = 200_000_000
+"""How much later than the stamps the same writeback may reach another file."""
+_STAMP: Final = struct.Struct("Q")
 _BLOCK_BYTES: Final = 4096
 _BALLAST: Final = "ballast"
 _MOUNT_OPTIONS: Final = "loop,nodev,nosuid,noinit_itable,commit=600,noauto_da_alloc"
@@ -85,7 +85,7 @@ class LoopDisk:
             _run("mkfs.ext4", "-q", "-m", "0", "-b", str(_BLOCK_BYTES), "-E", lazily, self.image)
             self.mount()
             self.data.mkdir()
-            self._canary.write_bytes(bytes(_STAMP_BYTES))
+            self._canary.write_bytes(bytes(_BLOCK_BYTES))
             self.sync()
         except BaseException:
             with suppress(OSError, LoopDiskFailed):
@@ -117,19 +117,35 @@ class LoopDisk:
         """Write the time into a file that nobody syncs, if the disk works. Call this every `STAMP_INTERVAL_S`.
 
         An overwrite is no part of a journal commit, so a stamp survives a cut only if the whole disk was written back.
+        The file is a ring that holds the stamps of the last 51 s.
         """
-        with suppress(OSError), self._canary.open("r+b") as canary:
-            canary.write(time.time_ns().to_bytes(_STAMP_BYTES))
+        with suppress(OSError), self._canary.open("r+b", buffering=0) as canary:
+            slot = int(time.time() / STAMP_INTERVAL_S)
+            canary.seek(slot * _STAMP.size % _BLOCK_BYTES)
+            canary.write(_STAMP.pack(time.time_ns()))
 
-    def read_stamp_ns(self) -> int:
-        """Return the Unix time of the last `stamp`, or 0. Just after a cut, this dates the last writeback."""
-        return int.from_bytes(self._canary.read_bytes())
+    def _read_stamps_ns(self) -> list[int]:
+        return [stamp_ns for (stamp_ns,) in _STAMP.iter_unpack(self._canary.read_bytes())]
 
-    def cut_power(self) -> None:
-        """Discard the unsynced writes, and mount the disk again. Its users must have exited."""
+    def cut_power(self, clean_ns: int = 0) -> int:
+        """Discard the unsynced writes, and mount the disk again. Its users must have exited.
+
+        Returns:
+            The latest Unix time at which the whole disk may have been written back, or 0 if no `stamp` that is newer
+            than the Unix time `clean_ns` has survived.
+        """
+        stamps_ns = []
+        with suppress(OSError):  # it may be shut down already
+            stamps_ns = self._read_stamps_ns()
         self.shut_down()
         self.unmount()
         self.mount()
+        last_saved_ns = max(self._read_stamps_ns())
+        if last_saved_ns <= clean_ns:
+            return 0
+        # The writeback came before the next stamp, which can be seconds late on a busy machine.
+        first_lost_ns = min((stamp_ns for stamp_ns in stamps_ns if stamp_ns > last_saved_ns), default=time.time_ns())
+        return first_lost_ns + _WRITEBACK_NS_MAX
 
     def shut_down(self) -> None:
         """Stop all writing at once. Every access fails with EIO until `unmount` and `mount`."""

@@ -7,6 +7,7 @@ import os
 import secrets
 import shutil
 import threading
+import time
 import zlib
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -16,7 +17,7 @@ from typing import Final, TypeVar
 from agents.sandboxer.linux import syscalls
 from raft.storage.segments import SEGMENT_HEADER_BYTES, segment_number
 from skerry.base.effects import NodeAction, NodeEvidence
-from skerry.base.loop_disk import STAMP_AGE_NS_MAX, STAMP_INTERVAL_S, LoopDisk, LoopDiskFailed
+from skerry.base.loop_disk import STAMP_INTERVAL_S, LoopDisk, LoopDiskFailed
 from skerry.errors import DevError
 
 T = TypeVar("T")
@@ -51,6 +52,8 @@ class ReplicaDisk:
         self._loop_disk = LoopDisk(directory.with_suffix(".ext4"), directory.with_suffix(".mount"))
         self._thread = ThreadPoolExecutor(max_workers=1)
         self._calls = 0
+        self._clean_ns = 0
+        """The Unix time of the last power cut or wipe. No earlier write can be lost."""
         self._has_image = False
         self._stamping: asyncio.Task[None] | None = None
 
@@ -116,11 +119,21 @@ class ReplicaDisk:
         if not self.is_loop:
             raise DevError(f"cannot cut the power of {self._directory.name}: it has no loop disk")
         before = _checksums(self._directory)
-        written_ns = max((path.stat().st_ctime_ns for path in _files(self._directory)), default=0)
-        self._loop_disk.cut_power()
-        written_back = 0 < written_ns <= self._loop_disk.read_stamp_ns() + STAMP_AGE_NS_MAX
+        segments = (path for path in _files(self._directory) if segment_number(path.name) is not None)
+        written_ns = max((path.stat().st_ctime_ns for path in segments), default=0)
+        is_idle = written_ns <= self._clean_ns
+        writeback_ns = self._loop_disk.cut_power(self._clean_ns)
+        self._mark_clean()
         changed = sorted({name for name, _ in before ^ _checksums(self._directory)})
-        return NodeEvidence(unsynced_files=tuple(changed[-FILES_NAMED_MAX:]), written_back=written_back)
+        return NodeEvidence(
+            unsynced_files=tuple(changed[-FILES_NAMED_MAX:]),
+            written_back=not is_idle and written_ns <= writeback_ns,
+            is_idle=is_idle,
+        )
+
+    def _mark_clean(self) -> None:
+        self._clean_ns = time.time_ns()
+        self._loop_disk.stamp()
 
     def _wipe(self) -> int:
         count = len(_files(self._directory))
@@ -129,6 +142,7 @@ class ReplicaDisk:
         target.mkdir(mode=0o700)
         if self.is_loop:
             self._loop_disk.sync()  # or the next power cut would bring the files back
+            self._mark_clean()
         return count
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import subprocess
+import time
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
@@ -15,6 +16,7 @@ from agents.faults.table import FaultTable
 from agents.faults.volumes import VolumeFaults
 from agents.storage.experiment_disks import ExperimentDisk
 from chaos.faults.node_proof import why_unproven
+from raft.storage.segments import segment_name
 from skerry.base.effects import NodeAction, NodeEffect
 from skerry.lab.dev.replica_disk import ReplicaDisk
 
@@ -60,9 +62,39 @@ async def test_cut_of_a_replica_after_a_writeback_is_unproven(tmp_path: Path, op
     disk = ReplicaDisk(tmp_path / "n1", is_loop=True)
     await disk.create()
     try:
-        script = f"cd {tmp_path}/n1; echo 1 >log; sleep 0.3; sync {option} log"
+        script = f"cd {tmp_path}/n1; echo 1 >{segment_name(1)}; sleep 0.3; sync {option} {segment_name(1)}"
         await asyncio.to_thread(subprocess.run, [*disk.launcher, "sh", "-ec", script], check=True)
         evidence = await disk.power_off(NodeAction())
+        repeated = await disk.power_off(NodeAction())
     finally:
         await disk.close()
     assert bool(why_unproven(NodeEffect(powered_off=True), NodeAction(), evidence)) != is_proven
+    assert (evidence.is_idle, repeated.is_idle) == (False, True)
+
+
+def test_writeback_is_noticed_although_the_stamps_are_late(tmp_path: Path):
+    disk = ExperimentDisk(tmp_path / "0")
+    disk.create(64 << 20)
+    try:
+        disk.sync()
+        time.sleep(1)
+        (disk.data / "log").write_text("never synced by its writer")
+        written_ns = time.time_ns()
+        subprocess.run(["sync", "--file-system", disk.data], check=True)
+        disk.stamp()
+        assert disk.cut_power() >= written_ns
+    finally:
+        disk.remove()
+
+
+def test_sparse_image_on_a_full_host_counts_as_full(tmp_path: Path):
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=100m", "host", tmp_path], check=True)
+    disk = ExperimentDisk(tmp_path / "0")
+    try:
+        disk.create(1 << 30)
+        assert not disk.has_filled_itself
+        (tmp_path / "other").write_bytes(bytes(60 << 20))
+        assert disk.has_filled_itself
+    finally:
+        disk.remove()
+        subprocess.run(["umount", "--lazy", tmp_path], check=True)
