@@ -11,6 +11,8 @@ def why_unproven(effect: NodeEffect, action: NodeAction, evidence: NodeEvidence)
         return "it was not in place throughout"
     if effect.skews_clock and not evidence.clocks:
         return "no process read a wrong clock"
+    if effect.clock_drift_ppm and [reading.process for reading in evidence.clocks] == ["agent"]:
+        return "its sandboxer, which enforces the lease, did not read the drifting clock"
     if (effect.sync_latency_ms or effect.disk_hung) and not evidence.delayed_syncs:
         return "it synced nothing"
     if effect.disk_full and not evidence.refused_writes:

@@ -169,6 +169,9 @@ class FaultyClock:
         self._report = file.clocks[process]
         self._reported_ns = 0
         self._latest_ns = 0
+        if self._report.read() == ClockReport():
+            # This tells the supervisor that the process has the file. Without `at_ns`, it is no proof of a fault.
+            self._report.write(ClockReport(own_ns=true_ns() + self.skew_ns()))
 
     @classmethod
     def attach(cls, path: str, process: str) -> FaultyClock | None:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from functools import reduce
+from pathlib import Path
 from typing import Final
 
 import msgspec
 
+from agents.sandboxer.protocol import SOCKET_NAME
 from chaos.backends.leases import LEASE_MS
 from chaos.backends.protocols import MachineFault
 from chaos.backends.support import CLOCK_EFFECTS, POWER_EFFECTS, SYNC_EFFECTS
@@ -24,6 +26,7 @@ MS_MAX: Final = 400 * 86_400_000
 EXIT_NS_MAX: Final = 30_000 * MS_NS
 """An exit this long after an injected disk error is no longer blamed on that error."""
 NOT_DISPOSABLE: Final = "faults that destroy data reach only the replicas of `skerry chaos run --temporary`"
+CLOCK_NOT_SHARED: Final = "its sandboxer does not share its agent's fault file; stop the cluster and start it again"
 
 
 @dataclass
@@ -86,6 +89,9 @@ class Machine:
     def refusals(self) -> dict[str, str]:
         """Return the reason for each field of `NodeEffect` and `NodeAction` that cannot be applied here."""
         refusals = {} if self._file else dict.fromkeys((*CLOCK_EFFECTS, *SYNC_EFFECTS), self._why_no_file)
+        if self._has_sandboxer_without_file():
+            # The agent keeps its skew after the heal, so the sandboxer would misread every later lease deadline.
+            refusals["clock_drift_ppm"] = CLOCK_NOT_SHARED
         if self.disk is None:
             refusals |= dict.fromkeys(POWER_EFFECTS, NOT_DISPOSABLE)
         return refusals
@@ -139,6 +145,15 @@ class Machine:
             failures=max(failures, default=0),
         )
         self._file.imposed.write(imposed)
+
+    def _has_sandboxer_without_file(self) -> bool:
+        """Return whether the sandboxer is older than the fault file, or would not find the file after a restart."""
+        if self._file is None:
+            return False
+        path = Path(self._path)
+        data_dir = path.with_suffix("")
+        has_file = path.exists() and self._file.clocks["sandboxer"].read() != ClockReport()
+        return not has_file and (data_dir / SOCKET_NAME).exists()  # a sandboxer maps the file before it listens
 
     def _effect(self) -> NodeEffect:
         return reduce(NodeEffect.combined, (fault.effect for fault in self.faults), NodeEffect())

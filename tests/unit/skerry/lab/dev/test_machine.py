@@ -13,6 +13,7 @@ import pytest
 
 from agents.sandboxer.clock_faults import NodeClock
 from agents.sandboxer.events import RecoveredAttempt, RecoveredState
+from agents.sandboxer.protocol import SOCKET_NAME
 from chaos.backends.protocols import MachineFault
 from chaos.faults.node_proof import why_unproven
 from cluster.runtime import host
@@ -168,3 +169,24 @@ def test_process_ignores_a_missing_or_foreign_file(bed, monkeypatch):
     assert FaultyClock.attach("", "replica") is None
     monkeypatch.setattr("os.geteuid", lambda: 54_321)
     assert bed.clock() is None
+
+
+async def test_drift_is_refused_unless_the_sandboxer_shares_the_agents_clock(bed):
+    bed.directory.mkdir()
+    (bed.directory / SOCKET_NAME).touch()
+    with pytest.raises(DevError, match="does not share"):
+        await bed.begin(clock_drift_ppm=-500_000)
+    NodeClock(str(bed.directory))
+    await bed.begin(clock_drift_ppm=-500_000)
+    bed.true_ns += S
+    assert (await bed.machine.end("f")).clocks == (), "mapping the file proves no fault"
+    bed.directory.with_suffix(".faults").unlink()
+    with pytest.raises(DevError, match="does not share"):
+        await bed.begin(clock_drift_ppm=-500_000)
+
+
+@pytest.mark.parametrize("processes", [["agent"], ["agent", "sandboxer"], ["sandboxer"], ["replica"]])
+def test_drift_of_an_agent_alone_is_unproven(processes):
+    evidence = NodeEvidence(clocks=tuple(ClockReading(process, 0, 1000) for process in processes))
+    why = why_unproven(NodeEffect(clock_drift_ppm=1000), NodeAction(), evidence)
+    assert bool(why) == (processes == ["agent"])
