@@ -112,8 +112,6 @@ class AssumeCache:
         )
         self._present: Mask | None = None
         """The last mask passed to `sync`. The same object means no change."""
-        self._ended = 0
-        """Counts retired assumptions. They may free ports and GPUs even if no amount changes."""
         self._gpus = view.gpus
         """Free GPUs in the applied state."""
         self._gpus_left: Int64s | None = None
@@ -134,11 +132,6 @@ class AssumeCache:
     def state_version(self) -> int:
         """A number that changes whenever the applied state changes a node's capacity or usage."""
         return self._read
-
-    @property
-    def changes(self) -> int:
-        """A number that changes with every change to a node, including assumptions."""
-        return self._read + self.log.end + self._ended
 
     def gpus(self) -> Int64s | None:
         """Return the free thousandths as (nodes, devices), less assumptions. None if no node has GPUs.
@@ -200,7 +193,6 @@ class AssumeCache:
             return False
         self._read = capacities.changes.end
         self._gpus, self._gpus_left = free_gpus, None
-        self._ended += len(ended)
         for assumption in ended:
             self._track(assumption, -1)
         # Most changes are plans that were applied as assumed, so the totals stay the same.
@@ -253,13 +245,6 @@ class AssumeCache:
             reported[slot] = reduce(gpus.left_after, self.assumed_gpus(slot), self._gpus[slot])
         elif self._gpus_left is None:
             self._take_gpus(reported, assumption)
-
-    def discount_changes(self, count: int) -> None:
-        """Exclude `count` recent assumptions from `changes`, so that they do not wake unschedulable jobs.
-
-        Call this before `changes` is read again. Otherwise the number could go down and repeat a value.
-        """
-        self._ended -= count
 
     def fits(self, slot: int, need: Sequence[tuple[int, int]]) -> bool:
         """Return whether the (resource, amount) pairs fit on a node."""

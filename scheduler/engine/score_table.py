@@ -98,10 +98,6 @@ class ScoreTable:
             self._fragmentation = None
             self._rows = {name: entry for name, entry in self._rows.items() if not entry.profile.scores_gpus}
 
-    def change_stamp(self, *, capacity_only: bool) -> int:
-        """Return a stamp that changes whenever an unschedulable request may fit again."""
-        return self.cache.gains if capacity_only else self.cache.changes
-
     def is_capacity_only(self, request: PlacementRequest) -> bool:
         """Return whether only amounts, labels and taints decide where the request fits."""
         return not (request.ports or self.needs_hardware(request) or self.has_workload_rules(request))

@@ -7,7 +7,7 @@ these adjustments only lower totals. So if the row's best node is unaffected, th
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import ExitStack
 from typing import Final
 
@@ -88,7 +88,7 @@ class NodePicker:
         job: str,
         request: PlacementRequest,
         within: Sequence[DomainFilter] = (),
-        withheld: Sequence[Assumption] = (),
+        withheld: Collection[Assumption] = (),
     ) -> None:
         self._withheld = withheld
         """Assumptions for capacity that is only nominated or reserved."""

@@ -1,19 +1,22 @@
-"""Track unschedulable jobs in a long queue, and requeue them when the cluster changes.
+"""Remember which jobs cannot be placed, until the cluster changes in a way that may help them.
 
-Jobs of one equivalence class fit on the same nodes, so they are blocked together. Each class remembers a stamp of the
-cluster state in which it did not fit. Once the stamp is outdated, a few of its jobs are retried. More follow as long as
-they fit.
+A job that does not fit is *blocked* for a cause, and so is its equivalence class: the jobs that fit on the same nodes.
+Each cause has a *stamp*, made of counters of the relevant changes. When the stamp changes, everything that was blocked
+for that cause is forgotten. No event is delivered, so none can be lost.
+
+A blocked job keeps its place in the queue, and cycles skip it. In a long queue even that takes too long, so the job is
+also *parked* outside the queue. When its class is no longer blocked, a few jobs return, and more follow while they fit.
+Parking every blocked job would be simpler, but newer jobs and lower priorities can overtake a parked job.
 """
 
 from __future__ import annotations
 
 import heapq
 from collections import OrderedDict
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from typing import Final, Literal, get_args
 
-from msgspec import Struct
-
+from scheduler.state.cluster_state import ClusterState
 from scheduler.state.tables.jobs import JobRecord
 
 BlockCause = Literal["full", "held", "foreign"]
@@ -21,80 +24,129 @@ BlockCause = Literal["full", "held", "foreign"]
 
 `full`: only freed capacity helps. `held`: any change may help. `foreign`: another replica plans the job.
 """
-CAUSES: Final[tuple[BlockCause, ...]] = get_args(BlockCause)
 LONG_QUEUE_JOBS: Final = 512
-"""With more pending jobs than this, unschedulable ones are moved to `BlockedEvals`."""
+"""With more pending jobs than this, blocked ones are parked."""
 _RETRY_BATCH: Final = 8
-"""Jobs of one class that are retried at a time."""
+"""Parked jobs of one class that return at a time."""
 
 
-class _BlockedClass(Struct):
-    """The blocked jobs of one equivalence class."""
+def job_key(job: JobRecord) -> Hashable:
+    """Return a key that changes when the job is updated, or when a backoff ends, which no stamp shows."""
+    return job.number, job.version, job.pending.backing_off()
 
-    stamp: Hashable
-    """Identifies the cluster state in which the class did not fit."""
-    jobs: list[tuple[int, str]]
-    """A heap of (job number, job id), oldest first."""
+
+class _Blocked:
+    """The jobs and classes that are blocked for one cause."""
+
+    def __init__(self) -> None:
+        self.stamp: Hashable = None
+        self.classes: set[Hashable] = set()
+        self.jobs: set[Hashable] = set()
+        """By `job_key`, which is much cheaper to compute than a class."""
+        self.parked: OrderedDict[Hashable, list[tuple[int, str]]] = OrderedDict()
+        """By class, a heap of (job number, job id). The classes that are no longer blocked come first."""
 
 
 class BlockedEvals:
-    """Blocked jobs by cause and equivalence class. Each cause has its own kind of stamp."""
+    """The blocked jobs of one planner.
 
-    def __init__(self) -> None:
-        self._classes: dict[BlockCause, OrderedDict[Hashable, _BlockedClass]] = {
-            cause: OrderedDict() for cause in CAUSES
-        }
-        """By cause, least recently tried first."""
-        self._class_of: dict[str, Hashable] = {}
+    Args:
+        stamp_of: Returns the current stamp of a cause.
+        class_of: Returns a job's equivalence class.
+    """
 
-    def __len__(self) -> int:
-        return len(self._class_of)
+    def __init__(
+        self, state: ClusterState, stamp_of: Callable[[BlockCause], Hashable], class_of: Callable[[JobRecord], Hashable]
+    ) -> None:
+        self._state = state
+        self._stamp_of = stamp_of
+        self._class_of = class_of
+        self._by_cause: dict[BlockCause, _Blocked] = {cause: _Blocked() for cause in get_args(BlockCause)}
+        self._parked_as: dict[str, tuple[BlockCause, Hashable]] = {}
+        """By job id. An update requeues a parked job, so a heap may have stale entries."""
+        state.store.jobs.requeue(state.store.jobs.pending)  # an earlier planner may have parked some
 
-    def block(self, job: JobRecord, cause: BlockCause, job_class: Hashable, stamp: Hashable) -> None:
-        """Block a job, and record that its class does not fit at `stamp`."""
-        classes = self._classes[cause]
-        found = classes.get(job_class)
-        if found is None:
-            found = classes[job_class] = _BlockedClass(stamp, [])
-        elif found.stamp != stamp:
-            found.stamp = stamp
-            classes.move_to_end(job_class)
-        # otherwise it is still listed and was requeued for another reason
-        if self._class_of.get(job.id) != (cause, job_class):
-            self._class_of[job.id] = cause, job_class
-            heapq.heappush(found.jobs, (job.number, job.id))
+    @property
+    def is_parking(self) -> bool:
+        """Whether jobs may be missing from the queue."""
+        return bool(self._parked_as) or self._is_queue_long()
 
-    def is_blocked(self, cause: BlockCause, job_class: Hashable, stamp: Hashable) -> bool:
-        """Return whether the class is known not to fit at `stamp`."""
-        found = self._classes[cause].get(job_class)
-        return found is not None and found.stamp == stamp
+    def cause_of(self, job: JobRecord, *, by_class: bool = True) -> BlockCause | None:
+        """Return why the job, or else its class, is known not to fit. None means that it is worth trying."""
+        for cause in ("full", "held"):
+            if self._by_cause[cause].jobs and job_key(job) in self._current(cause).jobs:
+                return cause
+        for cause in ("full", "held"):
+            classes = self._by_cause[cause].classes
+            if by_class and classes and self._class_of(job) in classes:
+                return cause
+        return None
 
-    def is_outdated(self, cause: BlockCause, stamp: Hashable) -> bool:
-        """Return whether any class is due for a retry."""
-        oldest = next(iter(self._classes[cause].values()), None)
-        return oldest is not None and oldest.stamp != stamp
+    def block(self, job: JobRecord, cause: BlockCause) -> bool:
+        """Block a job and its class, and park the job if the queue is long. Return whether anything changed."""
+        parks = self._is_queue_long()
+        if cause == "foreign" and not parks:
+            return False
+        blocked, key = self._current(cause), job_key(job)
+        if key in blocked.jobs and not parks:
+            return False
+        job_class = job.id if cause == "foreign" else self._class_of(job)
+        blocked.jobs.add(key)
+        blocked.classes.add(job_class)
+        if parks:
+            self._state.store.jobs.queue.remove(job.id)
+            if self._parked_as.get(job.id) != (cause, job_class):
+                self._parked_as[job.id] = cause, job_class
+                heapq.heappush(blocked.parked.setdefault(job_class, []), (job.number, job.id))
+        if job_class in blocked.parked:
+            blocked.parked.move_to_end(job_class)
+        return True
 
-    def unblock(self, cause: BlockCause, stamp: Hashable, limit: int) -> list[str]:
-        """Remove and return about `limit` jobs with outdated stamps: a few per class, from at least one class."""
-        unblocked, emptied, classes = list[str](), list[Hashable](), self._classes[cause]
-        for job_class, found in classes.items():
-            if found.stamp == stamp or (unblocked and len(unblocked) >= limit):
+    def unpark(self) -> None:
+        """Requeue a few parked jobs of the classes that are no longer blocked, or all once the queue is short."""
+        jobs = self._state.store.jobs
+        if self._is_queue_long():
+            for cause in self._by_cause:
+                jobs.requeue(self._take_parked(cause, LONG_QUEUE_JOBS - len(jobs.queue)))
+        elif self._parked_as:
+            jobs.requeue(self._parked_as)
+            self._parked_as.clear()
+            self._by_cause = {cause: _Blocked() for cause in self._by_cause}
+
+    def can_unpark(self) -> bool:
+        """Return whether a parked job may fit by now."""
+        return bool(self._parked_as) and any(
+            blocked.parked and next(iter(blocked.parked)) not in blocked.classes
+            for blocked in map(self._current, self._by_cause)
+        )
+
+    def _take_parked(self, cause: BlockCause, limit: int) -> list[str]:
+        """Remove and return about `limit` jobs to retry: the oldest few of each class, from at least one class."""
+        blocked, taken, emptied = self._current(cause), list[str](), list[Hashable]()
+        for job_class, heap in blocked.parked.items():
+            if job_class in blocked.classes or (taken and len(taken) >= limit):
                 break
-            for _ in range(min(_RETRY_BATCH, len(found.jobs))):
-                _, job = heapq.heappop(found.jobs)
-                if self._class_of.get(job) == (cause, job_class):
-                    del self._class_of[job]
-                    unblocked.append(job)
-            if not found.jobs:
+            for _ in range(min(_RETRY_BATCH, len(heap))):
+                _, job = heapq.heappop(heap)
+                if self._parked_as.get(job) == (cause, job_class):
+                    del self._parked_as[job]
+                    taken.append(job)
+            if not heap:
                 emptied.append(job_class)
         for job_class in emptied:
-            del classes[job_class]
-        return unblocked
+            del blocked.parked[job_class]
+        return taken
 
-    def clear(self) -> list[str]:
-        """Remove and return all jobs."""
-        unblocked = list(self._class_of)
-        for classes in self._classes.values():
-            classes.clear()
-        self._class_of.clear()
-        return unblocked
+    def _current(self, cause: BlockCause) -> _Blocked:
+        """Return what is blocked for a cause, after forgetting it if the stamp has changed."""
+        blocked, stamp = self._by_cause[cause], self._stamp_of(cause)
+        # Jobs can come and go without changing the stamp. Forgetting too much costs only a retry.
+        is_mostly_stale = len(blocked.jobs) > 2 * len(self._state.store.jobs.pending) + LONG_QUEUE_JOBS
+        if blocked.stamp != stamp or is_mostly_stale:
+            blocked.stamp = stamp
+            blocked.jobs.clear()
+            blocked.classes.clear()
+        return blocked
+
+    def _is_queue_long(self) -> bool:
+        return len(self._state.store.jobs.pending) > LONG_QUEUE_JOBS

@@ -1,14 +1,32 @@
 """Turn pending allocations into a plan.
 
 `Planner` lives as long as its replica and holds the caches. Each call of `Planner.plan` runs one `SchedulingCycle`
-against the applied state. The caller proposes the result, and apply checks it again.
+against the applied state. The caller proposes the result, and apply checks it again. A stale plan is therefore safe,
+but a planner that sees more capacity than apply does would propose the same rejected plan for ever.
+
+To *assume* an allocation is to subtract it from the cached free capacity, so that the next decision sees it. A cycle:
+
+1. Syncs the cache with the state, and assumes the nominations and the placements that are still in flight.
+2. Places the nominated allocations whose victims have exited.
+3. Goes through the priorities, highest first. A hold does not bind higher priorities, so restart holds and the
+   reservation are assumed only when the cycle reaches theirs (`scheduler.state.holds`).
+4. Within a priority, lets namespaces take turns by their shares (`drf`), and their jobs in rotation. For each
+   allocation, it picks a node, or else victims (`preemption`), and assumes the result. If there are neither, the job is
+   skipped until the cluster changes (`blocked`). It does not hold up the jobs behind it.
+5. On a small cluster, rearranges its own placements if that makes more of them fit (`repack`).
+
+A cycle runs on the replica's event loop, so it has a budget of decisions. When that is spent, the plan says `more`, and
+the next cycle continues the rotation.
+
+A placement stays assumed until it is applied or abandoned (`inflight`). Every other change to the assumptions belongs
+to an `UndoScope`: holds last for the cycle, a loan of held capacity for one job's turn, and a gang's members are kept
+only if all fit. A cycle that places nothing thus leaves the free capacity as it was, and wakes no blocked job.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
 from functools import cached_property
 from typing import Any, Final
 
@@ -31,16 +49,17 @@ from scheduler.model.commands import Placement
 from scheduler.model.types import ResolvedJob
 from scheduler.planner import gang, new_job
 from scheduler.planner.addresses import FreeAddresses
-from scheduler.planner.blocked import CAUSES, LONG_QUEUE_JOBS, BlockCause, BlockedEvals
+from scheduler.planner.blocked import BlockCause, BlockedEvals, job_key
 from scheduler.planner.drf import NamespaceShares, namespace_turns
 from scheduler.planner.inflight import AttemptKey, InFlightPlacement, InFlightTracker
 from scheduler.planner.preemption import PRIORITY_LOWEST, Preemption, find_preemption, lacks_capacity, within_reach
 from scheduler.planner.repack import Repacker
 from scheduler.planner.restart_holds import WithheldRestarts
+from scheduler.planner.undo import UndoScope
 from scheduler.state.apply.preemption import available_for
 from scheduler.state.cluster_state import ClusterState
 from scheduler.state.evaluations import next_attempt
-from scheduler.state.holds import Hold, HoldKind, Reservation, RestartHold
+from scheduler.state.holds import ALL_KINDS, Hold, HoldKind, Reservation, RestartHold
 from scheduler.state.tables.budgets import ProtectedAttempts
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.volumes import claims_of
@@ -67,18 +86,6 @@ Any change to the cluster makes such jobs worth a retry. A namespace with many o
 of small changes, could otherwise keep every cycle from reaching the lower priorities.
 """
 NO_PLACEMENTS: Final[Mapping[AttemptKey, Placement]] = {}
-
-
-class Unschedulable(Struct, frozen=True):
-    """An unschedulable job in a short queue."""
-
-    version: int
-    capacity_only: bool
-    """Whether only freed capacity or a relaxed disruption budget could help it."""
-    stamp: tuple[int, int]
-    """Changes when a retry is worthwhile."""
-    backing_off: int = 0
-    """Its allocations that were in backoff. No event marks the end of a backoff, but this number then changes."""
 
 
 class SchedulingCycle:
@@ -109,8 +116,9 @@ class SchedulingCycle:
         self._state = planner.state
         self._skip = skip
         self._stopping = stopping
-        self._withheld = withheld
-        """Assumptions for capacity that is only nominated or reserved."""
+        self._scope = UndoScope(table.cache, {id(assumption): assumption for assumption in withheld})
+        """Ends with the cycle. Each cycle reads the holds from the state again."""
+        self._withheld = self._scope.withheld.values()
         self._shares = NamespaceShares(planner.state.store, planner.tracker, planner.total_capacity)
         self._addresses = FreeAddresses(planner.state.store.nodes, planner.tracker)
         self._repacker = Repacker(table)
@@ -120,66 +128,30 @@ class SchedulingCycle:
         self._booked_slots = planner.state.store.holds.slots((HoldKind.BOOKING,))
         self._gang_holds: dict[str, dict[AttemptKey, InFlightPlacement]] = {}
         """By job, the capacity that is held for gang members between two attempts."""
-        self.restarts = WithheldRestarts(planner.state.store, table.cache, planner.tracker, planner.restart_holds())
-        self._ownership: Hashable = None
-        """Identifies the current assignment of jobs to planners. None unless the queue is long."""
+        self.restarts = WithheldRestarts(planner.state.store, self._scope, planner.tracker, planner.restart_holds())
         self._blocked_count = 0
 
-    def enter_long_queue_mode(self, ownership: Hashable) -> None:
-        """Block unschedulable jobs in this cycle, and requeue those that a cluster change may have helped."""
-        self._ownership = ownership
-        jobs, blocked_evals = self._state.store.jobs, self._planner.blocked_evals
-        for cause in CAUSES:
-            jobs.requeue(blocked_evals.unblock(cause, self._blocked_stamp(cause), LONG_QUEUE_JOBS - len(jobs.queue)))
+    def run(
+        self,
+        nominated: Sequence[Placement],
+        reservation: Reservation | None,
+        is_local: Callable[[str], bool] | None,
+        left_out: Collection[str],
+    ) -> None:
+        """Do steps 2 to 5 of the cycle, for all namespaces but `left_out`."""
+        jobs = self._state.store.jobs
+        with self.table.cache.counting_assumed(), self._scope:
+            self._place_nominated(nominated, is_local)
+            for priority in jobs.queue.priorities():
+                if reservation is not None and priority <= reservation.job.spec.priority:
+                    with jobs.guard(reservation.job, "planning"):
+                        self.hold_reservation(reservation, is_local)
+                    reservation = None
+                if self.budget > 0:  # every job may have a priority of its own
+                    self._schedule_priority(priority, is_local, left_out)
+            self._repack_if_needed()
 
-    def has_unblockable_jobs(self) -> bool:
-        """Return whether a blocked job may fit by now."""
-        return any(self._planner.blocked_evals.is_outdated(cause, self._blocked_stamp(cause)) for cause in CAUSES)
-
-    def _blocked_stamp(self, cause: BlockCause) -> Hashable:
-        """Return a stamp that changes whenever jobs blocked for `cause` may have become schedulable."""
-        if cause == "foreign":
-            return self._ownership
-        cache, planner, unblock_events = self.table.cache, self._planner, self._state.store.jobs.unblock_events
-        # A failed attempt must change none of these, or each cycle would trigger another.
-        counters = (cache.gains,) if cause == "full" else (cache.state_version, planner.tracker.changes)
-        return planner.generation, unblock_events, counters
-
-    def _block(self, job: JobRecord, cause: BlockCause) -> None:
-        """Move a job from the queue to `BlockedEvals`, if the queue is long."""
-        if self._ownership is not None:
-            self._planner.blocked_evals.block(
-                job, cause, self._equivalence_class(job, cause), self._blocked_stamp(cause)
-            )
-            self._state.store.jobs.queue.remove(job.id)
-            self._blocked_count += 1
-            if cause != "foreign":
-                self.failed[job.namespace] = None
-            if self._blocked_count >= _BLOCKED_PER_CYCLE_MAX:
-                self.budget = 0
-
-    def _equivalence_class(self, job: JobRecord, cause: BlockCause) -> Hashable:
-        """Return a key that is equal for jobs that fit on the same nodes.
-
-        A job is a class of its own if affinity rules, plugins (which see its labels) or recent failures apply.
-        """
-        spec, view = job.spec, self.table.view
-        has_plugin = profile_name(view.profile_names, spec.profile, job.namespace) not in BUILT_IN
-        if (
-            spec.gang
-            or job.is_pinned
-            or self.restarts.of(job)
-            or job.number in self._state.store.holds.due_ms
-            or cause == "foreign"
-            or view.workloads is not None
-            or has_plugin
-            or self._state.store.failures.of(job)
-        ):
-            return job.id, job.version, job.pending.backing_off()  # see `Unschedulable.backing_off`
-        fit = job.feasibility_key, job.needs_address
-        return job.namespace, spec.priority, spec.preemption, spec.profile, spec.estimate_ms, fit
-
-    def place_nominated(self, nominated: Sequence[Placement], is_local: Callable[[str], bool] | None) -> None:
+    def _place_nominated(self, nominated: Sequence[Placement], is_local: Callable[[str], bool] | None) -> None:
         """Place nominated allocations whose victims have exited. A gang is placed as a whole."""
         gangs: dict[int, list[Placement]] = {}
         for placement in nominated:
@@ -265,7 +237,7 @@ class SchedulingCycle:
         with view.workloads.assuming(None):  # do not count the job's own assumed allocation
             return not filters.passes_workload_filters(view, self._request_for(job), slot)
 
-    def schedule_priority(
+    def _schedule_priority(
         self, priority: int, is_local: Callable[[str], bool] | None, left_out: Collection[str] = ()
     ) -> None:
         """Let the namespaces of one priority, and their jobs, take turns until nothing more can be placed."""
@@ -273,6 +245,8 @@ class SchedulingCycle:
         self.restarts.reach(priority)
         counts = {name: count for name, count in jobs.queue.counts(priority).items() if name not in left_out}
         longest = self.budget if sum(counts.values()) == 1 else FAIR_SHARE
+        # Repacking knows neither the shares of namespaces nor parked jobs.
+        movable = len(counts) == 1 and not self._planner.blocked_evals.is_parking
         for namespace, share_limit in namespace_turns(counts, shares, self.placements):
             if self.budget <= 0:
                 return
@@ -283,8 +257,8 @@ class SchedulingCycle:
             with jobs.guard(job, "planning"):
                 if is_local is not None and not is_local(name):
                     self._block(job, "foreign")
-                elif not self._is_unschedulable(job):
-                    self._schedule_job(job, longest, share_limit, movable=len(counts) == 1 and self._ownership is None)
+                elif not self._skip_if_blocked(job):
+                    self._schedule_job(job, longest, share_limit, movable=movable)
 
     def schedule_new_job(self, job: JobRecord, is_local: Callable[[str], bool] | None) -> None:
         """Place a job that is not queued yet, unless that would overtake a job that this planner could place."""
@@ -295,13 +269,12 @@ class SchedulingCycle:
                 with jobs.guard(queued, "planning"):
                     if self._awaits_turn(queued):
                         return
-        with jobs.guard(job, "planning"):
+        with jobs.guard(job, "planning"), self._scope:
             self._schedule_job(job, job.replicas, None, movable=False)
-        self._planner.unschedulable.pop(job.id, None)  # the stored job may preempt, unlike its stand-in
 
     def _awaits_turn(self, job: JobRecord) -> bool:
         """Return whether a queued job has allocations that the next cycle would try to place."""
-        if self._is_unschedulable(job) or next(self._unplaced(job), None) is None:
+        if self._planner.blocked_evals.cause_of(job) is not None or next(self._unplaced(job), None) is None:
             return False
         quota_left = self._shares.quota_left(job)
         return quota_left is None or quota_left > 0
@@ -312,23 +285,19 @@ class SchedulingCycle:
         self.restarts.reach(job.spec.priority)
         if self._planner.tracker.of(job.id):
             return
-        if (is_local is None or is_local(job.id)) and not self._is_unschedulable(job):
+        if (is_local is None or is_local(job.id)) and not self._skip_if_blocked(job):
             self._schedule_job(job, 1, None, movable=False)
             if self._planner.tracker.of(job.id):
                 return
         request = self._request_for(job)
         self._reservation = reservation
         self._reserved = [Assumption(job.id, request, hold.slot) for hold in reservation.holds]
-        self._withheld += self._reserved
-        for assumption in self._reserved:
-            self.table.cache.assume(assumption)
-        self.table.cache.discount_changes(len(self._reserved))
+        self._scope.assume(self._reserved)
+        self._scope.mark_withheld(self._reserved)
 
-    def release_reservation(self) -> None:
-        """Undo `hold_reservation`. Each cycle reads the reservation from the state again."""
-        for assumption in self._reserved:
-            self.table.cache.assume(assumption, -1)
-        self.table.cache.discount_changes(len(self._reserved))
+    def _still_reserved(self) -> list[Assumption]:
+        """Return the assumptions of the reservation that are not lent to the current job."""
+        return [assumption for assumption in self._reserved if id(assumption) in self._scope.withheld]
 
     def _schedule_job(self, job: JobRecord, limit: int, share_limit: int | None, *, movable: bool) -> None:
         """Place up to `limit` allocations of a job, within its quota and fair share. A gang is placed as a whole."""
@@ -337,7 +306,6 @@ class SchedulingCycle:
         quota_left, before = self._shares.quota_left(job, self.restarts.quota_held_against(job)), len(self.placements)
         held = len(self._gang_holds.get(job.id, ()))  # these already count against the quota
         if quota_left is not None and quota_left + held < (job.pending.ready_count() if job.spec.gang else 1):
-            self.blocked[job.id] = None
             self._block(job, "held")
             return
         if not job.spec.gang:
@@ -378,14 +346,15 @@ class SchedulingCycle:
         usable[hold.slot] = True
         usable[[*self._addresses.exhausted(job), *self._without_ports(job), *self._held_for_spread(job)]] = False
         within, excluded = [gang.only(self.table, usable)], self._state.excluded_nodes(job)
-        with self._backfilling(job, hold.slot):
-            reserved = [assumption for assumption in self._reserved if assumption.slot == hold.slot and not yields]
-            with self.restarts.lent_to(hold, reserved):
-                picker = NodePicker(self.table, job.id, request, within, self._withheld)
-                slot = picker.least_penalized(key[0], self._penalties(job, hold.ordinal), excluded)
-                self.budget -= picker.setup_cost + picker.cost
-                if slot is None and hold.is_tied and (preempted := self._preempt(job, request, within=within)):
-                    slot, victims = preempted.slot, self._victim_ids(preempted)
+        with self._backfilling(job, hold.slot), self._scope.nested() as scope:
+            self.restarts.lend(hold, scope)
+            if not yields:
+                scope.lift(assumption for assumption in self._still_reserved() if assumption.slot == hold.slot)
+            picker = NodePicker(self.table, job.id, request, within, self._withheld)
+            slot = picker.least_penalized(key[0], self._penalties(job, hold.ordinal), excluded)
+            self.budget -= picker.setup_cost + picker.cost
+            if slot is None and hold.is_tied and (preempted := self._preempt(job, request, within=within)):
+                slot, victims = preempted.slot, self._victim_ids(preempted)
         if slot is None:
             return False
         entry = InFlightPlacement(job.id, request, slot, job, hold.ordinal, job.version)
@@ -405,23 +374,13 @@ class SchedulingCycle:
         else:
             self._place_allocations(job, limit, movable=movable)
 
-    @contextmanager
-    def _backfilling(self, job: JobRecord, held_slot: int | None = None) -> Iterator[None]:
+    def _backfilling(self, job: JobRecord, held_slot: int | None = None) -> UndoScope:
         """Withhold from a job the booked capacity that it would use for too long, and lend it what is reserved."""
-        cache = self.table.cache
-        booked = [assumption for assumption in self._booked_against(job) if assumption.slot != held_slot]
-        lent: list[Assumption] = []
+        scope = self._scope.nested()
+        scope.assume(assumption for assumption in self._booked_against(job) if assumption.slot != held_slot)
         if self._reservation is not None and self._state.store.holds.may_backfill(job, self._reservation, self._now_ms):
-            lent, self._reserved = self._reserved, []
-        changes = [*((assumption, 1) for assumption in booked), *((assumption, -1) for assumption in lent)]
-        for assumption, sign in changes:
-            cache.assume(assumption, sign)
-        cache.discount_changes(len(changes))
-        yield
-        for assumption, sign in changes:
-            cache.assume(assumption, -sign)
-        cache.discount_changes(len(changes))
-        self._reserved = lent or self._reserved
+            scope.lift(self._reserved)
+        return scope
 
     def _booked_against(self, job: JobRecord) -> list[Assumption]:
         """Return assumptions for the booked capacity that the job may not use, on the nodes where that matters."""
@@ -453,31 +412,6 @@ class SchedulingCycle:
                 )
                 assumptions.append(Assumption("", request, slot))
         return assumptions
-
-    def _is_unschedulable(self, job: JobRecord) -> bool:
-        """Return whether the job was unschedulable and nothing relevant has changed since."""
-        if self._ownership is not None:
-            return self._is_class_blocked(job)
-        unschedulable = self._planner.unschedulable.get(job.id)
-        if unschedulable is None:
-            return False
-        is_same_job = (unschedulable.version, unschedulable.backing_off) == (job.version, job.pending.backing_off())
-        if not is_same_job or unschedulable.stamp != self._stamp(capacity_only=unschedulable.capacity_only):
-            del self._planner.unschedulable[job.id]
-            return False
-        self.blocked[job.id] = None
-        return True
-
-    def _is_class_blocked(self, job: JobRecord) -> bool:
-        """Like `_is_unschedulable`, for a long queue, where one job stands for its whole class."""
-        for cause in ("full", "held"):
-            if self._planner.blocked_evals.is_blocked(
-                cause, self._equivalence_class(job, cause), self._blocked_stamp(cause)
-            ):
-                self.blocked[job.id] = None
-                self._block(job, cause)
-                return True
-        return False
 
     def _place_allocations(self, job: JobRecord, limit: int, *, movable: bool) -> None:
         """Place up to `limit` ready allocations of a job. If `movable`, they may be repacked later in the cycle."""
@@ -611,28 +545,24 @@ class SchedulingCycle:
             ordinal: (job.allocation(ordinal), next_attempt(job, self._state.store.attempts, ordinal))
             for ordinal in job.pending.ready()
         }
-        holds, cache = list[Assumption](self._gang_holds.get(job.id, {}).values()), self.table.cache
+        holds = list(self._gang_holds.get(job.id, {}).values())
         if sum(tracker.of(job.id).values()) > len(holds) or any(key in self._skip for key in keys.values()):
             return
         if job.pending.backing_off() or self._state.store.has_stopping_member(job):
             return
+        held_slots = [hold.slot for hold in holds]
         # Held capacity is free for this gang only, and takes precedence over another job's reservation on its node.
-        reserved = [each for each in self._reserved if any(each.slot == hold.slot for hold in holds)]
-        for assumption in (*holds, *reserved):
-            cache.assume(assumption, -1)
-            self._withheld = [each for each in self._withheld if each is not assumption]
-            self._reserved = [each for each in self._reserved if each is not assumption]
-        addresses = self._addresses.for_gang(job, [hold.slot for hold in holds])
-        prefers_domain = bool(request.rules.pod_affinity.preferred)
-        placed = prefers_domain and self._place_gang_in_domain(job, request, keys, addresses)
-        if not placed:
-            within = gang.domains_with_capacity(self._state, self.table, job, request, len(keys), addresses)
-            placed = self._place_all(job, request, keys, addresses, within, preempts=True)
-        self._reserved += reserved
-        for assumption in reserved if placed else (*holds, *reserved):
-            cache.assume(assumption)
-            cache.discount_changes(2)
-            self._withheld.append(assumption)
+        with self._scope.nested() as loan, self._scope.nested() as own_holds:
+            loan.lift(assumption for assumption in self._still_reserved() if assumption.slot in held_slots)
+            own_holds.lift(holds)
+            addresses = self._addresses.for_gang(job, held_slots)
+            prefers_domain = bool(request.rules.pod_affinity.preferred)
+            placed = prefers_domain and self._place_gang_in_domain(job, request, keys, addresses)
+            if not placed:
+                within = gang.domains_with_capacity(self._state, self.table, job, request, len(keys), addresses)
+                placed = self._place_all(job, request, keys, addresses, within, preempts=True)
+            if placed:
+                own_holds.keep()  # the placements have replaced them
         if not placed:
             self._mark_unschedulable(job, request)
 
@@ -663,34 +593,34 @@ class SchedulingCycle:
         """Place these allocations on nodes that pass `within`. Place none and return False unless all fit."""
         addresses = addresses.copy()
         addresses[[*self._without_ports(job), *self._held_for_spread(job), *self.restarts.closed_to(job)]] = 0
-        domains, cache, picker = within, self.table.cache, None
+        domains, picker = within, None
         found, victims = list[InFlightPlacement](), list[Victims]()
         stopping, slot, freed_for = dict(self._stopping), None, 0
-        for ordinal, key in keys.items():
-            if picker is None:
-                within = domains if addresses.all() else [*domains, gang.only(self.table, addresses > 0)]
-                picker = NodePicker(self.table, job.id, request, within, self._withheld)
-            leaving: Victims = ()
-            if freed_for:  # the last preemption freed capacity for this member too
-                freed_for -= 1
-            else:
-                slot = picker.least_penalized(key[0], self._penalties(job, ordinal))
-                self.budget -= picker.cost
-            if slot is None:
-                preempted = self._preempt(job, request, len(keys) - len(found), within) if preempts else None
-                if preempted is None:
-                    for entry in reversed(found):
-                        cache.assume(entry, -1)
-                    cache.discount_changes(2 * len(found))
-                    self._stopping = stopping
-                    return False
-                slot, leaving, freed_for = preempted.slot, self._victim_ids(preempted), preempted.count - 1
-            found.append(InFlightPlacement(job.id, request, slot, job, ordinal, job.version))
-            victims.append(leaving)
-            picker.assume(found[-1])
-            addresses[slot] -= 1
-            if not addresses[slot]:
-                picker, freed_for = None, 0
+        with self._scope.nested() as members:
+            for ordinal, key in keys.items():
+                if picker is None:
+                    within = domains if addresses.all() else [*domains, gang.only(self.table, addresses > 0)]
+                    picker = NodePicker(self.table, job.id, request, within, self._withheld)
+                leaving: Victims = ()
+                if freed_for:  # the last preemption freed capacity for this member too
+                    freed_for -= 1
+                else:
+                    slot = picker.least_penalized(key[0], self._penalties(job, ordinal))
+                    self.budget -= picker.cost
+                if slot is None:
+                    preempted = self._preempt(job, request, len(keys) - len(found), within) if preempts else None
+                    if preempted is None:
+                        self._stopping = stopping
+                        return False
+                    slot, leaving, freed_for = preempted.slot, self._victim_ids(preempted), preempted.count - 1
+                found.append(InFlightPlacement(job.id, request, slot, job, ordinal, job.version))
+                victims.append(leaving)
+                picker.assume(found[-1])
+                members.adopt(found[-1])
+                addresses[slot] -= 1
+                if not addresses[slot]:
+                    picker, freed_for = None, 0
+            members.keep()
         for key in self._gang_holds.pop(job.id, ()):
             self._planner.tracker.withdraw(key)
         for entry, key, leaving in zip(found, keys.values(), victims, strict=True):
@@ -705,20 +635,20 @@ class SchedulingCycle:
         self._addresses.note_placed(entry.slot)
         self.restarts.note_placed(entry.record, entry.ordinal)
         if victims is not None:
-            self._withheld.append(entry)
+            self._scope.mark_withheld([entry])
         view = self.table.view
         names, generations = view.names, view.generations
         slot = entry.slot
         others = tuple([(names[spare], generations[spare]) for spare in spares]) if spares else ()
         self.placements.append(Placement(*key, entry.record.version, names[slot], generations[slot], victims, others))
 
-    def repack_if_needed(self, now_ms: int) -> None:
+    def _repack_if_needed(self) -> None:
         """If a job did not fit, rearrange this cycle's movable placements so that more allocations fit."""
         repacker, tracker = self._repacker, self._planner.tracker
         if not repacker.unschedulable:
             return
         with self._state.store.jobs.guard(repacker.unschedulable[0], "repacking to fit it"):
-            found = repacker.find_better(self._unplaced, now_ms)
+            found = repacker.find_better(self._unplaced, self._now_ms)
         if found is None:
             return
         for key, entry in repacker.placed.items():
@@ -728,9 +658,9 @@ class SchedulingCycle:
         for key, entry in found.items():
             self.table.cache.assume(entry)
             self._add(key, entry)
+        self._planner.retry_all()  # the free capacity is on other nodes now
         for job in dict.fromkeys([*repacker.unschedulable, *(entry.record for entry in repacker.placed.values())]):
             self.blocked.pop(job.id, None)
-            self._planner.unschedulable.pop(job.id, None)
             if next(self._unplaced(job), None) is not None:
                 with self._state.store.jobs.guard(job, "planning"):
                     self._mark_unschedulable(job, self._request_for(job))
@@ -778,22 +708,38 @@ class SchedulingCycle:
         """
         if not self._withheld or not (request.rules.pod_affinity.required or request.rules.spread):
             return False
-        return NodePicker(self.table, job.id, request, within, self._reserved).best(job.id) is not None
+        return NodePicker(self.table, job.id, request, within, self._still_reserved()).best(job.id) is not None
 
     def _victim_ids(self, preempted: Preemption) -> Victims:
         store = self._state.store
         return tuple((store.allocation_of(row), store.attempts.epoch[row]) for row in preempted.rows)
 
+    def _skip_if_blocked(self, job: JobRecord) -> bool:
+        """Return whether the job is known not to fit. If only its class was blocked, block the job too."""
+        # Repacking may make room for several jobs of a class, but considers only those that were tried.
+        cause = self._planner.blocked_evals.cause_of(job, by_class=not self._repacker.placed)
+        if cause is not None:
+            self._block(job, cause)
+        return cause is not None
+
     def _mark_unschedulable(self, job: JobRecord, request: PlacementRequest) -> None:
-        self.blocked[job.id] = self.failed[job.namespace] = None
+        """Block a job that was tried and did not fit."""
         # Lower-priority placements in flight become possible victims once applied, although no capacity is freed.
         capacity_only = job.spec.priority <= self._lowest_in_flight_priority and self._needs_capacity_only(job, request)
-        if self._ownership is not None:
-            self._block(job, "full" if capacity_only else "held")
+        self._block(job, "full" if capacity_only else "held")
+
+    def _block(self, job: JobRecord, cause: BlockCause) -> None:
+        """Record that a job cannot be placed now, and charge the cycle for that."""
+        if cause != "foreign":
+            self.blocked[job.id] = None
+        # A stand-in says nothing about the stored job, which may preempt.
+        if job.number == new_job.STAND_IN or not self._planner.blocked_evals.block(job, cause):
             return
-        self._planner.unschedulable[job.id] = Unschedulable(
-            job.version, capacity_only, self._stamp(capacity_only=capacity_only), job.pending.backing_off()
-        )
+        if cause != "foreign":
+            self.failed[job.namespace] = None
+        self._blocked_count += 1
+        if self._blocked_count >= _BLOCKED_PER_CYCLE_MAX:
+            self.budget = 0
 
     def _needs_capacity_only(self, job: JobRecord, request: PlacementRequest) -> bool:
         """Return whether only freed capacity can help the job, whatever happens to affinity and spread."""
@@ -804,9 +750,6 @@ class SchedulingCycle:
         return not self.table.has_workload_rules(request) or lacks_capacity(
             self._state, self.table, job.spec.priority, request
         )
-
-    def _stamp(self, *, capacity_only: bool) -> tuple[int, int]:
-        return self.table.change_stamp(capacity_only=capacity_only), self._state.store.jobs.unblock_events
 
     @cached_property
     def _protected(self) -> ProtectedAttempts | None:
@@ -843,11 +786,10 @@ class Planner:
     def __init__(self, state: ClusterState) -> None:
         self.state = state
         self.tracker = InFlightTracker(state)
-        self.unschedulable: dict[str, Unschedulable] = {}
-        self.blocked_evals = BlockedEvals()
-        state.store.jobs.requeue(state.store.jobs.pending)  # requeue the jobs that an earlier planner blocked
-        self.generation = object()
-        """Replaced whenever all unschedulable jobs must be retried."""
+        self.blocked_evals = BlockedEvals(state, self._blocked_stamp, self._equivalence_class)
+        self._retries = 0
+        """Counts the calls of `retry_all`."""
+        self._ownership: Hashable = None
         self._failed_cycles = 0
         self._failed_namespaces: dict[str, None] = {}
         self._table: ScoreTable | None = None
@@ -890,15 +832,14 @@ class Planner:
         """
         jobs = self.state.store.jobs
         jobs.promote(now_ms)
-        is_long_queue = len(jobs.pending) > LONG_QUEUE_JOBS
-        if self.blocked_evals and not is_long_queue:
-            jobs.requeue(self.blocked_evals.clear())
-        if not jobs.queue.priorities() and not self.blocked_evals:
+        self._ownership = ownership
+        is_parking = self.blocked_evals.is_parking
+        if not jobs.queue and not is_parking:
             return ProposedPlan((), (), more=False)
         if self._nominated[0] != self.state.index:
             self._nominated = self.state.index, self.state.nominations()
         nominated = self._nominated[1]
-        if not nominated and not is_long_queue and self._is_idle(in_flight, skip, is_local):
+        if not nominated and not is_parking and self._is_idle(in_flight, skip, is_local):
             return ProposedPlan((), (), more=False)
         changes = self.tracker.changes
         table = self._synced_table(absent, owner, {**nominated, **in_flight} if nominated else in_flight, now_ms)
@@ -907,29 +848,18 @@ class Planner:
         cycle = SchedulingCycle(
             self, table, skip, limit, self._stopping_rows(in_flight), self._withheld(nominated, in_flight), now_ms
         )
-        if is_long_queue:
-            cycle.enter_long_queue_mode((self.state.store.shards.epoch, ownership))
+        self.blocked_evals.unpark()
         if len(self.state.store.holds.due_ms):
             self._order_by_due_time()
         left_out = self._failed_namespaces if self._failed_cycles >= FAILED_CYCLES_MAX else {}
-        with table.cache.counting_assumed():
-            cycle.place_nominated([placement for key, placement in nominated.items() if key not in in_flight], is_local)
-            for priority in jobs.queue.priorities():
-                if reserved is not None and priority <= reserved.job.spec.priority:
-                    with jobs.guard(reserved.job, "planning"):
-                        cycle.hold_reservation(reserved, is_local)
-                    reserved = None
-                if cycle.budget > 0:  # every job may have a priority of its own
-                    cycle.schedule_priority(priority, is_local, left_out)
-            cycle.repack_if_needed(now_ms)
-            cycle.release_reservation()
-            cycle.restarts.release()
+        waiting = [placement for key, placement in nominated.items() if key not in in_flight]
+        cycle.run(waiting, reserved, is_local, left_out)
         if left_out or cycle.budget > 0:
             self._failed_cycles, self._failed_namespaces = 0, {}
         elif not cycle.placements:
             self._failed_cycles += 1
             self._failed_namespaces |= cycle.failed
-        more = cycle.budget <= 0 or bool(left_out) or (is_long_queue and cycle.has_unblockable_jobs())
+        more = cycle.budget <= 0 or bool(left_out) or self.blocked_evals.can_unpark()
         return ProposedPlan(tuple(cycle.placements), tuple(cycle.blocked), more, self.state.store.shards.epoch)
 
     def plan_new_job(
@@ -948,7 +878,9 @@ class Planner:
         """
         store = self.state.store
         job = new_job.stand_in(store, spec)
-        if job is None or self.blocked_evals or any((job.allocation(n), 1) in in_flight for n in range(job.replicas)):
+        if job is None or self.blocked_evals.is_parking:
+            return ProposedPlan((), (), more=False)
+        if any((job.allocation(n), 1) in in_flight for n in range(job.replicas)):
             return ProposedPlan((), (), more=False)
         store.jobs.promote(now_ms)
         table = self._synced_table(absent, owner, in_flight, now_ms)
@@ -965,10 +897,37 @@ class Planner:
         for _, number in sorted(((due_ms, number) for number, due_ms in due_times.items()), reverse=True):
             jobs.queue.move_to_front(jobs.by_number[number].id)
 
-    def _retry_all(self) -> None:
+    def retry_all(self) -> None:
         """Make all unschedulable jobs eligible for a retry."""
-        self.unschedulable.clear()
-        self.generation = object()
+        self._retries += 1
+
+    def _blocked_stamp(self, cause: BlockCause) -> Hashable:
+        """Return a stamp that changes whenever jobs blocked for `cause` may have become schedulable."""
+        store = self.state.store
+        if cause == "foreign":
+            return store.shards.epoch, self._ownership
+        assert self._table is not None, "jobs are blocked only during a cycle"
+        # A failed attempt must change none of these, or each cycle would trigger another.
+        if cause == "full":
+            return self._retries, store.jobs.unblock_events, self._table.cache.gains
+        return self._retries, store.jobs.unblock_events, self._table.cache.state_version, self.tracker.changes
+
+    def _equivalence_class(self, job: JobRecord) -> Hashable:
+        """Return a key that is equal for jobs that fit on the same nodes."""
+        spec, store = job.spec, self.state.store
+        is_unique = (
+            spec.gang
+            or job.is_pinned
+            or store.holds.has(job, ALL_KINDS)
+            or job.number in store.holds.due_ms
+            or store.jobs.with_workload_rules
+            or profile_name(store.profiles.selected, spec.profile, job.namespace) not in BUILT_IN  # it sees labels
+            or store.failures.of(job)
+        )
+        if is_unique:
+            return job_key(job)
+        fit = job.feasibility_key, job.needs_address
+        return job.namespace, spec.priority, spec.preemption, spec.profile, spec.estimate_ms, fit
 
     def _is_idle(
         self,
@@ -995,7 +954,7 @@ class Planner:
         holds = () if reservation is None else reservation.holds
         if holds != self._reserved:
             self._reserved = holds
-            self._retry_all()
+            self.retry_all()
         return reservation
 
     def restart_holds(self) -> dict[int, list[RestartHold]]:
@@ -1004,7 +963,7 @@ class Planner:
         if index != self.state.index:
             self._restart_holds = self.state.index, self.state.store.restart_holds.active()
             if _summary(self._restart_holds[1]) != _summary(before):
-                self._retry_all()
+                self.retry_all()
         return self._restart_holds[1]
 
     def _stopping_rows(self, in_flight: Mapping[AttemptKey, Placement]) -> dict[int, None]:
@@ -1033,16 +992,21 @@ class Planner:
         self, absent: Sequence[str], owner: str, in_flight: Mapping[AttemptKey, Placement], now_ms: int
     ) -> ScoreTable:
         """Return the score table for the current state, with the in-flight placements assumed."""
+        nodes = self.state.store.nodes
+        presence_key = (nodes, len(nodes), tuple(absent))  # restoring a snapshot replaces the node table
+        if self._present[0] != presence_key:
+            self._present = presence_key, nodes.present(absent)
+            self.retry_all()
         if (
             self._table is None
             or self._table.view.scorers != self.state.scorers(now_ms)
-            or not self._sync(self._table, absent, owner, in_flight)
+            or not self._sync(self._table, owner, in_flight)
         ):
             self._table = ScoreTable(self.state.cluster_view(absent, owner, now_ms))
-            view, nodes = self._table.view, self.state.store.nodes
+            view = self._table.view
             self.total_capacity = total_capacity(view.resources, view.capacity, nodes.gpus.total(len(nodes)))
             self.tracker.clear()
-            self._retry_all()
+            self.retry_all()
         self._table.set_gpu_demand(self.state.store.jobs.gpu_demand.sizes())
         for key, placement, job, ordinal in self.tracker.untracked(in_flight):
             slot = self.state.store.nodes.last_slot(placement.node)
@@ -1054,9 +1018,7 @@ class Planner:
             self.tracker.add(key, entry)
         return self._table
 
-    def _sync(
-        self, table: ScoreTable, absent: Sequence[str], owner: str, in_flight: Mapping[AttemptKey, Placement]
-    ) -> bool:
+    def _sync(self, table: ScoreTable, owner: str, in_flight: Mapping[AttemptKey, Placement]) -> bool:
         """Update the table incrementally. Return False if it must be rebuilt."""
         store, view = self.state.store, table.view
         same = (
@@ -1071,10 +1033,6 @@ class Planner:
         untracked = self.tracker.untracked(in_flight) if has_devices else []
         if any(job.spec.gpu_thousandths or (job.exclusive_cpus and view.cpus) for _, _, job, _ in untracked):
             return False  # the free devices depend on the order of the assumptions
-        presence_key = (nodes, len(nodes), tuple(absent))  # restoring a snapshot replaces the node table
-        if self._present[0] != presence_key:
-            self._present = presence_key, nodes.present(absent)
-            self.generation = object()
         return same and table.cache.sync(nodes.capacities, self._present[1], nodes.gpus.free(len(nodes)), retired)
 
 

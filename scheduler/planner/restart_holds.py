@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping
 
-from scheduler.engine.assume_cache import AssumeCache, Assumption
+from scheduler.engine.assume_cache import Assumption
 from scheduler.engine.rules.resources import Amounts
 from scheduler.planner.inflight import InFlightTracker
+from scheduler.planner.undo import UndoScope
 from scheduler.state.holds import RestartHold, respected_by
 from scheduler.state.restart_holds import quota_of
 from scheduler.state.store import StateStore
@@ -19,14 +19,15 @@ class WithheldRestarts:
     """The restart holds of a cycle. Each is assumed when the cycle, which works downwards, reaches its priority.
 
     Args:
+        scope: The scope of the cycle.
         by_slot: The result of `RestartHolds.active`.
     """
 
     def __init__(
-        self, store: StateStore, cache: AssumeCache, tracker: InFlightTracker, by_slot: Mapping[int, list[RestartHold]]
+        self, store: StateStore, scope: UndoScope, tracker: InFlightTracker, by_slot: Mapping[int, list[RestartHold]]
     ) -> None:
         self._store = store
-        self._cache = cache
+        self._scope = scope
         self._by_slot = by_slot
         # An allocation that is in flight or nominated is assumed already.
         waiting = [hold for holds in by_slot.values() for hold in holds if hold.ordinal not in tracker.of(hold.job.id)]
@@ -42,13 +43,9 @@ class WithheldRestarts:
         while self._lower and self._lower[-1].job.spec.priority >= priority:
             hold = self._lower.pop()
             # It names no job, because a hold must not satisfy another job's affinity.
-            assumption = Assumption("", request_for(hold.sized_as, self._cache.view.resources), hold.slot)
+            assumption = Assumption("", request_for(hold.sized_as, self._scope.cache.view.resources), hold.slot)
             self._assumed[hold] = assumption
-            self._assume([assumption], 1)
-
-    def release(self) -> None:
-        """Undo `reach`. Each cycle reads the holds from the state again."""
-        self._assume(list(self._assumed.values()), -1)
+            self._scope.assume([assumption])
 
     def of(self, job: JobRecord) -> Mapping[int, RestartHold]:
         """Return the job's holds by ordinal."""
@@ -57,20 +54,16 @@ class WithheldRestarts:
     def note_placed(self, job: JobRecord, ordinal: int) -> None:
         """Drop the hold of an allocation that has been planned."""
         if self._by_job and (hold := self._by_job.get(job.number, {}).pop(ordinal, None)):
-            self._assume([self._assumed.pop(hold)], -1)
+            self._scope.lift([self._assumed.pop(hold)])
 
-    @contextmanager
-    def lent_to(self, own: RestartHold, reserved: Sequence[Assumption]) -> Iterator[None]:
-        """Free for a holder its own hold, those that it need not respect, and `reserved`."""
+    def lend(self, own: RestartHold, scope: UndoScope) -> None:
+        """Free for a holder its own hold and those that it need not respect, until `scope` ends."""
         holds = self._by_slot[own.slot]
         on_node = [self._assumed[hold] for hold in holds if hold in self._assumed]
         respected = [self._assumed[hold] for hold in respected_by(own.job, own.ordinal, holds) if hold in self._assumed]
         # All are assumed afresh, because the GPUs and CPUs that they leave depend on their order.
-        self._assume([*on_node, *reserved], -1)
-        self._assume(respected, 1)
-        yield
-        self._assume(respected, -1)
-        self._assume([*on_node, *reserved], 1)
+        scope.lift(on_node)
+        scope.assume(respected)
 
     def quota_held_against(self, job: JobRecord, own: RestartHold | None = None) -> Amounts:
         """Like `RestartHolds.quota_held_against`."""
@@ -92,8 +85,3 @@ class WithheldRestarts:
         if not self._lower:
             return penalties
         return {**{hold.slot: 1 for hold in self._lower if hold.is_tied}, **penalties}
-
-    def _assume(self, assumptions: Sequence[Assumption], sign: int) -> None:
-        for assumption in assumptions:
-            self._cache.assume(assumption, sign)
-        self._cache.discount_changes(len(assumptions))

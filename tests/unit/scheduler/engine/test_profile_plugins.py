@@ -10,7 +10,6 @@ from importlib.metadata import EntryPoint
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -26,7 +25,6 @@ from scheduler.explain.placement import explain
 from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.model.types import PlacementRules
-from scheduler.planner import planner
 from scheduler.planner.planner import Planner
 from scheduler.server import main
 from scheduler.server.main import PLUGIN_GROUP, load_profiles
@@ -109,8 +107,7 @@ def test_job_rejected_by_a_plugin_blocks_no_other_in_a_long_queue() -> None:
     world = world_with(Cool())
     for name, labels in (("x", ()), ("y", ()), ("z", (("heat", "any"),))):
         world.submit(job(name, node_selector=(("skerry/node", "c"),), rules=PlacementRules(labels=labels)))
-    with patch.object(planner, "LONG_QUEUE_JOBS", 1):
-        made = Planner(world.state).plan(world.now_ms).placements
+    made = Planner(world.state).plan(world.now_ms).placements
     assert [(each.allocation, each.node) for each in made] == [("default/z.0", "c")]
 
 

@@ -1,4 +1,4 @@
-"""In a long queue, unschedulable jobs are blocked and requeued when the cluster changes."""
+"""Unschedulable jobs are blocked, and retried when the cluster changes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from scheduler.engine.selection import NodePicker
 from scheduler.model import commands
 from scheduler.model.types import Gpus, LabelSelector, PlacementRules, PodAffinityRules, PodAffinityTerm, ResolvedJob
 from scheduler.planner import planner as drafting
-from scheduler.planner import planner as drafts
 from scheduler.planner.blocked import LONG_QUEUE_JOBS, BlockedEvals
 from scheduler.planner.planner import Planner
 from tests.support.scheduler_world import BAD, GIB, World, job
@@ -25,10 +24,9 @@ APART = PlacementRules(
 )
 
 
-@pytest.fixture
-def short() -> Iterator[None]:
-    """A line is long with two jobs in it."""
-    with patch.object(drafts, "LONG_QUEUE_JOBS", 1), patch.object(drafting, "LONG_QUEUE_JOBS", 1):
+@pytest.fixture(params=[1, LONG_QUEUE_JOBS], ids=["parked", "queued"])
+def any_length(request: pytest.FixtureRequest) -> Iterator[None]:
+    with patch("scheduler.planner.blocked.LONG_QUEUE_JOBS", request.param):
         yield
 
 
@@ -60,7 +58,7 @@ def large(name: str, **fields: object) -> ResolvedJob:
     return job(name, cpu_millicores=3000, **fields)
 
 
-@pytest.mark.usefixtures("short")
+@pytest.mark.usefixtures("any_length")
 def test_new_node_unblocks_all_jobs() -> None:
     queue = Queue(large("x"), large("y", memory_bytes=GIB))
     assert queue.rest() == []
@@ -68,7 +66,7 @@ def test_new_node_unblocks_all_jobs() -> None:
     assert sorted(queue.rest()) == ["x", "y"]
 
 
-@pytest.mark.usefixtures("short")
+@pytest.mark.usefixtures("any_length")
 def test_later_job_is_retried_when_the_first_still_does_not_fit() -> None:
     queue = Queue(job("old", cpu_millicores=900))
     assert queue.rest() == ["old"]
@@ -81,7 +79,7 @@ def test_later_job_is_retried_when_the_first_still_does_not_fit() -> None:
     assert sorted(queue.rest()) == ["y", "z"]
 
 
-@pytest.mark.usefixtures("short")
+@pytest.mark.usefixtures("any_length")
 def test_gang_does_not_represent_other_jobs() -> None:
     queue = Queue(
         job("many", replicas=9, cpu_millicores=400, gang=True), job("few", replicas=2, cpu_millicores=400, gang=True)
@@ -89,7 +87,7 @@ def test_gang_does_not_represent_other_jobs() -> None:
     assert queue.rest() == ["few", "few"]
 
 
-@pytest.mark.usefixtures("short")
+@pytest.mark.usefixtures("any_length")
 def test_anti_affine_job_does_not_represent_other_jobs() -> None:
     queue = Queue(job("web"))
     assert queue.rest() == ["web"]
@@ -98,7 +96,7 @@ def test_anti_affine_job_does_not_represent_other_jobs() -> None:
     assert queue.rest() == ["z"]
 
 
-@pytest.mark.usefixtures("short")
+@pytest.mark.usefixtures("any_length")
 def test_freed_gpu_unblocks_jobs() -> None:
     """Amounts are the same: a placement in flight has come to nothing."""
     queue = Queue()
@@ -112,7 +110,7 @@ def test_freed_gpu_unblocks_jobs() -> None:
     assert len(queue.rest()) == 1
 
 
-@pytest.mark.usefixtures("short")
+@pytest.mark.usefixtures("any_length")
 def test_larger_quota_unblocks_jobs() -> None:
     queue = Queue()
     queue.world.apply(commands.SetNamespace("default", {"cpu": 100}, (), 0, queue.world.now_ms))
@@ -123,7 +121,7 @@ def test_larger_quota_unblocks_jobs() -> None:
     assert len(queue.rest()) == 2
 
 
-@pytest.mark.usefixtures("short")
+@pytest.mark.usefixtures("any_length")
 def test_jobs_are_requeued_when_ownership_changes() -> None:
     queue = Queue(job("x"), job("y"), job("z"))
     ours = ["default/x"]
@@ -132,7 +130,7 @@ def test_jobs_are_requeued_when_ownership_changes() -> None:
     assert sorted(queue.rest(is_local=ours.__contains__, ownership=2)) == ["y", "z"]
 
 
-@pytest.mark.usefixtures("short")
+@pytest.mark.usefixtures("any_length")
 def test_updated_job_is_requeued() -> None:
     queue = Queue(large("x"), large("y"), large("z"))
     assert queue.rest() == []
@@ -152,10 +150,14 @@ def test_blocked_jobs_do_not_slow_down_others() -> None:
     assert turns.call_count < 10
 
 
-def test_equivalent_jobs_are_tried_as_one() -> None:
+@pytest.mark.parametrize("count", [100, 2 * LONG_QUEUE_JOBS])
+def test_equivalent_jobs_are_tried_as_one(count: int) -> None:
     """Room for one of them has one placed, and the others are not all looked at."""
-    queue = Queue(*(job(f"x{number}", cpu_millicores=1000) for number in range(2 * LONG_QUEUE_JOBS)))
-    with patch.object(drafting, NodePicker.__name__, wraps=NodePicker) as tried:
+    queue = Queue(*(job(f"x{number}", cpu_millicores=1000) for number in range(count)))
+    with (
+        patch("scheduler.planner.repack.NODES_MAX", 0),
+        patch.object(drafting, NodePicker.__name__, wraps=NodePicker) as tried,
+    ):
         (placed,) = queue.rest()
         queue.world.stop(placed)
         queue.world.ends(f"default/{placed}.0")
@@ -163,7 +165,7 @@ def test_equivalent_jobs_are_tried_as_one() -> None:
     assert tried.call_count < 20
 
 
-@pytest.mark.usefixtures("short")
+@pytest.mark.usefixtures("any_length")
 def test_failed_gang_attempts_do_not_unblock_each_other() -> None:
     """Devices that one had booked for a moment sent the other to look again, for ever."""
     queue = Queue(*(job(name, replicas=6, gpu_thousandths=1000, gang=True) for name in ("x", "y")), cpu=4000)
@@ -172,7 +174,7 @@ def test_failed_gang_attempts_do_not_unblock_each_other() -> None:
     assert queue.rest() == []
 
 
-@pytest.mark.usefixtures("short")
+@pytest.mark.usefixtures("any_length")
 def test_changed_gang_is_requeued() -> None:
     queue = Queue(*(large(name, replicas=2, gang=True) for name in ("x", "y")))
     assert queue.rest() == []
@@ -182,7 +184,8 @@ def test_changed_gang_is_requeued() -> None:
 
 def test_blocked_jobs_are_not_scanned_without_a_relevant_change() -> None:
     """There may be tens of thousands, each of a kind of its own, and somebody asks with every applied entry."""
-    aside, looked = BlockedEvals(), 0
+    world, looked = World(), 0
+    blocked = BlockedEvals(world.state, lambda _: "now", lambda record: record.number)
 
     class Kinds(OrderedDict[Any, Any]):
         def items(self) -> Any:
@@ -191,12 +194,13 @@ def test_blocked_jobs_are_not_scanned_without_a_relevant_change() -> None:
                 looked += 1
                 yield each
 
-    aside._classes["full"] = Kinds()
-    world = World()
-    for number in range(100):
-        world.submit(job(f"x{number}"))
-        aside.block(world.state.store.jobs.by_id[f"default/x{number}"], "full", number, "now")
-    assert aside.unblock("full", "now", 10) == []
+    blocked._by_cause["full"].parked = Kinds()
+    with patch("scheduler.planner.blocked.LONG_QUEUE_JOBS", 0):
+        for number in range(100):
+            world.submit(job(f"x{number}"))
+            blocked.block(world.state.store.jobs.by_id[f"default/x{number}"], "full")
+        blocked.unpark()
+    assert not world.state.store.jobs.queue
     assert looked == 1
 
 
@@ -235,10 +239,10 @@ def test_blocked_job_is_not_retried_per_placement_when_other_jobs_have_affinity(
     assert placed() == ["default/web.0"]
     world.submit(job("large", cpu_millicores=2000))
     assert placed() == []
-    tried = planner.unschedulable["default/large"]
     world.submit(job("small"))
-    assert (placed(), placed()) == (["default/small.0"], [])
-    assert planner.unschedulable["default/large"] is tried
+    with patch.object(drafting, NodePicker.__name__, wraps=NodePicker) as tried:
+        assert (placed(), placed()) == (["default/small.0"], [])
+    assert [call.args[1] for call in tried.call_args_list] == ["default/small"]
     world.stop("web")
     world.ends("default/web.0", BAD)
     assert placed() == ["default/large.0"]

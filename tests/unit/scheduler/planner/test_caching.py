@@ -24,8 +24,6 @@ from scheduler.model.types import (
     Taint,
     TaintEffect,
 )
-from scheduler.planner import planner as drafting
-from scheduler.planner import planner as drafts
 from scheduler.planner.planner import Planner
 from tests.support.budget import examples
 from tests.support.scheduler_world import BAD, OK, World, job
@@ -337,7 +335,7 @@ NEAR_A_NOMINEE = [
 @settings(max_examples=examples(60), deadline=None)
 @given(st.lists(crowding, min_size=20, max_size=40))
 def test_jobs_blocked_in_a_long_queue_are_not_lost(history: list[tuple[str, Any]]) -> None:
-    with patch.object(drafts, "LONG_QUEUE_JOBS", 1), patch.object(drafting, "LONG_QUEUE_JOBS", 1):
+    with patch("scheduler.planner.blocked.LONG_QUEUE_JOBS", 1):
         twins = LongQueue()
         for what, how in history:
             if what == "absent":

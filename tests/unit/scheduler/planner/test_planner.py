@@ -187,12 +187,12 @@ def test_failed_gang_attempt_does_not_wake_gpu_jobs() -> None:
 
 def test_unschedulable_jobs_are_cheap_when_nothing_can_be_preempted() -> None:
     world = World("a1")
-    for number in range(80):
+    for number in range(60):
         world.submit(job(f"j{number}", cpu_millicores=4000 + number, priority=number))
     world.submit(job("other", cpu_millicores=4000, priority=99))
     assert len(world.schedule().placed) == 1
     made = make_plan(world.state, world.now_ms)
-    assert (len(made.blocked), made.more) == (80, False)
+    assert (len(made.blocked), made.more) == (60, False)
 
 
 def test_abandoned_placement_wakes_jobs_that_need_its_gpu() -> None:

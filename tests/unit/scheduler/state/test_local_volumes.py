@@ -48,7 +48,7 @@ def reason(world: Told, name: str) -> str:
 
 @pytest.mark.parametrize("long_queue_jobs", [0, 512])
 def test_planner_rests_while_one_allocation_cannot_fit_and_another_backs_off(long_queue_jobs, monkeypatch) -> None:
-    monkeypatch.setattr("scheduler.planner.planner.LONG_QUEUE_JOBS", long_queue_jobs)
+    monkeypatch.setattr("scheduler.planner.blocked.LONG_QUEUE_JOBS", long_queue_jobs)
     world = Told("a1", "a2", "a3")
     world.submit(user("db", each=True, replicas=2, ports=[{"hostPort": 80}]))
     assert world.plan(world.at("default/db.0", "a1"), world.at("default/db.1", "a2")).placed

@@ -68,7 +68,7 @@ def contested(**fields: Any) -> Cluster:
 @pytest.mark.parametrize("spec", [database(), job("db", cpu_millicores=600)])
 @pytest.mark.parametrize("long_queue_jobs", [0, 512])
 def test_capacity_is_held_through_a_crash_loop_and_snapshots(spec, end, long_queue_jobs, monkeypatch) -> None:
-    monkeypatch.setattr("scheduler.planner.planner.LONG_QUEUE_JOBS", long_queue_jobs)
+    monkeypatch.setattr("scheduler.planner.blocked.LONG_QUEUE_JOBS", long_queue_jobs)
     world = Cluster(spec, job("web", cpu_millicores=600))
     for crash in range(10):
         world.ends(DB, end)
