@@ -318,6 +318,7 @@ class PlanStats:
 
     Attributes:
         outcomes: Proposed placements, by `OUTCOMES`.
+        submissions: Submissions that were proposed with a plan ("planned") or without one ("queued").
         rejections: Rejected placements, by code.
         victims: Attempts stopped by preemption.
         latency: From a job's submission or scheduled time to the first placement of each allocation.
@@ -326,6 +327,7 @@ class PlanStats:
 
     def __init__(self) -> None:
         self.outcomes = dict.fromkeys(OUTCOMES, 0)
+        self.submissions = {"planned": 0, "queued": 0}
         self.rejections = Counter[str]()
         self.victims = 0
         self.latency = Durations(_WAIT_BUCKETS_S)
@@ -594,6 +596,7 @@ class SchedulingService:
         """Commit a submission, with the job's placements if it can be planned now. Raises like `Proposer.propose`."""
         may_create = command.expected_version <= 0  # otherwise a plan would only withhold capacity from other jobs
         submission = self._plan_submission(command.job) if may_create else None
+        self.stats.submissions["queued" if submission is None else "planned"] += 1
         if submission is None:
             return await self._proposer.propose(command, timeout_s=timeout_s)
         self._submissions.append(submission)

@@ -19,7 +19,7 @@ from scheduler.engine.capacity import NodeCapacities, NodeChangeLog
 from scheduler.engine.inputs import ClusterView, PlacementRequest
 from scheduler.engine.rules import gpus
 from scheduler.engine.rules.cpus import CpuPool
-from scheduler.engine.rules.domain_counts import DomainCounter, WorkloadIndex
+from scheduler.engine.rules.domain_counts import DomainCounter, WorkloadGroup, WorkloadIndex
 from scheduler.engine.rules.selectors import Int64s, Mask
 
 _NO_PEERS: Final[Mapping[int, int]] = {}
@@ -42,10 +42,21 @@ class AssumedWorkloads:
         self._sums: dict[DomainCounter, Int64s] = {}
         """Sums by domain for each counter that was requested."""
         self._generation = workloads.generation
+        self._new_groups: dict[str, WorkloadGroup] = {}
+        """The groups of the jobs that were planned at submission, which the index did not have then."""
 
-    def record_change(self, job: str, slot: int, number: int) -> None:
-        """Update the sums after `counts` changed by `number` for a job on a node."""
-        if self._sums and self._validate_cache():
+    def record_change(self, assumption: Assumption, number: int) -> None:
+        """Update the sums after `counts` changed by `number` for an assumption's job and node."""
+        job, slot = assumption.job, assumption.slot
+        if job in self._new_groups:
+            # The index cannot say which sums count this job: by now it may have another job of the same name.
+            self._sums.clear()
+            if job not in self._counts:
+                del self._new_groups[job]
+        elif number > 0 and job and job not in self._workloads:
+            self._sums.clear()
+            self._new_groups[job] = assumption.request.incoming.as_group()
+        elif self._sums and self._validate_cache():
             for counter, weight in self._workloads.counters_of(job):
                 if (sums := self._sums.get(counter)) is not None:
                     sums[counter.domain(slot)] += number * weight
@@ -56,7 +67,9 @@ class AssumedWorkloads:
         if sums is None:
             sums = self._sums[counter] = np.zeros_like(counter.sums)
             for job, counts in self._counts.items():
-                if weight := self._workloads.weight(counter, job):
+                group = self._new_groups.get(job)
+                weight = self._workloads.weight(counter, job) if group is None else counter.query.weigh(group)
+                if weight:
                     for slot, number in counts.items():
                         sums[counter.domain(slot)] += number * weight
         total: Int64s = counter.sums + sums
@@ -301,7 +314,7 @@ class AssumeCache:
             if holders:
                 self.ports[port, slot] = holders
         if self._assumed is not None:
-            self._assumed.record_change(job, slot, sign)
+            self._assumed.record_change(assumption, sign)
 
     def _track_cpus(self, assumption: Assumption, sign: int) -> None:
         assumed = self._on_cpus.setdefault(assumption.slot, {})

@@ -14,7 +14,7 @@ from scheduler.engine import scores
 from scheduler.engine.inputs import PlacementRequest
 from scheduler.engine.rules import pod_affinity, selectors, taints, topology_spread
 from scheduler.engine.rules.domain_counts import NO_POD_AFFINITY, DomainFilter, WorkloadIndex
-from scheduler.engine.rules.pod_affinity import AffinityContext
+from scheduler.engine.rules.pod_affinity import AffinityContext, IncomingWorkload
 from scheduler.engine.rules.selectors import Int64s, Mask, Topology
 from scheduler.model.types import NAMESPACE_NAME, PlacementRules, Taint
 
@@ -33,6 +33,16 @@ class NodeMetadata(Struct, frozen=True):
 def has_workload_rules(rules: PlacementRules) -> bool:
     """Return whether the rules depend on other workloads, so that any placement may change their outcome."""
     return bool(rules.spread) or rules.pod_affinity != NO_POD_AFFINITY
+
+
+def depends_on_workloads(rules: PlacementRules, new: IncomingWorkload, workloads: WorkloadIndex | None) -> bool:
+    """Return whether a job has workload rules, or the required anti-affinity of any job may select it.
+
+    No other rule of another job affects where a job without such rules goes.
+    """
+    if has_workload_rules(rules):
+        return True
+    return workloads is not None and bool(workloads.topologies("repels", new.namespace, new.labels))
 
 
 def has_workload_preferences(rules: PlacementRules) -> bool:

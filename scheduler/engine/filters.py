@@ -162,8 +162,8 @@ def static_masks(view: ClusterView, request: PlacementRequest) -> list[Mask]:
 
 
 def workload_filters(view: ClusterView, request: PlacementRequest) -> list[list[DomainFilter]]:
-    """Return the domain filters for each of `WORKLOAD_FILTERS`. They are empty while no job has such rules."""
-    if view.workloads is None and not constraints.has_workload_rules(request.rules):
+    """Return the domain filters for each of `WORKLOAD_FILTERS`. They are empty for most requests."""
+    if not constraints.depends_on_workloads(request.rules, request.incoming, view.workloads):
         return [[]] * len(WORKLOAD_FILTERS)
     nodes, workloads = node_metadata(view), view.workloads or WorkloadIndex()
     return [

@@ -58,7 +58,7 @@ class ClusterView(Struct, frozen=True):
     taints: Mapping[Taint, Mapping[int, object]] = {}
     """Taint -> the slots with that taint."""
     workloads: WorkloadIndex | None = None
-    """The existing workloads. None while no job has pod affinity or spread rules."""
+    """The existing workloads. None for a view of empty nodes."""
     topology: Topology | None = None
     """The cached topology of `labels`. None means that it must be computed."""
     capacities: NodeCapacities | None = None

@@ -120,7 +120,7 @@ class ScoreTable:
             rules.placement,
             constraints.has_workload_rules(rules),
             request.needs_unknown_resource(self.view),
-            request.shard and request.shard[0],
+            None if request.shard is None or constraints.needs_all_nodes(rules) else request.shard[0],
             request.image if request.image in self.view.images else "",
         )
         entry = self._rows.pop((need, static_key), None)
@@ -221,7 +221,7 @@ class ScoreTable:
 
     def has_workload_rules(self, request: PlacementRequest) -> bool:
         """Return whether pod affinity or spread rules may affect the request."""
-        return self.view.workloads is not None or constraints.has_workload_rules(request.rules)
+        return constraints.depends_on_workloads(request.rules, request.incoming, self.view.workloads)
 
 
 def _sizes(capacity: Int64s) -> tuple[Int64s, Int64s]:

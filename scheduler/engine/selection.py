@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import ExitStack
+from itertools import chain
 from typing import Final
 
 import numpy as np
@@ -18,7 +19,7 @@ from msgspec.structs import replace
 from scheduler.engine import constraints, filters, profiles, scores
 from scheduler.engine.assume_cache import Assumption
 from scheduler.engine.inputs import PREFERENCE_WEIGHT, ClusterView, PlacementRequest
-from scheduler.engine.rules.domain_counts import DomainFilter, NodeCounts, WorkloadIndex
+from scheduler.engine.rules.domain_counts import DomainFilter, NodeCounts, RunningFilters, WorkloadIndex, all_admit
 from scheduler.engine.rules.selectors import Int32s, Int64s, Mask
 from scheduler.engine.score_table import ScoreTable
 from scheduler.engine.scores import FIT_THRESHOLD, NO_FIT
@@ -115,6 +116,7 @@ class NodePicker:
         """Whether an assumption changes the adjustments on more than one node."""
         self._filters: Sequence[DomainFilter] = ()
         """The most recent filters from pod affinity and spread."""
+        self._running: RunningFilters | None = None
         has_preferences = constraints.has_workload_preferences(request.rules)
         self._only_lowers = not request.ports and not self._on_devices and not has_preferences
         """Whether adjustments can only lower totals, so that an unaffected best node stays the best."""
@@ -182,7 +184,7 @@ class NodePicker:
     def _best_unadjusted(self, start: int) -> int | None:
         """Return the best node of the unadjusted row that passes the domain filters."""
         slot = scores.first_best(self._entry.row, start)
-        if self._filters and not _admits(self._filters, slot):
+        if self._filters and not all_admit(self._filters, slot):
             return self._best_passing(start)
         return slot if self._entry.row.item(slot) > FIT_THRESHOLD else None
 
@@ -196,7 +198,7 @@ class NodePicker:
         row = row.copy()
         for _ in range(_TRIES):
             slot = scores.first_best(row, start)
-            if _admits(domain_filters, slot):
+            if all_admit(domain_filters, slot):
                 break
             row[slot] = NO_FIT
         else:
@@ -224,8 +226,14 @@ class NodePicker:
         kube-scheduler also evaluates twice: a nominated allocation can repel others, but cannot satisfy their affinity.
         """
         view, rules = self._table.view, self._request.rules
+        needs_evaluation = rules.pod_affinity.required or (self._withheld and rules.spread)
+        if view.workloads is not None and not needs_evaluation:
+            if self._running is None:
+                limits = list(chain.from_iterable(filters.workload_filters(view, self._request)))
+                self._running = RunningFilters(limits, view.workloads, self._request.incoming.as_group())
+            return [*self._within, *self._running.filters]
         by_rule = filters.workload_filters(view, self._request)
-        if self._withheld and view.workloads is not None and (rules.pod_affinity.required or rules.spread):
+        if self._withheld and view.workloads is not None:
             with ExitStack() as away:
                 for each in self._withheld:
                     away.enter_context(view.workloads.without(each.job, each.slot))
@@ -265,6 +273,8 @@ class NodePicker:
         """Assume the allocation that was just picked."""
         table, entry, row, slot = self._table, self._entry, self._row, assumption.slot
         table.cache.assume(assumption)
+        if self._running is not None:
+            self._running.add(slot)
         total = table.refresh_node(entry, slot)
         if row is None or self._readjusts:
             self._row = None
@@ -341,13 +351,6 @@ class NodePicker:
         for values in preferred.values():
             row = row + PREFERENCE_WEIGHT * values.astype(np.int32)
         return row
-
-
-def _admits(domain_filters: Sequence[DomainFilter], slot: int) -> bool:
-    for domain_filter in domain_filters:  # noqa: SIM110  a generator costs more than the rest
-        if not domain_filter.admits(slot):
-            return False
-    return True
 
 
 def _filtered(row: Int32s, domain_filters: Sequence[DomainFilter]) -> Int32s:

@@ -286,7 +286,7 @@ class ConstraintTrial:
     def __init__(
         self, view: ClusterView, request: PlacementRequest, slot: int, running: Sequence[RunningWorkload]
     ) -> None:
-        assert view.workloads is not None, "some job has such rules"
+        assert view.workloads is not None, "the view is of a real cluster"
         self.running = running
         self._view, self._workloads = view, view.workloads
         self._request = request
@@ -416,7 +416,7 @@ def find_preemption(
         best = search.best_of(candidates)
         if best is not None and not best.violations:
             break
-    if best is None and table.view.workloads is not None:
+    if best is None and table.has_workload_rules(request):
         search = _VictimSearch(state, table, job.spec.priority, stopping, request)
         slots = _constraint_shortlist(state, table, job.spec.priority, request, protected)
         slots = [slot for slot in slots if all(domain_filter.admits(slot) for domain_filter in within)]
@@ -425,7 +425,7 @@ def find_preemption(
     if best is None:
         return None
     if limit > 1 and not request.ports and not has_workload_rules(request.rules):
-        has_rules = table.view.workloads is not None
+        has_rules = table.has_workload_rules(request)
         more = search.evaluate_with_constraints(best.slot, limit) if has_rules else search.evaluate(best.slot, limit)
         if more is not None and more.violations <= best.violations:
             return Preemption(best.slot, search.leaving(more), search.count)

@@ -90,6 +90,8 @@ def add_metrics(
     read("elections_won", "Elections won", lambda: driver.counters.elections, counts=True)
     read("lease_reads", "Reads answered by lease", lambda: driver.counters.lease_reads, counts=True)
     read("entries_applied", "Entries applied", lambda: driver.counters.applied, counts=True)
+    read("placements_applied", "Placements applied", lambda: state.store.placements_applied, counts=True)
+    read("placement_batches", "Batches in which placements were applied", lambda: state.store.placement_batches, counts=True)
     metrics.read_many(lambda: plan_metrics(scheduling.stats, wall_ms() / 1000))
     metrics.read_many(lambda: gc_pauses.families("gc_pause", "Pauses of Python's garbage collector", wall_ms() / 1000))
     metrics.read_many(lambda: link_metrics(links))
@@ -135,6 +137,7 @@ def plan_metrics(stats: PlanStats, now_s: float) -> Iterator[Metric]:
     """Yield the metrics of this replica's own plans. `now_s` is in Unix seconds."""
     for name, description, label, counts in (
         ("placements", "Placements proposed here", "outcome", stats.outcomes),
+        ("submissions", "Jobs submitted here: planned at once, or queued", "path", stats.submissions),
         ("placement_rejections", "Placements proposed here and rejected at apply", "code", stats.rejections),
     ):
         yield family(

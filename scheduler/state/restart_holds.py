@@ -146,8 +146,8 @@ class RestartHolds(Struct, frozen=True):
         )
         return quota_of(holds, job, own)
 
-    def is_quota_ample(self, job: JobRecord) -> bool:
-        """Return True if holds cannot keep the job from its quota. That is much faster than evaluating them."""
+    def is_quota_ample(self, job: JobRecord, allocations: int = 1) -> bool:
+        """Return True if the quota covers these allocations and all holds. That is much faster than evaluating them."""
         if not self.namespaces.has_quota(job.namespace):
             return True
         held = Usage()
@@ -155,7 +155,7 @@ class RestartHolds(Struct, frozen=True):
             if holder.rollout.is_active:  # it may hold the size of an earlier revision
                 return False
             held.add(job.namespace, holder.usage, count)
-        return not self.namespaces.shortfalls(job.namespace, job.usage, held=held.of(job.namespace))
+        return not self.namespaces.shortfalls(job.namespace, job.usage, allocations, held=held.of(job.namespace))
 
     def leaves_network(self, job: JobRecord, slot: int, holds: Sequence[RestartHold], count: int) -> bool:
         """Return whether `count` allocations leave a node enough addresses and dynamic host ports for its holds."""
@@ -173,7 +173,7 @@ class RestartHolds(Struct, frozen=True):
         for volume, writes in claims_of(job.spec.workload, 0).items():
             others = (hold for hold in holds if writes and hold.job is not job)
             slots += [hold.slot for hold in others if claims_of(hold.job.spec.workload, hold.ordinal).get(volume)]
-        for hold in holds if self.jobs.with_workload_rules else ():
+        for hold in holds:
             for owner, other in ((job, hold.job), (hold.job, job)) if hold.is_tied else ():
                 for term in owner.spec.rules.pod_affinity.required_anti:
                     labels = other.group.labels

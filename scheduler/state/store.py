@@ -130,6 +130,9 @@ class StateStore:
         """The highest version of any applied command, or 0 while release 0.1.0 could have applied them all."""
         self.command_time_ms = 0
         """The Unix time of the command being applied, or 0 if it has none."""
+        self.placements_applied = 0
+        self.placement_batches = 0
+        """In how many steps `placements_applied` were stored. Both are metrics, and not part of a snapshot."""
         self.clients = SessionTable()
         self.locks = LockTable()
         self.objects = ObjectTable(self.usage)
@@ -210,20 +213,10 @@ class StateStore:
         """
         needs_hardware = job.spec.gpu_thousandths or (job.exclusive_cpus and slot in self.nodes.cpus.pools)
         free = self.holds.available_to(job, ordinal, slot, self.command_time_ms) if needs_hardware else None
-        ports, mappings = job.ports, self._assign_ports(job, slot, time_ms, adopted) if job.spec.workload.ports else ()
-        if job.dynamic_ports:
-            ports = tuple(port_key(port.host_port, port.protocol) for port in mappings)
         driver = self._choose_driver(job, slot, job.newest_row(ordinal) if behind else NONE)
         if job.spec.pins.driver == AUTO:
             self.jobs.set_pins(job, job.version, replace(job.spec.pins, driver=driver))
-        (row,) = self._add_attempts(job, {ordinal: slot}, driver, ports, index, time_ms, adopted=adopted, behind=behind)
-        if mappings:
-            if not self.nodes.entries[slot].bridge and not job.spec.workload.network:  # it listens on the node itself
-                mappings = tuple(replace(port, host_port=port.container_port) for port in mappings)
-            self.attempts.mappings[row] = mappings
-        self.nodes.hold_ports(slot, row, ports)
-        if job.dynamic_ports:
-            self.nodes.count_dynamic(slot, job.namespace, ports, 1)
+        (row,) = self._add_attempts(job, {ordinal: slot}, driver, index, time_ms, adopted=adopted, behind=behind)
         if job.spec.workload.task.volumes:
             claims = claims_of(job.spec.workload, ordinal)
             if application := self.applications.owner(Member("job", job.namespace, job.spec.owner)):
@@ -242,25 +235,24 @@ class StateStore:
             self._assign_hardware(job, row, slot, free)
         return row
 
-    def place_many(self, job: JobRecord, slots: Mapping[int, int], *, index: int, time_ms: int) -> None:
+    def place_many(self, job: JobRecord, slots: Mapping[int, int], *, index: int, time_ms: int) -> list[int]:
         """Like `place` for each (ordinal, slot) in order, but with the job's bookkeeping done once."""
-        assert job.is_plain, "only `place` assigns ports, devices, volumes and drivers"
+        assert job.is_plain, "only `place` assigns devices, volumes and drivers"
         task = job.spec.workload.task
-        self._add_attempts(job, slots, driver_of(task, task), (), index, time_ms)
+        return self._add_attempts(job, slots, driver_of(task, task), index, time_ms)
 
     def _add_attempts(
         self,
         job: JobRecord,
         slots: Mapping[int, int],
         driver: str,
-        ports: tuple[int, ...],
         index: int,
         time_ms: int,
         *,
         adopted: ProvisionalAttempt | None = None,
         behind: bool = False,
     ) -> list[int]:
-        """Add an attempt for each (ordinal, slot), allocate its amounts, and return the rows."""
+        """Add an attempt for each (ordinal, slot), allocate its amounts and ports, and return the rows."""
         attempts, nodes = self.attempts, self.nodes
         epoch = index if adopted is None else adopted.epoch
         backing_off = job.pending.backing_off()
@@ -270,6 +262,10 @@ class StateStore:
             is_first = before == NONE
             is_free = is_first or not self.is_holding(before) or (adopted is not None and attempts.stop_index[before])
             assert is_free or behind, "an allocation has at most one wanted attempt"
+            ports = job.ports
+            mappings = self._assign_ports(job, slot, time_ms, adopted) if job.spec.workload.ports else ()
+            if job.dynamic_ports:
+                ports = tuple([port_key(port.host_port, port.protocol) for port in mappings])
             row = attempts.add(
                 job=job.number,
                 ordinal=ordinal,
@@ -304,11 +300,25 @@ class StateStore:
             if self.holds.on:
                 self.holds.note_placed(job, ordinal, slot)
             nodes.touch(slot, index, row)
+            if mappings:
+                self._hold_ports(job, row, slot, ports, mappings)
+        self.placement_batches += 1
+        self.placements_applied += len(rows)
         nodes.allocate(list(slots.values()), rows, epoch, job.need, job.spec.priority)
         self.namespaces.usage.add(job.namespace, job.usage, len(rows))
         if backing_off or not job.pending.ready_count():  # otherwise the job's place in the queue is unchanged
             self.jobs.update_queue(job)
         return rows
+
+    def _hold_ports(
+        self, job: JobRecord, row: int, slot: int, ports: tuple[int, ...], mappings: tuple[PortMapping, ...]
+    ) -> None:
+        if not self.nodes.entries[slot].bridge and not job.spec.workload.network:  # it listens on the node itself
+            mappings = tuple(replace(port, host_port=port.container_port) for port in mappings)
+        self.attempts.mappings[row] = mappings
+        self.nodes.hold_ports(slot, row, ports)
+        if job.dynamic_ports:
+            self.nodes.count_dynamic(slot, job.namespace, ports, 1)
 
     def _version_after(self, job: JobRecord, before: int, slot: int) -> int:
         """Return the version for the attempt that follows the row `before` under `OnDelete`.

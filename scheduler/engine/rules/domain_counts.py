@@ -5,7 +5,8 @@ Workloads that no rule can tell apart, usually the attempts of one job, form a `
 depends on the number of domains, not of workloads.
 
 Computing a counter looks at other jobs, and happens during apply. It must not cost jobs times rules, so it looks only
-at the groups that an index suggests and that have workloads.
+at the groups that an index suggests and that have workloads. Terms are indexed by their `Target`, so a job finds the
+rules that may concern it with a few lookups per label, however many other rules there are.
 """
 
 from __future__ import annotations
@@ -13,7 +14,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Final, Protocol
+from functools import cached_property
+from typing import Final, Literal, Protocol
 
 import numpy as np
 from msgspec import Struct
@@ -22,8 +24,10 @@ from scheduler.engine.rules.selectors import Int32s, Int64s, Mask
 from scheduler.model.types import LabelSelector, PodAffinityRules, PodAffinityTerm
 
 NO_POD_AFFINITY: Final = PodAffinityRules()
-HAS_RULES: Final = "ruled"
-"""The index key of groups that have pod affinity rules."""
+Effect = Literal["repels", "scores"]
+"""What a pod affinity term does to the incoming workloads that it selects."""
+Target = tuple[Effect, str | None, tuple[str, str] | None]
+"""A term's effect, and the namespace and a label of the workloads that it may select. None stands for any."""
 CELLS_MAX: Final = 1 << 22
 """The most domains in all counters together. Beyond it, the counters are dropped."""
 COUNTERS_MAX: Final = 4096
@@ -77,13 +81,22 @@ class WorkloadGroup(Struct, frozen=True, gc=False):
     rules: PodAffinityRules = PodAffinityRules()
 
     def index_keys(self) -> list[Hashable]:
-        """Return the group's index keys: its labels, namespace, `HAS_RULES` and one `anti_affinity_key` per term."""
-        keys: list[Hashable] = [*self.labels.items(), namespace_key(self.namespace)]
+        """Return the group's index keys: its labels, its namespace and its `targets`."""
+        return [*self.labels.items(), namespace_key(self.namespace), *self.targets()]
+
+    def targets(self) -> list[tuple[Target, str]]:
+        """Return the distinct (target, topology key) pairs of the terms that affect other workloads."""
         if self.rules == NO_POD_AFFINITY:
-            return keys
-        terms = self.rules.required_anti
-        against = (anti_affinity_key(term.topology_key, required_label(term.label_selector)) for term in terms)
-        return [*keys, HAS_RULES, *dict.fromkeys(against)]
+            return []
+        terms: list[tuple[Effect, PodAffinityTerm]] = [("repels", term) for term in self.rules.required_anti]
+        terms += [("scores", term) for _, term in self.scoring_terms()]
+        pairs: dict[tuple[Target, str], None] = {}
+        for effect, term in terms:
+            stays_inside = term.namespace_selector is None and term.namespaces in ((), (self.namespace,))
+            namespace = self.namespace if stays_inside else None
+            for label in required_labels(term.label_selector) or (None,):
+                pairs[(effect, namespace, label), term.topology_key] = None
+        return list(pairs)
 
     def scoring_terms(self) -> Iterator[tuple[int, PodAffinityTerm]]:
         """Yield the terms that affect the scores of other workloads, with signed weights."""
@@ -97,15 +110,17 @@ def preferred_terms(rules: PodAffinityRules) -> Iterator[tuple[int, PodAffinityT
     yield from ((-each.weight, each.pod_affinity_term) for each in rules.preferred_anti)
 
 
-def required_label(selector: LabelSelector | None) -> tuple[str, str] | None:
-    """Return a label that every selected workload must have, if there is one."""
-    rows = () if selector is None else selector.requirements()
-    return next(((row.key, row.values[0]) for row in rows if row.operator == "In" and len(row.values) == 1), None)
+def required_labels(selector: LabelSelector | None) -> list[tuple[str, str]]:
+    """Return labels of which every selected workload has one. The list is empty if the selector names none."""
+    for row in () if selector is None else selector.requirements():
+        if row.operator == "In":
+            return [(row.key, value) for value in row.values]
+    return []
 
 
-def anti_affinity_key(topology_key: str, label: tuple[str, str] | None) -> Hashable:
-    """Return the index key of groups with anti-affinity to `label`. None stands for selectors without a fixed label."""
-    return "against", topology_key, label
+def targets_for(effect: Effect, namespace: str, labels: Mapping[str, str]) -> list[Target]:
+    """Return the targets under which a term that selects this workload can be indexed."""
+    return [(effect, scope, label) for scope in (namespace, None) for label in (None, *labels.items())]
 
 
 def namespace_key(namespace: str) -> Hashable:
@@ -138,10 +153,13 @@ class DomainCounter:
         domains = int(domain_of.max(initial=-1)) + 1
         self.sums = np.zeros(domains + 1, dtype=np.int64)
         """By domain. The extra last entry is always 0 and is indexed by the -1 of nodes without a domain."""
-        inside = domain_of if counted is None else domain_of[counted]
-        self.present = np.flatnonzero(np.bincount(inside[inside >= 0], minlength=domains))
-        """Domains with at least one eligible node."""
         self._counted = counted
+
+    @cached_property
+    def present(self) -> Int64s:
+        """The domains with at least one eligible node."""
+        inside = self.domain_of if self._counted is None else self.domain_of[self._counted]
+        return np.flatnonzero(np.bincount(inside[inside >= 0]))
 
     def domain(self, slot: int) -> int:
         """Return the domain in which a node's workloads count, or -1."""
@@ -176,10 +194,8 @@ class WorkloadIndex:
         self._groups: dict[str, WorkloadGroup] = {}
         self._jobs_by_key: dict[Hashable, dict[str, None]] = {}
         """Index key -> jobs."""
-        self.anti_affinity_topologies = Counter[str]()
-        """Topology key -> number of required anti-affinity terms that use it."""
-        self.scoring_topologies = Counter[str]()
-        """Topology key -> number of `WorkloadGroup.scoring_terms` that use it."""
+        self._topologies: dict[Target, Counter[str]] = {}
+        """Target -> topology key -> number of groups with such a term."""
         self._hypothetical: dict[str, dict[int, int]] = {}
         """Hypothetical workloads, which the groups do not count: job -> slot -> number."""
         self._counters: dict[Hashable, DomainCounter] = {}
@@ -194,6 +210,9 @@ class WorkloadIndex:
         self.generation = 0
         for job, group in (groups or {}).items():
             self.put(job, group)
+
+    def __contains__(self, job: str) -> bool:
+        return job in self._groups
 
     def put(self, job: str, group: WorkloadGroup) -> bool:
         """Add or replace a job's group, and return whether it differs. The caller keeps its counts up to date."""
@@ -227,16 +246,18 @@ class WorkloadIndex:
             self._count_topologies(group, -1)
 
     def _count_topologies(self, group: WorkloadGroup, change: int) -> None:
-        if group.rules == NO_POD_AFFINITY:
-            return
-        for counts, terms in (
-            (self.anti_affinity_topologies, group.rules.required_anti),
-            (self.scoring_topologies, [term for _, term in group.scoring_terms()]),
-        ):
-            for term in terms:
-                counts[term.topology_key] += change
-                if not counts[term.topology_key]:
-                    del counts[term.topology_key]
+        for target, topology_key in group.targets():
+            counts = self._topologies.setdefault(target, Counter())
+            counts[topology_key] += change
+            if not counts[topology_key]:
+                del counts[topology_key]
+            if not counts:
+                del self._topologies[target]
+
+    def topologies(self, effect: Effect, namespace: str, labels: Mapping[str, str]) -> list[Counter[str]]:
+        """Return the topology keys of the terms that may select a workload, grouped by target."""
+        targets = targets_for(effect, namespace, labels) if self._topologies else ()
+        return [self._topologies[target] for target in targets if target in self._topologies]
 
     def selected(self, namespace: str, labels: Mapping[str, str]) -> list[str]:
         """Return the jobs of a namespace that have all these labels."""
@@ -401,6 +422,8 @@ class DomainFilter(Struct, frozen=True):
     """The counter that exceeds `limit` in rejected domains. None if the rule is not an upper limit."""
     limit: int = 0
     """The highest count that passes."""
+    limit_for: Callable[[Int64s], int] | None = None
+    """Computes `limit` from the sums by domain. None if the limit is fixed."""
 
     def node_mask(self) -> Mask:
         """Return the nodes that pass."""
@@ -410,6 +433,46 @@ class DomainFilter(Struct, frozen=True):
     def admits(self, slot: int) -> bool:
         """Return whether one node passes."""
         return self.passes.item(self.domain_of.item(slot))
+
+
+class RunningFilters:
+    """Keep filters up to date while one job gains workloads, which is much cheaper than evaluating its rules again.
+
+    Args:
+        filters: Upper limits that were just evaluated. Their `passes` are changed in place, but not their `limit`.
+        workloads: The index that they were evaluated on. Later changes to it are not seen.
+        group: The job's group.
+    """
+
+    def __init__(self, filters: Sequence[DomainFilter], workloads: WorkloadIndex, group: WorkloadGroup) -> None:
+        self.filters = filters
+        self._counting: list[tuple[DomainFilter, DomainCounter, Int64s, int]] = []
+        """(filter, counter, private sums, weight) for the filters that count the job's own workloads."""
+        for domain_filter in filters:
+            counter = domain_filter.counter
+            assert counter is not None, "required affinity is not an upper limit"
+            if weight := counter.query.weigh(group):
+                self._counting.append((domain_filter, counter, workloads.sums(counter).copy(), weight))
+
+    def add(self, slot: int) -> None:
+        """Count one more workload of the job on a node."""
+        for domain_filter, counter, sums, weight in self._counting:
+            domain = counter.domain(slot)
+            if domain < 0:
+                continue
+            count = sums[domain] = sums.item(domain) + weight
+            if domain_filter.limit_for is None:
+                domain_filter.passes[domain] = count <= domain_filter.limit
+            else:
+                domain_filter.passes[:-1] = sums[:-1] <= domain_filter.limit_for(sums)
+
+
+def all_admit(domain_filters: Sequence[DomainFilter], slot: int) -> bool:
+    """Return whether one node passes all filters."""
+    for domain_filter in domain_filters:  # noqa: SIM110  a generator costs more than the rest
+        if not domain_filter.admits(slot):
+            return False
+    return True
 
 
 def combined_mask(domain_filters: Sequence[DomainFilter], count: int) -> Mask:

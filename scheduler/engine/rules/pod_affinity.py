@@ -2,22 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 
 import numpy as np
 from msgspec import Struct
 
 from scheduler.engine.rules.domain_counts import (
-    HAS_RULES,
     CountQuery,
     DomainFilter,
+    Effect,
     Weigh,
     WorkloadGroup,
     WorkloadIndex,
-    anti_affinity_key,
     namespace_key,
     preferred_terms,
-    required_label,
+    required_labels,
+    targets_for,
 )
 from scheduler.engine.rules.selectors import Int64s, Mask, Topology
 from scheduler.model.types import PodAffinityRules, PodAffinityTerm, matches
@@ -32,6 +32,10 @@ class IncomingWorkload(Struct, frozen=True, gc=False):
     namespace: str
     labels: Mapping[str, str]
     rules: PodAffinityRules = PodAffinityRules()
+
+    def as_group(self) -> WorkloadGroup:
+        """Return an empty group of such workloads."""
+        return WorkloadGroup(self.namespace, self.labels, {}, self.rules)
 
 
 class AffinityContext(Struct, frozen=True):
@@ -145,8 +149,8 @@ def anti_affinity_filters(new: IncomingWorkload, context: AffinityContext) -> li
 def existing_anti_affinity_filters(new: IncomingWorkload, context: AffinityContext) -> list[DomainFilter]:
     """Return the filters of existing workloads' anti-affinity to the incoming one."""
     found = []
-    for key in _on_nodes(context.workloads.anti_affinity_topologies, context.topology):
-        index_keys = [anti_affinity_key(key, label) for label in (None, *new.labels.items())]
+    for key in _topologies_of_others("repels", new, context):
+        index_keys = [(target, key) for target in targets_for("repels", new.namespace, new.labels)]
         query = CountQuery(
             ("opposed", id(new), key), new, _weigh_anti_affinity(new, key, context.namespaces), index_keys
         )
@@ -163,20 +167,25 @@ def preference_score(new: IncomingWorkload, context: AffinityContext) -> Int64s:
     terms = [term for _, term in preferred_terms(new.rules)]
     own = (term.topology_key for term in terms if term.topology_key in context.topology.by_key)
     by_term = [_index_keys(term, new) for term in terms]
-    index_keys = None  # any group can count, unless every term has index keys
-    if None not in by_term:
-        index_keys = [HAS_RULES, *(key for keys in by_term for key in keys or ())]
-    for key in dict.fromkeys((*own, *_on_nodes(context.workloads.scoring_topologies, context.topology))):
+    for key in dict.fromkeys((*own, *_topologies_of_others("scores", new, context))):
+        index_keys: list[Hashable] | None = None  # any group can count, unless every term has index keys
+        if None not in by_term:
+            index_keys = [(target, key) for target in targets_for("scores", new.namespace, new.labels)]
+            index_keys += [index_key for keys in by_term for index_key in keys or ()]
         query = CountQuery(("liked", id(new), key), new, _weigh_preferences(new, key, context.namespaces), index_keys)
         domain_of = context.topology.domains(key)
         total += context.workloads.sums(context.workloads.get_counter(query, domain_of))[domain_of]
     return total
 
 
-def _on_nodes(keys: Collection[str], topology: Topology) -> list[str]:
-    """Return the topology keys that some node has. Other jobs can invent any number, which have no effect."""
-    fewer, more = sorted((keys, topology.by_key), key=len)
-    return [key for key in fewer if key in more]
+def _topologies_of_others(effect: Effect, new: IncomingWorkload, context: AffinityContext) -> list[str]:
+    """Return the topology keys of the existing terms that may select the workload."""
+    on_nodes: dict[str, None] = {}
+    for keys in context.workloads.topologies(effect, new.namespace, new.labels):
+        # Other jobs can invent any number of keys that no node has, and those have no effect.
+        fewer, more = sorted((keys.keys(), context.topology.by_key.keys()), key=len)
+        on_nodes |= {key: None for key in fewer if key in more}
+    return list(on_nodes)
 
 
 def _weigh_matches(term: PodAffinityTerm, new: IncomingWorkload, namespace_labels: Namespaces) -> Weigh:
@@ -221,8 +230,8 @@ def _empty_domains(query: CountQuery, key: str, context: AffinityContext) -> Dom
 
 def _index_keys(term: PodAffinityTerm, new: IncomingWorkload) -> list[Hashable] | None:
     """Return the `CountQuery.index_keys` for a term of the incoming workload."""
-    if (label := required_label(term.label_selector)) is not None:
-        return [label]
+    if labels := required_labels(term.label_selector):
+        return list(labels)
     if term.namespace_selector is not None:
         return None
     return [namespace_key(name) for name in term.namespaces or (new.namespace,)]

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from decimal import Context, Decimal
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Final
 
 import numpy as np
 
-from scheduler.engine.rules.domain_counts import CountQuery, DomainFilter, WorkloadIndex, namespace_key, required_label
+from scheduler.engine.rules.domain_counts import CountQuery, DomainFilter, WorkloadIndex, namespace_key, required_labels
 from scheduler.engine.rules.selectors import Int64s, Mask, Topology
 from scheduler.model.types import SpreadConstraint, matches
 
@@ -76,10 +76,11 @@ def spread_filters(
         if counter is None:
             counter = workloads.get_counter(_query("hard", each, namespace, nodes), domain_of, counted)
         sums = workloads.sums(counter)
-        limit = _min_count(each, sums, counter.present) + each.max_skew - int(selects(each, labels))
+        limit_for = partial(_limit, each, counter.present, int(selects(each, labels)))
+        limit = limit_for(sums)
         passes = sums <= limit
         passes[-1] = False
-        found.append(DomainFilter(domain_of, passes, counter, limit))
+        found.append(DomainFilter(domain_of, passes, counter, limit, limit_for))
     return found
 
 
@@ -131,9 +132,17 @@ def _weight(size: int) -> int:
     return int(Decimal(size + 2).ln(Context(prec=30)) * _FIXED)
 
 
+def _limit(constraint: SpreadConstraint, present: Int64s, incoming: int, sums: Int64s) -> int:
+    """Return the highest count at which a domain can take `incoming` more workloads."""
+    return _min_count(constraint, sums, present) + constraint.max_skew - incoming
+
+
 def _min_count(constraint: SpreadConstraint, sums: Int64s, present: Int64s) -> int:
     """Return the smallest count of any domain, or 0 if there are fewer than `minDomains` domains."""
-    return int(sums.take(present).min()) if len(present) >= (constraint.min_domains or 1) else 0
+    if len(present) < (constraint.min_domains or 1):
+        return 0
+    counts = sums.take(present)
+    return counts.item(counts.argmin())  # faster than `min` on a few zones
 
 
 def _in_all_topologies(topologies: Sequence[Int64s], count: int) -> Mask:
@@ -166,10 +175,9 @@ def _query_name(kind: str, constraint: SpreadConstraint, namespace: str, nodes: 
 
 
 def _query(kind: str, constraint: SpreadConstraint, namespace: str, nodes: SpreadNodes) -> CountQuery:
-    label = required_label(constraint.label_selector)
     return CountQuery(
         _query_name(kind, constraint, namespace, nodes),
         nodes.rules,
         lambda group: int(group.namespace == namespace and selects(constraint, group.labels)),
-        [namespace_key(namespace) if label is None else label],
+        required_labels(constraint.label_selector) or [namespace_key(namespace)],
     )

@@ -23,6 +23,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
+from scheduler.engine.constraints import has_workload_rules
 from scheduler.engine import filters, scores
 from scheduler.engine.rules import gpus
 from scheduler.engine.rules.selectors import Int64s, Mask
@@ -266,7 +267,7 @@ class _Pool:
 
     def _moves_alone(self, job: JobRecord) -> bool:
         """Pod affinity and spread are checked against the applied state, which lacks the round's other moves."""
-        return job.number in self.store.jobs.with_workload_rules
+        return has_workload_rules(job.spec.rules)
 
     def movable(self, slot: int, *, by_load: bool) -> list[_Running]:
         """Return a node's attempts that may move. Moves `by_load` need a measured attempt of the minimum age."""
@@ -310,7 +311,7 @@ class _Pool:
             spec.rules.node_preferences,
             spec.rules.placement,
         )
-        name = job.id if self.store.jobs.with_workload_rules else key
+        name = job.id if has_workload_rules(spec.rules) else key
         if name not in self._classes:
             view, request = self.view, request_for(job, self.view.resources)
             mask = self.usable & filters.large_enough(view, request.need) & filters.port_free(view, request.ports)
@@ -323,7 +324,8 @@ class _Pool:
     def targets(self, running: _Running, *, by_load: bool) -> Mask:
         """Return the other nodes with room for an attempt. Moves `by_load` go to no node that its job prefers less."""
         job, view = running.job, self.view
-        self.work += (100 + len(view) // 10) * (1 if view.workloads is None else 4)
+        has_rules = self.store.jobs.depends_on_workloads(job)
+        self.work += (100 + len(view) // 10) * (4 if has_rules else 1)
         with self.store.jobs.guard(job, "rebalancing"):
             allowed, preference = self.allowed(job)
             found = allowed & (
@@ -336,8 +338,8 @@ class _Pool:
                 found &= filters.cpus_free(view, job.exclusive_cpus)
                 if running.slot in view.cpus:  # elsewhere it would lose its exclusive CPUs
                     found &= np.isin(np.arange(len(view)), list(view.cpus))
-            if view.workloads is not None:
-                with view.workloads.without(job.id, running.slot):
+            if has_rules:
+                with self.store.jobs.workloads.without(job.id, running.slot):
                     found &= filters.verdicts(view, request_for(job, view.resources), view.used) == filters.FITS
         if by_load:
             found &= self.measured & (preference >= preference[running.slot])

@@ -3,8 +3,9 @@
 The planner saw an older state, so it is these checks that keep nodes from being overallocated. Each `check_*` function
 returns a `Rejection` or None.
 
-A plan mostly consists of runs of placements of one job on different nodes. If they cannot affect each other's checks,
-they are all checked first and then committed together (`_Run`), so that the job's bookkeeping is done once.
+A plan mostly consists of runs of placements of one job on different nodes. They are all checked first and then
+committed together (`_Run`), so that the job's rules are evaluated and its bookkeeping is done once. The result must
+equal that of committing them one by one, so a run is committed early whenever the next check could depend on it.
 """
 
 from __future__ import annotations
@@ -19,6 +20,8 @@ from cluster.sharding import ring_of
 from scheduler.engine import constraints
 from scheduler.engine.constraints import NodeMetadata
 from scheduler.engine.profiles import BUILT_IN, profile_name
+from scheduler.engine.rules.domain_counts import RunningFilters, all_admit
+from scheduler.engine.rules.resources import format_port
 from scheduler.engine.rules.taints import untolerated
 from scheduler.model.commands import Placement, Plan, SubmitJob
 from scheduler.model.drivers import PROCESS, driver_of
@@ -69,7 +72,7 @@ _NO_RESOURCE_FIELDS: Final[Mapping[str, Any]] = {"requests": {}, "ports": []}
 def ignoring_attempts(store: StateStore, gone: Iterable[int]) -> Iterator[None]:
     """Hide these attempts, the victims of a placement, from affinity and spread rules inside the context."""
     with ExitStack() as stack:
-        for row in dict.fromkeys(gone) if store.jobs.with_workload_rules else ():
+        for row in dict.fromkeys(gone):
             if store.is_live(row):
                 stack.enter_context(store.jobs.workloads.without(store.job_of(row).id, store.attempts.node[row]))
         yield
@@ -78,13 +81,14 @@ def ignoring_attempts(store: StateStore, gone: Iterable[int]) -> Iterator[None]:
 def check_constraints(store: StateStore, job: JobRecord, node: str) -> tuple[str, str] | None:
     """Check node affinity, topology spread and pod affinity for one more allocation of the job on a node."""
     rules, nodes = job.spec.rules, store.nodes
-    if rules.node_terms is None and not store.jobs.with_workload_rules:
+    has_workload_rules = store.jobs.depends_on_workloads(job)
+    if rules.node_terms is None and not has_workload_rules:
         return None
     request, slot = request_for(job, store.nodes.capacities.resources), nodes.slot_of[node]
     nodes_meta = NodeMetadata(nodes.names, nodes.topology(), nodes.label_index.taints)
     if rules.node_terms is not None and not constraints.node_affinity_mask(nodes_meta, request)[slot]:
         return "node-affinity", "the node matches no term of the job's required node affinity"
-    if not store.jobs.with_workload_rules:
+    if not has_workload_rules:
         return None
     for code, filters_for, reason in _WORKLOAD_CHECKS:
         if not all(
@@ -94,10 +98,28 @@ def check_constraints(store: StateStore, job: JobRecord, node: str) -> tuple[str
     return None
 
 
-def _has_independent_placements(store: StateStore, job: JobRecord) -> bool:
-    """Return whether a placement of the job matters only to the checks of its own node and its own allocation."""
-    spans_nodes = store.jobs.with_workload_rules or store.holds.on or store.namespaces.has_quota(job.namespace)
-    return job.is_plain and not spans_nodes
+def _can_batch(store: StateStore, job: JobRecord) -> bool:
+    """Return whether `_Run` knows every way in which one placement of the job can affect the checks of the next."""
+    if not job.is_plain or job.spec.rules.pod_affinity.required:
+        return False
+    return store.restart_holds.is_quota_ample(job, len(job.pending))
+
+
+class _RunConstraints:
+    """The verdicts of `check_constraints` for one job, including placements that are not committed yet."""
+
+    def __init__(self, store: StateStore, job: JobRecord) -> None:
+        nodes, workloads = store.nodes, store.jobs.workloads
+        request = request_for(job, nodes.capacities.resources)
+        nodes_meta = NodeMetadata(nodes.names, nodes.topology(), nodes.label_index.taints)
+        self._matching = constraints.node_affinity_mask(nodes_meta, request)
+        limits = constraints.spread_filters(nodes_meta, request, workloads)
+        limits += constraints.anti_affinity_filters(nodes_meta, request, workloads)
+        self.running = RunningFilters(limits, workloads, job.group)
+
+    def admits(self, slot: int) -> bool:
+        """Return whether one more allocation may go to the node."""
+        return self._matching.item(slot) and all_admit(self.running.filters, slot)
 
 
 class _Run:
@@ -106,50 +128,85 @@ class _Run:
     def __init__(self, store: StateStore, plan: Plan, index: int) -> None:
         self._store, self._plan, self._index = store, plan, index
         self._job: JobRecord | None = None
-        self._is_independent = False
+        self._is_batched = False
+        self._constraints: _RunConstraints | None = None
+        """None if no constraint concerns the job."""
         self._slots: dict[int, int] = {}
         """By ordinal."""
-        self._nodes: dict[str, None] = {}
+        self._events: dict[int | str, dict[str, Any]] = {}
+        """The fields of the placements' trace events, by `_machine`."""
         self._fields: Mapping[str, Any] = {}
         """The first placement's trace event, which the others copy."""
 
-    def prepare(self, job: JobRecord | None, ordinal: int, placement: Placement) -> None:
-        """Commit the run if the checks of this placement could depend on it."""
-        preempts = placement.victims is not None
-        if job is not self._job or preempts:
+    def prepare(self, job: JobRecord | None, ordinal: int, placement: Placement) -> bool:
+        """Commit the run if the checks of this placement could depend on it.
+
+        Returns:
+            Whether the placement is known to pass `check_constraints`. If not, the run has been committed.
+        """
+        store, slot = self._store, self._store.nodes.slot_of.get(placement.node)
+        # The rules of a job that was stopped or quarantined are not evaluated: they may be why it was.
+        if job is None or slot is None or placement.victims is not None or ordinal not in job.pending:
+            self._begin(None)
+            return False
+        if job is not self._job:
+            self._begin(job)
+        if not self._is_batched:
+            return False
+        meets_constraints = self._constraints is None or self._constraints.admits(slot)
+        # Whether a hold counts can depend on the usage of the job's namespace, and on the job's other placements.
+        is_affected = ordinal in self._slots or self._machine(job, slot) in self._events or slot in store.holds.on
+        if is_affected or not meets_constraints:
             self.commit()
-            self._job = None if preempts else job  # a nomination is a hold, so the next placement decides again
-            self._is_independent = self._job is not None and _has_independent_placements(self._store, self._job)
-        elif ordinal in self._slots or placement.node in self._nodes:
-            self.commit()
+        return meets_constraints
+
+    def _begin(self, job: JobRecord | None) -> None:
+        self.commit()
+        store = self._store
+        self._job, self._is_batched, self._constraints = job, False, None
+        if job is not None and self._plan.ring_epoch == store.shards.epoch and _can_batch(store, job):
+            self._is_batched = True
+            if job.spec.rules.node_terms is not None or store.jobs.depends_on_workloads(job):
+                self._constraints = _RunConstraints(store, job)
+
+    def _machine(self, job: JobRecord, slot: int) -> int | str:
+        """Identify what a placement takes resources from. Nodes with the same address share their host ports."""
+        return self._store.nodes.entries[slot].address if job.spec.workload.ports else slot
 
     def add(self, job: JobRecord, ordinal: int, placement: Placement) -> Change:
         """Commit a placement that has passed its checks, now or with the run, and return its trace event."""
         store, plan, index = self._store, self._plan, self._index
         slot = store.nodes.slot_of[placement.node]
-        if not self._is_independent or plan.ring_epoch != store.shards.epoch:
+        if not self._is_batched:
             row = store.place(job, ordinal, slot, index=index, time_ms=plan.time_ms)
             return bind_event(store, plan, placement, job, row, index)
         if not self._slots:
             driver = driver_of(job.spec.workload.task, job.spec.workload.task)
             resources = job.resource_fields if driver == PROCESS else {**job.resource_fields, "driver": driver}
             _, self._fields = _place_event(store, plan, placement, index, "bind", plan.why, resources)
-        self._slots[ordinal], self._nodes[placement.node] = slot, None
-        return "place", {
+        if self._constraints is not None:
+            self._constraints.running.add(slot)
+        self._slots[ordinal] = slot
+        fields = self._events[self._machine(job, slot)] = {
             **self._fields,
             "allocation": placement.allocation,
             "attempt": placement.attempt,
             "node": placement.node,
             "owner": store.shards.owner(placement.node),
         }
+        return "place", fields
 
     def commit(self) -> None:
-        """Commit the placements that were added."""
-        if self._slots:
-            job = self._job  # a failure is attributed to the innermost local job, and the callers hold the next one
-            assert job is not None, "a checked placement names a job"
-            self._store.place_many(job, self._slots, index=self._index, time_ms=self._plan.time_ms)
-            self._slots, self._nodes = {}, {}
+        """Commit the placements that were added, and complete their trace events with their dynamic ports."""
+        if not self._slots:
+            return
+        job = self._job  # a failure is attributed to the innermost local job, and the callers hold the next one
+        assert job is not None, "a checked placement names a job"
+        rows = self._store.place_many(job, self._slots, index=self._index, time_ms=self._plan.time_ms)
+        if job.dynamic_ports:
+            for row, fields in zip(rows, self._events.values(), strict=True):
+                fields["ports"] = [format_port(port) for port in self._store.attempts.ports[row]]
+        self._slots, self._events = {}, {}
 
 
 def apply_plan(store: StateStore, index: int, plan: Plan) -> PlanResult:
@@ -218,7 +275,7 @@ def _checked_placements(
     located = [(*store.locate(placement.allocation), placement) for placement in plan.placements]
     gangs = _gangs(located)
     for job, ordinal, placement in located:
-        run.prepare(job, ordinal, placement)
+        meets_constraints = run.prepare(job, ordinal, placement)
         if job is None:
             yield None, 0, placement, ("no-such-job", "the job is gone")
         elif job.id not in gangs:
@@ -226,7 +283,7 @@ def _checked_placements(
                 with ignoring_attempts(store, victims_of(store, placement)):
                     rejection = _check_placement(store, job, ordinal, placement, plan.ring_epoch)
             else:
-                rejection = _check_placement(store, job, ordinal, placement, plan.ring_epoch)
+                rejection = _check_placement(store, job, ordinal, placement, plan.ring_epoch, meets_constraints=meets_constraints)
             spare = None
             if rejection is not None:
                 run.commit()  # a fallback may be one of the run's nodes
@@ -303,25 +360,25 @@ def _place_event(
 
 
 def _check_placement(
-    store: StateStore, job: JobRecord, ordinal: int, placement: Placement, ring_epoch: int, others: int | None = 0
+    store: StateStore, job: JobRecord, ordinal: int, placement: Placement, ring_epoch: int, others: int | None = 0, *, meets_constraints: bool = False
 ) -> Rejection | None:
     """Run all checks. `others` is the number of other gang members on the node. None skips the capacity check."""
     return (
         check_job(store, job, ordinal, placement)
-        or check_rules(store, job, ordinal, placement, others)
+        or check_rules(store, job, ordinal, placement, others, meets_constraints=meets_constraints)
         or _check_shard_owner(store, placement, ring_epoch)
     )
 
 
 def check_rules(
-    store: StateStore, job: JobRecord, ordinal: int, placement: Placement, others: int | None = 0
+    store: StateStore, job: JobRecord, ordinal: int, placement: Placement, others: int | None = 0, *, meets_constraints: bool = False
 ) -> Rejection | None:
-    """Check every hard rule for one more attempt on the placement's node."""
+    """Check every hard rule for one more attempt on the placement's node, except constraints known to be met."""
     return (
         check_quota(store, job)
         or check_node(store, job, ordinal, placement, others)
         or check_volumes(store, job, ordinal, placement.node)
-        or check_constraints(store, job, placement.node)
+        or (None if meets_constraints else check_constraints(store, job, placement.node))
         or check_placement_network(store, job, placement.node, others or 0)
         or check_restart_holds(store, job, ordinal, placement.node, others or 0)
     )
@@ -338,6 +395,8 @@ def check_restart_holds(
         held = restarts.quota_held_against(job, ordinal)
         if held and store.namespaces.shortfalls(job.namespace, job.usage, held=held):
             return "over-quota", f"the rest of the quota of namespace {job.namespace} is held for a restart"
+    if slot not in store.holds.on:
+        return None
     holds = restarts.on(slot)
     is_holder = any(hold.job is job and hold.ordinal == ordinal for hold in holds)
     if not is_holder and not restarts.leaves_network(job, slot, respected_by(job, ordinal, holds), others + 1):

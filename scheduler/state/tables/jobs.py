@@ -10,7 +10,7 @@ import numpy as np
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from scheduler.engine.constraints import has_workload_rules
+from scheduler.engine.constraints import depends_on_workloads, has_workload_rules
 from scheduler.engine.rules.domain_counts import NodeCounts, WorkloadGroup, WorkloadIndex
 from scheduler.engine.rules.pod_affinity import IncomingWorkload
 from scheduler.engine.rules.resources import Amounts, format_port, port_key
@@ -420,9 +420,9 @@ class JobRecord(Struct, eq=False, gc=False):
 
     @property
     def is_plain(self) -> bool:
-        """Whether a placement only takes amounts of resources: no ports, devices, volumes or choice of a driver."""
+        """Whether a placement only takes amounts of resources and ports: no devices, volumes or choice of a driver."""
         spec, task = self.spec, self.spec.workload.task
-        takes_more = spec.workload.ports or spec.gpu_thousandths or self.exclusive_cpus or task.volumes
+        takes_more = spec.gpu_thousandths or self.exclusive_cpus or task.volumes
         return not takes_more and not spec.gang and AUTO not in (task.runtime_class_name, spec.pins.driver)
 
     @property
@@ -568,6 +568,10 @@ class JobTable:
     def get(self, job: str) -> JobRecord | None:
         """Return the job with this id, if any."""
         return self.by_id.get(job)
+
+    def depends_on_workloads(self, record: JobRecord) -> bool:
+        """Return whether pod affinity or spread rules, its own or another job's, may affect where a job goes."""
+        return depends_on_workloads(record.spec.rules, record.incoming, self.workloads)
 
     def overlapping_runs(self, record: JobRecord) -> list[JobRecord]:
         """Return the jobs that execute overlapping runs of a periodic job, and are neither stopped nor finished."""

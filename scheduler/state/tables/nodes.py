@@ -649,6 +649,10 @@ class NodeTable:
             _count(self._dynamic_held_on, slot, namespace, change)
             self._count_on_address(self.entries[slot].address, namespace, change)
 
+    def shares_dynamic_ports(self, slot: int) -> bool:
+        """Return whether another node with the same address holds a dynamic port."""
+        return self.dynamic_held[self.entries[slot].address] != sum(self._dynamic_held_on.get(slot, {}).values())
+
     def _count_on_address(self, address: str, namespace: str, change: int) -> None:
         self.dynamic_held[address] += change
         _count(self.dynamic_held_by, namespace, address, change)

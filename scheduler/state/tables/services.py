@@ -198,11 +198,13 @@ class DynamicPorts:
         return found
 
     def is_taken(self, slot: int, port: int) -> bool:
-        """Return whether a live attempt holds the port on this node, or on another one with its address."""
+        """Return whether a live attempt holds a dynamic port on this node, or on another one with its address."""
         entries, holders = self._nodes.entries, self._nodes.port_holders
         address = entries[slot].address
-        keys = port_key(port, "TCP"), port_key(port, "UDP")
-        return any(entries[other].address == address for key in keys for other in holders.get(key, ()))
+        tcp, udp = holders.get(port_key(port, "TCP"), ()), holders.get(port_key(port, "UDP"), ())
+        if not self._nodes.shares_dynamic_ports(slot):  # every node of the cluster may hold the same number
+            return slot in tcp or slot in udp
+        return any(entries[other].address == address for other in (*tcp, *udp))
 
     def take(self, slot: int, count: int, seed: int) -> list[int]:
         """Return the ports that `find` picks, and continue after them. The caller has checked that enough are free."""
