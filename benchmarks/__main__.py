@@ -355,6 +355,7 @@ def scale(
       idle        only heartbeats
       offered     submit --rate placements a second, and measure their latency
       mixed       the same rate of unlike jobs with ports and placement rules; all must be placed
+      kinds       the load of offered, beside one job of each kind in turn; all must be placed
       kill        kill the leader, and wait until every node has renewed its lease
       restart     kill the leader, start it again, and wait until it has caught up; no lease may lapse
       hold        stay up through a leader kill, then kill a node; no other lease may lapse

@@ -11,6 +11,9 @@ cluster does too, such as heartbeats.
 - ``socket_writes``: Write system calls of the event loop threads, less the benchmark's readings. Other threads write
   the Raft log. The few lines of the text log are included.
 - ``task_switches``: How often an asyncio task was started or resumed. Plain callbacks and timers do not count.
+
+Two figures show whether the fast paths were taken: ``planned_percent`` of the jobs were planned at submission, and apply
+stored ``placements_per_batch`` at a time.
 """
 
 from __future__ import annotations
@@ -53,6 +56,11 @@ def per_placement(used: Mapping[str, float], readings: Sequence[Reading], placem
         "task_switches": sum(each.task_switches for each in readings),
     }
     found = {f"{name}_per_placement": round(count / placements, 3) for name, count in counts.items()}
+    planned, queued = (used.get(f'submissions_total{{path="{path}"}}', 0) for path in ("planned", "queued"))
+    if planned + queued:
+        found["planned_percent"] = round(100 * planned / (planned + queued), 1)
+    if batches := used.get("placement_batches_total"):
+        found["placements_per_batch"] = round(used["placements_applied_total"] / batches, 1)
     for stage in STAGES:  # means, because the histogram's buckets are too wide for quantiles
         if count := used[f'placement_phase_seconds_count{{phase="{stage}"}}']:
             found[f"{stage}_mean_ms"] = round(1e3 * used[f'placement_phase_seconds_sum{{phase="{stage}"}}'] / count, 1)

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from benchmarks.scale.kinds import KINDS
 from benchmarks.scale.phases import Phase
 from benchmarks.scale.report import compare, summarize
 from chaos.view.plot import Axis, Plot, Series, image
@@ -27,6 +28,13 @@ _LATENCY: Final = {
     "Offered": "{offered_per_s:,.0f}/s",
     **{f"P{n}": f"{{p{n}_ms:,.0f}} ms" for n in (50, 95, 99)},
     "Not placed": "{unplaced:,}",
+    **_PER_PLACEMENT,
+}
+_KINDS: Final = {
+    "Beside": "{state}",
+    "Planned at submission": "{planned_percent:.0f}%",
+    "Placements per batch": "{placements_per_batch:.0f}",
+    "P99": "{p99_ms:,.0f} ms",
     **_PER_PLACEMENT,
 }
 _COUNTS: Final = {
@@ -93,6 +101,7 @@ def write_docs(document: Path, result: Mapping[str, Any], before: Sequence[Phase
         "counts": _table(versions, version | _COUNTS),
         "stages": _table(versions, version | _STAGES),
         "mixed": _table(_select(phases, _MIXED), _LATENCY),
+        "kinds": _table(_select(phases, {f"beside {kind}": kind for kind in KINDS}), _KINDS),
         "cpu": _chart(directory / "cpu.svg", _cpu_plot(phases)) or "Not measured.",
         "stress": _stress(phases),
         "restart": _table(_select(phases, {"restart": ""}), _RESTART),

@@ -17,6 +17,7 @@ from typing import Any, Final
 from benchmarks.machine import OtherLoad
 from benchmarks.scale.costs import delivery_latencies, per_placement, read_totals
 from benchmarks.scale.elections import explain_elections
+from benchmarks.scale.kinds import KINDS
 from benchmarks.submit.cluster import Cluster, ProcessExited
 from benchmarks.submit.load import Events
 from benchmarks.submit.nodes import Census, node_name
@@ -42,6 +43,7 @@ LIMITS: Final[dict[str, dict[str, float]]] = {
     "big-job stop": {"new_terms": 0},
     "mixed": {"unplaced": 0},
     "filled mixed": {"unplaced": 0},
+    **{f"beside {kind}": {"unplaced": 0} for kind in KINDS},
     "burst": {"unplaced": 0},
     "exhausted": {"placed_while_full": 0},
     "freed": {"unplaced": 0},

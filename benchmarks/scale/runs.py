@@ -14,6 +14,7 @@ import numpy as np
 from msgspec import Struct
 from msgspec.structs import replace
 
+from benchmarks.scale.kinds import KINDS
 from benchmarks.scale.mix import Mix
 from benchmarks.scale.phases import LOSS_S_MAX, Phase, Recorder, Unfinished
 from benchmarks.submit.cluster import TIMEOUT_S, Cluster, allow_connections
@@ -31,6 +32,8 @@ CALLERS: Final = 64
 OVERLOAD_FACTOR: Final = 3
 BURST_JOBS: Final = 400
 PENDING_JOBS: Final = 200
+RESERVED_AFTER_S: Final = 16
+"""A service counts as starving after 10 s, and the leader looks for such jobs every 5 s."""
 FILL_JOB_SIZE: Final = 500
 FILL_CALLERS: Final = 4
 FILL_STEP: Final = 10 * FILL_JOB_SIZE
@@ -101,8 +104,20 @@ class Runs(Recorder):
         """Submit unlike jobs with ports and placement rules at the same rate."""
         await self._offer("mixed", Mix(self.nodes).draw)
 
+    async def kinds(self) -> None:
+        """Submit the plain load beside each of `KINDS` in turn."""
+        for kind, job_files in KINDS.items():
+            await self.restore()
+            neighbours = self._load("neighbour")
+            async with self.phase("neighbours"):
+                for job_file in job_files:
+                    if not (await neighbours.submit(time.monotonic(), job_file)).acknowledged:
+                        raise Unfinished(f"{kind}: a job was not accepted")
+                await asyncio.sleep(RESERVED_AFTER_S if kind == "reservation" else self._options.seconds / 5)
+            await self._offer(f"beside {kind}", dict)
+
     async def _offer(self, name: str, draw: Callable[[], dict[str, Any]]) -> None:
-        load = self._load(name)
+        load = self._load(name.replace(" ", "-"))
         await self.cluster.connect()
         async with self.phase(f"filled {name}" if self._filled else name) as found:
             await load.open_loop(self._options.rate, self._options.seconds, draw)
@@ -290,6 +305,7 @@ RUNS: Final = (
     "idle",
     "offered",
     "mixed",
+    "kinds",
     "kill",
     "restart",
     "hold",

@@ -116,7 +116,9 @@ class NodePicker:
         """Whether an assumption changes the adjustments on more than one node."""
         self._filters: Sequence[DomainFilter] = ()
         """The most recent filters from pod affinity and spread."""
-        self._running: RunningFilters | None = None
+        self._running: list[RunningFilters] = []
+        """Keep `_filters` up to date, as long as there are `_withheld_count` withheld assumptions."""
+        self._withheld_count = 0
         has_preferences = constraints.has_workload_preferences(request.rules)
         self._only_lowers = not request.ports and not self._on_devices and not has_preferences
         """Whether adjustments can only lower totals, so that an unaffected best node stays the best."""
@@ -220,25 +222,29 @@ class NodePicker:
         best = scores.first_best(row, int(np.searchsorted(nodes, start)) % len(nodes))
         return nodes.item(best) if row.item(best) > FIT_THRESHOLD else None
 
-    def _workload_filters(self) -> list[DomainFilter]:
+    def _workload_filters(self) -> Sequence[DomainFilter]:
         """Return the filters of pod affinity and spread, evaluated both with and without the withheld capacity.
 
         kube-scheduler also evaluates twice: a nominated allocation can repel others, but cannot satisfy their affinity.
         """
+        if self._running and self._withheld_count == len(self._withheld):
+            return self._filters
+        self._running, self._withheld_count = [], len(self._withheld)
         view, rules = self._table.view, self._request.rules
-        needs_evaluation = rules.pod_affinity.required or (self._withheld and rules.spread)
-        if view.workloads is not None and not needs_evaluation:
-            if self._running is None:
-                limits = list(chain.from_iterable(filters.workload_filters(view, self._request)))
-                self._running = RunningFilters(limits, view.workloads, self._request.incoming.as_group())
-            return [*self._within, *self._running.filters]
-        by_rule = filters.workload_filters(view, self._request)
-        if self._withheld and view.workloads is not None:
+        domain_filters = self._evaluate_rules()
+        if self._withheld and view.workloads is not None and (rules.pod_affinity.required or rules.spread):
             with ExitStack() as away:
-                for each in self._withheld:
-                    away.enter_context(view.workloads.without(each.job, each.slot))
-                by_rule += filters.workload_filters(view, self._request)
-        return [*self._within, *(domain_filter for rule in by_rule for domain_filter in rule)]
+                for assumption in self._withheld:
+                    away.enter_context(view.workloads.without(assumption.job, assumption.slot))
+                domain_filters = [*domain_filters, *self._evaluate_rules()]
+        return [*self._within, *domain_filters]
+
+    def _evaluate_rules(self) -> list[DomainFilter]:
+        view, request = self._table.view, self._request
+        domain_filters = list(chain.from_iterable(filters.workload_filters(view, request)))
+        if view.workloads is not None and not request.rules.pod_affinity.required:
+            self._running.append(RunningFilters(domain_filters, view.workloads, request.incoming.as_group()))
+        return domain_filters
 
     def _has_no_peers(self, slot: int) -> bool:
         """Return whether the node has no job-spread penalty."""
@@ -273,8 +279,8 @@ class NodePicker:
         """Assume the allocation that was just picked."""
         table, entry, row, slot = self._table, self._entry, self._row, assumption.slot
         table.cache.assume(assumption)
-        if self._running is not None:
-            self._running.add(slot)
+        for running in self._running:
+            running.add(slot)
         total = table.refresh_node(entry, slot)
         if row is None or self._readjusts:
             self._row = None

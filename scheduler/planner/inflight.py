@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from scheduler.engine.assume_cache import Assumption
 from scheduler.model.commands import Placement
 from scheduler.model.types import PRIORITY_MAX
+from scheduler.planner.new_job import STAND_IN
 from scheduler.state.cluster_state import ClusterState
 from scheduler.state.tables.jobs import JobRecord
 
@@ -38,7 +39,7 @@ class InFlightTracker:
         self.on_node: dict[int, int] = {}
         """Slot -> number of placements."""
         self.changes = 0
-        """Counts additions and removals."""
+        """Counts removals, and the additions for stored jobs."""
         self._index = -1
         """The log index at which the entries were last validated."""
         self.new_jobs: dict[str, JobRecord] = {}
@@ -50,7 +51,9 @@ class InFlightTracker:
 
     def add(self, key: AttemptKey, entry: InFlightPlacement) -> None:
         """Add a placement."""
-        self.changes += 1
+        # A new job must not make blocked jobs due for a retry, or the next new job would have to queue behind them.
+        if entry.record.number != STAND_IN:
+            self.changes += 1
         self._by_key[key] = entry
         self.on_node[entry.slot] = self.on_node.get(entry.slot, 0) + 1
         ordinals = self._ordinals.get(entry.job)

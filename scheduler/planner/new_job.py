@@ -11,23 +11,26 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from scheduler.engine.constraints import has_workload_rules
+from scheduler.engine.constraints import has_workload_preferences
 from scheduler.engine.profiles import BUILT_IN, profile_name
 from scheduler.model.types import NO_CRON, ResolvedJob, job_id
-from scheduler.planner.blocked import LONG_QUEUE_JOBS
 from scheduler.state.apply.isolation import narrowed
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord, initial_progress
 
 ALLOCATIONS_MAX: Final = 64
 """A new job is planned without yielding to the event loop, and applied in one step."""
+WORKLOAD_RULES_MAX: Final = 4
+"""The most pod affinity terms and spread constraints, for the same reason."""
+DECISIONS_MAX: Final = 8 * ALLOCATIONS_MAX
+"""The budget of its cycle. On a large cluster, a decision that involves such rules counts as several."""
 STAND_IN: Final = 0
 """The job number of every stand-in. Stored jobs are numbered from 1."""
 
 
 def stand_in(store: StateStore, spec: ResolvedJob) -> JobRecord | None:
     """Return the record that submitting `spec` will create, or None if the job must go through the queue."""
-    if not _is_plain(spec) or not _is_plain_cluster(store):
+    if not _is_plain(spec):
         return None
     namespace = spec.workload.namespace
     if store.jobs.get(job_id(namespace, spec.workload.job)) is not None:
@@ -44,11 +47,9 @@ def stand_in(store: StateStore, spec: ResolvedJob) -> JobRecord | None:
 
 def _is_plain(spec: ResolvedJob) -> bool:
     may_wait = spec.cron != NO_CRON or spec.depends_on or spec.has_deadline or spec.rules.placement is not None
-    # Affinity, spread and GPU scores read indexes that contain the job only once it is stored.
-    needs_indexes = has_workload_rules(spec.rules) or spec.gpu_thousandths
-    return 0 < spec.replicas <= ALLOCATIONS_MAX and not (may_wait or needs_indexes or spec.gang)
-
-
-def _is_plain_cluster(store: StateStore) -> bool:
-    """Return whether no capacity is held, no job's rules must count the new allocations, and the queue is short."""
-    return not store.holds.on and not store.jobs.with_workload_rules and len(store.jobs.pending) <= LONG_QUEUE_JOBS
+    # GPU scores count the job's own demand. Preferences may refer to a job that this replica has not applied yet, and
+    # apply would not notice: it checks only hard rules.
+    needs_entry = spec.gpu_thousandths or has_workload_preferences(spec.rules)
+    rule_count = len(spec.rules.pod_terms()) + len(spec.rules.spread)
+    is_small = 0 < spec.replicas <= ALLOCATIONS_MAX and rule_count <= WORKLOAD_RULES_MAX
+    return is_small and not (may_wait or needs_entry or spec.gang)

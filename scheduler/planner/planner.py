@@ -49,7 +49,7 @@ from scheduler.model.commands import Placement
 from scheduler.model.types import ResolvedJob
 from scheduler.planner import gang, new_job
 from scheduler.planner.addresses import FreeAddresses
-from scheduler.planner.blocked import BlockCause, BlockedEvals, job_key
+from scheduler.planner.blocked import LONG_QUEUE_JOBS, BlockCause, BlockedEvals, job_key
 from scheduler.planner.drf import NamespaceShares, namespace_turns
 from scheduler.planner.inflight import AttemptKey, InFlightPlacement, InFlightTracker
 from scheduler.planner.preemption import PRIORITY_LOWEST, Preemption, find_preemption, lacks_capacity, within_reach
@@ -232,9 +232,10 @@ class SchedulingCycle:
     def _violates_constraints(self, job: JobRecord, slot: int) -> bool:
         """Return whether a workload that is still stopping keeps the job off a node by affinity or spread rules."""
         store, view = self._state.store, self.table.view
-        if view.workloads is None or not any(store.attempts.stop_index[row] for row in store.nodes.rows[slot]):
+        is_clearing = any(store.attempts.stop_index[row] for row in store.nodes.rows[slot])
+        if not is_clearing or not store.jobs.depends_on_workloads(job):
             return False
-        with view.workloads.assuming(None):  # do not count the job's own assumed allocation
+        with store.jobs.workloads.assuming(None):  # do not count the job's own assumed allocation
             return not filters.passes_workload_filters(view, self._request_for(job), slot)
 
     def _schedule_priority(
@@ -260,16 +261,23 @@ class SchedulingCycle:
                 elif not self._skip_if_blocked(job):
                     self._schedule_job(job, longest, share_limit, movable=movable)
 
-    def schedule_new_job(self, job: JobRecord, is_local: Callable[[str], bool] | None) -> None:
+    def schedule_new_job(
+        self, job: JobRecord, reservation: Reservation | None, is_local: Callable[[str], bool] | None
+    ) -> None:
         """Place a job that is not queued yet, unless that would overtake a job that this planner could place."""
         jobs = self._state.store.jobs
+        if len(jobs.queue) > LONG_QUEUE_JOBS or self._planner.blocked_evals.can_unpark():
+            return
         for name in jobs.queue:
             queued = jobs.by_id[name]
             if queued.spec.priority >= job.spec.priority and (is_local is None or is_local(name)):
                 with jobs.guard(queued, "planning"):
                     if self._awaits_turn(queued):
                         return
-        with jobs.guard(job, "planning"), self._scope:
+        with jobs.guard(job, "planning"), self.table.cache.counting_assumed(), self._scope:
+            if reservation is not None and job.spec.priority <= reservation.job.spec.priority:
+                self.hold_reservation(reservation, is_local=lambda _: False)  # this plan is for the new job only
+            self.restarts.reach(job.spec.priority)
             self._schedule_job(job, job.replicas, None, movable=False)
 
     def _awaits_turn(self, job: JobRecord) -> bool:
@@ -482,7 +490,8 @@ class SchedulingCycle:
     def _nominated_with_spread(self) -> list[tuple[JobRecord, list[int]]]:
         """The jobs with spread constraints that wait for victims, and their nominated nodes."""
         store, slots = self._state.store, dict[int, list[int]]()
-        for job, hold in store.holds.nominations() if store.jobs.with_workload_rules else ():
+        any_spreads = any(assumption.request.rules.spread for assumption in self._withheld)
+        for job, hold in store.holds.nominations() if any_spreads else ():
             if hold.kind is HoldKind.NOMINATION and job.spec.rules.spread:
                 slots.setdefault(job.number, []).append(hold.slot)
         return [(store.jobs.by_number[number], nominated) for number, nominated in slots.items()]
@@ -836,9 +845,7 @@ class Planner:
         is_parking = self.blocked_evals.is_parking
         if not jobs.queue and not is_parking:
             return ProposedPlan((), (), more=False)
-        if self._nominated[0] != self.state.index:
-            self._nominated = self.state.index, self.state.nominations()
-        nominated = self._nominated[1]
+        nominated = self._nominations()
         if not nominated and not is_parking and self._is_idle(in_flight, skip, is_local):
             return ProposedPlan((), (), more=False)
         changes = self.tracker.changes
@@ -878,15 +885,16 @@ class Planner:
         """
         store = self.state.store
         job = new_job.stand_in(store, spec)
-        if job is None or self.blocked_evals.is_parking:
-            return ProposedPlan((), (), more=False)
-        if any((job.allocation(n), 1) in in_flight for n in range(job.replicas)):
+        if job is None or any((job.allocation(n), 1) in in_flight for n in range(job.replicas)):
             return ProposedPlan((), (), more=False)
         store.jobs.promote(now_ms)
-        table = self._synced_table(absent, owner, in_flight, now_ms)
-        self._reservation()  # one that has just ended may have kept a queued job unschedulable
-        cycle = SchedulingCycle(self, table, (), PLACEMENTS_PER_CYCLE_MAX, {}, [], now_ms)
-        cycle.schedule_new_job(job, is_local)
+        nominated = self._nominations()
+        table = self._synced_table(absent, owner, {**nominated, **in_flight} if nominated else in_flight, now_ms)
+        reservation = self._reservation()
+        cycle = SchedulingCycle(
+            self, table, (), new_job.DECISIONS_MAX, {}, self._withheld(nominated, in_flight), now_ms
+        )
+        cycle.schedule_new_job(job, reservation, is_local)
         if cycle.placements:
             self.tracker.new_jobs[job.id] = job
         return ProposedPlan(tuple(cycle.placements), (), more=False, ring_epoch=store.shards.epoch)
@@ -920,7 +928,7 @@ class Planner:
             or job.is_pinned
             or store.holds.has(job, ALL_KINDS)
             or job.number in store.holds.due_ms
-            or store.jobs.with_workload_rules
+            or store.jobs.depends_on_workloads(job)
             or profile_name(store.profiles.selected, spec.profile, job.namespace) not in BUILT_IN  # it sees labels
             or store.failures.of(job)
         )
@@ -947,6 +955,11 @@ class Planner:
                     if key not in in_flight and key not in skip:
                         return False
         return True
+
+    def _nominations(self) -> Mapping[AttemptKey, Placement]:
+        if self._nominated[0] != self.state.index:
+            self._nominated = self.state.index, self.state.nominations()
+        return self._nominated[1]
 
     def _reservation(self) -> Reservation | None:
         """Return the reservation. If it changed or lapsed, unschedulable jobs are retried."""
@@ -983,8 +996,6 @@ class Planner:
 
     def _withheld(self, nominated: Iterable[AttemptKey], in_flight: Mapping[AttemptKey, Placement]) -> list[Assumption]:
         """Return the assumptions that wait for victims to exit. Only affinity and spread rules need them."""
-        if not self.state.store.jobs.with_workload_rules:
-            return []
         keys = dict.fromkeys([*nominated, *[key for key, each in in_flight.items() if each.victims is not None]])
         return [entry for key in keys if (entry := self.tracker.get(key)) is not None]
 
@@ -1023,7 +1034,7 @@ class Planner:
         store, view = self.state.store, table.view
         same = (
             store.nodes.topology() is view.topology
-            and (store.jobs.workloads if store.jobs.with_workload_rules else None) is view.workloads
+            and store.jobs.workloads is view.workloads
             and (store.shards.owned_by(owner, store.nodes.names) if owner else None) is view.local
             and store.profiles.selected is view.profile_names
             and self.state.load_scores is view.load_scores

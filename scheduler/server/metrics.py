@@ -91,7 +91,12 @@ def add_metrics(
     read("lease_reads", "Reads answered by lease", lambda: driver.counters.lease_reads, counts=True)
     read("entries_applied", "Entries applied", lambda: driver.counters.applied, counts=True)
     read("placements_applied", "Placements applied", lambda: state.store.placements_applied, counts=True)
-    read("placement_batches", "Batches in which placements were applied", lambda: state.store.placement_batches, counts=True)
+    read(
+        "placement_batches",
+        "Batches in which placements were applied",
+        lambda: state.store.placement_batches,
+        counts=True,
+    )
     metrics.read_many(lambda: plan_metrics(scheduling.stats, wall_ms() / 1000))
     metrics.read_many(lambda: gc_pauses.families("gc_pause", "Pauses of Python's garbage collector", wall_ms() / 1000))
     metrics.read_many(lambda: link_metrics(links))

@@ -23,8 +23,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from scheduler.engine.constraints import has_workload_rules
 from scheduler.engine import filters, scores
+from scheduler.engine.constraints import has_workload_rules
 from scheduler.engine.rules import gpus
 from scheduler.engine.rules.selectors import Int64s, Mask
 from scheduler.engine.selection import preference_scores

@@ -283,7 +283,9 @@ def _checked_placements(
                 with ignoring_attempts(store, victims_of(store, placement)):
                     rejection = _check_placement(store, job, ordinal, placement, plan.ring_epoch)
             else:
-                rejection = _check_placement(store, job, ordinal, placement, plan.ring_epoch, meets_constraints=meets_constraints)
+                rejection = _check_placement(
+                    store, job, ordinal, placement, plan.ring_epoch, meets_constraints=meets_constraints
+                )
             spare = None
             if rejection is not None:
                 run.commit()  # a fallback may be one of the run's nodes
@@ -360,7 +362,14 @@ def _place_event(
 
 
 def _check_placement(
-    store: StateStore, job: JobRecord, ordinal: int, placement: Placement, ring_epoch: int, others: int | None = 0, *, meets_constraints: bool = False
+    store: StateStore,
+    job: JobRecord,
+    ordinal: int,
+    placement: Placement,
+    ring_epoch: int,
+    others: int | None = 0,
+    *,
+    meets_constraints: bool = False,
 ) -> Rejection | None:
     """Run all checks. `others` is the number of other gang members on the node. None skips the capacity check."""
     return (
@@ -371,7 +380,13 @@ def _check_placement(
 
 
 def check_rules(
-    store: StateStore, job: JobRecord, ordinal: int, placement: Placement, others: int | None = 0, *, meets_constraints: bool = False
+    store: StateStore,
+    job: JobRecord,
+    ordinal: int,
+    placement: Placement,
+    others: int | None = 0,
+    *,
+    meets_constraints: bool = False,
 ) -> Rejection | None:
     """Check every hard rule for one more attempt on the placement's node, except constraints known to be met."""
     return (

@@ -20,6 +20,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from scheduler.engine import filters
+from scheduler.engine.constraints import has_workload_rules
 from scheduler.engine.profiles import BUILT_IN, profile_name
 from scheduler.errors import JobError
 from scheduler.model.commands import Reserve
@@ -211,7 +212,7 @@ def starving(
         job = jobs.by_id[name]
         if (
             (began_ms := _began_ms(job)) <= since_ms
-            and job.number not in jobs.with_workload_rules
+            and not has_workload_rules(job.spec.rules)
             and not job.is_pinned
             and not store.holds.has_bookings(job)
             and (only is None or only(job))

@@ -10,7 +10,7 @@ import numpy as np
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from scheduler.engine.constraints import depends_on_workloads, has_workload_rules
+from scheduler.engine.constraints import depends_on_workloads
 from scheduler.engine.rules.domain_counts import NodeCounts, WorkloadGroup, WorkloadIndex
 from scheduler.engine.rules.pod_affinity import IncomingWorkload
 from scheduler.engine.rules.resources import Amounts, format_port, port_key
@@ -512,8 +512,6 @@ class JobTable:
         self.workloads = WorkloadIndex()
         """All live attempts, as affinity and spread rules see them."""
         self.selections = Selections(self.workloads)
-        self.with_workload_rules: dict[int, None] = {}
-        """Numbers of the jobs with pod affinity or spread rules."""
         self.revisions: Objects[tuple[Revision, ...]] = Objects(tuple[Revision, ...])
         """Earlier revisions by job number, oldest first."""
         self.quarantined: Objects[str] = Objects(str)
@@ -699,7 +697,6 @@ class JobTable:
                 self.budgeted[record.number] = record.spec.available_min
         specs = (record.spec, *(revision.spec for revision in self.revisions.get(record.number) or ()))
         set_member(self.with_timed_tolerations, record.number, any(spec.shortest_toleration_s for spec in specs))
-        set_member(self.with_workload_rules, record.number, has_workload_rules(record.spec.rules))
         self.released += self.pinned.put(record.number, specs)
         self.needed.put(record.number, self.active_specs(record))
 
@@ -765,7 +762,6 @@ class JobTable:
         self.finished.pop(record.number, None)
         record.pending.clear()
         self.update_queue(record)
-        self.with_workload_rules.pop(record.number, None)
         self.workloads.drop(record.id)
         self.selections.remove_job(record.id)
         if record.id in self.networked:

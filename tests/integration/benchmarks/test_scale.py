@@ -17,6 +17,8 @@ async def test_small_cluster_finishes_a_job_update_a_load_and_a_leader_kill() ->
     assert found["register"]["leased"] == 4
     assert [found[f"big-job {step}"]["allocations"] for step in ("submit", "update", "stop")] == [8, 8, 0]
     assert found["mixed"]["placements"] > found["mixed"]["unplaced"] == 0
+    assert found["mixed"]["planned_percent"] > 0
+    assert found["mixed"]["placements_per_batch"] > 1
     assert found["filled idle"]["allocations"] == 8
     assert found["filled offered"]["placements"] > found["filled offered"]["unplaced"] == 0
     for count in ("log_entries", "append_rounds", "read_rounds", "log_writes", "socket_writes", "task_switches"):

@@ -320,7 +320,7 @@ def test_rules_outlive_a_snapshot() -> None:
     world.schedule()
     chunks = frozen(world.state)
     store = restore_store(world.state.empty_store(), world.state.index, 1, chunks)
-    assert list(store.jobs.with_workload_rules) == list(world.state.store.jobs.with_workload_rules) != []
+    assert store.jobs.workloads.topologies("repels", "default", {"app": "web"})
     record = store.jobs.get("default/web")
     assert record is not None
     assert record.spec == spec(replicas=4, labels={"app": "web"}, affinity=neighbours("podAntiAffinity", "web"))
@@ -328,11 +328,13 @@ def test_rules_outlive_a_snapshot() -> None:
 
 def test_job_that_drops_its_rules_is_no_longer_indexed() -> None:
     world = zones(**FOUR)
-    ruled = spec(topologySpreadConstraints=[evenly()])
+    ruled, workloads = spec(affinity=neighbours("podAntiAffinity", "web")), world.state.store.jobs.workloads
     world.submit(ruled)
-    assert world.state.store.jobs.with_workload_rules
+    assert workloads.topologies("repels", "default", {"app": "web"})
+    assert not workloads.topologies("repels", "default", {"app": "db"})
+    assert not workloads.topologies("repels", "other", {"app": "web"})
     world.submit(replace(ruled, rules=PlacementRules()))
-    assert not world.state.store.jobs.with_workload_rules
+    assert not workloads.topologies("repels", "default", {"app": "web"})
 
 
 def test_one_plan_is_checked_against_what_it_has_placed_itself() -> None:

@@ -9,17 +9,23 @@ from msgspec.structs import replace
 
 from scheduler.model import commands
 from scheduler.model.commands import Placement, Plan, SubmitJob
-from scheduler.model.types import Gpus, LabelSelector, PlacementRules, PodAffinityRules, PodAffinityTerm, ResolvedJob
+from scheduler.model.types import (
+    Gpus,
+    LabelSelector,
+    PlacementRules,
+    PodAffinityRules,
+    PodAffinityTerm,
+    ResolvedJob,
+    SpreadConstraint,
+)
 from scheduler.planner.inflight import AttemptKey
-from scheduler.planner.new_job import ALLOCATIONS_MAX
+from scheduler.planner.new_job import ALLOCATIONS_MAX, WORKLOAD_RULES_MAX
 from scheduler.planner.planner import Planner
 from scheduler.state.results import PlannedJobResult, decode_result, encode_result
 from scheduler.state.views import traceparent_of
 from tests.support.scheduler_world import World, job
 
-APART = PlacementRules(
-    pod_affinity=PodAffinityRules(required_anti=(PodAffinityTerm("zone", LabelSelector({"skerry/job": "web"})),))
-)
+APART = PodAffinityTerm("zone", LabelSelector({"skerry/job": "web"}))
 
 
 class Bench:
@@ -128,7 +134,7 @@ def test_job_that_needs_preemption_is_left_to_the_queue() -> None:
     assert nomination.victims
     bench.world.plan(nomination)
     bench.world.register("a2")
-    assert not bench.plan(job("other", priority=20)), "capacity is held"
+    assert [placement.node for placement in bench.plan(job("other", priority=20))] == ["a2"]
 
 
 @pytest.mark.parametrize(
@@ -139,7 +145,12 @@ def test_job_that_needs_preemption_is_left_to_the_queue() -> None:
         {"kind": "system"},
         {"depends_on": ("default/db",)},
         {"estimate_ms": 1000, "deadline_after_ms": 60_000},
-        {"rules": APART},
+        {"rules": PlacementRules(pod_affinity=PodAffinityRules(required_anti=(APART,) * (WORKLOAD_RULES_MAX + 1)))},
+        {
+            "rules": PlacementRules(
+                spread=(SpreadConstraint(max_skew=1, topology_key="zone", when_unsatisfiable="ScheduleAnyway"),)
+            )
+        },
     ],
 )
 def test_special_job_is_left_to_the_queue(fields: dict[str, Any]) -> None:

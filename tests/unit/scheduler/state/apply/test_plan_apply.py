@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from random import Random
-
 import pytest
 from msgspec.structs import replace
 
 from scheduler.model.commands import Placement
 from scheduler.planner.planner import make_plan
-from scheduler.state.apply import plan_apply
-from scheduler.state.results import PlanResult
 from tests.support.scheduler_world import GIB, MIB, OK, World, job
 
 
@@ -183,24 +179,3 @@ def test_plans_name_fallback_nodes_only_on_small_clusters() -> None:
     (placement,) = make_plan(few.state, few.now_ms).placements
     assert sorted([placement.node, *(node for node, _ in placement.spares)]) == ["a1", "a2", "a3"]
     assert make_plan(many.state, many.now_ms).placements[0].spares == ()
-
-
-@pytest.mark.parametrize("seed", range(20))
-def test_committing_runs_together_equals_committing_one_by_one(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    def apply_random_plans() -> tuple[list[PlanResult], str]:
-        rng, nodes = Random(seed), [f"a{number}" for number in range(6)]
-        world, results = World(*nodes, cpu=300), []
-        for name in ("web", "db", "cache"):
-            world.submit(job(name, replicas=8))
-        for _ in range(4):
-            placements = []
-            for name in rng.choices(("web", "db", "cache"), k=3):
-                for ordinal in rng.choices(range(9), k=4):
-                    first, spare = (world.at(f"default/{name}.{ordinal}", node) for node in rng.sample(nodes, 2))
-                    placements.append(replace(first, spares=((spare.node, spare.node_generation),)))
-            results.append(world.plan(*placements))
-        return results, world.state.digest()
-
-    together = apply_random_plans()
-    monkeypatch.setattr(plan_apply, "_has_independent_placements", lambda store, job: False)
-    assert apply_random_plans() == together

@@ -1,0 +1,114 @@
+"""Applying placements in batches, and only against the indexed rules, equals checking everything one by one."""
+
+from __future__ import annotations
+
+from collections import Counter
+from random import Random
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from scheduler.engine.rules import domain_counts, pod_affinity, topology_spread
+from scheduler.fsm import FSM
+from scheduler.jobspec.resolve import resolve_object
+from scheduler.model.commands import Placement, RegisterNode, Reserve, SetNamespace
+from scheduler.model.types import Capacity, ResolvedJob
+from scheduler.state.apply import plan_apply
+from scheduler.state.results import PlanResult
+from scheduler.state.tables.jobs import JobTable
+from scheduler.state.tables.nodes import NodeTable
+from tests.support.scheduler_world import BAD, GIB, World
+
+NODES = [f"a{number}" for number in range(8)]
+NAMESPACES = ("default", "other")
+REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
+
+
+def random_term(rng: Random) -> dict[str, Any]:
+    operator = rng.choice(("In", "In", "NotIn", "Exists"))
+    values = [] if operator == "Exists" else rng.sample("abc", rng.randint(1, 2))
+    selector = {"matchExpressions": [{"key": "app", "operator": operator, "values": values}]}
+    return {"topologyKey": rng.choice(("zone", "kubernetes.io/hostname")), "labelSelector": selector}
+
+
+def random_job(rng: Random, name: str) -> ResolvedJob:
+    scope = rng.choice(({}, {}, {"namespaces": ["other"]}, {"namespaceSelector": {}}))
+    two_zones = {"matchExpressions": [{"key": "zone", "operator": "In", "values": ["z0", "z1"]}]}
+    spread = {**random_term(rng), "maxSkew": rng.randint(1, 2), "whenUnsatisfiable": "DoNotSchedule"}
+    options = [
+        {"topologySpreadConstraints": [spread]},
+        {"affinity": {"podAffinity": {REQUIRED: [random_term(rng)]}}},
+        {"affinity": {"podAntiAffinity": {REQUIRED: [random_term(rng) | scope]}}},
+        {"affinity": {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": [two_zones]}}}},
+        {"ports": [{"name": "http", "containerPort": 80}]},
+        {"ports": [{"name": "http", "hostPort": 80}]},
+        {"deadline": "9h", "estimated_run_time": "1h"},
+        {"priority": 1},
+    ]
+    fields = {
+        "name": name,
+        "namespace": rng.choice(NAMESPACES),
+        "kind": "batch",
+        "command": ["/bin/true"],
+        "replicas": 6,
+        "labels": {"app": rng.choice("abc")},
+        "resources": {"requests": {"cpu": rng.choice(("100m", "200m"))}},
+    }
+    for option in rng.sample(options, rng.randint(0, 2)):
+        fields |= option
+    return resolve_object(fields)
+
+
+def random_placements(rng: Random, world: World) -> list[Placement]:
+    placements = []
+    for job in rng.choices(list(world.state.store.jobs), k=3):
+        for ordinal in [*rng.sample(range(6), 4), rng.randrange(7)]:
+            first, spare = (world.at(job.allocation(ordinal), node) for node in rng.sample(NODES, 2))
+            spares = ((spare.node, spare.node_generation),) * rng.randint(0, 1)
+            placements.append(replace(first, spares=spares, victims=() if rng.random() < 0.05 else None))
+    return placements
+
+
+def random_log(seed: int) -> list[bytes]:
+    rng, world = Random(seed), World()
+    for number, node in enumerate(NODES):
+        capacity, address = Capacity(400, 4 * GIB, 100_000), f"10.0.0.{1 + number % 5}"
+        labels = {"zone": f"z{number % 3}"} if number else {}
+        world.apply(RegisterNode(node, "i1", "b1", capacity, "full", "", address, world.now_ms, labels=labels))
+    for number in range(6):
+        world.submit(random_job(rng, f"j{number}"))
+    quota = {"cpu": rng.choice((600, 1500, 9000)), "host-ports": 1}
+    assert not world.apply(SetNamespace("other", quota, (), 0, world.now_ms)).code
+    for _ in range(6):
+        for allocation, _, _ in world.plan(*random_placements(rng, world)).placed:
+            if rng.random() < 0.2:
+                world.ends(allocation, BAD)
+        world.now_ms += 6000
+        world.apply(Reserve(world.now_ms))
+    return world.log
+
+
+def replay(log: list[bytes]) -> tuple[FSM, list[Any]]:
+    state = FSM()
+    return state, [state.apply(index, 1, entry) for index, entry in enumerate(log, 1)]
+
+
+def test_fast_and_slow_apply_agree(monkeypatch: pytest.MonkeyPatch) -> None:
+    rejections, batches_saved = Counter[str](), 0
+    for seed in range(40):
+        log = random_log(seed)
+        fast, results = replay(log)
+        with monkeypatch.context() as patch:
+            patch.setattr(plan_apply, "_can_batch", lambda store, job: False)
+            patch.setattr(JobTable, "depends_on_workloads", lambda jobs, job: True)
+            patch.setattr(NodeTable, "shares_dynamic_ports", lambda nodes, slot: True)
+            for module in (domain_counts, pod_affinity, topology_spread):
+                patch.setattr(module, "required_labels", lambda selector: [])
+            slow, expected = replay(log)
+        assert (results, fast.digest()) == (expected, slow.digest()), f"seed {seed}"
+        batches_saved += slow.store.placement_batches - fast.store.placement_batches
+        plans = [result for result in results if isinstance(result, PlanResult)]
+        rejections.update(rejection.code for plan in plans for rejection in plan.refused)
+    assert batches_saved > 100
+    assert {"topology-spread", "anti-affinity", "node-affinity", "over-quota", "no-free-port"} <= rejections.keys()
