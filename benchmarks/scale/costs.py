@@ -12,8 +12,8 @@ cluster does too, such as heartbeats.
   the Raft log. The few lines of the text log are included.
 - ``task_switches``: How often an asyncio task was started or resumed. Plain callbacks and timers do not count.
 
-Two figures show whether the fast paths were taken: ``planned_percent`` of the jobs were planned at submission, and apply
-stored ``placements_per_batch`` at a time.
+Two figures show whether the fast paths were taken: ``planned_percent`` of the jobs were planned at submission, and
+apply stored ``placements_per_batch`` at a time.
 """
 
 from __future__ import annotations

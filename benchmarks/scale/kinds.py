@@ -7,7 +7,6 @@ from typing import Any, Final
 from benchmarks.submit.nodes import CORES, node_name
 
 LONG_QUEUE: Final = 600
-_HOSTNAME: Final = "kubernetes.io/hostname"
 _REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
 _PREFERRED: Final = "preferredDuringSchedulingIgnoredDuringExecution"
 _LABELS: Final = {"app": "neighbour"}
@@ -15,7 +14,7 @@ _OWN_ZONE: Final = {"topologyKey": "zone", "labelSelector": {"matchLabels": _LAB
 _NOWHERE: Final = {"disk": "tape"}
 _OVER_HALF_A_NODE: Final[dict[str, Any]] = {
     "replicas": 1,
-    "nodeSelector": {_HOSTNAME: node_name(0)},
+    "nodeSelector": {"skerry/node": node_name(0)},
     "resources": {"requests": {"cpu": str(CORES // 2 + 1), "memory": "1Mi"}},
 }
 
@@ -36,7 +35,7 @@ KINDS: Final[dict[str, list[dict[str, Any]]]] = {
     "profile": [_job(schedulerName="binpack")],
     "available job": [_job(consistency="available")],
     "autoscaling": [_job(autoscaling={"minReplicas": 2, "maxReplicas": 4})],
-    "system job": [_job(kind="system", replicas=0)],
+    "system job": [{"kind": "system"}],
     "schedule": [_job(kind="batch", schedule="0 0 29 2 *")],
     "timeout": [_job(kind="batch", job_timeout_seconds=3600)],
     "dependency": [_job(depends_on=["missing"])],

@@ -139,6 +139,9 @@ class LoadGenerator:
         name = f"{self._name}-{len(self.jobs) + 1}"
         wanted = {**JOB, "name": name, "replicas": self._rng.randint(1, SIZE_MAX), **(job_file or {})}
         job = self.jobs[f"default/{name}"] = self._events.jobs[f"default/{name}"] = Submitted(due_s, wanted["replicas"])
+        if wanted["kind"] == "system":  # its size is the number of nodes, and is not waited for
+            del wanted["replicas"]
+            job.size = 0
         job.acknowledged = await self.post("/v1/jobs", {"job": wanted, "request_id": name}, due_s)
         job.acknowledged_s = time.monotonic()
         return job

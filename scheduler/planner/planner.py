@@ -36,6 +36,7 @@ from msgspec.structs import replace
 
 from scheduler.engine import filters
 from scheduler.engine.assume_cache import Assumption
+from scheduler.engine.constraints import has_workload_rules
 from scheduler.engine.inputs import PlacementRequest
 from scheduler.engine.profiles import BUILT_IN, profile_name
 from scheduler.engine.rules.domain_counts import DomainFilter
@@ -477,24 +478,12 @@ class SchedulingCycle:
         to the domain before the last has left, and be preempted again for ever.
         """
         held: list[int] = []
-        for holder, slots in self._nominated_with_spread:
-            if holder.namespace != job.namespace or holder.spec.priority <= job.spec.priority:
-                continue
+        for holder, slots in self._planner.nominated_with_spread(above=job):
             for constraint in hard(holder.spec.rules.spread):
                 if selects(constraint, self._request_for(job).incoming.labels):
                     domain_of = filters.node_metadata(self.table.view).topology.domains(constraint.topology_key)
                     held += np.flatnonzero(np.isin(domain_of, domain_of[slots])).tolist()
         return held
-
-    @cached_property
-    def _nominated_with_spread(self) -> list[tuple[JobRecord, list[int]]]:
-        """The jobs with spread constraints that wait for victims, and their nominated nodes."""
-        store, slots = self._state.store, dict[int, list[int]]()
-        any_spreads = any(assumption.request.rules.spread for assumption in self._withheld)
-        for job, hold in store.holds.nominations() if any_spreads else ():
-            if hold.kind is HoldKind.NOMINATION and job.spec.rules.spread:
-                slots.setdefault(job.number, []).append(hold.slot)
-        return [(store.jobs.by_number[number], nominated) for number, nominated in slots.items()]
 
     def _without_ports(self, job: JobRecord) -> list[int]:
         return self._state.store.dynamic_ports.exhausted(job.namespace, job.free_ports_needed)
@@ -656,6 +645,9 @@ class SchedulingCycle:
         repacker, tracker = self._repacker, self._planner.tracker
         if not repacker.unschedulable:
             return
+        planned = (tracker.get((placement.allocation, placement.attempt)) for placement in self.placements)
+        if any(entry is not None and has_workload_rules(entry.request.rules) for entry in planned):
+            return  # its node may have been chosen because of a placement that would move
         with self._state.store.jobs.guard(repacker.unschedulable[0], "repacking to fit it"):
             found = repacker.find_better(self._unplaced, self._now_ms)
         if found is None:
@@ -805,6 +797,8 @@ class Planner:
         self._reserved: tuple[Hold, ...] = ()
         self._nominated: tuple[int, Mapping[AttemptKey, Placement]] = (-1, NO_PLACEMENTS)
         """(log index, the nominations at that index)."""
+        self._with_spread: dict[JobRecord, list[int]] = {}
+        """The slots of those nominations whose jobs have spread constraints."""
         self._restart_holds: tuple[int, dict[int, list[RestartHold]]] = (-1, {})
         """(log index, the restart holds in force at that index)."""
         self._victims: tuple[int, dict[tuple[str, int], int | None]] = (-1, {})
@@ -929,6 +923,7 @@ class Planner:
             or store.holds.has(job, ALL_KINDS)
             or job.number in store.holds.due_ms
             or store.jobs.depends_on_workloads(job)
+            or self.nominated_with_spread(above=job)  # their constraints select by labels
             or profile_name(store.profiles.selected, spec.profile, job.namespace) not in BUILT_IN  # it sees labels
             or store.failures.of(job)
         )
@@ -959,7 +954,21 @@ class Planner:
     def _nominations(self) -> Mapping[AttemptKey, Placement]:
         if self._nominated[0] != self.state.index:
             self._nominated = self.state.index, self.state.nominations()
+            self._with_spread = {}
+            store = self.state.store
+            for placement in self._nominated[1].values():
+                job, _ = store.locate(placement.allocation)
+                if job is not None and job.spec.rules.spread and store.holds.has(job, (HoldKind.NOMINATION,)):
+                    self._with_spread.setdefault(job, []).append(store.nodes.slot_of[placement.node])
         return self._nominated[1]
+
+    def nominated_with_spread(self, *, above: JobRecord) -> list[tuple[JobRecord, list[int]]]:
+        """Return a namespace's higher priorities with spread constraints that wait for victims, and their nodes."""
+        return [
+            (holder, slots)
+            for holder, slots in self._with_spread.items()
+            if holder.namespace == above.namespace and holder.spec.priority > above.spec.priority
+        ]
 
     def _reservation(self) -> Reservation | None:
         """Return the reservation. If it changed or lapsed, unschedulable jobs are retried."""

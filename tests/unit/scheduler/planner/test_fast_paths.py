@@ -11,16 +11,16 @@ import pytest
 from benchmarks.scale.kinds import KINDS
 from benchmarks.scale.mix import Mix
 from benchmarks.submit.load import JOB
-from benchmarks.submit.nodes import CORES, node_name
+from benchmarks.submit.nodes import CORES, REALISTIC_CAPACITY, node_name
 from scheduler.jobspec.resolve import resolve_object
-from scheduler.model.commands import Placement, Plan, Reserve, SetNamespace, SubmitJob
+from scheduler.model.commands import Placement, Plan, RegisterNode, Reserve, SetNamespace, SubmitJob
 from scheduler.model.types import Gpus, ResolvedJob
 from scheduler.planner.inflight import AttemptKey
 from scheduler.planner.planner import Planner
 from scheduler.state.holds import HoldKind
 from tests.support.scheduler_world import BAD, GIB, World, job
 
-ON_FIRST_NODE = (("kubernetes.io/hostname", node_name(0)),)
+ON_FIRST_NODE = (("skerry/node", node_name(0)),)
 
 
 class Cluster(World):
@@ -30,7 +30,8 @@ class Cluster(World):
         super().__init__()
         for number in range(nodes):
             labels = {"zone": f"z{number % 3}", "disk": "hdd" if number % 2 else "ssd"}
-            self.register(node_name(number), cpu=1000 * CORES, memory=256 * GIB, pids=1 << 22, labels=labels)
+            node, address = node_name(number), f"10.0.1.{number + 1}"
+            self.apply(RegisterNode(node, "i1", "b1", REALISTIC_CAPACITY, "full", "", address, 0, labels=labels))
         self.planner = Planner(self.state)
 
     def settle(self) -> None:
@@ -96,7 +97,10 @@ def test_plain_jobs_keep_both_paths_beside_gpus_a_volume_a_stopped_rule_and_unde
     cluster = Cluster()
     cluster.register("gpu", gpus=Gpus(count=1))
     assert not cluster.apply(SetNamespace("default", {"cpu": 100_000}, (), 0, cluster.now_ms)).code
-    volume = {"volumes": [{"name": "data", "local": {}}], "volumeMounts": [{"name": "data", "mountPath": "/data"}]}
+    volume = {
+        "volumes": [{"name": "data", "local": {"name": "data"}}],
+        "volumeMounts": [{"name": "data", "mountPath": "/data"}],
+    }
     cluster.start(job("training", replicas=2, gpu_thousandths=1000), resolved("database", volume))
     cluster.start(resolved("stopped", KINDS["spread"][0]))
     cluster.stop("stopped")

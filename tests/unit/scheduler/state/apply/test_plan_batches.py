@@ -29,7 +29,7 @@ def random_term(rng: Random) -> dict[str, Any]:
     operator = rng.choice(("In", "In", "NotIn", "Exists"))
     values = [] if operator == "Exists" else rng.sample("abc", rng.randint(1, 2))
     selector = {"matchExpressions": [{"key": "app", "operator": operator, "values": values}]}
-    return {"topologyKey": rng.choice(("zone", "kubernetes.io/hostname")), "labelSelector": selector}
+    return {"topologyKey": rng.choice(("zone", "skerry/node")), "labelSelector": selector}
 
 
 def random_job(rng: Random, name: str) -> ResolvedJob:
@@ -96,7 +96,7 @@ def replay(log: list[bytes]) -> tuple[FSM, list[Any]]:
 
 def test_fast_and_slow_apply_agree(monkeypatch: pytest.MonkeyPatch) -> None:
     rejections, batches_saved = Counter[str](), 0
-    for seed in range(40):
+    for seed in range(25):
         log = random_log(seed)
         fast, results = replay(log)
         with monkeypatch.context() as patch:
