@@ -23,7 +23,7 @@ from raft.errors import NoQuorum
 from scheduler.controllers.leader import Controller
 from scheduler.errors import REASON_MAX, JobNotFound
 from scheduler.features.autoscaling.histories import LoadHistories
-from scheduler.features.autoscaling.measurements import FRESH_S, Attempt, Measurements, Traffic
+from scheduler.features.autoscaling.measurements import FRESH_S, Demand, Measurements, Traffic
 from scheduler.features.autoscaling.recommender import Recommendation, Recommender
 from scheduler.features.autoscaling.table import ScalingTable, autoscaled_jobs
 from scheduler.features.feature import ReplicaParts
@@ -61,6 +61,8 @@ class _Tracked:
     def __init__(self, policy: Autoscaling) -> None:
         self.recommender = Recommender(policy)
         self.evaluated_s = self.point_s = -float("inf")
+        self.cores_per_replica = float("inf")
+        """At the last complete reading without a surge. An idle copy uses no more than this."""
         self.reason = ""
         self.metrics: tuple[MetricStatus, ...] = ()
         self.series: deque[Point] = deque(maxlen=POINTS_KEPT)
@@ -253,6 +255,7 @@ class Autoscaler(Controller):
             tracked.recommender = Recommender(policy)  # the load during a pause of this process is unknown too
         tracked.evaluated_s = now_s
 
+        # One attempt per allocation: a migration or a lost node may leave a second copy running, which is no demand.
         rows = [job.newest_row(ordinal) for ordinal in range(job.wanted)]
         live = {
             (job.allocation(at), store.attempts.epoch[row]): row for at, row in enumerate(rows) if store.is_live(row)
@@ -260,7 +263,10 @@ class Autoscaler(Controller):
         ready = [attempt for attempt, row in live.items() if store.attempts.is_ready(row)]
         unready = [attempt[0] for attempt, row in live.items() if not store.attempts.is_ready(row)]
         traffic = self._measurements.traffic({service: self._share(job, service) for service in services})
-        tracked.metrics = tuple(self._read(job, metric, traffic, ready, unready) for metric in policy.metrics)
+        demand = self._measurements.demand(ready, unready, job.replicas, tracked.cores_per_replica)
+        if ready and not demand.missing and not job.rollout.surge:
+            tracked.cores_per_replica = demand.cores / len(ready)
+        tracked.metrics = tuple(self._read(job, metric, traffic, demand) for metric in policy.metrics)
         load = None if tracked.metrics[0].missing else tracked.metrics[0].total
         if (predictor := self._histories.predictor(job)) is not None:
             predictor.observe(now_ms, load)
@@ -310,24 +316,18 @@ class Autoscaler(Controller):
             return None, None, None, None
         return traffic.requests_per_s, traffic.errors_per_s, traffic.concurrency, traffic.queued
 
-    def _read(
-        self, job: JobRecord, metric: MetricTarget, traffic: Traffic, ready: list[Attempt], unready: list[str]
-    ) -> MetricStatus:
+    def _read(self, job: JobRecord, metric: MetricTarget, traffic: Traffic, demand: Demand) -> MetricStatus:
         name, target = metric.name, float(metric.average_value or 0)
         if name in TRAFFIC_METRICS:
             total = traffic.requests_per_s if name == "requests" else traffic.concurrency + traffic.queued
             failing = "most requests fail" if name == "concurrency" and traffic.mostly_fails else ""
             return MetricStatus(name, UNITS[name], total, target, self._missing_gateways() or failing)
-        cores, memory_bytes = self._measurements.usage(ready)  # the others may be busy starting or stopping
-        total, request = (
-            (cores, job.need.cpu_millicores / 1000) if name == "cpu" else (memory_bytes, job.need.memory_bytes)
-        )
-        missing = self._measurements.missing_allocations(ready, unready)
-        if job.replicas and not ready:
-            missing = missing or "no allocation is ready"
-        return MetricStatus(
-            name, UNITS[name], total, target or request * (metric.average_utilization or 0) / 100, missing
-        )
+        if name == "cpu":
+            total, request = demand.cores, job.need.cpu_millicores / 1000
+        else:
+            total, request = demand.memory_bytes, job.need.memory_bytes
+        target = target or request * (metric.average_utilization or 0) / 100
+        return MetricStatus(name, UNITS[name], total, target, demand.missing)
 
     def _feasible(self, job: JobRecord, recommended: Recommendation, ready: list[bool]) -> Recommendation:
         """Keep a scale-out within the quota, and a scale-down from stopping ready allocations that are needed."""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
+from math import fsum
+from statistics import fmean
 from typing import Any, Final
 
 from msgspec import Struct
@@ -39,6 +41,18 @@ class Traffic(Struct, frozen=True):
     def mostly_fails(self) -> bool:
         """Whether most requests fail. Rejected ones are never in flight, so the concurrency understates the demand."""
         return self.errors_per_s * 2 > self.requests_per_s
+
+
+class Demand(Struct, frozen=True):
+    """The CPU and memory that a job's replicas would use without its surge allocations.
+
+    Attributes:
+        missing: Why this is only a lower bound, or "".
+    """
+
+    cores: float
+    memory_bytes: float
+    missing: str
 
 
 class Measurements:
@@ -99,13 +113,32 @@ class Measurements:
             return "no gateway has reported"
         return _without("no report from gateway", [name for name in known if name not in self._reports])
 
-    def usage(self, attempts: Iterable[Attempt]) -> tuple[float, float]:
-        """Return the total (cores, bytes) of the attempts that were measured."""
-        cores = memory_bytes = 0.0
-        for samples in filter(None, map(self._samples.get, attempts)):
-            cores += sum(each[1] for each in samples) / len(samples) / 1000
-            memory_bytes += sum(each[2] for each in samples) / len(samples)
-        return cores, memory_bytes
+    def demand(self, ready: Sequence[Attempt], unready: Sequence[str], replicas: int, idle_cores_max: float) -> Demand:
+        """Add up the usage of the ready attempts. The others may be busy starting or stopping.
+
+        During a surge there are more attempts than replicas. The load that an extra copy takes from the others is
+        demand, but what it would use when idle is not, and a sample does not tell the two apart. So the most that the
+        extra copies could use when idle is left out. Erring the other way can be permanent: a replica that was added
+        for its own idle memory justifies itself.
+
+        Args:
+            ready: The newest attempt of each allocation, if it is ready.
+            unready: The other allocations with a live attempt.
+            replicas: The job's count, without surge allocations.
+            idle_cores_max: The most CPU that an idle copy can be using. Memory has no such bound, because a process
+                keeps what it has allocated.
+        """
+        measured = [self._samples[attempt] for attempt in ready if attempt in self._samples]
+        cores = sorted(fmean([sample[1] for sample in samples]) / 1000 for samples in measured)
+        memory_bytes = sorted(fmean([sample[2] for sample in samples]) for samples in measured)
+        extra = max(0, len(measured) - replicas)
+        idle_cores = sum(min(used, idle_cores_max) for used in cores[:extra])
+        missing = self.missing_allocations(ready, unready)
+        if replicas and not ready:
+            missing = missing or "no allocation is ready"
+        if extra:
+            missing = missing or "surge allocations share the load"
+        return Demand(fsum(cores) - idle_cores, fsum(memory_bytes[extra:]), missing)
 
     def missing_allocations(self, ready: Sequence[Attempt], unready: Sequence[str]) -> str:
         """Say why the usage is incomplete, or return "" if every live allocation is ready and was measured."""

@@ -55,8 +55,9 @@ class Service:
         policy = {"maxReplicas": 8, "metrics": [metric], "behavior": {"scaleDown": {"stabilizationWindowSeconds": 3}}}
         self.cluster.submit(
             "web", *sim_run("forever", 0, "obeys", "alone", "lean", "quiet"), *self.arguments, replicas=replicas,
-            on_disconnect="keep", ports=[{"containerPort": 80}], autoscaling=policy | more if autoscaled else None,
-            resources={"requests": {"cpu": "100m", "memory": "64Mi"}, "limits": {"memory": "64Mi"}}, **self.fields,
+            ports=[{"containerPort": 80}], autoscaling=policy | more if autoscaled else None,
+            resources={"requests": {"cpu": "100m", "memory": "64Mi"}, "limits": {"memory": "64Mi"}},
+            **{"on_disconnect": "keep"} | self.fields,
         )  # fmt: skip
 
     def status(self) -> Any:
@@ -179,13 +180,34 @@ def test_only_steady_usage_counts(
     assert {load for _, load in status["forecast"]["history"]} - {None} == {0}
 
 
-def test_memory_of_a_surge_allocation_is_not_demand(service: Service) -> None:
-    service.fields = {"minReadySeconds": 12, "strategy": {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}}}
-    service.submit({"name": "memory", "averageUtilization": 50}, replicas=2)  # exactly what a simulated workload uses
-    service.world.run_for(20)
-    service.cluster.post("/v1/jobs/default/web/restart", request_id="restart")
-    service.world.run_for(20)
-    assert service.status()["decisions"] == []
+SLOW_SURGE = {
+    "readinessProbe": PROBE,
+    "minReadySeconds": 20,
+    "strategy": {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}},
+}
+
+
+@pytest.mark.parametrize("cause", ["surge", "migration", "lost-node"])
+def test_temporary_copy_is_not_demand(service: Service, cause: str) -> None:
+    service.fields = SLOW_SURGE | {"on_disconnect": "replace"}
+    # Exactly what a simulated workload uses.
+    metrics = [{"name": "memory", "averageUtilization": 50}, {"name": "cpu", "averageValue": 0.1}]
+    service.submit({}, metrics=metrics, predictive={"stepSeconds": 1, "seasonSeconds": [200], "leadSeconds": 1})
+    service.world.run_for(35)
+    [original] = service.cluster.running()
+    if cause == "surge":
+        service.cluster.post("/v1/jobs/default/web/restart", request_id="restart")
+    elif cause == "migration":
+        service.cluster.post("/v1/migrations/default/web.0")
+    else:
+        service.cluster.isolate(original[2])
+        service.world.run_for(60)
+        service.cluster.heal()
+    service.world.run_for(30)
+    assert original not in service.cluster.running()
+    status = service.status()
+    assert status["decisions"] == []
+    assert {load for _, load in status["forecast"]["history"]} - {None} == {32 << 20}
 
 
 def test_scale_out_stops_at_the_quota(service: Service) -> None:
