@@ -85,6 +85,7 @@ from scheduler.model.agent_protocol import (
     ValuesReply,
 )
 from scheduler.model.catalog import CatalogGap, CatalogUpdate
+from scheduler.model.catalog_stream import CatalogBatch, CatalogPage, CatalogSubscription
 from scheduler.model.provisional import is_provisional
 from scheduler.model.types import LABELS_MAX, LEAVING, NO_CPUS, TAINTS_MAX, Taint, TaintEffect
 from skerry.base.errors import SkerryError
@@ -182,6 +183,7 @@ class Agent:
         self._hooks: tuple[Hook, ...] = (secrets, PinningHook(self.fetch_values), *hooks)
         if network is not None:
             self._hooks = (network.addresses, *self._hooks, network, *fault_hooks)
+            network.subscription.on_change = self.wakeup.set
         self._network = network
         self._health = health
         self._address = settings.address
@@ -336,6 +338,7 @@ class Agent:
             if not confirmation.is_set() and not self._dialer.connected:
                 is_cut_off = True
                 network.set_cut_off(True)
+                network.subscription.session_lost()
             elif confirmation.is_set() and is_cut_off:
                 is_cut_off = False
                 network.set_cut_off(False)
@@ -453,6 +456,7 @@ class Agent:
             pool=self._settings.pool,
             bridge=has_bridge,
             cpus=NO_CPUS if "cpuset" in lacking else self._settings.cpus,
+            catalog=(0, 0) if self._network is None else self._network.catalog_position,
         )
 
     def _lacking_controllers(self, available: tuple[str, ...] | None) -> dict[str, str]:
@@ -487,6 +491,8 @@ class Agent:
         self._images_sent = None
         if self._local_volumes is not None:
             self._local_volumes.session_started()
+        if self._network is not None:
+            self._network.subscription.session_started(is_supported=response.supports_subscriptions)
         self._admitted.set()
         self.wakeup.set()
 
@@ -557,17 +563,24 @@ class Agent:
             self._runner.submit(actions)
         self.wakeup.set()
 
-    def on_catalog(self, update: CatalogUpdate) -> None:
+    def on_catalog(self, update: CatalogPage) -> None:
         """Take a page of the service catalog. Raises BadFrame if it does not follow the previous one."""
+        if self._network is None:
+            return
         try:
-            if self._network is not None:
-                self._network.on_catalog(update)
+            self._network.on_catalog(update)
         except CatalogGap as error:
             raise BadFrame(str(error)) from None
+        if isinstance(update, CatalogBatch) and update.subscription:
+            self._network.subscription.confirm(update.subscription)
 
-    def on_provisional_catalog(self, update: CatalogUpdate) -> None:
+    def next_subscription(self) -> CatalogSubscription | None:
+        """Return the node's topics if they must be sent now."""
+        return None if self._network is None else self._network.subscription.next_request()
+
+    def on_provisional_catalog(self, update: CatalogPage) -> None:
         """Take a page of a fork's catalog."""
-        if self._network is not None and not self._dialer.connected:
+        if self._network is not None and not self._dialer.connected and isinstance(update, CatalogUpdate):
             self._network.on_provisional_catalog(update)
 
     def next_status(self, now_s: float) -> Status | None:

@@ -39,7 +39,7 @@ from scheduler.model.agent_protocol import (
     SessionAccepted,
     Status,
 )
-from scheduler.model.catalog import CatalogUpdate
+from scheduler.model.catalog_stream import CatalogPage
 from scheduler.model.commands import AllocationStatus, Identity
 from scheduler.model.provisional import ProvisionalIndex, is_provisional, origin_replica
 from scheduler.model.resources import capacity_fields
@@ -429,7 +429,7 @@ class Node(SessionHandler, Protocol):
     def usage_heartbeat(self) -> Heartbeat:
         """Build a heartbeat with the resource usage and progress."""
 
-    def on_provisional_catalog(self, update: CatalogUpdate) -> None:
+    def on_provisional_catalog(self, update: CatalogPage) -> None:
         """Take a page of a fork's catalog."""
 
 
@@ -531,6 +531,9 @@ class ProvisionalSession:
         """Apply the fork's desired set. Raises BadFrame."""
         if not self._dialer.connected:
             self._work.apply_desired(desired)
+
+    def next_subscription(self) -> None:
+        """Subscribe to nothing, because a fork sends every change at once."""
 
     def next_status(self, now_s: float) -> Status | None:
         """Return the status message to send now, if any."""

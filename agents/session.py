@@ -53,6 +53,7 @@ from scheduler.model.agent_protocol import (
     encode_frame,
 )
 from scheduler.model.catalog import CatalogUpdate
+from scheduler.model.catalog_stream import CatalogBatch, CatalogPage, CatalogSubscription
 from scheduler.model.types import Taint
 from scheduler.protocols import Trace
 from skerry.base.decoding import DECODE_ERRORS
@@ -110,7 +111,7 @@ class SessionHandler(Protocol):
     """The agent, as seen by its session: supplies outgoing messages and handles incoming ones."""
 
     wakeup: asyncio.Event
-    """Set when `next_status` may have a message to send."""
+    """Set when `next_status` or `next_subscription` may have a message to send."""
 
     def now_ns(self) -> int:
         """Return the lease clock (CLOCK_BOOTTIME) in nanoseconds."""
@@ -140,8 +141,12 @@ class SessionHandler(Protocol):
         """Handle a desired set: the allocations that this node should run or stop."""
         ...
 
-    def on_catalog(self, update: CatalogUpdate) -> None:
+    def on_catalog(self, update: CatalogPage) -> None:
         """Handle a page of the service catalog."""
+        ...
+
+    def next_subscription(self) -> CatalogSubscription | None:
+        """Return the node's topics if they must be sent now."""
         ...
 
     def next_status(self, now_s: float) -> Status | None:
@@ -196,6 +201,7 @@ class Session:
         self._value_requests: dict[int, asyncio.Future[ValuesReply]] = {}
         self._value_requests_sent = 0
         self._replica = ""
+        self._supports_subscriptions = False
         self._announced: Conditions = (), "", ""
         """The conditions sent in this session's hello."""
 
@@ -222,7 +228,7 @@ class Session:
         if not isinstance(response, SessionAccepted):
             raise BadFrame(f"{self._peer} answered the hello with {type(response).__name__}")
         self._handler.on_accepted(response)
-        self._replica = response.replica
+        self._replica, self._supports_subscriptions = response.replica, response.supports_subscriptions
         self.lease_ms, self.required_interval_s = response.lease_ms, response.heartbeat_ms / 1000
         self._tracer.emit("conn", peer=response.replica, what="opened", why="session")
         log.info("session opened", replica=response.replica, address=self._peer, leader=response.leader)
@@ -295,7 +301,7 @@ class Session:
                     self._on_exec_request(message, tasks)
                 case ProbeRequest():
                     self._on_probe_request(message, tasks)
-                case CatalogUpdate():
+                case CatalogUpdate() | CatalogBatch():
                     self._handler.on_catalog(message)
                 case SessionRefused():
                     raise SessionLost(f"{self._replica} ended the session: {message.message}")
@@ -330,11 +336,14 @@ class Session:
             is_spread = not await self._timing_changed.wait(interval_s)
 
     async def _status_loop(self) -> None:
-        """Send status messages, resending each until it is committed."""
+        """Send subscriptions and status messages, resending each status until it is committed."""
         loop = asyncio.get_running_loop()
         while True:
             self._handler.wakeup.clear()
             self._check_conditions()
+            subscription = self._handler.next_subscription() if self._supports_subscriptions else None
+            if subscription is not None:
+                await self._send(subscription)
             status = self._handler.next_status(loop.time())
             if status is not None:
                 await self._send(status)

@@ -20,6 +20,7 @@ from agents.network.docker_names import NameIndex, is_own_name, is_visible, reve
 from agents.network.policy import LocalWorkload
 from agents.network.resolv_conf import DOMAIN
 from scheduler.model.catalog import SERVICE_RANGE, Catalog, CatalogUpdate, Endpoint, JobEntry, Service
+from scheduler.model.catalog_stream import docker_names_topic
 
 TTL_S: Final = 5
 RECORDS_MAX: Final = 500
@@ -103,8 +104,7 @@ class Zone:
 
         `namespace` is the caller's. Programs such as nginx ignore the search list, so short names are resolved too.
         """
-        question = query.question[0]
-        labels = [label.decode("latin-1").lower() for label in question.name.labels[:-1]]
+        labels = _labels(query)
         docker_addresses = self._docker_addresses(".".join(labels), namespace, caller)
         records: Records | None
         if docker_addresses:
@@ -123,6 +123,23 @@ class Zone:
             if records is None and len(labels) != 1:  # a single label is a service that does not exist
                 return None
         return _response(query, records)
+
+    def topics(self, query: dns.message.Message, namespace: str) -> list[str]:
+        """Return the topics of every change that could alter the `answer` to a query."""
+        labels = _labels(query)
+        if labels[4:] == ["in-addr", "arpa"]:
+            address = ".".join(reversed(labels[:4]))
+            return [address] if self._is_ours(address) else []
+        is_in_domain = labels[-2:] == DOMAIN.split(".")
+        # A short name has the topics of the names that the search list makes of it, so that a client waits only once.
+        name = labels[:-2] if is_in_domain else labels
+        candidates = [name[:-1] if name[-1:] == ["svc"] else name]
+        if not is_in_domain:
+            candidates.append([*name, namespace])
+        elif candidates[0][-1:] == [namespace]:
+            candidates.append(candidates[0][:-1])
+        services = [f"{parts[-1]}/{parts[-2].replace('_', '-')}" for parts in candidates if len(parts) > 1]
+        return [docker_names_topic(namespace), *services]
 
     def _docker_addresses(self, name: str, namespace: str, caller: LocalWorkload | None) -> list[str] | None:
         """Return the addresses that the caller sees for one of Docker's names, or None if no job has that name."""
@@ -258,6 +275,10 @@ class Zone:
             if isinstance(number, int):
                 records.append(f"0 100 {number} {each.hostname}.{name}")
         return sorted(records[:RECORDS_MAX])
+
+
+def _labels(query: dns.message.Message) -> list[str]:
+    return [label.decode("latin-1").lower() for label in query.question[0].name.labels[:-1]]
 
 
 def _rank(endpoint: Endpoint) -> tuple[bool, bool, bool, int]:

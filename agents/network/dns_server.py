@@ -19,7 +19,7 @@ import dns.rcode
 from agents.network.resolver_launcher import host_resolvers
 
 TASKS_MAX, TASKS_PER_NAMESPACE_MAX, TASKS_PER_CLIENT_MAX = 512, 128, 64
-"""Limits on open TCP connections plus forwarded UDP queries."""
+"""Limits on open TCP connections plus waiting or forwarded UDP queries."""
 UPSTREAM_TIMEOUT_S: Final = 1.5
 """Three servers can be tried within the 5 s that glibc waits."""
 IDLE_TIMEOUT_S: Final = 10.0
@@ -30,6 +30,8 @@ WAKE_S_MAX: Final = 0.002
 
 Resolve = Callable[[dns.message.Message, str], dns.message.Message | None]
 """Takes a query and the client's address, and returns the response, or None to forward the query."""
+Prepare = Callable[[dns.message.Message, str], Sequence[asyncio.Event]]
+"""Takes the same, and returns the events to wait for before resolving the query. All of them must be set soon."""
 
 
 class DnsServer:
@@ -47,7 +49,9 @@ class DnsServer:
         resolve: Resolve,
         upstream: Sequence[str] = (),
         namespace_of: Callable[[str], str] = str,
+        prepare: Prepare = lambda query, client: (),
     ) -> None:
+        self._prepare = prepare
         self._clients, self._resolve, self._upstream, self._namespace_of = clients, resolve, upstream, namespace_of
         self._loop = asyncio.get_running_loop()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -98,11 +102,30 @@ class DnsServer:
                 return
             if IPv4Address(peer[0]) not in self._clients or (query := _parse(wire)) is None:
                 continue
-            size = min(max(query.payload, UDP_BYTES_MIN), UDP_BYTES_MAX)
-            if response := self._answer(query, peer[0], size):
-                self._send(response, peer)
-            elif not self._spawn(peer[0], self._forward_udp(query, wire, peer)):
-                self._send(_error(query, dns.rcode.SERVFAIL), peer)
+            events = self._prepare(query, peer[0]) if query.question else ()
+            if not events or not self._spawn(peer[0], self._respond_after(events, query, wire, peer)):
+                self._respond(query, wire, peer)
+
+    def _respond(self, query: dns.message.Message, wire: bytes, peer: tuple[str, int]) -> None:
+        if response := self._answer(query, peer[0], _udp_bytes(query)):
+            self._send(response, peer)
+        elif not self._spawn(peer[0], self._forward_udp(query, wire, peer)):
+            self._send(_error(query, dns.rcode.SERVFAIL), peer)
+
+    async def _respond_after(
+        self, events: Sequence[asyncio.Event], query: dns.message.Message, wire: bytes, peer: tuple[str, int]
+    ) -> None:
+        response = await self._answer_after(events, query, peer[0], _udp_bytes(query))
+        self._send(response or await self._forward(query, wire, _ask_udp), peer)
+
+    async def _answer_after(
+        self, events: Sequence[asyncio.Event], query: dns.message.Message, client: str, size: int
+    ) -> bytes | None:
+        for event in events:
+            await event.wait()
+        async with self._turn:  # all tasks together get one answer per iteration of the event loop
+            await asyncio.sleep(0)
+            return self._answer(query, client, size)
 
     def _send(self, response: bytes, peer: tuple[str, int]) -> None:
         with contextlib.suppress(OSError):
@@ -125,11 +148,12 @@ class DnsServer:
             while True:
                 async with asyncio.timeout(IDLE_TIMEOUT_S):
                     wire = await _read_message(reader)
-                    async with self._turn:  # all connections together get one answer per iteration of the event loop
+                    async with self._turn:
                         await asyncio.sleep(0)
                         if (query := _parse(wire)) is None:
                             return
-                        response = self._answer(query, client, MESSAGE_BYTES_MAX)
+                    events = self._prepare(query, client) if query.question else ()
+                    response = await self._answer_after(events, query, client, MESSAGE_BYTES_MAX)
                     writer.write(_framed(response or await self._forward(query, wire, _ask_tcp)))
                     await writer.drain()
 
@@ -163,6 +187,10 @@ def _parse(wire: bytes) -> dns.message.Message | None:
     except (dns.exception.DNSException, ValueError):
         return None
     return None if query.flags & dns.flags.QR else query
+
+
+def _udp_bytes(query: dns.message.Message) -> int:
+    return min(max(query.payload, UDP_BYTES_MIN), UDP_BYTES_MAX)
 
 
 def _error(query: dns.message.Message, code: dns.rcode.Rcode) -> bytes:

@@ -9,7 +9,7 @@ import json
 import re
 import socket
 import struct
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -23,6 +23,9 @@ OPENED_WITH: Final = {IPTABLES_FORWARD: "iptables-nft", LEGACY_FORWARD: "iptable
 STALE_FLOWS: Final = "UDP flows can outlast a stopped allocation, and evade policies"
 _NETLINK_NETFILTER, _GET_GENERATION = 12, 10 << 8 | 16
 _GET_CONNTRACK_STATISTICS, _NETLINK_ERROR = 1 << 8 | 5, 2
+_GET_ELEMENTS, _DUMP_REQUEST, _NETLINK_DONE, _INET = 10 << 8 | 13, 0x301, 3, 1
+_ELEMENT_KEY: Final = (3, 1, 1, 1)
+"""The nested attributes NFTA_SET_ELEM_LIST_ELEMENTS, NFTA_LIST_ELEM, NFTA_SET_ELEM_KEY and NFTA_DATA_VALUE."""
 _GENERATION_ID: Final = slice(24, 28)
 """Follows the netlink header, the nfgenmsg and the attribute's header."""
 _OWN_TABLE: Final = re.compile(r"sk[0-9a-f]{8}")
@@ -77,6 +80,41 @@ def _ask_netfilter(message_type: int) -> bytes:
         link.settimeout(1.0)
         link.send(struct.pack("=IHHII4x", 20, message_type, 1, 0, 0))
         return link.recv(4096)
+
+
+def list_addresses(table: str, name: str) -> list[str]:
+    """Return the elements of a set of IPv4 addresses, without the cost of starting nft. Raises OSError."""
+    request = struct.pack("=B3x", _INET) + _text_attribute(1, table) + _text_attribute(2, name)
+    addresses: list[str] = []
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER) as link:
+        link.settimeout(1.0)
+        link.send(struct.pack("=IHHII", 16 + len(request), _GET_ELEMENTS, _DUMP_REQUEST, 0, 0) + request)
+        messages = b""
+        while True:
+            messages = messages or link.recv(1 << 16)
+            length, kind, code = struct.unpack_from("=IH10xi", messages)
+            if kind in (_NETLINK_DONE, _NETLINK_ERROR):
+                if code < 0:
+                    raise OSError(-code, f"cannot list the set {name}")
+                return addresses
+            addresses += map(socket.inet_ntoa, _nested(messages[20:length], _ELEMENT_KEY))
+            messages = messages[length:]
+
+
+def _text_attribute(kind: int, text: str) -> bytes:
+    value = text.encode() + b"\0"
+    return struct.pack("=HH", 4 + len(value), kind) + value + bytes(-len(value) % 4)
+
+
+def _nested(attributes: bytes, path: Sequence[int]) -> Iterator[bytes]:
+    """Yield the values of the netlink attributes whose types, from the outside in, are `path`."""
+    offset = 0
+    while offset < len(attributes):
+        length, kind = struct.unpack_from("=HH", attributes, offset)
+        if kind & 0x3FFF == path[0]:  # the top two bits are flags
+            value = attributes[offset + 4 : offset + length]
+            yield from _nested(value, path[1:]) if path[1:] else [value]
+        offset += length + -length % 4
 
 
 def uplinks() -> tuple[str, ...]:

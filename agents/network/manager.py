@@ -26,11 +26,13 @@ from agents.network import files, host, routing
 from agents.network.addresses import AddressPool
 from agents.network.forwarding import PATHS, probe_forwarding
 from agents.network.kernel_modules import NETWORK_MODULES, probe_rules, run_nft
+from agents.network.lookups import serve_lookups
 from agents.network.policy import LocalWorkload, policies_of
 from agents.network.probe import probe_peers
 from agents.network.resolv_conf import DOMAIN, resolv_conf
 from agents.network.resolver_launcher import ResolverOptions, ensure_resolver, host_resolvers
-from agents.network.ruleset import STALE_FLOWS_MAX, ConntrackFilter, Node, Ruleset, flows_of, is_ipv4
+from agents.network.ruleset import STALE_FLOWS_MAX, USED_SERVICES, ConntrackFilter, Node, Ruleset, flows_of, is_ipv4
+from agents.network.subscription import Subscription
 from agents.network.table import Table
 from agents.sandboxer.linux import firewall
 from agents.sandboxer.linux.network import BRIDGE, GATEWAY_OFFSET, HOST, HOST_FALLBACK, NONE, Bridge, tunnel_name
@@ -41,6 +43,7 @@ from cluster.runtime.clock import Wakeup
 from cluster.runtime.version import build_version
 from scheduler.model.agent_protocol import Assignment, Key, ProbeReply, ProbeRequest
 from scheduler.model.catalog import LISTS, Catalog, CatalogUpdate
+from scheduler.model.catalog_stream import EVERYTHING, CatalogPage
 from scheduler.model.network import ClusterNetwork
 from scheduler.model.task import Task, is_pod
 from scheduler.model.types import PortMapping
@@ -48,6 +51,7 @@ from scheduler.model.types import PortMapping
 log = structlog.get_logger(__name__)
 
 CHECK_INTERVAL_S: Final = 1.0
+USAGE_INTERVAL_S: Final = 0.2
 SLOW_CHECK_EVERY: Final = 5
 """The host's own chains and the routes can be many, so only every fifth check lists them."""
 FIREWALL_CHECK_EVERY: Final = 60
@@ -76,6 +80,7 @@ class NodeNetwork:
 
     Attributes:
         addresses: The hook that chooses the address. It must run earlier.
+        subscription: The names, virtual IPs and policy peers that the node uses.
     """
 
     def __init__(self, settings: AgentSettings) -> None:
@@ -93,6 +98,9 @@ class NodeNetwork:
         self._catalog_file = files.CatalogWriter(self._directory / "catalog")
         self.addresses = AddressPool(files.read_address_history(self._directory / "addresses"))
         self._workloads = {(each.allocation, each.epoch): each for each in files.read_workloads(self._state_file)}
+        self.subscription = Subscription()
+        self._lookups_socket = Path(firewall.state_path(self._bridge.name, firewall.LOOKUPS))
+        self._lookups: asyncio.Server | None = None
         self._saved_workloads: tuple[LocalWorkload, ...] | None = None
         self._reserved: dict[Key, contextlib.ExitStack] = {}
         self._sandboxer_error = ""
@@ -128,6 +136,11 @@ class NodeNetwork:
     def catalog(self) -> Catalog:
         """The last committed catalog, combined with a fork's catalog if there is one."""
         return self._catalogs.current
+
+    @property
+    def catalog_position(self) -> tuple[int, int]:
+        """See `NodeCatalog.position`."""
+        return self._catalogs.position
 
     @property
     def has_bridge(self) -> bool:
@@ -198,6 +211,7 @@ class NodeNetwork:
                 self._reserve(key, workload.ports if workload.address else ())
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._resolve_replicas(), FIRST_LOOKUP_TIMEOUT_S)
+        await self._read_used_services()  # before the previous agent's table is replaced
         self._invalidate()
         await self._update()
         await self._check_firewall()
@@ -216,6 +230,7 @@ class NodeNetwork:
             tasks.create_task(self._check_periodically())
             tasks.create_task(self._delete_stale_flows())
             tasks.create_task(self._follow_replicas())
+            tasks.create_task(self._follow_used_services())
             is_firewall_tested = self._rules is not None
             while True:
                 await self._changed.wait()
@@ -223,6 +238,26 @@ class NodeNetwork:
                 if not is_firewall_tested and self._rules is not None:  # a new node has got its subnet
                     is_firewall_tested = True
                     await self._check_firewall()
+
+    async def _follow_used_services(self) -> None:
+        """Subscribe to the virtual IPs that programs connect to, even without looking them up."""
+        while True:
+            await asyncio.sleep(CHECK_INTERVAL_S if self.subscription.has_everything else USAGE_INTERVAL_S)
+            await self._read_used_services()
+
+    async def _read_used_services(self) -> None:
+        try:
+            self.subscription.use(await self._in_thread(host.list_addresses, self._bridge.name, USED_SERVICES))
+        except FileNotFoundError:  # there is no table yet
+            return
+        except OSError:
+            self.subscription.use([EVERYTHING])
+
+    async def _follow(self, topics: Collection[str] = ()) -> None:
+        """Subscribe to topics, and wait until the rules and the catalog file are current for all topics."""
+        self.subscription.use(topics)
+        await self.subscription.wait_until_confirmed()
+        await asyncio.shield(self._update())
 
     async def _follow_replicas(self) -> None:
         while True:
@@ -246,12 +281,14 @@ class NodeNetwork:
             self._frozen = True
 
     async def aclose(self) -> None:
-        """Release the host ports."""
+        """Release the host ports and the DNS server's socket to the agent."""
+        if self._lookups is not None:
+            self._lookups.close()
         for sockets in self._reserved.values():
             sockets.close()
         self._thread.shutdown(wait=False)
 
-    def on_catalog(self, update: CatalogUpdate) -> None:
+    def on_catalog(self, update: CatalogPage) -> None:
         """Take a page of a catalog update. Raises CatalogGap."""
         if self._catalogs.on_committed(update):
             self._follow_subnet()
@@ -311,6 +348,9 @@ class NodeNetwork:
         local = self._workloads[key] = LocalWorkload(*key, address, assignment.ports, assignment.labels, docker_names)
         self._changed.set()
         await asyncio.shield(self._update())
+        is_restricted = bool(address and policies_of(self.catalog, local, self.catalog.policies.values()))
+        if is_restricted:  # the node may not have followed the peers of its rules until now
+            await self._follow()
         if self._failure:
             raise NodeFault(f"preparing its network: {self._failure}")
         if self._rules is None:
@@ -318,7 +358,7 @@ class NodeNetwork:
         if address and IPv4Address(address) not in self._rules.node.subnet:
             raise NodeFault(f"the node's subnet has changed since it chose the address {address}")
         joins_pod = is_pod(workload.task) and launch.container is not POD  # the flows are those of its other containers
-        if address and not joins_pod and policies_of(self.catalog, local, self.catalog.policies.values()):
+        if is_restricted and not joins_pod:
             # The rules let established flows pass, which must not include the flows of the address's previous owner.
             await asyncio.gather(*map(self._delete_flows, flows_of(address)))
         self._mount_resolv_conf(launch, self._rules.node.gateway)
@@ -426,6 +466,8 @@ class NodeNetwork:
         update = self._catalogs.take_update()
         await self._save_catalog(update)  # first, so that the next agent does not go back to older rules
         delta, stale_flows = await self._in_thread(_update_rules, rules, update, workloads)
+        # Faults and captures can involve any workload, and must know its address from their first packet on.
+        self.subscription.require([EVERYTHING] if self._settings.chaos_listen else rules.enforcer.topics())
         try:
             await self._write_table(rules)
         finally:
@@ -443,6 +485,8 @@ class NodeNetwork:
             return
         settings = self._settings
         await self._in_thread(routing.claim_range, self._bridge, network.range, subnet)
+        if self._lookups is None:
+            self._lookups = await serve_lookups(self._lookups_socket, self._follow)
         options = ResolverOptions(
             gateway=str(subnet[GATEWAY_OFFSET]),
             subnet=str(subnet),
@@ -450,6 +494,7 @@ class NodeNetwork:
             workloads_file=str(self._state_file),
             upstream=settings.dns_servers,
             version=build_version(),
+            lookups_socket="" if settings.chaos_listen else str(self._lookups_socket),
         )
         node = self._node(network, subnet, await self._in_thread(ensure_resolver, self._bridge.name, options))
         if node != known:

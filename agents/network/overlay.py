@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from scheduler.model.catalog import Catalog, CatalogChanges, CatalogUpdate, join_pages
+from scheduler.model.catalog import Catalog, CatalogChanges, CatalogGap, CatalogUpdate, join_pages
+from scheduler.model.catalog_stream import CatalogBatch, CatalogPage
 
 
 class NodeCatalog:
@@ -18,7 +19,13 @@ class NodeCatalog:
         self._pages: list[CatalogUpdate] = []
         self._changes: CatalogChanges | None = None
         """The changes to `current` since `take_update`. None if only a full set can tell."""
+        self._needs_full = False
         self._combine()
+
+    @property
+    def position(self) -> tuple[int, int]:
+        """The (generation, index) from which the next session can continue, or zeros."""
+        return (0, 0) if self._needs_full else (self.committed.generation, self.committed.index)
 
     def take_update(self) -> CatalogUpdate:
         """Return the changes of `current` since the last call: a delta, or a full set if its `since` is 0."""
@@ -37,11 +44,17 @@ class NodeCatalog:
         if self._changes is not None:
             self._changes.add(delta)
 
-    def on_committed(self, update: CatalogUpdate) -> bool:
+    def on_committed(self, page: CatalogPage) -> bool:
         """Take a page from the quorum, and return whether `current` may have changed. Raises CatalogGap."""
-        if (applied := self.committed.apply(update)) is not None:
+        try:
+            update, digest = (page.unpack(), page.digest) if isinstance(page, CatalogBatch) else (page, None)
+            applied = self.committed.apply(update, digest)
+        except CatalogGap:
+            self._needs_full = True
+            raise
+        if applied is not None:
             if not applied.since:
-                self._changes = None
+                self._changes, self._needs_full = None, False
             elif self._changes is not None:
                 self._changes.add(applied)
         if self.overlay is None or update.more:

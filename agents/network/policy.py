@@ -24,6 +24,7 @@ from msgspec import Struct
 from agents.network.table import Table
 from scheduler.model.agent_protocol import Key
 from scheduler.model.catalog import Catalog, CatalogUpdate, Endpoint, JobEntry, Policy
+from scheduler.model.catalog_stream import EVERYTHING, label_topic
 from scheduler.model.task import DockerNames
 from scheduler.model.types import (
     ALL_NAMESPACES,
@@ -78,6 +79,15 @@ class _Selection(NamedTuple):
     namespace: str
     requirements: tuple[Requirement, ...]
     port: PortMatch | None = None
+
+    def topics(self) -> list[str]:
+        """Return topics that together cover all of its jobs."""
+        for requirement in self.requirements:
+            if requirement.operator == "In":
+                return [label_topic(self.namespace, requirement.key, value) for value in requirement.values]
+        if self.namespace == ALL_NAMESPACES:
+            return [EVERYTHING]
+        return [label_topic(self.namespace, NAMESPACE_NAME, self.namespace)]
 
 
 @dataclass
@@ -137,6 +147,12 @@ class Enforcer:
     def incomplete(self) -> list[str]:
         """The namespaces that exceed their budget."""
         return sorted(name for name, namespace in self._namespaces.items() if namespace.is_incomplete)
+
+    def topics(self) -> Iterator[str]:
+        """Yield the topics of the peers that the rules of local workloads select."""
+        for namespace in self._namespaces.values():
+            for selection in namespace.peers:
+                yield from selection.topics()
 
     def is_peer(self, key: Key) -> bool:
         """Return whether a rule of a local workload selects an endpoint."""

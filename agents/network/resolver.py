@@ -1,8 +1,8 @@
 """The node's DNS server. It is a process of its own, so that names resolve while the agent is down.
 
-The agent starts it (`resolver_launcher`) and tells it nothing afterwards. Before each answer, it reads what the agent
-has added to its files. dnsmasq was rejected, because it needs a restart for new SRV records, and cannot resolve a short
-name in the namespace of the workload that asks.
+The agent starts it (`resolver_launcher`). Before each answer, it reads what the agent has added to its files. The first
+answer for a name waits until the agent has subscribed to it (`lookups`). dnsmasq was rejected, because it needs a
+restart for new SRV records, and cannot resolve a short name in the namespace of the workload that asks.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ import msgspec
 from agents.network.dns_answers import Zone
 from agents.network.dns_server import DnsServer
 from agents.network.files import CatalogReader, read_workloads
+from agents.network.lookups import LookupReporter
 from agents.network.policy import LocalWorkload
 from agents.network.resolver_launcher import ResolverOptions
 
@@ -36,6 +37,8 @@ class Resolver:
         self._zone = Zone(options.gateway)
         self._workload_at: dict[str, LocalWorkload] = {}
         self._workloads_version = (0, 0)
+        self.lookups = LookupReporter(options.lookups_socket)
+        self._reports_lookups = bool(options.lookups_socket)
 
     def refresh(self) -> None:
         """Read the changes to the files."""
@@ -46,6 +49,13 @@ class Resolver:
             if (status.st_ino, status.st_mtime_ns) != self._workloads_version:
                 self._workloads_version = status.st_ino, status.st_mtime_ns
                 self._workload_at = {each.address: each for each in read_workloads(self._workloads_file)}
+
+    def prepare(self, query: dns.message.Message, client: str) -> list[asyncio.Event]:
+        """See `dns_server.Prepare`."""
+        if not self._reports_lookups:
+            return []
+        self.refresh()
+        return self.lookups.report(self._zone.topics(query, self.namespace_of(client)))
 
     def resolve(self, query: dns.message.Message, client: str) -> dns.message.Message | None:
         """See `dns_server.Resolve`."""
@@ -61,10 +71,14 @@ class Resolver:
 async def serve(options: ResolverOptions, tcp: socket.socket, udp: socket.socket) -> None:
     """Serve until the node's network or data directory has been removed."""
     resolver = Resolver(options)
-    server = DnsServer(tcp, udp, IPv4Network(options.subnet), resolver.resolve, options.upstream, resolver.namespace_of)
-    while _is_needed(options):
-        resolver.refresh()  # so that the first query after a quiet time finds no backlog
-        await asyncio.sleep(CHECK_INTERVAL_S)
+    clients = IPv4Network(options.subnet)
+    server = DnsServer(tcp, udp, clients, resolver.resolve, options.upstream, resolver.namespace_of, resolver.prepare)
+    async with asyncio.TaskGroup() as tasks:
+        reporting = tasks.create_task(resolver.lookups.run())
+        while _is_needed(options):
+            resolver.refresh()  # so that the first query after a quiet time finds no backlog
+            await asyncio.sleep(CHECK_INTERVAL_S)
+        reporting.cancel()
     await server.close()
 
 

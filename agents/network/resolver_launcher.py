@@ -38,6 +38,8 @@ class ResolverOptions(Struct, frozen=True, kw_only=True):
     """The name servers to forward to. Empty means the host's."""
     version: str
     """Skerry's version, because the files' format may change with it."""
+    lookups_socket: str = ""
+    """See `agents.network.lookups`. It is "" if the agent subscribes to everything anyway."""
 
 
 class _Record(Struct, frozen=True):

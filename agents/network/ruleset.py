@@ -26,6 +26,7 @@ from msgspec import Struct
 
 from agents.network.balancing import Balancer, Flow, Target
 from agents.network.policy import EGRESS, INGRESS, Enforcer, LocalWorkload
+from agents.network.subscription import KEPT_S
 from agents.network.table import Table
 from agents.sandboxer.linux.network import FIRST_OFFSET, GATEWAY_OFFSET, Bridge, tunnel_name
 from scheduler.model.agent_protocol import Key
@@ -40,6 +41,7 @@ from scheduler.model.catalog import (
     Policy,
     ServicePort,
 )
+from scheduler.model.catalog_stream import TOPICS_MAX
 from scheduler.model.network import ClusterNetwork, NodeSubnet
 
 ANY_NODE: Final = '"sk*"'
@@ -61,6 +63,8 @@ The outer packet inherits it, and no unprivileged socket can set it. A mark woul
 """
 BEFORE_FIREWALL, AFTER_FIREWALL = "before_firewall", "after_firewall"
 """The chains that count the test packets of `agents.network.forwarding`."""
+USED_SERVICES: Final = "used_services"
+"""The set in which the kernel records the virtual IPs of new connections."""
 _TCP_OR_UDP: Final = "meta l4proto { tcp, udp }"
 _TO_PORT: Final = "meta l4proto . th dport"
 _ESTABLISHED: Final = "ct state established,related accept"
@@ -369,7 +373,14 @@ class Ruleset:
 
     def _add_translations(self) -> None:
         table, node, ours = self.table, self.node, self._ours
-        table.put_chain("virtual", redirect_dns(node.gateway, node.dns_port), f"ip daddr . {_TO_PORT} vmap @services")
+        # A full set misses addresses, but has enough of them to make the node subscribe to everything.
+        table.put_set(USED_SERVICES, f"type ipv4_addr; size {TOPICS_MAX + 1}; flags dynamic,timeout; timeout {KEPT_S}s")
+        table.put_chain(
+            "virtual",
+            redirect_dns(node.gateway, node.dns_port),
+            f"ip daddr {SERVICE_RANGE} update @{USED_SERVICES} {{ ip daddr }}",
+            f"ip daddr . {_TO_PORT} vmap @services",
+        )
         table.put_chain(
             "published",
             f"{_TCP_OR_UDP} dnat ip addr . port to {_TO_PORT} map @host_ports",

@@ -82,7 +82,8 @@ class Table:
         nft rewords what it lists, so the text cannot be compared. `with_elements` counts the sets' elements too.
         """
         objects = 1 + len(self._sets) + sum(1 + len(chain.rules) for chain in self._chains.values())
-        elements = sum(1 + text.count(",") for text in re.findall(r"\belements = \{([^}]*)\}", listing))
+        lists = re.findall(r"\belements = \{([^}]*)\}", listing)
+        elements = sum(1 + text.count(",") for text in lists if " expires " not in text)  # the kernel adds those
         return listing.count("# handle ") == objects and (not with_elements or elements == self.element_count)
 
     def take_all(self) -> str:

@@ -18,6 +18,7 @@ import re
 import ssl
 import sys
 import time
+import zlib
 from collections import Counter
 from functools import cached_property
 from ipaddress import IPv4Address, IPv4Network
@@ -200,6 +201,7 @@ class Node:
         self._renewed_ns = self._deadline_ns = self._lease_ms = self._lapses = 0
         self._cluster_id = ""
         self._subnet: IPv4Network | None = None
+        self._catalog_position = (0, 0)
         self._next_report_s = self._reported_s = 0.0
         token = "" if config.tls else node_token(config.token, name)
         self._network = BareNetwork(self.skim_catalog)
@@ -225,19 +227,20 @@ class Node:
                 census.unreported -= getattr(self._reporter, "deferred", 0)  # older commits lack it
 
     def skim_catalog(self, frame: bytes) -> bool:
-        """Return whether an encoded frame is a page of the catalog, and take only the node's subnet from it.
-
-        Every node gets the subnets of all nodes. Decoding them in one process would take quadratic time.
-        """
+        """Return whether an encoded frame is a catalog page of an older commit, and take the subnet from it."""
         if not _CATALOG_FRAME.match(frame):
             return False
         if self._subnet is None:
-            name, start = msgspec.msgpack.encode(self._name), -1
-            while (start := frame.find(name, start + 1)) >= 0:
-                if found := _PACKED_SUBNET.match(frame, start + len(name)):
-                    self._subnet = IPv4Network(found[1].decode())
-                    break
+            self._subnet = self._find_subnet(frame)
         return True
+
+    def _find_subnet(self, encoded: bytes) -> IPv4Network | None:
+        """Every node gets the subnets of all nodes. Decoding them in one process would take quadratic time."""
+        name, start = msgspec.msgpack.encode(self._name), -1
+        while (start := encoded.find(name, start + 1)) >= 0:
+            if found := _PACKED_SUBNET.match(encoded, start + len(name)):
+                return IPv4Network(found[1].decode())
+        return None
 
     def _check_lease(self, now_ns: int) -> None:
         if 0 < self._deadline_ns < now_ns:
@@ -273,7 +276,7 @@ class Node:
         capacity = REALISTIC_CAPACITY if self._realistic else HUGE_CAPACITY
         number = int(self._name.rpartition("-")[2])
         labels = {"zone": f"zone-{number % ZONES}", "disk": "hdd" if number % 2 else "ssd"}
-        return AgentHello(
+        hello = AgentHello(
             PROTOCOL_VERSION,
             self._name,
             "bench",
@@ -286,6 +289,9 @@ class Node:
             labels,
             bridge=self._realistic,  # a subnet would limit the number of allocations
         )
+        if not hasattr(hello, "catalog"):  # as in older commits
+            return hello
+        return replace(hello, catalog=self._catalog_position)
 
     def on_accepted(self, response: SessionAccepted) -> None:
         """Record the cluster ID and start reporting."""
@@ -336,9 +342,16 @@ class Node:
         self._reporter.add(status)
         self.wakeup.set()
 
-    def on_catalog(self, update: CatalogUpdate) -> None:
-        """Fail, because the node would otherwise run without its subnet."""
-        raise AssertionError("`skim_catalog` does not recognise the catalog's frames")
+    def on_catalog(self, update: Any) -> None:
+        """Take the node's subnet and its position in the catalog from a `CatalogBatch`."""
+        for part in reversed(update.parts):  # a new node is near the end
+            if self._realistic and self._subnet is None:
+                self._subnet = self._find_subnet(zlib.decompress(part))
+        if not update.more:
+            self._catalog_position = update.generation, update.index
+
+    def next_subscription(self) -> None:
+        """Subscribe to nothing, like an agent whose workloads call no service and have no network policy."""
 
     def _with_address(self, status: AllocationStatus) -> AllocationStatus:
         """Add an address of the subnet, if there is one. No packets flow, so it need not be free."""

@@ -1,5 +1,6 @@
 """Checkers: named invariants that are verified against the trace of a run. `CHECKERS` lists them all."""
 
+from chaos.checkers.address_reuse import reused_address_withdrawn
 from chaos.checkers.addresses import unique_addresses, unique_subnets
 from chaos.checkers.agent_lifecycle import (
     ActiveDeadline,
@@ -184,6 +185,7 @@ CHECKERS: dict[str, Checker] = {
     "published-endpoints": published_endpoints,
     "fenced-never-last-known": fenced_never_last_known,
     "published-services": published_services,
+    "reused-address-withdrawn": reused_address_withdrawn,
     "quota": quota,
     "namespace-share": namespace_share,
     "local-volumes": local_volumes,

@@ -413,6 +413,8 @@ class Plan(Struct, frozen=True):
     """Overrides of the replicas' settings, by ``SECTION.KEY``."""
     subnet_prefix: int = 24
     applications: tuple[ApplicationStep, ...] = ()
+    catalog_messages_per_s: int = 100
+    """With 0, the catalog's batches are as slow as in a large and busy cluster."""
 
     @property
     def surviving_agents(self) -> tuple[str, ...]:
@@ -465,6 +467,7 @@ def draw_plan(seed: int, transport: Transport | None = None, available: bool | N
         resources=draw_resources(profile),
         applications=draw_applications(profile),
         subnet_prefix=stream(seed, "subnets").choice(SUBNET_PREFIXES),
+        catalog_messages_per_s=stream(seed, "catalog").choice((0, 100)),
     )
     if has_available_jobs(seed) if available is None else available:
         load, splits = draw_available(profile)

@@ -153,7 +153,11 @@ def _simulate(world: World, plan: Plan) -> Observations:
 
     async def main(machine: ProcessHost) -> None:
         trace = machine.tracer(CLIENT, TRACE, roll_bytes=1 << 30, heartbeat_sample=0, meta={"role": "client"})
-        cluster = SimCluster(world, plan.profile, trace, plan.settings | {"network.subnet_prefix": plan.subnet_prefix})
+        network = {
+            "network.subnet_prefix": plan.subnet_prefix,
+            "links.catalog_messages_per_s": plan.catalog_messages_per_s,
+        }
+        cluster = SimCluster(world, plan.profile, trace, plan.settings | network)
         cluster.unexpected_exits = unexpected_exits
         # pooled connections could all be stale after a power loss
         async with machine.network.client(reuse=False) as client:

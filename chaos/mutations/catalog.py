@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from msgspec.structs import replace
 
 from scheduler.model.catalog import Endpoint, Service
@@ -10,6 +12,7 @@ from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import AttemptTable
 from scheduler.state.tables.nodes import NodeTable
 from scheduler.state.tables.services import format_address
+from scheduler.state.urgency import ReuseGuard
 
 _endpoint, _service = CatalogFeed._endpoint, CatalogFeed._service
 
@@ -29,6 +32,11 @@ def last_known_despite_fence(self: AttemptTable, row: int) -> bool:
 
 def ignore_change(self: NodeTable, slot: int, row: int) -> None:
     """`ended-endpoint-kept`: do not tell the catalog that a single attempt has changed or ended."""
+
+
+def reuse_never_near(self: ReuseGuard, store: StateStore, slot: int, rows: Collection[int]) -> bool:
+    """`reused-address-not-urgent`: leave the end of an endpoint to the next batch, even if its address is reused."""
+    return False
 
 
 def virtual_ip_by_position(self: CatalogFeed, store: StateStore, name: str) -> Service | None:

@@ -580,6 +580,12 @@ ALL = (
         "published-endpoints",
     ),
     Mutation(
+        "reused-address-not-urgent",
+        "a node that waits for the next batch would take the address's new owner for the previous one",
+        _REPLICA, "scheduler.state.urgency", "ReuseGuard.is_reuse_near", catalog.reuse_never_near,
+        "reused-address-withdrawn",
+    ),
+    Mutation(
         "virtual-ip-not-from-state",
         "nodes get their catalogs from different replicas, so only the log can assign virtual IPs",
         _REPLICA, "scheduler.state.catalog", "CatalogFeed._service", catalog.virtual_ip_by_position,

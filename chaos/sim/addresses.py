@@ -10,12 +10,14 @@ from typing import Any
 from agents.hooks import Launch
 from agents.network.addresses import AddressPool
 from agents.network.overlay import NodeCatalog
+from agents.network.subscription import Subscription
 from agents.sandboxer.linux.network import NetworkAttachment, VethConfig
 from agents.sandboxer.spec import Spec
 from cluster.telemetry.trace import Tracer
 from scheduler.engine.rules.resources import format_port, port_key
 from scheduler.model.agent_protocol import Key, ProbeReply, ProbeRequest
 from scheduler.model.catalog import Catalog, CatalogUpdate, Endpoint
+from scheduler.model.catalog_stream import CatalogPage
 
 
 @dataclass
@@ -66,10 +68,16 @@ class SimNodeNetwork:
     def __init__(self, node: str, files: NetworkFiles, tracer: Tracer) -> None:
         self._catalog_tracer = CatalogTracer(tracer)
         self.addresses = AddressPool(files.address_history)
+        self.subscription = Subscription()
         self.problems: list[str] = []
         self._node = node
         self._files = files
         self._catalogs = files.catalogs = NodeCatalog(files.catalogs.committed.full(), files.catalogs.overlay)
+
+    @property
+    def catalog_position(self) -> tuple[int, int]:
+        """See `NodeCatalog.position`."""
+        return self._catalogs.position
 
     async def attach(self, bridge_error: str) -> None:
         """Use the subnet of the saved catalog, so that provisional work can start without a quorum."""
@@ -84,7 +92,7 @@ class SimNodeNetwork:
     def set_address(self, address: str) -> None:
         """Do nothing: there is no tunnel."""
 
-    def on_catalog(self, update: CatalogUpdate) -> None:
+    def on_catalog(self, update: CatalogPage) -> None:
         """Take a page of a catalog update. Raises CatalogGap."""
         if self._catalogs.on_committed(update):
             self._catalog_tracer.trace(self._catalogs.committed)
@@ -107,7 +115,8 @@ class SimNodeNetwork:
         self._catalogs.drop_overlay()
 
     async def prestart(self, launch: Launch) -> None:
-        """Save the address that the pool has just chosen."""
+        """Save the address that the pool has just chosen, and subscribe as if the workload had looked up its job."""
+        self.subscription.use([launch.assignment.allocation.rpartition(".")[0]])
         self._files.address_history = self.addresses.history()
 
     async def collect(self, live: frozenset[Key]) -> None:

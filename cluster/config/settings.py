@@ -459,6 +459,9 @@ class LinksSection(_Section, frozen=True):
     connections_max: Annotated[
         int, Meta(ge=4, le=100_000, description="limit on open connections to the link port; each agent holds one")
     ] = 16_384
+    catalog_messages_per_s: Annotated[
+        int, Meta(ge=0, le=2000, description="rate at which a replica sends agents the services that they do not use")
+    ] = 100
     admissions_per_s: Annotated[
         int, Meta(ge=1, le=100_000, description="limit on the agent sessions that one replica opens per second")
     ] = 100

@@ -154,7 +154,8 @@ class CatalogHandlers:
         while True:
             await services.catalog.refresh()
             overlay = self._overlay()
-            changed_at = feed.catalog.index if overlay is None else max(overlay.index, PROVISIONAL_BASE)
+            committed_at = feed.routed_index if query.routed else feed.catalog.index
+            changed_at = committed_at if overlay is None else max(overlay.index, PROVISIONAL_BASE)
             has_switched = is_provisional(query.index) and overlay is None
             if changed_at > query.index or has_switched or clock() >= deadline_s:
                 break

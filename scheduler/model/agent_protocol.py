@@ -14,6 +14,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from scheduler.model.catalog import CatalogUpdate
+from scheduler.model.catalog_stream import CatalogBatch, CatalogSubscription
 from scheduler.model.commands import AllocationStatus, Epoch, Identity, Labels, Serial, Taints
 from scheduler.model.images import ImageNames
 from scheduler.model.migration import REPORTS_MAX, Migration, MigrationReport
@@ -89,6 +90,8 @@ class AgentHello(Struct, frozen=True, gc=False, array_like=True, tag=1):
     bridge: bool = True
     """Whether the node has a bridge network. Without one, workloads use the host network by default."""
     cpus: Cpus = NO_CPUS
+    catalog: tuple[int, int] | None = None
+    """The (generation, index) of the catalog to continue from, or zeros. None if the agent cannot subscribe."""
 
 
 class SessionAccepted(Struct, frozen=True, gc=False, array_like=True, tag=2):
@@ -103,6 +106,8 @@ class SessionAccepted(Struct, frozen=True, gc=False, array_like=True, tag=2):
     """The heartbeat interval that a large cluster requires, or 0 if the agent's own setting applies."""
     supports_deferral: bool = False
     """Whether the replica supports `Status.may_defer`."""
+    supports_subscriptions: bool = False
+    """Whether it supports `CatalogSubscription`."""
 
 
 class SessionRefused(Struct, frozen=True, gc=False, array_like=True, tag=3):
@@ -470,6 +475,8 @@ SessionMessage = (
     | HeartbeatConfirmed
     | Desired
     | CatalogUpdate
+    | CatalogBatch
+    | CatalogSubscription
     | Status
     | StatusCommitted
     | ValuesRequest

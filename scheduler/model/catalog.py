@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Iterable, Iterator, Mapping
+from hashlib import blake2b
 from typing import Annotated, Any, Final
 
 from msgspec import Meta, Struct, field
-from msgspec.msgpack import encode
+from msgspec.msgpack import Encoder, encode
 from msgspec.structs import replace
 
 from scheduler.model.limits import SELECTOR_LABELS_MAX
@@ -45,6 +46,7 @@ NODE_PORTS: Final = range(30_000, 32_768)
 POLICY_MARK: Final = "policy:"
 """Precedes the name in the catalog ID of a network policy. No job's name has a colon."""
 _SORT_RUN: Final = 2048
+_encode_sorted: Final = Encoder(order="deterministic").encode
 
 
 class ServicePort(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True, rename="camel"):
@@ -276,7 +278,7 @@ class CatalogUpdate(Struct, frozen=True, tag=20, array_like=True):
 
 
 class CatalogGap(Exception):
-    """An update does not follow the previous one. The receiver needs a full set, which a new session starts with."""
+    """An update does not follow the previous one. The receiver needs a new session that starts with a full set."""
 
 
 class Catalog(Struct, eq=False):
@@ -302,8 +304,12 @@ class Catalog(Struct, eq=False):
     _shared: dict[str, None] = {}
     """The jobs whose endpoints a copy of this catalog also refers to."""
 
-    def apply(self, update: CatalogUpdate) -> CatalogUpdate | None:
-        """Take one page. If that completes an update and it is applied, return all of it. Raises CatalogGap."""
+    def apply(self, update: CatalogUpdate, digest: int | None = None) -> CatalogUpdate | None:
+        """Take one page. If that completes an update and it is applied, return all of it. Raises CatalogGap.
+
+        Replicas derive their catalogs at different indexes. One may never see a short-lived entry that another has
+        sent, and its delta would then not remove it. Such a delta applies only if the result has this `digest`.
+        """
         if update.page == 0:
             self._pages = []
         if update.page != len(self._pages):
@@ -320,8 +326,23 @@ class Catalog(Struct, eq=False):
         elif (update.generation, update.since) != (self.generation, self.index):
             raise CatalogGap(f"a catalog delta starts at {update.since}, but the catalog is at {self.index}")
         whole = join_pages(pages)
+        if digest is not None and digest != Catalog().digest_change(self.full()) ^ self.digest_change(whole):
+            raise CatalogGap(f"the changes since catalog {self.index} do not lead to the replica's catalog")
         self.merge(whole)
         return whole
+
+    def digest_change(self, delta: CatalogUpdate) -> int:
+        """Return the bits that a delta would flip in the catalog's digest, which is the XOR of its entries' hashes."""
+        changes, flipped = CatalogChanges(), 0
+        changes.add(delta)
+        for key, endpoint in changes.endpoints.items():
+            flipped ^= _hash(self.endpoint(key)) ^ _hash(endpoint)
+        for address, gateway in changes.gateways.items():
+            flipped ^= _hash(address if address in self.gateways else None) ^ _hash(gateway)
+        for kind in ("services", "policies", "nodes", "jobs"):
+            for name, entry in getattr(changes, kind).items():
+                flipped ^= _hash(getattr(self, kind).get(name)) ^ _hash(entry)
+        return flipped
 
     def merge(self, update: CatalogUpdate) -> None:
         """Apply an update's entries without checking its order."""
@@ -492,6 +513,12 @@ class CatalogChanges(Struct):
         self.gateways |= dict.fromkeys(delta.gone_gateways) | {address: address for address in delta.gateways}
         self.network = delta.network or self.network
 
+    def extend(self, later: CatalogChanges) -> None:
+        """Add the changes that followed."""
+        for kind in _KINDS:
+            getattr(self, kind).update(getattr(later, kind))
+        self.network = later.network or self.network
+
     @classmethod
     def between(cls, old: Catalog, new: CatalogUpdate) -> CatalogChanges:
         """Return the update that turns a catalog into the full set `new`, in time proportional to both."""
@@ -513,6 +540,14 @@ class CatalogChanges(Struct):
             lists[kind] = tuple(each for each in entries.values() if each is not None)
             lists[f"gone_{kind}"] = tuple(key for key, each in entries.items() if each is None)
         return CatalogUpdate(generation, index, since, network=self.network, **lists)
+
+
+def _hash(entry: object) -> int:
+    if entry is None:
+        return 0
+    if isinstance(entry, Endpoint) and entry.restarting:  # see `Catalog.restarting_delta`
+        entry = replace(entry, last_known=False)
+    return int.from_bytes(blake2b(_encode_sorted(entry), digest_size=8).digest())
 
 
 def paginate(update: CatalogUpdate, bytes_max: int) -> list[CatalogUpdate]:

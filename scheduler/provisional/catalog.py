@@ -24,6 +24,8 @@ class ForkFeed(CatalogFeed):
         committed: Returns the feed of the replicated state.
     """
 
+    supports_subscriptions = False
+
     def __init__(
         self, state: ClusterState, committed: Callable[[], CatalogFeed], *, name_all_jobs: bool = True
     ) -> None:
@@ -46,7 +48,7 @@ class ForkFeed(CatalogFeed):
             self._seen = {(each.allocation, each.epoch): each for each in endpoints}
         return True
 
-    def updates(self, generation: int, cursor: Cursor, *, sealed: bool = False) -> Iterator[CatalogUpdate]:
+    def updates(self, generation: int, cursor: Cursor, until: int | None = None) -> Iterator[CatalogUpdate]:
         """Return the pages of the overlay, unless the reader already has them. See `CatalogFeed.updates`."""
         overlay = self.overlay()
         if cursor.index and cursor.version == self.version:

@@ -565,6 +565,7 @@ class Replica:
             timing=lease_timing(config),
             sessions_max=config.links.connections_max - min(PEER_CONNECTIONS, config.links.connections_max // 2),
             admissions_per_s=config.links.admissions_per_s,
+            catalog_messages_per_s=config.links.catalog_messages_per_s,
             network=cluster_network(config),
         )
         self._add_provisional(registry)

@@ -1,43 +1,82 @@
-"""Keep a replica's service catalog current and send its changes to the agents, without holding up the event loop."""
+"""Keep a replica's service catalog current and send its changes to the agents, without holding up the event loop.
+
+A change goes at once to the nodes for which it is urgent. All others get it in a *batch*, which is sent to one session
+after another within a budget of messages. The next batch begins when all have had this one. More changes thus make the
+batches larger, but not more frequent. A small or quiet cluster does not use up the budget, so its batches do not wait.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import Final
+from typing import Final, Protocol
 
 from scheduler.state.catalog import STEP_ENTRIES, CatalogFeed
 
 DELAY_S: Final = 0.05
-"""Changes are collected for this long, because each delta goes to every agent."""
+"""Changes are collected for this long."""
 SESSIONS_PER_DELAY: Final = 100
-"""How many sessions are sent a delta in each `DELAY_S`. The next delta waits until all have had this one."""
+"""How many sessions are sent urgent changes in each `DELAY_S`, and at most how many a batch."""
+BURST_S: Final = 10.0
+"""An unused budget accumulates for this long."""
+BATCH_S_MAX: Final = 10.0
+"""A batch reaches all sessions within this time, whatever the budget. A node is thus at most twice that behind."""
+
+
+class Subscriber(Protocol):
+    """What the publisher needs from a session."""
+
+    def push_catalog(self, version: int) -> bool:
+        """Send the changes up to a sealed version without waiting. Return False if the agent has them already."""
+        ...
 
 
 class CatalogPublisher:
-    """Publishes the changes of a feed in rounds. A round takes longer with more sessions, and carries more changes.
+    """Publishes the changes of a feed.
 
     Args:
         feed: The catalog.
-        subscribers: Returns a function for each session, which makes it send the sealed deltas.
+        sessions: This replica's sessions, by node.
+        messages_per_s: The budget for batches.
     """
 
-    def __init__(self, feed: CatalogFeed, subscribers: Callable[[], list[Callable[[], None]]]) -> None:
+    def __init__(self, feed: CatalogFeed, sessions: Mapping[str, Subscriber], messages_per_s: int = 0) -> None:
         self.feed = feed
-        self._subscribers = subscribers
-        self._published = 0
+        self._sessions = sessions
+        self._topics_of: dict[str, dict[str, None]] = {}
+        self._subscribers: dict[str, dict[str, None]] = {}
+        """The nodes by topic."""
+        self._urgent: deque[str] = deque()
+        self._awaiting_batch: deque[str] = deque()
+        self._messages_per_s = messages_per_s
+        self._budget = messages_per_s * BURST_S
+        self._refilled_s = 0.0
         self._is_due = False
         self._caught_up: asyncio.Event | None = None
         """Exists while the feed is working through a large change."""
         self._applied = asyncio.Event()
 
+    def subscribe(self, node: str, topics: Iterable[str]) -> None:
+        """Replace a node's topics."""
+        for topic in self._topics_of.pop(node, ()):
+            del self._subscribers[topic][node]
+            if not self._subscribers[topic]:
+                del self._subscribers[topic]
+        for topic in topics:
+            self._topics_of.setdefault(node, {})[topic] = None
+            self._subscribers.setdefault(topic, {})[node] = None
+
     def applied(self) -> None:
         """Schedule a round if the catalog may have changed."""
         self._applied.set()
-        if not self._is_due and (self.feed.is_stale or self.feed.version != self._published):
+        self._schedule()
+
+    def _schedule(self) -> None:
+        if not self._is_due and (self._urgent or self._awaiting_batch or self.feed.has_unpublished):
             self._is_due = True
-            asyncio.get_running_loop().call_later(DELAY_S, self._begin_round)
+            asyncio.get_running_loop().call_later(DELAY_S, self._publish)
 
     async def wait_for_change(self, version: int, timeout_s: float) -> None:
         """Wait until the feed may have changed since it had `version`, or `timeout_s` has passed."""
@@ -62,22 +101,48 @@ class CatalogPublisher:
 
     def _step(self, done: asyncio.Event, entries: int) -> None:
         if self.feed.advance(entries):
+            self.feed.seal()  # the next round may find the feed in the middle of another large change
             self._caught_up = None
             done.set()
         else:  # the steps grow, so that they overtake a state that keeps changing
             asyncio.get_running_loop().call_soon(self._step, done, entries + entries // 256 + 1)
 
-    def _begin_round(self) -> None:
-        self._catch_up()
-        self.feed.seal()
-        is_new, self._published = self.feed.sealed_version != self._published, self.feed.sealed_version
-        self._notify(self._subscribers() if is_new else [])
+    def _publish(self) -> None:
+        if not self._urgent:  # a change for many nodes makes the next delta larger, instead of queueing more
+            self._catch_up()
+            self.feed.seal()
+            self._urgent = deque(self._urgent_nodes())
+        self._push(self._urgent, self.feed.sealed_version, SESSIONS_PER_DELAY)
+        self._continue_batch()
+        self._is_due = False
+        self._schedule()
 
-    def _notify(self, subscribers: list[Callable[[], None]]) -> None:
-        for notify in subscribers[:SESSIONS_PER_DELAY]:
-            notify()
-        if rest := subscribers[SESSIONS_PER_DELAY:]:
-            asyncio.get_running_loop().call_later(DELAY_S, self._notify, rest)
-        else:
-            self._is_due = False
-            self.applied()
+    def _urgent_nodes(self) -> Iterable[str]:
+        audience = self.feed.take_audience()
+        nodes = audience.nodes
+        for topic in audience.topics:
+            nodes.update(self._subscribers.get(topic, ()))
+        return nodes | dict.fromkeys(self._sessions) if audience.is_everyone else nodes
+
+    def _continue_batch(self) -> None:
+        if not self._awaiting_batch and self.feed.batch_version != self.feed.sealed_version:
+            self.feed.begin_batch()
+            self._awaiting_batch = deque(self._sessions)
+        now_s = asyncio.get_running_loop().time()
+        rate_per_s = max(self._messages_per_s, len(self._sessions) / BATCH_S_MAX)
+        burst = max(self._messages_per_s * BURST_S, 1 + rate_per_s)
+        self._budget = min(burst, self._budget + (now_s - self._refilled_s) * rate_per_s)
+        self._refilled_s = now_s
+        messages_max = min(int(self._budget), SESSIONS_PER_DELAY)
+        self._budget -= self._push(self._awaiting_batch, self.feed.batch_version, messages_max)
+        if not self._awaiting_batch:
+            self.feed.reuse_guard.end_batch()
+
+    def _push(self, nodes: deque[str], version: int, messages_max: int) -> int:
+        """Send a version to the first nodes of a queue, and return how many of them needed it."""
+        messages = 0
+        while nodes and (messages < messages_max or nodes[0] not in self._sessions):
+            session = self._sessions.get(nodes.popleft())
+            if session is not None and session.push_catalog(version):
+                messages += 1
+        return messages

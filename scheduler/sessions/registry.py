@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from itertools import islice
 from math import ceil, inf
 
@@ -100,6 +100,7 @@ class SessionRegistry:
         is_catching_up: Returns whether the state is too far behind to serve a new agent.
         for_agent, is_member: See `AgentSession`.
         catalog: The feed of `state`, if it is not an ordinary one.
+        catalog_messages_per_s: See `CatalogPublisher`.
     """
 
     def __init__(
@@ -128,6 +129,7 @@ class SessionRegistry:
         for_agent: Callable[[Desired], Desired] = lambda desired: desired,
         is_member: Callable[[str], bool] = lambda _: True,
         catalog: CatalogFeed | None = None,
+        catalog_messages_per_s: int = 0,
     ) -> None:
         self._network = network
         self._check_open = check_open
@@ -156,9 +158,7 @@ class SessionRegistry:
         self._reports = ReportBatcher(proposer, wall_ms, nodes=self._node_count)
         self._open_connections = 0
         self.catalog = catalog or CatalogFeed(state)
-        self.publisher = CatalogPublisher(
-            self.catalog, lambda: [session.push_catalog for session in self._by_node.values()]
-        )
+        self.publisher = CatalogPublisher(self.catalog, self._by_node, catalog_messages_per_s)
         self._fanout = Fanout(self._by_node, proposer, self.publisher, check_open, nodes=self._node_count)
         self._seen_index = 0
         self._stopping = False
@@ -327,7 +327,12 @@ class SessionRegistry:
             await connection.reject(error.code, error.message, error.hint)
             return
         cluster_id, generation = self._cluster()
-        session = AgentSession(
+
+        def subscribe(topics: Iterable[str]) -> None:
+            if self._by_node.get(hello.node) is session:  # a replaced session may still read a frame
+                self.publisher.subscribe(hello.node, topics)
+
+        session: AgentSession = AgentSession(
             connection=connection,
             hello=hello,
             generation=generation,
@@ -342,6 +347,7 @@ class SessionRegistry:
             reports=self._reports,
             mark_dirty=lambda: self._fanout.mark([hello.node]),
             catalog=self.catalog,
+            subscribe=subscribe,
             for_agent=self._for_agent,
             is_member=self._is_member,
             check_credentials=lambda: self._gate.check_revocation(principal),
@@ -356,7 +362,13 @@ class SessionRegistry:
             heartbeat_ms = self._timing.heartbeat_ms(lease_ms * MS_NS)
             await connection.send(
                 SessionAccepted(
-                    cluster_id, self._replica, self._leader(), lease_ms, heartbeat_ms, supports_deferral=True
+                    cluster_id,
+                    self._replica,
+                    self._leader(),
+                    lease_ms,
+                    heartbeat_ms,
+                    supports_deferral=True,
+                    supports_subscriptions=self.catalog.supports_subscriptions,
                 )
             )
             self._trace.emit("conn", peer=hello.node, what="opened", why="session")
@@ -364,6 +376,7 @@ class SessionRegistry:
             why = await session.serve()
         finally:
             if self._by_node.get(hello.node) is session:
+                subscribe(())
                 del self._by_node[hello.node]
             self._trace.emit("conn", peer=hello.node, what="closed", why=why)
             self._log.info("a session ended", node=hello.node, why=why)

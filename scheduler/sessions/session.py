@@ -48,7 +48,7 @@ from scheduler.model.agent_protocol import (
     decode_frame,
     encode_frame,
 )
-from scheduler.model.catalog import CatalogUpdate
+from scheduler.model.catalog_stream import EVERYTHING, CatalogPage, CatalogSubscription
 from scheduler.model.commands import (
     AllocationStatus,
     ReportMigration,
@@ -88,7 +88,7 @@ STATUS_RETRY_S = 2.0
 VALUE_REQUESTS_MAX = 96
 REQUESTS_MAX = 128
 """Maximum number of concurrent requests of each kind per session."""
-Page = CatalogUpdate | Desired
+Page = CatalogPage | Desired
 """A part of the ordered stream that tells an agent what to run."""
 _REPLY_TO: dict[type, type[AgentReply]] = {LogsRequest: LogsReply, ExecRequest: ExecReply, ProbeRequest: ProbeReply}
 
@@ -206,6 +206,7 @@ class AgentSession:
         values: Answers requests for secrets and config maps.
         reports: Commits the status reports of all sessions of this replica.
         mark_dirty: Asks the `Fanout` to call `push` if `needs_push`.
+        subscribe: Replaces the topics for whose changes the `CatalogPublisher` calls `push_catalog` at once.
         check_credentials: Raises Revoked once the node's certificate is revoked.
         for_agent: Adapts desired state before it is sent.
         is_member: Returns whether an origin of provisional work is still a member of the cluster.
@@ -228,6 +229,7 @@ class AgentSession:
         reports: ReportBatcher,
         mark_dirty: Callable[[], None],
         catalog: CatalogFeed,
+        subscribe: Callable[[Iterable[str]], None],
         check_credentials: Callable[[], None] = lambda: None,
         for_agent: Callable[[Desired], Desired] = lambda desired: desired,
         is_member: Callable[[str], bool] = lambda _: True,
@@ -257,7 +259,14 @@ class AgentSession:
         self._mark_dirty = mark_dirty
         self._generation = generation
         self._catalog = catalog
-        self._catalog_sent = Cursor()
+        known_generation, known_index = hello.catalog or (0, 0)
+        self._catalog_sent = Cursor(resume_index=known_index if known_generation == generation else 0)
+        self._catalog_due = 0
+        """The highest version that `push_catalog` was asked for."""
+        self._subscribe = subscribe
+        self._can_subscribe = hello.catalog is not None and catalog.supports_subscriptions
+        self._wants_everything = not self._can_subscribe
+        self._unconfirmed_subscription = 0
         self._is_behind = False
         """Whether a task is still sending pages. Nothing new is pushed until it has finished."""
         self._check_credentials = check_credentials
@@ -334,6 +343,7 @@ class AgentSession:
 
     async def _read(self) -> str:
         """Receive messages until the session ends and return the reason."""
+        self._subscribe([EVERYTHING] if self._wants_everything else [])
         self._mark_dirty()
         try:
             return await self._receive_all()
@@ -370,6 +380,10 @@ class AgentSession:
                 self._on_heartbeat(body)
             case Status():
                 self._on_status(body)
+            case CatalogSubscription() if self._can_subscribe:
+                self._subscribe(body.topics)
+                self._unconfirmed_subscription, self._wants_everything = body.number, EVERYTHING in body.topics
+                self._mark_dirty()
             case ValuesRequest() | DigestRequest():
                 if len(self._value_requests) < VALUE_REQUESTS_MAX:  # otherwise the agent asks again
                     self._value_requests.append(body)
@@ -403,20 +417,42 @@ class AgentSession:
     # --- desired set --------------------------------------------------------------------------
 
     def needs_push(self) -> bool:
-        """Return whether the agent lacks desired state or the full catalog, and can be sent them now."""
-        return self._can_push() and (self._desired.has_changes() or self._catalog.needs_full(self._catalog_sent))
+        """Return whether the agent lacks desired state or waits for the catalog, and can be sent them now."""
+        return self._can_push() and (self._desired.has_changes() or self._awaits_catalog())
 
     def push(self) -> None:
-        """Send the changes of the catalog, and then those of the desired state. Call this after a read barrier."""
+        """Send the changes of the desired state, after the catalog that they need.
+
+        Call this after a read barrier, and right after refreshing the catalog.
+        """
         if self._can_push():
             self._send_pages(self._changes())
 
-    def push_catalog(self) -> None:
-        """Send the catalog's sealed deltas. They need no barrier: the session began with one, and all are committed."""
+    def push_catalog(self, version: int) -> bool:
+        """See `Subscriber`. Deltas need no barrier: the session began with one, and all are committed."""
+        if version <= self._catalog_sent.version:
+            return False
+        self._catalog_due = max(self._catalog_due, version)
         if self._catalog.needs_full(self._catalog_sent):
             self._mark_dirty()  # the `Fanout` brings the catalog up to date first, which may take many steps
         elif self._tasks.is_open and not self._is_behind:
-            self._send_pages(self._catalog.updates(self._generation, self._catalog_sent, sealed=True))
+            self._send_pages(self._catalog_pages(self._catalog_due))
+        return True
+
+    def _awaits_catalog(self) -> bool:
+        return bool(self._unconfirmed_subscription) or self._catalog.needs_full(self._catalog_sent)
+
+    def _lacks_rules_for(self, desired: Desired | None) -> bool:
+        """Return whether the agent would start a workload with outdated network policies or subnets."""
+        for assignment in desired.assignments if desired else ():
+            if self._catalog_sent.version < self._catalog.urgency.version_to_start(assignment.workload.namespace):
+                return True
+        return False
+
+    def _catalog_pages(self, until: int | None = None, subscription: int = 0) -> Iterator[CatalogPage]:
+        if self._can_subscribe:
+            return self._catalog.batches(self._generation, self._catalog_sent, until, subscription)
+        return self._catalog.updates(self._generation, self._catalog_sent, until)
 
     def _can_push(self) -> bool:
         """If not, the session is marked dirty again when it starts, has caught up, or its node changes."""
@@ -427,7 +463,9 @@ class AgentSession:
         if desired is not None and self._unsent_acknowledgement:
             desired = replace(desired, committed_status=self._take_acknowledgement())
         frames = () if desired is None else split_frames(self._for_agent(desired))
-        yield from self._catalog.updates(self._generation, self._catalog_sent)
+        if self._wants_everything or self._awaits_catalog() or self._lacks_rules_for(desired):
+            subscription, self._unconfirmed_subscription = self._unconfirmed_subscription, 0
+            yield from self._catalog_pages(subscription=subscription)
         yield from frames
 
     def _send_pages(self, pages: Iterator[Page]) -> None:
@@ -448,7 +486,7 @@ class AgentSession:
                 await asyncio.sleep(0)  # a send may not yield, and heartbeats must be confirmed in between
         self._is_behind = False
         self._mark_dirty()
-        self.push_catalog()
+        self.push_catalog(self._catalog_due)
 
     async def _send_values(self) -> None:
         """Answer requests for objects and image digests. One read barrier covers all that arrived before it."""

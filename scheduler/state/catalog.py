@@ -29,10 +29,11 @@ from scheduler.model.catalog import (
     ServicePort,
     paginate,
 )
+from scheduler.model.catalog_stream import CatalogBatch, pack
 from scheduler.model.network import NodeSubnet
 from scheduler.model.responses.services import ServiceEndpoint, ServicePortSummary, ServiceSummary
 from scheduler.model.routes import Backend
-from scheduler.model.types import PortMapping
+from scheduler.model.types import PortMapping, job_id
 from scheduler.state.apply.deployment import canary_versions
 from scheduler.state.cluster_state import ClusterState
 from scheduler.state.listing import Listing
@@ -40,13 +41,17 @@ from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.nodes import REGISTRATION
 from scheduler.state.tables.services import format_address
+from scheduler.state.urgency import Audience, ReuseGuard, Urgency
 
 K = TypeVar("K")
 V = TypeVar("V")
 
 PAGE_BYTES_MAX: Final = FRAME_BYTES_MAX * 3 // 4
-DELTAS_KEPT: Final = 64
-"""A reader that is further behind gets the full catalog."""
+BATCH_BYTES_MAX: Final = 512 << 10
+"""How much is compressed for one frame, unless a single part is larger: a few milliseconds of work."""
+DELTAS_KEPT: Final = 2048
+DELTA_ENTRIES_KEPT: Final = 100_000
+"""A reader that is further behind than either of these gets the full catalog."""
 JOBS_LISTED_MAX: Final = 100
 STEP_ENTRIES: Final = 500
 """How many entries are derived or encoded at a time: a few milliseconds of work."""
@@ -63,6 +68,8 @@ class Cursor(Struct):
 
     version: int = 0
     index: int = 0
+    resume_index: int = 0
+    """The index of the catalog that a new reader has from an earlier session, perhaps with another replica."""
 
 
 class _Part:
@@ -79,6 +86,12 @@ class _Part:
             lists: dict[str, Any] = {name: Raw(msgspec.msgpack.encode(getattr(page, name))) for name in LISTS}
             pages.append(replace(page, **lists))
         return pages
+
+    @cached_property
+    def packed(self) -> list[tuple[bytes, int]]:
+        """The same pages for `CatalogBatch.parts`, each with its size before compression."""
+        encoded = map(msgspec.msgpack.encode, paginate(self._update, PAGE_BYTES_MAX))
+        return [(pack(page), len(page)) for page in encoded]
 
 
 class _Delta:
@@ -117,9 +130,12 @@ def _split(update: CatalogUpdate) -> Iterator[CatalogUpdate]:
 class CatalogFeed:
     """One replica's catalog and its recent deltas, shared by all sessions and API calls.
 
-    Changes accumulate until `seal` makes one delta of them. The feed consumes the tables' lists of changes, so there
-    must be at most one per state. Without `name_all_jobs`, it lists only some of the jobs without ports; see `Listing`.
+    Changes accumulate until `seal` makes one delta of them, and deltas until `begin_batch` merges them. The feed
+    consumes the tables' lists of changes, so there must be at most one per state. Without `name_all_jobs`, it lists
+    only some of the jobs without ports; see `Listing`.
     """
+
+    supports_subscriptions = True
 
     def __init__(self, state: ClusterState, *, name_all_jobs: bool = True) -> None:
         self._listing = None if name_all_jobs else Listing()
@@ -128,9 +144,23 @@ class CatalogFeed:
         self.version = 0
         """Counts the changes of `catalog`. Unlike an index, it has a meaning only for this feed."""
         self.sealed_version = 0
+        self.batch_version = 0
+        self.routed_index = 0
+        """The log index of the last change to the routes, their services or those services' endpoints."""
+        self.urgency = Urgency()
+        self.reuse_guard = ReuseGuard()
         self._state = state
         self._store: StateStore | None = None
-        self._deltas: deque[_Delta] = deque(maxlen=DELTAS_KEPT)
+        self._routed: dict[str, None] = {}
+        self._digest = 0
+        self._audience, self._sealed_audience = Audience(), Audience()
+        self._deltas: deque[_Delta] = deque()
+        self._delta_entries = 0
+        self._base_index = 0
+        """The log index of the catalog that the oldest delta starts from."""
+        self._batch: _Delta | None = None
+        self._unbatched = CatalogChanges()
+        """The changes from `batch_version` to `sealed_version`."""
         self._changes: CatalogChanges | None = None
         """The changes after `sealed_version`. None while a new store's catalog is built, which no delta leads to."""
         self._has_changed = False
@@ -157,7 +187,12 @@ class CatalogFeed:
         routing_changed = store.routes.changed or store.routes.gateways_changed
         return store is not self._store or bool(pending or self._slots or self._names) or routing_changed
 
-    def updates(self, generation: int, cursor: Cursor, *, sealed: bool = False) -> Iterator[CatalogUpdate]:
+    @property
+    def has_unpublished(self) -> bool:
+        """Whether `take_audience` or `begin_batch` may have something new after the next `seal`."""
+        return self.is_stale or self.version != self.batch_version or bool(self._audience or self._sealed_audience)
+
+    def updates(self, generation: int, cursor: Cursor, until: int | None = None) -> Iterator[CatalogUpdate]:
         """Return the pages of one update that brings a reader up to date, and move its cursor there.
 
         The pages share their encoded lists with other readers, so they are only good for sending.
@@ -165,19 +200,49 @@ class CatalogFeed:
         Args:
             generation: The cluster generation.
             cursor: The reader's position.
-            sealed: Stop at `sealed_version`, unless the reader needs the full catalog.
+            until: Stop at this sealed version, unless the reader needs the full catalog.
         """
-        if not sealed or self.needs_full(cursor):
+        since, parts = self._read(cursor, until)
+        return _numbered(parts, generation, cursor.index, since)
+
+    def batches(
+        self, generation: int, cursor: Cursor, until: int | None = None, subscription: int = 0
+    ) -> Iterator[CatalogBatch]:
+        """Like `updates`, but in few frames. The response to a `subscription` is sent even if it is empty."""
+        is_resumed = self._resume(cursor)
+        since, parts = self._read(cursor, None if is_resumed else until)
+        if is_resumed:
+            cursor.index = self._state.index
+        elif not parts and not subscription:
+            return iter(())
+        digest = self._digest if is_resumed else None
+        return _batched(parts, CatalogBatch(generation, cursor.index, since, digest=digest, subscription=subscription))
+
+    def _resume(self, cursor: Cursor) -> bool:
+        """Move a new cursor to the last sealed version before its `resume_index`. Return whether that one is kept."""
+        index, cursor.resume_index = cursor.resume_index, 0
+        if not index:
+            return False
+        self.refresh()
+        if not self._base_index <= index <= self._state.index:
+            return False
+        missed = list(takewhile(lambda delta: delta.index > index, reversed(self._deltas)))
+        cursor.version, cursor.index = missed[-1].since if missed else self.sealed_version, index
+        return True
+
+    def _read(self, cursor: Cursor, until: int | None) -> tuple[int, list[_Part]]:
+        """Move a cursor forward, and return the update's `since` and its parts."""
+        if until is None or self.needs_full(cursor):
             self.refresh()
         if self.needs_full(cursor):
             # another replica may have sent the same content with a higher index than our last change
             deltas, since, index = self._whole(), 0, self._state.index
-        elif deltas := self._after(cursor.version, sealed=sealed):
+        elif deltas := self._after(cursor.version, until):
             since, index = cursor.index, deltas[-1].index
         else:
-            return iter(())
+            return cursor.index, []
         cursor.version, cursor.index = deltas[-1].version, index
-        return _numbered([part for delta in deltas for part in delta.parts], generation, index, since)
+        return since, [part for delta in deltas for part in delta.parts]
 
     def needs_full(self, cursor: Cursor) -> bool:
         """Return whether a reader is new, or is behind the deltas that are kept."""
@@ -186,10 +251,16 @@ class CatalogFeed:
     def _reaches(self, version: int) -> bool:
         return self._changes is not None and version >= (self._deltas[0].since if self._deltas else self.sealed_version)
 
-    def _after(self, version: int, *, sealed: bool = False) -> list[_Delta]:
-        deltas = list(takewhile(lambda delta: delta.version > version, reversed(self._deltas)))
+    def _after(self, version: int, until: int | None = None) -> list[_Delta]:
+        last = self.version if until is None else until
+        if version >= last:
+            return []
+        if self._batch is not None and self._batch.since == version and self._batch.version <= last:
+            return [self._batch, *self._after(self._batch.version, until)]
+        later = takewhile(lambda delta: delta.version > version, reversed(self._deltas))
+        deltas = [delta for delta in later if delta.version <= last]
         deltas.reverse()
-        if not sealed and self._changes and version < self.version:
+        if until is None and self._changes:
             if self._unsealed is None or self._unsealed.version != self.version:
                 self._unsealed = _Delta(self.sealed_version, self.version, self._changes.as_update(self._index))
             deltas.append(self._unsealed)
@@ -206,9 +277,35 @@ class CatalogFeed:
 
     def seal(self) -> None:
         """Make one delta of the changes since the last call. Does nothing in the middle of a large change."""
-        if not self._has_changed and self.version != self.sealed_version:
-            self._deltas.extend(self._after(self.sealed_version))
-            self.sealed_version, self._changes = self.version, CatalogChanges()
+        if self._has_changed or self._changes is None:
+            return
+        self._sealed_audience.add(self._audience)
+        self._audience = Audience()
+        for delta in self._after(self.sealed_version):
+            # Room is made first, so that even the largest delta reaches the readers that are up to date.
+            while len(self._deltas) >= DELTAS_KEPT or self._delta_entries > DELTA_ENTRIES_KEPT:
+                dropped = self._deltas.popleft()
+                self._base_index = dropped.index
+                self._delta_entries -= dropped.size
+            self._deltas.append(delta)
+            self._delta_entries += delta.size
+        self._unbatched.extend(self._changes)
+        self.sealed_version, self._changes = self.version, CatalogChanges()
+
+    def take_audience(self) -> Audience:
+        """Return the nodes that urgently need `sealed_version`, because of what was sealed since the last call."""
+        audience, self._sealed_audience = self._sealed_audience, Audience()
+        return audience
+
+    def begin_batch(self) -> None:
+        """Merge the deltas since the last batch into one, in which each changed entry appears once."""
+        self._batch = None
+        if self._deltas and self._deltas[-1].since > self.batch_version:  # a single delta needs no merging
+            update = self._unbatched.as_update(self._deltas[-1].index)
+            self._batch = _Delta(self.batch_version, self.sealed_version, update)
+        self.batch_version, self._unbatched = self.sealed_version, CatalogChanges()
+        if not self._changes:  # otherwise the batch may lack a release, so all of them stay guarded
+            self.reuse_guard.begin_batch()
 
     def refresh(self) -> None:
         """Bring `catalog` up to date with the state."""
@@ -238,20 +335,30 @@ class CatalogFeed:
         _remove(self._slots, slots)
         delta = self._delta(store, slots, names)
         if delta != CatalogUpdate(0, delta.index):
-            self.catalog.merge(delta)
-            self._has_changed = True
-            if self._changes is not None:
-                self._changes.add(delta)
+            self._merge(store, delta)
         if self._slots or self._names:
             return False
         if self._has_changed:
             self.version, self._has_changed = self.version + 1, False
             self._index = self.catalog.index = self._state.index
         if self._changes is None:
-            self.sealed_version, self._changes = self.version, CatalogChanges()
+            self.sealed_version = self.batch_version = self.version
+            self._changes, self._base_index = CatalogChanges(), self._index
+            self._audience = Audience(is_everyone=True)
         elif len(self._changes) > STEP_ENTRIES:
             self.seal()
         return True
+
+    def _merge(self, store: StateStore, delta: CatalogUpdate) -> None:
+        audience = self.urgency.classify(store, self.catalog, delta, self.version + 1)
+        if not self._routed.keys().isdisjoint(audience.topics.keys()):
+            self.routed_index = delta.index
+        self._digest ^= self.catalog.digest_change(delta)
+        self.catalog.merge(delta)
+        self._has_changed = True
+        if self._changes is not None:
+            self._changes.add(delta)
+            self._audience.add(audience)
 
     def _collect(self) -> StateStore:
         """Take over the tables' lists of changes, or start again if the store has been replaced."""
@@ -276,10 +383,14 @@ class CatalogFeed:
             self._names = dict.fromkeys([*store.services.named.number_of, *store.jobs.networked])
             self._names |= dict.fromkeys(spec.catalog_id for spec in store.network_policies.named)
             self._deltas.clear()
+            self._batch, self._unbatched, self._delta_entries = None, CatalogChanges(), 0
+            self.urgency, self.reuse_guard, self._digest = Urgency(), ReuseGuard(), 0
         if is_new or store.routes.changed:
             store.routes.changed = False
             self.catalog.routes = {route.id: route for route in store.routes.named}
-            self.catalog.index = self._state.index
+            self.catalog.index = self.routed_index = self._state.index
+            routes = self.catalog.routes.values()
+            self._routed = {job_id(route.namespace, to.service): None for route in routes for to in route.backends}
         return store
 
     def _review(self, store: StateStore, slots: Iterable[int]) -> None:
@@ -319,6 +430,8 @@ class CatalogFeed:
                     self._count(old, -1)
                     if (old.allocation, old.epoch) not in endpoints:  # `new` may be another attempt in a reused row
                         gone_endpoints.append((old.allocation, old.epoch))
+                    self.reuse_guard.on_replaced(store, slot, old, new)
+            self._audience.is_everyone |= self.reuse_guard.is_reuse_near(store, slot, rows)
         on_slots = [store.nodes.names[slot] for slot, rows in slots.items() if REGISTRATION in rows]
         nodes, gone_nodes = _compare(now.nodes, {name: _node(store, name) for name in on_slots})
         touched = {key[0].rpartition(".")[0]: None for key in (*endpoints, *gone_endpoints)}
@@ -489,6 +602,20 @@ def _numbered(parts: list[_Part], generation: int, index: int, since: int) -> It
     pages = ((page, part is not parts[-1] or page is not part.pages[-1]) for part in parts for page in part.pages)
     for number, (page, more) in enumerate(pages):
         yield replace(page, generation=generation, index=index, since=since, page=number, more=more)
+
+
+def _batched(parts: list[_Part], header: CatalogBatch) -> Iterator[CatalogBatch]:
+    """Yield these parts as the pages of one update. Only the last page confirms a subscription."""
+    packed: list[bytes] = []
+    page = page_bytes = 0
+    for part in parts:
+        for data, unpacked_bytes in part.packed:
+            if packed and page_bytes + unpacked_bytes > BATCH_BYTES_MAX:
+                yield replace(header, parts=tuple(packed), page=page, more=True, subscription=0)
+                packed, page, page_bytes = [], page + 1, 0
+            packed.append(data)
+            page_bytes += unpacked_bytes
+    yield replace(header, parts=tuple(packed), page=page)
 
 
 def _compare(before: Mapping[K, V], after: Mapping[K, V | None]) -> tuple[dict[K, V], tuple[K, ...]]:

@@ -309,3 +309,18 @@ def test_workloads_connect_by_name_across_nodes(tmp_path: Path, sockets: list[so
 
 def control(cluster: IsolatedCluster, operation: str, name: str) -> None:
     asyncio.run(getattr(DevControl(cluster.directory), operation)(name))
+
+
+def test_first_lookup_does_not_wait_for_the_catalogs_next_batch(tmp_path: Path) -> None:
+    cluster = IsolatedCluster(tmp_path / "dev")
+    settings = ["--set=links.catalog_messages_per_s=0"]
+    for node in ("a1", "a2"):
+        settings += [f"--set={node}:agent.labels=at={node}", f"--set={node}:agent.chaos_listen="]
+    with isolated_network():
+        try:
+            cluster.start("--replicas=1", "--agents=2", "--no-ui", "--no-gateway", *settings)
+            probe = {"tcpSocket": {"port": 6379}, "periodSeconds": 1}
+            run(cluster, "redis", "a1", SERVER, "6379", ports=[{"containerPort": 6379}], readinessProbe=probe)
+            assert ask(cluster, "client", "a2", "redis") == {"redis": "a1"}
+        finally:
+            cluster.json("dev", "stop")

@@ -19,6 +19,7 @@ OPENED: Final = "opened"
 """The interfaces with this prefix have rules in the host's own chains. The file names the tool that added them."""
 RESOLVER: Final = "resolver"
 """The record of the node's DNS server, which holds a lock on it."""
+LOOKUPS: Final = "lookups"
 RESOLVER_LOG: Final = "log"
 FAULTS: Final = "faults"
 """The node may have a `fault_table`."""
@@ -127,7 +128,7 @@ def remove(bridge: str) -> None:
     stop_resolver(bridge)
     close_firewall(bridge)
     _delete_table(f"inet {bridge}")
-    for suffix in (RESOLVER_LOG, "json.new", "json"):
+    for suffix in (LOOKUPS, RESOLVER_LOG, "json.new", "json"):
         with contextlib.suppress(FileNotFoundError):
             os.unlink(state_path(bridge, suffix))
 

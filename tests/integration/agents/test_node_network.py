@@ -858,3 +858,32 @@ async def test_starts_save_their_state_outside_the_event_loop(world: World, monk
     await world.nodes[0].run("n/web.1")
     assert "addresses" in on_loop
     assert not any(on_loop.values()), "a busy disk would delay the node's heartbeats"
+
+
+async def test_node_subscribes_to_what_it_uses_and_resolves_without_a_replica(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await world.publish(services=(), policies=(Policy("n/client", (NetworkRule("n", {"role": "api"}),)),))
+    node = world.nodes[0]
+    client, subscription = await node.run("n/client.0"), node.network.subscription
+
+    def lookup(name: str) -> str:
+        with client.namespace.entered():
+            return str(dns.query.udp(dns.message.make_query(name, "A"), node.gateway, 30).answer[0][0])
+
+    assert client.connect(VIP, 80) == "refused"
+    await eventually(lambda: subscription._request.topics == (VIP, "n:role=api"), "it follows the IP and the peers")
+    table = node.network._rules.table
+    assert table.is_listed_in(shell(f"nft --handle list table inet {table.name}"), with_elements=True)
+
+    def respond() -> None:
+        if (request := subscription.next_request()) is not None and "n/web" in request.topics:
+            services = SERVICE, replace(SERVICE, name="unused", address="242.64.0.2", ports=())
+            node.network.on_catalog(CatalogUpdate(0, 2, 1, services=services))
+            subscription.confirm(request.number)
+
+    subscription.session_started(is_supported=True)
+    monkeypatch.setattr(subscription, "on_change", respond)
+    assert await asyncio.to_thread(lookup, "web") == VIP, "the first answer waits for the replica"
+    monkeypatch.setattr(subscription, "on_change", lambda: None)
+    assert await asyncio.to_thread(lookup, "unused") == "242.64.0.2", "but not for ever"

@@ -52,6 +52,7 @@ QUICK = (
     "abort-stops-source",
     "unready-endpoint-published",
     "ended-endpoint-kept",
+    "reused-address-not-urgent",
     "fenced-endpoint-last-known",
     "virtual-ip-not-from-state",
     "failure-recorded-as-complete",

@@ -55,6 +55,20 @@ def resolve(query: dns.message.Message, client: str = "") -> dns.message.Message
 
 
 @pytest.mark.parametrize(
+    ("name", "topic"),
+    [
+        *((name, "shop/redis") for name in ("ReDiS", "redis.shop.svc", "redis-0.redis", f"_main._tcp.redis.{LONG}")),
+        ("many.data", "data/many"),
+        ("my_db", "shop/my-db"),
+        ("any.alias.example", "shop:docker"),
+        ("1.1.192.10.in-addr.arpa", "10.192.1.1"),
+    ],
+)
+def test_query_has_the_topic_of_its_answer(name: str, topic: str) -> None:
+    assert topic in ZONE.topics(dns.message.make_query(name, "A"), "shop")
+
+
+@pytest.mark.parametrize(
     ("name", "kind", "expected"),
     [
         *((name, "A", ["242.64.0.1"]) for name in ("redis", "ReDiS.shop", "redis.shop.svc", f"redis.{LONG}")),

@@ -195,6 +195,16 @@ def published_with_another_virtual_ip(made: TraceBuilder) -> None:
     made.lines("catalog")[0]["services"] = [["default/web", "242.64.0.2"]]
 
 
+def reused_address_still_listed(made: TraceBuilder) -> None:
+    made.lines("catalog")[-1]["gone_endpoints"] = []
+    made.emit("a5", "run", do="began", allocation="shop/other.0", epoch=999, address="10.192.5.2")
+    made.append_and_commit(ALL, [("status", {"node": "a5", "reports": [["shop/other.0", 999, 1, "running"]]})])
+    for second in range(6):
+        sent = made.emit("n1", "send", m=f"n1/desired/{second}", to="a6", type="Desired", bytes=9)
+        sent["t"] += second
+        made.emit("a6", "recv", m=sent["m"], fr="n1", type="Desired", bytes=9)
+
+
 def vote_forgotten(made: TraceBuilder) -> None:
     first(made, "store", "n3", term=2)["candidate"] = "n1"
 
@@ -958,6 +968,7 @@ FORGERIES: list[tuple[Forge, str]] = [
     (published_after_its_end, "published-endpoints"),
     (endpoint_with_a_port_missing, "published-endpoints"),
     (catalog_goes_back, "published-endpoints"),
+    (reused_address_still_listed, "reused-address-withdrawn"),
     (published_with_another_virtual_ip, "published-services"),
     (vote_forgotten, "vote-durability"),
     (term_forgotten, "vote-durability"),
@@ -1289,6 +1300,7 @@ EVIDENCE: dict[str, Callable[[Line], bool]] = {
     "preemption-by-priority": lambda line: line["k"] == "job",
     "fenced-never-last-known": lambda line: line["k"] == "catalog",
     "published-endpoints": lambda line: line["k"] == "apply" and line["first"] == 1,
+    "reused-address-withdrawn": lambda line: line["k"] == "catalog",
     "published-services": lambda line: line["k"] == "catalog",
     "atomic-submission": lambda line: line["k"] == "op",
     "timestamps-increase": lambda line: line["k"] == "job",

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 from msgspec.msgpack import decode, encode
 
 from scheduler.model.catalog import Catalog, CatalogUpdate
+from scheduler.model.catalog_stream import EVERYTHING
 from scheduler.model.network import ClusterNetwork
 from scheduler.sessions import catalog as publishing
 from scheduler.sessions.catalog import DELAY_S, SESSIONS_PER_DELAY, CatalogPublisher
-from scheduler.state.catalog import DELTAS_KEPT, CatalogFeed, Cursor
+from scheduler.state.catalog import CatalogFeed, Cursor
 from tests.support.scheduler_world import World
 from tests.support.virtual_loop import run_virtually
 from tests.unit.scheduler.state.test_services import job
@@ -40,30 +42,40 @@ def test_many_registrations_become_one_delta_and_new_sessions_share_the_encoded_
     assert pages[0].nodes is first.nodes
     assert [catalog.apply(page) is not None for page in received(pages)] == [False, True]
     assert len(catalog.nodes) == 41
-    for number in range(2 * DELTAS_KEPT):
+    for number in range(128):
         world.register(f"c{number}")
         feed.refresh()
     (delta,) = received(list(feed.updates(1, cursor)))
-    assert (delta.since, len(delta.nodes)) == (first.index, 2 * DELTAS_KEPT + 1)
+    assert (delta.since, len(delta.nodes)) == (first.index, 129)
 
 
 def test_rounds_notify_a_bounded_number_of_sessions_at_a_time() -> None:
     world, sessions = World("a1"), 10 * SESSIONS_PER_DELAY
     notified: list[int] = []
-    publisher = CatalogPublisher(
-        CatalogFeed(world.state), lambda: [partial(notified.append, n) for n in range(sessions)]
-    )
+
+    def push(number: int, version: int) -> bool:
+        is_new = version > versions.get(number, 0)
+        if is_new:
+            versions[number] = version
+            notified.append(number)
+        return is_new
+
+    versions: dict[int, int] = {}
+    by_node = {str(number): Mock(push_catalog=partial(push, number)) for number in range(sessions)}
+    publisher = CatalogPublisher(CatalogFeed(world.state), by_node)
+    for node in by_node:
+        publisher.subscribe(node, [EVERYTHING])
 
     async def change_continuously() -> None:
         for number in range(20):
             world.submit(job(f"web-{number}"))
             publisher.applied()
             await asyncio.sleep(DELAY_S / 4)
-        assert 0 < len(notified) <= 5 * SESSIONS_PER_DELAY
+        assert 0 < len(notified) <= 6 * SESSIONS_PER_DELAY
         await asyncio.sleep(60)
 
     run_virtually(change_continuously())
-    assert notified == [*range(sessions)] * 2
+    assert sorted(notified) == sorted([*range(sessions)] * 2)
     assert publisher.feed.sealed_version == publisher.feed.version
 
 
@@ -72,7 +84,7 @@ async def test_large_change_is_derived_in_steps(monkeypatch: pytest.MonkeyPatch)
     world = World(*(f"a{number}" for number in range(20)))
     world.submit(job(replicas=20))
     world.schedule()
-    publisher = CatalogPublisher(CatalogFeed(world.state), list)
+    publisher = CatalogPublisher(CatalogFeed(world.state), {})
     refreshed, turns = asyncio.ensure_future(publisher.refresh()), 0
     while not refreshed.done():
         turns += 1
@@ -84,7 +96,7 @@ async def test_large_change_is_derived_in_steps(monkeypatch: pytest.MonkeyPatch)
 def test_waiting_for_a_change_ends_with_the_change_or_the_timeout() -> None:
     async def main() -> None:
         world, loop = World("a1"), asyncio.get_running_loop()
-        publisher = CatalogPublisher(CatalogFeed(world.state), list)
+        publisher = CatalogPublisher(CatalogFeed(world.state), {})
         await publisher.refresh()
         version, started_s = publisher.feed.version, loop.time()
         await publisher.wait_for_change(version, 10)

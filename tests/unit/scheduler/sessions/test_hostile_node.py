@@ -29,7 +29,7 @@ def test_progress_counts_only_for_the_nodes_own_allocations() -> None:
     world = World("a1")
     world.submit(job())
     world.schedule()
-    registry = build(SessionRegistry, state=world.state, admissions_per_s=1)
+    registry = build(SessionRegistry, state=world.state, admissions_per_s=1, catalog_messages_per_s=0)
     for node in ("a1", "a2"):
         registry._by_node[node] = Mock(node=node, progress={"default/web.0": node, "default/other.0": node})
     assert registry.progress() == {"default/web.0": "a1"}
@@ -47,7 +47,9 @@ def test_a_report_is_truncated_before_it_enters_the_log() -> None:
     )
 
     async def commit() -> None:
-        session = build(AgentSession, hello=Mock(node="a1", incarnation="i"), reports=reports, wall_ms=int)
+        session = build(
+            AgentSession, hello=Mock(node="a1", incarnation="i", catalog=None), reports=reports, wall_ms=int
+        )
         await session._commit_reports([report])
 
     asyncio.run(commit())
@@ -55,6 +57,6 @@ def test_a_report_is_truncated_before_it_enters_the_log() -> None:
 
 
 async def test_connection_that_closes_before_its_hello_is_not_reported_as_a_bad_frame() -> None:
-    registry = build(SessionRegistry, state=World("a1").state, admissions_per_s=1)
+    registry = build(SessionRegistry, state=World("a1").state, admissions_per_s=1, catalog_messages_per_s=0)
     with pytest.raises(SessionLost, match="before its hello"):
         await registry._hello(Mock(receive=AsyncMock(return_value=None)))

@@ -73,6 +73,7 @@ class Quorum:
 def session_of(world: World, wire: Wire, node: str = "a1", **given: Any) -> AgentSession:
     parts: dict[str, Any] = dict.fromkeys(("proposer", "log", "renewals", "values", "reports", "catalog"), Mock())
     parts |= {"wall_ms": int, "wait_applied": AsyncMock(), "joined_addresses": tuple, "mark_dirty": Mock()}
+    parts["subscribe"] = Mock()
     parts |= {"connection": wire, "hello": replace(HELLO, node=node), "generation": 1, "state": world.state}
     return AgentSession(**parts | given)
 
@@ -92,7 +93,7 @@ class Replica:
         self.wires = {node: Wire() for node in nodes}
         self.sessions: dict[str, AgentSession] = {}
         feed = CatalogFeed(world.state)
-        self.fanout = Fanout(self.sessions, quorum, CatalogPublisher(feed, list), **options)  # type: ignore[arg-type]
+        self.fanout = Fanout(self.sessions, quorum, CatalogPublisher(feed, {}), **options)  # type: ignore[arg-type]
         for node, wire in self.wires.items():
             self.sessions[node] = session_of(
                 world, wire, node, catalog=feed, mark_dirty=lambda node=node: self.fanout.mark([node])

@@ -268,7 +268,7 @@ async def test_tenant_cannot_export_every_combination() -> None:
     world.schedule()
     for number in range(8):
         put_service(world, f"web{number}", ports=64, app="web")
-    services: Any = SimpleNamespace(read_barrier=AsyncMock(), catalog=CatalogPublisher(CatalogFeed(world.state), list))
+    services: Any = SimpleNamespace(read_barrier=AsyncMock(), catalog=CatalogPublisher(CatalogFeed(world.state), {}))
 
     async def export(namespace: str) -> bytes:
         call = api_call(query=NamespaceQuery(), caller=Caller(scope=Scope.READ, namespaces=(namespace,)))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import pytest
@@ -14,6 +15,7 @@ from scheduler.model.routes import Backend
 from scheduler.state.catalog import CatalogFeed, Cursor
 from tests.support.limits import shrink
 from tests.support.scheduler_world import World
+from tests.unit.scheduler.state.test_services import job
 
 ROUTE: dict[str, Any] = {"name": "web", "backends": [{"service": "web"}]}
 
@@ -103,6 +105,18 @@ def test_route_change_wakes_catalog_readers_but_sends_nothing_to_agents() -> Non
     put(world, "shop", "a.test")
     assert list(feed.updates(1, cursor)) == []
     assert (list(feed.catalog.routes), feed.catalog.index) == (["shop/web"], world.state.index)
+
+
+def test_only_routed_services_wake_gateways() -> None:
+    world = World("a1")
+    feed = CatalogFeed(world.state)
+    put(world, "default", "a.test")
+    feed.refresh()
+    for name in ("other", "web"):
+        for change in (partial(world.submit, job(name)), world.schedule, partial(world.stop, name)):
+            change()
+            feed.refresh()
+            assert (feed.routed_index == world.state.index) == (name == "web")
 
 
 @pytest.mark.parametrize("ending", ["promote", "resubmit"])

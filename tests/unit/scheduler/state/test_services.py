@@ -54,7 +54,9 @@ class Reader:
         self.pages: list[CatalogUpdate] = []
 
     def read(self, *, sealed: bool = False) -> Catalog:
-        encoded = map(msgspec.msgpack.encode, self.feed.updates(1, self.sent, sealed=sealed))
+        encoded = map(
+            msgspec.msgpack.encode, self.feed.updates(1, self.sent, self.feed.sealed_version if sealed else None)
+        )
         self.pages = [msgspec.msgpack.decode(page, type=CatalogUpdate) for page in encoded]
         for page in self.pages:
             self.catalog.apply(page)

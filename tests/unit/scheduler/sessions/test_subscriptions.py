@@ -1,0 +1,246 @@
+"""A node gets the changes that concern it at once, the others in batches, and none twice after reconnecting."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from random import Random
+from typing import Any
+from unittest.mock import AsyncMock
+
+import pytest
+from msgspec.msgpack import encode
+from msgspec.structs import replace
+
+from agents.network.overlay import NodeCatalog
+from agents.network.subscription import CONFIRM_S, KEPT_S, Subscription
+from scheduler.model.agent_protocol import Desired
+from scheduler.model.catalog import Catalog, CatalogGap, CatalogUpdate
+from scheduler.model.catalog_stream import (
+    EVERYTHING,
+    TOPICS_MAX,
+    UNPACKED_BYTES_MAX,
+    CatalogBatch,
+    CatalogSubscription,
+    label_topic,
+    pack,
+)
+from scheduler.model.network import ClusterNetwork
+from scheduler.sessions.catalog import BATCH_S_MAX, DELAY_S, CatalogPublisher
+from scheduler.sessions.fanout import Fanout
+from scheduler.sessions.session import AgentSession
+from scheduler.state import catalog as feeds
+from scheduler.state.catalog import CatalogFeed, Cursor
+from tests.support.scheduler_world import World
+from tests.support.virtual_loop import run_virtually
+from tests.unit.scheduler.sessions.test_session import HELLO, Wire, session_of
+from tests.unit.scheduler.state.test_services import job, put, restored
+
+NODES = [f"a{number}" for number in range(10)]
+LAST = NODES[-1]
+"""It is the last to get each batch."""
+
+
+class Cluster:
+    """A replica with a session for each of `NODES`."""
+
+    def __init__(self, messages_per_s: int = 0, subnet_prefix: int = 24) -> None:
+        self.world = World(*NODES, network=ClusterNetwork(subnet_prefix=subnet_prefix))
+        self.wires = {node: Wire() for node in NODES}
+        sessions: dict[str, AgentSession] = {}
+        self.publisher = CatalogPublisher(CatalogFeed(self.world.state), sessions, messages_per_s)
+        self.fanout = Fanout(sessions, AsyncMock(), self.publisher)
+        for node, wire in self.wires.items():
+            sessions[node] = session_of(
+                self.world,
+                wire,
+                hello=replace(HELLO, node=node, catalog=(0, 0)),
+                catalog=self.publisher.feed,
+                mark_dirty=partial(self.fanout.mark, [node]),
+                subscribe=partial(self.publisher.subscribe, node),
+            )
+        self.tasks = [asyncio.create_task(session.serve()) for session in sessions.values()]
+        self.tasks.append(asyncio.create_task(self.fanout.run()))
+
+    async def wait(self, seconds: float = 2 * DELAY_S) -> None:
+        self.publisher.applied()
+        self.fanout.mark(NODES)
+        await asyncio.sleep(seconds)
+
+    def place(self, name: str, node: str = "a0", address: str = "", **fields: Any) -> None:
+        self.world.submit(job(name, **fields))
+        self.world.plan(self.world.at(f"default/{name}.0", node))
+        if address:
+            self.world.report(f"default/{name}.0", "running", address=address)
+
+    def batches(self, node: str = LAST) -> list[CatalogBatch]:
+        return [message for message in self.wires[node].sent if isinstance(message, CatalogBatch)]
+
+    def catalog(self, node: str = LAST) -> Catalog:
+        received = NodeCatalog()
+        for batch in self.batches(node):
+            received.on_committed(batch)
+        return received.current
+
+
+def test_messages_do_not_grow_with_the_rate_of_unrelated_changes() -> None:
+    async def count(changes_per_s: int, *topics: str) -> int:
+        cluster = Cluster()
+        cluster.wires[LAST].inbox.put_nowait(CatalogSubscription(1, topics))
+        await cluster.wait()
+        before = len(cluster.batches())
+        for number in range(20 * changes_per_s):
+            cluster.world.submit(job(f"web-{number}"))
+            await cluster.wait(1 / changes_per_s)
+        messages = len(cluster.batches()) - before
+        await cluster.wait(2 * BATCH_S_MAX)
+        assert len(cluster.catalog().services) == 20 * changes_per_s, "a node that is cut off now knows them all"
+        return messages
+
+    assert [run_virtually(count(rate, "default/db")) for rate in (1, 16)] == [2, 2]
+    assert [run_virtually(count(rate, EVERYTHING)) for rate in (1, 16)] == [20, 320]
+
+
+def test_small_cluster_gets_every_change_at_once() -> None:
+    async def main() -> None:
+        cluster = Cluster(messages_per_s=100)
+        for number in range(20):
+            cluster.world.submit(job(f"web-{number}"))
+            await cluster.wait()
+            assert f"default/web-{number}" in cluster.catalog().services
+
+    run_virtually(main())
+
+
+@pytest.mark.parametrize(
+    "topic",
+    ["default/web", "default/front", "default/peers", "242.64.0.1", "10.192.0.2", label_topic("*", "app", "shop")],
+)
+def test_subscriber_catches_up_and_then_follows_its_topic(topic: str) -> None:
+    async def main() -> None:
+        cluster = Cluster()
+        await cluster.wait()
+        cluster.place("web", address="10.192.0.2", labels={"app": "shop"}, subdomain="peers")
+        put(cluster.world)
+        await cluster.wait()
+        assert not cluster.catalog().endpoints
+        cluster.wires[LAST].inbox.put_nowait(CatalogSubscription(7, (topic,)))
+        await cluster.wait()
+        assert cluster.catalog().endpoints
+        assert cluster.batches()[-1].subscription == 7
+        cluster.world.ends("default/web.0")
+        await cluster.wait()
+        assert not cluster.catalog().endpoints
+
+    run_virtually(main())
+
+
+def test_rules_routes_and_node_ports_need_no_subscription() -> None:
+    async def main() -> None:
+        cluster = Cluster()
+        await cluster.wait()
+        cluster.place("plain", LAST)
+        await cluster.wait()
+        cluster.place("db", LAST, ingress=[])
+        await cluster.wait()
+        assert [type(message) for message in cluster.wires[LAST].sent[2:]] == [Desired, CatalogBatch, Desired]
+        for change in (
+            partial(cluster.world.submit, job("plain", ingress=[])),
+            partial(cluster.world.register, "b"),
+            partial(put, cluster.world, ports=[{"port": 80, "nodePort": 30_000}]),
+            partial(cluster.place, "web", labels={"app": "shop"}),
+            partial(cluster.world.runs, "default/web.0"),
+        ):
+            change()
+            await cluster.wait()
+            assert cluster.catalog().index == cluster.world.state.index, change
+
+    run_virtually(main())
+
+
+@pytest.mark.parametrize(("subnet_prefix", "address"), [(29, ""), (24, "10.192.0.2")], ids=["near", "unforeseen"])
+def test_reuse_of_an_address_makes_its_release_urgent(subnet_prefix: int, address: str) -> None:
+    async def main() -> None:
+        cluster = Cluster(subnet_prefix=subnet_prefix)
+        cluster.place("web", address="10.192.0.2")
+        await cluster.wait()
+        cluster.world.ends("default/web.0")
+        await cluster.wait()
+        assert "default/web" in cluster.catalog().endpoints
+        cluster.place("other", address=address)
+        await cluster.wait()
+        assert "default/web" not in cluster.catalog().endpoints
+
+    run_virtually(main())
+
+
+def reconnect(node: NodeCatalog, feed: CatalogFeed) -> list[CatalogBatch]:
+    batches = list(feed.batches(1, Cursor(resume_index=node.position[1])))
+    for batch in batches:
+        node.on_committed(batch)
+    return batches
+
+
+def test_another_replica_sends_only_what_was_missed_unless_that_leaves_an_entry_behind() -> None:
+    world, node = World("a1"), NodeCatalog()
+    world.submit(job("old"))
+    feed = CatalogFeed(world.state)
+    feed.refresh()
+    reconnect(node, CatalogFeed(restored(world)))
+    world.submit(job("new"))
+    (batch,) = reconnect(node, feed)
+    assert [service.name for service in batch.unpack().services] == ["new"]
+
+    world.submit(job("brief"))
+    reconnect(node, CatalogFeed(restored(world)))
+    world.stop("brief")  # `feed` never sees its service
+    with pytest.raises(CatalogGap):
+        reconnect(node, feed)
+    reconnect(node, feed)
+    assert sorted(node.current.services) == ["default/new", "default/old"]
+
+
+def test_any_mix_of_batches_deltas_and_sessions_gives_the_catalog_at_its_index(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(feeds, "DELTAS_KEPT", 4)
+    monkeypatch.setattr(feeds, "BATCH_BYTES_MAX", 150)
+    rng, world, node, cursor = Random(0), World("a1"), NodeCatalog(), Cursor()
+    feed, services_at = CatalogFeed(world.state), {}
+    for _ in range(500):
+        name = rng.choice("abcde")
+        world.submit(job(name)) if rng.random() < 0.5 else world.stop(name)
+        feed.refresh()
+        services_at[world.state.index] = dict(feed.catalog.services)
+        rng.choice((feed.seal, feed.seal, feed.begin_batch))()
+        if rng.random() < 0.05:
+            cursor = Cursor(resume_index=node.position[1])
+        if rng.random() < 0.3:
+            for batch in feed.batches(1, cursor, rng.choice((None, feed.sealed_version, feed.batch_version))):
+                node.on_committed(batch)
+            assert node.current.services == services_at[cursor.index]
+
+
+def test_batch_cannot_expand_beyond_its_limit() -> None:
+    part = pack(encode(CatalogUpdate(1, 1, gone_jobs=("x" * (UNPACKED_BYTES_MAX // 2),))))
+    assert CatalogBatch(1, 1, 0, (part,)).unpack().gone_jobs
+    with pytest.raises(CatalogGap):
+        CatalogBatch(1, 1, 0, (part, part)).unpack()
+
+
+def test_cut_off_node_waits_once_and_its_topics_are_limited_and_expire() -> None:
+    async def main() -> None:
+        subscription, clock = Subscription(), asyncio.get_running_loop().time
+        subscription.session_started(is_supported=True)
+        began_s = clock()
+        for name in ("default/a", "default/b"):
+            subscription.use([name])
+            await subscription.wait_until_confirmed()
+        assert clock() - began_s == pytest.approx(CONFIRM_S)
+        subscription.use(map(str, range(TOPICS_MAX)))
+        assert subscription.has_everything
+        await asyncio.sleep(KEPT_S + 1)
+        subscription.use(["default/a"])
+        request = subscription.next_request()
+        assert request is not None
+        assert request.topics == ("default/a",)
+
+    run_virtually(main())
