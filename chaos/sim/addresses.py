@@ -115,8 +115,9 @@ class SimNodeNetwork:
         self._catalogs.drop_overlay()
 
     async def prestart(self, launch: Launch) -> None:
-        """Save the address that the pool has just chosen, and subscribe as if the workload had looked up its job."""
-        self.subscription.use([launch.assignment.allocation.rpartition(".")[0]])
+        """Save the address that the pool has just chosen. A job's second allocation looks its peers up."""
+        if launch.assignment.ports and launch.assignment.allocation.endswith(".1"):
+            self.subscription.use([launch.assignment.allocation.rpartition(".")[0]])
         self._files.address_history = self.addresses.history()
 
     async def collect(self, live: frozenset[Key]) -> None:

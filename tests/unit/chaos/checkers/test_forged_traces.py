@@ -201,7 +201,7 @@ def reused_address_still_listed(made: TraceBuilder) -> None:
     made.append_and_commit(ALL, [("status", {"node": "a5", "reports": [["shop/other.0", 999, 1, "running"]]})])
     for second in range(6):
         sent = made.emit("n1", "send", m=f"n1/desired/{second}", to="a6", type="Desired", bytes=9)
-        sent["t"] += second
+        made.ms += 1000
         made.emit("a6", "recv", m=sent["m"], fr="n1", type="Desired", bytes=9)
 
 
