@@ -307,7 +307,8 @@ class Session:
                     raise SessionLost(f"{self._replica} ended the session: {message.message}")
                 case Goodbye():
                     owner = message.why.removeprefix(REDIRECT_PREFIX) if message.why.startswith(REDIRECT_PREFIX) else ""
-                    raise SessionLost(f"{self._replica} closed the session: {message.why}", owner=owner, goodbye=True)
+                    why = f"{self._replica} closed the session: {message.why}"
+                    raise SessionLost(why, owner=owner, owner_address=message.address, goodbye=True)
                 case _:
                     raise BadFrame(f"{self._replica} sent {type(message).__name__} in a session")
 
@@ -588,13 +589,16 @@ class ReplicaRotation:
         self._ever_accepted = True
         self._index_of[replica] = self._index
 
-    def redirected(self, replica: str) -> float:
+    def redirected(self, replica: str, address: str = "") -> float:
         """Follow a redirect to `replica`, which owns this node, and return the backoff in seconds.
 
-        If its address is unknown, pick the next address that is not known to belong to another replica.
+        `address` is where the other replicas reach it. If this agent knows neither that nor another address of it,
+        pick the next address that is not known to belong to another replica.
         """
         backoff_s = self._advance(fatal=False)
         known = self._index_of.get(replica)
+        if known is None and address in self._replicas:
+            known = self._replicas.index(address)
         if known is None:
             others = self._index_of.values()
             rest = [(self._index + step) % len(self._replicas) for step in range(len(self._replicas))]
@@ -741,7 +745,7 @@ class Dialer:
             owner = str(error.details.get("owner", ""))
             if owner:
                 log.info("reconnecting", replica=owner, address=address, why=error.message)
-                return self._rotation.redirected(owner)
+                return self._rotation.redirected(owner, str(error.details.get("owner_address", "")))
             log.warning("session lost" if session else "replica unreachable", address=address, why=error.message)
             return self._rotation.failed(fatal=False, retry_after_s=error.details.get("retry_after_s", 0))
         finally:

@@ -1,4 +1,4 @@
-"""Run a benchmark: ``python -m benchmarks raft|state|place|submit|scale|peers|openb|forecast|cli|gateway|soak``.
+"""Run a benchmark: ``python -m benchmarks raft|state|place|submit|scale|owners|peers|openb|forecast|cli|gateway|soak``.
 
 Results go to ``out/bench/*.json`` and, with ``--docs``, into the generated tables of ``docs/benchmarks.md`` or
 ``docs/component-benchmarks.md``.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import shutil
 import signal
 import sys
@@ -303,13 +304,6 @@ def submit(
 @click.option(
     "--rate", type=click.FloatRange(1, 100_000), default=800, show_default=True, help="Placements offered a second."
 )
-@click.option(
-    "--owners-rate",
-    type=click.FloatRange(1, 100_000),
-    default=250,
-    show_default=True,
-    help="The rate of `owners`. Nine replicas must sustain it on this machine.",
-)
 @click.option("--per-node", type=click.IntRange(1, 100), default=50, show_default=True, help="Allocations of `fill`.")
 @click.option(
     "--copies", type=click.IntRange(1, 100_000), default=100_000, show_default=True, help="Allocations of `big-job`."
@@ -364,7 +358,6 @@ def scale(
       big-job     submit, update and stop a job of --copies allocations; no election
       burst       submit 400 jobs at once
       exhaustion  fill the cluster, submit more, then free the capacity
-      owners      idle and offered at --owners-rate, on new clusters of 3, 5 and 9 replicas
 
     Phases with a load also count log entries, consensus rounds, socket writes and task switches per placement, and
     split the latency. docs/benchmarks.md defines these figures. Each election is listed with its cause.
@@ -416,6 +409,51 @@ def scale(
     elif before is not None:
         progress(f"{baseline} has none of these phases at these sizes")
     return 1 if any(phase["problems"] for phase in phases) else 0
+
+
+@bench.command("owners")
+@click.option("--replicas", default="3,5,9", show_default=True, help="Cluster sizes, comma-separated.")
+@click.option(
+    "--load", "loads", type=click.Choice(("plain", "planning", "nodes")), multiple=True, help="[default: all]"
+)
+@click.option("--quota", type=click.FloatRange(0.05, 2), default=0.12, show_default=True, help="Cores per replica.")
+@click.option("--nodes", type=click.IntRange(1, 10_000), default=1000, show_default=True, help="Nodes to place on.")
+@click.option("--seconds", type=click.FloatRange(1, 600), default=15, show_default=True, help="Length of one load.")
+@click.option("--repeat", type=click.IntRange(1, 100), default=1, show_default=True, help="Rounds, on new clusters.")
+@docs_option
+def compare_owners(replicas: str, loads: tuple[str, ...], repeat: int, docs: Path | None, **sizes: Any) -> int:
+    """Compare clusters of three voters and further observers, with the same CPU quota for every replica.
+
+    \b
+    It needs root, for cgroups. The loads are:
+      plain     placements a second of identical jobs
+      planning  placements a second of jobs with soft spread and anti-affinity rules
+      nodes     the most nodes whose heartbeats are confirmed, at four a second each
+
+    --docs takes docs/guides/sizing.md.
+    """
+    from benchmarks.owners import report
+    from benchmarks.owners.run import VOTERS, Figure, Options, measure
+
+    counts, options = _numbers("--replicas", replicas, 15), Options(**sizes)
+    if min(counts) < VOTERS:
+        raise UsageError(f"--replicas {replicas} has too small a cluster", hint=f"{VOTERS} replicas vote")
+    if max(counts) * options.quota > 0.75 * len(os.sched_getaffinity(0)):
+        raise UsageError("the quotas leave too little of this machine for the nodes", hint="lower --quota")
+    figures: list[Figure] = []
+
+    async def collect() -> None:
+        async for figure in measure(counts * repeat, loads or ("plain", "planning", "nodes"), options):
+            progress(str(figure))
+            figures.append(figure)
+
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl-C: no process or cgroup outlives this
+    asyncio.run(collect())
+    table = report.table(figures, options)
+    print(table)
+    if docs is not None:
+        rewrite_table(docs, "bench owners", table)
+    return 0
 
 
 @bench.command()

@@ -115,7 +115,6 @@ def write_docs(document: Path, result: Mapping[str, Any], before: Sequence[Phase
         "conditions": conditions,
         "idle": _table(_select(phases, {"idle": "empty", "filled idle": "filled"}), idle),
         "load": _table(loads, loaded | {"Longest GC pause": "{gc_ms} ms"}),
-        "owners": _owners(phases),
     }
     for name, text in sections.items():
         rewrite_table(document.parent / SIZING, f"bench scale {name}", text)
@@ -179,23 +178,6 @@ def _comparison(before: Sequence[Phase], after: Sequence[Phase]) -> str:
             rows.append(row | {"title": title, "state": "filled" if row["filled"] else "empty"})
     columns = {"Cluster": "{state}", "Figure": "{title}", "Before": "{before:,.5g}", "After": "{after:,.5g}"}
     return _table(rows, columns | {"Ratio of medians": "{ratio}"})
-
-
-def _owners(phases: Sequence[Phase]) -> str:
-    """Show what the busiest replica spends, and the rate at which that would fill one core."""
-    rows = _select(phases, {"owners offered": ""})
-    for row in rows:
-        if busiest_ms := row.get("busiest_cpu_ms_per_placement"):
-            row["projected_per_s"] = round(1e3 / busiest_ms, -1)
-    columns = {
-        "Replicas": "{replicas}",
-        "Offered": "{offered_per_s:,.0f}/s",
-        "P99": "{p99_ms:,.0f} ms",
-        "CPU per placement, all replicas": "{cpu_ms_per_placement:.2f} ms",
-        "Busiest replica": "{busiest_cpu_ms_per_placement:.2f} ms",
-        "**Projection:** one core each": "{projected_per_s:,.0f}/s",
-    }
-    return _table(rows, columns)
 
 
 def _table(phases: Sequence[Phase], columns: Mapping[str, str]) -> str:

@@ -12,7 +12,6 @@ from typing import Any, Final, TypeVar
 
 import numpy as np
 from msgspec import Struct
-from msgspec.structs import replace
 
 from benchmarks.scale.kinds import KINDS
 from benchmarks.scale.mix import Mix
@@ -23,7 +22,6 @@ from benchmarks.submit.nodes import CORES, node_name
 from cluster.runtime.clock import SystemClock
 from skerry.errors import UsageError
 
-OWNERS: Final = (3, 5, 9)
 TIMER_S: Final = 0.1
 """A stall can be this much longer than measured. A timer of 20 ms cost each idle replica 0.7 % of a core."""
 SLOWEST_PER_S: Final = 250
@@ -51,7 +49,6 @@ class Options(Struct, frozen=True):
     seconds: float
     hold_seconds: float
     rate: float
-    owners_rate: float
     per_node: int
     copies: int
     tls: bool = True
@@ -322,8 +319,8 @@ def parse_runs(options: Sequence[str]) -> list[str]:
     """Split comma-separated run names. Raises UsageError for an unknown name or an impossible order."""
     names = [name for option in options for name in option.split(",")]
     for name in names:
-        if name not in (*RUNS, "owners"):
-            raise UsageError(f"--run {name} is not known", hint=f"one of {', '.join(RUNS)} and owners")
+        if name not in RUNS:
+            raise UsageError(f"--run {name} is not known", hint=f"one of {', '.join(RUNS)}")
         if name in ("fill", "hold", "big-job", "exhaustion") and names.count(name) > 1:
             raise UsageError(f"--run {name} is given twice", hint="it can be used once per cluster")
     if "fill" in names and "exhaustion" in names[names.index("fill") :]:
@@ -360,37 +357,29 @@ async def run_bench(
     allow_connections(max(sizes))
     phases: list[Phase] = []
 
-    async def measure(nodes: int, replicas: int, names: Sequence[str], loads: Options, prefix: str = "") -> None:
-        def done(phase: Phase) -> None:
-            phases.append(phase | {"phase": prefix + phase["phase"]})
-            say(phases[-1])
+    def done(phase: Phase) -> None:
+        phases.append(phase)
+        say(phase)
 
+    for nodes in sizes:
         with ExitStack() as stack, suppress(Unfinished):
             if keep is None:
                 place = stack.enter_context(TemporaryDirectory(prefix="skerry-scale-"))
             else:
-                place = mkdtemp(prefix=f"{nodes}-nodes-{replicas}-replicas-", dir=keep)
+                place = mkdtemp(prefix=f"{nodes}-nodes-", dir=keep)
             async with Cluster(
                 Path(place),
-                owners=replicas,
+                owners=3,
                 nodes=0,
-                replicas=replicas,
                 timer_s=TIMER_S,
                 tls=options.tls,
                 source=options.source,
             ) as cluster:
-                running = Runs(cluster, nodes, loads, done)
+                running = Runs(cluster, nodes, options, done)
                 await running.register()
-                for name in names:
+                for name in runs:
                     await running.restore()
                     await getattr(running, name.replace("-", "_"))()
-
-    for nodes in sizes:
-        if shared := [name for name in runs if name in RUNS]:
-            await measure(nodes, 3, shared, options)
-        for replicas in OWNERS if "owners" in runs else ():
-            slower = replace(options, rate=options.owners_rate)
-            await measure(nodes, replicas, ("settle", "idle", "offered"), slower, "owners ")
     return phases
 
 

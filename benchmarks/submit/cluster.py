@@ -10,7 +10,7 @@ import secrets
 import sys
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from http import HTTPStatus
 from pathlib import Path
@@ -23,11 +23,12 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from benchmarks.machine import cpu_s, memory_mib
 from benchmarks.raft.cluster import free_addresses
-from benchmarks.submit.nodes import RECEIPTS, Census, NodesConfig, Receipts
+from benchmarks.submit.nodes import HEARTBEAT_S, RECEIPTS, Census, NodesConfig, Receipts
 from benchmarks.submit.replica import Reading
 from cluster.identity.principal import node_token
 from cluster.identity.tls import CA, api_client_context
 from cluster.net.connector import tcp_connector
+from scheduler.controllers.shards import OTHER_OWNERS_MIN
 from scheduler.model.limits import largest_shares
 from scheduler.sessions.redirect import REDIRECT_AFTER_S
 from skerry.base.errors import SkerryError
@@ -77,6 +78,8 @@ class Cluster:
         steps: Time each event loop callback, which slows the replicas slightly.
         tls: Use TLS on all links and the API.
         replicas: Number of replicas.
+        observers: How many of them do not vote.
+        settings: Environment variables that override the replicas' settings.
         timer_s: Interval of the timer that measures event loop stalls. It costs CPU time on an idle replica.
         source: Another checkout, whose product code the replicas and nodes run. The benchmark's code stays this one.
     """
@@ -91,6 +94,8 @@ class Cluster:
         steps: bool = False,
         tls: bool = False,
         replicas: int = 3,
+        observers: int = 0,
+        settings: Mapping[str, str] | None = None,
         timer_s: float = 0.005,
         source: Path | None = None,
     ) -> None:
@@ -98,6 +103,10 @@ class Cluster:
         addresses = free_addresses(2 * replicas)
         self._directory = directory = directory.absolute()
         self._owners = owners
+        self._voters = replicas - observers
+        self._overrides = dict(settings or {})
+        if observers:
+            self._overrides["SKERRY_REPLICA_OBSERVERS"] = ",".join(self.replicas[self._voters :])
         self._nodes = nodes
         self._realistic = realistic
         self._source = source
@@ -152,10 +161,20 @@ class Cluster:
         readings = str(self._readings(name))
         await self._start(name, "benchmarks.submit.replica", readings, *self._flags, env=self._settings(name))
 
-    async def start_nodes(self, count: int, *, name: str = "nodes", first: int = 0, realistic: bool = False) -> None:
+    async def start_nodes(
+        self,
+        count: int,
+        *,
+        name: str = "nodes",
+        first: int = 0,
+        realistic: bool = False,
+        owners: Sequence[str] = (),
+        heartbeat_s: float = HEARTBEAT_S,
+    ) -> None:
         """Start a process with `count` fake nodes. See `NodesConfig`."""
         ca_directory = str(self._directory) if self._tls else ""
-        config = NodesConfig(tuple(self._links.values()), self._token, first, count, ca_directory, realistic)
+        addresses, of_owners = tuple(self._links.values()), {owner: self._links[owner] for owner in owners}
+        config = NodesConfig(addresses, self._token, first, count, ca_directory, realistic, of_owners, heartbeat_s)
         await self._start(name, "benchmarks.submit.nodes", msgspec.json.encode(config).decode())
 
     async def start_agent(self, name: str, **settings: str) -> None:
@@ -290,6 +309,10 @@ class Cluster:
         """The IDs of all processes."""
         return [process.pid for process in self._processes.values()]
 
+    def pid(self, name: str) -> int:
+        """Return the ID of one process."""
+        return self._processes[name].pid
+
     def cpu_s(self) -> dict[str, float]:
         """Return the CPU seconds that each process has used, including those before it was killed."""
         killed = self._killed_cpu_s
@@ -346,6 +369,7 @@ class Cluster:
             "SKERRY_SECURITY_API_TOKEN": self._token,
             "SKERRY_LOG_LEVEL": "info",  # the default, which has the reasons for elections
             "SKERRY_LOG_FORMAT": "json",
+            **self._overrides,
         }
 
     async def _start(self, name: str, module: str, *arguments: str, env: dict[str, str] | None = None) -> None:
@@ -368,8 +392,10 @@ class Cluster:
         with suppress(aiohttp.ClientError):
             status = await self.get(self.replicas[0], "/v1/status")
             self._summary = f"{status.get('summary')}; shard owners {status.get('shard_owners')}"
-            if status.get("available") and status["survives"] >= (len(self.replicas) - 1) // 2:
-                return len(status["shard_owners"]) == self._owners or None
+            if status.get("available") and status["survives"] >= (self._voters - 1) // 2:
+                owners = status["shard_owners"]
+                leader_will_leave = len(self.replicas) > OTHER_OWNERS_MIN and status["leader"] in owners
+                return (len(owners) == self._owners and not leader_will_leave) or None
         return None
 
     async def _raise_shares(self) -> bool | None:

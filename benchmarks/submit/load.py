@@ -178,13 +178,13 @@ class LoadGenerator:
             for _ in range(CLOG_CALLERS):
                 group.create_task(caller())
 
-    async def closed_loop(self, callers: int, seconds: float) -> None:
+    async def closed_loop(self, callers: int, seconds: float, draw: Callable[[], Mapping[str, Any]] = dict) -> None:
         """A closed load: each caller submits the next job once all of its last one is placed."""
         end_s = time.monotonic() + seconds
 
         async def caller() -> None:
             while (now_s := time.monotonic()) < end_s:
-                job = await self.submit(now_s)
+                job = await self.submit(now_s, draw())
                 with suppress(TimeoutError):  # then it counts as not placed
                     async with asyncio.timeout(LATE_S):
                         await job.all_placed.wait()

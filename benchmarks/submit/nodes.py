@@ -43,6 +43,7 @@ from cluster.identity.tls import KEY
 from cluster.net.interfaces import Network
 from cluster.runtime.clock import SystemClock
 from cluster.runtime.rng import SystemRng
+from cluster.sharding import ring_of
 from scheduler.model import agent_protocol, node_metrics
 from scheduler.model.agent_protocol import (
     PROTOCOL_VERSION,
@@ -123,6 +124,9 @@ class NodesConfig(Struct, frozen=True):
 
     Otherwise the nodes never fill up, send no usage and report every `REPORT_INTERVAL_S`.
     """
+    owners: dict[str, str] = {}
+    """The addresses of the shard owners. If given, a node connects only to its owner."""
+    heartbeat_s: float = HEARTBEAT_S
 
 
 class Census(Struct):
@@ -134,6 +138,8 @@ class Census(Struct):
     """The longest lease among the latest grants."""
     lapses: int = 0
     """How often a lease expired before it was renewed."""
+    confirmations: int = 0
+    """Heartbeats that renewed a lease."""
     started: int = 0
     running: int = 0
     unreported: int = 0
@@ -197,7 +203,7 @@ class Node:
         self._exited: dict[tuple[str, int], None] = {}
         self._usage: tuple[dict[str, AllocationUsage], NodeMetrics] | None = None
         """What heartbeats carry, until an allocation starts or stops."""
-        self._known_index = self._beats = self._started = 0
+        self._known_index = self._beats = self._confirmations = self._started = 0
         self._renewed_ns = self._deadline_ns = self._lease_ms = self._lapses = 0
         self._cluster_id = ""
         self._subnet: IPv4Network | None = None
@@ -205,13 +211,16 @@ class Node:
         self._next_report_s = self._reported_s = 0.0
         token = "" if config.tls else node_token(config.token, name)
         self._network = BareNetwork(self.skim_catalog)
-        self._dialer = Dialer(config.replicas, token, self, trace, SystemRng(), cast(Network, self._network))
+        self._heartbeat_s = config.heartbeat_s
+        owner = ring_of(tuple(config.owners)).owner(name)
+        addresses = (config.owners[owner],) if owner else config.replicas
+        self._dialer = Dialer(addresses, token, self, trace, SystemRng(), cast(Network, self._network))
         self.online = self._dialer.online
 
     async def run(self, issuer: Issuer | None) -> None:
         """Keep a session until cancelled."""
         self._network.tls = issuer.context(self._name) if issuer else None
-        await self._dialer.run(heartbeat_s=HEARTBEAT_S, confirm_timeout_s=0.0)
+        await self._dialer.run(heartbeat_s=self._heartbeat_s, confirm_timeout_s=0.0)
 
     def add_to(self, census: Census, since_ns: int, now_ns: int) -> None:
         """Count this node. Both times are on the lease clock."""
@@ -219,6 +228,7 @@ class Node:
         census.renewed += self._deadline_ns > 0 and self._renewed_ns >= since_ns
         census.lease_ms = max(census.lease_ms, self._lease_ms)
         census.lapses += self._lapses
+        census.confirmations += self._confirmations
         census.started += self._started
         census.running += len(self._running)
         if outstanding := self._reporter.outstanding:
@@ -314,6 +324,7 @@ class Node:
         """Record that the lease was renewed."""
         self._dialer.confirmed()
         if message.lease_ms:
+            self._confirmations += 1
             self._check_lease(self.now_ns())
             self._renewed_ns, self._lease_ms = sent_ns, message.lease_ms
             self._deadline_ns = max(self._deadline_ns, lease.deadline_ns(sent_ns, message.lease_ms * lease.MS_NS))

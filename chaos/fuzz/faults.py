@@ -116,7 +116,7 @@ def make_survivable(steps: Schedule, profile: Profile) -> Schedule:
     Only a minority of replicas may lose synced data, once each. Further such faults become power losses. If lease reads
     are enabled, excessive clock drift on a replica becomes a wall clock step.
     """
-    allowed = (len(profile.replicas) - 1) // 2
+    allowed = (len(profile.voter_names) - 1) // 2
     kept: list[Step] = []
     for step in steps:
         victims, drift_ppm = replicas_losing_data((*kept, step)), step.definition.effect().clock_drift_ppm

@@ -61,6 +61,8 @@ KNOBS: Final = (
     Knob("cluster.transport.outbound", "CALLS_MAX", (32,)),
     Knob("cluster.transport.outbound", "CONSENSUS_MESSAGES_MAX", (16,)),
     Knob("agents.reporter", "REPORTS_MAX", (1, 3)),
+    # With production's value, a leader would give up its shard only after the faults.
+    Knob("scheduler.controllers.shards", "STABLE_LEADER_S", (1.0, 4.0), always=True),
 )
 FAST_DEFRAG: Final = (
     Knob("scheduler.state.apply.reservation", "WAITED_MS", (1_000,)),

@@ -502,16 +502,17 @@ def _slow_replacement(profile: Profile) -> tuple[Call, Step]:
 
 
 def draw_core(profile: Profile, faults: tuple[Step, ...]) -> tuple[str, ...]:
-    """Draw a majority of the replicas and at least half of the agents.
+    """Draw a majority of the voters, some observers and at least half of the agents.
 
     Replicas that lose their disk cannot vote until they rejoin, so they are excluded. `make_survivable` leaves enough
     others.
     """
     rng = stream(profile.seed, "core")
     lost = replicas_losing_data(faults)
-    intact = [name for name in profile.replica_names if name not in lost]
-    majority = len(profile.replicas) // 2 + 1
+    intact = [name for name in profile.voter_names if name not in lost]
+    majority = len(profile.voter_names) // 2 + 1
     replicas = rng.sample(intact, rng.randint(majority, len(intact)))
+    replicas += [name for name in profile.observers if name not in lost and rng.random() < 0.5]
     agents = rng.sample(profile.agent_names, rng.randint((len(profile.agents) + 1) // 2, len(profile.agents)))
     return (*sorted(replicas), *sorted(agents))
 
@@ -526,7 +527,7 @@ def draw_rest(profile: Profile, core: tuple[str, ...]) -> tuple[tuple[str, Froze
 def draw_successor(profile: Profile) -> str:
     """Maybe pick a replica for the final leadership transfer."""
     rng = stream(profile.seed, "successor")
-    return rng.choice(profile.replica_names) if rng.randrange(100) < SUCCESSOR_PERCENT else ""
+    return rng.choice(profile.voter_names) if rng.randrange(100) < SUCCESSOR_PERCENT else ""
 
 
 def plan_to_builtins(plan: Plan) -> dict[str, Any]:

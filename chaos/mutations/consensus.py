@@ -13,7 +13,7 @@ from raft.core.election import Elections
 from raft.core.events import Send
 from raft.core.follower import on_append
 from raft.core.quorum import Halves, jointly_agreed
-from raft.core.reads import LeaderLease
+from raft.core.reads import LeaderLease, Reads
 from raft.core.replication import Replication, commit
 from raft.core.state import State
 from raft.core.transfer import LeadershipTransfer
@@ -25,6 +25,7 @@ from raft.messages import (
     Entry,
     HardState,
     Message,
+    ReadIndexRequest,
     SnapshotHeader,
     TimeoutNow,
     VoteReply,
@@ -119,6 +120,17 @@ def lease_valid_after_transfer(self: LeaderLease) -> bool:
 def always_a_majority(halves: Halves, votes: Mapping[str, bool]) -> bool:
     """`follower-read-without-round`: any follower's read request confirms the leader, however many voters exist."""
     return True
+
+
+_on_read_request = Reads.on_request
+
+
+def count_observer_as_voter(self: Reads, sender: str, store: str, request: ReadIndexRequest) -> None:
+    """`observer-confirms-read`: an observer's read request confirms the leader, as a voter's does."""
+    state = self._state
+    if sender in state.observers:
+        store = next((voter for voter in state.halves[0] if voter != state.config.store_id), store)
+    _on_read_request(self, sender, store, request)
 
 
 def skip_lease_wait(self: LeaderLease) -> None:

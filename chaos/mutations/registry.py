@@ -111,6 +111,11 @@ ALL = (
         _REPLICA, "raft.core.reads", "jointly_won", consensus.always_a_majority, "no-stale-read",
     ),
     Mutation(
+        "observer-confirms-read",
+        "an observer has no vote, so the voters may have elected another leader without it",
+        _REPLICA, "raft.core.reads", "Reads.on_request", consensus.count_observer_as_voter, "no-stale-read",
+    ),
+    Mutation(
         "corruption-cut-as-torn",
         "a corrupt frame was once complete; truncating the log there loses votes and acknowledged entries",
         _REPLICA, "raft.storage.recovery", "_raise_unless_torn", consensus.assume_torn, "commit-durability",

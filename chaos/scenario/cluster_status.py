@@ -20,7 +20,7 @@ LEADER_TIMEOUT_S = 0.5
 LEADER_GRACE_S = 0.1
 """How long to wait for the other replicas once one has named the leader, or reported that it knows none."""
 
-_RESPONSIVE_ROLES = ("leader", "follower", "candidate", "pre-candidate")
+_RESPONSIVE_ROLES = ("leader", "follower", "observer", "candidate", "pre-candidate")
 
 
 class StatusReader:

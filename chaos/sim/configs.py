@@ -64,6 +64,7 @@ def replica_config(profile: Profile, name: str) -> Config:
             listen_links=peer_address(name),
             listen_api=api_address(name),
             peers={each: peer_address(each) for each in dict.fromkeys((*initial_members, name))},
+            observers=profile.observers,
             join=() if name in initial_members else (api_address(initial_members[0]),),
         ),
         raft=RaftSection(

@@ -22,6 +22,9 @@ REBALANCING_PERCENT: Final = 20
 HTTP_ONE_IN: Final = 20
 """One seed in each aligned block of this size uses aiohttp instead of the direct transport."""
 REPLICAS: Final = (*[3] * 12, 4, 5)
+OBSERVERS_PERCENT: Final = 12
+"""Percentage of the seeds with three voters that also have `OBSERVERS`. The leader may then give up its shard."""
+OBSERVERS: Final = ("n4", "n5")
 TOPOLOGIES: Final[tuple[Topology, ...]] = ("star",) * 17 + ("ring", "mesh", "mesh")
 AGENTS: Final = (*[4] * 10, 5, 6)
 ZONES: Final = ("east", "west")
@@ -119,6 +122,13 @@ class Profile(Struct, frozen=True):
     topology: Topology = "star"
     rebalances: bool = False
     """Whether the default pool is balanced or consolidated. Agents then sample usage more often."""
+    observers: tuple[str, ...] = ()
+    """The names of the `replicas` that do not vote."""
+
+    @property
+    def voter_names(self) -> tuple[str, ...]:
+        """The names of the replicas that vote."""
+        return tuple(name for name in self.replica_names if name not in self.observers)
 
     @property
     def replica_names(self) -> tuple[str, ...]:
@@ -141,7 +151,8 @@ def draw_profile(seed: int, transport: Transport | None = None) -> Profile:
     row, number = divmod(seed, HTTP_ONE_IN)
     drawn: Transport = "http" if stream(row, "transport").randrange(HTTP_ONE_IN) == number else "direct"
     sizes = stream(seed, "sizes")
-    replicas = sizes.choice(REPLICAS)
+    voters = sizes.choice(REPLICAS)
+    observers = OBSERVERS if voters == 3 and stream(seed, "with observers").randrange(100) < OBSERVERS_PERCENT else ()
     agents = sizes.choice(AGENTS)
     raft, lease = _raft(stream(seed, "raft"), stream(seed, "reads")), _lease(stream(seed, "lease"))
     network = stream(seed, "network")
@@ -150,7 +161,7 @@ def draw_profile(seed: int, transport: Transport | None = None) -> Profile:
         seed=seed,
         transport=transport or drawn,
         policy=stream(seed, "policy").choice(("fifo", "random", "random", "pct")),
-        replicas=_machines(stream(seed, "replicas"), "n", replicas, lease),
+        replicas=_machines(stream(seed, "replicas"), "n", voters + len(observers), lease),
         agents=_machines(stream(seed, "agents"), "a", agents, lease),
         nodes=_assign_cpu_policies(
             stream(seed, "cpus"),
@@ -165,6 +176,7 @@ def draw_profile(seed: int, transport: Transport | None = None) -> Profile:
         safety_ms=stream(seed, "length").randint(13_200, 14_800),
         topology=stream(seed, "topology").choice(TOPOLOGIES),
         rebalances=stream(seed, "rebalanced").randrange(100) < REBALANCING_PERCENT,
+        observers=observers,
     )
 
 

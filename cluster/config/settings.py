@@ -108,6 +108,10 @@ class ReplicaSection(_Section, frozen=True):
         tuple[Address, ...],
         Meta(description="API addresses of a running cluster to join, instead of replica.peers", max_length=15),
     ] = ()
+    observers: Annotated[
+        tuple[Id, ...],
+        Meta(description="IDs of the replicas that bootstrap or join as observers, which do not vote", max_length=14),
+    ] = ()
 
 
 class AgentSection(_Section, frozen=True):

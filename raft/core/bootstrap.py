@@ -1,15 +1,15 @@
 """Bootstrap a new cluster by writing entry 1, and let empty replicas join an existing cluster.
 
 Invariants:
-- At most one entry 1 exists for the stores it lists. Only the first initial voter writes it, and only after every other
-  initial voter has told its current store that it is empty.
+- At most one entry 1 exists for the stores it lists. Only the first initial member writes it, and only after every
+  other one has told its current store that it is empty.
 - An empty replica never votes, and accepts entries only once a configuration lists its store. A wiped disk has lost its
   votes (§5.2) and acknowledgements (§5.3), so it returns with a new store id and starts as a learner.
 """
 
 from __future__ import annotations
 
-from raft.core.confchange import MemberRole
+from raft.core.confchange import MemberRole, members
 from raft.core.events import Role
 from raft.core.quorum import jointly_won
 from raft.core.state import NEVER_NS, State
@@ -150,7 +150,7 @@ class Bootstrap:
         if log.first_index > 1 or not len(log):
             return None
         entry = log.entry(1)
-        return BootstrapEntry(entry) if decode_configuration(entry.data).voters.get(sender) == store else None
+        return BootstrapEntry(entry) if members(decode_configuration(entry.data)).get(sender) == store else None
 
     def _bootstrap_if_all_empty(self) -> None:
         state = self._state
@@ -160,9 +160,12 @@ class Bootstrap:
         if state.id != peers[0] or len(self._empty_stores) < len(peers) - 1:
             return
         stores = {**self._empty_stores, state.id: state.config.store_id}
-        voters = {peer: stores[peer] for peer in peers}
+        learners = {peer: stores[peer] for peer in peers if peer in state.config.observers}
+        voters = {peer: stores[peer] for peer in peers if peer not in learners}
         identity = state.rng.token(16).hex()
-        configuration = Configuration(identity, FIRST_GENERATION, voters, lease_ns=state.config.lease_ns)
+        configuration = Configuration(
+            identity, FIRST_GENERATION, voters, learners, observers=tuple(learners), lease_ns=state.config.lease_ns
+        )
         entry = Entry(FIRST_TERM, 1, CONFIGURATION, encode_configuration(configuration))
         self._adopt(entry)
         self._acked_stores = {}
@@ -181,5 +184,5 @@ class Bootstrap:
             configuration = decode_configuration(entry.data)
         except DECODE_ERRORS:
             return False
-        ours = configuration.voters.get(self._state.id)
-        return sender in configuration.voters and ours == self._state.config.store_id
+        stores = members(configuration)
+        return sender in stores and stores.get(self._state.id) == self._state.config.store_id

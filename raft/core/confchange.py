@@ -62,6 +62,15 @@ def members(configuration: Configuration) -> dict[str, str]:
     return {replica: found[replica] for replica in sorted(found)}
 
 
+def observers(configuration: Configuration) -> list[str]:
+    """Return the sorted replicas that have joined, count in no majority and are not waiting to be promoted."""
+    return [
+        replica
+        for replica in sorted(configuration.learners)
+        if replica in configuration.observers and replica not in configuration.outgoing
+    ]
+
+
 def banned_stores(configuration: Configuration) -> tuple[str, ...]:
     """Return the retired stores whose connections must be rejected.
 

@@ -208,6 +208,8 @@ class Core:
                 replication.advance_commit()
             if state.is_leader and state.now_ns >= replication.commit_deadline_ns:
                 replication.announce_commit()
+            if state.is_leader and state.now_ns >= replication.observer_deadline_ns:
+                replication.feed_observers()
             if state.is_leader and state.now_ns >= replication.snapshot_sender.deadline_ns:
                 replication.snapshot_sender.advance()
 

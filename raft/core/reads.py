@@ -6,7 +6,8 @@ after the request, which proves that no newer leader existed then. A valid lease
 
 A follower gets the read index from the leader and serves the read from its own state. Its request shows that it was
 still in the leader's term after the read began, just as its answer to a round would. If the follower and the leader
-are a majority, as with three voters, no round is needed.
+are a majority, as with three voters, no round is needed. An observer is part of no majority, so its request proves
+nothing. The observers' reads share one round of the voters per batch interval.
 """
 
 from __future__ import annotations
@@ -106,7 +107,7 @@ class Reads:
         self._leases = leases
         self._waiting: list[PendingRead] = []
         self._urgent = False
-        self._next_forwarded_round_ns = 0
+        self._last_round_ns = -NEVER_NS
         self._rounds: deque[tuple[int, int, list[PendingRead]]] = deque()
         self._forwarded: dict[int, tuple[int, ...]] = {}
         self._forwarded_to: tuple[int, str | None] = (0, None)
@@ -162,14 +163,22 @@ class Reads:
         if not state.is_leader or request.term != state.term or state.diverged:
             return
         reads = ((sender, request.number),)
+        next_round_ns = self._last_round_ns + self._round_gap_ns(sender)
         if self._committed_in_term() and jointly_won(state.halves, {store: True, state.config.store_id: True}):
             self._replication.announce_commit()  # the follower cannot serve the read until it has applied the index
             self._respond(reads, state.commit_index)
-        elif state.now_ns < self._next_forwarded_round_ns and not self._leases.is_valid():
+        elif state.now_ns < next_round_ns and not self._leases.is_valid():
             self._waiting += reads
-            self._replication.heartbeat_by(self._next_forwarded_round_ns)
+            self._replication.heartbeat_by(next_round_ns)
         else:
             self._serve_or_queue(reads, by_lease=True)
+
+    def _round_gap_ns(self, sender: str) -> int:
+        """Return how long after the previous round a read from `sender` may start the next."""
+        state = self._state
+        if sender in state.observers:
+            return state.config.observer_interval_ns
+        return FORWARDED_GAP_NS_PER_FOLLOWER * (len(state.progress) - len(state.observers))
 
     def _serve_or_queue(self, reads: tuple[PendingRead, ...], *, by_lease: bool) -> None:
         if by_lease and self._leases.is_valid():
@@ -181,7 +190,7 @@ class Reads:
     def _begin_round(self) -> None:
         state, sequence = self._state, self._replication.begin_round()
         self._rounds.append((sequence, state.commit_index, self._waiting))
-        self._next_forwarded_round_ns = state.now_ns + FORWARDED_GAP_NS_PER_FOLLOWER * len(state.progress)
+        self._last_round_ns = state.now_ns
         self._waiting, self._urgent = [], False
 
     def _respond(

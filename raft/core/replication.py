@@ -6,6 +6,9 @@ Invariants:
 - Leader Append-Only: a leader never overwrites its own entries.
 - An entry commits only when it, or a later entry, is from the leader's term and durable on a majority (Figure 8).
 - Every acknowledgement triggers sending whatever the follower's window then allows.
+
+Observers count in no majority, so the leader never waits for one. They get only committed entries, in batches on a
+timer of their own, and no quorum rounds. The number of messages to an observer thus does not grow with the writes.
 """
 
 from __future__ import annotations
@@ -51,20 +54,34 @@ class Replication:
         self.heartbeat_deadline_ns = NEVER_NS
         self.commit_deadline_ns = NEVER_NS
         self._burst_until_ns = 0
+        self._batch_index = 0
+        """The commit index when the observers' last batch was sent. They get no later entry until the next."""
+        self._next_batch_ns = 0
+        self._observer_heartbeat_ns = 0
         self._check_quorum_deadline_ns = NEVER_NS
 
     @property
     def deadline_ns(self) -> int:
-        """The leader's next deadline: heartbeat, commit, check-quorum, snapshot chunk or disk timeout."""
+        """The leader's next deadline: heartbeat, commit, observers, check-quorum, snapshot chunk or disk timeout."""
         state = self._state
         return min(
             self.heartbeat_deadline_ns,
             self.commit_deadline_ns,
+            self.observer_deadline_ns,
             self._check_quorum_deadline_ns,
             self.snapshot_sender.deadline_ns,
             NEVER_NS if state.is_sole_voter else state.disk_deadline_ns(),
             state.commits_from_ns if state.commits_from_ns > state.now_ns else NEVER_NS,
         )
+
+    @property
+    def observer_deadline_ns(self) -> int:
+        """When `feed_observers` is due. After a quiet interval, a commit is sent at once."""
+        state = self._state
+        if not state.observers:
+            return NEVER_NS
+        due_ns = self._next_batch_ns if state.commit_index > self._batch_index else self._observer_heartbeat_ns
+        return max(due_ns, state.now_ns)  # a deadline long past would look like a paused process
 
     def start(self) -> None:
         """Start the term with a no-op, because only a current-term entry can commit earlier ones (§5.4.2, §8)."""
@@ -76,6 +93,7 @@ class Replication:
         state.append((Entry(state.term, next_index, NOOP, b""),))
         self._check_quorum_deadline_ns = self._quorum_deadline_ns()
         self.heartbeat()
+        self.feed_observers()
 
     def append_noop(self) -> None:
         """Append and replicate a no-op entry."""
@@ -180,7 +198,7 @@ class Replication:
     # -- sending -------------------------------------------------------------------------------
 
     def heartbeat(self) -> None:
-        """Send each follower its pending entries, or else an empty Append.
+        """Send each follower but the observers its pending entries, or else an empty Append.
 
         The empty Append's `prev_index` is the last entry sent. A follower that missed entries rejects it, so no
         retransmission timer is needed.
@@ -189,11 +207,25 @@ class Replication:
         self.heartbeat_deadline_ns = state.now_ns + self._heartbeat_interval_ns()
         self._drop_removed()
         for peer, progress in state.progress.items():
-            progress.probed_again = False
-            if not self._send_pending(peer, progress):
-                self._send_heartbeat(peer, progress)
-            if progress.snapshot is not None:
-                self.snapshot_sender.on_heartbeat(peer, progress)
+            if peer not in state.observers:
+                self._heartbeat_to(peer, progress)
+
+    def feed_observers(self) -> None:
+        """Send the observers the entries that were committed since their last batch, or else an empty Append."""
+        state = self._state
+        self._observer_heartbeat_ns = state.now_ns + self._heartbeat_interval_ns()
+        if state.commit_index > self._batch_index:
+            self._batch_index = state.commit_index
+            self._next_batch_ns = state.now_ns + state.config.observer_interval_ns
+        for peer in state.observers:
+            self._heartbeat_to(peer, state.progress[peer])
+
+    def _heartbeat_to(self, peer: str, progress: Progress) -> None:
+        progress.probed_again = False
+        if not self._send_pending(peer, progress):
+            self._send_heartbeat(peer, progress)
+        if progress.snapshot is not None:
+            self.snapshot_sender.on_heartbeat(peer, progress)
 
     def heartbeat_by(self, deadline_ns: int) -> None:
         """Schedule the next heartbeat no later than `deadline_ns`."""
@@ -221,13 +253,14 @@ class Replication:
         for peer, progress in self._state.progress.items():
             # Entries in flight count, or the slower followers would learn of the commit only from the next heartbeat.
             has_index = progress.next - 1 if progress.state is ProgressState.REPLICATE else progress.match
-            if progress.commit_sent < min(commit_index, has_index):
+            if progress.commit_sent < min(commit_index, has_index) and peer not in self._state.observers:
                 self._send_heartbeat(peer, progress, expect_reply=False)
 
     def broadcast_append(self) -> None:
-        """Send every follower as many entries as its window allows."""
+        """Send every follower but the observers as many entries as its window allows."""
         for peer, progress in self._state.progress.items():
-            self._send_pending(peer, progress)
+            if peer not in self._state.observers:
+                self._send_pending(peer, progress)
 
     def _send_pending(self, peer: str, progress: Progress) -> bool:
         """Send entries while the window is open, and return whether any were sent."""
@@ -235,9 +268,10 @@ class Replication:
         if progress.next <= log.base_index and progress.state is not ProgressState.SNAPSHOT:
             self.snapshot_sender.begin(peer, progress)
         sent = False
-        while progress.next <= log.last_index and progress.may_send(self._messages_max, self._bytes_max):
+        end = self._batch_index if peer in self._state.observers else log.last_index
+        while progress.next <= end and progress.may_send(self._messages_max, self._bytes_max):
             after = progress.next - 1
-            last = log.last_fitting_index(after, 0 if progress.probed_again else config.max_message_bytes)
+            last = min(end, log.last_fitting_index(after, 0 if progress.probed_again else config.max_message_bytes))
             self._send_entries(peer, progress, last)
             progress.sent(last, log.bytes_between(after, last))
             sent = True

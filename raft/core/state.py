@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from raft.core.confchange import ConfigurationHistory, MemberRole, halves, member_role, members
+from raft.core.confchange import ConfigurationHistory, MemberRole, halves, member_role, members, observers
 from raft.core.events import (
     Appended,
     Effect,
@@ -41,6 +41,7 @@ from skerry.base.rng import Rng
 
 CATCH_UP_ENTRIES = 500
 """A replica with more entries than this left to apply is catching up."""
+OBSERVER_INTERVAL_NS_MAX = 100_000_000
 NEVER_NS = 1 << 62
 """A deadline that is never reached."""
 
@@ -51,7 +52,8 @@ class CoreConfig(Struct, frozen=True, kw_only=True):
     Attributes:
         id: This replica's id.
         store_id: The random id of its store, which ties `id` to one disk.
-        peers: The initial voters including this replica, sorted. The first one bootstraps the cluster.
+        peers: The initial members including this replica, sorted. The first one bootstraps the cluster.
+        observers: The peers that start as observers, if this replica bootstraps the cluster.
         may_bootstrap: Whether this store may take part in bootstrap. A replacement for a corrupt store may only join.
         election_timeout_ns: The minimum election timeout T. A follower waits a random time in [T, 2T] (§5.2).
         election_timeout_ns_max: How far T may grow. 0 means 64 times the minimum; the minimum itself makes T fixed.
@@ -73,6 +75,7 @@ class CoreConfig(Struct, frozen=True, kw_only=True):
     id: str
     store_id: str
     peers: tuple[str, ...]
+    observers: tuple[str, ...] = ()
     may_bootstrap: bool = True
     election_timeout_ns: int = 150_000_000
     election_timeout_ns_max: int = 0
@@ -122,6 +125,11 @@ class CoreConfig(Struct, frozen=True, kw_only=True):
         """The configured heartbeat interval."""
         return self.heartbeat_ns or self.election_timeout_ns // 4
 
+    @property
+    def observer_interval_ns(self) -> int:
+        """The minimum time between two batches of entries for the observers: 25 ms by default."""
+        return min(self.election_timeout_ns // 6, OBSERVER_INTERVAL_NS_MAX)
+
 
 class Recovered(Struct, frozen=True):
     """The state loaded from disk at startup: hard state, the log after `base`, and the latest snapshot.
@@ -141,6 +149,7 @@ class State:
     Attributes:
         is_voter: Whether this store is a voter. Empty, learner and replaced stores never campaign.
         is_sole_voter: Whether it is the only voter.
+        observers: The peers that are observers, sorted.
         admitted: Whether this replica accepts entries: it has a configuration, or one is known to list its store.
         configuration_settled: Whether a leader has no automatic configuration change to make.
         space: The room on the local disk.
@@ -176,6 +185,7 @@ class State:
         self.member_role = MemberRole.EMPTY
         self.halves: Halves = ()
         self.members: dict[str, str] = {}
+        self.observers: tuple[str, ...] = ()
         self.peers: tuple[str, ...] = tuple(peer for peer in config.peers if peer != config.id)
         self.is_voter = self.is_sole_voter = self.admitted = self.configuration_settled = self._invited = False
         self.diverged = False
@@ -244,10 +254,12 @@ class State:
         self.halves = halves(configuration) if configuration else ()
         self.is_sole_voter = self.halves == ((self.config.store_id,),)
         self.members = members(configuration) if configuration else {}
+        self.observers = tuple(peer for peer in observers(configuration) if peer != self.id) if configuration else ()
         self.configuration_settled = (
             self.is_voter
             and configuration is not None
-            and not (configuration.learners or configuration.outgoing)
+            and not configuration.outgoing
+            and len(configuration.learners) == len(self.observers)
             and configuration.lease_ns == self.config.lease_ns
         )
         self.peers = tuple(peer for peer in self.members or self.config.peers if peer != self.id)

@@ -32,7 +32,8 @@ SLOW_NS = 20_000_000
 """Writes slower than this get their own trace event."""
 
 LEARNER = "learner"
-"""The role shown to users for a follower that cannot vote."""
+"""The role shown to users for a follower that cannot vote yet."""
+OBSERVER = "observer"
 
 
 class Counters:
@@ -348,12 +349,18 @@ class DriverStatus(Struct, frozen=True):
     progress: tuple[FollowerStatus, ...]
 
 
+def _shown_role(core: Core) -> str:
+    if not core.is_learner or core.role is not Role.FOLLOWER:
+        return core.role.value
+    return OBSERVER if core.configuration and core.id in core.configuration.observers else LEARNER
+
+
 def status_of(core: Core, applied_index: int) -> DriverStatus:
     """Build the status of a core whose state machine has applied `applied_index`."""
     configuration = core.configuration
     return DriverStatus(
         id=core.id,
-        role=LEARNER if core.is_learner and core.role is Role.FOLLOWER else core.role.value,
+        role=_shown_role(core),
         term=core.term,
         leader=core.leader,
         commit_index=core.commit_index,

@@ -2,6 +2,8 @@
 
 A replica is live while it has healthy links with the leader, follows the log and is not catching up. It counts as dead
 after `DEAD_S` without that. A new leader gives every current owner the same time.
+
+The leader's own work cannot be divided, so it gives up its shard when there are enough other replicas.
 """
 
 from __future__ import annotations
@@ -23,6 +25,10 @@ DEAD_S = 1.0
 FIRST_ASSIGNMENT_S = 2.0
 """How long the first assignment waits for replicas that are still starting."""
 PROPOSE_S = 5.0
+OTHER_OWNERS_MIN = 4
+"""With this many other live replicas, the leader gives up its shard. Each of them gets at most a quarter more work."""
+STABLE_LEADER_S = 20.0
+"""A new leader keeps its shard for this long, so that a series of elections does not move its sessions each time."""
 
 
 class Liveness:
@@ -46,7 +52,7 @@ class Liveness:
 
 
 class ShardController:
-    """Keep the set of shard owners equal to the set of live replicas.
+    """Keep the set of shard owners equal to the set of live replicas, except for a leader that is not needed.
 
     Args:
         node: This replica's ID.
@@ -92,12 +98,21 @@ class ShardController:
                 live = liveness.live(self._following(), now_s)
                 complete = all(member in live for member in self._members())
                 if complete or self._state.store.shards.epoch or now_s - started_s >= FIRST_ASSIGNMENT_S:
-                    await self._reassign(live)
+                    await self._reassign(self._candidates(live, now_s - started_s))
                 # after reassigning, so that the leader does not cover shards that have a new owner
                 self._on_live(live)
                 await asyncio.sleep(HEALTHY_POLL_S if complete else POLL_S)
         finally:
             self._on_live(None)
+
+    def _candidates(self, live: tuple[str, ...], led_s: float) -> tuple[str, ...]:
+        """Return the live replicas, without this leader if the others can do its share."""
+        owners = self._state.store.shards.owners
+        others = tuple(replica for replica in live if replica != self._node)
+        if owners and self._node not in owners:
+            # One fewer is enough, or every restart of a replica would move sessions to the leader and back.
+            return others if len(others) >= OTHER_OWNERS_MIN - 1 else live
+        return others if len(others) >= OTHER_OWNERS_MIN and led_s >= STABLE_LEADER_S else live
 
     async def _reassign(self, live: tuple[str, ...]) -> None:
         """Propose a new owner set if `live` calls for one and the rate limit allows it."""
@@ -109,7 +124,7 @@ class ShardController:
         if owners is None:
             return
         command = SetOwners(
-            shards.epoch + 1, owners, self._node, _describe_change(shards.owners, owners), self._wall_ms()
+            shards.epoch + 1, owners, self._node, _describe_change(shards.owners, owners, self._node), self._wall_ms()
         )
         try:
             await self._consensus.propose(encode(command), timeout_s=PROPOSE_S)
@@ -117,8 +132,10 @@ class ShardController:
             self._log.warning("new owners were not committed", code=error.code, why=error.message)
 
 
-def _describe_change(before: Sequence[str], after: Sequence[str]) -> str:
-    removed = [owner for owner in before if owner not in after]
+def _describe_change(before: Sequence[str], after: Sequence[str], leader: str) -> str:
+    removed = [owner for owner in before if owner not in after and owner != leader]
     added = [owner for owner in after if owner not in before]
     parts = [f"{', '.join(names)} {verb}" for names, verb in ((removed, "not live"), (added, "live")) if names]
+    if leader in before and leader not in after:
+        parts.append(f"{leader} leads")
     return "; ".join(parts)

@@ -621,6 +621,9 @@ class SchedulingService:
     def _plan_submission(self, spec: ResolvedJob) -> _PlannedSubmission | None:
         if len(self._submissions) >= PLANNED_SUBMISSIONS_MAX or self._common_version() < SUBMIT_PLAN_VERSION:
             return None
+        owners = self._state.store.shards.owners
+        if owners and self._node not in owners and self._consensus.leader == self._node:
+            return None  # it gave up its shard to have time for the log
         began_ns, began_s = self._wall_ms() * 1_000_000, self._now_s()
         plan = self._worker.plan_with(partial(self._engine.plan_new_job, spec))
         if plan is None:

@@ -465,6 +465,8 @@ class Goodbye(Struct, frozen=True, gc=False, array_like=True, tag=11):
     """A graceful close. An agent that receives it reconnects to another replica."""
 
     why: str
+    address: str = ""
+    """In a redirect, the owner's link address. The agent dials it only if it knows it as a replica's."""
 
 
 SessionMessage = (

@@ -109,6 +109,13 @@ def check_config(loaded: LoadedConfig) -> None:
             key="replica.peers",
             origin=loaded.origin("replica.peers"),
         )
+    if not settings.join and not set(settings.observers) < set(settings.peers):
+        raise ConfigError(
+            f"replica.observers must name some of replica.peers ({', '.join(sorted(settings.peers))}), but not all",
+            hint="leave three or five voters; to add an observer to a running cluster, use --join and --observer",
+            key="replica.observers",
+            origin=loaded.origin("replica.observers"),
+        )
     try:
         cluster_network(loaded.config)
     except ValueError as error:

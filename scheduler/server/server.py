@@ -121,6 +121,7 @@ def core_config(config: Config, store_id: str, *, bootstrap: bool = True) -> Cor
         store_id=store_id,
         may_bootstrap=bootstrap,
         peers=tuple(sorted(config.replica.peers)),
+        observers=config.replica.observers,
         election_timeout_ns=raft.election_timeout_ms * 1_000_000,
         election_timeout_ns_max=raft.election_timeout_max_ms * 1_000_000,
         max_inflight_messages=raft.max_inflight_messages,
@@ -592,7 +593,8 @@ class Replica:
             sessions=self.sessions.by_node,
             owner_of=lambda node: self.state.store.shards.owner(node),
             targets=self._redirect_targets,
-            share=lambda: len(self.state.store.nodes.slot_of) / max(1, len(self.state.store.shards.owners)),
+            share=self._session_share,
+            address_of=lambda owner: self._replicas().get(owner, ""),
             now_s=self._now_s,
         )
         agents = AgentRelay(others=self._peer_ids, sessions=self.sessions, peers=self.links)
@@ -985,6 +987,11 @@ class Replica:
     def _slack_s(self) -> float:
         """Return the time to add to a request's timeout for network latency. It rounds to 0 on a fast network."""
         return round(SLACK_ROUND_TRIPS * max(map(self.links.round_trip_s, self._linked_peers()), default=0.0), 1)
+
+    def _session_share(self) -> float:
+        """Return how many sessions this replica would have if they were spread evenly over the shard owners."""
+        owners = self.state.store.shards.owners
+        return len(self.state.store.nodes.slot_of) / len(owners) if self.node in owners else 0.0
 
     def _redirect_targets(self) -> list[str]:
         """Return the peers to which agents may be sent. Agents use no relays, so the direct link must work."""

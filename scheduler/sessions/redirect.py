@@ -4,7 +4,7 @@ This is only a preference: any replica can serve any node. A session is redirect
 is reachable. An agent that comes back probably cannot reach its owner, so the delay doubles each time.
 
 In a large cluster, moving every session would take minutes of CPU time. A replica there only sheds the sessions that
-exceed its share.
+exceed its share. A replica without a shard, such as the leader of many replicas, sheds them all.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ SHARE_TOLERANCE = 1.2
 class Closable(Protocol):
     """An agent session on this replica."""
 
-    async def end(self, reason: str) -> None:
+    async def end(self, reason: str, address: str = "") -> None:
         """Send `Goodbye` and close."""
         ...
 
@@ -91,7 +91,8 @@ class Redirector:
         owner_of: Returns the committed owner of a node.
         targets: Returns the peers with healthy links in both directions.
         now_s: Monotonic seconds.
-        share: Returns the number of sessions per owner if they were spread evenly.
+        share: Returns this replica's number of sessions if they were spread evenly over the owners.
+        address_of: Returns the link address of a replica, or "".
     """
 
     def __init__(
@@ -102,7 +103,9 @@ class Redirector:
         targets: Callable[[], Sequence[str]],
         now_s: Callable[[], float],
         share: Callable[[], float] = float,
+        address_of: Callable[[str], str] = lambda _: "",
     ) -> None:
+        self._address_of = address_of
         self._share = share
         self._sessions = sessions
         self._owner_of = owner_of
@@ -129,5 +132,5 @@ class Redirector:
             async with asyncio.TaskGroup() as group:
                 for node, owner in self._policy.due(sessions, self._owner_of, self._targets(), self._now_s()):
                     self._reconnect_by_s[node] = self._now_s() + RECONNECT_S
-                    group.create_task(sessions[node].end(REDIRECT_PREFIX + owner))
+                    group.create_task(sessions[node].end(REDIRECT_PREFIX + owner, self._address_of(owner)))
                     await asyncio.sleep(REDIRECT_INTERVAL_S)

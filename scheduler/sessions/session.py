@@ -162,9 +162,9 @@ class SessionConnection:
         """Send an error and close."""
         await self._send_and_close(SessionRefused(code, message, hint), code)
 
-    async def goodbye(self, why: str) -> None:
+    async def goodbye(self, why: str, address: str = "") -> None:
         """Send `Goodbye` and close."""
-        await self._send_and_close(Goodbye(why), why)
+        await self._send_and_close(Goodbye(why, address), why)
 
     async def close(self, why: str) -> None:
         """Close without sending a message."""
@@ -308,9 +308,9 @@ class AgentSession:
         if self._received_s < since_s and self._idle is not None and self._idle.when() is None:
             self._idle.reschedule(0)
 
-    async def end(self, reason: str) -> None:
+    async def end(self, reason: str, address: str = "") -> None:
         """Send `Goodbye` and close the connection, which makes `serve` return."""
-        await self._connection.goodbye(reason)
+        await self._connection.goodbye(reason, address)
 
     async def request(self, request: AgentRequest, *, timeout_s: float) -> AgentReply:
         """Send a request to the agent, and return its reply of the same kind.

@@ -142,6 +142,8 @@ class Node:
         )
         recovered = Recovered(HardState(0, None), (), snapshot.header.base if snapshot else EMPTY_BASE, snapshot)
         self.core = Core(config, recovered, _LongestTimeout(), 0)
+        # The peer's learners are replicated to like Skerry's, but never promoted automatically.
+        self.core._membership._caught_up_learner = lambda configuration: None  # type: ignore[method-assign]
         self._deadline_ns = self.core._state.election_deadline_ns = 2 * T
         self._applied = decode_configuration(snapshot.header.configuration) if snapshot else None
         self._last_ready_state = self._hard_state(), self._soft_state()

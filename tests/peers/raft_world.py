@@ -87,7 +87,7 @@ class World:
         snapshot = None
         if voters or learners:
             base = Base(int(options["index"][0]), 1, HASH_START)
-            configuration = encode_configuration(_observed(replace(NOBODY, voters=voters, learners=learners)))
+            configuration = encode_configuration(_without_retired(replace(NOBODY, voters=voters, learners=learners)))
             snapshot = Snapshot(SnapshotHeader(base, base, base.index, configuration), 1, 0)
             self.files[snapshot.id] = snapshot
         single = {key: value[0] for key, value in options.items() if value}
@@ -199,7 +199,7 @@ class World:
         try:
             if configuration is None or (pending and node.changes_checked):
                 raise InvalidChange("one change at a time")
-            changed = _observed(_changed(configuration, changes, single, transition))
+            changed = _without_retired(_changed(configuration, changes, single, transition))
         except InvalidChange:
             node.propose(b"")
             return
@@ -271,9 +271,9 @@ class World:
         node.reported["progress"] = {str(number_of(node.name)): own, **others} if core.role is Role.LEADER else {}
 
 
-def _observed(configuration: Configuration) -> Configuration:
-    """Match the peer, which never promotes learners automatically and lets removed members return."""
-    return replace(configuration, observers=tuple(sorted(configuration.learners)), retired=())
+def _without_retired(configuration: Configuration) -> Configuration:
+    """Match the peer, which lets removed members return."""
+    return replace(configuration, retired=())
 
 
 def _changed(configuration: Configuration, changes: list[str], single: bool, transition: str) -> Configuration:

@@ -276,7 +276,7 @@ def list_members(target: Target) -> int:
 @member.command("add")
 @click.argument("name", metavar="ID")
 @click.argument("links_address", metavar="HOST:PORT")
-@click.option("--learner", is_flag=True, help="Add it as a non-voting learner until it is promoted.")
+@click.option("--learner", is_flag=True, help="Add it as an observer, which does not vote until it is promoted.")
 @target_options
 def add_member(target: Target, name: str, links_address: str, *, learner: bool) -> int:
     """Add a replica to the cluster.

@@ -150,6 +150,7 @@ def mutations_by_role(breaks: tuple[str, ...]) -> dict[str, list[str]]:
 )
 @click.option("--listen-api", help="HOST:PORT for the HTTP API.  [config: replica.listen_api]")
 @click.option("--join", "join_", help="API addresses of a running cluster to join.  [config: replica.join]")
+@click.option("--observer", is_flag=True, help="Join to share the work, but not to vote.  [config: replica.observers]")
 @identity_options
 @die_with_option
 @break_option
@@ -162,6 +163,7 @@ def replica(
     listen_links: str | None,
     listen_api: str | None,
     join_: str | None,
+    observer: bool,
     parent_pid: int | None,
     breaks: tuple[str, ...],
     **identity: Any,
@@ -174,12 +176,15 @@ def replica(
           --listen-api 10.0.0.4:7200 --join 10.0.0.1:7200 --join-token TOKEN
     """
     die_with(parent_pid)
+    if observer and not (id_ and join_):
+        raise UsageError("--observer needs --id and --join", hint="in a configuration file, set replica.observers")
     named = {
         "replica.id": id_,
         "replica.data_dir": directory,
         "replica.listen_links": listen_links,
         "replica.listen_api": listen_api,
         "replica.join": join_,
+        "replica.observers": id_ if observer else None,
     }
     loaded = load_daemon_settings("replica", config, settings, named, identity)
     configure_logging(loaded)

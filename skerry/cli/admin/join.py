@@ -92,7 +92,10 @@ async def _ensure_member(
             notified = True
     addresses = {member.id: member.address for member in members}
     if addresses.get(replica) != address and (replica in addresses or not _has_been_member(loaded)):
-        await client.members.add(replica, address)
+        # A member that only changes its address keeps its role.
+        role = next((member.role for member in members if member.id == replica), "awaited")
+        is_observer = replica in loaded.config.replica.observers if role == "awaited" else role == "observer"
+        await client.members.add(replica, address, learner=is_observer)
     return members
 
 

@@ -14,6 +14,7 @@ from typing import Any
 import aiohttp
 import pytest
 
+from tests.support.fakes.agent import FakeAgent
 from tests.support.replicas import ROOT, ProblemResponse, ReplicaCluster, ReplicaProcess, free_ports
 
 PACE_S = 0.1
@@ -34,24 +35,27 @@ class JoiningProcess(ReplicaProcess):
 class GrowingCluster(ReplicaCluster):
     """It begins with n1 alone, and is asked at whoever is a member."""
 
-    async def join(self, name: str, *, via: str) -> None:
-        """Start a new machine; returns when it votes."""
+    async def join(self, name: str, *, via: str, observer: bool = False) -> None:
+        """Start a new machine, and wait until it is a voter or an observer."""
         if name not in self.api_ports:
             self.link_ports[name], self.api_ports[name] = free_ports(2)
         before = (await self.members(via)).get(name, {}).get("store")
         settings = self.settings(name) | {"SKERRY_REPLICA_JOIN": f"127.0.0.1:{self.api_ports[via]}"}
         del settings["SKERRY_REPLICA_PEERS"]
+        if observer:
+            settings["SKERRY_REPLICA_OBSERVERS"] = name
+        roles = ("observer",) if observer else ("voter", "leader")
         self.replicas[name] = JoiningProcess(name, self.directory, settings)
         await self.replicas[name].start()
 
-        async def votes() -> bool:
+        async def has_joined() -> bool:
             process = self.replicas[name].process
             if process is not None and process.returncode is not None:
                 await self.replicas[name].start()  # refused while its forerunner was heard just now; as a manager would
             member = (await self.members(via)).get(name, {})
-            return member.get("role") in ("voter", "leader") and member["store"] != before
+            return member.get("role") in roles and member["store"] != before
 
-        await self.until(votes, 60.0)
+        await self.until(has_joined, 60.0)
         self.names = sorted({*self.names, name})
 
     async def members(self, via: str) -> dict[str, dict[str, Any]]:
@@ -177,3 +181,29 @@ async def test_replica_first_started_without_join_can_still_join(cluster: Growin
     await cluster.until(refused)
     await early.stop()
     await cluster.join("n2", via="n1")
+
+
+async def test_observers_serve_clients_and_agents_until_one_is_promoted(tmp_path: Path) -> None:
+    async with GrowingCluster(tmp_path, 2, more={"SKERRY_REPLICA_OBSERVERS": "n2"}) as cluster:
+        await cluster.start()
+        await cluster.formed()
+        await cluster.join("n3", via="n2", observer=True)
+
+        async def have_roles(*roles: str) -> bool:
+            return tuple(member["role"] for member in (await cluster.members("n1")).values()) == roles
+
+        async def all_own_shards() -> bool:
+            return (await cluster.call("GET", "/v1/status", via="n1"))["shard_owners"] == cluster.names
+
+        await cluster.until(all_own_shards)
+        assert await have_roles("leader", "observer", "observer")
+        agent = FakeAgent("a1")
+        await agent.connect(cluster.link_ports["n3"], cluster.link_token)
+        await agent.renew(1)
+        for number in range(3):
+            await cluster.submit(f"job-{number}", via="n2")
+            await cluster.call("GET", f"/v1/jobs/default/job-{number}", via="n3")
+        await agent.wait(lambda agent: agent.desired)
+        await agent.close()
+        await cluster.call("POST", "/v1/members/n2/promote", via="n3")
+        await cluster.until(lambda: have_roles("leader", "voter", "observer"))

@@ -271,6 +271,22 @@ def test_follower_read_without_a_round_is_caught_in_a_minority_of_five(tmp_path:
     _assert_caught_only_with("follower-read-without-round", text, tmp_path)
 
 
+def test_observer_that_confirms_a_read_is_caught(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("chaos.scenario.settings.RESERVED", ())
+    # The old leader has most of the replicas on its side, but no other voter.
+    text = """
+        duration = "4s"
+        settings.replica.observers = "n4,n5"
+        cluster = { replicas = 5 }
+        load = { rate = "20/s", reads = "40/s", jobs = 2 }
+        at = [
+            { t = "200ms", for = "3s", fault = "clock-drift", target = "leader", drift = "-50%" },
+            { t = "200ms", for = "3s", fault = "partition", groups = ["leader+replica:n4+replica:n5", "rest"] },
+        ]
+    """
+    _assert_caught_only_with("observer-confirms-read", text, tmp_path)
+
+
 def test_losing_submission_that_places_is_caught(tmp_path: Path) -> None:
     # Followers that are disconnected from each other submit without a plan, so the jobs that they create are pending.
     # With the delay, the leader plans the same job before it has applied their submission.

@@ -189,7 +189,6 @@ def test_docs_show_figures_and_failures(tmp_path: Path) -> None:
     phases = [
         PASSING | {"phase": "offered", "p99_ms": 4321, "memory_mib": 8765},
         *(PASSING | {"phase": "mixed", "p99_ms": p99_ms} for p99_ms in (70, 50, 55)),
-        PASSING | {"phase": "owners offered", "busiest_cpu_ms_per_placement": 0.4},
         PASSING | {"phase": "hold", "problems": ["nodes_lost is 7"]},
         {"phase": "fill", "nodes": 10, "replicas": 3, "problems": ["n1 ended early:\nits log"]},
     ]
@@ -199,7 +198,7 @@ def test_docs_show_figures_and_failures(tmp_path: Path) -> None:
     assert all(text in page for text in ("4,321 ms", "**Failed:** nodes_lost is 7", "**Failed:** n1 ended early"))
     assert "| 55 (50 to 70) ms | 0 |  | 3 |" in page
     assert "| P99, ms | 8,642 | 4,321 | 0.5 | 1 and 1 |" in page
-    assert all(text in (tmp_path / SIZING).read_text() for text in ("8,765 MiB", "| 0.40 ms | 2,500/s | 1 |"))
+    assert "8,765 MiB" in (tmp_path / SIZING).read_text()
     assert "charts/cpu.svg" not in page
     minidom.parse(str(tmp_path / "charts" / "latency.svg"))
 

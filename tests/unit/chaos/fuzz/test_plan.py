@@ -140,7 +140,7 @@ def test_second_data_loss_becomes_a_power_loss():
 def test_the_core_is_a_majority_of_replicas_that_kept_their_disks(plans):
     for plan in plans:
         replicas = [name for name in plan.core if name in plan.profile.replica_names]
-        assert len(replicas) > len(plan.profile.replicas) / 2
+        assert len(set(replicas) - set(plan.profile.observers)) > len(plan.profile.voter_names) / 2
         assert not set(replicas) & set(replicas_losing_data(plan.faults))
         everybody = {*plan.profile.replica_names, *plan.profile.agent_names}
         assert set(plan.core) | {name for name, _ in plan.rest} == everybody

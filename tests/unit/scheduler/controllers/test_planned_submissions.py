@@ -10,6 +10,7 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
+from scheduler.controllers.shards import STABLE_LEADER_S
 from scheduler.controllers.worker import SchedulingService
 from scheduler.errors import NotUpgraded
 from scheduler.model import commands
@@ -82,5 +83,22 @@ def test_submission_that_expects_an_existing_job_is_not_planned() -> None:
             applied = await scheduling.submit(replace(SUBMIT, expected_version=1), timeout_s=1)
             assert applied.result.code == "version-conflict"
             assert commands.decode_envelope(cluster.entries[-1]).command.plan is None
+
+    run_virtually(main())
+
+
+def test_leader_without_a_shard_leaves_planning_to_the_owners() -> None:
+    async def main() -> None:
+        cluster = ShardCluster(replicas=5, nodes=6, seed=1)
+        cluster.start(*cluster.names)
+        cluster.elect("n1")
+        await asyncio.sleep(STABLE_LEADER_S + 5)
+        for number in range(40):
+            command = replace(SUBMIT, job=job(f"job-{number}", cpu_millicores=1))
+            await cluster.replicas["n1"].scheduling.submit(command, timeout_s=1)
+        await asyncio.sleep(1)
+        planners = [name for name, replica in cluster.replicas.items() if replica.scheduling.stats.outcomes["placed"]]
+        assert planners == ["n2", "n3", "n4", "n5"]
+        await cluster.stop()
 
     run_virtually(main())

@@ -8,7 +8,7 @@ from typing import Any
 import structlog
 
 from raft.errors import NotLeader
-from scheduler.controllers.shards import DEAD_S, FIRST_ASSIGNMENT_S, Liveness, ShardController
+from scheduler.controllers.shards import DEAD_S, FIRST_ASSIGNMENT_S, STABLE_LEADER_S, Liveness, ShardController
 from scheduler.controllers.worker import SchedulingService
 from scheduler.model import commands
 from scheduler.replication.proposals import Applied
@@ -125,5 +125,24 @@ def test_leader_schedules_a_dead_owners_jobs_until_its_shards_move() -> None:
         ):
             placing.set_live_replicas(live)
             assert {name for name in jobs if placing.is_responsible(name)} == wanted
+
+    run_virtually(main())
+
+
+def test_leader_gives_up_its_shard_once_it_is_stable_and_has_enough_others() -> None:
+    async def main() -> None:
+        bench = Bench()
+        bench.following = ["n2", "n3", "n4", "n5"]
+        for _ in range(3):  # short terms move nothing
+            task = asyncio.create_task(bench.keeper.run())
+            await asyncio.sleep(STABLE_LEADER_S - 1)
+            task.cancel()
+        assert bench.world.state.store.shards.epoch == 1
+        task = asyncio.create_task(bench.keeper.run())
+        for others, leader_owns in ((4, False), (3, False), (2, True), (3, True), (4, False)):
+            bench.following = ["n2", "n3", "n4", "n5"][:others]
+            await asyncio.sleep(STABLE_LEADER_S + 1)
+            assert list(bench.owners) == ["n1"] * leader_owns + bench.following
+        task.cancel()
 
     run_virtually(main())

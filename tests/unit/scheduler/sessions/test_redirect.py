@@ -74,7 +74,7 @@ def test_the_goodbye_names_the_owner() -> None:
     class Session:
         said = ""
 
-        async def end(self, reason: str) -> None:
+        async def end(self, reason: str, address: str = "") -> None:
             self.said = reason
 
     async def main() -> None:
@@ -97,7 +97,7 @@ def test_redirects_are_spaced_out() -> None:
     ended_s: list[float] = []
 
     class Session:
-        async def end(self, reason: str) -> None:
+        async def end(self, reason: str, address: str = "") -> None:
             ended_s.append(asyncio.get_running_loop().time())
             await asyncio.sleep(60.0)  # its agent's machine hangs
 
@@ -155,3 +155,12 @@ def test_replica_of_a_large_cluster_redirects_only_beyond_its_share(share: int, 
 
     run_virtually(main())
     assert any(session.end.called for session in held.values()) == redirects
+
+
+def test_agent_follows_a_redirect_at_once_but_only_to_a_known_address() -> None:
+    rotation = ReplicaRotation(("n1:1",), Mock(below=lambda bound: 0))
+    rotation.add_replicas(tuple(f"n{number}:1" for number in range(2, 10)))
+    rotation.redirected("n7", "n7:1")
+    assert rotation.address == "n7:1"
+    rotation.redirected("n3", "elsewhere:1")
+    assert rotation.address == "n8:1"

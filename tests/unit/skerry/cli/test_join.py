@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -50,3 +51,13 @@ async def test_waiting_for_the_cluster_is_reported_once(tmp_path: Path, monkeypa
     joined = await join.join(load(flags=flags), said.append)
     assert joined.config.replica.peers == {"n1": "192.0.2.1:7100", "n4": "192.0.2.4:7100"}
     assert said == ["no answer from 192.0.2.1:7200; trying for up to 30 s"]
+
+
+@pytest.mark.parametrize(("role", "observers"), [("observer", ()), ("voter", ("n4",))])
+async def test_member_keeps_its_role_at_a_new_address(role: str, observers: tuple[str, ...]) -> None:
+    client = AsyncMock()
+    members = [{"id": "n4", "address": "192.0.2.4:7100", "role": role}]
+    client.members.list.return_value = fake_response(MemberList, {"members": members})
+    loaded = load(flags={"replica.id": "n4", "replica.observers": observers})
+    await join._ensure_member(client, loaded, "192.0.2.9:7100", print, timeout_s=0)
+    client.members.add.assert_awaited_once_with("n4", "192.0.2.9:7100", learner=role == "observer")

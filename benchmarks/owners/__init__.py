@@ -1,0 +1,1 @@
+"""Compare the capacity of clusters with different numbers of replicas, each with the same CPU quota."""

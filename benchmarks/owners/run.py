@@ -1,0 +1,198 @@
+"""Measure how many nodes a cluster holds and how fast it places, while every replica has the same CPU quota.
+
+Three replicas vote, and the others are observers. The quotas apply only while a figure is measured, so that starting
+the cluster does not take minutes. The simulated nodes and the load have no quota.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
+from itertools import count
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, Final
+
+from msgspec import Struct
+
+from benchmarks.machine import OtherLoad
+from benchmarks.owners.quota import cpu_quotas
+from benchmarks.submit.cluster import Cluster, allow_connections
+from benchmarks.submit.load import Events, LoadGenerator
+from benchmarks.submit.nodes import Census
+from scheduler.controllers.shards import OTHER_OWNERS_MIN
+
+VOTERS: Final = 3
+SETTINGS: Final = {"SKERRY_RAFT_ELECTION_TIMEOUT_MS": "1500", "SKERRY_LINKS_PING_MS": "750"}
+"""A replica with a tenth of a core is ten times as slow, so its timeouts must be longer."""
+FIXED_LEASES: Final = {"SKERRY_LEASE_DURATION_MAX_MS": "0"}
+HEARTBEAT_S: Final = 0.25
+"""Leases normally grow with the cluster, and one machine cannot simulate the nodes that would then fill a replica."""
+CONFIRMED_SHARE_MIN: Final = 0.9
+NODES_FIRST: Final = 400
+NODES_FACTOR: Final = 1.2
+NODES_MAX: Final = 10_000
+WARM_UP_S: Final = 1.0
+CALLERS: Final = 48
+SPREAD_JOB_SIZE: Final = 20
+
+
+class Options(Struct, frozen=True):
+    """See ``python -m benchmarks owners --help``."""
+
+    quota: float
+    nodes: int
+    seconds: float
+
+
+class Figure(Struct):
+    """One measurement.
+
+    Attributes:
+        load: ``nodes``, ``planning`` or ``plain``.
+        value: Nodes held, or placements a second.
+        leader_share, follower_share: The used part of the leader's quota, and the mean of the other replicas.
+        machine_share: The used part of the machine. Near 1, the machine was the limit, and not the quotas.
+    """
+
+    load: str
+    replicas: int
+    value: int = 0
+    leader_share: float = 0.0
+    follower_share: float = 0.0
+    machine_share: float = 0.0
+    elections: int = 0
+    lapsed_leases: int = 0
+
+
+class Bench:
+    """The measurements on one cluster."""
+
+    def __init__(self, cluster: Cluster, options: Options) -> None:
+        self._cluster = cluster
+        self._options = options
+        self._events = Events(cluster)
+        self._nodes = 0
+        self._node_processes: list[str] = []
+
+    async def grow_to(self, nodes: int, heartbeat_s: float = 1.0) -> None:
+        """Add nodes, and wait until they have leases. Each connects to its owner, as it would after a redirect."""
+        cluster, name, added = self._cluster, f"nodes-{nodes}", nodes - self._nodes
+        owners = (await cluster.get(await cluster.leader(), "/v1/status?digest=false"))["shard_owners"]
+        await cluster.start_nodes(
+            added, name=name, first=self._nodes, realistic=True, owners=owners, heartbeat_s=heartbeat_s
+        )
+        self._nodes = nodes
+        self._node_processes.append(name)
+
+        async def all_leased() -> bool | None:
+            return (await cluster.census(name=name)).renewed == added or None
+
+        await cluster.until(all_leased)
+
+    async def nodes_held(self) -> Figure:
+        """Add nodes until too few heartbeats are confirmed or a lease lapses, and return the last step that passed."""
+        held, nodes = Figure("nodes", len(self._cluster.replicas)), NODES_FIRST
+        while nodes <= NODES_MAX:
+            await self.grow_to(nodes, HEARTBEAT_S)
+            async with self._measuring("nodes") as figure:
+                await asyncio.sleep(WARM_UP_S)
+                before, began_s = await self._total(lambda census: census.confirmations), time.monotonic()
+                await asyncio.sleep(self._options.seconds / 4)
+                confirmed = await self._total(lambda census: census.confirmations) - before
+                expected = nodes * (time.monotonic() - began_s) / HEARTBEAT_S
+            if confirmed < CONFIRMED_SHARE_MIN * expected or figure.lapsed_leases or figure.elections:
+                held.machine_share = figure.machine_share  # shows whether the machine ended the search
+                break
+            held, figure.value = figure, nodes
+            nodes = round(nodes * NODES_FACTOR)
+        return held
+
+    async def placement_rate(self, name: str) -> Figure:
+        """Run a closed load. The time counts until the nodes run every allocation and have reported that."""
+        cluster, load, numbers = self._cluster, LoadGenerator(self._events, name), count()
+        leader, before = await cluster.leader(), await self._total(lambda census: census.running)
+        follower = next(replica for replica in reversed(cluster.replicas) if replica != leader)
+
+        async def placed_and_reported() -> int | None:
+            placed = await self._total(lambda census: census.running - census.unreported) - before
+            return placed if placed >= sum(job.size for job in load.jobs.values() if job.acknowledged) else None
+
+        def draw() -> dict[str, Any]:
+            return _spread_job(next(numbers)) if name == "planning" else {}
+
+        await cluster.connect()
+        async with self._events.following(follower), self._measuring(name) as figure:
+            began_s = time.monotonic()
+            await load.closed_loop(CALLERS, self._options.seconds, draw)
+            figure.value = round(await cluster.until(placed_and_reported) / (time.monotonic() - began_s))
+        return figure
+
+    @asynccontextmanager
+    async def _measuring(self, load: str) -> AsyncIterator[Figure]:
+        cluster, quota = self._cluster, self._options.quota
+        figure, leader = Figure(load, len(cluster.replicas)), await cluster.leader()
+        term, lapses = await self._term(), await self._total(lambda census: census.lapses)
+        with cpu_quotas([cluster.pid(name) for name in cluster.replicas], quota):
+            machine, before_s, began_s = OtherLoad(()), cluster.cpu_s(), time.monotonic()
+            yield figure
+            after_s, allowed_s = cluster.cpu_s(), quota * (time.monotonic() - began_s)
+            figure.machine_share = round(machine.share(), 2)
+        shares = {name: (after_s[name] - before_s[name]) / allowed_s for name in cluster.replicas}
+        figure.leader_share = round(shares.pop(leader), 2)
+        figure.follower_share = round(sum(shares.values()) / len(shares), 2)
+        figure.elections = await self._term() - term
+        figure.lapsed_leases = await self._total(lambda census: census.lapses) - lapses
+
+    async def _term(self) -> int:
+        return int((await self._cluster.get(await self._cluster.leader(), "/v1/status?digest=false"))["term"])
+
+    async def _total(self, read: Callable[[Census], int]) -> int:
+        censuses = await asyncio.gather(*(self._cluster.census(name=name) for name in self._node_processes))
+        return sum(map(read, censuses))
+
+
+def _spread_job(number: int) -> dict[str, Any]:
+    """Return a job with soft rules. Each placement changes the nodes' scores, but apply has no rule to check."""
+    labels = {"app": f"app-{number}"}
+    own = {"labelSelector": {"matchLabels": labels}}
+    apart = {"weight": 50, "podAffinityTerm": {"topologyKey": "kubernetes.io/hostname", **own}}
+    spread = {"topologyKey": "zone", "maxSkew": 1, "whenUnsatisfiable": "ScheduleAnyway", **own}
+    return {
+        "replicas": SPREAD_JOB_SIZE,
+        "labels": labels,
+        "topologySpreadConstraints": [spread],
+        "affinity": {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [apart]}},
+    }
+
+
+@asynccontextmanager
+async def _new_bench(replicas: int, options: Options, settings: Mapping[str, str]) -> AsyncIterator[Bench]:
+    with TemporaryDirectory(prefix="skerry-owners-") as directory:
+        async with Cluster(
+            Path(directory),
+            owners=replicas - 1 if replicas > OTHER_OWNERS_MIN else replicas,
+            nodes=0,
+            replicas=replicas,
+            observers=replicas - VOTERS,
+            timer_s=1.0,
+            tls=True,
+            settings={**SETTINGS, "SKERRY_CLUSTER_SHARD_OWNERS_MAX": "0", **settings},
+        ) as cluster:
+            yield Bench(cluster, options)
+
+
+async def measure(sizes: Sequence[int], loads: Sequence[str], options: Options) -> AsyncIterator[Figure]:
+    """Yield the figure of each load for each number of replicas. Raises UsageError without CPU quotas."""
+    allow_connections(NODES_MAX)
+    for replicas in sizes:
+        if names := [name for name in loads if name != "nodes"]:
+            async with _new_bench(replicas, options, {}) as bench:
+                await bench.grow_to(options.nodes)
+                for name in names:
+                    yield await bench.placement_rate(name)
+        if "nodes" in loads:
+            async with _new_bench(replicas, options, FIXED_LEASES) as bench:
+                yield await bench.nodes_held()
