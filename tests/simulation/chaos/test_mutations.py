@@ -277,10 +277,12 @@ def test_observer_that_confirms_a_read_is_caught(tmp_path: Path, monkeypatch: py
     text = """
         duration = "4s"
         settings.replica.observers = "n4,n5"
+        settings.raft.election_timeout_ms = 600
         cluster = { replicas = 5 }
-        load = { rate = "20/s", reads = "40/s", jobs = 2 }
+        load = { rate = "20/s", reads = "60/s", jobs = 2 }
         at = [
             { t = "200ms", for = "3s", fault = "clock-drift", target = "leader", drift = "-50%" },
+            { t = "200ms", for = "3s", fault = "clock-drift", target = "followers", drift = "50%" },
             { t = "200ms", for = "3s", fault = "partition", groups = ["leader+replica:n4+replica:n5", "rest"] },
         ]
     """
