@@ -60,6 +60,9 @@ def _due_restarts(trace: Trace) -> Iterator[tuple[Event, float]]:
     attempt_numbers = {attempt: start.number("attempt") for (attempt, _), start in starts.items()}
     exits = Counter[str]()
     for event in trace.kind("run"):
+        if event.get("do") == "exit" and event.mapping("exit").get("status_known") is False:
+            # A start that died with the sandboxer lengthens the backoff, although the kernel saw no program run.
+            exits[event.text("allocation")] += 1
         if event.get("do") != "ended":
             continue
         allocation, _ = attempt = attempt_of(event)
