@@ -28,6 +28,8 @@ Effect = Literal["repels", "scores"]
 """What a pod affinity term does to the incoming workloads that it selects."""
 Target = tuple[Effect, str | None, tuple[str, str] | None]
 """A term's effect, and the namespace and a label of the workloads that it may select. None stands for any."""
+INDEXED_VALUES_MAX: Final = 4
+"""The most index entries for one selector. Each takes far more memory than its job is charged for a value."""
 CELLS_MAX: Final = 1 << 22
 """The most domains in all counters together. Beyond it, the counters are dropped."""
 COUNTERS_MAX: Final = 4096
@@ -111,9 +113,9 @@ def preferred_terms(rules: PodAffinityRules) -> Iterator[tuple[int, PodAffinityT
 
 
 def required_labels(selector: LabelSelector | None) -> list[tuple[str, str]]:
-    """Return labels of which every selected workload has one. The list is empty if the selector names none."""
+    """Return labels of which every selected workload has one. The list is empty unless a few labels suffice."""
     for row in () if selector is None else selector.requirements():
-        if row.operator == "In":
+        if row.operator == "In" and len(row.values) <= INDEXED_VALUES_MAX:
             return [(row.key, value) for value in row.values]
     return []
 
