@@ -102,7 +102,7 @@ class Runs(Recorder):
         await self._offer("mixed", Mix(self.nodes).draw)
 
     async def kinds(self) -> None:
-        """Submit the plain load beside each of `KINDS` in turn."""
+        """Submit the same plain load beside each of `KINDS` in turn."""
         for kind, job_files in KINDS.items():
             await self.restore()
             neighbours = self._load("neighbour")
@@ -111,10 +111,10 @@ class Runs(Recorder):
                     if not (await neighbours.submit(time.monotonic(), job_file)).acknowledged:
                         raise Unfinished(f"{kind}: a job was not accepted")
                 await asyncio.sleep(RESERVED_AFTER_S if kind == "reservation" else self._options.seconds / 5)
-            await self._offer(f"beside {kind}", dict)
+            await self._offer(f"beside {kind}", dict, seed="kinds")
 
-    async def _offer(self, name: str, draw: Callable[[], dict[str, Any]]) -> None:
-        load = self._load(name.replace(" ", "-"))
+    async def _offer(self, name: str, draw: Callable[[], dict[str, Any]], seed: str = "") -> None:
+        load = self._load(name.replace(" ", "-"), seed=seed)
         await self.cluster.connect()
         async with self.phase(f"filled {name}" if self._filled else name) as found:
             await load.open_loop(self._options.rate, self._options.seconds, draw)
@@ -259,8 +259,8 @@ class Runs(Recorder):
             await self.wait("all placed", _timeout_s(self.nodes), load.all_placed())
             found |= {"all_placed_s": round(time.monotonic() - freed_s, 2), **latencies(load)}
 
-    def _load(self, name: str, *, retry: bool = True) -> LoadGenerator:
-        self._loads.append(LoadGenerator(self.events, f"{name}-{len(self.events.jobs)}", retry=retry))
+    def _load(self, name: str, *, retry: bool = True, seed: str = "") -> LoadGenerator:
+        self._loads.append(LoadGenerator(self.events, f"{name}-{len(self.events.jobs)}", retry=retry, seed=seed))
         return self._loads[-1]
 
     async def _kill_leader(self, found: Phase) -> None:

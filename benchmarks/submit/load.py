@@ -119,19 +119,21 @@ class Events:
 class LoadGenerator:
     """Submit jobs whose names start with `name`. `events` records when they are placed.
 
+    Loads with the same `seed`, which defaults to the name, have the same arrivals and job sizes.
+
     Attributes:
         jobs: The submitted jobs, by ID.
         errors: Failed requests, by error code.
         retry: Whether to repeat a failed request for up to `LATE_S`.
     """
 
-    def __init__(self, events: Events, name: str, *, retry: bool = True) -> None:
+    def __init__(self, events: Events, name: str, *, retry: bool = True, seed: str = "") -> None:
         self.jobs: dict[str, Submitted] = {}
         self.errors = Counter[str]()
         self.retry = retry
         self._events = events
         self._name = name
-        self._rng = Random(name)  # noqa: S311  sizes and pauses, no secrets
+        self._rng = Random(seed or name)  # noqa: S311  sizes and pauses, no secrets
         self._turn = 0
 
     async def submit(self, due_s: float, job_file: Mapping[str, Any] | None = None) -> Submitted:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
+from scheduler.model.types import LabelSelector, PlacementRules, PodAffinityRules, PodAffinityTerm
 from scheduler.planner.planner import make_plan
 from scheduler.planner.repack import WAITED_MS
 from tests.support.budget import SOAK
@@ -89,3 +90,13 @@ def test_higher_priority_is_not_traded_for_more_lower_priority() -> None:
     for name in ("b", "c"):
         world.submit(job(name, cpu_millicores=2000))
     assert [each.allocation for each in make_plan(world.state, world.now_ms).placements] == ["default/large.0"]
+
+
+def test_placement_that_another_has_affinity_to_is_not_repacked() -> None:
+    world = World("a1", "a2", cpu=4000)
+    near = PodAffinityRules(required=(PodAffinityTerm("skerry/node", LabelSelector({"skerry/job": "db"})),))
+    world.submit(job("db", cpu_millicores=1500))
+    world.submit(job("cache", cpu_millicores=1500))
+    world.submit(job("web", rules=PlacementRules(pod_affinity=near)))
+    world.submit(job("large", cpu_millicores=3500))
+    assert world.schedule().refused == ()
