@@ -18,7 +18,7 @@ from scheduler.state.apply import plan_apply
 from scheduler.state.results import PlanResult
 from scheduler.state.tables.jobs import JobTable
 from scheduler.state.tables.nodes import NodeTable
-from tests.support.scheduler_world import BAD, GIB, World
+from tests.support.scheduler_world import BAD, GIB, World, job
 
 NODES = [f"a{number}" for number in range(8)]
 NAMESPACES = ("default", "other")
@@ -62,9 +62,9 @@ def random_job(rng: Random, name: str) -> ResolvedJob:
 
 def random_placements(rng: Random, world: World) -> list[Placement]:
     placements = []
-    for job in rng.choices(list(world.state.store.jobs), k=3):
+    for record in rng.choices(list(world.state.store.jobs), k=3):
         for ordinal in [*rng.sample(range(6), 4), rng.randrange(7)]:
-            first, spare = (world.at(job.allocation(ordinal), node) for node in rng.sample(NODES, 2))
+            first, spare = (world.at(record.allocation(ordinal), node) for node in rng.sample(NODES, 2))
             spares = ((spare.node, spare.node_generation),) * rng.randint(0, 1)
             placements.append(replace(first, spares=spares, victims=() if rng.random() < 0.05 else None))
     return placements
@@ -112,3 +112,10 @@ def test_fast_and_slow_apply_agree(monkeypatch: pytest.MonkeyPatch) -> None:
         rejections.update(rejection.code for plan in plans for rejection in plan.refused)
     assert batches_saved > 100
     assert {"topology-spread", "anti-affinity", "node-affinity", "over-quota", "no-free-port"} <= rejections.keys()
+
+
+def test_hold_that_an_earlier_placement_of_the_batch_released_is_not_in_the_way() -> None:
+    world = World("a1", "a2", cpu=100)
+    world.submit(job(replicas=2))
+    assert not world.plan(world.at("default/web.0", "a2", victims=())).refused
+    assert not world.plan(world.at("default/web.0", "a1"), world.at("default/web.1", "a2")).refused
