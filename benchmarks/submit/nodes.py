@@ -100,9 +100,10 @@ _NUMBER = re.compile(r"\d+(?:[.:]\d+)*")
 _PACKED_INT = rb"(?:[\x00-\x7f]|\xcc.|\xcd.{2}|\xce.{4}|\xcf.{8})"
 _PACKED_SHORT_TEXT = b"(?:%b)" % b"|".join(b"%c.{%d}" % (0xA0 + size, size) for size in range(32))
 _PACKED_ARRAY = rb"(?:[\x90-\x9f]|\xdc.{2})"
-_CATALOG_TAG = re.escape(msgspec.msgpack.encode(CatalogUpdate.__struct_config__.tag))
+_CATALOG_PAGE = getattr(agent_protocol, "CatalogBatch", CatalogUpdate)  # older commits lack batches
+_CATALOG_TAG = re.escape(msgspec.msgpack.encode(_CATALOG_PAGE.__struct_config__.tag))
 _CATALOG_FRAME = re.compile(rb"\x94" + _PACKED_SHORT_TEXT + 2 * _PACKED_INT + _PACKED_ARRAY + _CATALOG_TAG, re.DOTALL)
-"""The start of a `Frame` with a `CatalogUpdate`, in MessagePack."""
+"""The start of a `Frame` with a page of the catalog, in MessagePack."""
 _PACKED_SUBNET = re.compile(_PACKED_SHORT_TEXT + rb"[\xa0-\xbf](\d+\.\d+\.\d+\.\d+/\d+)", re.DOTALL)
 """What follows the node's name in a `NodeSubnet`: its address and its subnet."""
 
@@ -237,10 +238,12 @@ class Node:
                 census.unreported -= getattr(self._reporter, "deferred", 0)  # older commits lack it
 
     def skim_catalog(self, frame: bytes) -> bool:
-        """Return whether an encoded frame is a catalog page of an older commit, and take the subnet from it."""
+        """Return whether an encoded frame is a page of the catalog, and handle it without waking a task."""
         if not _CATALOG_FRAME.match(frame):
             return False
-        if self._subnet is None:
+        if _CATALOG_PAGE is not CatalogUpdate:
+            self.on_catalog(agent_protocol.decode_frame(frame).body)
+        elif self._subnet is None:
             self._subnet = self._find_subnet(frame)
         return True
 

@@ -1,7 +1,7 @@
 """Check that nodes do not wait for the catalog's next batch to learn that an address has a new owner.
 
-A partition or a pause can delay any message, so the checker sets no deadline for a node. It uses the order of a session
-instead: once a replica has had time to publish the change, it must arrive before that replica's next `Desired`.
+A partition or a pause can delay any message, so the checker sets no deadline for a node. It judges the replica instead,
+which must not leave an idle session without the change. The next message of that session shows whether it did.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from typing import Final
 from chaos.checkers.agent_processes import AttemptId, attempt_of
 from chaos.checkers.base import Finding, Verdict
 from chaos.trace.events import Event, Incarnation, Trace
+from chaos.trace.raft_state import STATE_REPLACED
 
 TICK_S: Final = 0.2
 TICKS_TO_PUBLISH: Final = 4
@@ -27,6 +28,12 @@ class _Replica:
     ticked_s: float = 0.0
     running: dict[AttemptId, int] = field(default_factory=dict)
     ended: dict[AttemptId, int] = field(default_factory=dict)
+    last_sent: dict[str, str] = field(default_factory=dict)
+    """By node, the ID of the last page of a session that has begun with the committed catalog."""
+    idle_since: dict[str, int] = field(default_factory=dict)
+    """By node, the tick at which that page arrived."""
+    after_idle: dict[str, int] = field(default_factory=dict)
+    """The tick of each page that was sent after its session had been idle for long."""
 
     def follow(self, event: Event) -> None:
         """Take one of its events."""
@@ -38,6 +45,25 @@ class _Replica:
             for allocation, epoch, _, state in event.rows("reports", str, int, int, str):
                 if state == "running":
                     self.running.setdefault((allocation, epoch), self.ticks)
+        elif event.k == "disk" and event.get("op") in STATE_REPLACED:  # the full catalog waits for a quorum
+            self.last_sent, self.idle_since = {}, {}
+        elif event.k == "send":
+            self._send(event.text("to"), event.text("type"), event.text("m"))
+
+    def _send(self, node: str, kind: str, message: str) -> None:
+        if kind == "SessionAccepted":
+            self.last_sent.pop(node, None)
+            self.idle_since.pop(node, None)
+        elif kind == "CatalogBatch" or (kind == "Desired" and node in self.last_sent):
+            self.last_sent[node] = message
+            if self.idle_since.pop(node, self.ticks) + TICKS_TO_PUBLISH <= self.ticks:
+                self.after_idle[message] = self.ticks
+
+    def deliver(self, node: str, message: str) -> int:
+        """Record that a message has arrived. Return the tick at which it ended a long idle time, or 0."""
+        if self.last_sent.get(node) == message:
+            self.idle_since[node] = self.ticks
+        return self.after_idle.pop(message, 0)
 
     def has_published(self, previous: AttemptId, owner: AttemptId, tick: int) -> bool:
         """Return whether by `tick` it had long known that `previous` has ended, and that `owner` runs."""
@@ -54,9 +80,9 @@ def reused_address_withdrawn(trace: Trace) -> Finding:
     owners: dict[str, Event] = {}
     replicas: defaultdict[Incarnation, _Replica] = defaultdict(_Replica)
     listed: defaultdict[Incarnation, dict[AttemptId, str]] = defaultdict(dict)
-    sent: dict[str, tuple[_Replica, int]] = {}
-    is_fork: dict[tuple[str, str], bool] = {}
-    for event in trace.kind("run", "catalog", "place", "status", "send", "recv") if trace.kind("catalog") else ():
+    senders: dict[str, _Replica] = {}
+    kinds = "run", "catalog", "place", "status", "disk", "send", "recv"
+    for event in trace.kind(*kinds) if trace.kind("catalog") else ():
         process = event.n, event.inc
         replicas[process].follow(event)
         if event.k == "run" and event.get("do") == "began" and event.text("address"):
@@ -64,13 +90,12 @@ def reused_address_withdrawn(trace: Trace) -> Finding:
         elif event.k == "catalog" and not trace.incarnations[process].gap:
             verdict.checked += 1
             _update_addresses(listed[process], event)
-        elif event.k == "send" and event.text("type") in ("CatalogUpdate", "CatalogBatch"):
-            is_fork[event.n, event.text("to")] = event.text("type") == "CatalogUpdate"
-        elif event.k == "send" and event.text("type") == "Desired" and not is_fork.get((event.n, event.text("to"))):
-            sent[event.text("m")] = replicas[process], replicas[process].ticks
-        elif event.k == "recv" and event.text("m") in sent:
-            replica, tick = sent.pop(event.text("m"))
-            for previous, address in listed[process].items():
+        elif event.k == "send":
+            senders[event.text("m")] = replicas[process]
+        elif event.k == "recv" and event.text("m") in senders:
+            replica = senders.pop(event.text("m"))
+            tick = replica.deliver(event.n, event.text("m"))
+            for previous, address in listed[process].items() if tick else ():
                 began = owners.get(address)
                 if began is not None and replica.has_published(previous, attempt_of(began), tick):
                     _compare_jobs(verdict, previous[0], began, event)

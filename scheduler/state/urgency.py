@@ -5,6 +5,7 @@
 | A service, or a job's endpoints | The subscribers of its topics |
 | A job's own network rules, or labels that a policy may select | The job's nodes |
 | Nodes, gateways, network policies, and services with a node port | All nodes |
+| An available job, because a fork may start it anywhere, and sends only its own changes | All nodes |
 | The end of an endpoint whose address or port may soon be reused | All nodes |
 """
 
@@ -62,6 +63,7 @@ class Urgency:
             if POLICY_MARK in name:
                 audience.is_everyone = True
             elif (job := store.jobs.get(name)) is not None:
+                audience.is_everyone |= _is_available(store, name)
                 audience.nodes |= {store.nodes.names[slot]: None for slot in sorted(job.per_node)}
         _add_topics(audience, store, before, delta)
         return audience
@@ -88,11 +90,17 @@ def _add_topics(audience: Audience, store: StateStore, before: Catalog, delta: C
     for entry in (*map(before.job, jobs), *delta.jobs):
         audience.topics |= dict.fromkeys(_job_topics(entry))
     names = dict.fromkeys((*jobs, *delta.gone_services, *(service.id for service in delta.services)))
+    audience.is_everyone |= any(_is_available(store, name) for name in names)
     for job in jobs:
         names |= store.jobs.selections.services_of.get(job, {})
     for service in (*filter(None, map(before.services.get, names)), *delta.services):
         audience.topics[service.id] = audience.topics[service.address] = None
         audience.is_everyone |= any(port.node_port for port in service.ports)
+
+
+def _is_available(store: StateStore, name: str) -> bool:
+    job = store.jobs.get(name)
+    return job is not None and job.number in store.jobs.available
 
 
 def _job_topics(entry: JobEntry) -> Iterator[str]:

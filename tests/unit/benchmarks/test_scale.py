@@ -14,6 +14,7 @@ from typing import Any, cast
 from xml.dom import minidom
 
 import pytest
+from msgspec.msgpack import encode
 
 from benchmarks.__main__ import main
 from benchmarks.machine import machine
@@ -30,6 +31,7 @@ from benchmarks.submit.replica import Reading
 from scheduler.leases.nodes import NodeLeaseManager
 from scheduler.model.agent_protocol import Assignment, Desired, Frame, HeartbeatConfirmed, SessionAccepted, encode_frame
 from scheduler.model.catalog import CatalogUpdate
+from scheduler.model.catalog_stream import CatalogBatch, pack
 from scheduler.model.network import NodeSubnet
 from scheduler.protocols import NoTrace
 
@@ -91,7 +93,9 @@ def test_node_takes_its_subnet_from_a_catalog_without_decoding_it(stamp: tuple[s
     node = Node("node-1", NodesConfig(("127.0.0.1:1",), "token", 0, 1, "", True), NoTrace(), {})
     subnets = tuple(NodeSubnet(f"node-{number}", "127.0.0.1", f"10.0.{number}.0/24") for number in (10, 1, 2))
     assert not node.skim_catalog(encode_frame(Frame(*stamp, HeartbeatConfirmed(20, 20))))
-    assert node.skim_catalog(encode_frame(Frame(*stamp, CatalogUpdate(1, 1, nodes=subnets))))
+    batch = CatalogBatch(1, 7, 0, (pack(encode(CatalogUpdate(0, 7, nodes=subnets))),))
+    assert node.skim_catalog(encode_frame(Frame(*stamp, batch)))
+    assert node.hello().catalog == (1, 7)
     assignment = Assignment("default/job.0", 1, 1, cast("Any", None))
     node.on_desired(cast("Desired", SimpleNamespace(index=1, gone=(), assignments=(assignment,), stops=())))
     status = node.next_status(0)

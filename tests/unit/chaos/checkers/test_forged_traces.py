@@ -199,10 +199,10 @@ def reused_address_still_listed(made: TraceBuilder) -> None:
     made.lines("catalog")[-1]["gone_endpoints"] = []
     made.emit("a5", "run", do="began", allocation="shop/other.0", epoch=999, address="10.192.5.2")
     made.append_and_commit(ALL, [("status", {"node": "a5", "reports": [["shop/other.0", 999, 1, "running"]]})])
-    for second in range(6):
-        sent = made.emit("n1", "send", m=f"n1/desired/{second}", to="a6", type="Desired", bytes=9)
+    for number, kind in enumerate(("CatalogBatch", *["HeartbeatConfirmed"] * 5, "CatalogBatch")):
+        sent = made.emit("n1", "send", m=f"n1/session/{number}", to="a6", type=kind, bytes=9)
+        made.emit("a6", "recv", m=sent["m"], fr="n1", type=kind, bytes=9)
         made.ms += 1000
-        made.emit("a6", "recv", m=sent["m"], fr="n1", type="Desired", bytes=9)
 
 
 def vote_forgotten(made: TraceBuilder) -> None:

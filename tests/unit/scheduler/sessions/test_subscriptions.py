@@ -146,6 +146,7 @@ def test_rules_routes_and_node_ports_need_no_subscription() -> None:
         assert [type(message) for message in cluster.wires[LAST].sent[2:]] == [Desired, CatalogBatch, Desired]
         for change in (
             partial(cluster.world.submit, job("plain", ingress=[])),
+            partial(cluster.world.submit, job("anywhere", ports=[], ingress=[], consistency="available")),
             partial(cluster.world.register, "b"),
             partial(put, cluster.world, ports=[{"port": 80, "nodePort": 30_000}]),
             partial(cluster.place, "web", labels={"app": "shop"}),
