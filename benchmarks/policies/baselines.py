@@ -80,6 +80,36 @@ def first_fit_decreasing(requests: Floats, capacities: Floats, order: Ints) -> I
     return placement
 
 
+def best_fit(request: Floats, free: Floats, allowed: NDArray[np.bool_]) -> int | None:
+    """Return the allowed node with room that has the least of the last resource free. `free` is by (node, resource)."""
+    with_room = np.flatnonzero(allowed & (free >= request).all(axis=1))
+    return int(with_room[free[with_room, -1].argmin()]) if len(with_room) else None
+
+
+def vacate_nodes(requests: Floats, free: Floats, placement: Ints) -> int:
+    """Empty the least used nodes whose VMs fit on other nodes in use, with at most `MOVES_PER_STEP` moves.
+
+    This updates `free` and `placement`, in which -1 is a VM that does not run. It returns the number of moves.
+    """
+    in_use, moves = np.bincount(placement[placement >= 0], minlength=len(free)) > 0, 0
+    for source in sorted(np.flatnonzero(in_use), key=lambda node: -free[node, -1]):
+        vms = sorted(np.flatnonzero(placement == source), key=lambda vm: -requests[vm, -1])
+        left, targets = free.copy(), list[int]()
+        in_use[source] = False
+        for vm in vms[: MOVES_PER_STEP - moves]:
+            if (target := best_fit(requests[vm], left, in_use)) is None:
+                break
+            left[target] -= requests[vm]
+            left[source] += requests[vm]
+            targets.append(target)
+        if len(targets) == len(vms):
+            free[:], placement[vms] = left, targets
+            moves += len(vms)
+        else:
+            in_use[source] = True
+    return moves
+
+
 class QueuedJob(NamedTuple):
     """A gang of `replicas` allocations, which may start from `release_ms`. A lower `rank` goes first."""
 
@@ -125,6 +155,39 @@ def plain_queue(jobs: Sequence[QueuedJob], capacities: Sequence[int]) -> list[in
     if waiting:
         raise ValueError("a job does not fit on the empty nodes")
     return starts_ms
+
+
+def easy_backfilling(jobs: Sequence[QueuedJob], capacity: int) -> list[int]:
+    """Return each job's start time under EASY backfilling (Lifka, JSSPP 1995), which here knows the true run times.
+
+    Jobs start in order of release. A later job may overtake if that does not delay the first waiting job. All jobs must
+    fit into `capacity`, the millicores of one node.
+    """
+    unreleased = deque(sorted(range(len(jobs)), key=lambda number: jobs[number].release_ms))
+    starts_ms, waiting = [0] * len(jobs), list[int]()
+    running: list[tuple[int, int]] = []  # (end, millicores), sorted
+    while unreleased or running:
+        next_ms = [running[0][0]] if running else []
+        now_ms = min([*next_ms, jobs[unreleased[0]].release_ms] if unreleased else next_ms)
+        running = [(end_ms, size) for end_ms, size in running if end_ms > now_ms]
+        while unreleased and jobs[unreleased[0]].release_ms <= now_ms:
+            waiting.append(unreleased.popleft())
+        reserved_ms, reserved = math.inf, 0
+        for number in list(waiting):
+            size, end_ms = jobs[number].replicas * jobs[number].cpu_millicores, now_ms + jobs[number].run_ms
+            delays_first = end_ms > reserved_ms and _used_at(running, reserved_ms) + reserved + size > capacity
+            if _used_at(running, now_ms) + size <= capacity and not delays_first:
+                insort(running, (end_ms, size))
+                starts_ms[number] = now_ms
+                waiting.remove(number)
+            elif not reserved:
+                reserved = size
+                reserved_ms = next(at_ms for at_ms, _ in running if _used_at(running, at_ms) + size <= capacity)
+    return starts_ms
+
+
+def _used_at(running: Sequence[tuple[int, int]], time_ms: float) -> int:
+    return sum(size for end_ms, size in running if end_ms > time_ms)
 
 
 def same_hours(grams: Floats, hour: int, hours: int, days_ago: Sequence[int]) -> Floats:

@@ -11,7 +11,7 @@ from typing import Final
 import numpy as np
 from msgspec.structs import replace
 
-from benchmarks.policies.baselines import hottest_to_coldest
+from benchmarks.policies.baselines import best_fit, hottest_to_coldest, vacate_nodes
 from benchmarks.policies.planetlab import CLOUDSIM, demand_of, first_fit, read_days
 from benchmarks.policies.results import Cell, Measured, against_first, complete_figures
 from scheduler.model.features.rebalancing import RebalancePolicy
@@ -19,6 +19,7 @@ from scheduler.model.features.sites import HOUR_MS
 from scheduler.model.resources import Overcommit
 from skerry.errors import UsageError
 from skerry.lab.replay.description import Description, Node
+from skerry.lab.replay.meter import Meter
 from skerry.lab.replay.policies import Job, Policy
 from skerry.lab.replay.simulation import Replay
 from skerry.lab.replay.summary import mean
@@ -34,6 +35,7 @@ OVERCOMMIT: Final = Overcommit(cpu_percent=300)
 EQUAL_NODES: Final = Description(nodes=(Node(4000, 64 * GIB),) * 100, overcommit=OVERCOMMIT)
 VMS_PER_NODE: Final = 12
 """How many one-core VMs fit on one of `EQUAL_NODES` by their requests."""
+MEAN_LIFE_MS: Final = 6 * HOUR_MS
 FRAGMENTED_NODES: Final = 50
 FILLS: Final = (0.6, 0.7, 0.8, 0.9)
 SEEDS: Final = 5
@@ -105,6 +107,69 @@ def consolidate(traces: Path) -> Iterator[Cell]:
         yield from against_first("Energy, kWh (demand unserved)", day, consolidate_day(day, description, workload))
 
 
+def with_lifetimes(workload: Workload, period_ms: int) -> Workload:
+    """Let every second VM come and go, at sample boundaries: half of them at once, and the others at random times."""
+    rng, steps, arrivals = random.Random(0), len(demand_of(workload)), list[Arrival]()  # noqa: S311
+    for arrival in rng.sample(workload.arrivals[::2], len(workload.arrivals[::2])):
+        first, length = rng.choice((0, rng.randrange(steps))), math.ceil(rng.expovariate(period_ms / MEAN_LIFE_MS))
+        arrivals.append(replace(arrival, submit_ms=first * period_ms, run_ms=length * period_ms))
+    return Workload(sorted(arrivals, key=lambda arrival: arrival.submit_ms))
+
+
+def _best_fit_day(description: Description, workload: Workload, *, vacates: bool) -> Measured:
+    """Place each VM by best fit on memory. If it `vacates`, the rule gets as many rounds as `consolidate`."""
+    period_ms, arrivals, meter = description.workload.sample_period, workload.arrivals, Meter(description)
+    requests = np.array([(arrival.job.cpu_millicores, arrival.job.memory_bytes) for arrival in arrivals], dtype=float)
+    offered = [description.overcommit.scale(node.cpu_millicores, node.memory_bytes) for node in description.nodes]
+    free, placement, moves = np.array(offered, dtype=float), np.full(len(arrivals), -1), 0
+    round_ms, demand = 1000 * CONSOLIDATE.cooldown_seconds, demand_of(workload)
+    for now_ms in range(0, len(demand) * period_ms, round_ms):
+        moves += vacate_nodes(requests, free, placement) if vacates else 0
+        for vm, arrival in enumerate(arrivals):  # in order of arrival, so departures come first
+            if arrival.submit_ms == now_ms:
+                if (node := best_fit(requests[vm], free, np.ones(len(free), dtype=bool))) is None:
+                    raise UsageError("best fit cannot place every VM", hint="use a day with fewer VMs")
+                placement[vm] = node
+                free[node] -= requests[vm]
+            elif arrival.submit_ms + (arrival.run_ms or 0) == now_ms:
+                free[placement[vm]] += requests[vm]
+                placement[vm] = -1
+        runs = placement >= 0
+        by_node = np.bincount(placement[runs], demand[now_ms // period_ms, runs], len(free)).astype(np.float64)
+        on = np.bincount(placement[runs], minlength=len(free)) > 0
+        meter.add(description.start_ms + now_ms, round_ms, by_node, on)
+    day = meter.close(len(demand) * period_ms)
+    unserved = max(0.0, 1 - day.cpu_served / day.cpu_demand) if day.cpu_demand else 0.0
+    label = "Simple: best fit, and vacate the emptiest hosts" if vacates else "Simple: best fit"
+    return Measured(label, day.energy_kwh, f"{moves:,}; {unserved:.2%}")
+
+
+def departures_day(day: str, description: Description, workload: Workload) -> Iterator[Measured]:
+    """Like `consolidate_day`, for VMs that come and go."""
+    binpack = Policy(name="binpack", profile="binpack", power_off_idle=True)
+    for label, policy in (
+        ("`binpack`", binpack),
+        ("`binpack` with `consolidate`", replace(binpack, rebalance=CONSOLIDATE)),
+        ("`spread` with `consolidate`", replace(binpack, profile="spread", rebalance=CONSOLIDATE)),
+    ):
+        figures = complete_figures(day, Replay(description, workload, policy).run())
+        yield Measured(
+            label, figures["energy_kwh"] or 0, f"{figures['moves']:,.0f}; {figures['unserved_percent']:.2f}%"
+        )
+    # The small hosts draw less power, so the rules fill them first.
+    small_first = replace(description, nodes=tuple(sorted(description.nodes, key=lambda node: node.cpu_millicores)))
+    for vacates in (False, True):
+        yield _best_fit_day(small_first, workload, vacates=vacates)
+
+
+def departures(traces: Path) -> Iterator[Cell]:
+    """Replay each day with made-up lifetimes, on a quarter of CloudSim's hosts."""
+    description = replace(CLOUDSIM, nodes=CLOUDSIM.nodes[:200], overcommit=OVERCOMMIT)
+    for day, workload in read_days(traces, description).items():
+        measured = departures_day(day, description, with_lifetimes(workload, description.workload.sample_period))
+        yield from against_first("Energy, kWh (moves; demand unserved)", day, measured)
+
+
 def fragmented(fill: float, seed: int) -> Workload:
     """Return small services that take `fill` of the CPU, and then large jobs of 4 to 12 cores, one at a time."""
     rng, arrivals = random.Random(seed), list[Arrival]()  # noqa: S311
@@ -147,4 +212,4 @@ def defragment(_traces: Path) -> Iterator[Cell]:
             yield Cell("Large requests started (moves)", label, f"{fill:.0%} allocated", share, text)
 
 
-PARTS: Final = {"balance": balance, "consolidate": consolidate, "defragment": defragment}
+PARTS: Final = {"balance": balance, "consolidate": consolidate, "departures": departures, "defragment": defragment}

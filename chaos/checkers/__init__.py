@@ -109,6 +109,7 @@ from chaos.checkers.scheduler.policies import (
 from chaos.checkers.scheduler.progress import batch_limits, start_order
 from chaos.checkers.scheduler.restart_holds import place_kept
 from chaos.checkers.scheduler.shards import MinimalShardMovement, NoStaleOwner, OneOwnerPerShard, shard_move_rate
+from chaos.checkers.scheduler.starvation import no_starvation
 from chaos.checkers.scheduler.volumes import local_volumes
 from chaos.checkers.secrets import revision_keeps_its_values, secrets_only_where_needed
 from chaos.checkers.timestamps import atomic_submission, external_consistency, repeatable_reads, timestamps_increase
@@ -203,6 +204,7 @@ CHECKERS: dict[str, Checker] = {
     "surge-limits": surge_limits,
     "gang-atomicity": gang_atomicity,
     "booking-respected": booking_respected,
+    "no-starvation": no_starvation,
     "concurrency-policy": concurrency_policy,
     "rebalancing-limits": rebalancing_limits,
     "no-scale-down-without-metrics": no_scale_down_without_metrics,

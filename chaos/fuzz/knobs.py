@@ -64,11 +64,11 @@ KNOBS: Final = (
     # With production's value, a leader would give up its shard only after the faults.
     Knob("scheduler.controllers.shards", "STABLE_LEADER_S", (1.0, 4.0), always=True),
 )
-FAST_DEFRAG: Final = (
+SHORT_WAITS: Final = (
     Knob("scheduler.state.apply.reservation", "WAITED_MS", (1_000,)),
     Knob("scheduler.controllers.reservation", "POLL_S", (0.5,)),
 )
-"""Overrides for seeds that test defragmentation. With production's values it would start only after the faults."""
+"""Overrides for seeds that test defragmentation or starvation, which would otherwise start only after the faults."""
 
 
 def draw_knobs(seed: int) -> dict[Knob, float]:

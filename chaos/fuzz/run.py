@@ -16,7 +16,7 @@ from chaos.checkers.client_requests import SEARCH_GAVE_UP
 from chaos.checkers.runner import check_trace
 from chaos.faults.engine import Engine
 from chaos.fuzz.campaign import RunPlan
-from chaos.fuzz.knobs import FAST_DEFRAG, override_knobs
+from chaos.fuzz.knobs import SHORT_WAITS, override_knobs
 from chaos.fuzz.oracles.affinity import affinity_model, check_affinity
 from chaos.fuzz.oracles.clocks import check_cluster_time
 from chaos.fuzz.oracles.resources import check_resources
@@ -29,7 +29,7 @@ from chaos.fuzz.workloads.applications import ApplicationWorkload
 from chaos.fuzz.workloads.autoscaling import AutoscalingWorkload
 from chaos.fuzz.workloads.available import AvailableWorkload
 from chaos.fuzz.workloads.clients import Clients, FailoverWorkload
-from chaos.fuzz.workloads.generator import DEFRAG_BLOCKED_JOB, job_names
+from chaos.fuzz.workloads.generator import DEFRAG_BLOCKED_JOB, STARVING_JOB, job_names
 from chaos.fuzz.workloads.impostor import Impostor
 from chaos.fuzz.workloads.isolation import IsolationWorkload
 from chaos.fuzz.workloads.locks import LockWorkload
@@ -101,7 +101,7 @@ def run_plan(plan: Plan, *, digest: bool = False, out: Path | None = None, break
         loss=profile.loss_permille / 1000,
         recording=recording,
     )
-    extra_knobs = FAST_DEFRAG if DEFRAG_BLOCKED_JOB in job_names(plan.load) else ()
+    extra_knobs = SHORT_WAITS if {DEFRAG_BLOCKED_JOB, STARVING_JOB} & set(job_names(plan.load)) else ()
     with override_knobs(plan.seed, *extra_knobs), world:
         observations = _simulate(world, plan)
         if out is not None:
@@ -153,8 +153,9 @@ def _simulate(world: World, plan: Plan) -> Observations:
 
     async def main(machine: ProcessHost) -> None:
         trace = machine.tracer(CLIENT, TRACE, roll_bytes=1 << 30, heartbeat_sample=0, meta={"role": "client"})
+        # The default delay of reservations is longer than any run.
         network = {
-            "network.subnet_prefix": plan.subnet_prefix,
+            "network.subnet_prefix": plan.subnet_prefix, "cluster.reservation_delay_s": 0,
             "links.catalog_messages_per_s": plan.catalog_messages_per_s,
         }
         cluster = SimCluster(world, plan.profile, trace, plan.settings | network)

@@ -251,6 +251,12 @@ ALL = (
         _REPLICA, "scheduler.state.restart_holds", "RestartHolds.on", state.nothing_held, "place-kept",
     ),
     Mutation(
+        "reservation-taken-over",
+        "a small job that waits only because of a reservation takes it over, and the large job never starts",
+        _REPLICA, "scheduler.state.apply.reservation", "ReservationPass._choose", state.any_job_takes_over,
+        "no-starvation",
+    ),
+    Mutation(
         "bookings-ignored",
         "capacity that is booked for a deadline looks free; work that takes it and does not end makes that job late",
         _REPLICA, "scheduler.state.holds", "Holds.booked_against", state.nothing_booked,

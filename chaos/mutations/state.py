@@ -21,11 +21,12 @@ from scheduler.model.rollout import Fleet, Step, _surge, next_step
 from scheduler.model.types import UpdatePolicy
 from scheduler.model.volumes import AssignedVolume, VolumeState
 from scheduler.replication.versions import VersionGate
+from scheduler.state.apply import reservation
 from scheduler.state.apply.labels_taints import _eviction_deadlines
 from scheduler.state.apply.plan_apply import check_job
 from scheduler.state.apply.preemption import Rejection
 from scheduler.state.claims import Claim
-from scheduler.state.holds import Holds, RestartHold
+from scheduler.state.holds import Holds, Reservation, RestartHold
 from scheduler.state.pages import Int64s
 from scheduler.state.restart_holds import RestartHolds
 from scheduler.state.results import JobResult, LockResult, Result
@@ -56,6 +57,15 @@ def capacity_unchecked(
 def any_submission_places(result: JobResult) -> bool:
     """`losing-submission-places`: apply a submission's plan even if another entry created the job."""
     return True
+
+
+def any_job_takes_over(self: reservation.ReservationPass, current: Reservation | None) -> Reservation | None:
+    """`reservation-taken-over`: pass the reservation to any other job that has waited."""
+    store, now_ms = self._store, self._now_ms
+    for job, ordinals in reservation.starving(store, now_ms, lambda job: current is None or job is not current.job):
+        if holds := reservation._choose_nodes(store, job, ordinals):
+            return reservation._reservation_of(store, job, holds, now_ms)
+    return None
 
 
 def nothing_booked(self: Holds, job: JobRecord, slot: int, now_ms: int, select: object) -> list[Claim]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
 from scheduler.controllers.leader import Controller
 from scheduler.state.apply.reservation import reservation_due
@@ -11,12 +12,20 @@ POLL_S = 5.0
 
 
 class ReservationController(Controller):
-    """Periodically propose reservations."""
+    """Periodically propose reservations.
+
+    Args:
+        delay_ms: How long the largest batch jobs wait for a reservation.
+    """
+
+    def __init__(self, *, delay_ms: int = 0, **kwargs: Any) -> None:
+        super().__init__(**kwargs)
+        self._delay_ms = delay_ms
 
     async def run(self) -> None:
         """Run until cancelled."""
         while True:
             await asyncio.sleep(POLL_S)
-            command = reservation_due(self._state.store, self._wall_ms())
+            command = reservation_due(self._state.store, self._wall_ms(), self._delay_ms)
             if command is not None:
                 await self._propose(command, "a reservation was not committed")

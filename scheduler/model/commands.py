@@ -693,6 +693,8 @@ class Reserve(Struct, frozen=True, gc=False, array_like=True, tag=61):
     """Update reservations, bookings, failure records and incomplete gangs as of this time."""
 
     time_ms: TimeMs
+    delay_ms: TimeMs = 0
+    """How long the largest batch jobs wait for a reservation. The rules before `VERSION_0_2` ignore it."""
 
 
 class DelayJob(Struct, frozen=True, gc=False, array_like=True, tag=185):

@@ -471,7 +471,7 @@ class Replica:
             DeploymentController(**shared),
             PeriodicController(**shared),
             EvictionController(**shared),
-            ReservationController(**shared),
+            ReservationController(delay_ms=1000 * self.config.cluster.reservation_delay_s, **shared),
         ]
 
     def _add_features(self, usage: UsageFeed) -> list[Feature]:

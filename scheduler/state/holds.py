@@ -34,6 +34,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from scheduler.engine.rules import gpus
+from scheduler.engine.rules.resources import Amounts
 from scheduler.engine.usage import dominant_share, total_capacity
 from scheduler.state.claims import Claim, FreeCapacity
 from scheduler.state.estimates import NEVER, Estimates
@@ -138,6 +139,8 @@ class Holds:
         """By job number."""
         self.due_ms: Objects[int] = Objects(int)
         """By job number, the Unix time by which a job should be done. Planners try the earliest first."""
+        self.expiry_ms: Objects[int] = Objects(int)
+        """By job number, the Unix time at which a reservation that the job has not used expires, or expired."""
         self.on: dict[int, dict[int, list[Hold]]] = {}
         """Node slot → job number → the job's holds there. The order of the keys differs between replicas."""
         self._counts: dict[HoldKind, dict[int, int]] = {kind: {} for kind in HoldKind}
@@ -207,7 +210,9 @@ class Holds:
     def note_placed(self, job: JobRecord, ordinal: int, slot: int) -> None:
         """Release what was held for an allocation that has been placed."""
         self.release(job, (*NOMINATED, HoldKind.RESTART), ordinals=(ordinal,))
-        self.release(job, (HoldKind.RESERVATION,))
+        if self.has(job, (HoldKind.RESERVATION,)):
+            self.release(job, (HoldKind.RESERVATION,))
+            self.expiry_ms.discard(job.number)
         if self.has_bookings():
             self._jobs.unblock_events += 1  # planners count a placement in flight as if it never ended
         if job.spec.gang:
@@ -354,10 +359,14 @@ class Holds:
         return outranks
 
     def _share(self, namespace: str) -> int:
+        usage, weight = self._namespaces.usage.of(namespace), self._namespaces.get(namespace).weight
+        return dominant_share(usage, self.total_capacity(), weight)
+
+    def total_capacity(self) -> Amounts:
+        """Return what all nodes offer together."""
         nodes, count = self._nodes, len(self._nodes)
         offered = tuple(column.dense(count) for column in nodes.allocatable)
-        total = total_capacity(nodes.capacities.resources, offered, nodes.gpus.total(count))
-        return dominant_share(self._namespaces.usage.of(namespace), total, self._namespaces.get(namespace).weight)
+        return total_capacity(nodes.capacities.resources, offered, nodes.gpus.total(count))
 
     # What is free
 
@@ -496,4 +505,4 @@ class Holds:
 
     def sections(self) -> dict[str, Section]:
         """Return the replicated sections."""
-        return {"holds/rows": self._rows, "holds/due_ms": self.due_ms}
+        return {"holds/rows": self._rows, "holds/due_ms": self.due_ms, "holds/expiry_ms": self.expiry_ms}

@@ -85,7 +85,7 @@ class Table(Protocol):
 
 
 VERSION_SECTION: Final = "log/version"
-SECTIONS_SINCE_0_2: Final = (VERSION_SECTION, "attempts/restarting", "attempts/deferred_ms")
+SECTIONS_SINCE_0_2: Final = (VERSION_SECTION, "attempts/restarting", "attempts/deferred_ms", "holds/expiry_ms")
 
 
 def _holdings(spec: ResolvedJob) -> tuple[object, ...]:
@@ -720,6 +720,7 @@ class StateStore:
             assert ended.all(), "a live attempt is never forgotten"
         for job in jobs:
             self.holds.release(job)
+            self.holds.expiry_ms.discard(job.number)
             for feature in self.features:
                 feature.job_removed(job)
             self.failures.forget(job)

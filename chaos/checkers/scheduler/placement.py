@@ -22,7 +22,8 @@ Fields = dict[str, Any]
 
 APPLIED_KINDS = (
     "job", "volume", "status", "place", "node", "preempt", "roll", "pool", "namespace", "address", "autoscale",
-    "gateway", "booking", "deadline", "migrate", "rebalance", "live-drain", "hold-released", "restart",
+    "gateway", "booking", "deadline", "migrate", "rebalance", "live-drain", "hold-released", "restart", "reserve",
+    "quarantine",
 )  # fmt: skip
 """Event kinds that a replica traces when it applies an entry."""
 

@@ -87,6 +87,9 @@ DEFRAG_PERCENT: Final = 30
 """Percentage of seeds with a defragmentation case, among the seeds with GPUs on several nodes."""
 DEFRAG_MOVABLE_JOB: Final = "movable"
 DEFRAG_BLOCKED_JOB: Final = "cramped"
+STARVING_PERCENT: Final = 10
+"""Percentage of seeds in which a large job waits behind a stream of small ones."""
+STARVING_JOB: Final = "starving"
 TEAM_PERCENT: Final = 40
 """Percentage of seeds with a second namespace."""
 TEAM_SHARE: Final = 0.3
@@ -241,6 +244,7 @@ def draw_load(profile: Profile) -> tuple[Call, ...]:
     calls += _volume_calls(stream(seed, "volumes"), profile, end)
     calls += _system_calls(stream(seed, "system"), profile, end)
     calls += _booking_calls(stream(seed, "booked"), profile)
+    calls += _starving_calls(stream(seed, "starving"), profile)
     calls += _secret_calls(stream(seed, "secret"), profile, end)
     calls += _share_calls(stream(seed, "share"), profile, end)
     calls += _paced_calls(stream(seed, "paced"), profile, end)
@@ -368,6 +372,24 @@ def _booking_calls(rng: Random, profile: Profile) -> list[Call]:
         job = common | timing | {"name": target, "command": ["/bin/sim-run", str(run_ms), "0"], "resources": resources}
         calls.append(_call(rng, profile, START_MS + 400 * turn, "submit", target, 1, job=job))
     return calls
+
+
+def _starving_calls(rng: Random, profile: Profile) -> list[Call]:
+    """Maybe submit overlapping small jobs to one node, and after the first a job or gang that fits beside none."""
+    if rng.randrange(100) >= STARVING_PERCENT:
+        return []
+    name, node = rng.choice(list(zip(profile.agent_names, profile.nodes, strict=True)))
+    common: dict[str, Any] = {"kind": "batch", "priority": 15, "preemptionPolicy": "Never", "pool": "all"}
+    common |= {"nodeSelector": {"skerry/node": name}, "tolerations": [{"operator": "Exists"}]}
+
+    def submit(after_ms: int, target: str, percent: int, run_ms: int, replicas: int = 1) -> Call:
+        requests = {"cpu": f"{node.cpu_millicores * percent // 100 // replicas}m", "memory": "16Mi"}
+        job = common | {"name": target, "command": ["/bin/sim-run", str(run_ms), "0"], "replicas": replicas}
+        job |= {"gang": replicas > 1, "resources": {"requests": requests}}
+        return _call(rng, profile, START_MS + after_ms, "submit", target, 1, job=job)
+
+    small = [submit(3_000 * turn, f"stream{turn}", 35, 5_500) for turn in range(3)]
+    return [*small, submit(800, STARVING_JOB, 70, 200, rng.choice((1, 2)))]
 
 
 def _resize(profile: Profile, calls: list[Call]) -> None:

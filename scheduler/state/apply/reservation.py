@@ -1,8 +1,14 @@
 """Apply Reserve: reserve nodes for a starving job.
 
-Small allocations take capacity as soon as it is freed, so a gang or a large allocation could wait forever. A job that
-has had no placement for `WAITED_MS` gets the nodes that are closest to fitting it once their batch jobs end. Services
-do not end, so their capacity counts as used.
+Small allocations take capacity as soon as it is freed, so a gang or a large allocation could wait forever. The job that
+has waited longest therefore gets the nodes that are closest to fitting it once their batch jobs end. It keeps them
+until it is placed, and no later job of its priority takes them over.
+
+Reserved capacity is idle, so three rules limit the cost:
+
+- Most large batch jobs find a gap by themselves, and get some time to do so (`ReservationPass._delay_ms`).
+- A reservation does not wait for services, or for batch work that seems not to end (`ReservationPass._may_end`).
+- A reservation expires if the work that it waited for has ended and the job still is not placed (`UNUSED_MS`).
 
 The same periodic command expires failure records, releases incomplete gangs and lets features update their holds.
 """
@@ -12,9 +18,9 @@ from __future__ import annotations
 import heapq
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Sequence
-from functools import partial
+from functools import cached_property, partial
 from itertools import chain
-from typing import Final
+from typing import Final, NamedTuple, TypeVar
 
 import numpy as np
 from msgspec.structs import replace
@@ -22,10 +28,14 @@ from msgspec.structs import replace
 from scheduler.engine import filters
 from scheduler.engine.constraints import has_workload_rules
 from scheduler.engine.profiles import BUILT_IN, profile_name
+from scheduler.engine.rules.resources import Amounts
+from scheduler.engine.rules.selectors import Int64s
+from scheduler.engine.rules.topology_spread import hard
 from scheduler.errors import JobError
-from scheduler.model.commands import Reserve
-from scheduler.model.types import RestartPolicy
+from scheduler.model.commands import VERSION_0_2, Reserve
+from scheduler.model.types import NO_CRON, RestartPolicy
 from scheduler.state.apply import gang_lifecycle, plan_apply
+from scheduler.state.apply.clock_steps import STEP_MS
 from scheduler.state.claims import FreeCapacity
 from scheduler.state.estimates import NEVER
 from scheduler.state.evaluations import due_ms
@@ -34,11 +44,23 @@ from scheduler.state.results import Change, Result
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord
+from scheduler.state.tables.volumes import claims_of
 from scheduler.state.views import cluster_view, request_for
 
+T = TypeVar("T")
+
 WAITED_MS: Final = 10_000
-RESERVATION_TTL_MS: Final = 300_000
-"""After this long, another starving job may take over the reservation."""
+"""The shortest wait after which a job counts as starving."""
+FULL_DELAY_PERCENT: Final = 10
+"""A batch job that needs this share of the cluster waits for the whole delay, and a smaller one in proportion."""
+LONG_RUN_MS: Final = 12 * 3_600_000
+"""A batch attempt is expected to end until it has outlasted its estimate, if it has one, by at least this long."""
+UNUSED_MS: Final = 300_000
+"""How long a job has to use its reservation, once the work that was in its way has ended."""
+PAUSE_MS: Final = 1_800_000
+"""After an unused reservation has expired, the job's wait starts again this much later."""
+TAKEOVER_0_1_MS: Final = 300_000
+"""Under the rules of release 0.1.0, any starving job may take over a reservation of this age."""
 RULES_WAIT_MS: Final = 300_000
 """How long a restart hold waits for affinity and spread to admit it. The workloads it needs may be restarting too."""
 JOBS_MAX: Final = 256
@@ -61,9 +83,14 @@ def reserve(store: StateStore, index: int, command: Reserve) -> Result:
             changes.append(("hold-released", {"index": index, "job": job.id}))
         for feature in store.features:
             changes.extend(feature.refresh(index, command.time_ms))
-        reservation = choose_reservation(store, command.time_ms)
+        decision = ReservationPass(store, command.time_ms, command.delay_ms).decide()
     except JobError:  # raised only while deciding; the leader's controller hits the same error and quarantines the job
-        reservation = None
+        decision = Decision()
+    current, reservation = store.holds.reservation(), decision.replacement
+    if current is not None and decision.expiry_ms:
+        store.holds.expiry_ms[current.job.number] = decision.expiry_ms
+    if current is not None and decision.gives_up:
+        changes.append(("hold-released", {"index": index, "job": current.job.id}))
     if reservation is None:
         return Result(index=index, changes=tuple(changes))
     store.holds.reserve(reservation)
@@ -72,13 +99,223 @@ def reserve(store: StateStore, index: int, command: Reserve) -> Result:
     return Result(index=index, changes=(*changes, change))
 
 
-def reservation_due(store: StateStore, now_ms: int) -> Reserve | None:
-    """Return the Reserve command to propose at `now_ms` (Unix milliseconds), if any."""
-    # Evaluate both, so that a JobError in either reaches the controller.
-    actions, reservation = list(_gang_actions(store, now_ms)), choose_reservation(store, now_ms)
-    is_due = bool(actions) or reservation is not None or store.failures.is_outdated(now_ms)
-    is_due = is_due or any(feature.needs_refresh(now_ms) for feature in store.features)
-    return Reserve(now_ms) if _useless_restart_holds(store, now_ms) or is_due else None
+def reservation_due(store: StateStore, now_ms: int, delay_ms: int = 0) -> Reserve | None:
+    """Return the Reserve command to propose at `now_ms` (Unix milliseconds), if any. See `Reserve.delay_ms`."""
+    return ReservationPass(store, now_ms, delay_ms).command()
+
+
+class Decision(NamedTuple):
+    """What to do about the reservation. The defaults change nothing.
+
+    Attributes:
+        replacement: The new reservation. One without holds ends the current one.
+        gives_up: Whether the current one is replaced because it cannot be met.
+        expiry_ms: The Unix time at which the current one will expire unless it is used.
+    """
+
+    replacement: Reservation | None = None
+    gives_up: bool = False
+    expiry_ms: int = 0
+
+
+class ReservationPass:
+    """One pass of the reservation controller. It only reads the state.
+
+    Time affects the choice of a reservation only through `_has_come` and `_pages`. They record when the same state
+    could give another choice, so that a replay can skip the passes in between.
+
+    Attributes:
+        next_ms: The earliest Unix time that this pass found to be in the future.
+        turns: After how many turns the pages that this pass examined come up again.
+    """
+
+    def __init__(self, store: StateStore, now_ms: int, delay_ms: int) -> None:
+        self._store = store
+        self._now_ms = now_ms
+        self._delay_max_ms = delay_ms
+        self.next_ms = NEVER
+        self.turns = 1
+
+    def command(self) -> Reserve | None:
+        """Return the command to propose, or None if it would change nothing."""
+        store, now_ms = self._store, self._now_ms
+        # Evaluate both, so that a JobError in either reaches the controller.
+        actions, decision = list(_gang_actions(store, now_ms)), self.decide()
+        is_due = bool(actions) or decision != Decision() or store.failures.is_outdated(now_ms)
+        is_due = is_due or any(feature.needs_refresh(now_ms) for feature in store.features)
+        return Reserve(now_ms, self._delay_max_ms) if _useless_restart_holds(store, now_ms) or is_due else None
+
+    def decide(self) -> Decision:
+        """Keep, replace or end the reservation."""
+        store = self._store
+        if store.command_version < VERSION_0_2:
+            return Decision(_choose_as_in_0_1(store, self._now_ms))
+        current = store.holds.reservation()
+        if current is None:
+            return Decision(self._choose(None))
+        holder, first_hold = current.job, current.holds[0]
+        expiry_ms = store.holds.expiry_ms.get(holder.number, 0)
+        is_expiring = expiry_ms > first_hold.since_ms  # otherwise the time is that of an earlier reservation
+        with store.jobs.guard(holder, "reserving capacity"):
+            gives_up = self._has_come(expiry_ms) if is_expiring else False
+            gives_up = gives_up or not self._can_be_met(current)
+            is_drained = _is_drained(store, current)
+        if gives_up:
+            return Decision(self._choose(None) or Reservation(holder, ()), gives_up=True)
+        if (successor := self._choose(current)) is not None:
+            return Decision(successor)
+        if is_drained and not is_expiring:  # backfilled work may run until the reservation's start
+            return Decision(expiry_ms=max(self._now_ms, first_hold.start_ms) + UNUSED_MS)
+        return Decision()
+
+    def _can_be_met(self, reservation: Reservation) -> bool:
+        store, job = self._store, reservation.job
+        ordinals = [hold.ordinal for hold in reservation.holds]
+        if store.holds.has_bookings(job) or not _may_be_placed(store, job, ordinals):
+            return False
+        if not np.isin([hold.slot for hold in reservation.holds], _nearest_nodes(store, job)).all():
+            return False
+        return _will_fit(store, reservation, partial(self._may_end, _waiting_since_ms(store, job, ordinals)))
+
+    def _may_end(self, waiting_since_ms: int, row: int) -> bool:
+        """Return whether a job should wait for a batch attempt to end.
+
+        Without a limit, an attempt that never ends would idle the rest of its node forever. With a fixed limit, a
+        stream of longer attempts would starve the job. So an attempt gets as long as the job had already waited when
+        the attempt overtook it. Sooner or later, that exceeds any run time.
+        """
+        placed_ms, estimate_ms = self._store.attempts.placed_ms[row], self._store.job_of(row).spec.estimate_ms
+        return not self._has_come(placed_ms + estimate_ms + max(LONG_RUN_MS, placed_ms - waiting_since_ms))
+
+    def _choose(self, current: Reservation | None) -> Reservation | None:
+        """Return a reservation for the first starving job that can be helped, and that may replace `current`."""
+        store = self._store
+        jobs, turns = self._pages(self._pending_jobs(current), JOBS_MAX // 2, 1)
+        classes, turns = self._pages(self._starving_classes(jobs), CLASSES_MAX, turns)
+        for since_ms, job, ordinals in classes:
+            with store.jobs.guard(job, "reserving capacity"):
+                slots, _ = self._pages(_usable_nodes(store, job, ordinals[0]), NODES_MAX + len(ordinals), turns)
+                holds = _holds_on(store, job, ordinals, slots, partial(self._may_end, since_ms))
+                if holds is None:
+                    continue
+                reservation = _reservation_of(store, job, holds, self._now_ms)
+                if current is None or _may_take_over(store, reservation, current):
+                    return reservation
+        return None
+
+    def _pending_jobs(self, current: Reservation | None) -> list[JobRecord]:
+        """Return the jobs that may be starving, by priority and age. There may be tens of thousands."""
+        jobs = (self._store.jobs.by_id[name] for name in self._store.jobs.pending)
+        rivals = (job for job in jobs if current is None or _precedes(job, current.job))
+        waiting = (job for job in rivals if self._has_come(_began_ms(job) + WAITED_MS))
+        return sorted(waiting, key=lambda job: (-job.spec.priority, _began_ms(job), job.number))
+
+    def _starving_classes(self, jobs: Sequence[JobRecord]) -> list[tuple[int, JobRecord, list[int]]]:
+        """Return (waiting since, job, ordinals) by priority and wait. Of equivalent jobs, only the first is listed."""
+        store, overdue = self._store, []
+        nominated = {job.number for job, _ in store.holds.nominations()}
+        for job in jobs:
+            with store.jobs.guard(job, "reserving capacity"):
+                if job.number in nominated or store.holds.has_bookings(job) or _members_constrain_each_other(job):
+                    continue
+                ordinals = _next_ordinals(job)
+                since_ms = _waiting_since_ms(store, job, ordinals)
+                delay_ms = max(WAITED_MS, self._delay_ms(job, len(ordinals)))
+                if self._has_come(since_ms + delay_ms) and _may_be_placed(store, job, ordinals):
+                    overdue.append((-job.spec.priority, since_ms, job.number, ordinals))
+        classes: dict[Hashable, tuple[int, JobRecord, list[int]]] = {}
+        for _, since_ms, number, ordinals in sorted(overdue):
+            job = store.jobs.by_number[number]
+            with store.jobs.guard(job, "reserving capacity"):
+                is_unique = job.is_pinned or store.jobs.depends_on_workloads(job) or store.failures.of(job)
+                key = number if is_unique else (job.feasibility_key, len(ordinals))
+                classes.setdefault(key, (since_ms, job, ordinals))
+        return list(classes.values())
+
+    def _delay_ms(self, job: JobRecord, count: int) -> int:
+        """Return how long `count` allocations must try to find room without a reservation."""
+        store, spec = self._store, job.spec
+        if spec.workload.kind != "batch" or store.nodes.by_priority.any_below(spec.priority):
+            return 0
+        # The next run would restart the wait, an incomplete gang is soon requeued, and bookings leave no gaps to find.
+        if spec.cron != NO_CRON or (spec.gang and job.live) or store.holds.has_bookings():
+            return 0
+        total, longest_ms = self._total_capacity, self._delay_max_ms
+        shares_ms = [
+            longest_ms * count * amount // total[name] for name, amount in job.usage.items() if total.get(name)
+        ]
+        return min(longest_ms, max(shares_ms, default=0) * 100 // FULL_DELAY_PERCENT)
+
+    @cached_property
+    def _total_capacity(self) -> Amounts:
+        return self._store.holds.total_capacity()
+
+    def _has_come(self, time_ms: int) -> bool:
+        if time_ms > self._now_ms:
+            self.next_ms = min(self.next_ms, time_ms)
+        return time_ms <= self._now_ms
+
+    def _pages(self, items: list[T], size: int, outer_turns: int) -> tuple[list[T], int]:
+        """Return the first page of `items` with one of the others, and the turns that a full rotation takes.
+
+        This bounds the work of a pass, while hopeless jobs or nodes at the front cannot hide the rest. The second page
+        changes every `outer_turns`, so that nested rotations reach every combination.
+        """
+        other_pages = max(1, (len(items) - 1) // size)
+        start = size * (1 + self._now_ms // TURN_MS // outer_turns % other_pages)
+        self.turns = max(self.turns, outer_turns * other_pages)
+        return items[:size] + items[start : start + size], outer_turns * other_pages
+
+
+def _precedes(job: JobRecord, holder: JobRecord) -> bool:
+    """Return whether a job has a higher priority than the holder, or the same and was created earlier."""
+    return (-job.spec.priority, job.number) < (-holder.spec.priority, holder.number)
+
+
+def _may_take_over(store: StateStore, rival: Reservation, current: Reservation) -> bool:
+    """Return whether a preceding job has a higher priority, or has waited longer and not just for the reservation."""
+    if rival.job.spec.priority > current.job.spec.priority:
+        return True
+    rival_ms = _waiting_since_ms(store, rival.job, _next_ordinals(rival.job))
+    holder_ms = _waiting_since_ms(store, current.job, _next_ordinals(current.job))
+    return rival_ms <= holder_ms and not _is_drained(store, rival)
+
+
+def _is_drained(store: StateStore, reservation: Reservation) -> bool:
+    """Return whether no batch work from before the reservation is in its way.
+
+    Later work, such as a higher priority or a retry, was allowed to ignore it and may keep coming. The margin is for
+    the clocks of the replicas that placed the work.
+    """
+    later_ms = reservation.holds[0].since_ms + STEP_MS
+    return _will_fit(store, reservation, lambda row: store.attempts.placed_ms[row] > later_ms)
+
+
+def _waiting_since_ms(store: StateStore, job: JobRecord, ordinals: Sequence[int]) -> int:
+    """Return since when these allocations have been due, without any placement of their job."""
+    times_ms = [_began_ms(job), _last_progress_ms(store, job, ordinals)]
+    times_ms += [store.attempts.ended_ms[row] for row in map(job.newest_row, ordinals) if row != NONE]
+    if expiry_ms := store.holds.expiry_ms.get(job.number, 0):
+        times_ms.append(expiry_ms + PAUSE_MS)
+    return max(times_ms)
+
+
+def _members_constrain_each_other(job: JobRecord) -> bool:
+    """Return whether the nodes that a gang's member may use can depend on where the others go."""
+    affinity = job.spec.rules.pod_affinity
+    return job.spec.gang and bool(affinity.required or affinity.required_anti or hard(job.spec.rules.spread))
+
+
+def _usable_nodes(store: StateStore, job: JobRecord, ordinal: int) -> list[int]:
+    """Return the `_nearest_nodes` that an allocation's volumes, pod affinity and spread constraints allow now."""
+    view, slots = cluster_view(store, ()), _nearest_nodes(store, job, excluded_nodes(store, job))
+    if job.is_system:
+        slots = slots[slots == job.system_slots[ordinal]]
+    if job.is_pinned:
+        slots = slots[filters.volumes_mask(view, store.volumes.rule(claims_of(job.spec.workload, ordinal)))[slots]]
+    for domain_filter in chain.from_iterable(filters.workload_filters(view, request_for(job, view.resources))):
+        slots = slots[domain_filter.node_mask()[slots]]
+    return list(slots.tolist())
 
 
 def _useless_restart_holds(store: StateStore, now_ms: int) -> list[tuple[JobRecord, list[int]]]:
@@ -156,15 +393,15 @@ def excluded_nodes(store: StateStore, job: JobRecord) -> list[int]:
     return slots if slots and _choose_nodes(store, job, [0], slots) is not None else []
 
 
-def choose_reservation(store: StateStore, time_ms: int) -> Reservation | None:
-    """Return the reservation that should replace the current one, or None for no change. One without holds ends it."""
+def _choose_as_in_0_1(store: StateStore, time_ms: int) -> Reservation | None:
+    """Return `Decision.replacement` for an entry that a replica of release 0.1.0 may apply too."""
     current = store.holds.reservation()
     holder, priority, fallback = None, None, None
     if current is not None:
         holder = current.job
         if store.holds.has_bookings(holder) or not _will_fit(store, current):
             fallback = Reservation(holder, ())
-        elif time_ms - current.holds[0].since_ms < RESERVATION_TTL_MS:
+        elif time_ms - current.holds[0].since_ms < TAKEOVER_0_1_MS:
             priority = holder.spec.priority
     classes: dict[Hashable, tuple[JobRecord, list[int]]] = {}
     for job, ordinals in starving(store, time_ms):
@@ -176,9 +413,13 @@ def choose_reservation(store: StateStore, time_ms: int) -> Reservation | None:
         with store.jobs.guard(job, "reserving capacity"):
             reserved = _choose_nodes(store, job, ordinals, excluded_nodes(store, job))
         if reserved is not None:
-            start_ms = _start_ms(store, job, reserved, time_ms)
-            return Reservation(job, tuple(replace(hold, start_ms=start_ms, since_ms=time_ms) for hold in reserved))
+            return _reservation_of(store, job, reserved, time_ms)
     return fallback
+
+
+def _reservation_of(store: StateStore, job: JobRecord, holds: Sequence[Hold], now_ms: int) -> Reservation:
+    start_ms = _start_ms(store, job, holds, now_ms)
+    return Reservation(job, tuple(replace(hold, start_ms=start_ms, since_ms=now_ms) for hold in holds))
 
 
 def _start_ms(store: StateStore, job: JobRecord, reserved: Sequence[Hold], now_ms: int) -> int:
@@ -195,17 +436,17 @@ def _start_ms(store: StateStore, job: JobRecord, reserved: Sequence[Hold], now_m
     return start_ms
 
 
-def _will_fit(store: StateStore, reservation: Reservation) -> bool:
+def _will_fit(store: StateStore, reservation: Reservation, may_end: Callable[[int], bool] | None = None) -> bool:
     """Return whether a reservation can still be met. A higher-priority service may have taken its capacity."""
     job, reserved = reservation.job, Counter(hold.slot for hold in reservation.holds)
     with store.jobs.guard(job, "reserving capacity"):
-        return all(_eventual_fit_count(store, job, slot, count) == count for slot, count in reserved.items())
+        return all(_eventual_fit_count(store, job, slot, count, may_end) == count for slot, count in reserved.items())
 
 
 def starving(
     store: StateStore, time_ms: int, only: Callable[[JobRecord], bool] | None = None
 ) -> Iterator[tuple[JobRecord, list[int]]]:
-    """Yield starving jobs with the ordinals to place together, by priority and then by waiting time."""
+    """Yield starving jobs without pins or workload rules, by priority and age, and the ordinals to place together."""
     since_ms = time_ms - WAITED_MS
     jobs, overdue = store.jobs, list[tuple[int, int, int]]()
     for name in jobs.pending:  # there may be tens of thousands
@@ -223,19 +464,31 @@ def starving(
         job = jobs.by_number[number]
         if job.number in nominated:
             continue  # it is already waiting for victims to exit
-        if job.spec.gang and store.has_stopping_member(job):
-            continue  # the reservation would cover only part of the gang
-        rows = job.newest[job.newest != NONE]
-        if len(rows) and store.attempts.placed_ms.gather(rows).max() > since_ms:
-            continue
-        waits = chain(job.pending.ready(), job.pending.in_backoff())
-        ordinals = sorted(waits) if job.spec.gang else [min(waits)]
-        if any((due_ms(job, store.attempts, ordinal) or 0) > since_ms for ordinal in ordinals):
-            continue
-        if profile_name(store.profiles.selected, job.spec.profile, job.namespace) not in BUILT_IN:
-            continue  # a plugin's filter might reject the reserved nodes
-        if not store.namespaces.shortfalls(job.namespace, job.usage, len(ordinals)):
+        ordinals = _next_ordinals(job)
+        if _last_progress_ms(store, job, ordinals) <= since_ms and _may_be_placed(store, job, ordinals):
             yield job, ordinals
+
+
+def _next_ordinals(job: JobRecord) -> list[int]:
+    """Return the pending allocations to place together."""
+    pending = chain(job.pending.ready(), job.pending.in_backoff())
+    return sorted(pending) if job.spec.gang else [min(pending)]
+
+
+def _last_progress_ms(store: StateStore, job: JobRecord, ordinals: Sequence[int]) -> int:
+    """Return the later of the job's last placement and the end of these allocations' backoff."""
+    rows = job.newest[job.newest != NONE]
+    placed_ms = int(store.attempts.placed_ms.gather(rows).max()) if len(rows) else 0
+    return max([placed_ms, *(due_ms(job, store.attempts, ordinal) or 0 for ordinal in ordinals)])
+
+
+def _may_be_placed(store: StateStore, job: JobRecord, ordinals: Sequence[int]) -> bool:
+    """Return whether free capacity would be of use to these allocations."""
+    if job.spec.gang and store.has_stopping_member(job):
+        return False  # the reservation would cover only part of the gang
+    if profile_name(store.profiles.selected, job.spec.profile, job.namespace) not in BUILT_IN:
+        return False  # a plugin's filter might reject the reserved nodes
+    return not store.namespaces.shortfalls(job.namespace, job.usage, len(ordinals))
 
 
 def _began_ms(job: JobRecord) -> int:
@@ -248,10 +501,15 @@ def _choose_nodes(
     store: StateStore, job: JobRecord, ordinals: list[int], excluded: Sequence[int] = ()
 ) -> tuple[Hold, ...] | None:
     """Choose nodes for all these allocations, or return None."""
+    return _holds_on(store, job, ordinals, _nearest_nodes(store, job, excluded)[: NODES_MAX + len(ordinals)].tolist())
+
+
+def _nearest_nodes(store: StateStore, job: JobRecord, excluded: Sequence[int] = ()) -> Int64s:
+    """Return the nodes on which the job would fit if they were empty, by how much they lack now."""
     nodes = cluster_view(store, ())
     request = request_for(job, nodes.resources)
     if request.needs_unknown_resource(nodes):
-        return None
+        return np.zeros(0, dtype=np.int64)
     fits, shortfall = nodes.ready & filters.large_enough(nodes, request.need), np.zeros(len(nodes), dtype=np.int64)
     fits[list(excluded)] = False
     for mask in filters.static_masks(nodes, request):
@@ -260,24 +518,39 @@ def _choose_nodes(
         if need:
             fits &= total >= need
             shortfall += np.clip(need - (total - used), 0, need) // max(1, need >> 10)
+    return np.flatnonzero(fits)[np.argsort(shortfall[fits], kind="stable")]
+
+
+def _holds_on(
+    store: StateStore,
+    job: JobRecord,
+    ordinals: list[int],
+    slots: Sequence[int],
+    may_end: Callable[[int], bool] | None = None,
+) -> tuple[Hold, ...] | None:
+    """Return holds for all these allocations on the first nodes that will have room, or None."""
     reserved: list[Hold] = []
-    nearest = np.flatnonzero(fits)[np.argsort(shortfall[fits], kind="stable")]
-    for slot in nearest[: NODES_MAX + len(ordinals)].tolist():
+    for slot in slots:
         generation = store.nodes.entries[slot].generation
         remaining = ordinals[len(reserved) :]
-        fitting = remaining[: _eventual_fit_count(store, job, slot, len(remaining))]
+        fitting = remaining[: _eventual_fit_count(store, job, slot, len(remaining), may_end)]
         reserved += [Hold(HoldKind.RESERVATION, slot, ordinal, job.version, generation) for ordinal in fitting]
         if len(reserved) == len(ordinals):
             return tuple(reserved)
     return None
 
 
-def _eventual_fit_count(store: StateStore, job: JobRecord, slot: int, limit: int) -> int:
-    """Return how many of the job's allocations fit on a node once its batch and stopping attempts have ended."""
+def _eventual_fit_count(
+    store: StateStore, job: JobRecord, slot: int, limit: int, may_end: Callable[[int], bool] | None
+) -> int:
+    """Return how many of the job's allocations fit on a node once its batch and stopping attempts have ended.
+
+    If `may_end` is given, only the batch attempts whose rows it accepts will end.
+    """
     leaving = []
     for row in store.nodes.rows[slot]:
         owner = store.job_of(row)
         stays = owner.spec.workload.kind != "batch" or (owner is job and job.spec.gang)  # members wait for each other
-        if not stays or store.attempts.stop_index[row]:
+        if store.attempts.stop_index[row] or (not stays and (may_end is None or may_end(row))):
             leaving.append(row)
     return store.holds.eventually_available_to(job, slot, leaving).fit_count(job, limit)

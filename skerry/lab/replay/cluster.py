@@ -9,7 +9,6 @@ import numpy as np
 from msgspec import Struct
 
 from scheduler.engine.inputs import Profile
-from scheduler.features.deadlines.table import DeadlineTable
 from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.model.limits import largest_shares
@@ -17,7 +16,6 @@ from scheduler.model.migration import MigrationReport, Phase, Step
 from scheduler.model.types import AllocationState, Capacity, Exit, ExitReason, Gpus
 from scheduler.planner.planner import Planner
 from scheduler.state.apply.gc import gc_due
-from scheduler.state.apply.reservation import reservation_due
 from scheduler.state.results import PlanResult, Result
 from skerry.errors import UsageError
 
@@ -48,6 +46,7 @@ class VirtualCluster:
         on_change: Called with each attempt that starts (True) or ends (False).
 
     Attributes:
+        changed_ms: The Unix time of the last command.
         running: The running attempts by allocation ID.
         absent: The names of the nodes that are powered off. The planner treats them as disconnected.
     """
@@ -55,7 +54,7 @@ class VirtualCluster:
     def __init__(
         self, now_ms: int, profiles: Mapping[str, Profile], on_change: Callable[[Attempt, bool], None]
     ) -> None:
-        self.now_ms = now_ms
+        self.now_ms = self.changed_ms = now_ms
         self.state = FSM(profiles)
         self.planner = Planner(self.state)
         self.running: dict[str, Attempt] = {}
@@ -66,6 +65,7 @@ class VirtualCluster:
 
     def apply(self, command: commands.Command) -> Result:
         """Commit a command. Its consequences follow in `settle`."""
+        self.changed_ms = self.now_ms
         return self.state.apply(self.state.index + 1, 1, commands.encode(command, commands.RULES))
 
     def add_node(self, cpu_millicores: int, memory_bytes: int, gpus: Gpus) -> None:
@@ -117,13 +117,6 @@ class VirtualCluster:
                     return  # the same plan would be refused again; the next event retries it
             elif not plan.more:
                 return
-
-    def help_pending_jobs(self) -> None:
-        """Do one round of the leader's reservation controller."""
-        if not self.state.store.jobs.pending and not len(self.state.store.feature(DeadlineTable).bookings):
-            return
-        if reserve := reservation_due(self.state.store, self.now_ms):
-            self.apply(reserve)
 
     def collect_garbage(self) -> None:
         """Remove the jobs that finished long ago, as the leader does."""

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
-from typing import Any, Literal
+from collections.abc import Mapping
+from typing import Annotated, Any, Literal, Protocol
 
 import msgspec
 import numpy as np
-from msgspec import Struct
+from msgspec import Meta, Struct
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
+from cluster.config.settings import RESERVATION_DELAY_S
 from scheduler.controllers.migration import advance_due
 from scheduler.features.learning.policy import STRATEGY_OF, Observer, choose
 from scheduler.features.rebalancing.load import Loads, LoadTracker
@@ -24,7 +25,9 @@ from scheduler.model.features.rebalancing import RebalancePolicy, Strategy
 from scheduler.model.features.sites import Site, Weights
 from scheduler.model.types import DEFAULT_POOL, GPU_LABEL, Name
 from scheduler.model.units import format_gpu
+from scheduler.state.apply.reservation import WAITED_MS
 from skerry.lab.replay.cluster import VirtualCluster
+from skerry.lab.replay.reservations import POLL_MS, pass_after
 
 Floats = NDArray[np.float64]
 
@@ -70,20 +73,50 @@ class Observation(Struct, frozen=True, kw_only=True):
     sites: Mapping[str, Site]
 
 
-Controller = Callable[[VirtualCluster, Observation], None]
-"""Stands in for a controller of the leader. It runs before each interval, and may apply commands or power nodes."""
+class Controller(Protocol):
+    """Stands in for a controller of the leader."""
+
+    def due_ms(self, cluster: VirtualCluster) -> int:
+        """Return the Unix time of its next pass. This is asked again after every event."""
+
+    def __call__(self, cluster: VirtualCluster, observation: Observation) -> None:
+        """Make a pass, which may apply commands or power nodes."""
 
 
 class Rebalancer:
-    """The leader's rebalancer as a `Controller`. It takes one sample, and starts at most one round, per interval."""
+    """The leader's rebalancer as a `Controller`.
+
+    Like a leader, it plans by load once per cooldown, and defragments as soon as a job is starving. It samples the load
+    only before it plans: a trace has no more detail, and a leader's twelve samples a minute would dominate the replay.
+    """
 
     def __init__(self, policy: RebalancePolicy) -> None:
         self._policy = policy
         self._tracker = LoadTracker(policy)
+        self._round_ms = 0
+        self._passed_ms = 0
+
+    def due_ms(self, cluster: VirtualCluster) -> int:
+        """Return the time of the next round, or of the next pass if a recent change may call for defragmentation."""
+        policy = self._policy
+        if policy.automatic and "defragment" in policy.strategies and cluster.state.store.jobs.pending:
+            pass_ms = pass_after(max(self._passed_ms, cluster.now_ms - 1))
+            if pass_ms <= cluster.changed_ms + max(WAITED_MS, 1000 * policy.cooldown_seconds) + POLL_MS:
+                return min(self._round_ms, pass_ms)
+        return self._round_ms
 
     def __call__(self, cluster: VirtualCluster, observation: Observation) -> None:
-        """Measure, and start a round if the policy is automatic."""
+        """Make a pass."""
+        self._passed_ms = cluster.now_ms
+        if cluster.now_ms < self._round_ms:
+            self.start_round(cluster, "defragment")
+        else:
+            self.measure(cluster, observation)
+
+    def measure(self, cluster: VirtualCluster, observation: Observation) -> None:
+        """Take a sample, and start a round if the policy is automatic."""
         policy, tracker, state, now_ms = self._policy, self._tracker, cluster.state, cluster.now_ms
+        self._round_ms = now_ms + 1000 * policy.cooldown_seconds
         if state.store.pools.row(DEFAULT_POOL).rebalance != policy:
             cluster.apply(commands.SetPool(DEFAULT_POOL, None, None, now_ms, policy))
         if policy.needs_load:
@@ -135,6 +168,11 @@ class Learner:
     def __init__(self, rounds: RebalancePolicy, model: PolicyModel | None = None) -> None:
         self._rebalancer, self._observer, self._model = Rebalancer(rounds), Observer(DEFAULT_POOL), model
         self._features, self._paused, self._due_ms = np.zeros(len(FEATURES)), True, 0
+        self._is_automatic = rounds.automatic
+
+    def due_ms(self, cluster: VirtualCluster) -> int:
+        """Return the time of the next action or automatic round."""
+        return min(self._due_ms, self._rebalancer.due_ms(cluster)) if self._is_automatic else self._due_ms
 
     def __call__(self, cluster: VirtualCluster, observation: Observation) -> None:
         """Measure, and act once per interval of the model."""
@@ -146,7 +184,7 @@ class Learner:
 
     def observe(self, cluster: VirtualCluster, observation: Observation) -> Floats:
         """Measure, and return the features. While measurements are stale, they are the last ones and `act` pauses."""
-        self._rebalancer(cluster, observation)
+        self._rebalancer.measure(cluster, observation)
         now_ms = cluster.now_ms
         found = self._observer.observe(cluster.state, self._rebalancer.loads(now_ms), now_ms, cluster.absent)
         self._paused = isinstance(found, str)
@@ -174,6 +212,7 @@ class Policy(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
         deadlines: Jobs are submitted with their estimates and deadlines, and may be refused.
         weights: The weights of the site scores for every job. A job's clients are all in its region.
         wait_for_cleaner_hour: Jobs with a deadline may wait for a cleaner hour. This implies `deadlines`.
+        reservation_delay_s: The setting `cluster.reservation_delay_s`.
     """
 
     name: Name
@@ -185,6 +224,7 @@ class Policy(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     deadlines: bool = False
     weights: Weights = Weights()
     wait_for_cleaner_hour: bool = False
+    reservation_delay_s: Annotated[int, Meta(ge=0, le=604_800)] = RESERVATION_DELAY_S
 
     @property
     def uses_sites(self) -> bool:

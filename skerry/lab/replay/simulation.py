@@ -11,7 +11,6 @@ import numpy as np
 from msgspec import Struct
 from msgspec.structs import replace
 
-from scheduler.controllers.reservation import POLL_S
 from scheduler.engine.inputs import Profile
 from scheduler.engine.profiles import BUILT_IN
 from scheduler.jobspec.resolve import resolve_object
@@ -24,6 +23,7 @@ from skerry.lab.replay.cluster import Attempt, VirtualCluster
 from skerry.lab.replay.description import Description
 from skerry.lab.replay.meter import Meter, Sample
 from skerry.lab.replay.policies import Floats, Observation, Policy
+from skerry.lab.replay.reservations import POLL_MS, next_reserve
 from skerry.lab.replay.workloads import Arrival, Workload
 
 INTERVALS_MAX: Final = 500_000
@@ -120,7 +120,7 @@ class Replay:
         return self
 
     def step(self, length_ms: int | None = None) -> Sample:
-        """Run the policy's controllers, then advance by `length_ms` (by default one interval) and return its sample.
+        """Advance by `length_ms` (by default one interval) and return its sample.
 
         Raises:
             UsageError: The replay has too many intervals.
@@ -131,13 +131,12 @@ class Replay:
         until_ms = min(until_ms, self._end_ms or until_ms)
         if self.policy.uses_sites:
             self._publish_carbon()
-        if self._controllers:
-            observation = self.observe()
-            for controller in self._controllers:
-                controller(self.cluster, observation)
         while self.elapsed_ms < until_ms:
+            for controller in self._controllers:
+                if controller.due_ms(self.cluster) <= self.cluster.now_ms:
+                    controller(self.cluster, self.observe())
             self._handle_events()
-            self._advance(min(until_ms, self._next_event_ms() or until_ms))
+            self._wait(min(until_ms, self._next_event_ms() or until_ms))
         self.cluster.collect_garbage()
         self.samples.append(self._meter.close(until_ms))
         if self._end_ms is not None:
@@ -149,7 +148,7 @@ class Replay:
     def observe(self) -> Observation:
         """Return the measurements so far. Nothing in them depends on the workload's future."""
         now_ms, capacity, used = self.cluster.now_ms, self._meter.capacity, dict[str, float]()
-        if self.samples:
+        if self.elapsed_ms:
             traced = self._traced_demand(self.elapsed_ms - 1)
             supplied, wanted = (capacity / np.maximum(self._demand(traced), capacity)).tolist(), traced.tolist()
             for allocation, attempt in self.cluster.running.items():
@@ -199,7 +198,7 @@ class Replay:
         holds = self.cluster.state.store.holds
         for number, _ in holds.due_ms.items():  # the leader's next round after a booking's start
             nodes = holds.booked(number)
-            if nodes and (round_ms := nodes[0].start_ms + round(1000 * POLL_S)) > self.cluster.now_ms:
+            if nodes and (round_ms := nodes[0].start_ms + POLL_MS) > self.cluster.now_ms:
                 times_ms.append(round_ms - self.description.start_ms)
         if self._column:
             period_ms = self.description.workload.sample_period
@@ -213,14 +212,14 @@ class Replay:
     def _handle_events(self) -> None:
         """End and submit the jobs that are due, and place the pending jobs that fit."""
         cluster, elapsed_ms = self.cluster, self.elapsed_ms
-        # A live leader does this every few seconds. It matters only when capacity is freed or a job arrives.
-        cluster.help_pending_jobs()
         ended = []
         while self._exits and self._exits[0][0] <= elapsed_ms:
             if attempt := self._exiting(heapq.heappop(self._exits)):
                 ended.append(attempt)
                 self.outcomes[attempt.job].finished_ms = elapsed_ms
                 del self._last_slot[attempt.allocation]
+                if (job := self.outcomes[attempt.job].arrival.job).kind == "service":  # it would be restarted
+                    cluster.apply(commands.StopJob(_NAMESPACE, job.name, "stop", cluster.now_ms))
         cluster.complete(ended)
         while len(self.outcomes) < len(self._arrivals) and self._arrivals[len(self.outcomes)].submit_ms <= elapsed_ms:
             self._submit(self._arrivals[len(self.outcomes)])
@@ -264,7 +263,11 @@ class Replay:
             sample.started += 1
             sample.waited_s += (self.elapsed_ms - outcome.arrival.submit_ms) / 1000
         if (run_ms := outcome.arrival.run_ms) is not None:
-            heapq.heappush(self._exits, (self.elapsed_ms + max(run_ms, 1), attempt.allocation, attempt.epoch))
+            # A batch job starts its work again, but a move does not prolong the life of a service.
+            began_ms = outcome.started_ms if outcome.arrival.job.kind == "service" else self.elapsed_ms
+            heapq.heappush(
+                self._exits, (max(began_ms + run_ms, self.elapsed_ms + 1), attempt.allocation, attempt.epoch)
+            )
 
     # --- Time between events ---
 
@@ -277,6 +280,15 @@ class Replay:
     def _demand(self, traced: Floats) -> Floats:
         """Return the millicores that each node's allocations want."""
         return self._steady_cpu + np.bincount(self._traced_slot, traced, len(self._steady_cpu))
+
+    def _wait(self, until_ms: int) -> None:
+        """Advance to `until_ms`, or to the first time before it at which a controller has something to do."""
+        cluster, start_ms = self.cluster, self.description.start_ms
+        end_ms = min([start_ms + until_ms, *(controller.due_ms(cluster) for controller in self._controllers)])
+        reserve = next_reserve(cluster.state.store, cluster.now_ms, end_ms, 1000 * self.policy.reservation_delay_s)
+        self._advance((end_ms if reserve is None else reserve.time_ms) - start_ms)
+        if reserve is not None:
+            cluster.apply(reserve)
 
     def _advance(self, until_ms: int) -> None:
         cluster, meter, length_ms = self.cluster, self._meter, until_ms - self.elapsed_ms

@@ -72,3 +72,31 @@ async def test_leader_dies_during_scheduling(tmp_path: Path) -> None:
     checked = {finding.name: finding.checked for finding in found.invariants}
     assert checked["one-bind-per-attempt"] >= 400
     assert checked["capacity"] > 0
+
+
+async def test_reservation_outlives_the_leader(tmp_path: Path) -> None:
+    agent = FakeAgent("a1", cpu=1000)
+    async with ReplicaCluster(tmp_path, more={"SKERRY_CLUSTER_RESERVATION_DELAY_S": "0"}) as cluster:
+        await cluster.start()
+        leader = await cluster.whole()
+        via = next(cluster.followers(leader))
+        session = asyncio.create_task(keep_session(agent, cluster))
+
+        async def explains(job: str, text: str) -> bool:
+            return text in (await cluster.call("GET", f"/v1/explain/default/{job}", via=via))["reason"]
+
+        try:
+            await cluster.submit("first", via=via, kind="batch", resources=SMALL)
+            await agent.wait(lambda a: a.desired)
+            await cluster.submit("large", via=via, kind="batch", resources={"requests": {"cpu": "1"}})
+            await cluster.until(lambda: explains("large", "reserved for it"), 60)
+            await cluster.replicas[leader].kill()
+            await cluster.start(leader)
+            await cluster.whole()
+            await cluster.submit("later", via=via, kind="batch", resources=SMALL)
+            await cluster.until(lambda: explains("later", "reserved for default/large"), 30)
+            assert [allocation for allocation, _ in agent.desired] == ["default/first.0"]
+        finally:
+            session.cancel()
+            await asyncio.gather(session, return_exceptions=True)
+            await agent.close()

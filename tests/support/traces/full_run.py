@@ -332,6 +332,8 @@ def booked(made: TraceBuilder) -> None:
     planned(made, "bind", "default/beside.0", node="spare", requests={"cpu_millicores": 5})
     planned(made, "release", "default/beside.0", node="spare")
     made.append_and_commit(ALL, [("booking", {"job": "default/due", "nodes": []})])
+    for node in ("a1", "spare"):
+        made.append_and_commit(ALL, [("reserve", {"job": "default/due", "nodes": [node]})])
 
 
 def autoscaled(made: TraceBuilder) -> None:

@@ -86,9 +86,22 @@ def test_plain_queue_skips_a_job_that_does_not_fit_and_follows_the_rank():
         baselines.plain_queue(jobs, [3])
 
 
+def test_easy_backfills_only_jobs_that_end_in_time_or_fit_beside_the_reservation():
+    shapes = [(10, 2), (10, 4), (50, 1), (50, 1), (5, 1)]
+    jobs = [QueuedJob(0, at_ms, run_ms, 1, size) for at_ms, (run_ms, size) in enumerate(shapes)]
+    assert baselines.easy_backfilling(jobs, 5) == [0, 10, 2, 20, 4]
+
+
+def test_simple_rule_vacates_a_node_only_if_all_its_vms_fit_on_nodes_in_use():
+    requests, free = np.array([[1.0], [3], [2]]), np.array([[3.0], [1], [2], [4]])
+    placement = np.arange(3)
+    assert baselines.vacate_nodes(requests, free, placement) == 1
+    assert (placement.tolist(), free.ravel().tolist()) == ([1, 1, 2], [4, 0, 2, 4])
+
+
 def test_deadline_table_has_the_plain_queue_where_it_beats_the_default_queue(tmp_path, capsys):
     # The default queue reserves the machine for the second job, so the short jobs wait for hours.
-    log = write_log(tmp_path, [(0, 20_000, 64), (100, 30_000, 128), (200, 60, 1), (300, 60, 1)])
+    log = write_log(tmp_path, [(0, 20_000, 64), (100, 30_000, 128), (9_000, 60, 1), (9_100, 60, 1)])
     assert main(["deadlines", log, "--time-scale", "1", "-o", "json"]) == 0
     on_time = {row["policy"]: row["on_time_percent"] for row in json.loads(capsys.readouterr().out)["rows"]}
     assert on_time["Simple: plain queue by arrival"] == on_time["Simple: plain queue by deadline"] == 100

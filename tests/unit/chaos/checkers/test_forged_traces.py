@@ -783,6 +783,12 @@ def second_copy(made: TraceBuilder) -> None:
     planned(made, "bind", "default/daemon.2")
 
 
+def reservation_taken(made: TraceBuilder) -> None:
+    for line in made.lines("reserve"):
+        if line["nodes"] == ["spare"]:
+            line["job"] = "default/beside"
+
+
 def booking_taken(made: TraceBuilder) -> None:
     for line in made.lines("booking"):
         line["nodes"] = [["spare", 60_000, 4]] if line["nodes"] else []
@@ -1070,6 +1076,7 @@ FORGERIES: list[tuple[Forge, str]] = [
     (overtaken, "lock-fifo"),
     (second_copy, "one-copy-per-node"),
     (half_a_gang, "gang-atomicity"),
+    (reservation_taken, "no-starvation"),
     (booking_taken, "booking-respected"),
     (voted_without_its_log, "promoted-learner-caught-up"),
     (killed_early, "termination-grace-period"),
@@ -1384,6 +1391,7 @@ EVIDENCE: dict[str, Callable[[Line], bool]] = {
     "concurrency-policy": lambda line: line["k"] == "roll",
     "lease-survives-restart": lambda line: line["k"] == "lease" and line["do"] == "expire",
     "lock-fifo": lambda line: line["k"] == "lock" and line["do"] == "wait",
+    "no-starvation": lambda line: line["k"] == "reserve",
     "booking-respected": lambda line: line["k"] == "booking",
     "gang-atomicity": lambda line: line["k"] == "job",
     "freed-only-by-exit": lambda line: line["k"] == "run",

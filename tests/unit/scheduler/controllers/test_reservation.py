@@ -7,11 +7,26 @@ import random
 import pytest
 
 from scheduler.explain.placement import explain
+from scheduler.jobspec.resolve import resolve_object
+from scheduler.jobspec.schema import REQUIRED
 from scheduler.model import commands
 from scheduler.model.types import Gpus
 from scheduler.planner.planner import Planner
-from scheduler.state.apply.reservation import CLASSES_MAX, RESERVATION_TTL_MS, TURN_MS, WAITED_MS, reservation_due
+from scheduler.state.apply.reservation import (
+    CLASSES_MAX,
+    JOBS_MAX,
+    LONG_RUN_MS,
+    NODES_MAX,
+    PAUSE_MS,
+    TAKEOVER_0_1_MS,
+    TURN_MS,
+    UNUSED_MS,
+    WAITED_MS,
+    reservation_due,
+)
 from tests.support.scheduler_world import STOPPED, World, job
+
+AWAY_FROM_FIRST = {"topologyKey": "skerry/node", "labelSelector": {"matchLabels": {"skerry/job": "first"}}}
 
 
 def live(world: World, name: str) -> int:
@@ -22,12 +37,18 @@ def small(world: World, name: str = "small", replicas: int = 1, **changes: objec
     world.submit(job(name, **{"replicas": replicas, "kind": "batch", "cpu_millicores": 250, **changes}))
 
 
-def reserved(world: World) -> list[str]:
-    """Ask for a reservation, as the leader does; the nodes that are kept."""
-    if (command := reservation_due(world.state.store, world.now_ms)) is None:
+def reserved(world: World, delay_ms: int = 0) -> list[str]:
+    """Make a pass as the leader does, and return the nodes of a new reservation."""
+    if (command := reservation_due(world.state.store, world.now_ms, delay_ms)) is None:
         return []
-    (change,) = world.apply(command).changes
-    return list(change[1]["nodes"])
+    return [node for kind, fields in world.apply(command).changes if kind == "reserve" for node in fields["nodes"]]
+
+
+def holder_after(world: World, wait_ms: int, delay_ms: int = 0) -> str:
+    world.now_ms += wait_ms
+    reserved(world, delay_ms)
+    reservation = world.state.store.holds.reservation()
+    return "" if reservation is None else reservation.job.name
 
 
 def busy(world: World, *, reserves: bool, steps: int = 100) -> tuple[int | None, int]:
@@ -169,15 +190,93 @@ def test_reservation_ends_when_the_job_preempts_elsewhere(held):
     assert ([name for name, _, _ in result.placed], result.refused) == (["default/equal.0"], ())
 
 
-def test_unsuccessful_reservation_passes_to_another_job(held):
-    held.submit(job("later", kind="batch", cpu_millicores=900))
-    held.now_ms += WAITED_MS
-    assert reserved(held) == []
-    held.now_ms += RESERVATION_TTL_MS
-    assert reserved(held) == ["a1"]
-    kept = held.state.store.holds.reservation()
-    assert kept is not None
-    assert kept.job.name == "later"
+@pytest.mark.parametrize("namespace", ["default", "team"])
+@pytest.mark.parametrize("cpu", [250, 900])
+def test_reservation_passes_only_to_a_higher_priority(held, namespace, cpu):
+    small(held, "later", cpu_millicores=cpu, namespace=namespace)
+    assert holder_after(held, LONG_RUN_MS // 2) == "large"
+    small(held, "urgent", cpu_millicores=900, priority=1, preemption="Never")
+    assert holder_after(held, WAITED_MS) == "urgent"
+
+
+def test_entry_with_the_rules_of_the_first_release_still_passes_the_reservation_on(held):
+    small(held, "later")
+    command = commands.Reserve(held.now_ms + TAKEOVER_0_1_MS, delay_ms=LONG_RUN_MS)
+    held.state.apply(held.state.index + 1, 1, commands.encode(command, commands.VERSION_0_1))
+    assert held.state.store.holds.reservation().job.name == "later"
+
+
+def test_batch_work_that_does_not_end_blocks_others_only_once(held):
+    small(held, "equal")
+    assert holder_after(held, LONG_RUN_MS) != "large"
+    assert len(held.schedule().placed) == 1
+    small(held, "large2", cpu_millicores=1000)
+    assert holder_after(held, WAITED_MS) == holder_after(held, 100 * LONG_RUN_MS) == ""
+
+
+def test_unused_reservation_expires_and_its_job_pauses(held):
+    held.now_ms += 2 * UNUSED_MS
+    small(held, "urgent", priority=1)
+    held.schedule()
+    assert holder_after(held, UNUSED_MS) == holder_after(held, UNUSED_MS) == "large", "earlier work still runs"
+    held.ends("default/small.2")
+    held.ends("default/small.3")
+    assert holder_after(held, 0) == holder_after(held, UNUSED_MS - 1) == "large"
+    assert holder_after(held, 1) == holder_after(held, PAUSE_MS) == ""
+    assert holder_after(held, WAITED_MS) == holder_after(held, TURN_MS) == "large"
+
+
+def test_reservation_ends_when_its_job_exceeds_the_quota(held):
+    held.apply(commands.SetNamespace("default", {"allocations": 1}, (), 0, held.now_ms))
+    assert holder_after(held, TURN_MS) == ""
+
+
+@pytest.mark.parametrize(
+    ("nodes", "changes", "wait_ms"),
+    [(1, {}, 600_000), (20, {}, 300_000), (1, {"kind": "service"}, WAITED_MS), (1, {"priority": 1}, WAITED_MS)],
+)
+def test_only_batch_jobs_among_equals_are_delayed_and_by_their_size(nodes, changes, wait_ms):
+    world = World(*(f"a{number}" for number in range(nodes)), cpu=1000)
+    small(world, replicas=nodes, cpu_millicores=600)
+    world.schedule()
+    small(world, "large", cpu_millicores=1000, preemption="Never", **changes)
+    assert holder_after(world, wait_ms - 1_000, 600_000) == ""
+    assert holder_after(world, 1_000, 600_000) == "large"
+
+
+def test_hopeless_jobs_of_another_namespace_and_hopeless_nodes_do_not_hide_the_rest():
+    world = World(*(f"a{number}" for number in range(3 * NODES_MAX)), cpu=1000)
+    world.submit(job("fixed", replicas=3 * NODES_MAX, cpu_millicores=501))
+    world.schedule()
+    world.register("last", cpu=1000)
+    small(world, cpu_millicores=900)
+    world.schedule()
+    for number in range(JOBS_MAX):
+        small(world, f"vain{number}", cpu_millicores=2000, namespace="team")
+    small(world, "large", cpu_millicores=1000)
+    assert [holder_after(world, TURN_MS) for _ in range(8)][-1] == "large"
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"kind": "system", "nodeSelector": {"skerry/node": "a2"}},
+        {"affinity": {"podAntiAffinity": {REQUIRED: [AWAY_FROM_FIRST]}}},
+    ],
+)
+def test_pinned_job_or_job_with_rules_reserves_a_node_that_it_may_use(fields):
+    world = World("a1", "a2", cpu=1000)
+    small(world, "first", node_selector=(("skerry/node", "a1"),))
+    small(world, "second", node_selector=(("skerry/node", "a2"),), cpu_millicores=500)
+    world.schedule()
+    file = {"name": "large", "command": ["/bin/true"], "priority": 0, "resources": {"requests": {"cpu": "1"}}}
+    world.submit(resolve_object(file | fields))
+    world.now_ms += WAITED_MS
+    assert reserved(world) == ["a2"]
+    small(world, "later", node_selector=(("skerry/node", "a2"),))
+    assert world.schedule().placed == ()
+    world.ends("default/second.0")
+    assert [name for name, _, _ in world.schedule().placed] == ["default/large.0"]
 
 
 def test_no_reservation_behind_services_or_over_quota():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from typing import Any
 
 import numpy as np
@@ -9,17 +10,22 @@ import pytest
 from msgspec.structs import replace
 
 from scheduler.model import commands
+from scheduler.model.features.rebalancing import RebalancePolicy
 from scheduler.model.features.sites import CarbonSeries, NodeFacts, PowerCurve, Price, Site, Weights
 from scheduler.model.resources import Overcommit
 from scheduler.model.types import Taint, TaintEffect
+from scheduler.state.apply.reservation import reservation_due
 from skerry.errors import UsageError
+from skerry.lab.replay import simulation
 from skerry.lab.replay.description import Description, Node
 from skerry.lab.replay.meter import HOUR_MS
 from skerry.lab.replay.policies import Job, Policy
 from skerry.lab.replay.report import render
+from skerry.lab.replay.reservations import POLL_MS, pass_after
 from skerry.lab.replay.simulation import Replay
 from skerry.lab.replay.summary import comparison, summarise
 from skerry.lab.replay.workloads import Arrival, Workload
+from tests.support.budget import sample
 
 START_MS = Description(nodes=()).start_ms
 NODE = Node(4000, 1 << 34)
@@ -50,10 +56,48 @@ def test_jobs_wait_for_capacity_and_run_for_their_exact_time() -> None:
     assert not replay.cluster.running
 
 
-def test_large_job_gets_a_reservation_as_in_a_live_cluster() -> None:
-    small = [batch(f"s{number}", 30 * number, 60, 2) for number in range(1, 20)]
-    replay = start(batch("s0", 0, 60, 2), batch("large", 1, 10, 4), *small).run()
-    assert replay.outcomes["default/large"].started_ms == 60_000
+@pytest.mark.parametrize("run_s", [1_800, 3 * 86_400])
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_large_jobs_and_gangs_start_in_a_stream_of_small_jobs_of_any_length(run_s: int, nodes: int) -> None:
+    small = [batch(f"s{number}", run_s * 2 // 3 * number, run_s, 1) for number in range(30)]
+    large = [batch(f"large{number}", 60 + number, 60, 4, replicas=nodes) for number in range(3)]
+    replay = start(small[0], *large, *small[1:], nodes=(NODE,) * nodes, interval_ms=1000 * run_s).run()
+    assert all(outcome.finished_ms for outcome in replay.outcomes.values())
+    assert max(replay.outcomes[f"default/large{number}"].started_ms for number in range(3)) < 4_000 * run_s
+
+
+@pytest.mark.parametrize("options", [{}, {"estimates": True}, {"deadlines": True}])
+@pytest.mark.parametrize("seed", sample(range(12), in_ci=[0]))
+def test_skipping_passes_changes_no_start_time(options: Any, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    rng, arrivals = random.Random(seed), [batch(f"vain{cores}", 0, 1, cores) for cores in range(5, 14)]
+    for number in range(16):
+        arrival = batch(f"j{number}", 23 * number, rng.randint(20, 150), rng.randint(1, 4), rng.choice((1, 1, 2)))
+        timed = replace(arrival.job, estimate_s=rng.randint(20, 150), deadline_s=rng.choice((None, 400)))
+        arrivals.append(replace(arrival, job=timed))
+
+    def starts() -> list[int | None]:
+        policy = Policy(name="test", reservation_delay_s=40, **options)
+        replay = Replay(Description(nodes=(NODE, NODE)), Workload(arrivals), policy).run()
+        return [outcome.started_ms for outcome in replay.outcomes.values()]
+
+    def every_pass(store: Any, now_ms: int, until_ms: int, delay_ms: int) -> commands.Reserve | None:
+        times_ms = range(pass_after(now_ms), until_ms + 1, POLL_MS)
+        return next(filter(None, (reservation_due(store, time_ms, delay_ms) for time_ms in times_ms)), None)
+
+    skipping = starts()
+    monkeypatch.setattr(simulation, "next_reserve", every_pass)
+    assert skipping == starts()
+    monkeypatch.setattr(simulation, "next_reserve", lambda *_: None)
+    assert skipping != starts(), "otherwise this shows nothing"
+
+
+@pytest.mark.parametrize("interval_ms", [7_000, HOUR_MS])
+def test_rebalancer_acts_as_soon_as_a_leader_whatever_the_interval(interval_ms: int) -> None:
+    services = [Arrival(Job(number=0, name=name, cpu_millicores=1000), 0, 900_000) for name in "ab"]
+    policy = Policy(name="test", rebalance=RebalancePolicy(strategies=("defragment",)))
+    description = Description(nodes=(NODE, NODE), interval_ms=interval_ms)
+    replay = Replay(description, Workload([*services, batch("large", 71, 10, 4)]), policy).run()
+    assert [outcome.finished_ms for outcome in replay.outcomes.values()] == [900_000, 900_000, 95_000]
 
 
 def test_jobs_that_cannot_run_are_counted_and_do_not_hold_up_the_end() -> None:
