@@ -44,6 +44,11 @@ PERIOD_MS: Final = 600_000
 """A large request arrives this often. It succeeds if it starts within half of that."""
 
 
+def _once_per_sample(policy: RebalancePolicy, description: Description) -> RebalancePolicy:
+    """Allow one round per sample. The load is constant within a sample, so a further round would know the future."""
+    return replace(policy, cooldown_seconds=description.workload.sample_period // 1000)
+
+
 def balance_day(day: str, description: Description, workload: Workload) -> Iterator[Measured]:
     """Yield each policy's deviation of the nodes' load, averaged after the first hour.
 
@@ -66,7 +71,9 @@ def balance_day(day: str, description: Description, workload: Workload) -> Itera
 
     short = replace(BALANCE, window_seconds=SHORT_WINDOW_S)
     for label, policy in (("`balance`", BALANCE), (f"`balance --window {SHORT_WINDOW_S}`", short)):
-        replay = Replay(description, workload, Policy(name="balance", rebalance=policy)).run()
+        replay = Replay(
+            description, workload, Policy(name="balance", rebalance=_once_per_sample(policy, description))
+        ).run()
         yield Measured(label, deviation(replay), f"{complete_figures(day, replay)['moves']:,.0f}")
 
     slots = {attempt.job: attempt.slot for attempt in still.cluster.running.values()}
@@ -90,7 +97,7 @@ def consolidate_day(day: str, description: Description, workload: Workload) -> I
     spread = Policy(name="spread", power_off_idle=True)
     for label, policy in (
         ("`spread`", spread),
-        ("`spread` with `consolidate`", replace(spread, rebalance=CONSOLIDATE)),
+        ("`spread` with `consolidate`", replace(spread, rebalance=_once_per_sample(CONSOLIDATE, description))),
         ("`binpack`", replace(spread, profile="binpack")),
     ):
         figures = complete_figures(day, Replay(description, workload, policy).run())

@@ -36,7 +36,7 @@ def no_starvation(trace: Trace) -> Finding:
                         verdict.violated(
                             f"{holder} lost its reservation to {job or 'no job'} while waiting", held, event
                         )
-                held = event if job in ranks else None
+                held = event if job in ranks and not event.is_past else None  # compaction may have dropped its end
                 verdict.checked += held is not None
             elif held is not None and (event.k in _OF_CLUSTER or job == held.text("job")):
                 held = None
