@@ -23,6 +23,9 @@ def no_starvation(trace: Trace) -> Finding:
         ranks: dict[str, tuple[int, int]] = {}  # by job, (negated priority, index of its creation)
         held: Event | None = None
         for event in events:
+            if event.k in _OF_CLUSTER:
+                held = None
+                continue
             job, index = event.text("job"), event.number("index")
             if event.k == "job" and (event.text("do") == "collect" or event.has("available")):
                 ranks.pop(job, None)  # a merge may replace the attempts of an available job
@@ -38,6 +41,6 @@ def no_starvation(trace: Trace) -> Finding:
                         )
                 held = event if job in ranks and not event.is_past else None  # compaction may have dropped its end
                 verdict.checked += held is not None
-            elif held is not None and (event.k in _OF_CLUSTER or job == held.text("job")):
+            elif held is not None and job == held.text("job"):
                 held = None
     return verdict.finding("no nodes were reserved")

@@ -213,7 +213,7 @@ class ReservationPass:
     def _starving_classes(self, jobs: Sequence[JobRecord]) -> list[tuple[int, JobRecord, list[int]]]:
         """Return (waiting since, job, ordinals) by priority and wait. Of equivalent jobs, only the first is listed."""
         store, overdue = self._store, []
-        nominated = {job.number for job, _ in store.holds.nominations()}
+        nominated = dict.fromkeys(job.number for job, _ in store.holds.nominations())
         for job in jobs:
             with store.jobs.guard(job, "reserving capacity"):
                 if job.number in nominated or store.holds.has_bookings(job) or _members_constrain_each_other(job):
