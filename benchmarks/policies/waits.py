@@ -23,8 +23,7 @@ from skerry.lab.replay.workloads import Workload, read_workload
 
 CAPACITY: Final = 1000 * PROCESSORS
 CANDIDATES: Final = {
-    f"Skerry, delay of {minutes} min": Policy(name="candidate", reservation_delay_s=60 * minutes)
-    for minutes in (0, 30, 60, 120)
+    f"Skerry, delay of {hours} h": Policy(name="candidate", reservation_delay_s=3600 * hours) for hours in (0, 4)
 }
 DEFAULTS: Final = {
     "Skerry's default queue": Policy(name="default"),

@@ -15,7 +15,7 @@ class ReservationController(Controller):
     """Periodically propose reservations.
 
     Args:
-        delay_ms: How long the largest batch jobs wait for a reservation.
+        delay_ms: The longest wait before a batch job may get a reservation.
     """
 
     def __init__(self, *, delay_ms: int = 0, **kwargs: Any) -> None:

@@ -694,7 +694,7 @@ class Reserve(Struct, frozen=True, gc=False, array_like=True, tag=61):
 
     time_ms: TimeMs
     delay_ms: TimeMs = 0
-    """How long the largest batch jobs wait for a reservation. The rules before `VERSION_0_2` ignore it."""
+    """The longest wait before a batch job may get a reservation. The rules before `VERSION_0_2` ignore it."""
 
 
 class DelayJob(Struct, frozen=True, gc=False, array_like=True, tag=185):

@@ -53,6 +53,12 @@ WAITED_MS: Final = 10_000
 """The shortest wait after which a job counts as starving."""
 FULL_DELAY_PERCENT: Final = 10
 """A batch job that needs this share of the cluster waits for the whole delay, and a smaller one in proportion."""
+MAJORITY_DELAY_DIVISOR: Final = 16
+"""A job that needs more than half of the cluster rarely finds a gap, so its delay is this many times shorter.
+
+Giving all jobs that short delay turns a busy queue into first come, first served: the jobs that waited behind one
+reservation then each get their own, and idle the nodes again.
+"""
 LONG_RUN_MS: Final = 12 * 3_600_000
 """A batch attempt is expected to end until it has outlasted its estimate, if it has one, by at least this long."""
 UNUSED_MS: Final = 300_000
@@ -244,7 +250,10 @@ class ReservationPass:
         shares_ms = [
             longest_ms * count * amount // total[name] for name, amount in job.usage.items() if total.get(name)
         ]
-        return min(longest_ms, max(shares_ms, default=0) * 100 // FULL_DELAY_PERCENT)
+        share_ms = max(shares_ms, default=0)
+        if 2 * share_ms > longest_ms:
+            return longest_ms // MAJORITY_DELAY_DIVISOR
+        return min(longest_ms, share_ms * 100 // FULL_DELAY_PERCENT)
 
     @cached_property
     def _total_capacity(self) -> Amounts:

@@ -24,4 +24,4 @@ def test_large_job_is_overtaken_only_with_the_mutation(breaks: tuple[str, ...], 
         result = run(Plan(plan.profile, (), later, plan.core, ()), False)
     assert {failure.checker for failure in result.failures} == ({"no-starvation"} if breaks else set())
     starts = [event.text("allocation") for event in read_trace(tmp_path).kind("run") if event.text("do") == "start"]
-    assert starts[-1 if breaks else 1].startswith(f"default/{STARVING_JOB}.")
+    assert starts[1].startswith("default/stream" if breaks else f"default/{STARVING_JOB}.")

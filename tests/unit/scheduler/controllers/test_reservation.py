@@ -233,7 +233,13 @@ def test_reservation_ends_when_its_job_exceeds_the_quota(held):
 
 @pytest.mark.parametrize(
     ("nodes", "changes", "wait_ms"),
-    [(1, {}, 600_000), (20, {}, 300_000), (1, {"kind": "service"}, WAITED_MS), (1, {"priority": 1}, WAITED_MS)],
+    [
+        (1, {}, 37_500),
+        (2, {}, 600_000),
+        (20, {}, 300_000),
+        (1, {"kind": "service"}, WAITED_MS),
+        (1, {"priority": 1}, WAITED_MS),
+    ],
 )
 def test_only_batch_jobs_among_equals_are_delayed_and_by_their_size(nodes, changes, wait_ms):
     world = World(*(f"a{number}" for number in range(nodes)), cpu=1000)

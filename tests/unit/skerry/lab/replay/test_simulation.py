@@ -76,7 +76,7 @@ def test_skipping_passes_changes_no_start_time(options: Any, monkeypatch: pytest
         arrivals.append(replace(arrival, job=timed))
 
     def starts() -> list[int | None]:
-        policy = Policy(name="test", reservation_delay_s=40, **options)
+        policy = Policy(name="test", reservation_delay_s=200, **options)
         replay = Replay(Description(nodes=(NODE, NODE)), Workload(arrivals), policy).run()
         return [outcome.started_ms for outcome in replay.outcomes.values()]
 
