@@ -25,10 +25,7 @@ CAPACITY: Final = 1000 * PROCESSORS
 CANDIDATES: Final = {
     f"Skerry, delay of {hours} h": Policy(name="candidate", reservation_delay_s=3600 * hours) for hours in (0, 4)
 }
-DEFAULTS: Final = {
-    "Skerry's default queue": Policy(name="default"),
-    "Skerry, exact estimates": Policy(name="estimates", estimates=True),
-}
+DEFAULTS: Final = {"Skerry's default queue": Policy(name="default")}
 
 
 def _starts(

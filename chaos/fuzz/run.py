@@ -155,7 +155,8 @@ def _simulate(world: World, plan: Plan) -> Observations:
         trace = machine.tracer(CLIENT, TRACE, roll_bytes=1 << 30, heartbeat_sample=0, meta={"role": "client"})
         # The default delay of reservations is longer than any run.
         network = {
-            "network.subnet_prefix": plan.subnet_prefix, "cluster.reservation_delay_s": 0,
+            "network.subnet_prefix": plan.subnet_prefix,
+            "cluster.reservation_delay_s": 0,
             "links.catalog_messages_per_s": plan.catalog_messages_per_s,
         }
         cluster = SimCluster(world, plan.profile, trace, plan.settings | network)
