@@ -153,13 +153,12 @@ def _simulate(world: World, plan: Plan) -> Observations:
 
     async def main(machine: ProcessHost) -> None:
         trace = machine.tracer(CLIENT, TRACE, roll_bytes=1 << 30, heartbeat_sample=0, meta={"role": "client"})
-        # The default delay of reservations is longer than any run.
-        network = {
+        overrides = {
             "network.subnet_prefix": plan.subnet_prefix,
-            "cluster.reservation_delay_s": 0,
+            "cluster.reservation_delay_s": 0,  # the default is longer than any run
             "links.catalog_messages_per_s": plan.catalog_messages_per_s,
         }
-        cluster = SimCluster(world, plan.profile, trace, plan.settings | network)
+        cluster = SimCluster(world, plan.profile, trace, plan.settings | overrides)
         cluster.unexpected_exits = unexpected_exits
         # pooled connections could all be stale after a power loss
         async with machine.network.client(reuse=False) as client:
