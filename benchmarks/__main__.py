@@ -416,10 +416,11 @@ def scale(
 @click.option(
     "--load", "loads", type=click.Choice(("plain", "planning", "nodes")), multiple=True, help="[default: all]"
 )
-@click.option("--quota", type=click.FloatRange(0.05, 2), default=0.12, show_default=True, help="Cores per replica.")
+@click.option("--quota", type=click.FloatRange(0.05, 2), default=0.1, show_default=True, help="Cores per replica.")
 @click.option("--nodes", type=click.IntRange(1, 10_000), default=1000, show_default=True, help="Nodes to place on.")
 @click.option("--seconds", type=click.FloatRange(1, 600), default=15, show_default=True, help="Length of one load.")
 @click.option("--repeat", type=click.IntRange(1, 100), default=1, show_default=True, help="Rounds, on new clusters.")
+@click.option("--tls/--no-tls", default=True, show_default=True, help="Use TLS on all links, sessions and the API.")
 @docs_option
 def compare_owners(replicas: str, loads: tuple[str, ...], repeat: int, docs: Path | None, **sizes: Any) -> int:
     """Compare clusters of three voters and further observers, with the same CPU quota for every replica.

@@ -18,10 +18,10 @@ def table(figures: Sequence[Figure], options: Options) -> str:
     hardware = machine()
     lines = [
         f"Each replica had {options.quota:.0%} of one of {hardware['cpus']} CPUs ({hardware['cpu']}). "
-        f"Jobs were placed on {options.nodes:,} nodes.",
+        f"Jobs were placed on {options.nodes:,} nodes. TLS was {'on' if options.tls else 'off'}.",
         "",
         "| Figure | Replicas | Result | Ratio | Leader's quota used | Others' quota used | Machine used | Elections "
-        "| Lapsed leases | Runs |",
+        "| Lost sessions | Runs |",
         "| --- |" + " ---: |" * 9,
     ]
     for load, title in TITLES.items():
@@ -38,7 +38,7 @@ def table(figures: Sequence[Figure], options: Options) -> str:
                 f"{median(run.follower_share for run in runs):.0%}",
                 f"{max(run.machine_share for run in runs):.0%}",
                 sum(run.elections for run in runs),
-                sum(run.lapsed_leases for run in runs),
+                sum(run.lost_sessions for run in runs),
                 len(runs),
             )
             lines.append(f"| {' | '.join(map(str, cells))} |")

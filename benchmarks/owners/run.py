@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
 from itertools import count
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -27,15 +27,24 @@ from scheduler.controllers.shards import OTHER_OWNERS_MIN
 VOTERS: Final = 3
 SETTINGS: Final = {"SKERRY_RAFT_ELECTION_TIMEOUT_MS": "1500", "SKERRY_LINKS_PING_MS": "750"}
 """A replica with a tenth of a core is ten times as slow, so its timeouts must be longer."""
-FIXED_LEASES: Final = {"SKERRY_LEASE_DURATION_MAX_MS": "0"}
-HEARTBEAT_S: Final = 0.25
-"""Leases normally grow with the cluster, and one machine cannot simulate the nodes that would then fill a replica."""
+GROWN_LEASES: Final = {
+    "SKERRY_LEASE_DURATION_MS": "60000",
+    "SKERRY_LEASE_DURATION_MAX_MS": "600000",
+    "SKERRY_LEASE_RENEWALS_PER_S": "25",
+}
+FIXED_LEASES: Final = {"SKERRY_LEASE_DURATION_MS": "100000"}
+"""A lease that has not grown leaves the heartbeat interval to the node."""
+HEARTBEAT_S: Final = 10.0
+FAST_HEARTBEAT_S: Final = 0.25
+"""For `nodes_held`. One machine cannot simulate enough nodes to fill a replica at the normal interval."""
 CONFIRMED_SHARE_MIN: Final = 0.9
-NODES_FIRST: Final = 400
+NODES_FIRST: Final = 150
 NODES_FACTOR: Final = 1.2
+FAR_FROM_FULL: Final = 0.6
+"""Below this share of the followers' quotas, the search skips a step."""
 NODES_MAX: Final = 10_000
 WARM_UP_S: Final = 1.0
-CALLERS: Final = 48
+CALLERS: Final = 24
 SPREAD_JOB_SIZE: Final = 20
 
 
@@ -45,6 +54,7 @@ class Options(Struct, frozen=True):
     quota: float
     nodes: int
     seconds: float
+    tls: bool = True
 
 
 class Figure(Struct):
@@ -64,7 +74,7 @@ class Figure(Struct):
     follower_share: float = 0.0
     machine_share: float = 0.0
     elections: int = 0
-    lapsed_leases: int = 0
+    lost_sessions: int = 0
 
 
 class Bench:
@@ -77,7 +87,7 @@ class Bench:
         self._nodes = 0
         self._node_processes: list[str] = []
 
-    async def grow_to(self, nodes: int, heartbeat_s: float = 1.0) -> None:
+    async def grow_to(self, nodes: int, heartbeat_s: float = HEARTBEAT_S) -> None:
         """Add nodes, and wait until they have leases. Each connects to its owner, as it would after a redirect."""
         cluster, name, added = self._cluster, f"nodes-{nodes}", nodes - self._nodes
         owners = (await cluster.get(await cluster.leader(), "/v1/status?digest=false"))["shard_owners"]
@@ -93,21 +103,22 @@ class Bench:
         await cluster.until(all_leased)
 
     async def nodes_held(self) -> Figure:
-        """Add nodes until too few heartbeats are confirmed or a lease lapses, and return the last step that passed."""
+        """Add nodes until too few heartbeats are confirmed, and return the last step that passed."""
         held, nodes = Figure("nodes", len(self._cluster.replicas)), NODES_FIRST
         while nodes <= NODES_MAX:
-            await self.grow_to(nodes, HEARTBEAT_S)
+            await self.grow_to(nodes, FAST_HEARTBEAT_S)
             async with self._measuring("nodes") as figure:
                 await asyncio.sleep(WARM_UP_S)
                 before, began_s = await self._total(lambda census: census.confirmations), time.monotonic()
                 await asyncio.sleep(self._options.seconds / 4)
                 confirmed = await self._total(lambda census: census.confirmations) - before
-                expected = nodes * (time.monotonic() - began_s) / HEARTBEAT_S
-            if confirmed < CONFIRMED_SHARE_MIN * expected or figure.lapsed_leases or figure.elections:
+                expected = nodes * (time.monotonic() - began_s) / FAST_HEARTBEAT_S
+            if confirmed < CONFIRMED_SHARE_MIN * expected or figure.elections:
                 held.machine_share = figure.machine_share  # shows whether the machine ended the search
                 break
             held, figure.value = figure, nodes
-            nodes = round(nodes * NODES_FACTOR)
+            steps = 2 if figure.follower_share < FAR_FROM_FULL else 1
+            nodes = round(nodes * NODES_FACTOR**steps)
         return held
 
     async def placement_rate(self, name: str) -> Figure:
@@ -116,9 +127,11 @@ class Bench:
         leader, before = await cluster.leader(), await self._total(lambda census: census.running)
         follower = next(replica for replica in reversed(cluster.replicas) if replica != leader)
 
-        async def placed_and_reported() -> int | None:
-            placed = await self._total(lambda census: census.running - census.unreported) - before
-            return placed if placed >= sum(job.size for job in load.jobs.values() if job.acknowledged) else None
+        async def reported() -> int:
+            return await self._total(lambda census: census.running - census.unreported) - before
+
+        async def all_reported() -> bool | None:
+            return await reported() >= sum(job.size for job in load.jobs.values() if job.acknowledged) or None
 
         def draw() -> dict[str, Any]:
             return _spread_job(next(numbers)) if name == "planning" else {}
@@ -127,14 +140,17 @@ class Bench:
         async with self._events.following(follower), self._measuring(name) as figure:
             began_s = time.monotonic()
             await load.closed_loop(CALLERS, self._options.seconds, draw)
-            figure.value = round(await cluster.until(placed_and_reported) / (time.monotonic() - began_s))
+            with suppress(TimeoutError):  # the rest does not count
+                await cluster.until(all_reported, self._options.seconds)
+            figure.value = round(await reported() / (time.monotonic() - began_s))
+        await cluster.until(all_reported)
         return figure
 
     @asynccontextmanager
     async def _measuring(self, load: str) -> AsyncIterator[Figure]:
         cluster, quota = self._cluster, self._options.quota
         figure, leader = Figure(load, len(cluster.replicas)), await cluster.leader()
-        term, lapses = await self._term(), await self._total(lambda census: census.lapses)
+        term, lost = await self._term(), await self._total(_lost_sessions)
         with cpu_quotas([cluster.pid(name) for name in cluster.replicas], quota):
             machine, before_s, began_s = OtherLoad(()), cluster.cpu_s(), time.monotonic()
             yield figure
@@ -144,7 +160,7 @@ class Bench:
         figure.leader_share = round(shares.pop(leader), 2)
         figure.follower_share = round(sum(shares.values()) / len(shares), 2)
         figure.elections = await self._term() - term
-        figure.lapsed_leases = await self._total(lambda census: census.lapses) - lapses
+        figure.lost_sessions = await self._total(_lost_sessions) - lost
 
     async def _term(self) -> int:
         return int((await self._cluster.get(await self._cluster.leader(), "/v1/status?digest=false"))["term"])
@@ -152,6 +168,10 @@ class Bench:
     async def _total(self, read: Callable[[Census], int]) -> int:
         censuses = await asyncio.gather(*(self._cluster.census(name=name) for name in self._node_processes))
         return sum(map(read, censuses))
+
+
+def _lost_sessions(census: Census) -> int:
+    return sum(census.session_ends.values())
 
 
 def _spread_job(number: int) -> dict[str, Any]:
@@ -169,7 +189,7 @@ def _spread_job(number: int) -> dict[str, Any]:
 
 
 @asynccontextmanager
-async def _new_bench(replicas: int, options: Options, settings: Mapping[str, str]) -> AsyncIterator[Bench]:
+async def _new_bench(replicas: int, options: Options, leases: dict[str, str]) -> AsyncIterator[Bench]:
     with TemporaryDirectory(prefix="skerry-owners-") as directory:
         async with Cluster(
             Path(directory),
@@ -178,8 +198,8 @@ async def _new_bench(replicas: int, options: Options, settings: Mapping[str, str
             replicas=replicas,
             observers=replicas - VOTERS,
             timer_s=1.0,
-            tls=True,
-            settings={**SETTINGS, "SKERRY_CLUSTER_SHARD_OWNERS_MAX": "0", **settings},
+            tls=options.tls,
+            settings={**SETTINGS, **leases, "SKERRY_CLUSTER_SHARD_OWNERS_MAX": "0"},
         ) as cluster:
             yield Bench(cluster, options)
 
@@ -189,7 +209,7 @@ async def measure(sizes: Sequence[int], loads: Sequence[str], options: Options) 
     allow_connections(NODES_MAX)
     for replicas in sizes:
         if names := [name for name in loads if name != "nodes"]:
-            async with _new_bench(replicas, options, {}) as bench:
+            async with _new_bench(replicas, options, GROWN_LEASES) as bench:
                 await bench.grow_to(options.nodes)
                 for name in names:
                     yield await bench.placement_rate(name)

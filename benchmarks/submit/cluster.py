@@ -137,6 +137,8 @@ class Cluster:
         try:
             for name in self.replicas:
                 await self.start_replica(name)
+                if name not in self.replicas[: self._voters]:
+                    await self.gauges(name)  # on one machine, the handshakes of all links at once can time out
             await self.until(self._is_formed)
             await self.until(self._raise_shares)
             if self._nodes:

@@ -41,7 +41,8 @@ from skerry.base.rng import Rng
 
 CATCH_UP_ENTRIES = 500
 """A replica with more entries than this left to apply is catching up."""
-OBSERVER_INTERVAL_NS_MAX = 100_000_000
+OBSERVER_INTERVAL_NS_MAX = 250_000_000
+"""A read at an observer can wait for two intervals, which must stay well within its timeout."""
 NEVER_NS = 1 << 62
 """A deadline that is never reached."""
 

@@ -155,7 +155,9 @@ class SessionRegistry:
         self._admission_interval_s = 1 / admissions_per_s
         self._next_admission_s = -inf
         self._by_node: dict[str, AgentSession] = {}
-        self._reports = ReportBatcher(proposer, wall_ms, nodes=self._node_count)
+        self._reports = ReportBatcher(
+            proposer, wall_ms, nodes=self._node_count, owners=lambda: len(state.store.shards.owners)
+        )
         self._open_connections = 0
         self.catalog = catalog or CatalogFeed(state)
         self.publisher = CatalogPublisher(self.catalog, self._by_node, catalog_messages_per_s)

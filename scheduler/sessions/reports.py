@@ -14,6 +14,8 @@ INTERVAL_S = 0.05
 INTERVAL_S_PER_NODE = 0.0002
 INTERVAL_S_MAX = 0.2
 """With many nodes, the interval grows to this. A log entry costs every replica as much as dozens of reports."""
+USUAL_OWNERS = 3
+"""With more shard owners, the interval grows in proportion, up to `GAP_S`. Otherwise each would add log entries."""
 GAP_S = 0.5
 NODES_MAX = 128
 REPORTS_MAX = 256
@@ -29,9 +31,17 @@ class ReportBatcher:
         wall_ms: Returns Unix milliseconds.
         nodes: Returns the number of nodes in the cluster. Counting only this replica's would make each further replica
             shorten all intervals.
+        owners: Returns the number of shard owners.
     """
 
-    def __init__(self, proposer: Proposer, wall_ms: Callable[[], int], nodes: Callable[[], int] = int) -> None:
+    def __init__(
+        self,
+        proposer: Proposer,
+        wall_ms: Callable[[], int],
+        nodes: Callable[[], int] = int,
+        owners: Callable[[], int] = int,
+    ) -> None:
+        self._owners = owners
         self._nodes = nodes
         self._proposer = proposer
         self._wall_ms = wall_ms
@@ -50,7 +60,8 @@ class ReportBatcher:
         await self._batcher.run()
 
     def _interval_s(self) -> float:
-        return min(max(INTERVAL_S, self._nodes() * INTERVAL_S_PER_NODE), INTERVAL_S_MAX)
+        interval_s = min(self._nodes() * INTERVAL_S_PER_NODE, INTERVAL_S_MAX) * max(1, self._owners() / USUAL_OWNERS)
+        return min(max(INTERVAL_S, interval_s), GAP_S)
 
     async def _commit(self, batch: Sequence[ReportStatus]) -> list[StatusResult]:
         results: list[StatusResult] = []

@@ -329,13 +329,13 @@ class RecordingLog:
 
 
 def commit_reports(
-    arrivals: list[tuple[float, str, int]], nodes: int = 2
+    arrivals: list[tuple[float, str, int]], nodes: int = 2, owners: int = 3
 ) -> tuple[list[tuple[float, list[str]]], list[str]]:
     """Commit (time, node, number of reports), and return the log entries and each report's error code."""
     log, codes = RecordingLog(World("a1", "a2")), []
 
     async def main() -> None:
-        batcher = ReportBatcher(log, int, lambda: nodes)  # type: ignore[arg-type]
+        batcher = ReportBatcher(log, int, lambda: nodes, lambda: owners)  # type: ignore[arg-type]
         began_s = asyncio.get_running_loop().time()
         running = asyncio.create_task(batcher.run())
 
@@ -361,6 +361,11 @@ def test_reports_of_several_nodes_share_an_entry_and_fail_separately() -> None:
 def test_large_cluster_commits_reports_less_often() -> None:
     entries, _ = commit_reports([(0.0, "a1", 1), (0.01, "a1", 1), (0.1, "a2", 1)], nodes=10_000)
     assert entries == [(0.0, ["a1"]), (INTERVAL_S_MAX, ["a1", "a2"])]
+
+
+def test_twice_the_owners_commit_reports_half_as_often() -> None:
+    entries, _ = commit_reports([(0.0, "a1", 1), (0.01, "a2", 1)], nodes=10_000, owners=6)
+    assert entries == [(0.0, ["a1"]), (2 * INTERVAL_S_MAX, ["a2"])]
 
 
 def test_entry_is_bounded_and_a_full_batch_does_not_wait() -> None:
