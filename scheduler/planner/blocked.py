@@ -71,27 +71,33 @@ class BlockedEvals:
         """Whether jobs may be missing from the queue."""
         return bool(self._parked_as) or self._is_queue_long()
 
+    def expire(self) -> None:
+        """Forget what was blocked at an earlier stamp. Lookups are too frequent to check that themselves."""
+        for cause, blocked in self._by_cause.items():
+            if blocked.jobs:
+                self._current(cause)
+
     def cause_of(self, job: JobRecord, *, by_class: bool = True) -> BlockCause | None:
         """Return why the job, or else its class, is known not to fit. None means that it is worth trying."""
-        for cause in ("full", "held"):
-            if self._by_cause[cause].jobs and job_key(job) in self._current(cause).jobs:
-                return cause
-        for cause in ("full", "held"):
-            classes = self._by_cause[cause].classes
-            if by_class and classes and self._class_of(job) in classes:
-                return cause
+        full, held = self._by_cause["full"], self._by_cause["held"]
+        if not full.jobs and not held.jobs:
+            return None
+        key = job_key(job)
+        if key in full.jobs or key in held.jobs:
+            return "full" if key in full.jobs else "held"
+        job_class = self._class_of(job) if by_class else None
+        if job_class in full.classes or job_class in held.classes:
+            return "full" if job_class in full.classes else "held"
         return None
 
     def block(self, job: JobRecord, cause: BlockCause) -> bool:
         """Block a job and its class, and park the job if the queue is long. Return whether anything changed."""
         parks = self._is_queue_long()
-        if cause == "foreign" and not parks:
+        if not parks and (cause == "foreign" or job_key(job) in self._by_cause[cause].jobs):
             return False
-        blocked, key = self._current(cause), job_key(job)
-        if key in blocked.jobs and not parks:
-            return False
+        blocked = self._current(cause)
         job_class = job.id if cause == "foreign" else self._class_of(job)
-        blocked.jobs.add(key)
+        blocked.jobs.add(job_key(job))
         blocked.classes.add(job_class)
         if parks:
             self._state.store.jobs.queue.remove(job.id)

@@ -131,6 +131,7 @@ class SchedulingCycle:
         """By job, the capacity that is held for gang members between two attempts."""
         self.restarts = WithheldRestarts(planner.state.store, self._scope, planner.tracker, planner.restart_holds())
         self._blocked_count = 0
+        planner.blocked_evals.expire()
 
     def run(
         self,
@@ -630,6 +631,7 @@ class SchedulingCycle:
     ) -> None:
         """Add a placement that is already assumed to the plan."""
         self._planner.tracker.add(key, entry)
+        self._planner.blocked_evals.expire()  # it may satisfy the affinity of a blocked job
         self._addresses.note_placed(entry.slot)
         self.restarts.note_placed(entry.record, entry.ordinal)
         if victims is not None:
@@ -902,6 +904,7 @@ class Planner:
     def retry_all(self) -> None:
         """Make all unschedulable jobs eligible for a retry."""
         self._retries += 1
+        self.blocked_evals.expire()
 
     def _blocked_stamp(self, cause: BlockCause) -> Hashable:
         """Return a stamp that changes whenever jobs blocked for `cause` may have become schedulable."""
