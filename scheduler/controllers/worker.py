@@ -59,7 +59,10 @@ replica's CPU busy.
 PLANS_MAX = 4
 """Maximum number of plans in flight."""
 PLANNED_SUBMISSIONS_MAX = 8
-"""Maximum number of submissions with a plan in flight. A burst goes through the queue, where jobs share plans."""
+"""A submission is planned only while fewer than this are in flight, with or without a plan.
+
+A burst goes through the queue, where jobs share cycles and plans.
+"""
 UNKNOWN_OUTCOME_S = 30.0
 """How long the placements of a plan with an unknown outcome stay in flight."""
 IDLE_S = 5.0
@@ -513,6 +516,7 @@ class SchedulingService:
         self._node = node
         self._common_version = common_version
         self._submissions: list[_PlannedSubmission] = []
+        self._unplanned_in_flight = 0
         self._consensus = consensus
         self._proposer = proposer
         self._state = state
@@ -598,7 +602,11 @@ class SchedulingService:
         submission = self._plan_submission(command.job) if may_create else None
         self.stats.submissions["queued" if submission is None else "planned"] += 1
         if submission is None:
-            return await self._proposer.propose(command, timeout_s=timeout_s)
+            self._unplanned_in_flight += 1
+            try:
+                return await self._proposer.propose(command, timeout_s=timeout_s)
+            finally:
+                self._unplanned_in_flight -= 1
         self._submissions.append(submission)
         try:
             submission.response = await self._proposer.propose(
@@ -619,7 +627,8 @@ class SchedulingService:
         return await self._proposer.propose(command, timeout_s=timeout_s)  # an older replica has just connected
 
     def _plan_submission(self, spec: ResolvedJob) -> _PlannedSubmission | None:
-        if len(self._submissions) >= PLANNED_SUBMISSIONS_MAX or self._common_version() < SUBMIT_PLAN_VERSION:
+        is_burst = len(self._submissions) + self._unplanned_in_flight >= PLANNED_SUBMISSIONS_MAX
+        if is_burst or self._common_version() < SUBMIT_PLAN_VERSION:
             return None
         owners = self._state.store.shards.owners
         if owners and self._node not in owners and self._consensus.leader == self._node:

@@ -5,17 +5,27 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import structlog
 
 from raft.errors import NotLeader
-from scheduler.controllers.worker import DECISIONS, PLACEMENTS_MAX, PLANNING_S, Backoffs, Worker
-from scheduler.model.commands import Placement, Plan
+from scheduler.controllers.worker import (
+    DECISIONS,
+    PLACEMENTS_MAX,
+    PLANNED_SUBMISSIONS_MAX,
+    PLANNING_S,
+    Backoffs,
+    SchedulingService,
+    Worker,
+)
+from scheduler.model.commands import VERSION, Placement, Plan, SubmitJob
 from scheduler.planner.inflight import AttemptKey
 from scheduler.replication.proposals import Applied
 from scheduler.state.results import PlanResult, RejectedPlacement
 from skerry.base.errors import OutcomeUnknown
+from tests.support.scheduler_world import World, job
 from tests.support.virtual_loop import run_virtually
 
 
@@ -263,3 +273,30 @@ def test_slow_planning_ends_a_plan_early_or_pauses_the_worker(places: bool) -> N
     run_virtually(main())
     assert {len(plan.placements) for plan in plans} == ({2} if places else set())
     assert (calls_s[2] - calls_s[1] >= 2 * PLANNING_S) != places
+
+
+async def test_no_job_is_planned_at_submission_until_a_burst_is_over() -> None:
+    world, commands = World("a1"), list[SubmitJob]()
+
+    async def propose(command: SubmitJob, timeout_s: float) -> None:
+        commands.append(command)
+        await asyncio.sleep(0)
+        raise OutcomeUnknown("no response")
+
+    service = SchedulingService(
+        node="n1",
+        consensus=Mock(),
+        proposer=Mock(propose=propose),
+        state=world.state,
+        presence=Mock(absent=()),
+        now_s=lambda: 0.0,
+        wall_ms=lambda: world.now_ms,
+        log=Mock(),
+        common_version=lambda: VERSION,
+    )
+    service._fresh = True
+    unplanned = [job(f"gang{number}", gang=True) for number in range(PLANNED_SUBMISSIONS_MAX)]
+    for specs in ([*unplanned, job("during")], [job("after")]):
+        submissions = [service.submit(SubmitJob(spec, "id", -1, world.now_ms), timeout_s=1) for spec in specs]
+        await asyncio.gather(*submissions, return_exceptions=True)
+    assert [command.job.workload.job for command in commands if command.plan] == ["after"]
