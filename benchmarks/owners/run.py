@@ -11,6 +11,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from itertools import count
+from math import ceil
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
@@ -22,6 +23,7 @@ from benchmarks.owners.quota import cpu_quotas
 from benchmarks.submit.cluster import Cluster, allow_connections
 from benchmarks.submit.load import Events, LoadGenerator
 from benchmarks.submit.nodes import Census
+from cluster.runtime.clock import SystemClock
 from scheduler.controllers.shards import OTHER_OWNERS_MIN
 
 VOTERS: Final = 3
@@ -43,7 +45,8 @@ NODES_FACTOR: Final = 1.2
 FAR_FROM_FULL: Final = 0.6
 """Below this share of the followers' quotas, the search skips a step."""
 NODES_MAX: Final = 10_000
-WARM_UP_S: Final = 1.0
+CONFIRM_S: Final = 1.0
+"""How long the last heartbeats of a step may take."""
 CALLERS: Final = 24
 SPREAD_JOB_SIZE: Final = 20
 
@@ -107,19 +110,29 @@ class Bench:
         held, nodes = Figure("nodes", len(self._cluster.replicas)), NODES_FIRST
         while nodes <= NODES_MAX:
             await self.grow_to(nodes, FAST_HEARTBEAT_S)
-            async with self._measuring("nodes") as figure:
-                await asyncio.sleep(WARM_UP_S)
-                before, began_s = await self._total(lambda census: census.confirmations), time.monotonic()
-                await asyncio.sleep(self._options.seconds / 4)
-                confirmed = await self._total(lambda census: census.confirmations) - before
-                expected = nodes * (time.monotonic() - began_s) / FAST_HEARTBEAT_S
-            if confirmed < CONFIRMED_SHARE_MIN * expected or figure.elections:
+            figure = await self._hold()
+            if not figure.value:
+                figure = await self._hold()  # one stall of the machine must not end the search
+            if not figure.value:
                 held.machine_share = figure.machine_share  # shows whether the machine ended the search
                 break
-            held, figure.value = figure, nodes
+            held = figure
             steps = 2 if figure.follower_share < FAR_FROM_FULL else 1
             nodes = round(nodes * NODES_FACTOR**steps)
         return held
+
+    async def _hold(self) -> Figure:
+        """Return a figure with the number of nodes if their heartbeats are confirmed in time, and otherwise with 0."""
+        async with self._measuring("nodes") as figure:
+            # Confirmations come in bursts, so they are counted by the time at which their heartbeats were sent.
+            now_s = SystemClock().now_ns() / 1e9
+            window = range(ceil(now_s), ceil(now_s) + ceil(self._options.seconds / 4))
+            await asyncio.sleep(window.stop + CONFIRM_S - now_s)
+            confirmed = await self._total(lambda census: sum(census.confirmations.get(second, 0) for second in window))
+        expected = self._nodes * len(window) / FAST_HEARTBEAT_S
+        if confirmed >= CONFIRMED_SHARE_MIN * expected and not figure.elections:
+            figure.value = self._nodes
+        return figure
 
     async def placement_rate(self, name: str) -> Figure:
         """Run a closed load. The time counts until the nodes run every allocation and have reported that."""

@@ -106,6 +106,8 @@ _CATALOG_FRAME = re.compile(rb"\x94" + _PACKED_SHORT_TEXT + 2 * _PACKED_INT + _P
 """The start of a `Frame` with a page of the catalog, in MessagePack."""
 _PACKED_SUBNET = re.compile(_PACKED_SHORT_TEXT + rb"[\xa0-\xbf](\d+\.\d+\.\d+\.\d+/\d+)", re.DOTALL)
 """What follows the node's name in a `NodeSubnet`: its address and its subnet."""
+_confirmations = Counter[int]()
+"""`Census.confirmations` of all nodes of this process."""
 
 Receipts = dict[str, list[float]]
 """When nodes received new assignments, in monotonic seconds, by job ID."""
@@ -139,8 +141,8 @@ class Census(Struct):
     """The longest lease among the latest grants."""
     lapses: int = 0
     """How often a lease expired before it was renewed."""
-    confirmations: int = 0
-    """Heartbeats that renewed a lease."""
+    confirmations: dict[int, int] = {}
+    """Heartbeats that renewed a lease, by the second of the lease clock in which they were sent."""
     started: int = 0
     running: int = 0
     unreported: int = 0
@@ -204,7 +206,7 @@ class Node:
         self._exited: dict[tuple[str, int], None] = {}
         self._usage: tuple[dict[str, AllocationUsage], NodeMetrics] | None = None
         """What heartbeats carry, until an allocation starts or stops."""
-        self._known_index = self._beats = self._confirmations = self._started = 0
+        self._known_index = self._beats = self._started = 0
         self._renewed_ns = self._deadline_ns = self._lease_ms = self._lapses = 0
         self._cluster_id = ""
         self._subnet: IPv4Network | None = None
@@ -229,7 +231,6 @@ class Node:
         census.renewed += self._deadline_ns > 0 and self._renewed_ns >= since_ns
         census.lease_ms = max(census.lease_ms, self._lease_ms)
         census.lapses += self._lapses
-        census.confirmations += self._confirmations
         census.started += self._started
         census.running += len(self._running)
         if outstanding := self._reporter.outstanding:
@@ -327,7 +328,7 @@ class Node:
         """Record that the lease was renewed."""
         self._dialer.confirmed()
         if message.lease_ms:
-            self._confirmations += 1
+            _confirmations[sent_ns // 10**9] += 1
             self._check_lease(self.now_ns())
             self._renewed_ns, self._lease_ms = sent_ns, message.lease_ms
             self._deadline_ns = max(self._deadline_ns, lease.deadline_ns(sent_ns, message.lease_ms * lease.MS_NS))
@@ -431,6 +432,7 @@ async def run(config: NodesConfig) -> None:
                 receipts.clear()
                 continue
             census, since_ns, now_ns = Census(session_ends=ends.reasons), int(line), SystemClock().now_ns()
+            census.confirmations = _confirmations
             for node in nodes:
                 node.add_to(census, since_ns, now_ns)
             print(msgspec.json.encode(census).decode(), flush=True)
