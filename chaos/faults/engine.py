@@ -347,7 +347,7 @@ class Engine:
                 fault = replace(fault, groups=[(self._simulator.take_spare(),)])
             together = [*(active.fault for active in (self._active | started).values()), fault]
             together += [active.fault for active in self._admitted if active.fault.removes]
-            if self._keep_majority and not keeps_majority(together, roles.replicas, self._system_members()):
+            if self._keep_majority and not keeps_majority(together, roles.voters, self._system_members()):
                 self._skipped.append(f"skipped to keep a majority: {fault.description}")
                 descriptions.append(self._skipped[-1])
             else:

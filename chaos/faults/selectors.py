@@ -2,8 +2,8 @@
 
 A selector is one or more of these parts, joined by ``+``:
 
-- ``leader``, ``followers``, ``replicas``, or ``follower`` (one, chosen by the seed)
-- ``minority`` (the largest minority that includes the leader) or ``majority`` (the other replicas)
+- ``leader``, ``followers``, ``replicas``, or ``follower`` (one, chosen by the seed; a voter if possible)
+- ``minority`` (the largest minority of the voters that includes the leader) or ``majority`` (the other replicas)
 - ``rest`` (the replicas that no other selector of the fault matches)
 - ``replica:n1``, ``agent:a1``, ``agent:2`` (the second agent) or ``agent:*``
 - a number of additional followers, as in ``leader+1``
@@ -91,6 +91,7 @@ class Roles(Struct, frozen=True):
         faulty: The nodes and allocations of each active fault.
         members: The allocations. Empty unless the fault selects some.
         jobs: Patterns for the jobs of `members`, and so for the later allocations that belong to ``rest``.
+        observers: The `replicas` that do not vote.
     """
 
     leader: str | None
@@ -99,6 +100,12 @@ class Roles(Struct, frozen=True):
     faulty: tuple[str, ...] = ()
     members: tuple[Member, ...] = ()
     jobs: tuple[str, ...] = ()
+    observers: tuple[str, ...] = ()
+
+    @property
+    def voters(self) -> tuple[str, ...]:
+        """The replicas that count towards a majority."""
+        return tuple(replica for replica in self.replicas if replica not in self.observers)
 
     @property
     def followers(self) -> tuple[str, ...]:
@@ -265,7 +272,8 @@ def _pick_followers(count: int, roles: Roles, rng: Random, excluded: Sequence[st
             f"there are fewer than {count} other followers" if count > 1 else "there is no other follower",
             hint="selectors that apply at the same time pick distinct followers; use replica:ID to name one twice",
         )
-    return _least_faulty(others, count, roles, rng)
+    voting = [node for node in others if node in roles.voters]
+    return _least_faulty(voting if len(voting) >= count else others, count, roles, rng)
 
 
 def _pick_sample(part: str, selection: Sequence[str], roles: Roles, rng: Random, excluded: Sequence[str]) -> list[str]:
@@ -304,7 +312,8 @@ def _part(part: str, roles: Roles, taken: Sequence[str]) -> Sequence[str]:
     if needs_leader(part) and roles.leader is None:
         raise SelectorUnresolved("there is no leader now")
     leader = roles.leader or ""
-    minority = [leader, *roles.followers[: max(0, (len(roles.replicas) - 1) // 2 - 1)]]
+    other_voters = [node for node in roles.voters if node != leader]
+    minority = [leader, *other_voters[: max(0, (len(roles.voters) - 1) // 2 - 1)]]
     nodes_by_keyword: dict[str, Sequence[str]] = {
         "leader": (leader,),
         "followers": roles.followers,

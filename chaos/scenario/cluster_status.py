@@ -67,7 +67,8 @@ class StatusReader:
         listed = ("next_token" in status and await self.get_all("nodes")) or status
         agents = [node["id"] for node in listed.get("nodes", ()) if isinstance(node, dict) and "id" in node]
         leader = status.get("leader") if status.get("available") else None
-        roles = Roles(leader, self._api.replicas, tuple(sorted(agents)))
+        observers = tuple(row["id"] for row in status.get("replicas", ()) if row.get("role") == "observer")
+        roles = Roles(leader, self._api.replicas, tuple(sorted(agents)), observers=observers)
         if status:
             self._known = roles
         return roles

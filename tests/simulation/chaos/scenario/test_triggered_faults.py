@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from chaos.faults.triggers import TRIGGERS
 from chaos.scenario.schema import parse_scenario
+from chaos.sim.profile import Profile
 from chaos.sim.scenarios import run_scenario
 from chaos.trace.reader import read_trace
 from scheduler.server.server import Replica
@@ -59,6 +62,15 @@ def test_fault_that_would_take_the_majority_is_skipped(tmp_path, keeps):
     result = run(tmp_path, *steps, top=f'duration = "3s"\nkeep_majority = {str(keeps).lower()}')
     assert list(result.injected) == (["f1", "f3"] if keeps else ["f1", "f2", "f3"])
     assert ("skipped to keep a majority: kill n2" in result.notes) is keeps
+
+
+def test_observers_count_towards_no_majority(tmp_path, monkeypatch):
+    monkeypatch.setattr("chaos.sim.scenarios.Profile", partial(Profile, observers=("n4", "n5")))
+    top = 'duration = "2s"\nkeep_majority = true\ncluster.replicas = 5'
+    targets = {0: "replica:1+replica:2", 0.1: "leader+1", 0.2: "minority+replica:4+replica:5"}
+    steps = [f'{{t = "{t}s", fault = "kill", target = "{target}", for = "1s"}}' for t, target in targets.items()]
+    result = run(tmp_path, *steps, top=top)
+    assert (list(result.injected), result.verdict) == (["f3"], "pass"), result.reasons
 
 
 def test_run_in_which_every_fault_was_skipped_cannot_pass(tmp_path):
