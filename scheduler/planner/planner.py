@@ -60,7 +60,7 @@ from scheduler.planner.undo import UndoScope
 from scheduler.state.apply.preemption import available_for
 from scheduler.state.cluster_state import ClusterState
 from scheduler.state.evaluations import next_attempt
-from scheduler.state.holds import ALL_KINDS, Hold, HoldKind, Reservation, RestartHold
+from scheduler.state.holds import ALL_KINDS, HoldKind, Reservation, RestartHold
 from scheduler.state.tables.budgets import ProtectedAttempts
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.volumes import claims_of
@@ -321,7 +321,7 @@ class SchedulingCycle:
         if not job.spec.gang:
             limit = min(limit, self.budget if share_limit is None else self._shares.count_until(share_limit, job))
             limit = min(limit, self.budget if quota_left is None else min(quota_left, self.budget))
-        if self._booked_slots or (self._reserved and job.spec.estimate_ms):
+        if self._booked_slots or (self._reserved and job.spec.estimate_ms) or self._planner.is_established(job):
             with self._backfilling(job):
                 self._place(job, limit, movable=False)
         else:
@@ -796,7 +796,7 @@ class Planner:
         self._failed_cycles = 0
         self._failed_namespaces: dict[str, None] = {}
         self._table: ScoreTable | None = None
-        self._reserved: tuple[Hold, ...] = ()
+        self._reserved: Reservation | None = None
         self._nominated: tuple[int, Mapping[AttemptKey, Placement]] = (-1, NO_PLACEMENTS)
         """(log index, the nominations at that index)."""
         self._with_spread: dict[JobRecord, list[int]] = {}
@@ -933,7 +933,8 @@ class Planner:
         if is_unique:
             return job_key(job)
         fit = job.feasibility_key, job.needs_address
-        return job.namespace, spec.priority, spec.preemption, spec.profile, spec.estimate_ms, fit
+        exemptions_from_holds = spec.estimate_ms, spec.is_available, self.is_established(job)
+        return job.namespace, spec.priority, spec.preemption, spec.profile, exemptions_from_holds, fit
 
     def _is_idle(
         self,
@@ -976,11 +977,14 @@ class Planner:
     def _reservation(self) -> Reservation | None:
         """Return the reservation. If it changed or lapsed, unschedulable jobs are retried."""
         reservation = self.state.store.holds.reservation()
-        holds = () if reservation is None else reservation.holds
-        if holds != self._reserved:
-            self._reserved = holds
+        if reservation != self._reserved:
+            self._reserved = reservation
             self.retry_all()
         return reservation
+
+    def is_established(self, job: JobRecord) -> bool:
+        """Return whether there is a reservation, and it admits the job by `Holds.is_established`."""
+        return self._reserved is not None and self.state.store.holds.is_established(job, self._reserved.job)
 
     def restart_holds(self) -> dict[int, list[RestartHold]]:
         """Return the restart holds by slot. If they have changed, unschedulable jobs are retried."""

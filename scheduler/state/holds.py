@@ -11,7 +11,8 @@ A *hold* keeps capacity on one node for a job. Policies elsewhere decide when to
 
 A reservation is EASY backfilling (Lifka, JSSPP 1995). Bookings are conservative backfilling (Mu'alem and Feitelson,
 IEEE TPDS 2001). A gang hold behaves as a nomination, except that the member may be placed on another node.
-`scheduler.state.restart_holds` has the rules for restart holds.
+`scheduler.state.restart_holds` has the rules for restart holds. A reservation also admits the services of its priority
+that were there first (`Holds.is_established`).
 
 `Holds.available_to` turns the holds that a job must respect into claims, and subtracts the claims from the node's free
 capacity. Every kind thus protects amounts, GPUs, exclusive CPUs and ports alike. Planners subtract the same claims from
@@ -36,6 +37,7 @@ from msgspec.structs import replace
 from scheduler.engine.rules import gpus
 from scheduler.engine.rules.resources import Amounts
 from scheduler.engine.usage import dominant_share, total_capacity
+from scheduler.model.commands import VERSION_0_2
 from scheduler.state.claims import Claim, FreeCapacity
 from scheduler.state.estimates import NEVER, Estimates
 from scheduler.state.pages import Objects, Section
@@ -124,6 +126,7 @@ class Holds:
     Args:
         is_being_vacated: Whether allocations are moving off the node in a slot, to make room for a nomination.
         restarts_on: Returns the restart holds that are in force on the node in a slot.
+        log_version: Returns `StateStore.log_version`.
     """
 
     def __init__(
@@ -134,6 +137,7 @@ class Holds:
         namespaces: NamespaceTable,
         is_being_vacated: Callable[[int], bool],
         restarts_on: Callable[[int], list[RestartHold]],
+        log_version: Callable[[], int],
     ) -> None:
         self._rows: Objects[tuple[Hold, ...]] = Objects(tuple[Hold, ...])
         """By job number."""
@@ -152,6 +156,7 @@ class Holds:
         self._estimates = Estimates(jobs, nodes, attempts)
         self._is_being_vacated = is_being_vacated
         self._restarts_on = restarts_on
+        self._log_version = log_version
 
     # Creating and releasing holds
 
@@ -332,11 +337,22 @@ class Holds:
     # Who must respect which hold
 
     def may_backfill(self, job: JobRecord, reservation: Reservation, now_ms: int) -> bool:
-        """Return whether a job ends before the reservation starts, or has a booking that the holder must respect."""
+        """Return whether a job ends before the reservation starts, is booked ahead of it, or is established."""
         if not job.spec.estimate_ms:
-            return False
+            return self.is_established(job, reservation.job)
         is_booked = self.has_bookings(job) and self.outranking(reservation.job)(job.number)
         return is_booked or now_ms + job.spec.estimate_ms <= reservation.holds[0].start_ms
+
+    def is_established(self, job: JobRecord, holder: JobRecord) -> bool:
+        """Return whether a job is a service of the holder's priority that is older, or whose replicas have all run.
+
+        A reservation can last for hours. An update, a drain or a lost node must not take such a service down meanwhile.
+        """
+        if job.spec.workload.kind == "batch" or job is holder or job.spec.priority != holder.spec.priority:
+            return False
+        if self._log_version() < VERSION_0_2 or job.number not in self._jobs.by_number:
+            return False
+        return job.number < holder.number or bool((job.newest[: job.replicas] != NONE).all())
 
     def outranking(self, job: JobRecord) -> Callable[[int], bool]:
         """Return a test of whether `job` must respect the bookings of the job with a given number.

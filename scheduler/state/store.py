@@ -146,6 +146,7 @@ class StateStore:
             self.namespaces,
             lambda slot: store.is_being_vacated(slot),
             lambda slot: store.restart_holds.on(slot),
+            lambda: store.log_version,
         )
         self.volumes = VolumeTable(self.usage, lambda allocation, epoch: store.is_live(store.find(allocation, epoch)))
         self.restart_holds: RestartHolds = RestartHolds(

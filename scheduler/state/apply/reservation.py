@@ -154,7 +154,7 @@ class ReservationPass:
     def decide(self) -> Decision:
         """Keep, replace or end the reservation."""
         store = self._store
-        if store.command_version < VERSION_0_2:
+        if (store.command_version or store.log_version) < VERSION_0_2:  # a snapshot restores only the latter
             return Decision(_choose_as_in_0_1(store, self._now_ms))
         current = store.holds.reservation()
         if current is None:

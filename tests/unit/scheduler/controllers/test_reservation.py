@@ -206,6 +206,34 @@ def test_entry_with_the_rules_of_the_first_release_still_passes_the_reservation_
     assert held.state.store.holds.reservation().job.name == "later"
 
 
+@pytest.mark.parametrize("is_older", [False, True])
+def test_reservation_does_not_keep_a_running_service_down(is_older: bool) -> None:
+    world = World("a1", cpu=1000)
+    small(world, cpu_millicores=500)
+    world.schedule()
+    specs = [job("web"), job("large", kind="batch", cpu_millicores=900)]
+    for spec in specs if is_older else reversed(specs):
+        world.submit(spec)
+    world.schedule()
+    assert holder_after(world, WAITED_MS) == "large"
+    assert not Planner(world.state).plan_new_job(job("new"), world.now_ms).placements
+    world.submit(job("new"))  # of the same size, and tried first
+    world.submit(job("web", env={"RELEASE": "2"}))
+    world.ends("default/web.0", STOPPED)
+    assert [name for name, _, _ in world.schedule().placed] == ["default/web.0"]
+    assert holder_after(world, TURN_MS) == "large"
+
+    first_release = World().state
+    for index, entry in enumerate(world.log, 1):
+        first_release.apply(index, 1, commands.encode(commands.decode_envelope(entry).command, commands.VERSION_0_1))
+    assert not first_release.store.jobs.by_id["default/web"].live
+
+
+def test_leader_that_has_just_loaded_a_snapshot_follows_the_current_rules(held):
+    held.state.store.command_version = 0  # it is not part of a snapshot
+    assert holder_after(held, LONG_RUN_MS) == ""
+
+
 def test_batch_work_that_does_not_end_blocks_others_only_once(held):
     small(held, "equal")
     assert holder_after(held, LONG_RUN_MS) != "large"
