@@ -40,8 +40,8 @@ class _Blocked:
 
     def __init__(self) -> None:
         self.stamp: Hashable = None
-        self.classes: set[Hashable] = set()
-        self.jobs: set[Hashable] = set()
+        self.classes: dict[Hashable, None] = {}
+        self.jobs: dict[Hashable, None] = {}
         """By `job_key`, which is much cheaper to compute than a class."""
         self.parked: OrderedDict[Hashable, list[tuple[int, str]]] = OrderedDict()
         """By class, a heap of (job number, job id). The classes that are no longer blocked come first."""
@@ -97,8 +97,8 @@ class BlockedEvals:
             return False
         blocked = self._current(cause)
         job_class = job.id if cause == "foreign" else self._class_of(job)
-        blocked.jobs.add(job_key(job))
-        blocked.classes.add(job_class)
+        blocked.jobs[job_key(job)] = None
+        blocked.classes[job_class] = None
         if parks:
             self._state.store.jobs.queue.remove(job.id)
             if self._parked_as.get(job.id) != (cause, job_class):
