@@ -11,6 +11,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterator
 
 from msgspec import Struct
@@ -58,7 +59,7 @@ class Urgency:
         if delta.nodes or delta.gone_nodes or delta.gateways or delta.gone_gateways:
             audience.is_everyone, self._network_version = True, version
         self._index_policies(delta)
-        for name in self._with_changed_rules(delta):
+        for name in self._with_changed_rules(before, delta):
             self._rules_version[_namespace_of(name)] = version
             if POLICY_MARK in name:
                 audience.is_everyone = True
@@ -75,10 +76,13 @@ class Urgency:
             if policy.selector is not None:
                 self._selecting.setdefault(policy.namespace, {})[policy.id] = None
 
-    def _with_changed_rules(self, delta: CatalogUpdate) -> Iterator[str]:
+    def _with_changed_rules(self, before: Catalog, delta: CatalogUpdate) -> Iterator[str]:
         yield from delta.gone_policies
         yield from (policy.id for policy in delta.policies)
-        relabelled = (*delta.gone_jobs, *(entry.id for entry in delta.jobs))
+        # With a job's last endpoint, nodes go back from the catalog's labels to those of each assignment.
+        ended = Counter(allocation.rpartition(".")[0] for allocation, _ in delta.gone_endpoints)
+        unlisted = (job for job, count in ended.items() if count >= len(before.endpoints.get(job, ())))
+        relabelled = (*unlisted, *delta.gone_jobs, *(entry.id for entry in delta.jobs))
         yield from (job for job in relabelled if self._selecting.get(_namespace_of(job)))
 
 

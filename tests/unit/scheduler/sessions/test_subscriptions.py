@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from agents.network.overlay import NodeCatalog
 from agents.network.subscription import CONFIRM_S, KEPT_S, Subscription
 from scheduler.model.agent_protocol import Desired
-from scheduler.model.catalog import Catalog, CatalogGap, CatalogUpdate
+from scheduler.model.catalog import POLICY_MARK, Catalog, CatalogGap, CatalogUpdate, Policy
 from scheduler.model.catalog_stream import (
     EVERYTHING,
     TOPICS_MAX,
@@ -245,3 +245,19 @@ def test_cut_off_node_waits_once_and_its_topics_are_limited_and_expire() -> None
         assert request.topics == ("default/a",)
 
     run_virtually(main())
+
+
+def test_node_learns_that_a_job_is_unlisted_before_it_starts_a_namesake() -> None:
+    """A node takes the labels of a listed job from the catalog, so a policy on the namesake's would not apply."""
+    world = World("a0", network=ClusterNetwork())
+    world.submit(job("web"))
+    world.plan(world.at("default/web.0", "a0"))
+    world.report("default/web.0", "running", address="10.192.0.2")
+    feed = CatalogFeed(world.state, name_all_jobs=False)
+    feed.refresh()
+    policy = Policy(f"default/{POLICY_MARK}deny", ingress=(), selector=())
+    feed.urgency.classify(world.state.store, feed.catalog, CatalogUpdate(0, 0, policies=(policy,)), feed.version)
+
+    world.ends("default/web.0")
+    feed.refresh()
+    assert feed.urgency.version_to_start("default") == feed.version
