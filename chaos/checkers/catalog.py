@@ -2,7 +2,7 @@
 
 Simulated agents trace each catalog that they accept. A catalog describes the state at its log index, so the checkers
 replay the committed changes up to that index and compare. Comparing at the time of delivery would need a bound on the
-delay, which no partition allows. The fuzzer's `check_catalogs` covers delivery, once all faults are healed.
+delay, which no partition allows. The fuzzer's `CatalogOracle` covers delivery, once all faults are healed.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ from chaos.faults.steps import ScheduledFault
 from chaos.fuzz.faults import step_on
 from chaos.fuzz.oracles import convergence
 from chaos.fuzz.oracles.affinity import affinity_model
-from chaos.fuzz.oracles.catalogs import check_catalogs
+from chaos.fuzz.oracles.catalogs import CatalogOracle
 from chaos.fuzz.oracles.progress import check_progress
 from chaos.fuzz.oracles.restarts import check_restarts
 from chaos.fuzz.oracles.revisions import Settled
@@ -76,6 +76,7 @@ class Phases:
         trace: Emitter,
     ) -> None:
         self._plan = plan
+        self._catalogs = CatalogOracle()
         self._affinity = affinity_model(plan.profile, plan.load)
         self._cluster = cluster
         self._clients = clients
@@ -233,7 +234,6 @@ class Phases:
                 lambda: convergence.check_attempts_decided(views),
                 lambda: convergence.check_adopted_revisions(state, cluster.processes()),
                 lambda: convergence.check_migrations(state, cluster.processes()),
-                lambda: check_catalogs(state, cluster.processes(), catalogs),
                 lambda: convergence.check_drains(state),
                 lambda: convergence.check_rollouts_end(state),
                 lambda: convergence.check_out_of_service(state),
@@ -247,6 +247,8 @@ class Phases:
                 lambda: convergence.check_anti_affinity(cluster.processes(), self._clients.job_files()),
                 lambda: convergence.check_node_constraints(cluster.processes(), self._clients.job_files(), nodes),
                 lambda: convergence.check_node_records(state, living, self._clients.node_operations()),
+                # Last, so that its first check sees a cluster that has settled.
+                lambda: self._catalogs.check(state, cluster.processes(), catalogs),
             ]
         return next((problem for check in checks if (problem := check())), "")
 

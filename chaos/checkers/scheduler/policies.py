@@ -212,11 +212,11 @@ def rollout_limits(trace: Trace) -> Finding:
         for event in events:
             job = event.text("job") if event.k in ("job", "roll") else ""
             if event.k == "job":
-                rollouts.pop(job, None)
+                previous = rollouts.pop(job, None)
                 if is_row(
                     [event.mapping("rolls").get(field) for field in ROLLOUT_FIELDS], (int,) * len(ROLLOUT_FIELDS)
                 ):
-                    rollouts[job] = _Rollout(event)
+                    rollouts[job] = _Rollout(event, previous)
             elif event.k == "roll" and (rollout := rollouts.get(job)) is not None:
                 now_s = steps_s[event.number("index")]
                 skew_s = CLOCK_SKEW_S + CLOCK_DRIFT * (now_s - trace.events[0].t)
@@ -254,8 +254,12 @@ def _check_rollbacks(verdict: Verdict, events: Iterable[Event]) -> None:
 class _Rollout:
     """The state of one rollout, starting from its submission."""
 
-    def __init__(self, submitted: Event) -> None:
+    def __init__(self, submitted: Event, previous: _Rollout | None) -> None:
         self.submitted = submitted
+        self.revision_index: int = submitted.number("index")
+        if previous is not None and submitted.get("outcome") == "scaled":
+            # Scaling makes no new revision, so the rollout's earlier allocations still need their `ready_ms`.
+            self.revision_index = previous.revision_index
         self._settings: dict[str, Any] = submitted.mapping("rolls")
         self._replaced: dict[str, None] = {}
         self._promoted = False
@@ -280,7 +284,7 @@ class _Rollout:
             for margin_s in (skew_s, -skew_s)
         )
         if self._settings["ready_ms"]:  # the trace does not show exactly when a new allocation passed its probes
-            new = [name for name in definitely_ready if running[name][0] > self.submitted.number("index")]
+            new = [name for name in definitely_ready if running[name][0] > self.revision_index]
             late = [name for name in new if allocations.probed.get(name) == running[name][0]]
             definitely_ready = [name for name in definitely_ready if name not in late]
         left = len([name for name in possibly_ready if name not in stopped])
@@ -292,7 +296,7 @@ class _Rollout:
         """Return whether the allocation is ready: always for an old revision, else after `ready_ms` + `margin_s`."""
         if int(name.rpartition(".")[2]) >= self._settings["replicas"] + self._settings["surge_max"]:
             return False
-        if epoch < self.submitted.number("index") or not self._settings["ready_ms"]:
+        if epoch < self.revision_index or not self._settings["ready_ms"]:
             return True
         since_s = began.get((name, epoch))
         if since_s is None:

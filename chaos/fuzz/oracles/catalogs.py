@@ -9,18 +9,38 @@ from scheduler.fsm import FSM
 from scheduler.model.catalog import Catalog
 
 AttemptKey = tuple[str, int]
+Processes = Mapping[str, Mapping[AttemptKey, Workload]]
+Subject = AttemptKey | str
+"""An attempt, or the name of a service."""
 
 
-def check_catalogs(
-    state: FSM, processes: Mapping[str, Mapping[AttemptKey, Workload]], catalogs: Mapping[str, Catalog]
-) -> str:
-    """Check that every node would send traffic to exactly the ready processes, and knows every job's service.
+class CatalogOracle:
+    """Checks that every node comes to list exactly the ready processes, and to know every job's service.
 
-    Args:
-        state: The state of a fully caught-up replica.
-        processes: The processes on each node, according to its kernel.
-        catalogs: The catalog that each node uses, including what remains of a fork's overlay.
+    Batches keep a node seconds behind. Beside a periodic job, there may thus be no instant at which all catalogs are
+    exact. Instead, each difference that the first check finds must be gone at some later check.
     """
+
+    def __init__(self) -> None:
+        self._unresolved: list[tuple[str, Subject]] | None = None
+
+    def check(self, state: FSM, processes: Processes, catalogs: Mapping[str, Catalog]) -> str:
+        """Describe a difference that every check so far has found, or return "".
+
+        Args:
+            state: The state of a fully caught-up replica.
+            processes: The processes on each node, according to its kernel.
+            catalogs: The catalog that each node uses, including what remains of a fork's overlay.
+        """
+        differences = _differences(state, processes, catalogs)
+        earlier = differences if self._unresolved is None else self._unresolved
+        self._unresolved = [key for key in earlier if key in differences]
+        return differences[self._unresolved[0]] if self._unresolved else ""
+
+
+def _differences(state: FSM, processes: Processes, catalogs: Mapping[str, Catalog]) -> dict[tuple[str, Subject], str]:
+    """Describe each wrong entry, by node and subject."""
+    differences: dict[tuple[str, Subject], str] = {}
     store = state.store
     actual = {
         key: (node, address)
@@ -35,13 +55,14 @@ def check_catalogs(
         for key in sorted(listed | actual):
             if listed.get(key) != actual.get(key):
                 text = f"{key[0]} of epoch {key[1]} is ready at {actual.get(key, 'no address')}"
-                return f"{text}, but the catalog of {node} has {listed.get(key, 'no ready endpoint')}"
+                differences[node, key] = f"{text}, but the catalog of {node} has {listed.get(key, 'no ready endpoint')}"
         for name, job in sorted(store.jobs.by_id.items()):
             service = catalog.services.get(name)
             is_due = bool(job.spec.workload.ports) and not job.stopped
             if (service is None or service.is_own) and is_due != (service is not None):
-                return f"the catalog of {node} {'lacks' if is_due else 'still has'} the service of {name}"
-    return ""
+                verb = "lacks" if is_due else "still has"
+                differences[node, name] = f"the catalog of {node} {verb} the service of {name}"
+    return differences
 
 
 def _host_address(state: FSM, row: int) -> str:

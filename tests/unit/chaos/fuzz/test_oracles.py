@@ -8,7 +8,7 @@ import pytest
 from chaos.faults.steps import Step
 from chaos.fuzz.oracles import convergence
 from chaos.fuzz.oracles.affinity import REQUIRED, AffinityModel, check_affinity
-from chaos.fuzz.oracles.catalogs import check_catalogs
+from chaos.fuzz.oracles.catalogs import CatalogOracle
 from chaos.fuzz.oracles.clocks import check_cluster_time
 from chaos.fuzz.workloads.generator import EXCLUSIVE_LABELS, Call
 from chaos.fuzz.workloads.job_fields import LABELS
@@ -226,7 +226,7 @@ def test_every_catalog_must_list_exactly_the_ready_processes():
         catalog = Catalog()
         endpoints = tuple(Endpoint(*key, address, "a1", "", (), ready=True) for address in addresses)
         catalog.merge(CatalogUpdate(1, 1, services=services, endpoints=endpoints))
-        return check_catalogs(world.state, processes, {"a2": catalog})
+        return CatalogOracle().check(world.state, processes, {"a2": catalog})
 
     assert problem("10.192.0.2") == ""
     assert "the catalog of a2 has no ready endpoint" in problem()
@@ -234,6 +234,18 @@ def test_every_catalog_must_list_exactly_the_ready_processes():
     assert "is ready at no address" in problem("10.192.0.2", processes={})
     service = Service("default", "web", "242.64.0.1", (), ("default/web",))
     assert "still has the service" in problem("10.192.0.2", services=(service,))
+
+
+def test_catalog_may_lag_behind_a_periodic_job_but_not_keep_an_entry():
+    world, oracle = World("a1", network=ClusterNetwork()), CatalogOracle()
+
+    def problem(stale_epoch):
+        catalog = Catalog()
+        endpoint = Endpoint("default/clock.0", stale_epoch, "10.192.0.2", "a1", "", (), ready=True)
+        catalog.merge(CatalogUpdate(1, 1, endpoints=(endpoint,)))
+        return oracle.check(world.state, {}, {"a2": catalog})
+
+    assert [bool(problem(epoch)) for epoch in (5, 5, 6)] == [True, True, False]
 
 
 def test_processes_must_match_the_last_job_file():

@@ -1,0 +1,24 @@
+"""The `rollout-limits` checker tells a change of scale from a new revision."""
+
+from __future__ import annotations
+
+import pytest
+
+from chaos.checkers.scheduler.policies import _Rollout
+from chaos.trace.events import trace_of
+from tests.support.traces.builder import TraceBuilder
+from tests.support.traces.long_run import records
+
+
+@pytest.mark.parametrize(("outcome", "is_ready"), [("scaled", False), ("replaced", True)])
+def test_scaling_does_not_make_a_new_allocation_ready_early(outcome: str, is_ready: bool) -> None:
+    builder = TraceBuilder()
+    replica = builder.start("n1", "00000001")
+    rolls = {"replicas": 2, "unavailable_max": 1, "ready_ms": 1000, "canary": 0, "surge_max": 0}
+    replica.line("job", do="submit", job="default/web", index=72, outcome="replaced", rolls=rolls)
+    replica.line("job", do="submit", job="default/web", index=78, outcome=outcome, rolls=rolls)
+    update, change = trace_of(records(builder)).kind("job")
+    rollout = _Rollout(change, _Rollout(update, None))
+
+    began = {("default/web.0", 74): 5.8}
+    assert rollout._is_ready("default/web.0", 74, now_s=6.2, began=began, margin_s=0) is is_ready
