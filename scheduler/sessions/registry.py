@@ -331,10 +331,12 @@ class SessionRegistry:
         cluster_id, generation = self._cluster()
 
         def subscribe(topics: Iterable[str]) -> None:
-            if self._by_node.get(hello.node) is session:  # a replaced session may still read a frame
+            # A replaced session may still read a frame. Naming `session` here would create a reference cycle.
+            current = self._by_node.get(hello.node)
+            if current is not None and current.hello is hello:
                 self.publisher.subscribe(hello.node, topics)
 
-        session: AgentSession = AgentSession(
+        session = AgentSession(
             connection=connection,
             hello=hello,
             generation=generation,
