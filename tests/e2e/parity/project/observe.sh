@@ -16,6 +16,8 @@ serve() {
     can "own name resolves" 'resolve $SELF | grep -Fx $(hostname -i)'
     [ "$SELF" != plain ] || fact "dependency" 'resolve my_db'
     can "is PID 1" "[ $$ = 1 ]"
+    # Only here, because `docker exec` now and then raises the soft limit to the hard one.
+    [ ! -e /named ] || fact "open files" 'limit "open files"'
     process
   } >/dev/shm/started
   exec httpd -f -p 0.0.0.0:80 -h /www
@@ -36,7 +38,7 @@ process() {
   fact "capabilities" 'grep -E "^Cap(Eff|Bnd)" /proc/self/status'
   fact "no_new_privs" 'grep NoNewPrivs /proc/self/status'
   # Without ulimits, these depend on how Docker and the agent were started.
-  [ ! -e /named ] || fact "ulimits" 'limit "open files"; limit "locked memory"; limit "core file"; limit data'
+  [ ! -e /named ] || fact "ulimits" 'ulimit -Hn; limit "locked memory"; limit "core file"; limit data'
 }
 
 names() {
