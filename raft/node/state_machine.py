@@ -40,8 +40,8 @@ from raft.protocols import Clock, Frozen, StateMachine, Transport
 from raft.storage.log_store import LogStore
 from raft.storage.snapshot_files import SnapshotDamaged
 
-BATCH_NS = 1_000_000
-"""Target duration of one batch of applied entries."""
+BATCH_NS = 4_000_000
+"""Target duration of one batch. Each batch has a fixed cost, so it must have room for several typical entries."""
 _ENTRIES_MAX = 1024
 _ENTRIES_FIRST = 32
 
@@ -118,7 +118,7 @@ class Applier:
         """Halve the batch size if the batch was too slow, or double it if a full batch was fast."""
         if duration_ns > BATCH_NS:
             self._size = max(1, count // 2)
-        elif count == self._size and duration_ns < BATCH_NS // 4:
+        elif count == self._size and duration_ns < BATCH_NS // 2:
             self._size = min(_ENTRIES_MAX, self._size * 2)
 
 

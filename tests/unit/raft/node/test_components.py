@@ -164,7 +164,7 @@ class Machine:
         return [entry.index for entry in some]
 
 
-@pytest.mark.parametrize(("cost_ns", "low", "high"), [(1_000, 128, 1024), (100_000, 1, 16), (5_000_000, 1, 1)])
+@pytest.mark.parametrize(("cost_ns", "low", "high"), [(1_000, 128, 1024), (500_000, 4, 8), (5_000_000, 1, 1)])
 def test_apply_batch_size_adapts_to_its_cost(cost_ns: int, low: int, high: int) -> None:
     clock = Clock()
     machine = Machine(clock, cost_ns)
