@@ -14,6 +14,7 @@ from chaos.history.operations import job_history, lock_history
 from chaos.trace.events import FLUSH_MS, Event, IncarnationInfo, Trace
 from chaos.trace.faults import replica_clock_drifted
 from chaos.trace.raft_state import AppliedRanges, snapshot_installs
+from chaos.trace.reachability import phase_at
 from scheduler.model.provisional import is_provisional
 
 WRITES = ("submit", "stop")
@@ -190,7 +191,7 @@ def _check_applied(verdict: Verdict, trace: Trace, applied: _Applied, response: 
             verdict.violated(
                 f"{incarnation[0]} applied past index {index} without the acknowledged {request}", response, *witness
             )
-    if len(holders) < trace.majority:
+    if 2 * len(holders) <= len(phase_at(trace, response.ms).voters):
         verdict.unknown(f"{request} at index {index} was only seen applied on {', '.join(holders) or 'no replica'}")
 
 

@@ -17,7 +17,7 @@ from chaos.explain.faults import by_failed_direction, described_faults, failed_d
 from chaos.explain.sentence import duration, join_names, join_some
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import FaultInterval, fault_intervals
-from chaos.trace.reachability import Phase, phases_between
+from chaos.trace.reachability import Phase, phase_at, phases_between
 from skerry.base.effects import LinkEffect, NodeEffect
 
 DETECTION_TIMEOUTS = 3
@@ -134,8 +134,10 @@ def _loss(trace: Trace, led: Event, successor: Event | None) -> LeaderLoss | Non
 
 
 def _cluster_stopped(trace: Trace, at: Event) -> bool:
-    """Return whether the traces of most replicas end before an event, as when the whole cluster is shut down."""
-    return sum(trace.incarnations_of(voter)[-1].last_hlc >= at.hlc for voter in trace.voters) < trace.majority
+    """Return whether the traces of most voters end before an event, as when the whole cluster is shut down."""
+    voters = [voter for voter in phase_at(trace, at.ms).voters if trace.incarnations_of(voter)]
+    running = sum(trace.incarnations_of(voter)[-1].last_hlc >= at.hlc for voter in voters)
+    return 2 * running <= len(voters)
 
 
 def _death(kill: Event) -> str:

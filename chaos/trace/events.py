@@ -287,11 +287,6 @@ class Trace:
         """Whether it is one run's part of a longer trace."""
         return any(event.is_past for event in self.events)
 
-    @property
-    def majority(self) -> int:
-        """The number of voters that form a majority."""
-        return len(self.voters) // 2 + 1
-
     def incarnations_of(self, node: str) -> list[IncarnationInfo]:
         """Return a node's incarnations, oldest first."""
         return self._by_node.get(node, [])

@@ -207,7 +207,8 @@ def _only_slow(trace: Trace, wait: _Wait) -> bool:
     A write through a follower takes two round trips, and may wait for one more behind the previous batch.
     """
     for phase in phases_between(trace, 0, wait.ended.ms):
-        states = [state for pair, state in phase.links.items() if set(pair) <= set(phase.voters)]
+        replicas = {*phase.voters, *trace.voters}  # an observer forwards writes too
+        states = [state for pair, state in phase.links.items() if set(pair) <= replicas]
         normal_ms = 6 * max((state.latency_ms + state.jitter_ms for state in states), default=0)
         syncs_ms = [
             sum(fault.node_effect.sync_latency_ms for fault in phase.faults if fault.touches(voter))
