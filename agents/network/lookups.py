@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import Awaitable, Callable, Iterable
 from itertools import islice
 from pathlib import Path
@@ -46,11 +47,12 @@ class LookupReporter:
         for wanted in topics:
             has_room = wanted in reported_s or len(reported_s) + len(self._pending) < TOPICS_MAX
             topic = wanted if has_room else EVERYTHING
-            is_new = topic not in reported_s
-            if is_new or reported_s[topic] < now_s - REPEAT_S:
+            age_s = now_s - reported_s.get(topic, -math.inf)
+            if age_s > REPEAT_S:
                 self._pending.setdefault(topic, asyncio.Event())
                 self._has_pending.set()
-            if is_new and self._is_responsive:
+            # A busy name is reported in the background. After a pause, a restarted agent may be far behind on it.
+            if age_s > 2 * REPEAT_S and self._is_responsive:
                 events.append(self._pending[topic])
         return events
 

@@ -381,6 +381,8 @@ class AgentSession:
             case Status():
                 self._on_status(body)
             case CatalogSubscription() if self._can_subscribe:
+                if self._unconfirmed_subscription:  # this limits them to one per read barrier
+                    return "subscribed again before the confirmation"
                 self._subscribe(body.topics)
                 self._unconfirmed_subscription, self._wants_everything = body.number, EVERYTHING in body.topics
                 self._mark_dirty()
