@@ -770,9 +770,9 @@ class Replica:
     # --- wiring -------------------------------------------------------------------------------
 
     def _common_version(self) -> int:
-        """Return the newest command version that all replicas support, or 0 while one is disconnected."""
-        versions = self.links.command_versions()
-        return min([VERSION, *(versions.get(peer, 0) for peer in self._peer_ids())])
+        """Return the newest command version that all replicas support. A disconnected one must support the log's."""
+        versions, reached = self.links.command_versions(), self.state.store.log_version
+        return min([VERSION, *(versions.get(peer, reached) for peer in self._peer_ids())])
 
     def _member_versions(self) -> dict[str, int | None]:
         """Return the command version of each other replica, or None for a member that is disconnected."""
