@@ -61,7 +61,7 @@ class Options(Struct, frozen=True):
 
 
 class Figure(Struct):
-    """One measurement.
+    """The result of one load on one cluster.
 
     Attributes:
         load: ``nodes``, ``planning`` or ``plain``.
@@ -191,7 +191,7 @@ def _spread_job(number: int) -> dict[str, Any]:
     """Return a job with soft rules. Each placement changes the nodes' scores, but apply has no rule to check."""
     labels = {"app": f"app-{number}"}
     own = {"labelSelector": {"matchLabels": labels}}
-    apart = {"weight": 50, "podAffinityTerm": {"topologyKey": "kubernetes.io/hostname", **own}}
+    apart = {"weight": 50, "podAffinityTerm": {"topologyKey": "skerry/node", **own}}
     spread = {"topologyKey": "zone", "maxSkew": 1, "whenUnsatisfiable": "ScheduleAnyway", **own}
     return {
         "replicas": SPREAD_JOB_SIZE,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import islice
 from weakref import WeakKeyDictionary
 
@@ -59,10 +59,10 @@ def any_submission_places(result: JobResult) -> bool:
     return True
 
 
-def any_job_takes_over(self: reservation.ReservationPass, current: Reservation | None) -> Reservation | None:
+def any_job_takes_over(self: reservation.ReservationPass, current: Sequence[Reservation]) -> Reservation | None:
     """`reservation-taken-over`: pass the reservation to any other job that has waited."""
     store, now_ms = self._store, self._now_ms
-    for job, ordinals in reservation.starving(store, now_ms, lambda job: current is None or job is not current.job):
+    for job, ordinals in reservation.starving(store, now_ms, lambda job: all(job is not held.job for held in current)):
         if holds := reservation._choose_nodes(store, job, ordinals):
             return reservation._reservation_of(store, job, holds, now_ms)
     return None

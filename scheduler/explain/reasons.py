@@ -35,7 +35,7 @@ from scheduler.state.apply.deployment import step_of
 from scheduler.state.apply.labels_taints import describe_evictions
 from scheduler.state.cluster_state import ClusterState
 from scheduler.state.estimates import NEVER
-from scheduler.state.holds import HoldKind, respected_by
+from scheduler.state.holds import HoldKind, Reservation, respected_by
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE, UNKNOWN_CODE
 from scheduler.state.tables.jobs import JobRecord
@@ -201,9 +201,13 @@ def _schedule_note(state: ClusterState, job: JobRecord) -> str:
 
 
 def _reservation_note(state: ClusterState, job: JobRecord, now_ms: int) -> str:
-    """Describe a reservation that affects this job."""
-    reservation = state.store.holds.reservation()
-    if reservation is None or reservation.job.spec.priority < job.spec.priority:
+    """Describe the reservations that affect this job."""
+    reservations = state.store.holds.reservations()
+    return "".join(_describe_reservation(state, reservation, job, now_ms) for reservation in reservations)
+
+
+def _describe_reservation(state: ClusterState, reservation: Reservation, job: JobRecord, now_ms: int) -> str:
+    if not reservation.concerns(job.spec.pool) or reservation.job.spec.priority < job.spec.priority:
         return ""
     holder, start_ms = reservation.job, reservation.holds[0].start_ms
     shown = _format_nodes(list(dict.fromkeys(state.store.nodes.names[hold.slot] for hold in reservation.holds)))

@@ -8,8 +8,8 @@ To *assume* an allocation is to subtract it from the cached free capacity, so th
 
 1. Syncs the cache with the state, and assumes the nominations and the placements that are still in flight.
 2. Places the nominated allocations whose victims have exited.
-3. Goes through the priorities, highest first. A hold does not bind higher priorities, so restart holds and the
-   reservation are assumed only when the cycle reaches theirs (`scheduler.state.holds`).
+3. Goes through the priorities, highest first. A hold does not bind higher priorities, so restart holds and
+   reservations are assumed only when the cycle reaches theirs (`scheduler.state.holds`).
 4. Within a priority, lets namespaces take turns by their shares (`drf`), and their jobs in rotation. For each
    allocation, it picks a node, or else victims (`preemption`), and assumes the result. If there are neither, the job is
    skipped until the cluster changes (`blocked`). It does not hold up the jobs behind it.
@@ -123,9 +123,8 @@ class SchedulingCycle:
         self._shares = NamespaceShares(planner.state.store, planner.tracker, planner.total_capacity)
         self._addresses = FreeAddresses(planner.state.store.nodes, planner.tracker)
         self._repacker = Repacker(table)
-        self._reservation: Reservation | None = None
-        self._reserved: list[Assumption] = []
-        """Assumptions for the holds of `_reservation`."""
+        self._reserved: list[tuple[Reservation, list[Assumption]]] = []
+        """The reservations that the cycle has reached, with the assumptions for their holds."""
         self._booked_slots = planner.state.store.holds.slots((HoldKind.BOOKING,))
         self._gang_holds: dict[str, dict[AttemptKey, InFlightPlacement]] = {}
         """By job, the capacity that is held for gang members between two attempts."""
@@ -136,7 +135,7 @@ class SchedulingCycle:
     def run(
         self,
         nominated: Sequence[Placement],
-        reservation: Reservation | None,
+        reservations: Sequence[Reservation],
         is_local: Callable[[str], bool] | None,
         left_out: Collection[str],
     ) -> None:
@@ -145,10 +144,7 @@ class SchedulingCycle:
         with self.table.cache.counting_assumed(), self._scope:
             self._place_nominated(nominated, is_local)
             for priority in jobs.queue.priorities():
-                if reservation is not None and priority <= reservation.job.spec.priority:
-                    with jobs.guard(reservation.job, "planning"):
-                        self.hold_reservation(reservation, is_local)
-                    reservation = None
+                reservations = self._reach_reservations(reservations, priority, is_local)
                 if self.budget > 0:  # every job may have a priority of its own
                     self._schedule_priority(priority, is_local, left_out)
             self._repack_if_needed()
@@ -264,7 +260,7 @@ class SchedulingCycle:
                     self._schedule_job(job, longest, share_limit, movable=movable)
 
     def schedule_new_job(
-        self, job: JobRecord, reservation: Reservation | None, is_local: Callable[[str], bool] | None
+        self, job: JobRecord, reservations: Sequence[Reservation], is_local: Callable[[str], bool] | None
     ) -> None:
         """Place a job that is not queued yet, unless that would overtake a job that this planner could place."""
         jobs = self._state.store.jobs
@@ -277,8 +273,8 @@ class SchedulingCycle:
                     if self._awaits_turn(queued):
                         return
         with jobs.guard(job, "planning"), self.table.cache.counting_assumed(), self._scope:
-            if reservation is not None and job.spec.priority <= reservation.job.spec.priority:
-                self.hold_reservation(reservation, is_local=lambda _: False)  # this plan is for the new job only
+            in_its_pool = [reservation for reservation in reservations if reservation.concerns(job.spec.pool)]
+            self._reach_reservations(in_its_pool, job.spec.priority, is_local=lambda _: False)  # places no other job
             self.restarts.reach(job.spec.priority)
             self._schedule_job(job, job.replicas, None, movable=False)
 
@@ -289,7 +285,20 @@ class SchedulingCycle:
         quota_left = self._shares.quota_left(job)
         return quota_left is None or quota_left > 0
 
-    def hold_reservation(self, reservation: Reservation, is_local: Callable[[str], bool] | None) -> None:
+    def _reach_reservations(
+        self, reservations: Sequence[Reservation], priority: int, is_local: Callable[[str], bool] | None
+    ) -> list[Reservation]:
+        """Hold the reservations that bind a priority, and return the others."""
+        unreached = []
+        for reservation in sorted(reservations, key=lambda reservation: -reservation.job.spec.priority):
+            if reservation.job.spec.priority < priority:
+                unreached.append(reservation)
+                continue
+            with self._state.store.jobs.guard(reservation.job, "planning"):
+                self._hold_reservation(reservation, is_local)
+        return unreached
+
+    def _hold_reservation(self, reservation: Reservation, is_local: Callable[[str], bool] | None) -> None:
         """Try the job with the reservation first. If it does not fit yet, withhold its capacity from later jobs."""
         job = reservation.job
         self.restarts.reach(job.spec.priority)
@@ -300,14 +309,15 @@ class SchedulingCycle:
             if self._planner.tracker.of(job.id):
                 return
         request = self._request_for(job)
-        self._reservation = reservation
-        self._reserved = [Assumption(job.id, request, hold.slot) for hold in reservation.holds]
-        self._scope.assume(self._reserved)
-        self._scope.mark_withheld(self._reserved)
+        assumptions = [Assumption(job.id, request, hold.slot) for hold in reservation.holds]
+        self._reserved.append((reservation, assumptions))
+        self._scope.assume(assumptions)
+        self._scope.mark_withheld(assumptions)
 
     def _still_reserved(self) -> list[Assumption]:
-        """Return the assumptions of the reservation that are not lent to the current job."""
-        return [assumption for assumption in self._reserved if id(assumption) in self._scope.withheld]
+        """Return the assumptions of the reservations that are not lent to the current job."""
+        reserved = (assumption for _, assumptions in self._reserved for assumption in assumptions)
+        return [assumption for assumption in reserved if id(assumption) in self._scope.withheld]
 
     def _schedule_job(self, job: JobRecord, limit: int, share_limit: int | None, *, movable: bool) -> None:
         """Place up to `limit` allocations of a job, within its quota and fair share. A gang is placed as a whole."""
@@ -321,7 +331,7 @@ class SchedulingCycle:
         if not job.spec.gang:
             limit = min(limit, self.budget if share_limit is None else self._shares.count_until(share_limit, job))
             limit = min(limit, self.budget if quota_left is None else min(quota_left, self.budget))
-        if self._booked_slots or (self._reserved and job.spec.estimate_ms) or self._planner.is_established(job):
+        if self._booked_slots or (self._reserved and job.spec.estimate_ms) or self._planner.admitting(job):
             with self._backfilling(job):
                 self._place(job, limit, movable=False)
         else:
@@ -348,7 +358,8 @@ class SchedulingCycle:
         """Place an allocation, for which its held capacity is free. Return whether it fitted."""
         job, request, victims = hold.job, self._request_for(hold.job), None
         # A reservation for a higher priority takes over the capacity, unless the holder can run nowhere else.
-        is_outranked = self._reservation is not None and self._reservation.job.spec.priority > job.spec.priority
+        rivals = (reservation.job for reservation, _ in self._reserved if reservation.concerns(job.spec.pool))
+        is_outranked = any(rival.spec.priority > job.spec.priority for rival in rivals)
         yields = is_outranked and not job.is_pinned
         usable = np.full(len(self.table.view), not (hold.is_tied or job.is_system))
         if usable.any():
@@ -388,8 +399,9 @@ class SchedulingCycle:
         """Withhold from a job the booked capacity that it would use for too long, and lend it what is reserved."""
         scope = self._scope.nested()
         scope.assume(assumption for assumption in self._booked_against(job) if assumption.slot != held_slot)
-        if self._reservation is not None and self._state.store.holds.may_backfill(job, self._reservation, self._now_ms):
-            scope.lift(self._reserved)
+        for reservation, assumptions in self._reserved:
+            if self._state.store.holds.may_backfill(job, reservation, self._now_ms):
+                scope.lift(assumptions)
         return scope
 
     def _booked_against(self, job: JobRecord) -> list[Assumption]:
@@ -796,7 +808,7 @@ class Planner:
         self._failed_cycles = 0
         self._failed_namespaces: dict[str, None] = {}
         self._table: ScoreTable | None = None
-        self._reserved: Reservation | None = None
+        self._reserved: list[Reservation] = []
         self._nominated: tuple[int, Mapping[AttemptKey, Placement]] = (-1, NO_PLACEMENTS)
         """(log index, the nominations at that index)."""
         self._with_spread: dict[JobRecord, list[int]] = {}
@@ -846,7 +858,7 @@ class Planner:
             return ProposedPlan((), (), more=False)
         changes = self.tracker.changes
         table = self._synced_table(absent, owner, {**nominated, **in_flight} if nominated else in_flight, now_ms)
-        reserved = self._reservation()
+        reserved = self._reservations()
         limit = max(1, limit - (self.tracker.changes - changes) // _RETIRED_PER_DECISION)
         cycle = SchedulingCycle(
             self, table, skip, limit, self._stopping_rows(in_flight), self._withheld(nominated, in_flight), now_ms
@@ -886,11 +898,11 @@ class Planner:
         store.jobs.promote(now_ms)
         nominated = self._nominations()
         table = self._synced_table(absent, owner, {**nominated, **in_flight} if nominated else in_flight, now_ms)
-        reservation = self._reservation()
+        reserved = self._reservations()
         cycle = SchedulingCycle(
             self, table, (), new_job.DECISIONS_MAX, {}, self._withheld(nominated, in_flight), now_ms
         )
-        cycle.schedule_new_job(job, reservation, is_local)
+        cycle.schedule_new_job(job, reserved, is_local)
         if cycle.placements:
             self.tracker.new_jobs[job.id] = job
         return ProposedPlan(tuple(cycle.placements), (), more=False, ring_epoch=store.shards.epoch)
@@ -933,7 +945,7 @@ class Planner:
         if is_unique:
             return job_key(job)
         fit = job.feasibility_key, job.needs_address
-        exemptions_from_holds = spec.estimate_ms, spec.is_available, self.is_established(job)
+        exemptions_from_holds = spec.estimate_ms, spec.is_available, self.admitting(job)
         return job.namespace, spec.priority, spec.preemption, spec.profile, exemptions_from_holds, fit
 
     def _is_idle(
@@ -967,24 +979,25 @@ class Planner:
         return self._nominated[1]
 
     def nominated_with_spread(self, *, above: JobRecord) -> list[tuple[JobRecord, list[int]]]:
-        """Return a namespace's higher priorities with spread constraints that wait for victims, and their nodes."""
+        """Return the nominated jobs with spread constraints that outrank a job in its namespace, with their nodes."""
         return [
             (holder, slots)
             for holder, slots in self._with_spread.items()
             if holder.namespace == above.namespace and holder.spec.priority > above.spec.priority
         ]
 
-    def _reservation(self) -> Reservation | None:
-        """Return the reservation. If it changed or lapsed, unschedulable jobs are retried."""
-        reservation = self.state.store.holds.reservation()
-        if reservation != self._reserved:
-            self._reserved = reservation
+    def _reservations(self) -> list[Reservation]:
+        """Return the reservations. If one changed or lapsed, unschedulable jobs are retried."""
+        reservations = self.state.store.holds.reservations()
+        if reservations != self._reserved:
+            self._reserved = reservations
             self.retry_all()
-        return reservation
+        return reservations
 
-    def is_established(self, job: JobRecord) -> bool:
-        """Return whether there is a reservation, and it admits the job by `Holds.is_established`."""
-        return self._reserved is not None and self.state.store.holds.is_established(job, self._reserved.job)
+    def admitting(self, job: JobRecord) -> tuple[int, ...]:
+        """Return the numbers of the jobs whose reservations admit this one by `Holds.admits_service`."""
+        holders = (reservation.job for reservation in self._reserved if reservation.concerns(job.spec.pool))
+        return tuple(holder.number for holder in holders if self.state.store.holds.admits_service(job, holder))
 
     def restart_holds(self) -> dict[int, list[RestartHold]]:
         """Return the restart holds by slot. If they have changed, unschedulable jobs are retried."""

@@ -6,13 +6,13 @@ A *hold* keeps capacity on one node for a job. Policies elsewhere decide when to
     nomination   victims or moves are freeing a node        higher priorities
     gang         a gang member exits and will be retried    higher priorities
     restart      another attempt follows one that ended     higher priorities
-    reservation  a job starves (one job at a time)          higher priorities, and work that ends before it starts
+    reservation  a job starves (one job per pool)           higher priorities, and work that ends before it starts
     booking      a feature promises a start time            the same, with the exceptions in `Holds.outranking`
 
 A reservation is EASY backfilling (Lifka, JSSPP 1995). Bookings are conservative backfilling (Mu'alem and Feitelson,
 IEEE TPDS 2001). A gang hold behaves as a nomination, except that the member may be placed on another node.
-`scheduler.state.restart_holds` has the rules for restart holds. A reservation also admits the services of its priority
-that were there first (`Holds.is_established`).
+`scheduler.state.restart_holds` has the rules for restart holds. A reservation also admits some services
+(`Holds.admits_service`).
 
 `Holds.available_to` turns the holds that a job must respect into claims, and subtracts the claims from the node's free
 capacity. Every kind thus protects amounts, GPUs, exclusive CPUs and ports alike. Planners subtract the same claims from
@@ -26,6 +26,7 @@ validated when they are read. Releasing a hold at every change of its job, node 
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from enum import StrEnum
 from functools import cache
@@ -38,6 +39,7 @@ from scheduler.engine.rules import gpus
 from scheduler.engine.rules.resources import Amounts
 from scheduler.engine.usage import dominant_share, total_capacity
 from scheduler.model.commands import VERSION_0_2
+from scheduler.model.types import ALL_POOLS
 from scheduler.state.claims import Claim, FreeCapacity
 from scheduler.state.estimates import NEVER, Estimates
 from scheduler.state.pages import Objects, Section
@@ -93,6 +95,10 @@ class Reservation(Struct, frozen=True):
 
     job: JobRecord
     holds: tuple[Hold, ...]
+
+    def concerns(self, pool: str) -> bool:
+        """Return whether the jobs of a pool, which may be `ALL_POOLS`, can use the same nodes as this job."""
+        return pool == ALL_POOLS or self.job.spec.pool in (pool, ALL_POOLS)
 
 
 class RestartHold(Struct, frozen=True, eq=False):
@@ -173,12 +179,17 @@ class Holds:
         self.release(job, (*NOMINATED, HoldKind.RESTART), ordinals=(ordinal,))
         self._add(job, [Hold(HoldKind.RESTART, slot, ordinal)])
 
-    def reserve(self, reservation: Reservation | None) -> None:
-        """Replace the reservation, or end it."""
+    def reserve(self, reservation: Reservation) -> None:
+        """Replace the reservations that concern this job's pool. One without holds only ends them."""
+        self.end_reservations(reservation.job.spec.pool)
+        self._add(reservation.job, reservation.holds)
+
+    def end_reservations(self, pool: str = ALL_POOLS) -> None:
+        """End the reservations that concern a pool. Invalid ones end too, because they might become valid again."""
+        kept = [reservation.job.number for reservation in self.reservations() if not reservation.concerns(pool)]
         for number in list(self._counts[HoldKind.RESERVATION]):
-            self.release(self._jobs.by_number[number], (HoldKind.RESERVATION,))
-        if reservation is not None:
-            self._add(reservation.job, reservation.holds)
+            if number not in kept:
+                self.release(self._jobs.by_number[number], (HoldKind.RESERVATION,))
 
     def book(self, job: JobRecord, nodes: Sequence[BookedNode]) -> None:
         """Replace the job's bookings by `nodes`, which are ordered by start time."""
@@ -321,13 +332,13 @@ class Holds:
                 fitting.append((job, hold))
         return fitting
 
-    def reservation(self) -> Reservation | None:
-        """Return the reservation, or None if there is none or one of its holds is no longer valid."""
-        for number in self._counts[HoldKind.RESERVATION]:
-            job, holds = self._jobs.by_number[number], self.of(number, HoldKind.RESERVATION)
-            if all(self._is_current(job, hold) for hold in holds):
-                return Reservation(job, tuple(holds))
-        return None
+    def reservations(self) -> list[Reservation]:
+        """Return the reservations whose holds are all still valid, oldest job first."""
+        return list(filter(None, map(self._reservation_of, sorted(self._counts[HoldKind.RESERVATION]))))
+
+    def _reservation_of(self, number: int) -> Reservation | None:
+        job, holds = self._jobs.by_number[number], self.of(number, HoldKind.RESERVATION)
+        return Reservation(job, tuple(holds)) if all(self._is_current(job, hold) for hold in holds) else None
 
     def bookings_on(self, slot: int, end_ms: int, select: Callable[[int], bool]) -> list[tuple[JobRecord, Hold]]:
         """Return the bookings on a node that start before `end_ms`, of the jobs whose numbers are selected."""
@@ -337,21 +348,24 @@ class Holds:
     # Who must respect which hold
 
     def may_backfill(self, job: JobRecord, reservation: Reservation, now_ms: int) -> bool:
-        """Return whether a job ends before the reservation starts, is booked ahead of it, or is established."""
+        """Return whether a job ends before the reservation starts, is booked ahead, or is an admitted service."""
         if not job.spec.estimate_ms:
-            return self.is_established(job, reservation.job)
+            return self.admits_service(job, reservation.job)
         is_booked = self.has_bookings(job) and self.outranking(reservation.job)(job.number)
         return is_booked or now_ms + job.spec.estimate_ms <= reservation.holds[0].start_ms
 
-    def is_established(self, job: JobRecord, holder: JobRecord) -> bool:
-        """Return whether a job is a service of the holder's priority that is older, or whose replicas have all run.
+    def admits_service(self, job: JobRecord, holder: JobRecord) -> bool:
+        """Return whether a job is a service that may use the capacity that is reserved for `holder`.
 
-        A reservation can last for hours. An update, a drain or a lost node must not take such a service down meanwhile.
+        A reservation can last for hours. An update, a drain or a lost node must not take a service down meanwhile. So
+        it admits the services that the holder can preempt later, and those of its priority that were there first.
         """
-        if job.spec.workload.kind == "batch" or job is holder or job.spec.priority != holder.spec.priority:
+        if job.spec.workload.kind == "batch" or job is holder or job.spec.priority > holder.spec.priority:
             return False
         if self._log_version() < VERSION_0_2 or job.number not in self._jobs.by_number:
             return False
+        if job.spec.priority < holder.spec.priority:
+            return holder.spec.preemption != "Never" and job.number not in self._jobs.budgeted
         return job.number < holder.number or bool((job.newest[: job.replicas] != NONE).all())
 
     def outranking(self, job: JobRecord) -> Callable[[int], bool]:
@@ -448,11 +462,14 @@ class Holds:
         return Claim(job.id, self._nodes.vector(job.need), job.spec.gpu_thousandths, job.exclusive_cpus, job.ports)
 
     def _reserved_against(self, job: JobRecord, slot: int, now_ms: int) -> list[Claim]:
-        count = sum(1 for _ in self.on_node(slot, (HoldKind.RESERVATION,)))
-        reservation = self.reservation() if count else None
-        if reservation is None or reservation.job is job or reservation.job.spec.priority < job.spec.priority:
-            return []
-        return [] if self.may_backfill(job, reservation, now_ms) else [self.claim_of(reservation.job)] * count
+        claims: list[Claim] = []
+        counts = Counter(holder.number for holder, _ in self.on_node(slot, (HoldKind.RESERVATION,)))
+        for reservation in filter(None, map(self._reservation_of, counts)):
+            holder = reservation.job
+            is_binding = holder is not job and holder.spec.priority >= job.spec.priority
+            if is_binding and not self.may_backfill(job, reservation, now_ms):
+                claims += [self.claim_of(holder)] * counts[holder.number]
+        return claims
 
     def booked_against(self, job: JobRecord, slot: int, now_ms: int, select: Callable[[int], bool]) -> list[Claim]:
         """Return the claims of the bookings on a node that would start while the job runs.

@@ -6,6 +6,7 @@ from chaos.checkers.base import Finding, Verdict
 from chaos.checkers.scheduler.placement import applied_from_start
 from chaos.checkers.scheduler.policies import priority_of
 from chaos.trace.events import Event, Trace
+from scheduler.model.types import ALL_POOLS
 
 _OF_JOB = ("job", "roll", "preempt", "autoscale", "quarantine", "hold-released", "place")
 _OF_CLUSTER = ("node", "rebalance")
@@ -21,10 +22,10 @@ def no_starvation(trace: Trace) -> Finding:
     steps_back = [note.number("step_index") for note in trace.kind("note") if note.number("step_ms") < 0]
     for _, events in applied_from_start(trace, "reserve", *_OF_JOB, *_OF_CLUSTER):
         ranks: dict[str, tuple[int, int]] = {}  # by job, (negated priority, index of its creation)
-        held: Event | None = None
+        held: dict[str, Event] = {}  # by job
         for event in events:
             if event.k in _OF_CLUSTER:
-                held = None
+                held.clear()
                 continue
             job, index = event.text("job"), event.number("index")
             if event.k == "job" and (event.text("do") == "collect" or event.has("available")):
@@ -32,15 +33,21 @@ def no_starvation(trace: Trace) -> Finding:
             elif event.k == "job" and (job in ranks or event.number("version") == 1):
                 _, created = ranks.get(job, (0, index))
                 ranks[job] = -priority_of(event), created
-            if event.k == "reserve":
-                if held is not None and not any(held.number("index") < step <= index for step in steps_back):
-                    holder = held.text("job")
-                    if not job or (job in ranks and ranks[job] > ranks[holder]):
-                        verdict.violated(
-                            f"{holder} lost its reservation to {job or 'no job'} while waiting", held, event
-                        )
-                held = event if job in ranks and not event.is_past else None  # compaction may have dropped its end
-                verdict.checked += held is not None
-            elif held is not None and job == held.text("job"):
-                held = None
+            if event.k != "reserve":
+                held.pop(job, None)
+                continue
+            for holder in [holder for holder, earlier in held.items() if _share_a_pool(earlier, event)]:
+                earlier = held.pop(holder)
+                is_overtaken = not job or (job in ranks and ranks[job] > ranks[holder])
+                if is_overtaken and not any(earlier.number("index") < step <= index for step in steps_back):
+                    text = f"{holder} lost its reservation to {job or 'no job'} while waiting"
+                    verdict.violated(text, earlier, event)
+            if job in ranks and not event.is_past:  # compaction may have dropped its end
+                held[job] = event
+                verdict.checked += 1
     return verdict.finding("no nodes were reserved")
+
+
+def _share_a_pool(first: Event, second: Event) -> bool:
+    pools = {first.text("pool") or ALL_POOLS, second.text("pool") or ALL_POOLS}
+    return len(pools) == 1 or ALL_POOLS in pools

@@ -265,10 +265,9 @@ def _fits(state: FSM, record: JobRecord, entry: Registration, node: str) -> bool
 def _is_held(state: FSM, record: JobRecord, slot: int) -> bool:
     """Return whether a hold may keep the job off a node for long. A nomination ends when its victims have exited."""
     holds = state.store.holds
-    reservation = holds.reservation()
-    if reservation is not None and any(hold.slot == slot for hold in reservation.holds):
-        holder = reservation.job
-        if holder is not record and holder.spec.priority >= record.spec.priority:
+    for reservation in holds.reservations():
+        is_binding = reservation.job is not record and reservation.job.spec.priority >= record.spec.priority
+        if is_binding and any(hold.slot == slot for hold in reservation.holds):
             return True
     if holds.bookings_on(slot, NEVER, holds.outranking(record)):
         return True

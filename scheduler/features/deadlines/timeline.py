@@ -261,12 +261,12 @@ class Timeline:
         return slots[np.argsort(-room[slots], kind="stable")[:CANDIDATES_MAX]]
 
     def _read(self, slots: Int64s) -> None:
-        """Add the live attempts on these nodes, and the reservation of a starving job."""
+        """Add the live attempts on these nodes, and the reservations of starving jobs."""
         store, now_ms, reserved_intervals = self._store, self.now_ms, []
-        reserved = store.holds.reservation()
+        reservations = store.holds.reservations()
         for slot in slots.tolist():
             self._total[slot] = (*store.nodes.capacities.allocatable[slot], 1000 * store.nodes.entries[slot].gpus.count)
-            if reserved is not None:  # it comes before the deadlines of lower priorities only
+            for reserved in reservations:  # it comes before the deadlines of lower priorities only
                 job, start_ms = reserved.job, reserved.holds[0].start_ms
                 interval = (slot, max(start_ms, now_ms), NEVER, job.spec.priority - 1, job.number, 1)
                 reserved_intervals += [

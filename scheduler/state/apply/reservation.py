@@ -2,12 +2,12 @@
 
 Small allocations take capacity as soon as it is freed, so a gang or a large allocation could wait forever. The job that
 has waited longest therefore gets the nodes that are closest to fitting it once their batch jobs end. It keeps them
-until it is placed, and no later job of its priority takes them over.
+until it is placed, and no later job of its priority takes them over. Each node pool has at most one reservation.
 
 Reserved capacity is idle, so three rules limit the cost:
 
 - Most large batch jobs find a gap by themselves, and get some time to do so (`ReservationPass._delay_ms`).
-- A reservation does not wait for services, or for batch work that seems not to end (`ReservationPass._may_end`).
+- A reservation does not wait for services, or for batch work that will not end soon (`ReservationPass._may_end`).
 - A reservation expires if the work that it waited for has ended and the job still is not placed (`UNUSED_MS`).
 
 The same periodic command expires failure records, releases incomplete gangs and lets features update their holds.
@@ -18,6 +18,7 @@ from __future__ import annotations
 import heapq
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Sequence
+from contextlib import ExitStack
 from functools import cached_property, partial
 from itertools import chain
 from typing import Final, NamedTuple, TypeVar
@@ -26,7 +27,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from scheduler.engine import filters
-from scheduler.engine.constraints import has_workload_rules
+from scheduler.engine.constraints import colocation_domains, has_workload_rules
 from scheduler.engine.profiles import BUILT_IN, profile_name
 from scheduler.engine.rules.resources import Amounts
 from scheduler.engine.rules.selectors import Int64s
@@ -69,6 +70,8 @@ TAKEOVER_0_1_MS: Final = 300_000
 """Under the rules of release 0.1.0, any starving job may take over a reservation of this age."""
 RULES_WAIT_MS: Final = 300_000
 """How long a restart hold waits for affinity and spread to admit it. The workloads it needs may be restarting too."""
+RESERVATIONS_MAX: Final = 16
+"""How many pools can have a reservation at once. Every pass and every scheduling cycle examines them all."""
 JOBS_MAX: Final = 256
 CLASSES_MAX: Final = 4
 """Equivalence classes examined per pass. The next ones get their turn `TURN_MS` later."""
@@ -92,17 +95,25 @@ def reserve(store: StateStore, index: int, command: Reserve) -> Result:
         decision = ReservationPass(store, command.time_ms, command.delay_ms).decide()
     except JobError:  # raised only while deciding; the leader's controller hits the same error and quarantines the job
         decision = Decision()
-    current, reservation = store.holds.reservation(), decision.replacement
-    if current is not None and decision.expiry_ms:
-        store.holds.expiry_ms[current.job.number] = decision.expiry_ms
-    if current is not None and decision.gives_up:
-        changes.append(("hold-released", {"index": index, "job": current.job.id}))
-    if reservation is None:
-        return Result(index=index, changes=tuple(changes))
-    store.holds.reserve(reservation)
-    nodes = sorted(dict.fromkeys(store.nodes.names[hold.slot] for hold in reservation.holds))
-    change: Change = ("reserve", {"index": index, "job": reservation.job.id if nodes else "", "nodes": nodes})
-    return Result(index=index, changes=(*changes, change))
+    if decision.expiring is not None:
+        store.holds.expiry_ms[decision.expiring.number] = decision.expiry_ms
+    if decision.given_up is not None:
+        store.holds.release(decision.given_up, (HoldKind.RESERVATION,))
+        changes.append(("hold-released", {"index": index, "job": decision.given_up.id}))
+    if (reservation := decision.replacement) is not None:
+        nodes = sorted(dict.fromkeys(store.nodes.names[hold.slot] for hold in reservation.holds))
+        fields = {"index": index, "job": reservation.job.id if nodes else "", "nodes": nodes}
+        if _has_rules_of_0_1(store):
+            store.holds.end_reservations()
+        else:
+            fields["pool"] = reservation.job.spec.pool
+        store.holds.reserve(reservation)
+        changes.append(("reserve", fields))
+    return Result(index=index, changes=tuple(changes))
+
+
+def _has_rules_of_0_1(store: StateStore) -> bool:
+    return (store.command_version or store.log_version) < VERSION_0_2  # a snapshot restores only the latter
 
 
 def reservation_due(store: StateStore, now_ms: int, delay_ms: int = 0) -> Reserve | None:
@@ -111,16 +122,17 @@ def reservation_due(store: StateStore, now_ms: int, delay_ms: int = 0) -> Reserv
 
 
 class Decision(NamedTuple):
-    """What to do about the reservation. The defaults change nothing.
+    """What to do about the reservations. The defaults change nothing.
 
     Attributes:
-        replacement: The new reservation. One without holds ends the current one.
-        gives_up: Whether the current one is replaced because it cannot be met.
-        expiry_ms: The Unix time at which the current one will expire unless it is used.
+        replacement: The new reservation of a pool. One without holds ends the current one.
+        given_up: A job whose reservation ends because it cannot be met.
+        expiring: A job whose reservation will expire at the Unix time `expiry_ms` unless it is used.
     """
 
     replacement: Reservation | None = None
-    gives_up: bool = False
+    given_up: JobRecord | None = None
+    expiring: JobRecord | None = None
     expiry_ms: int = 0
 
 
@@ -152,27 +164,25 @@ class ReservationPass:
         return Reserve(now_ms, self._delay_max_ms) if _useless_restart_holds(store, now_ms) or is_due else None
 
     def decide(self) -> Decision:
-        """Keep, replace or end the reservation."""
+        """Make, replace or end one reservation. Further changes are left to the next pass."""
         store = self._store
-        if (store.command_version or store.log_version) < VERSION_0_2:  # a snapshot restores only the latter
+        if _has_rules_of_0_1(store):
             return Decision(_choose_as_in_0_1(store, self._now_ms))
-        current = store.holds.reservation()
-        if current is None:
-            return Decision(self._choose(None))
-        holder, first_hold = current.job, current.holds[0]
-        expiry_ms = store.holds.expiry_ms.get(holder.number, 0)
-        is_expiring = expiry_ms > first_hold.since_ms  # otherwise the time is that of an earlier reservation
-        with store.jobs.guard(holder, "reserving capacity"):
-            gives_up = self._has_come(expiry_ms) if is_expiring else False
-            gives_up = gives_up or not self._can_be_met(current)
-            is_drained = _is_drained(store, current)
-        if gives_up:
-            return Decision(self._choose(None) or Reservation(holder, ()), gives_up=True)
-        if (successor := self._choose(current)) is not None:
-            return Decision(successor)
-        if is_drained and not is_expiring:  # backfilled work may run until the reservation's start
-            return Decision(expiry_ms=max(self._now_ms, first_hold.start_ms) + UNUSED_MS)
-        return Decision()
+        reservations, decision = store.holds.reservations(), Decision()
+        for current in reservations:
+            holder, first_hold = current.job, current.holds[0]
+            expiry_ms = store.holds.expiry_ms.get(holder.number, 0)
+            is_expiring = expiry_ms > first_hold.since_ms  # otherwise the time is that of an earlier reservation
+            with store.jobs.guard(holder, "reserving capacity"):
+                gives_up = (is_expiring and self._has_come(expiry_ms)) or not self._can_be_met(current)
+                is_drained = _is_drained(store, current)
+            if gives_up:
+                others = [other for other in reservations if other is not current]
+                return Decision(self._choose(others) or Reservation(holder, ()), given_up=holder)
+            if is_drained and not is_expiring:  # backfilled work may run until the reservation's start
+                decision = Decision(expiring=holder, expiry_ms=max(self._now_ms, first_hold.start_ms) + UNUSED_MS)
+        successor = self._choose(reservations)
+        return decision if successor is None else Decision(successor)
 
     def _can_be_met(self, reservation: Reservation) -> bool:
         store, job = self._store, reservation.job
@@ -188,31 +198,58 @@ class ReservationPass:
 
         Without a limit, an attempt that never ends would idle the rest of its node forever. With a fixed limit, a
         stream of longer attempts would starve the job. So an attempt gets as long as the job had already waited when
-        the attempt overtook it. Sooner or later, that exceeds any run time.
+        the attempt overtook it. Sooner or later, that exceeds any run time. The same limit applies before the attempt's
+        estimated end, so that an estimate of a year does not idle the nodes for a year.
         """
         placed_ms, estimate_ms = self._store.attempts.placed_ms[row], self._store.job_of(row).spec.estimate_ms
-        return not self._has_come(placed_ms + estimate_ms + max(LONG_RUN_MS, placed_ms - waiting_since_ms))
+        end_ms, limit_ms = placed_ms + estimate_ms, max(LONG_RUN_MS, placed_ms - waiting_since_ms)
+        return self._has_come(end_ms - limit_ms) and not self._has_come(end_ms + limit_ms)
 
-    def _choose(self, current: Reservation | None) -> Reservation | None:
-        """Return a reservation for the first starving job that can be helped, and that may replace `current`."""
+    def _choose(self, current: Sequence[Reservation]) -> Reservation | None:
+        """Return a reservation for the first starving job that can be helped, and may replace that of its pool."""
         store = self._store
         jobs, turns = self._pages(self._pending_jobs(current), JOBS_MAX // 2, 1)
         classes, turns = self._pages(self._starving_classes(jobs), CLASSES_MAX, turns)
         for since_ms, job, ordinals in classes:
+            replaced = [reservation for reservation in current if reservation.concerns(job.spec.pool)]
+            if len(current) - len(replaced) >= RESERVATIONS_MAX:
+                continue
             with store.jobs.guard(job, "reserving capacity"):
-                slots, _ = self._pages(_usable_nodes(store, job, ordinals[0]), NODES_MAX + len(ordinals), turns)
-                holds = _holds_on(store, job, ordinals, slots, partial(self._may_end, since_ms))
+                holds = self._find_holds(job, ordinals, since_ms, turns)
                 if holds is None:
                     continue
                 reservation = _reservation_of(store, job, holds, self._now_ms)
-                if current is None or _may_take_over(store, reservation, current):
+                if all(_may_take_over(store, reservation, other) for other in replaced):
                     return reservation
         return None
 
-    def _pending_jobs(self, current: Reservation | None) -> list[JobRecord]:
+    def _find_holds(self, job: JobRecord, ordinals: list[int], since_ms: int, turns: int) -> tuple[Hold, ...] | None:
+        """Return holds for the job's next allocations, if this pass's nodes will have room for them."""
+        store, may_end = self._store, partial(self._may_end, since_ms)
+        if _members_constrain_each_other(job):
+            domains = _colocation_domains(store, job)
+            slots, _ = self._pages(list(chain.from_iterable(domains)), NODES_MAX + len(ordinals), turns)
+            room = {slot: _eventual_fit_count(store, job, slot, len(ordinals), may_end) for slot in slots}
+            by_domain = ({slot: room[slot] for slot in domain if room.get(slot)} for domain in domains)
+            return next(filter(None, (_holds_within_rules(store, job, ordinals, part) for part in by_domain)), None)
+        choices = [ordinals]
+        if job.is_pinned and not job.spec.gang:  # each has its own node, and the first one's may be hopeless
+            others, turns = self._pages(sorted(job.pending.ready()), 1, turns)
+            choices += [[ordinal] for ordinal in others if ordinal not in ordinals]
+        for choice in choices:
+            slots, _ = self._pages(_usable_nodes(store, job, choice[0]), NODES_MAX + len(choice), turns)
+            if _uses_plugins(store, job):
+                # Apply cannot run a plugin's filter, but the filter must have rejected the nodes that have room now.
+                slots = [slot for slot in slots if not _fits_now(store, job, slot, len(choice))]
+            if holds := _holds_on(store, job, choice, slots, may_end):
+                return holds
+        return None
+
+    def _pending_jobs(self, current: Sequence[Reservation]) -> list[JobRecord]:
         """Return the jobs that may be starving, by priority and age. There may be tens of thousands."""
-        jobs = (self._store.jobs.by_id[name] for name in self._store.jobs.pending)
-        rivals = (job for job in jobs if current is None or _precedes(job, current.job))
+        rivals = [self._store.jobs.by_id[name] for name in self._store.jobs.pending]
+        for held in current:
+            rivals = [job for job in rivals if not held.concerns(job.spec.pool) or _precedes(job, held.job)]
         waiting = (job for job in rivals if self._has_come(_began_ms(job) + WAITED_MS))
         return sorted(waiting, key=lambda job: (-job.spec.priority, _began_ms(job), job.number))
 
@@ -222,7 +259,7 @@ class ReservationPass:
         nominated = dict.fromkeys(job.number for job, _ in store.holds.nominations())
         for job in jobs:
             with store.jobs.guard(job, "reserving capacity"):
-                if job.number in nominated or store.holds.has_bookings(job) or _members_constrain_each_other(job):
+                if job.number in nominated or store.holds.has_bookings(job):
                     continue
                 ordinals = _next_ordinals(job)
                 since_ms = _waiting_since_ms(store, job, ordinals)
@@ -234,7 +271,8 @@ class ReservationPass:
             job = store.jobs.by_number[number]
             with store.jobs.guard(job, "reserving capacity"):
                 is_unique = job.is_pinned or store.jobs.depends_on_workloads(job) or store.failures.of(job)
-                key = number if is_unique else (job.feasibility_key, len(ordinals))
+                fit = job.feasibility_key, len(ordinals), job.spec.priority, job.spec.preemption
+                key = number if is_unique or _uses_plugins(store, job) else fit
                 classes.setdefault(key, (since_ms, job, ordinals))
         return list(classes.values())
 
@@ -315,6 +353,47 @@ def _members_constrain_each_other(job: JobRecord) -> bool:
     return job.spec.gang and bool(affinity.required or affinity.required_anti or hard(job.spec.rules.spread))
 
 
+def _colocation_domains(store: StateStore, job: JobRecord) -> list[list[int]]:
+    """Split the `_nearest_nodes` into the domains that a gang's affinity keeps it within. Without any, there is one."""
+    view = cluster_view(store, ())
+    request = request_for(job, view.resources)
+    topologies = colocation_domains(filters.node_metadata(view), request, store.jobs.workloads)
+    slots_by_domain: dict[tuple[int, ...], list[int]] = {}
+    for slot in _nearest_nodes(store, job).tolist():
+        domain = tuple([domain_of.item(slot) for domain_of in topologies])
+        slots_by_domain.setdefault(domain, []).append(slot)
+    return list(slots_by_domain.values())
+
+
+def _holds_within_rules(
+    store: StateStore, job: JobRecord, ordinals: list[int], room: dict[int, int]
+) -> tuple[Hold, ...] | None:
+    """Give each member of a gang the first node that its rules allow beside the earlier members, or return None.
+
+    `room` says by slot how many members will fit.
+    """
+    if sum(room.values()) < len(ordinals):
+        return None
+    view, workloads = cluster_view(store, ()), store.jobs.workloads
+    request = request_for(job, view.resources)
+    slots, room_left = np.array(list(room)), np.array(list(room.values()))
+    holds = []
+    with ExitStack() as undo:
+        for ordinal in ordinals:
+            is_usable = room_left > 0
+            for domain_filter in chain.from_iterable(filters.workload_filters(view, request)):
+                is_usable &= domain_filter.node_mask()[slots]
+            if not is_usable.any():
+                return None
+            first = is_usable.argmax()
+            room_left[first] -= 1
+            slot = int(slots[first])
+            holds.append(Hold(HoldKind.RESERVATION, slot, ordinal, job.version, store.nodes.entries[slot].generation))
+            workloads.add(job.id, slot)
+            undo.callback(workloads.add, job.id, slot, -1)
+    return tuple(holds)
+
+
 def _usable_nodes(store: StateStore, job: JobRecord, ordinal: int) -> list[int]:
     """Return the `_nearest_nodes` that an allocation's volumes, pod affinity and spread constraints allow now."""
     view, slots = cluster_view(store, ()), _nearest_nodes(store, job, excluded_nodes(store, job))
@@ -325,6 +404,10 @@ def _usable_nodes(store: StateStore, job: JobRecord, ordinal: int) -> list[int]:
     for domain_filter in chain.from_iterable(filters.workload_filters(view, request_for(job, view.resources))):
         slots = slots[domain_filter.node_mask()[slots]]
     return list(slots.tolist())
+
+
+def _fits_now(store: StateStore, job: JobRecord, slot: int, count: int) -> bool:
+    return FreeCapacity(store.nodes, store.attempts, slot).check(job, count) is None
 
 
 def _useless_restart_holds(store: StateStore, now_ms: int) -> list[tuple[JobRecord, list[int]]]:
@@ -354,12 +437,18 @@ def _is_useless(store: StateStore, job: JobRecord, hold: Hold, excluded: list[in
 
 
 def bookings_in_the_way(store: StateStore, now_ms: int, select: Callable[[JobRecord], bool]) -> list[JobRecord]:
-    """Return the selected jobs whose bookings alone keep the starving job off its reserved nodes, oldest first."""
-    holds = store.holds
-    reservation = holds.reservation() if holds.has_bookings() else None
-    if reservation is None or reservation.job.number in holds.due_ms:
-        return []
-    job, numbers = reservation.job, set[int]()
+    """Return the selected jobs whose bookings alone keep a starving job off its reserved nodes, oldest first."""
+    numbers: dict[int, None] = {}
+    for reservation in store.holds.reservations() if store.holds.has_bookings() else ():
+        if reservation.job.number not in store.holds.due_ms:
+            numbers |= dict.fromkeys(_booked_ahead_of(store, reservation, now_ms, select))
+    return [store.jobs.by_number[number] for number in sorted(numbers)]
+
+
+def _booked_ahead_of(
+    store: StateStore, reservation: Reservation, now_ms: int, select: Callable[[JobRecord], bool]
+) -> Iterator[int]:
+    holds, job = store.holds, reservation.job
     outranks = holds.outranking(job)
 
     def counts(number: int) -> bool:
@@ -370,8 +459,7 @@ def bookings_in_the_way(store: StateStore, now_ms: int, select: Callable[[JobRec
         if free.check(job, count) is None:
             free.take(holds.booked_against(job, slot, now_ms, counts))
             if free.check(job, count) is not None:
-                numbers.update(holder.number for holder, _ in holds.bookings_on(slot, NEVER, counts))
-    return [store.jobs.by_number[number] for number in sorted(numbers)]
+                yield from (holder.number for holder, _ in holds.bookings_on(slot, NEVER, counts))
 
 
 def _gang_actions(store: StateStore, now_ms: int) -> Iterator[tuple[JobRecord, gang_lifecycle.GangAction]]:
@@ -404,7 +492,7 @@ def excluded_nodes(store: StateStore, job: JobRecord) -> list[int]:
 
 def _choose_as_in_0_1(store: StateStore, time_ms: int) -> Reservation | None:
     """Return `Decision.replacement` for an entry that a replica of release 0.1.0 may apply too."""
-    current = store.holds.reservation()
+    current = next(iter(store.holds.reservations()), None)
     holder, priority, fallback = None, None, None
     if current is not None:
         holder = current.job
@@ -473,9 +561,15 @@ def starving(
         job = jobs.by_number[number]
         if job.number in nominated:
             continue  # it is already waiting for victims to exit
+        if _uses_plugins(store, job):
+            continue  # a plugin's filter might reject the nodes
         ordinals = _next_ordinals(job)
         if _last_progress_ms(store, job, ordinals) <= since_ms and _may_be_placed(store, job, ordinals):
             yield job, ordinals
+
+
+def _uses_plugins(store: StateStore, job: JobRecord) -> bool:
+    return profile_name(store.profiles.selected, job.spec.profile, job.namespace) not in BUILT_IN
 
 
 def _next_ordinals(job: JobRecord) -> list[int]:
@@ -495,8 +589,6 @@ def _may_be_placed(store: StateStore, job: JobRecord, ordinals: Sequence[int]) -
     """Return whether free capacity would be of use to these allocations."""
     if job.spec.gang and store.has_stopping_member(job):
         return False  # the reservation would cover only part of the gang
-    if profile_name(store.profiles.selected, job.spec.profile, job.namespace) not in BUILT_IN:
-        return False  # a plugin's filter might reject the reserved nodes
     return not store.namespaces.shortfalls(job.namespace, job.usage, len(ordinals))
 
 
@@ -554,12 +646,17 @@ def _eventual_fit_count(
 ) -> int:
     """Return how many of the job's allocations fit on a node once its batch and stopping attempts have ended.
 
-    If `may_end` is given, only the batch attempts whose rows it accepts will end.
+    If `may_end` is given, only the batch attempts whose rows it accepts will end, and the job's victims will too.
     """
-    leaving = []
+    leaving, victims = [], []
+    preempts = may_end is not None and job.spec.preemption != "Never"
     for row in store.nodes.rows[slot]:
         owner = store.job_of(row)
         stays = owner.spec.workload.kind != "batch" or (owner is job and job.spec.gang)  # members wait for each other
         if store.attempts.stop_index[row] or (not stays and (may_end is None or may_end(row))):
             leaving.append(row)
-    return store.holds.eventually_available_to(job, slot, leaving).fit_count(job, limit)
+        elif preempts and store.attempts.priority[row] < job.spec.priority:
+            victims.append(row)
+    if store.budgets.violation(victims):
+        victims = [row for row in victims if store.attempts.job[row] not in store.jobs.budgeted]
+    return store.holds.eventually_available_to(job, slot, leaving + victims).fit_count(job, limit)

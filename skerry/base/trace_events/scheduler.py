@@ -165,10 +165,11 @@ class Preempt(Applied, frozen=True, tag="preempt"):
 
 
 class Reserve(Applied, frozen=True, tag="reserve"):
-    """Nodes were reserved for a blocked job. An empty `job` ends the reservation."""
+    """Nodes were reserved for a blocked job. An empty `job` ends the pool's reservation."""
 
     job: str
     nodes: list[str]
+    pool: str = ""
 
 
 class Restart(Applied, frozen=True, tag="restart"):

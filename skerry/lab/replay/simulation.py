@@ -263,7 +263,7 @@ class Replay:
             sample.started += 1
             sample.waited_s += (self.elapsed_ms - outcome.arrival.submit_ms) / 1000
         if (run_ms := outcome.arrival.run_ms) is not None:
-            # A batch job starts its work again, but a move does not prolong the life of a service.
+            # A batch job starts its work again, but a move does not extend a service's lifetime.
             began_ms = outcome.started_ms if outcome.arrival.job.kind == "service" else self.elapsed_ms
             heapq.heappush(
                 self._exits, (max(began_ms + run_ms, self.elapsed_ms + 1), attempt.allocation, attempt.epoch)

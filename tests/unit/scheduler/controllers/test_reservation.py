@@ -10,7 +10,7 @@ from scheduler.explain.placement import explain
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.jobspec.schema import REQUIRED
 from scheduler.model import commands
-from scheduler.model.types import Gpus
+from scheduler.model.types import Gpus, ResolvedJob
 from scheduler.planner.planner import Planner
 from scheduler.state.apply.reservation import (
     CLASSES_MAX,
@@ -47,8 +47,7 @@ def reserved(world: World, delay_ms: int = 0) -> list[str]:
 def holder_after(world: World, wait_ms: int, delay_ms: int = 0) -> str:
     world.now_ms += wait_ms
     reserved(world, delay_ms)
-    reservation = world.state.store.holds.reservation()
-    return "" if reservation is None else reservation.job.name
+    return " ".join(reservation.job.name for reservation in world.state.store.holds.reservations())
 
 
 def busy(world: World, *, reserves: bool, steps: int = 100) -> tuple[int | None, int]:
@@ -120,7 +119,7 @@ def test_reserving_job_is_placed_once_it_fits_and_the_reservation_ends(held):
     assert held.schedule().placed == ()
     held.ends("default/small.3")
     assert [name for name, _, _ in held.schedule().placed] == ["default/large.0"]
-    assert held.state.store.holds.reservation() is None
+    assert held.state.store.holds.reservations() == []
 
 
 def test_stopping_the_job_releases_its_reservation(held):
@@ -145,7 +144,7 @@ def test_reservation_ends_when_another_allocation_of_the_job_is_placed(held):
     assert reserved(held) == ["a1"]
     held.register("a3", cpu=1000)
     assert held.plan(held.at("default/large.1", "a3")).placed
-    assert held.state.store.holds.reservation() is None
+    assert held.state.store.holds.reservations() == []
 
 
 def test_reservation_ends_when_a_higher_priority_service_takes_the_node(held):
@@ -153,7 +152,7 @@ def test_reservation_ends_when_a_higher_priority_service_takes_the_node(held):
     held.submit(job("urgent", priority=1))
     assert [name for name, _, _ in held.schedule().placed] == ["default/urgent.0"]
     assert reserved(held) == []
-    assert held.state.store.holds.reservation() is None
+    assert held.state.store.holds.reservations() == []
     assert [name for name, _, _ in held.schedule().placed] == ["default/equal.0"]
 
 
@@ -179,7 +178,7 @@ def test_no_reservation_for_a_job_that_is_already_preempting(held):
     assert [kind for kind, _ in held.schedule().changes] == ["preempt"]
     held.now_ms += WAITED_MS
     assert reserved(held) != ["a2"]
-    assert held.state.store.holds.reservation().job.name == "large"
+    assert held.state.store.holds.reservations()[0].job.name == "large"
 
 
 def test_reservation_ends_when_the_job_preempts_elsewhere(held):
@@ -203,7 +202,7 @@ def test_entry_with_the_rules_of_the_first_release_still_passes_the_reservation_
     small(held, "later")
     command = commands.Reserve(held.now_ms + TAKEOVER_0_1_MS, delay_ms=LONG_RUN_MS)
     held.state.apply(held.state.index + 1, 1, commands.encode(command, commands.VERSION_0_1))
-    assert held.state.store.holds.reservation().job.name == "later"
+    assert held.state.store.holds.reservations()[0].job.name == "later"
 
 
 @pytest.mark.parametrize("is_older", [False, True])
@@ -303,8 +302,7 @@ def test_pinned_job_or_job_with_rules_reserves_a_node_that_it_may_use(fields):
     small(world, "first", node_selector=(("skerry/node", "a1"),))
     small(world, "second", node_selector=(("skerry/node", "a2"),), cpu_millicores=500)
     world.schedule()
-    file = {"name": "large", "command": ["/bin/true"], "priority": 0, "resources": {"requests": {"cpu": "1"}}}
-    world.submit(resolve_object(file | fields))
+    world.submit(large_job(**fields))
     world.now_ms += WAITED_MS
     assert reserved(world) == ["a2"]
     small(world, "later", node_selector=(("skerry/node", "a2"),))
@@ -384,3 +382,103 @@ def test_no_gang_reservation_on_an_overallocated_node() -> None:
     world.submit(job("large", replicas=4, kind="batch", cpu_millicores=500, gang=True))
     world.now_ms += WAITED_MS
     assert reserved(world) == []
+
+
+def large_job(**fields: object) -> ResolvedJob:
+    file = {"name": "large", "command": ["/bin/true"], "priority": 0, "resources": {"requests": {"cpu": "1"}}}
+    return resolve_object(file | fields)
+
+
+def on(node: str) -> tuple[tuple[str, str]]:
+    return (("skerry/node", node),)
+
+
+def test_distant_estimated_end_does_not_idle_the_cluster():
+    world = World("a1", cpu=1000)
+    small(world, estimate_ms=20 * LONG_RUN_MS)
+    world.schedule()
+    small(world, "large", cpu_millicores=1000)
+    assert holder_after(world, 18 * LONG_RUN_MS) == ""
+    assert holder_after(world, LONG_RUN_MS) == "large"
+
+
+@pytest.mark.parametrize(("pool", "holders"), [("other", "large second"), ("all", "large"), ("default", "large")])
+def test_each_pool_has_its_own_reservation(held, pool, holders):
+    held.register("b1", cpu=1000, pool="other")
+    small(held, "first", pool="other")
+    held.schedule()
+    small(held, "second", cpu_millicores=1000, pool=pool)
+    assert holder_after(held, WAITED_MS) == holders
+    small(held, "later", pool="all")
+    result = held.schedule()
+    assert (len(result.placed), result.refused) == (0 if pool == "other" else 1, ())
+    small(held, "urgent", cpu_millicores=1000, pool="all", priority=1, preemption="Never")
+    assert holder_after(held, WAITED_MS) == "urgent"
+
+
+def test_lower_priority_service_runs_on_reserved_capacity_until_it_is_preempted(held):
+    held.submit(job("low", priority=-1))
+    assert [name for name, _, _ in held.schedule().placed] == ["default/low.0"]
+    assert holder_after(held, TURN_MS) == "large"
+    held.ends("default/small.2")
+    held.ends("default/small.3")
+    held.schedule()
+    held.ends("default/low.0", STOPPED)
+    assert [name for name, _, _ in held.schedule().placed] == ["default/large.0"]
+
+
+def test_service_that_could_not_be_preempted_stays_off_reserved_capacity(held):
+    held.submit(job("low", priority=-1, available_min=1))
+    assert held.schedule().placed == ()
+
+
+OWN_ZONE = {"topologyKey": "zone", "labelSelector": {"matchLabels": {"skerry/job": "large"}}}
+
+
+@pytest.mark.parametrize(
+    ("rules", "zones", "nodes"),
+    [
+        ({"affinity": {"podAntiAffinity": {REQUIRED: [OWN_ZONE]}}}, "xxy", ["a0", "a2"]),
+        ({"affinity": {"podAntiAffinity": {REQUIRED: [OWN_ZONE]}}}, "xxx", []),
+        ({"affinity": {"podAffinity": {REQUIRED: [OWN_ZONE]}}}, "xyy", ["a1", "a2"]),
+        ({"affinity": {"podAffinity": {REQUIRED: [OWN_ZONE]}}}, "xyz", []),
+        (
+            {"topologySpreadConstraints": [OWN_ZONE | {"maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule"}]},
+            "xxy",
+            ["a0", "a2"],
+        ),
+    ],
+)
+def test_gang_reserves_nodes_that_its_rules_allow_together(rules, zones, nodes):
+    world = World()
+    for number, zone in enumerate(zones):
+        world.register(f"a{number}", cpu=1000, labels={"zone": zone})
+        small(world, f"on-a{number}", node_selector=on(f"a{number}"))
+    world.schedule()
+    world.submit(large_job(kind="batch", gang=True, replicas=2, **rules))
+    world.now_ms += WAITED_MS
+    assert reserved(world) == nodes
+    small(world, "later", replicas=12)
+    for node in nodes:
+        world.ends(f"default/on-{node}.0")
+        assert world.schedule().refused == ()
+    assert live(world, "large") == len(nodes)
+
+
+def test_hopeless_allocation_of_a_system_job_does_not_starve_the_others():
+    world = World("a1", "a2", cpu=1000)
+    world.submit(job("fixed", node_selector=on("a1")))
+    small(world, node_selector=on("a2"))
+    world.schedule()
+    world.submit(large_job(kind="system"))
+    world.now_ms += WAITED_MS
+    assert reserved(world) == ["a2"]
+
+
+def test_job_with_plugins_reserves_a_node_that_they_have_not_rejected():
+    world = World("a1", "a2", cpu=1000)
+    small(world, node_selector=on("a2"))
+    world.schedule()
+    small(world, "large", cpu_millicores=1000, profile="custom")
+    world.now_ms += WAITED_MS
+    assert reserved(world) == ["a2"]

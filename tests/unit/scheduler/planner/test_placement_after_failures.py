@@ -185,8 +185,7 @@ def test_preempted_gang_is_requeued_and_returns_together(kind: str, keeps_s: int
     assert len(cluster.allocations("running", "gang")) == 2
     cluster.run(10)
     assert cluster.allocations("running", "gang") == []
-    reserved = cluster.state.store.holds.reservation()
-    assert reserved is None or len(reserved.holds) == 3
+    assert all(len(reserved.holds) == 3 for reserved in cluster.state.store.holds.reservations())
     cluster.stop("urgent")
     cluster.run(2)
     assert len(cluster.allocations("running", "gang")) == 3
@@ -207,7 +206,7 @@ def test_gang_keeps_its_disruption_budget_and_reserves_no_node_that_it_fills() -
     cluster.submit(job("urgent", cpu_millicores=1000, priority=9))
     cluster.run(70)
     assert len(cluster.allocations("running", "gang")) == 2
-    assert cluster.state.store.holds.reservation() is None
+    assert cluster.state.store.holds.reservations() == []
 
 
 def test_incomplete_gang_that_its_budget_protects_releases_held_capacity() -> None:

@@ -292,7 +292,7 @@ def test_planner_and_apply_agree_and_holders_never_wait_for_each_other(seed: int
             world.ends(store.allocation_of(row), STOPPED if store.attempts.stop_index[row] else BAD)
         world.settle(rng.choice([0, 1000, 60_000]))
         assert not Planner(world.state).plan(world.now_ms).placements, "the planner missed a change"
-        if not store.holds.nominations() and not store.holds.reservation():
+        if not store.holds.nominations() and not store.holds.reservations():
             for first, *_ in store.restart_holds.active().values():
                 assert first.grows or not (first.fits and first.job.pending.is_ready(first.ordinal))
     assert world.finding("place-kept").ok is not False
