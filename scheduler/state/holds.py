@@ -358,15 +358,22 @@ class Holds:
         """Return whether a job is a service that may use the capacity that is reserved for `holder`.
 
         A reservation can last for hours. An update, a drain or a lost node must not take a service down meanwhile. So
-        it admits the services that the holder can preempt later, and those of its priority that were there first.
+        it admits the services of its priority that were there first, and those that have run and can be preempted.
         """
         if job.spec.workload.kind == "batch" or job is holder or job.spec.priority > holder.spec.priority:
             return False
         if self._log_version() < VERSION_0_2 or job.number not in self._jobs.by_number:
             return False
-        if job.spec.priority < holder.spec.priority:
-            return holder.spec.preemption != "Never" and job.number not in self._jobs.budgeted
-        return job.number < holder.number or bool((job.newest[: job.replicas] != NONE).all())
+        has_run = bool((job.newest[: job.replicas] != NONE).all())
+        if job.spec.priority == holder.spec.priority:
+            return has_run or job.number < holder.number
+        # Victims come from one node, so preemption cannot clear a whole domain for anti-affinity or spread.
+        return has_run and self.may_preempt(holder, job) and not self._jobs.depends_on_workloads(holder)
+
+    def may_preempt(self, job: JobRecord, other: JobRecord) -> bool:
+        """Return whether a job may preempt any number of another job's allocations."""
+        is_protected = other.spec.priority >= job.spec.priority or other.number in self._jobs.budgeted
+        return job.spec.preemption != "Never" and not is_protected
 
     def outranking(self, job: JobRecord) -> Callable[[int], bool]:
         """Return a test of whether `job` must respect the bookings of the job with a given number.
@@ -451,7 +458,10 @@ class Holds:
         would replace the current one.
         """
         free = FreeCapacity(self._nodes, self._attempts, slot, leaving)
-        free.take(self.claim_of(holder) for holder, _ in self.nominations_on(slot) if holder is not job)
+        nominated = [holder for holder, _ in self.nominations_on(slot) if holder is not job]
+        if self._log_version() >= VERSION_0_2:
+            nominated = [holder for holder in nominated if not self.may_preempt(job, holder)]
+        free.take(map(self.claim_of, nominated))
         for restart in respected_by(job, NONE, self._restarts_on(slot)):
             if restart.job is not job and restart.job.spec.workload.kind != "batch":
                 free.take([self.claim_of(restart.sized_as)])

@@ -75,6 +75,8 @@ RESERVATIONS_MAX: Final = 16
 JOBS_MAX: Final = 256
 CLASSES_MAX: Final = 4
 """Equivalence classes examined per pass. The next ones get their turn `TURN_MS` later."""
+DOMAINS_MAX: Final = 2
+"""The same for the topology domains of a gang with pod affinity."""
 TURN_MS: Final = 5_000
 NODES_MAX: Final = 64
 """Nodes examined for one reservation, plus one per allocation."""
@@ -198,24 +200,27 @@ class ReservationPass:
 
         Without a limit, an attempt that never ends would idle the rest of its node forever. With a fixed limit, a
         stream of longer attempts would starve the job. So an attempt gets as long as the job had already waited when
-        the attempt overtook it. Sooner or later, that exceeds any run time. The same limit applies before the attempt's
-        estimated end, so that an estimate of a year does not idle the nodes for a year.
+        the attempt overtook it. Sooner or later, that exceeds any run time.
+
+        The limit counts from the attempt's start, because estimates are often far too long, and both ways from its
+        estimated end. An estimate of a year thus neither idles the nodes for a year nor prevents a reservation.
         """
         placed_ms, estimate_ms = self._store.attempts.placed_ms[row], self._store.job_of(row).spec.estimate_ms
         end_ms, limit_ms = placed_ms + estimate_ms, max(LONG_RUN_MS, placed_ms - waiting_since_ms)
-        return self._has_come(end_ms - limit_ms) and not self._has_come(end_ms + limit_ms)
+        is_young = not self._has_come(placed_ms + limit_ms)
+        return is_young or (self._has_come(end_ms - limit_ms) and not self._has_come(end_ms + limit_ms))
 
     def _choose(self, current: Sequence[Reservation]) -> Reservation | None:
         """Return a reservation for the first starving job that can be helped, and may replace that of its pool."""
         store = self._store
         jobs, turns = self._pages(self._pending_jobs(current), JOBS_MAX // 2, 1)
         classes, turns = self._pages(self._starving_classes(jobs), CLASSES_MAX, turns)
-        for since_ms, job, ordinals in classes:
+        for job, ordinals in classes:
             replaced = [reservation for reservation in current if reservation.concerns(job.spec.pool)]
             if len(current) - len(replaced) >= RESERVATIONS_MAX:
                 continue
             with store.jobs.guard(job, "reserving capacity"):
-                holds = self._find_holds(job, ordinals, since_ms, turns)
+                holds = self._find_holds(job, ordinals, turns)
                 if holds is None:
                     continue
                 reservation = _reservation_of(store, job, holds, self._now_ms)
@@ -223,25 +228,36 @@ class ReservationPass:
                     return reservation
         return None
 
-    def _find_holds(self, job: JobRecord, ordinals: list[int], since_ms: int, turns: int) -> tuple[Hold, ...] | None:
+    def _find_holds(self, job: JobRecord, ordinals: list[int], turns: int) -> tuple[Hold, ...] | None:
         """Return holds for the job's next allocations, if this pass's nodes will have room for them."""
-        store, may_end = self._store, partial(self._may_end, since_ms)
+        store = self._store
+        if job.spec.gang and _uses_plugins(store, job):
+            return None  # nothing tells which nodes a plugin's filter accepts
         if _members_constrain_each_other(job):
-            domains = _colocation_domains(store, job)
-            slots, _ = self._pages(list(chain.from_iterable(domains)), NODES_MAX + len(ordinals), turns)
-            room = {slot: _eventual_fit_count(store, job, slot, len(ordinals), may_end) for slot in slots}
-            by_domain = ({slot: room[slot] for slot in domain if room.get(slot)} for domain in domains)
-            return next(filter(None, (_holds_within_rules(store, job, ordinals, part) for part in by_domain)), None)
+            return self._find_holds_within_rules(job, ordinals, turns)
         choices = [ordinals]
         if job.is_pinned and not job.spec.gang:  # each has its own node, and the first one's may be hopeless
-            others, turns = self._pages(sorted(job.pending.ready()), 1, turns)
-            choices += [[ordinal] for ordinal in others if ordinal not in ordinals]
+            others, turns = self._pages(sorted(_pending_ordinals(job))[1:], 1, turns)
+            choices += [[other] for other in others if self._has_come(due_ms(job, store.attempts, other) or 0)]
         for choice in choices:
             slots, _ = self._pages(_usable_nodes(store, job, choice[0]), NODES_MAX + len(choice), turns)
             if _uses_plugins(store, job):
                 # Apply cannot run a plugin's filter, but the filter must have rejected the nodes that have room now.
-                slots = [slot for slot in slots if not _fits_now(store, job, slot, len(choice))]
+                slots = [slot for slot in slots if FreeCapacity(store.nodes, store.attempts, slot).check(job)]
+            may_end = partial(self._may_end, _waiting_since_ms(store, job, choice))
             if holds := _holds_on(store, job, choice, slots, may_end):
+                return holds
+        return None
+
+    def _find_holds_within_rules(self, job: JobRecord, ordinals: list[int], turns: int) -> tuple[Hold, ...] | None:
+        """Like `_find_holds`, for a gang with required pod affinity, anti-affinity or spread."""
+        store = self._store
+        may_end = partial(self._may_end, _waiting_since_ms(store, job, ordinals))
+        domains, turns = self._pages(_colocation_domains(store, job), DOMAINS_MAX, turns)
+        for domain in domains:
+            slots, _ = self._pages(_interleaved(store, job, domain), NODES_MAX + len(ordinals), turns)
+            room = {slot: _eventual_fit_count(store, job, slot, len(ordinals), may_end) for slot in slots}
+            if holds := _holds_within_rules(store, job, ordinals, room):
                 return holds
         return None
 
@@ -253,8 +269,8 @@ class ReservationPass:
         waiting = (job for job in rivals if self._has_come(_began_ms(job) + WAITED_MS))
         return sorted(waiting, key=lambda job: (-job.spec.priority, _began_ms(job), job.number))
 
-    def _starving_classes(self, jobs: Sequence[JobRecord]) -> list[tuple[int, JobRecord, list[int]]]:
-        """Return (waiting since, job, ordinals) by priority and wait. Of equivalent jobs, only the first is listed."""
+    def _starving_classes(self, jobs: Sequence[JobRecord]) -> list[tuple[JobRecord, list[int]]]:
+        """Return (job, ordinals) by priority and wait. Of equivalent jobs, only the first is listed."""
         store, overdue = self._store, []
         nominated = dict.fromkeys(job.number for job, _ in store.holds.nominations())
         for job in jobs:
@@ -266,14 +282,14 @@ class ReservationPass:
                 delay_ms = max(WAITED_MS, self._delay_ms(job, len(ordinals)))
                 if self._has_come(since_ms + delay_ms) and _may_be_placed(store, job, ordinals):
                     overdue.append((-job.spec.priority, since_ms, job.number, ordinals))
-        classes: dict[Hashable, tuple[int, JobRecord, list[int]]] = {}
-        for _, since_ms, number, ordinals in sorted(overdue):
+        classes: dict[Hashable, tuple[JobRecord, list[int]]] = {}
+        for _, _, number, ordinals in sorted(overdue):
             job = store.jobs.by_number[number]
             with store.jobs.guard(job, "reserving capacity"):
                 is_unique = job.is_pinned or store.jobs.depends_on_workloads(job) or store.failures.of(job)
                 fit = job.feasibility_key, len(ordinals), job.spec.priority, job.spec.preemption
                 key = number if is_unique or _uses_plugins(store, job) else fit
-                classes.setdefault(key, (since_ms, job, ordinals))
+                classes.setdefault(key, (job, ordinals))
         return list(classes.values())
 
     def _delay_ms(self, job: JobRecord, count: int) -> int:
@@ -365,6 +381,19 @@ def _colocation_domains(store: StateStore, job: JobRecord) -> list[list[int]]:
     return list(slots_by_domain.values())
 
 
+def _interleaved(store: StateStore, job: JobRecord, slots: list[int]) -> list[int]:
+    """Let the domains that a gang must spread over take turns, so that one page of nodes has many of them."""
+    keys = [term.topology_key for term in job.spec.rules.pod_affinity.required_anti]
+    keys += [constraint.topology_key for constraint in hard(job.spec.rules.spread)]
+    rank_in_domain = dict.fromkeys(slots, 0)
+    for key in dict.fromkeys(keys):
+        seen = Counter[int]()
+        for slot, domain in zip(slots, store.nodes.topology().domains(key)[slots].tolist(), strict=True):
+            seen[domain] += 1
+            rank_in_domain[slot] = max(rank_in_domain[slot], seen[domain])
+    return sorted(slots, key=rank_in_domain.__getitem__)
+
+
 def _holds_within_rules(
     store: StateStore, job: JobRecord, ordinals: list[int], room: dict[int, int]
 ) -> tuple[Hold, ...] | None:
@@ -404,10 +433,6 @@ def _usable_nodes(store: StateStore, job: JobRecord, ordinal: int) -> list[int]:
     for domain_filter in chain.from_iterable(filters.workload_filters(view, request_for(job, view.resources))):
         slots = slots[domain_filter.node_mask()[slots]]
     return list(slots.tolist())
-
-
-def _fits_now(store: StateStore, job: JobRecord, slot: int, count: int) -> bool:
-    return FreeCapacity(store.nodes, store.attempts, slot).check(job, count) is None
 
 
 def _useless_restart_holds(store: StateStore, now_ms: int) -> list[tuple[JobRecord, list[int]]]:
@@ -524,13 +549,18 @@ def _start_ms(store: StateStore, job: JobRecord, reserved: Sequence[Hold], now_m
     estimates, start_ms = store.estimates, now_ms
     for slot, count in Counter(hold.slot for hold in reserved).items():
         lacking = count * np.array(estimates.need(job)) - estimates.free(slot)
-        for end_ms, row in sorted((estimates.expected_end_ms(row, now_ms), row) for row in store.nodes.rows[slot]):
+        ends = (
+            (now_ms if _is_victim(store, job, row) else estimates.expected_end_ms(row, now_ms), row)
+            for row in store.nodes.rows[slot]
+        )
+        for end_ms, row in sorted(ends):
             if (lacking <= 0).all():
                 break
             if end_ms >= NEVER:
                 return 0
             lacking, start_ms = lacking - estimates.held_by(row), max(start_ms, end_ms)
-    return start_ms
+    # Jobs backfill until then, even if the work in the way ends long before its estimate.
+    return start_ms if _has_rules_of_0_1(store) else min(start_ms, now_ms + LONG_RUN_MS)
 
 
 def _will_fit(store: StateStore, reservation: Reservation, may_end: Callable[[int], bool] | None = None) -> bool:
@@ -572,9 +602,14 @@ def _uses_plugins(store: StateStore, job: JobRecord) -> bool:
     return profile_name(store.profiles.selected, job.spec.profile, job.namespace) not in BUILT_IN
 
 
+def _pending_ordinals(job: JobRecord) -> Iterator[int]:
+    """Yield all pending allocations. Replicas differ in their order, and in which of them are ready."""
+    return chain(job.pending.ready(), job.pending.in_backoff())
+
+
 def _next_ordinals(job: JobRecord) -> list[int]:
     """Return the pending allocations to place together."""
-    pending = chain(job.pending.ready(), job.pending.in_backoff())
+    pending = _pending_ordinals(job)
     return sorted(pending) if job.spec.gang else [min(pending)]
 
 
@@ -648,15 +683,19 @@ def _eventual_fit_count(
 
     If `may_end` is given, only the batch attempts whose rows it accepts will end, and the job's victims will too.
     """
-    leaving, victims = [], []
-    preempts = may_end is not None and job.spec.preemption != "Never"
+    leaving = []
     for row in store.nodes.rows[slot]:
         owner = store.job_of(row)
-        stays = owner.spec.workload.kind != "batch" or (owner is job and job.spec.gang)  # members wait for each other
-        if store.attempts.stop_index[row] or (not stays and (may_end is None or may_end(row))):
+        ends = owner.spec.workload.kind == "batch" and not (owner is job and job.spec.gang)  # members wait for the rest
+        if may_end is not None:
+            ends = _is_victim(store, job, row) or (ends and may_end(row))
+        if ends or store.attempts.stop_index[row]:
             leaving.append(row)
-        elif preempts and store.attempts.priority[row] < job.spec.priority:
-            victims.append(row)
-    if store.budgets.violation(victims):
-        victims = [row for row in victims if store.attempts.job[row] not in store.jobs.budgeted]
-    return store.holds.eventually_available_to(job, slot, leaving + victims).fit_count(job, limit)
+    return store.holds.eventually_available_to(job, slot, leaving).fit_count(job, limit)
+
+
+def _is_victim(store: StateStore, job: JobRecord, row: int) -> bool:
+    """Return whether the job can count on preempting an attempt."""
+    if _has_rules_of_0_1(store) or store.attempts.priority[row] >= job.spec.priority:
+        return False
+    return store.holds.may_preempt(job, store.job_of(row))

@@ -24,7 +24,7 @@ from scheduler.state.apply.reservation import (
     WAITED_MS,
     reservation_due,
 )
-from tests.support.scheduler_world import STOPPED, World, job
+from tests.support.scheduler_world import BAD, STOPPED, World, job
 
 AWAY_FROM_FIRST = {"topologyKey": "skerry/node", "labelSelector": {"matchLabels": {"skerry/job": "first"}}}
 
@@ -398,7 +398,11 @@ def test_distant_estimated_end_does_not_idle_the_cluster():
     small(world, estimate_ms=20 * LONG_RUN_MS)
     world.schedule()
     small(world, "large", cpu_millicores=1000)
-    assert holder_after(world, 18 * LONG_RUN_MS) == ""
+    assert holder_after(world, WAITED_MS) == "large", "the estimate may be far too long"
+    small(world, "later", estimate_ms=2 * LONG_RUN_MS)
+    assert world.schedule().placed == ()
+    world.stop("later")
+    assert holder_after(world, LONG_RUN_MS) == holder_after(world, 17 * LONG_RUN_MS) == ""
     assert holder_after(world, LONG_RUN_MS) == "large"
 
 
@@ -416,20 +420,37 @@ def test_each_pool_has_its_own_reservation(held, pool, holders):
     assert holder_after(held, WAITED_MS) == "urgent"
 
 
-def test_lower_priority_service_runs_on_reserved_capacity_until_it_is_preempted(held):
-    held.submit(job("low", priority=-1))
-    assert [name for name, _, _ in held.schedule().placed] == ["default/low.0"]
+@pytest.mark.parametrize("has_budget", [False, True])
+def test_lower_priority_service_runs_on_reserved_capacity_if_it_can_be_preempted(held, has_budget):
+    held.register("a3", cpu=100)
+    held.submit(job("low", priority=-1, available_min=int(has_budget)))
+    held.schedule()
+    held.submit(job("new", priority=-1))
+    held.submit(job("low", priority=-1, available_min=int(has_budget), cpu_millicores=200))
+    held.ends("default/low.0", STOPPED)
+    held.cordon("a3")
+    assert [name for name, _, _ in held.schedule().placed] == ([] if has_budget else ["default/low.0"])
     assert holder_after(held, TURN_MS) == "large"
     held.ends("default/small.2")
     held.ends("default/small.3")
     held.schedule()
-    held.ends("default/low.0", STOPPED)
-    assert [name for name, _, _ in held.schedule().placed] == ["default/large.0"]
+    if not has_budget:
+        held.ends("default/low.0", STOPPED)
+        held.schedule()
+    assert live(held, "large")
 
 
-def test_service_that_could_not_be_preempted_stays_off_reserved_capacity(held):
-    held.submit(job("low", priority=-1, available_min=1))
-    assert held.schedule().placed == ()
+@pytest.mark.parametrize(("budget", "nodes"), [(0, ["a1"]), (1, [])])
+def test_reservation_counts_on_victims_without_a_budget(budget, nodes):
+    world = World("a1", cpu=1000)
+    world.submit(job("low", priority=-1, available_min=budget))
+    small(world, estimate_ms=600_000)
+    world.schedule()
+    small(world, "large", cpu_millicores=1000)
+    world.now_ms += WAITED_MS
+    assert reserved(world) == nodes
+    small(world, "short", estimate_ms=60_000)
+    assert len(world.schedule().placed) == 1
 
 
 OWN_ZONE = {"topologyKey": "zone", "labelSelector": {"matchLabels": {"skerry/job": "large"}}}
@@ -482,3 +503,33 @@ def test_job_with_plugins_reserves_a_node_that_they_have_not_rejected():
     small(world, "large", cpu_millicores=1000, profile="custom")
     world.now_ms += WAITED_MS
     assert reserved(world) == ["a2"]
+
+
+def test_choice_does_not_depend_on_which_backoffs_a_replica_has_seen_end():
+    world = World("a1", "a2", cpu=1000)
+    world.submit(job("fixed", node_selector=on("a1")))
+    world.schedule()
+    world.submit(large_job(kind="system"))
+    world.schedule()
+    world.ends("default/large.1", BAD)
+    small(world, node_selector=on("a2"), priority=1)
+    world.schedule()
+    world.now_ms += 10 * WAITED_MS
+    world.schedule()
+    assert reserved(world) == ["a2"]
+    follower = World().state
+    for index, entry in enumerate(world.log, 1):
+        follower.apply(index, 1, entry)
+    assert follower.store.holds.reservations()
+
+
+def test_gang_finds_all_zones_of_a_large_cluster():
+    world, per_zone = World(), 2 * NODES_MAX + 10
+    for number in range(3 * per_zone):
+        world.register(f"a{number}", cpu=1000, labels={"zone": f"z{number // per_zone}"})
+    small(world, replicas=3 * per_zone, cpu_millicores=600)
+    while world.schedule().placed:
+        pass
+    world.submit(large_job(kind="batch", gang=True, replicas=3, affinity={"podAntiAffinity": {REQUIRED: [OWN_ZONE]}}))
+    world.now_ms += WAITED_MS
+    assert len(reserved(world)) == 3
