@@ -15,6 +15,7 @@ from scheduler.engine.constraints import has_workload_preferences
 from scheduler.engine.profiles import BUILT_IN, profile_name
 from scheduler.model.types import NO_CRON, ResolvedJob, job_id
 from scheduler.state.apply.isolation import narrowed
+from scheduler.state.holds import HoldKind
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord, initial_progress
 
@@ -24,6 +25,8 @@ WORKLOAD_RULES_MAX: Final = 4
 """The most pod affinity terms and spread constraints, for the same reason."""
 DECISIONS_MAX: Final = 8 * ALLOCATIONS_MAX
 """The budget of its cycle. On a large cluster, a decision that involves such rules counts as several."""
+EVALUATED_NODES_MAX: Final = 8
+"""With restart holds on more nodes than this, evaluating them costs more than planning the job."""
 STAND_IN: Final = 0
 """The job number of every stand-in. Stored jobs are numbered from 1."""
 
@@ -43,6 +46,19 @@ def stand_in(store: StateStore, spec: ResolvedJob) -> JobRecord | None:
     )
     job.pending.add_ready(range(job.admitted))
     return None if job.is_pinned else job
+
+
+def nodes_to_avoid(store: StateStore, job: JobRecord) -> list[int]:
+    """Return all nodes with restart holds if the job can stay off them instead of evaluating the holds, or else none.
+
+    One failing job would otherwise slow down every submission. What does not fit elsewhere goes through the queue.
+    """
+    slots = store.holds.slots((HoldKind.RESTART,))
+    if not EVALUATED_NODES_MAX < len(slots) <= len(store.nodes.slot_of) // 2:
+        return []
+    # Through anti-affinity and the quota, a hold matters beyond its node.
+    is_unrelated = not store.jobs.depends_on_workloads(job) and store.restart_holds.is_quota_ample(job, job.replicas)
+    return slots if is_unrelated else []
 
 
 def _is_plain(spec: ResolvedJob) -> bool:

@@ -106,8 +106,11 @@ class SchedulingCycle:
         stopping: dict[int, None],
         withheld: list[Assumption],
         now_ms: int,
+        avoided: Sequence[int] = (),
     ) -> None:
         self._now_ms = now_ms
+        self._avoided = avoided
+        """See `new_job.nodes_to_avoid`."""
         self.table = table
         self.budget = limit
         self.placements: list[Placement] = []
@@ -128,7 +131,8 @@ class SchedulingCycle:
         self._booked_slots = planner.state.store.holds.slots((HoldKind.BOOKING,))
         self._gang_holds: dict[str, dict[AttemptKey, InFlightPlacement]] = {}
         """By job, the capacity that is held for gang members between two attempts."""
-        self.restarts = WithheldRestarts(planner.state.store, self._scope, planner.tracker, planner.restart_holds())
+        restart_holds = {} if avoided else planner.restart_holds()
+        self.restarts = WithheldRestarts(planner.state.store, self._scope, planner.tracker, restart_holds)
         self._blocked_count = 0
         planner.blocked_evals.expire()
 
@@ -481,7 +485,7 @@ class SchedulingCycle:
 
     def _closed_nodes(self, job: JobRecord) -> list[int]:
         """Return the nodes that have too few addresses or host ports for the job, or that a hold keeps it from."""
-        held = [*self._held_for_spread(job), *self.restarts.closed_to(job)]
+        held = [*self._held_for_spread(job), *self.restarts.closed_to(job), *self._avoided]
         return [*self._addresses.exhausted(job), *self._without_ports(job), *held]
 
     def _held_for_spread(self, job: JobRecord) -> list[int]:
@@ -899,9 +903,8 @@ class Planner:
         nominated = self._nominations()
         table = self._synced_table(absent, owner, {**nominated, **in_flight} if nominated else in_flight, now_ms)
         reserved = self._reservations()
-        cycle = SchedulingCycle(
-            self, table, (), new_job.DECISIONS_MAX, {}, self._withheld(nominated, in_flight), now_ms
-        )
+        withheld, avoided = self._withheld(nominated, in_flight), new_job.nodes_to_avoid(store, job)
+        cycle = SchedulingCycle(self, table, (), new_job.DECISIONS_MAX, {}, withheld, now_ms, avoided)
         cycle.schedule_new_job(job, reserved, is_local)
         if cycle.placements:
             self.tracker.new_jobs[job.id] = job

@@ -150,12 +150,15 @@ class ClusterState(ABC):
     def _propagate(self, index: int, command: Command, result: Result) -> None:
         """Let system jobs follow the nodes that a command changed, and start jobs whose dependencies it satisfied."""
         jobs = self.store.jobs
+        changed: list[str] = []
         if jobs.system:
             inner = command.command if isinstance(command, commands.Once | commands.ChangeMember) else command
             attempts_only = isinstance(inner, _ATTEMPTS_ONLY)
-            system_jobs.follow_changed_nodes(self.store, index, attempts_only=attempts_only)
+            may_differ = system_jobs.follow_changed_nodes(self.store, index, attempts_only=attempts_only)
+            # Examining a system job for its dependents counts its allocations on all nodes.
+            if may_differ or self.store.command_version < commands.VERSION_0_2:
+                changed += [jobs.by_number[number].id for number in jobs.system]
         if jobs.awaited_by:
-            changed = [jobs.by_number[number].id for number in jobs.system]
             if isinstance(result, JobResult):
                 changed.append(result.job)
             elif isinstance(command, commands.MergeProvisional):

@@ -152,9 +152,13 @@ class RestartHolds(Struct, frozen=True):
             return True
         held = Usage()
         for holder, count in self.holds.restarting(job.namespace):
-            if holder.rollout.is_active:  # it may hold the size of an earlier revision
-                return False
             held.add(job.namespace, holder.usage, count)
+            # During a rollout, a hold may have the size of the attempt that ended. Counting both sizes errs safely.
+            may_roll_back = holder.rollout.is_active and holder.spec.update.auto_rollback
+            for hold in self.holds.of(holder.number, HoldKind.RESTART) if may_roll_back else ():
+                if (row := holder.newest_row(hold.ordinal)) != NONE:
+                    previous = self.jobs.spec_of(holder, self.attempts.version[row])
+                    held.add(job.namespace, allocation_usage(self.attempts.need(row), previous.gpu_thousandths), 1)
         return not self.namespaces.shortfalls(job.namespace, job.usage, allocations, held=held.of(job.namespace))
 
     def leaves_network(self, job: JobRecord, slot: int, holds: Sequence[RestartHold], count: int) -> bool:

@@ -21,13 +21,16 @@ from scheduler.state.tables.allocations import IS_LIVE, NONE
 from scheduler.state.tables.jobs import JobRecord
 
 
-def follow_changed_nodes(store: StateStore, index: int, *, attempts_only: bool) -> None:
+def follow_changed_nodes(store: StateStore, index: int, *, attempts_only: bool) -> bool:
     """Update all system jobs for the nodes that the command at `index` changed.
 
     Args:
         store: The state.
         index: The command's log index.
         attempts_only: The command changed only attempts, which cannot affect a schedulable node without taints.
+
+    Returns:
+        Whether any system job may have changed.
     """
     slots = sorted(store.nodes.slots_changed_since(index - 1))
     if attempts_only:
@@ -35,12 +38,14 @@ def follow_changed_nodes(store: StateStore, index: int, *, attempts_only: bool) 
         slots = [slot for slot in slots if not entries[slot].is_schedulable or entries[slot].all_taints()]
     for number in sorted(store.jobs.system) if slots else ():
         follow_nodes(store, store.jobs.by_number[number], slots, index)
+    return bool(slots) or not attempts_only
 
 
 def follow_nodes(store: StateStore, job: JobRecord, slots: Iterable[int], index: int) -> None:
     """Give the job an allocation on each given node that should have one, and stop it on the other given nodes."""
     nodes, terms, pins = store.nodes, job.spec.rules.node_terms, list(job.system_slots)
-    affinity = selectors.required_node_affinity(terms, nodes.names, nodes.topology())
+    topology = nodes.topology()
+    affinity = topology.cached_mask(terms, lambda: selectors.required_node_affinity(terms, nodes.names, topology))
     vacant = (each for each, slot in enumerate(job.system_slots) if slot == NONE)
     unused = (each for each in vacant if not store.is_live(job.newest_row(each)))
     changed = []

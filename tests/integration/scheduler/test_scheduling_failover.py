@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import Counter
+from itertools import count
 from pathlib import Path
 
 from chaos.checkers.runner import check_trace
@@ -96,6 +98,30 @@ async def test_reservation_outlives_the_leader(tmp_path: Path) -> None:
             await cluster.submit("later", via=via, kind="batch", resources=SMALL)
             await cluster.until(lambda: explains("later", "reserved for default/large"), 30)
             assert [allocation for allocation, _ in agent.desired] == ["default/first.0"]
+        finally:
+            session.cancel()
+            await asyncio.gather(session, return_exceptions=True)
+            await agent.close()
+
+
+async def test_jobs_are_planned_at_submission_while_a_replica_is_down(tmp_path: Path) -> None:
+    agent = FakeAgent("a1", cpu=10_000)
+    async with ReplicaCluster(tmp_path) as cluster:
+        await cluster.start()
+        leader = await cluster.whole()
+        await cluster.replicas[next(cluster.followers(leader))].kill()
+        session, numbers = asyncio.create_task(keep_session(agent, cluster)), count()
+
+        async def is_planned_at_submission() -> bool:
+            await cluster.submit(f"job-{next(numbers)}", via=leader, resources=SMALL)
+            assert cluster.http is not None
+            headers = {"Authorization": f"Bearer {cluster.api_token}"}
+            async with cluster.http.get(cluster.url(leader) + "/metrics", headers=headers) as response:
+                return re.search(r'path="planned"} [1-9]', await response.text()) is not None
+
+        try:
+            await agent.wait(lambda a: a.index > 0)
+            await cluster.until(is_planned_at_submission, 10)
         finally:
             session.cancel()
             await asyncio.gather(session, return_exceptions=True)

@@ -150,3 +150,36 @@ def test_cost_of_a_job_does_not_grow_with_unrelated_rules(kind: str) -> None:
         return count_calls(lambda: cluster.start(spec))
 
     assert calls_beside(120) < calls_beside(20) + 100
+
+
+def test_restart_holds_of_one_job_add_little_work_to_other_submissions() -> None:
+    def calls(failures: int) -> int:
+        cluster = Cluster(nodes=100)
+        cluster.start(job("failing", replicas=50, cpu_millicores=1000 * CORES))
+        for ordinal in range(failures):
+            cluster.ends(f"default/failing.{ordinal}", BAD)
+        check_plain_jobs(cluster)
+        return count_calls(lambda: cluster.takes_fast_paths(job("third", replicas=25)))
+
+    assert calls(50) < 1.5 * calls(0)
+
+
+def test_restart_hold_during_a_rollout_leaves_both_paths_to_a_namespace_with_a_quota() -> None:
+    cluster, update = Cluster(), {"kind": "service", "replicas": 2, "nodeSelector": dict(ON_FIRST_NODE)}
+    assert not cluster.apply(SetNamespace("default", {"cpu": 100_000}, (), 0, cluster.now_ms)).code
+    cluster.start(resolved("web", update))
+    cluster.runs("default/web.0")
+    cluster.runs("default/web.1")
+    cluster.start(resolved("web", update | {"command": ["/bin/false"]}))
+    cluster.ends("default/web.1", BAD)
+    [(holder, _)] = cluster.state.store.holds.restarting()
+    assert holder.rollout.is_active
+    check_plain_jobs(cluster)
+
+
+def test_job_that_waits_for_a_system_job_adds_no_count_to_other_entries(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Cluster()
+    cluster.start(resolved("daemon", {"kind": "system"}), resolved("waiting", {"depends_on": ["daemon"]}))
+    monkeypatch.delattr("scheduler.state.apply.dependencies._is_ready")
+    check_plain_jobs(cluster)
+    cluster.runs("default/first.0")
