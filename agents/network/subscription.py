@@ -38,6 +38,11 @@ class Subscription:
         """Whether every change is urgent for this node."""
         return self._request.topics == (EVERYTHING,)
 
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether the replica already sends the changes of all topics at once."""
+        return self._confirmed == self._request.number
+
     def require(self, topics: Iterable[str]) -> None:
         """Replace the topics that do not expire."""
         required = dict.fromkeys(topics)

@@ -191,6 +191,7 @@ def _check_applied(verdict: Verdict, trace: Trace, applied: _Applied, response: 
             verdict.violated(
                 f"{incarnation[0]} applied past index {index} without the acknowledged {request}", response, *witness
             )
+    # An observer counts as a holder, because it applies only what a majority of the voters has stored.
     if 2 * len(holders) <= len(phase_at(trace, response.ms).voters):
         verdict.unknown(f"{request} at index {index} was only seen applied on {', '.join(holders) or 'no replica'}")
 

@@ -48,8 +48,12 @@ for name in sys.argv[1:]:
     except OSError as error:
         print(name, type(error).__name__)
 """
-
-
+NODE_CLIENT = """
+import socket, subprocess, sys, dns.message, dns.query
+gateway = subprocess.getoutput("ip -4 -br address show type bridge").split()[2].partition("/")[0]
+response = dns.query.udp(dns.message.make_query(sys.argv[1], "A"), gateway, float(sys.argv[2]))
+print(socket.create_connection((str(response.answer[0][0]), 6379), 5).recv(9).decode())
+"""
 PEER = """
 import os, socket, threading
 def serve(connection, source):
@@ -289,13 +293,7 @@ def test_workloads_connect_by_name_across_nodes(tmp_path: Path, sockets: list[so
         for command in (("kill", "n1"), ("kill", "a3"), ("start", "a3")):
             control(cluster, *command)
         cluster.on_node("a3", "nft", "flush ruleset")
-        program = (
-            "import socket, subprocess, dns.message, dns.query;"
-            "gateway = subprocess.getoutput('ip -4 -br address show type bridge').split()[2].partition('/')[0];"
-            "response = dns.query.udp(dns.message.make_query('redis', 'A'), gateway, 0.3);"
-            "print(socket.create_connection((str(response.answer[0][0]), 6379), 5).recv(9).decode())"
-        )
-        until(lambda: cluster.on_node("a3", sys.executable, "-c", program).stdout == "a1\n")
+        until(lambda: cluster.on_node("a3", sys.executable, "-c", NODE_CLIENT, "redis", "0.3").stdout == "a1\n")
         assert is_open(*dynamic, edge)
 
         os.kill(cluster.info["supervisor"], signal.SIGKILL)
@@ -311,7 +309,7 @@ def control(cluster: IsolatedCluster, operation: str, name: str) -> None:
     asyncio.run(getattr(DevControl(cluster.directory), operation)(name))
 
 
-def test_first_lookup_does_not_wait_for_the_catalogs_next_batch(tmp_path: Path) -> None:
+def test_node_reaches_a_new_service_before_the_next_batch_and_an_unused_one_when_cut_off(tmp_path: Path) -> None:
     cluster = IsolatedCluster(tmp_path / "dev")
     settings = ["--set=links.catalog_messages_per_s=0"]
     for node in ("a1", "a2"):
@@ -320,7 +318,10 @@ def test_first_lookup_does_not_wait_for_the_catalogs_next_batch(tmp_path: Path) 
         try:
             cluster.start("--replicas=1", "--agents=2", "--no-ui", "--no-gateway", *settings)
             probe = {"tcpSocket": {"port": 6379}, "periodSeconds": 1}
-            run(cluster, "redis", "a1", SERVER, "6379", ports=[{"containerPort": 6379}], readinessProbe=probe)
+            for name in ("unused", "redis"):
+                run(cluster, name, "a1", SERVER, "6379", ports=[{"containerPort": 6379}], readinessProbe=probe)
             assert ask(cluster, "client", "a2", "redis") == {"redis": "a1"}
+            control(cluster, "kill", "n1")
+            assert cluster.on_node("a2", sys.executable, "-c", NODE_CLIENT, "unused", "10").stdout == "a1\n"
         finally:
             cluster.json("dev", "stop")

@@ -9,9 +9,11 @@ from pathlib import Path
 import pytest
 
 from benchmarks.autoscale import deployed, measure_round
+from scheduler.model.features.autoscaling import AutoscalingStatus
 from skerry.base.errors import SkerryError
 from skerry.cli.common import find_target
 from tests.support.dev_cluster import Cluster
+from tests.support.polling import until
 
 pytestmark = pytest.mark.root
 
@@ -60,3 +62,31 @@ def test_service_scales_from_zero_and_back_behind_a_gateway_without_losing_a_req
     assert all(text.startswith("default/elastic.") for text in responses), responses
     assert "0 → 1: " in cluster.run("job", "history", "elastic").stdout
     assert "no gateway edge" in cluster.run("service", "forget-gateway", "edge").stderr, "it left when it stopped"
+
+
+def test_autoscaler_does_not_take_the_memory_of_a_surge_for_demand(cluster: Cluster, tmp_path: Path) -> None:
+    job = {
+        "name": "cache",
+        "command": ["/usr/bin/python3", "-S", "-c", "import time; data = b'x' * (40 << 20); time.sleep(600)"],
+        "resources": {"requests": {"memory": "128Mi"}},
+        "minReadySeconds": 0,
+        "strategy": {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}},
+        "autoscaling": {"maxReplicas": 4, "metrics": [{"name": "memory", "averageUtilization": 50}]},
+    }
+
+    async def status() -> AutoscalingStatus:
+        async with find_target(None, None, "json", 30, cluster.directory).client() as client:
+            return await client.jobs.autoscaling("cache")
+
+    file = tmp_path / "cache.json"
+    file.write_text(json.dumps(job))
+    cluster.json("run", str(file), "--wait")
+    try:
+        file.write_text(json.dumps(job | {"env": {"RELEASE": "2"}, "minReadySeconds": 300}))
+        cluster.json("run", str(file))
+        until(lambda: any("surge" in metric.missing for metric in asyncio.run(status()).metrics), "both are measured")
+        during = asyncio.run(status())
+        assert 30 << 20 < during.metrics[0].total < 64 << 20
+        assert (during.replicas, during.decisions) == (1, ())
+    finally:
+        cluster.json("stop", "cache")

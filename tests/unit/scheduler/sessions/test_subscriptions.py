@@ -12,6 +12,7 @@ import pytest
 from msgspec.msgpack import encode
 from msgspec.structs import replace
 
+from agents.network.lookups import REPEAT_S, LookupReporter
 from agents.network.overlay import NodeCatalog
 from agents.network.subscription import CONFIRM_S, KEPT_S, Subscription
 from scheduler.model.agent_protocol import Desired
@@ -261,3 +262,27 @@ def test_node_learns_that_a_job_is_unlisted_before_it_starts_a_namesake() -> Non
     world.ends("default/web.0")
     feed.refresh()
     assert feed.urgency.version_to_start("default") == feed.version
+
+
+def test_flood_of_subscriptions_ends_the_session() -> None:
+    async def main() -> None:
+        cluster = Cluster()
+        for number in range(1, 100):
+            cluster.wires[LAST].inbox.put_nowait(CatalogSubscription(number, (f"default/web-{number}",)))
+        await cluster.wait()
+        assert cluster.tasks[NODES.index(LAST)].done()
+
+    run_virtually(main())
+
+
+def test_lookup_waits_for_the_agent_again_after_a_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def main() -> None:
+        reporter = LookupReporter("")
+        monkeypatch.setattr(reporter, "_send", AsyncMock())
+        reporting = asyncio.create_task(reporter.run())
+        for pause_s, waits in ((0, True), (1, False), (REPEAT_S, False), (3 * REPEAT_S, True)):
+            await asyncio.sleep(pause_s)
+            assert bool(reporter.report(["default/web"])) is waits
+        reporting.cancel()
+
+    run_virtually(main())
