@@ -46,8 +46,11 @@ from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.views import traceparent_of
 from skerry.base.errors import OutcomeUnknown, SkerryError
 
-DECISIONS = 16
-"""Decisions per planner call, which takes about half a millisecond. An expensive decision counts as several."""
+DECISIONS = 48
+"""Decisions per planner call, which takes a few milliseconds. An expensive decision counts as several.
+
+There is one call per event loop iteration. With much fewer decisions, a busy replica plans slower than jobs arrive.
+"""
 PLACEMENTS_MAX = 48
 """Placements per plan. Applying a plan blocks every replica's event loop for 1 to 2 ms."""
 PLANNING_S = 0.02
@@ -58,11 +61,14 @@ replica's CPU busy.
 """
 PLANS_MAX = 4
 """Maximum number of plans in flight."""
-PLANNED_SUBMISSIONS_MAX = 8
+PLANNED_SUBMISSIONS_MAX = 32
 """A submission is planned only while fewer than this are in flight, with or without a plan.
 
-A burst goes through the queue, where jobs share cycles and plans.
+A burst goes through the queue, where jobs share cycles and plans. That costs larger jobs more than it saves, so slow
+commits at an ordinary rate must not reach this limit: the extra work would slow the commits further.
 """
+PLANNED_SINGLES_MAX = 8
+"""The same for a job with one allocation, which gains most from sharing a cycle."""
 UNKNOWN_OUTCOME_S = 30.0
 """How long the placements of a plan with an unknown outcome stay in flight."""
 IDLE_S = 5.0
@@ -627,7 +633,8 @@ class SchedulingService:
         return await self._proposer.propose(command, timeout_s=timeout_s)  # an older replica has just connected
 
     def _plan_submission(self, spec: ResolvedJob) -> _PlannedSubmission | None:
-        is_burst = len(self._submissions) + self._unplanned_in_flight >= PLANNED_SUBMISSIONS_MAX
+        in_flight_max = PLANNED_SINGLES_MAX if spec.replicas == 1 else PLANNED_SUBMISSIONS_MAX
+        is_burst = len(self._submissions) + self._unplanned_in_flight >= in_flight_max
         if is_burst or self._common_version() < SUBMIT_PLAN_VERSION:
             return None
         owners = self._state.store.shards.owners

@@ -14,6 +14,7 @@ from raft.errors import NotLeader
 from scheduler.controllers.worker import (
     DECISIONS,
     PLACEMENTS_MAX,
+    PLANNED_SINGLES_MAX,
     PLANNED_SUBMISSIONS_MAX,
     PLANNING_S,
     Backoffs,
@@ -296,7 +297,8 @@ async def test_no_job_is_planned_at_submission_until_a_burst_is_over() -> None:
     )
     service._fresh = True
     unplanned = [job(f"gang{number}", gang=True) for number in range(PLANNED_SUBMISSIONS_MAX)]
-    for specs in ([*unplanned, job("during")], [job("after")]):
+    short_burst = [*unplanned[:PLANNED_SINGLES_MAX], job("single"), job("pair", replicas=2)]
+    for specs in ([*unplanned, job("during", replicas=2)], short_burst, [job("after")]):
         submissions = [service.submit(SubmitJob(spec, "id", -1, world.now_ms), timeout_s=1) for spec in specs]
         await asyncio.gather(*submissions, return_exceptions=True)
-    assert [command.job.workload.job for command in commands if command.plan] == ["after"]
+    assert [command.job.workload.job for command in commands if command.plan] == ["pair", "after"]

@@ -171,7 +171,9 @@ def test_restart_hold_during_a_rollout_leaves_both_paths_to_a_namespace_with_a_q
     cluster.runs("default/web.0")
     cluster.runs("default/web.1")
     cluster.start(resolved("web", update | {"command": ["/bin/false"]}))
-    cluster.ends("default/web.1", BAD)
+    for _ in range(2):  # only the failure of the new revision has a backoff
+        cluster.ends("default/web.1", BAD)
+        cluster.settle()
     [(holder, _)] = cluster.state.store.holds.restarting()
     assert holder.rollout.is_active
     check_plain_jobs(cluster)
