@@ -310,18 +310,13 @@ def control(cluster: IsolatedCluster, operation: str, name: str) -> None:
 
 
 def test_node_reaches_a_new_service_before_the_next_batch_and_an_unused_one_when_cut_off(tmp_path: Path) -> None:
-    cluster = IsolatedCluster(tmp_path / "dev")
     settings = ["--set=links.catalog_messages_per_s=0"]
     for node in ("a1", "a2"):
         settings += [f"--set={node}:agent.labels=at={node}", f"--set={node}:agent.chaos_listen="]
-    with isolated_network():
-        try:
-            cluster.start("--replicas=1", "--agents=2", "--no-ui", "--no-gateway", *settings)
-            probe = {"tcpSocket": {"port": 6379}, "periodSeconds": 1}
-            for name in ("unused", "redis"):
-                run(cluster, name, "a1", SERVER, "6379", ports=[{"containerPort": 6379}], readinessProbe=probe)
-            assert ask(cluster, "client", "a2", "redis") == {"redis": "a1"}
-            control(cluster, "kill", "n1")
-            assert cluster.on_node("a2", sys.executable, "-c", NODE_CLIENT, "unused", "10").stdout == "a1\n"
-        finally:
-            cluster.json("dev", "stop")
+    with isolated_cluster(tmp_path, "--no-gateway", *settings, agents=2) as cluster:
+        probe = {"tcpSocket": {"port": 6379}, "periodSeconds": 1}
+        for name in ("unused", "redis"):
+            run(cluster, name, "a1", SERVER, "6379", ports=[{"containerPort": 6379}], readinessProbe=probe)
+        assert ask(cluster, "client", "a2", "redis") == {"redis": "a1"}
+        control(cluster, "kill", "n1")
+        assert cluster.on_node("a2", sys.executable, "-c", NODE_CLIENT, "unused", "10").stdout == "a1\n"

@@ -69,7 +69,6 @@ def test_autoscaler_does_not_take_the_memory_of_a_surge_for_demand(cluster: Clus
         "name": "cache",
         "command": ["/usr/bin/python3", "-S", "-c", "import time; data = b'x' * (40 << 20); time.sleep(600)"],
         "resources": {"requests": {"memory": "128Mi"}},
-        "minReadySeconds": 0,
         "strategy": {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}},
         "autoscaling": {"maxReplicas": 4, "metrics": [{"name": "memory", "averageUtilization": 50}]},
     }
@@ -82,11 +81,11 @@ def test_autoscaler_does_not_take_the_memory_of_a_surge_for_demand(cluster: Clus
     file.write_text(json.dumps(job))
     cluster.json("run", str(file), "--wait")
     try:
-        file.write_text(json.dumps(job | {"env": {"RELEASE": "2"}, "minReadySeconds": 300}))
-        cluster.json("run", str(file))
-        until(lambda: any("surge" in metric.missing for metric in asyncio.run(status()).metrics), "both are measured")
-        during = asyncio.run(status())
-        assert 30 << 20 < during.metrics[0].total < 64 << 20
-        assert (during.replicas, during.decisions) == (1, ())
+        until(lambda: any(point.load for point in asyncio.run(status()).series), "the job is measured")
+        cluster.json("job", "restart", "cache", "--wait")
+        after = asyncio.run(status())
+        assert max(point.ready for point in after.series) == 2
+        assert 30 << 20 < max(point.load or 0 for point in after.series) < 64 << 20
+        assert (after.replicas, after.decisions) == (1, ())
     finally:
         cluster.json("stop", "cache")
