@@ -399,11 +399,12 @@ class Holds:
         usage, weight = self._namespaces.usage.of(namespace), self._namespaces.get(namespace).weight
         return dominant_share(usage, self.total_capacity(), weight)
 
-    def total_capacity(self) -> Amounts:
-        """Return what all nodes offer together."""
+    def total_capacity(self, pool: str = ALL_POOLS) -> Amounts:
+        """Return what the nodes of a pool offer together."""
         nodes, count = self._nodes, len(self._nodes)
-        offered = tuple(column.dense(count) for column in nodes.allocatable)
-        return total_capacity(nodes.capacities.resources, offered, nodes.gpus.total(count))
+        slots = slice(None) if pool == ALL_POOLS else list(nodes.slots_in_pool(pool))
+        offered, devices = tuple(column.dense(count)[slots] for column in nodes.allocatable), nodes.gpus.total(count)
+        return total_capacity(nodes.capacities.resources, offered, None if devices is None else devices[slots])
 
     # What is free
 

@@ -19,7 +19,7 @@ import heapq
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import ExitStack
-from functools import cached_property, partial
+from functools import cache, partial
 from itertools import chain
 from typing import Final, NamedTuple, TypeVar
 
@@ -29,7 +29,6 @@ from msgspec.structs import replace
 from scheduler.engine import filters
 from scheduler.engine.constraints import colocation_domains, has_workload_rules
 from scheduler.engine.profiles import BUILT_IN, profile_name
-from scheduler.engine.rules.resources import Amounts
 from scheduler.engine.rules.selectors import Int64s
 from scheduler.engine.rules.topology_spread import hard
 from scheduler.errors import JobError
@@ -53,9 +52,9 @@ T = TypeVar("T")
 WAITED_MS: Final = 10_000
 """The shortest wait after which a job counts as starving."""
 FULL_DELAY_PERCENT: Final = 10
-"""A batch job that needs this share of the cluster waits for the whole delay, and a smaller one in proportion."""
+"""A batch job that needs this share of its pool waits for the whole delay, and a smaller one in proportion."""
 MAJORITY_DELAY_DIVISOR: Final = 16
-"""A job that needs more than half of the cluster rarely finds a gap, so its delay is this many times shorter.
+"""A job that needs more than half of its pool rarely finds a gap, so its delay is this many times shorter.
 
 Giving all jobs that short delay turns a busy queue into first come, first served: the jobs that waited behind one
 reservation then each get their own, and idle the nodes again.
@@ -153,6 +152,7 @@ class ReservationPass:
         self._store = store
         self._now_ms = now_ms
         self._delay_max_ms = delay_ms
+        self._capacity_of = cache(store.holds.total_capacity)
         self.next_ms = NEVER
         self.turns = 1
 
@@ -300,7 +300,7 @@ class ReservationPass:
         # The next run would restart the wait, an incomplete gang is soon requeued, and bookings leave no gaps to find.
         if spec.cron != NO_CRON or (spec.gang and job.live) or store.holds.has_bookings():
             return 0
-        total, longest_ms = self._total_capacity, self._delay_max_ms
+        total, longest_ms = self._capacity_of(spec.pool), self._delay_max_ms
         shares_ms = [
             longest_ms * count * amount // total[name] for name, amount in job.usage.items() if total.get(name)
         ]
@@ -308,10 +308,6 @@ class ReservationPass:
         if 2 * share_ms > longest_ms:
             return longest_ms // MAJORITY_DELAY_DIVISOR
         return min(longest_ms, share_ms * 100 // FULL_DELAY_PERCENT)
-
-    @cached_property
-    def _total_capacity(self) -> Amounts:
-        return self._store.holds.total_capacity()
 
     def _has_come(self, time_ms: int) -> bool:
         if time_ms > self._now_ms:

@@ -533,3 +533,13 @@ def test_gang_finds_all_zones_of_a_large_cluster():
     world.submit(large_job(kind="batch", gang=True, replicas=3, affinity={"podAntiAffinity": {REQUIRED: [OWN_ZONE]}}))
     world.now_ms += WAITED_MS
     assert len(reserved(world)) == 3
+
+
+def test_delay_depends_on_the_share_of_the_pool():
+    world = World("a1", "a2", cpu=1000)
+    world.register("b1", cpu=1000, pool="other")
+    small(world, pool="other")
+    world.schedule()
+    small(world, "lost", pool="empty")
+    small(world, "large", cpu_millicores=1000, pool="other")
+    assert holder_after(world, 37_500, 600_000) == "large"
