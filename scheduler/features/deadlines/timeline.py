@@ -276,8 +276,8 @@ class Timeline:
         rows = np.fromiter(chain.from_iterable(store.nodes.rows[slot] for slot in slots.tolist()), dtype=np.int64)
         self._charge(_READ_NODES, len(slots))
         self._charge(_READ_ATTEMPTS, len(rows))
-        reservations = np.array(reserved_intervals, dtype=np.int64).reshape(-1, self._live.shape[1])
-        self._live = np.concatenate([self._live, self._attempt_intervals(rows), reservations])
+        reserved_rows = np.array(reserved_intervals, dtype=np.int64).reshape(-1, self._live.shape[1])
+        self._live = np.concatenate([self._live, self._attempt_intervals(rows), reserved_rows])
 
     def _attempt_intervals(self, rows: Int64s) -> Int64s:
         """Return the intervals of live attempts."""
