@@ -821,6 +821,8 @@ class Replica:
         Read barriers also fail while a snapshot is loaded or the log is replayed. A fork of the old state would revive
         stopped jobs and revoked credentials. Applying needs no quorum, so this only delays a fork.
         """
+        if self.node not in self._joined_replicas():
+            return False  # it is being removed, so it could never merge the edits that it acknowledged
         # The commit index stays low while a snapshot or the missing entries are still being received. The leader's
         # heartbeats would be no proof of a quorum, because they also arrive in a one-way partition.
         # On a slow network, a read round outlasts the search for a quorum, and its confirmation is that much older.
