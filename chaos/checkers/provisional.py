@@ -12,7 +12,7 @@ from chaos.checkers.base import Finding, Verdict
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import fault_intervals
 from chaos.trace.provisional import edit_decisions, fork_events, is_provisional_ack
-from chaos.trace.raft_state import AppliedRanges
+from chaos.trace.raft_state import AppliedRanges, configuration_of
 from scheduler.model.provisional import origin_replica
 
 EDITS = ("submit", "scale", "stop")
@@ -42,6 +42,7 @@ def edit_decided_once(trace: Trace) -> Finding:
 def _check_undecided(verdict: Verdict, trace: Trace, response: Event, replica: str, request: str) -> None:
     """Report an acknowledged edit without a decision, if its replica has merged since or the run has converged."""
     ends = [each for each in fork_events(trace, "merged") if each.n == replica and each.t > response.t]
+    has_merged = bool(ends)
     ends += [each for each in trace.kind("note") if each.text("text") == SETTLED_NOTE]
     text = f"{replica} acknowledged {request} provisionally"
     stores = [each for each in trace.kind("store") if each.n == replica]
@@ -53,11 +54,24 @@ def _check_undecided(verdict: Verdict, trace: Trace, response: Event, replica: s
         verdict.unknown(f"{text}, and the trace ends before the merge")
     elif has_new_store and not rotted:
         verdict.unknown(f"{text}, and then lost its disk")
+    elif not has_merged and _was_removed_unawares(trace, replica, response):
+        verdict.unknown(f"{text}, and was removed from the cluster before the merge")
     elif any(info.gap for info in trace.incarnations_of(replica)):
         verdict.unknown(f"the trace of {replica} has gaps")
     else:
         verdict.checked += 1
         verdict.violated(f"{text}, but no merge decided it", response, ends[0])
+
+
+def _was_removed_unawares(trace: Trace, replica: str, response: Event) -> bool:
+    """Return whether a replica has left the cluster, but was a member in its own log when it began to serve a fork."""
+    forks = [event.t for event in fork_events(trace, "fork") if event.n == replica and event.t <= response.t]
+    configurations = list(filter(None, map(configuration_of, trace.kind("note"))))
+    known = [config for config in configurations if config.event.n == replica and config.event.t <= max(forks or [0])]
+    if not known or replica not in (*known[-1].all_voters, *known[-1].learners):
+        return False
+    newest = max(configurations, key=lambda config: config.index)
+    return replica not in (*newest.all_voters, *newest.learners)
 
 
 def _describe(decision: Event) -> str:

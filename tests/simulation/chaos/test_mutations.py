@@ -30,6 +30,7 @@ from chaos.sim.profile import draw_profile
 from chaos.sim.scenarios import run_scenario
 from chaos.trace.reader import read_trace
 from raft.core import quorum
+from scheduler.controllers.worker import SchedulingService
 from scheduler.model.pins import NO_PINS
 from scheduler.model.types import ResolvedJob
 from scheduler.replication import proposals
@@ -289,15 +290,20 @@ def test_observer_that_confirms_a_read_is_caught(tmp_path: Path, monkeypatch: py
     _assert_caught_only_with("observer-confirms-read", text, tmp_path)
 
 
-def test_losing_submission_that_places_is_caught(tmp_path: Path) -> None:
-    # Followers that are disconnected from each other submit without a plan, so the jobs that they create are pending.
+def test_losing_submission_that_places_is_caught(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # The followers submit without a plan, as in a burst, so the jobs that they create are pending.
     # With the delay, the leader plans the same job before it has applied their submission.
+    plan_submission = SchedulingService._plan_submission
+
+    def only_on_the_leader(service: SchedulingService, spec: ResolvedJob) -> object:
+        return plan_submission(service, spec) if service._consensus.leader == service._node else None
+
+    monkeypatch.setattr(SchedulingService, "_plan_submission", only_on_the_leader)
     text = """
         duration = "4s"
         cluster = { replicas = 3, agents = 1 }
         load = { rate = "15/s", jobs = 9, order = "sequential", replicas = 1 }
         at = [
-            { t = "0s", for = "3800ms", fault = "reset", from = "followers", to = "followers" },
             { t = "0s", for = "3800ms", fault = "delay", from = "replicas", to = "replicas", latency = "40ms" },
         ]
     """

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from chaos.checkers import CHECKERS, Finding
+from chaos.checkers.agent_processes import SETTLED_NOTE
 from chaos.checkers.runner import check_trace
 from chaos.checkers.scheduler.policies import RunningAllocations
 from chaos.explain.summary import explain_trace
@@ -1436,3 +1437,17 @@ def test_partitioned_leader_is_checked_for_any_election_timeout(election_ms: int
     for line in made.lines("store"):
         line["election_ms"] = election_ms
     assert finding(made, "cut-off-leader-steps-down").ok is True
+
+
+@pytest.mark.parametrize(("knew", "ok"), [(False, None), (True, False)])
+def test_removed_replica_loses_its_edit_but_must_not_fork_once_it_knows(knew: bool, ok: bool | None) -> None:
+    made = TraceBuilder()
+    made.start("g1", "1")
+    without = {"text": "", "index": 9, "voters": {"n1": "s1"}, "outgoing": {}, "learners": {}, "lease_ms": 0}
+    made.emit("g1", "store", id="s2", term=0, candidate=None, index=0)
+    made.emit("g1", "note", **without | {"index": 8, "learners": {"g1": "s2"}})
+    made.emit("g1" if knew else "n1", "note", **without)
+    made.emit("g1", "provisional", do="fork", origin="g1/s2", base=8)
+    made.emit("g1", "provisional", do="edit", origin="g1/s2", base=8, job="default/web", request_id="r", edit=1)
+    made.emit("client", "note", text=SETTLED_NOTE)
+    assert finding(made, "edit-decided-once").ok is ok
