@@ -1442,7 +1442,8 @@ def test_partitioned_leader_is_checked_for_any_election_timeout(election_ms: int
 @pytest.mark.parametrize(("knew", "ok"), [(False, None), (True, False)])
 def test_removed_replica_loses_its_edit_but_must_not_fork_once_it_knows(knew: bool, ok: bool | None) -> None:
     made = TraceBuilder()
-    made.start("g1", "1")
+    for name in ("g1", "n1", "client"):
+        made.start(name, "1")
     without = {"text": "", "index": 9, "voters": {"n1": "s1"}, "outgoing": {}, "learners": {}, "lease_ms": 0}
     made.emit("g1", "store", id="s2", term=0, candidate=None, index=0)
     made.emit("g1", "note", **without | {"index": 8, "learners": {"g1": "s2"}})
