@@ -255,8 +255,9 @@ class NodeNetwork:
 
     async def _follow(self, topics: Collection[str] = ()) -> None:
         """Subscribe to topics, and wait until the rules and the catalog file are current for all topics."""
+        is_followed = bool(topics) and self.subscription.follows(topics)
         self.subscription.use(topics)
-        if topics and self.subscription.is_confirmed:
+        if is_followed:
             return  # a lookup of a name that is followed already must not wait for unrelated rules
         await self.subscription.wait_until_confirmed()
         await asyncio.shield(self._update())

@@ -38,10 +38,10 @@ class Subscription:
         """Whether every change is urgent for this node."""
         return self._request.topics == (EVERYTHING,)
 
-    @property
-    def is_confirmed(self) -> bool:
-        """Whether the replica already sends the changes of all topics at once."""
-        return self._confirmed == self._request.number
+    def follows(self, topics: Iterable[str]) -> bool:
+        """Return whether the replica already sends the changes of these topics at once."""
+        is_requested = self.has_everything or all(topic in self._used_s for topic in topics)
+        return is_requested and self._confirmed == self._request.number
 
     def require(self, topics: Iterable[str]) -> None:
         """Replace the topics that do not expire."""
