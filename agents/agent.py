@@ -17,10 +17,8 @@ from functools import partial
 import structlog
 from msgspec.structs import replace
 
-from agents import fingerprint, lease
+from agents import lease
 from agents.capture.recorder import Captures
-from agents.data_dir import DataDir
-from agents.downward import DownwardApi
 from agents.errors import BadFrame, ForeignDirectory, NotAdmitted, SessionRejected, run_in_task, unwrap_group
 from agents.exec import ExecService
 from agents.faults.endpoint import ChaosEndpoint
@@ -29,40 +27,44 @@ from agents.faults.packets import PacketFaults
 from agents.faults.syncs.client import SyncGate
 from agents.faults.syncs.faults import SyncFaults
 from agents.faults.table import FaultTable
-from agents.fingerprint import driver_labels
 from agents.hardware.gpus import GpuDevices
 from agents.health import actions
-from agents.hooks import Hook
 from agents.images.hook import ImageHook
 from agents.images.pinning import PinningHook
 from agents.images.pull import missing_packages
 from agents.logs import LogFiles, LogService, ReadOutput
-from agents.metrics import MetricsTracker, Operations
 from agents.migration.transfer import Endpoint, TlsEndpoint
 from agents.network.interfaces import WorkloadNetwork
 from agents.network.manager import NodeNetwork
-from agents.node_address import NodeAddress
-from agents.node_health import NodeHealth
+from agents.node import fingerprint
+from agents.node.data_dir import DataDir
+from agents.node.fingerprint import driver_labels
+from agents.node.metrics import MetricsTracker, Operations
+from agents.node.node_address import NodeAddress
+from agents.node.node_health import NodeHealth
+from agents.prestart.downward import DownwardApi
+from agents.prestart.hooks import Hook
+from agents.prestart.secret_files import SecretFiles
+from agents.prestart.secrets import SecretsHook
 from agents.provisional import ProvisionalSession, ProvisionalWork
-from agents.reconcile import Action, Reconciler
 from agents.reporter import Reporter
-from agents.restart_inputs import InputFiles, RestartInputs
-from agents.runner import AllocRunner
 from agents.sandboxer_client import SandboxClient, SandboxerGone, SandboxerOptions, SandboxerUnavailable
-from agents.secret_files import SecretFiles
-from agents.secrets import SecretsHook
 from agents.session import Conditions, Dialer
 from agents.settings import AgentSettings, settings_from
 from agents.storage.disk_pressure import DiskCollector, DiskPressure, is_full
 from agents.storage.file_updates import FileUpdater
 from agents.storage.local_volume_inventory import LocalVolumes
 from agents.storage.volume_mounts import VolumeDirectory, Volumes
+from agents.supervision.reconcile import Action, Reconciler
+from agents.supervision.restart_inputs import InputFiles, RestartInputs
+from agents.supervision.runner import AllocRunner
 from cluster.config.loader import LoadedConfig
-from cluster.errors import ConfigError
+from cluster.errors import ConfigError, SkerryError
+from cluster.faults.fault_file import FaultyClock, path_beside
+from cluster.faults.injection import new_event_loop
 from cluster.identity.certificates import Credentials
 from cluster.identity.principal import Role
 from cluster.runtime.collector import collect_regularly
-from cluster.runtime.faults import new_event_loop
 from cluster.runtime.host import Host, SystemHost
 from cluster.runtime.readiness import report_ready
 from cluster.telemetry import span_export
@@ -84,12 +86,10 @@ from scheduler.model.agent_protocol import (
     Status,
     ValuesReply,
 )
-from scheduler.model.catalog import CatalogGap, CatalogUpdate
-from scheduler.model.catalog_stream import CatalogBatch, CatalogPage, CatalogSubscription
+from scheduler.model.networking.catalog import CatalogGap, CatalogUpdate
+from scheduler.model.networking.catalog_stream import CatalogBatch, CatalogPage, CatalogSubscription
 from scheduler.model.provisional import is_provisional
 from scheduler.model.types import LABELS_MAX, LEAVING, NO_CPUS, TAINTS_MAX, Taint, TaintEffect
-from skerry.base.errors import SkerryError
-from skerry.base.fault_file import FaultyClock, path_beside
 
 log = structlog.get_logger(__name__)
 

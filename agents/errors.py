@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
-from skerry.base.errors import SkerryError
+from cluster.errors import SkerryError
 
 _E = TypeVar("_E", bound=BaseException)
 _T = TypeVar("_T")

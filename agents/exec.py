@@ -17,9 +17,9 @@ from typing import Final
 from agents.sandboxer import events
 from agents.sandboxer.protocol import join_name
 from agents.sandboxer_client import SandboxClient, SandboxerRefused
+from cluster.errors import SkerryError
 from scheduler.model.agent_protocol import EXEC_CHUNK_BYTES, EXEC_IDLE_S, ExecReply, ExecRequest, ExecStart, ExecStep
-from skerry.base.errors import SkerryError
-from skerry.base.shares import is_within_share, namespace_of
+from scheduler.model.shares import is_within_share, namespace_of
 
 SESSIONS_MAX: Final = 32
 SESSIONS_PER_ALLOCATION_MAX: Final = 8

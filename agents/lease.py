@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raft.protocols import Clock
+from cluster.protocols import Clock
 from scheduler.model.agent_protocol import RENEWALS_PER_LEASE
 
 MS_NS: Final = 1_000_000

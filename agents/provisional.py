@@ -19,15 +19,16 @@ import msgspec
 import structlog
 from msgspec import Struct
 
-from agents.data_dir import DataDir
 from agents.errors import BadFrame, SessionLost, SessionRejected, run_in_task
 from agents.network.addresses import AddressPool
-from agents.reconcile import EXITED, NEVER_STARTED, STARTING, Action, Reconciler
+from agents.node.data_dir import DataDir
 from agents.reporter import Reporter
 from agents.session import Dialer, Session, SessionHandler, dial, jitter_s
 from agents.settings import AgentSettings
+from agents.supervision.reconcile import EXITED, NEVER_STARTED, STARTING, Action, Reconciler
 from cluster.net.interfaces import Client
 from cluster.runtime.host import Host
+from cluster.serialization.decoding import DECODE_ERRORS
 from scheduler.model.agent_protocol import (
     PROVISIONAL_PATH,
     UNDECIDED_MAX,
@@ -39,13 +40,12 @@ from scheduler.model.agent_protocol import (
     SessionAccepted,
     Status,
 )
-from scheduler.model.catalog_stream import CatalogPage
 from scheduler.model.commands import AllocationStatus, Identity
+from scheduler.model.networking.catalog_stream import CatalogPage
 from scheduler.model.provisional import ProvisionalIndex, is_provisional, origin_replica
 from scheduler.model.resources import capacity_fields
 from scheduler.model.types import Capacity, ExitReason, PortMapping
 from scheduler.protocols import Trace
-from skerry.base.decoding import DECODE_ERRORS
 
 log = structlog.get_logger(__name__)
 

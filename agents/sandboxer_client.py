@@ -26,17 +26,17 @@ from msgspec import Struct
 
 from agents.hardware import gpus
 from agents.health.probes import encode_checks
-from agents.hooks import POD, Launch, expand
+from agents.prestart.hooks import POD, Launch, expand
 from agents.sandboxer import protocol
 from agents.sandboxer.events import KILLED, STOPPED, Health
+from cluster.errors import SkerryError
+from cluster.runtime.files import rotate_log
 from scheduler.model.agent_protocol import Assignment
-from scheduler.model.drivers import PROCESS, WASM
+from scheduler.model.containers.drivers import PROCESS, WASM
+from scheduler.model.containers.task import Task, is_pod, runs_to_completion
 from scheduler.model.provisional import is_provisional
 from scheduler.model.secrets import VARIABLE_REFERENCE
-from scheduler.model.task import Task, is_pod, runs_to_completion
 from scheduler.model.types import Exit, RestartPolicy
-from skerry.base.errors import SkerryError
-from skerry.base.files import rotate_log
 
 READS_PER_WAKE = 64
 

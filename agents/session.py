@@ -16,14 +16,17 @@ from msgspec.structs import replace
 
 from agents import lease
 from agents.errors import BadFrame, NotAdmitted, SessionLost, SessionRejected, run_in_task, unwrap_group
-from agents.slots import SharedSlots
+from agents.supervision.slots import SharedSlots
+from cluster.errors import ProtocolViolation, SkerryError
 from cluster.http.problems import refusal_of
 from cluster.identity.certificates import Credentials
 from cluster.identity.enrolment import Renewer
 from cluster.identity.principal import authorization
 from cluster.identity.tls import expecting
 from cluster.net.interfaces import Channel, ChannelClosed, Client, DialRefused, Network
+from cluster.protocols import Rng
 from cluster.runtime.clock import Wakeup
+from cluster.serialization.decoding import DECODE_ERRORS
 from scheduler.model.agent_protocol import (
     FRAME_BYTES_MAX,
     PROVISIONAL_REFUSAL,
@@ -52,13 +55,10 @@ from scheduler.model.agent_protocol import (
     decode_frame,
     encode_frame,
 )
-from scheduler.model.catalog import CatalogUpdate
-from scheduler.model.catalog_stream import CatalogBatch, CatalogPage, CatalogSubscription
+from scheduler.model.networking.catalog import CatalogUpdate
+from scheduler.model.networking.catalog_stream import CatalogBatch, CatalogPage, CatalogSubscription
 from scheduler.model.types import Taint
 from scheduler.protocols import Trace
-from skerry.base.decoding import DECODE_ERRORS
-from skerry.base.errors import ProtocolViolation, SkerryError
-from skerry.base.rng import Rng
 
 log = structlog.get_logger(__name__)
 

@@ -19,7 +19,7 @@ from cluster.config.quantities import UnitError
 from cluster.config.settings import ImagesSection
 from cluster.errors import ClearText, ConfigError
 from cluster.identity.tls import is_loopback
-from scheduler.model.drivers import CRIU, DRIVERS
+from scheduler.model.containers.drivers import CRIU, DRIVERS
 from scheduler.model.types import (
     DEFAULT_POOL,
     NO_CPUS,

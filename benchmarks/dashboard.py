@@ -21,7 +21,7 @@ from playwright.async_api import Page
 
 from chaos.backends.live import open_backend
 from chaos.faults.links import both_ways
-from skerry.base.effects import LinkEffect, NodeEffect
+from cluster.faults.effects import LinkEffect, NodeEffect
 from skerry.cli.output import print_table, progress
 from skerry.client.client import Client
 from skerry.lab.dev.control import DevCluster

@@ -20,11 +20,11 @@ from aiohttp import ClientError
 
 from cluster.config.loader import load
 from scheduler.model import commands
+from scheduler.model.containers.task import Task
 from scheduler.model.limits import largest_shares
-from scheduler.model.task import Task
 from scheduler.model.types import Capacity, Limits, ResolvedJob, RestartPolicy, Workload
 from scheduler.server.server import Replica
-from tests.support.replicas import ProblemResponse, ReplicaCluster
+from tests.support.clusters.replicas import ProblemResponse, ReplicaCluster
 
 NODES = 100
 JOBS = 10

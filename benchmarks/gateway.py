@@ -30,7 +30,7 @@ from aiohttp import web
 
 from benchmarks.machine import cpu_s, machine, memory_mib
 from cluster.net.connector import tcp_connector
-from scheduler.model.catalog import Endpoint, Service, ServicePort
+from scheduler.model.networking.catalog import Endpoint, Service, ServicePort
 from scheduler.model.types import PortMapping
 
 CONNECTIONS = 32

@@ -14,7 +14,7 @@ from pathlib import Path
 from time import perf_counter
 from typing import Any
 
-from raft.storage.disk import RealDisk
+from cluster.runtime.disk import RealDisk
 
 FRAME_BYTES = 200
 _FILE_BYTES = 4 << 20

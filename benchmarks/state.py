@@ -14,8 +14,8 @@ from typing import Any
 from cluster.runtime.collector import tune_gc
 from scheduler.fsm import FSM
 from scheduler.model import commands
+from scheduler.model.containers.task import Task
 from scheduler.model.limits import largest_shares
-from scheduler.model.task import Task
 from scheduler.model.types import Capacity, Limits, ResolvedJob, RestartPolicy, Workload
 from scheduler.server.main import SWITCH_INTERVAL_S
 from scheduler.state.pages import Objects

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from skerry.base.errors import SkerryError
+from cluster.errors import SkerryError
 
 WORKLOADS_HINT = (
     "use `skerry chaos run --temporary`, which needs no root, `skerry dev` as root, "

@@ -1,6 +1,6 @@
 """Infrastructure shared by all Skerry processes: configuration, networking, HTTP, sharding and telemetry.
 
-This package implements the interfaces in `raft.protocols`. It has no notion of jobs, nodes or placement.
+This is the lowest package. It knows neither Raft nor scheduling, except that it declares their settings and events.
 """
 
 from cluster.runtime.compat import patch_asyncio_timeout

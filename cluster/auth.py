@@ -17,8 +17,7 @@ from urllib.parse import unquote
 
 from msgspec import Struct
 
-from cluster.errors import Forbidden, TokenEnded, Unauthorized
-from skerry.base.errors import SkerryError
+from cluster.errors import Forbidden, SkerryError, TokenEnded, Unauthorized
 
 TOKEN_CHARACTERS_MAX = 512
 ISSUED_PREFIX = "skerry_"

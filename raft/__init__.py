@@ -1,4 +1,4 @@
-"""Raft consensus: leader election, log replication and durable storage. Imports no other Skerry package.
+"""Raft consensus: leader election, log replication, durable storage and the transport between replicas.
 
 A bare "§" cites the extended Raft paper; "dissertation §" cites Ongaro's dissertation.
 """

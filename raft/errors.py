@@ -2,20 +2,13 @@
 
 from __future__ import annotations
 
-from skerry.base.errors import SkerryError
+from cluster.errors import SkerryError, StoreError
 
 
 class NotLeader(SkerryError):
     """This replica is not the leader. ``details["leader"]`` names the leader if it is known."""
 
     code = "not-leader"
-    retryable = True
-
-
-class NoQuorum(SkerryError):
-    """The leader could not confirm within the deadline that a majority still follows it."""
-
-    code = "no-quorum"
     retryable = True
 
 
@@ -80,18 +73,6 @@ class DiskFull(SkerryError):
 
     code = "disk-full"
     retryable = True
-
-
-class StoreError(SkerryError):
-    """The data directory cannot be used; the message says why and what to do."""
-
-    code = "store-error"
-
-
-class StoreLocked(StoreError):
-    """Another process holds the data directory."""
-
-    code = "store-locked"
 
 
 class StoreTooNew(StoreError):

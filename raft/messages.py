@@ -12,8 +12,8 @@ from typing import Annotated, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
-from skerry.base.decoding import DECODE_ERRORS
-from skerry.base.errors import ProtocolViolation
+from cluster.errors import ProtocolViolation
+from cluster.serialization.decoding import DECODE_ERRORS
 
 T = TypeVar("T")
 

@@ -17,9 +17,9 @@ import msgspec
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from cluster.protocols import Rng
 from scheduler.errors import SecretsKeyError
 from scheduler.model.secrets import SECRET, Kind, Values, describe
-from skerry.base.rng import Rng
 
 KEY_BYTES: Final = 32
 KEY_ID_BYTES: Final = 8

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from skerry.base.errors import SkerryError
+from cluster.errors import SkerryError
 
 REASON_MAX = 300
 """Maximum length of a quarantine reason, in characters."""

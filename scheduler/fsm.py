@@ -14,29 +14,15 @@ from scheduler.model import commands
 from scheduler.model.commands import Command
 from scheduler.model.limits import NODE_BYTES_MAX, SETTING_BYTES_MAX
 from scheduler.state import ClusterState
-from scheduler.state.apply import (
-    applications,
-    atomic,
-    deployment,
-    gc,
-    isolation,
-    job_lifecycle,
-    labels_taints,
-    live_drain,
-    merge,
-    migrations,
-    moves,
-    node_lifecycle,
-    pinning,
-    plan_apply,
-    reservation,
-    services,
-    status_reports,
-)
-from scheduler.state.apply.volumes import adopt_volume, remove_volume, report_volumes
+from scheduler.state.apply import applications, merge, services
+from scheduler.state.apply.jobs import atomic, deployment, gc, isolation, job_lifecycle, pinning
+from scheduler.state.apply.nodes import attributes, live_drain, node_lifecycle, status_reports
+from scheduler.state.apply.nodes.volumes import adopt_volume, remove_volume, report_volumes
+from scheduler.state.apply.placement import migrations, moves, plan_apply, reservation
 from scheduler.state.results import Result
 from scheduler.state.store import StateStore
-from scheduler.state.tables import identities, namespaces, secrets, sessions_locks, shards
+from scheduler.state.tables import identities, namespaces, secrets, shards
+from scheduler.state.tables import locks as sessions_locks
 from scheduler.state.tables.network_policies import put_network_policy, remove_network_policy
 from scheduler.state.tables.nodes import remove_pool, set_pool
 from scheduler.state.tables.routes import put_route, remove_route
@@ -113,13 +99,13 @@ class FSM(ClusterState):
             case commands.RevokeIdentity():
                 return identities.revoke_identity(store.identities, index, command)
             case commands.SetNodeLabels():
-                return labels_taints.set_labels(store, index, command)
+                return attributes.set_labels(store, index, command)
             case commands.SetNodeTaints():
-                return labels_taints.set_taints(store, index, command)
+                return attributes.set_taints(store, index, command)
             case commands.SetNodeImages():
-                return labels_taints.set_images(store, index, command)
+                return attributes.set_images(store, index, command)
             case commands.Evict():
-                return labels_taints.evict_expired(store, index, command)
+                return attributes.evict_expired(store, index, command)
             case commands.Collect():
                 return gc.collect(store, index, command)
             case commands.PurgeJob():

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from skerry.base.errors import SkerryError
+from cluster.errors import SkerryError
 
 OK = 0
 FAILED = 1

@@ -22,7 +22,7 @@ import msgspec
 from msgspec import inspect as types
 from prometheus_client.parser import text_string_to_metric_families
 
-from agents.metrics import MetricsTracker
+from agents.node.metrics import MetricsTracker
 from chaos.backends.support import BACKENDS, WORKLOAD_BACKENDS
 from chaos.checkers import CHECKERS
 from chaos.faults.parameters import PARAMETERS
@@ -31,13 +31,15 @@ from chaos.faults.triggers import TRIGGERS
 from chaos.scenario.schema import ClusterSize, builtin_scenarios
 from cluster.auth import Access, Scope
 from cluster.config.settings import Config, all_keys
+from cluster.errors import SkerryError
 from cluster.http.problems import STATUSES, Problem
+from cluster.net.topology import PeerRoute
 from cluster.telemetry.metrics import Durations, Metrics
-from cluster.transport.topology import PeerRoute
+from cluster.trace_events import KINDS
 from raft.node.telemetry import Counters
 from scheduler.api.common import NAMES_LISTED_MAX, PAGE_BYTES_MAX, PAGE_ITEMS_MAX
+from scheduler.api.endpoints.usage import render_node_metrics
 from scheduler.api.routes import SCHEDULER_STATUSES, make_api
-from scheduler.api.usage import render_node_metrics
 from scheduler.controllers.worker import PlanStats
 from scheduler.features import registry
 from scheduler.features.registry import FEATURE_STATUSES
@@ -46,17 +48,15 @@ from scheduler.jobspec.kubernetes import convert
 from scheduler.jobspec.kubernetes.audit import Row, audit_table
 from scheduler.jobspec.routes import RouteDocument
 from scheduler.jobspec.schema import JobSpec
-from scheduler.model.catalog import Catalog
 from scheduler.model.commands import RegisterNode, encode
-from scheduler.model.drivers import DRIVERS, FEATURES
+from scheduler.model.containers.drivers import DRIVERS, FEATURES
 from scheduler.model.features.autoscaling import Autoscaling
 from scheduler.model.limits import FIXED_LIMITS, LIMITS, Unit
-from scheduler.model.routes import Backend, RouteSpec
+from scheduler.model.networking.catalog import Catalog
+from scheduler.model.networking.routes import Backend, RouteSpec
 from scheduler.model.types import Capacity, Gpus
 from scheduler.model.units import format_memory
 from scheduler.server.metrics import add_metrics
-from skerry.base.errors import SkerryError
-from skerry.base.trace_events import KINDS
 from skerry.cli import schema
 from skerry.cli.main import root
 from skerry.errors import exit_code
@@ -477,7 +477,7 @@ def metrics_page() -> Iterator[str]:
         "Each replica serves these Prometheus metrics at `GET /metrics`, and those with a `node` label at\n"
         "`GET /metrics/nodes`. A [gateway](../guides/gateway.md) serves `skerry_gateway_*` on its admin port.\n"
         "See the [monitoring guide](../guides/monitoring.md),\n"
-        f"{source('scheduler/server/metrics.py')} and {source('scheduler/api/usage.py')}."
+        f"{source('scheduler/server/metrics.py')} and {source('scheduler/api/endpoints/usage.py')}."
     )
     yield table(("Metric", "Type", "Labels", "Description"), sorted(rows))
 
@@ -505,7 +505,7 @@ def errors_page() -> Iterator[str]:
     }
     yield table(("Exit code", "Meaning"), meanings.items())
     documented = set()
-    for package in ("skerry.base", *PACKAGES):
+    for package in PACKAGES:
         rows = []
         module = importlib.import_module(f"{package}.errors")
         for error in vars(module).values():

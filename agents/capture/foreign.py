@@ -7,7 +7,7 @@ import socket
 from collections.abc import Iterable
 
 from agents.network.policy import LocalWorkload
-from scheduler.model.catalog import Catalog
+from scheduler.model.networking.catalog import Catalog
 
 
 class ForeignAddresses:

@@ -26,10 +26,10 @@ from agents.capture.headers import DESTINATION, IP_HEADER_BYTES, SOURCE, TCP, UD
 from agents.capture.protocol import Attempt, CaptureBatch, CaptureRequest, Frontend, Interval, Record
 from agents.capture.ring import HEADER_FRAME_BYTES, PAYLOAD_FRAME_BYTES, PacketRing
 from agents.errors import CaptureFailed
-from agents.hooks import Launch
 from agents.network.manager import NodeNetwork
 from agents.network.policy import LocalWorkload
 from agents.network.ruleset import is_ipv4
+from agents.prestart.hooks import Launch
 from agents.sandboxer.linux.network import GATEWAY_OFFSET, Bridge
 from cluster.errors import BadRequest
 from scheduler.model.agent_protocol import Key

@@ -57,18 +57,17 @@ from agents.health.actions import run_action
 from agents.health.monitor import run_check
 from agents.health.probes import decode_checks
 from agents.network.addresses import AddressPool
-from agents.reconcile import RUNNING, Reconciler
 from agents.sandboxer import events
 from agents.sandboxer.core import OWN_EXITS
 from agents.sandboxer.protocol import MAIN, join_name, split_name
 from agents.sandboxer_client import WorkloadRecord
-from cluster.errors import BadRequest, BodyTooLarge, ListenFailed, NotFound, TooManyRequests, Unauthorized
+from agents.supervision.reconcile import RUNNING, Reconciler
+from cluster.errors import BadRequest, BodyTooLarge, ListenFailed, NotFound, SkerryError, TooManyRequests, Unauthorized
 from cluster.http.problems import problem_of, problem_response, refusal_response
 from cluster.net.interfaces import ListenLimits
 from cluster.net.tcp import listen, web_response
 from scheduler.model.agent_protocol import EXEC_CHUNK_BYTES, ExecStep, Key
-from scheduler.model.task import Probe
-from skerry.base.errors import SkerryError
+from scheduler.model.containers.task import Probe
 
 KEY: Final = "agent.chaos_listen"
 LIMITS: Final = ListenLimits(connections_max=256, head_bytes_max=16 << 10)

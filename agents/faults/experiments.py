@@ -22,18 +22,18 @@ from msgspec import Struct
 from agents.errors import FaultFailed
 from agents.faults.protocol import Experiment, ExperimentReport, MemberVolumes
 from agents.faults.syncs import client as sync_gate
-from agents.hooks import Launch, NodeFault
+from agents.prestart.hooks import Launch, NodeFault
 from agents.sandboxer.drivers.bundle import UPPER
 from agents.sandboxer.linux.filesystem import SCRATCH
 from agents.sandboxer.linux.mounts import MEMORY_PREFIX
 from agents.sandboxer.output import TEMPORARY, VAR_TEMPORARY, WORK
 from agents.sandboxer.protocol import MAIN, OUTPUT_DIRECTORY, directory_name, join_name
 from agents.storage.experiment_disks import EXPERIMENTS, ExperimentDisk, disks_in, link_of
+from cluster.faults.loop_disk import STAMP_INTERVAL_S, LoopDiskFailed, why_unavailable
+from cluster.runtime.files import write_private
 from scheduler.model.agent_protocol import Key
-from scheduler.model.task import NamedContainer, Task, is_pod, runs_to_completion
+from scheduler.model.containers.task import NamedContainer, Task, is_pod, runs_to_completion
 from scheduler.model.types import RestartPolicy
-from skerry.base.files import write_private
-from skerry.base.loop_disk import STAMP_INTERVAL_S, LoopDiskFailed, why_unavailable
 
 log = structlog.get_logger(__name__)
 

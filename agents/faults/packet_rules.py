@@ -31,9 +31,9 @@ from agents.faults.protocol import RELAY, HostPort, NetworkFault
 from agents.network.policy import LocalWorkload
 from agents.network.ruleset import MASQUERADED_PORTS, Node, is_ipv4
 from agents.sandboxer.linux.network import FIRST_OFFSET
-from scheduler.model.catalog import NODE_PORTS
-from scheduler.model.network import NodeSubnet
-from skerry.base.effects import Pair
+from cluster.faults.effects import Pair
+from scheduler.model.networking.catalog import NODE_PORTS
+from scheduler.model.networking.network import NodeSubnet
 
 QUEUE_CHAIN: Final = "enqueue"
 RENEWAL_ADDRESS: Final = ("127.0.0.1", 9)

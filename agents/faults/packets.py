@@ -16,14 +16,14 @@ from agents.faults.netfilter import ShaperProcess, read_counters
 from agents.faults.packet_rules import ROUTES_MAX, ActiveFault, Route, find_relays, find_routes
 from agents.faults.protocol import NetworkFault
 from agents.faults.shaper import Rule
-from agents.hooks import Launch, NodeFault
 from agents.network.kernel_modules import FAULT_MODULES, run_nft
 from agents.network.manager import NodeNetwork
 from agents.network.ruleset import Node
+from agents.prestart.hooks import Launch, NodeFault
 from agents.sandboxer.linux import firewall
 from agents.sandboxer.linux.network import bridge_name
+from cluster.faults.effects import Pair
 from scheduler.model.agent_protocol import Key
-from skerry.base.effects import Pair
 
 FAULTS_MAX: Final = 64
 TTL_MS_MAX: Final = 24 * 3_600_000

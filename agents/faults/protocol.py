@@ -7,8 +7,8 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
+from cluster.faults.effects import EVERY_NAMESPACE, LinkEffect, NodeAction, NodeEffect, Pair
 from scheduler.model.agent_protocol import ExecStart
-from skerry.base.effects import EVERY_NAMESPACE, LinkEffect, NodeAction, NodeEffect, Pair
 
 TTL_MS_MAX: Final = 600_000
 """The sandboxer accepts no longer pause."""

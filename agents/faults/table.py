@@ -20,16 +20,15 @@ from agents.errors import FaultFailed, FaultHealed
 from agents.faults.packets import PacketFaults
 from agents.faults.protocol import DiskProof, FaultReport, LeasedFault, ProcessFault
 from agents.health.monitor import health_of
-from agents.hooks import Launch
+from agents.prestart.hooks import Launch
 from agents.sandboxer import events
 from agents.sandboxer.cgroups.base import processes
 from agents.sandboxer.cgroups.detect import NoCgroups
 from agents.sandboxer.protocol import split_name
 from agents.sandboxer_client import SandboxClient, SandboxerGone, SandboxerRefused, WorkloadRecord
-from cluster.errors import BadRequest
+from cluster.errors import BadRequest, SkerryError
+from cluster.faults.effects import Pair
 from scheduler.model.agent_protocol import Key
-from skerry.base.effects import Pair
-from skerry.base.errors import SkerryError
 
 log = structlog.get_logger(__name__)
 

@@ -13,7 +13,7 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec import Meta, Struct
 
-from agents.hooks import Launch, NodeFault
+from agents.prestart.hooks import Launch, NodeFault
 from agents.sandboxer.spec import DEVICE_PATTERN
 from scheduler.model.agent_protocol import Key
 from scheduler.model.types import NO_GPUS, GpuIndex, Gpus, LabelValue, NumaNode

@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from agents.health.probes import decode_checks
 from agents.sandboxer_client import SandboxClient, SandboxerRefused, WorkloadRecord
-from scheduler.model.task import ExecAction, GrpcAction, HttpGetAction, TcpSocketAction
+from scheduler.model.containers.task import ExecAction, GrpcAction, HttpGetAction, TcpSocketAction
 
 
 class HttpHook(Struct, frozen=True):

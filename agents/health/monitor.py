@@ -16,13 +16,13 @@ import structlog
 
 from agents.health.actions import Action, HttpHook, RunAction
 from agents.health.probes import FAILURE_CHARS_MAX, FAST_INTERVAL_S, Checks, Kind, Prober, decode_checks
-from agents.metrics import MetricsTracker
+from agents.node.metrics import MetricsTracker
 from agents.sandboxer import events
 from agents.sandboxer.protocol import split_name
 from agents.sandboxer_client import SandboxClient, WorkloadRecord
 from cluster.runtime.clock import Pacer, WallClock
 from scheduler.model.agent_protocol import Key
-from scheduler.model.task import LifecycleHandler, TcpSocketAction
+from scheduler.model.containers.task import LifecycleHandler, TcpSocketAction
 
 log = structlog.get_logger(__name__)
 

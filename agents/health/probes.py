@@ -18,8 +18,8 @@ import msgspec
 from msgspec import Struct
 
 from agents.sandboxer.events import Health
+from scheduler.model.containers.task import Container, Lifecycle, LifecycleHandler, Probe, is_pod, runs_to_completion
 from scheduler.model.secrets import sees_secrets
-from scheduler.model.task import Container, Lifecycle, LifecycleHandler, Probe, is_pod, runs_to_completion
 from scheduler.model.types import Workload
 
 Kind = Literal["startup", "readiness", "liveness"]

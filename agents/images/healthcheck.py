@@ -7,10 +7,10 @@ import math
 import msgspec
 from msgspec.structs import replace
 
-from agents.hooks import PrestartFailed
 from agents.images.pull import Healthcheck
-from scheduler.model.healthcheck import DEFAULT_INTERVAL_S, readiness_probe
-from scheduler.model.task import CHECKS_BYTES_MAX, GRACE_S_MAX, RETRIES_MAX, HealthcheckOptions, Probe
+from agents.prestart.hooks import PrestartFailed
+from scheduler.model.containers.healthcheck import DEFAULT_INTERVAL_S, readiness_probe
+from scheduler.model.containers.task import CHECKS_BYTES_MAX, GRACE_S_MAX, RETRIES_MAX, HealthcheckOptions, Probe
 
 
 def image_probe(check: Healthcheck, overrides: HealthcheckOptions) -> Probe | None:

@@ -12,16 +12,16 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from agents.hooks import Launch, NodeFault, PrestartDelayed, PrestartFailed, sub_path_of
 from agents.images.healthcheck import image_probe
 from agents.images.local_registry import LocalRegistry
 from agents.images.pull import DiskFault, ImageConfig, PullFailed, SourceUnavailable, credentials, missing_packages
 from agents.images.store import Image, ImageStore
+from agents.prestart.hooks import Launch, NodeFault, PrestartDelayed, PrestartFailed, sub_path_of
 from agents.sandboxer.spec import GROUPS_MAX, USER_ID_MAX, Mount
 from cluster.config.settings import ImagesSection
 from scheduler.model.agent_protocol import PROGRESS_CHARS_MAX, Key
-from scheduler.model.images import ImageReference, parse_image
-from scheduler.model.task import HealthcheckOptions, ImageVolume, SecurityContext, Task, VolumeMount
+from scheduler.model.containers.images import ImageReference, parse_image
+from scheduler.model.containers.task import HealthcheckOptions, ImageVolume, SecurityContext, Task, VolumeMount
 
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 ACCOUNTS_BYTES_MAX = 1 << 20

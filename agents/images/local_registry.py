@@ -15,7 +15,7 @@ from typing import NotRequired, TypedDict
 
 from msgspec import Struct
 
-from scheduler.model.images import ImageReference
+from scheduler.model.containers.images import ImageReference
 
 USER = "skerry"
 TIMEOUT_S = 15.0

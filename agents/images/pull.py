@@ -18,14 +18,14 @@ from typing import Annotated, Any, BinaryIO, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
-from agents.fingerprint import ARCHITECTURE
-from agents.hooks import PrestartFailed
 from agents.images.local_registry import RegistryAuth
+from agents.node.fingerprint import ARCHITECTURE
+from agents.prestart.hooks import PrestartFailed
 from agents.sandboxer.linux.uids import UID_MAX
 from agents.sandboxer.spec import USER_ID_MAX
 from agents.sandboxer.start_errors import names_disk_fault
 from cluster.config.settings import ImagesSection
-from scheduler.model.images import ImageReference, registry_name
+from scheduler.model.containers.images import ImageReference, registry_name
 
 TOOLS = {"skopeo": "skopeo", "umoci": "umoci", "prlimit": "util-linux", "setpriv": "util-linux", "tar": "tar"}
 """The programs that a pull needs, and their packages."""

@@ -20,9 +20,9 @@ from agents.migration import transfer
 from agents.sandboxer import events
 from agents.sandboxer.drivers.migration import RECEIVE, RESUME, SEND
 from agents.sandboxer_client import SandboxClient, SandboxerGone, SandboxerRefused, WorkloadRecord
+from cluster.errors import SkerryError
 from scheduler.model.agent_protocol import Assignment, Key
 from scheduler.model.migration import RESTART, WHY_CHARS_MAX, Migration, MigrationReport, Phase, Step
-from skerry.base.errors import SkerryError
 
 log = structlog.get_logger(__name__)
 

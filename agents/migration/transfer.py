@@ -18,12 +18,12 @@ from typing import Final, Protocol
 import msgspec
 from msgspec import Struct
 
+from cluster.errors import SkerryError
 from cluster.identity.certificates import PinnedKey
 from cluster.net.interfaces import Channel, Network, UpgradeRequest
 from cluster.net.tcp import AiohttpNetwork
+from cluster.serialization.decoding import DECODE_ERRORS
 from scheduler.model.migration import Count
-from skerry.base.decoding import DECODE_ERRORS
-from skerry.base.errors import SkerryError
 
 PATH: Final = "/v1/migration"
 CHUNK_BYTES: Final = 256 << 10

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from ipaddress import IPv4Network
 
-from agents.hooks import Launch, NodeFault, PrestartDelayed
+from agents.prestart.hooks import Launch, NodeFault, PrestartDelayed
 from agents.sandboxer.linux.network import FIRST_OFFSET, GATEWAY_OFFSET, HOST, NONE
 from scheduler.model.agent_protocol import Key
 

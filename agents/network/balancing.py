@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from agents.network.table import Table
 from scheduler.model.agent_protocol import Key
-from scheduler.model.catalog import Catalog, CatalogUpdate, Endpoint, Service, ServicePort
+from scheduler.model.networking.catalog import Catalog, CatalogUpdate, Endpoint, Service, ServicePort
 
 _PORT: Final = "inet_proto . inet_service"
 _DRAWS: Final = 12

@@ -19,8 +19,8 @@ import dns.rrset
 from agents.network.docker_names import NameIndex, is_own_name, is_visible, reverse_name
 from agents.network.policy import LocalWorkload
 from agents.network.resolv_conf import DOMAIN
-from scheduler.model.catalog import SERVICE_RANGE, Catalog, CatalogUpdate, Endpoint, JobEntry, Service
-from scheduler.model.catalog_stream import docker_names_topic
+from scheduler.model.networking.catalog import SERVICE_RANGE, Catalog, CatalogUpdate, Endpoint, JobEntry, Service
+from scheduler.model.networking.catalog_stream import docker_names_topic
 
 TTL_S: Final = 5
 RECORDS_MAX: Final = 500

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
-from scheduler.model.task import DockerNames
+from scheduler.model.containers.task import DockerNames
 
 OWNERS_MAX: Final = 1024
 """How many owners of a name one query looks at."""

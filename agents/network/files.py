@@ -13,7 +13,7 @@ import msgspec
 
 from agents.network.overlay import NodeCatalog
 from agents.network.policy import LocalWorkload
-from scheduler.model.catalog import CatalogUpdate
+from scheduler.model.networking.catalog import CatalogUpdate
 
 Snapshot = tuple[CatalogUpdate, CatalogUpdate | None]
 """The committed catalog, and a fork's overlay."""

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Protocol
 
-from agents.hooks import Hook
 from agents.network.addresses import AddressPool
 from agents.network.subscription import Subscription
+from agents.prestart.hooks import Hook
 from scheduler.model.agent_protocol import Key, ProbeReply, ProbeRequest
-from scheduler.model.catalog import CatalogUpdate
-from scheduler.model.catalog_stream import CatalogPage
+from scheduler.model.networking.catalog import CatalogUpdate
+from scheduler.model.networking.catalog_stream import CatalogPage
 
 
 class WorkloadNetwork(Hook, Protocol):

@@ -11,7 +11,7 @@ from typing import Final
 
 from agents.network import host
 from agents.network.ruleset import Node, Ruleset
-from scheduler.model.network import ClusterNetwork
+from scheduler.model.networking.network import ClusterNetwork
 
 _TABLE: Final = "inet skerry_probe"
 _RULE: Final = f"add chain {_TABLE} probe; add rule {_TABLE} probe"

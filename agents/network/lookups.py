@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 
 from agents.network.subscription import CONFIRM_S, KEPT_S
-from scheduler.model.catalog_stream import EVERYTHING, TOPICS_MAX, Topics
+from scheduler.model.networking.catalog_stream import EVERYTHING, TOPICS_MAX, Topics
 
 TIMEOUT_S: Final = CONFIRM_S + 0.25
 REPEAT_S: Final = 5.0

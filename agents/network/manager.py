@@ -21,7 +21,6 @@ import msgspec
 import structlog
 
 from agents.faults.netfilter import probe_queue
-from agents.hooks import POD, Launch, NodeFault, PrestartDelayed
 from agents.network import files, host, routing
 from agents.network.addresses import AddressPool
 from agents.network.forwarding import PATHS, probe_forwarding
@@ -34,6 +33,7 @@ from agents.network.resolver_launcher import ResolverOptions, ensure_resolver, h
 from agents.network.ruleset import STALE_FLOWS_MAX, USED_SERVICES, ConntrackFilter, Node, Ruleset, flows_of, is_ipv4
 from agents.network.subscription import Subscription
 from agents.network.table import Table
+from agents.prestart.hooks import POD, Launch, NodeFault, PrestartDelayed
 from agents.sandboxer.linux import firewall
 from agents.sandboxer.linux.network import BRIDGE, GATEWAY_OFFSET, HOST, HOST_FALLBACK, NONE, Bridge, tunnel_name
 from agents.sandboxer.protocol import directory_name
@@ -42,10 +42,10 @@ from agents.settings import AgentSettings
 from cluster.runtime.clock import Wakeup
 from cluster.runtime.version import build_version
 from scheduler.model.agent_protocol import Assignment, Key, ProbeReply, ProbeRequest
-from scheduler.model.catalog import LISTS, Catalog, CatalogUpdate
-from scheduler.model.catalog_stream import EVERYTHING, CatalogPage
-from scheduler.model.network import ClusterNetwork
-from scheduler.model.task import Task, is_pod
+from scheduler.model.containers.task import Task, is_pod
+from scheduler.model.networking.catalog import LISTS, Catalog, CatalogUpdate
+from scheduler.model.networking.catalog_stream import EVERYTHING, CatalogPage
+from scheduler.model.networking.network import ClusterNetwork
 from scheduler.model.types import PortMapping
 
 log = structlog.get_logger(__name__)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from scheduler.model.catalog import Catalog, CatalogChanges, CatalogGap, CatalogUpdate, join_pages
-from scheduler.model.catalog_stream import CatalogBatch, CatalogPage
+from scheduler.model.networking.catalog import Catalog, CatalogChanges, CatalogGap, CatalogUpdate, join_pages
+from scheduler.model.networking.catalog_stream import CatalogBatch, CatalogPage
 
 
 class NodeCatalog:

@@ -23,9 +23,9 @@ from msgspec import Struct
 
 from agents.network.table import Table
 from scheduler.model.agent_protocol import Key
-from scheduler.model.catalog import Catalog, CatalogUpdate, Endpoint, JobEntry, Policy
-from scheduler.model.catalog_stream import EVERYTHING, label_topic
-from scheduler.model.task import DockerNames
+from scheduler.model.containers.task import DockerNames
+from scheduler.model.networking.catalog import Catalog, CatalogUpdate, Endpoint, JobEntry, Policy
+from scheduler.model.networking.catalog_stream import EVERYTHING, label_topic
 from scheduler.model.types import (
     ALL_NAMESPACES,
     NAMESPACE_NAME,

@@ -25,7 +25,7 @@ from agents.network.routing import hardware_address
 from agents.network.ruleset import TUNNEL_PRIORITY, Node
 from agents.sandboxer.linux.network import GATEWAY_OFFSET
 from scheduler.model.agent_protocol import PROBE_MS, PROBE_PEERS_MAX, ProbeReply, ProbeRequest
-from scheduler.model.network import NodeSubnet, PeerPath
+from scheduler.model.networking.network import NodeSubnet, PeerPath
 
 SMALL_BYTES: Final = 68
 """Every IPv4 link carries a packet of this size (RFC 791)."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from scheduler.model.task import NAMESERVERS_MAX, DnsConfig
+from scheduler.model.containers.task import NAMESERVERS_MAX, DnsConfig
 from scheduler.model.types import Workload
 
 DOMAIN: Final = "cluster.local"

@@ -17,8 +17,8 @@ from typing import Final
 from agents.network.ruleset import Node
 from agents.sandboxer.linux.netlink import Interface, Netlink, Route
 from agents.sandboxer.linux.network import Bridge, NetworkUnavailable, tunnel_name
-from scheduler.model.catalog import SERVICE_RANGE, CatalogUpdate
-from scheduler.model.network import NodeSubnet
+from scheduler.model.networking.catalog import SERVICE_RANGE, CatalogUpdate
+from scheduler.model.networking.network import NodeSubnet
 
 VXLAN_BYTES: Final = 50
 """What the tunnel adds to each packet: an Ethernet, a VXLAN, a UDP and an IPv4 header."""

@@ -30,7 +30,7 @@ from agents.network.subscription import KEPT_S
 from agents.network.table import Table
 from agents.sandboxer.linux.network import FIRST_OFFSET, GATEWAY_OFFSET, Bridge, tunnel_name
 from scheduler.model.agent_protocol import Key
-from scheduler.model.catalog import (
+from scheduler.model.networking.catalog import (
     DYNAMIC_PORTS,
     LOCAL_GATEWAY,
     SERVICE_RANGE,
@@ -41,8 +41,8 @@ from scheduler.model.catalog import (
     Policy,
     ServicePort,
 )
-from scheduler.model.catalog_stream import TOPICS_MAX
-from scheduler.model.network import ClusterNetwork, NodeSubnet
+from scheduler.model.networking.catalog_stream import TOPICS_MAX
+from scheduler.model.networking.network import ClusterNetwork, NodeSubnet
 
 ANY_NODE: Final = '"sk*"'
 """Matches the interfaces of every node on this machine."""

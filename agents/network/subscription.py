@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from scheduler.model.catalog_stream import EVERYTHING, TOPIC_CHARS_MAX, TOPICS_MAX, CatalogSubscription
+from scheduler.model.networking.catalog_stream import EVERYTHING, TOPIC_CHARS_MAX, TOPICS_MAX, CatalogSubscription
 
 KEPT_S: Final = 6 * 3600
 """How long a name or virtual IP stays subscribed after its last use. Programs cache addresses far beyond the TTL."""

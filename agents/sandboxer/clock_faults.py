@@ -8,7 +8,7 @@ from typing import Final
 from agents.sandboxer.events import RecoveredState
 from agents.sandboxer.linux.syscalls import LINUX, LinuxKernel
 from agents.sandboxer.loop import Loop
-from skerry.base.fault_file import FaultyClock, path_beside, true_ns
+from cluster.faults.fault_file import FaultyClock, path_beside, true_ns
 
 RATE_CHECK_S: Final = 0.2
 """Nothing wakes the loop when the rate changes, and a lease must expire on the new rate."""

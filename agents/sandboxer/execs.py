@@ -34,7 +34,7 @@ class Execs:
         `launch` behaves like `Driver.exec`. Unless it raises, `ended` learns whether it ran, before the response.
         """
         own = sum(other == key for other, _ in self._running.values())
-        # The rule of `skerry.base.shares`, which the sandboxer cannot import.
+        # The rule of `scheduler.model.shares`, which the sandboxer cannot import.
         prefix = key[0].partition("/")[0] + "/"
         in_namespace = sum(other[0].startswith(prefix) for other, _ in self._running.values())
         is_within_share = in_namespace < EXECS_MAX - len(self._running)

@@ -13,9 +13,9 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from agents.hooks import Launch, PrestartFailed
 from agents.images.hook import resolve_in
-from scheduler.model.task import VOLUMES_MAX
+from agents.prestart.hooks import Launch, PrestartFailed
+from scheduler.model.containers.task import VOLUMES_MAX
 
 LAYERS: Final = "layers"
 IMAGE_VOLUMES: Final = "image-volumes"

@@ -15,7 +15,7 @@ from typing import Final
 
 import structlog
 
-from skerry.base.loop_disk import LoopDisk, LoopDiskFailed, remove_probes
+from cluster.faults.loop_disk import LoopDisk, LoopDiskFailed, remove_probes
 
 log = structlog.get_logger(__name__)
 

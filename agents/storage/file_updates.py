@@ -16,14 +16,14 @@ from typing import Final
 
 import structlog
 
-from agents.downward import DownwardApi
 from agents.errors import SessionLost
-from agents.hooks import Launch, PrestartFailed
-from agents.secret_files import SecretFiles
-from agents.secrets import ATTEMPT_BYTES_MAX, Fetch
+from agents.prestart.downward import DownwardApi
+from agents.prestart.hooks import Launch, PrestartFailed
+from agents.prestart.secret_files import SecretFiles
+from agents.prestart.secrets import ATTEMPT_BYTES_MAX, Fetch
 from scheduler.model.agent_protocol import Assignment, Key, ValuesReply, ValuesRequest
+from scheduler.model.containers.task import Volume
 from scheduler.model.secrets import Kind, Values, describe, needs_of, unmet, volume_needs
-from scheduler.model.task import Volume
 
 log = structlog.get_logger(__name__)
 

@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import Any, Final, Protocol
 
-from agents.hooks import Launch, NodeFault, PrestartDelayed
+from agents.prestart.hooks import Launch, NodeFault, PrestartDelayed
 from scheduler.model.agent_protocol import Key
-from scheduler.model.task import local_volume_name
+from scheduler.model.containers.task import local_volume_name
 from scheduler.model.volumes import ABSENT, ENTRIES_MAX, AssignedVolume, InventoryUpdate
 
 SCAN_INTERVAL_S: Final = 5.0

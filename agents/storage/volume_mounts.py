@@ -27,21 +27,21 @@ from weakref import WeakValueDictionary
 
 import structlog
 
-from agents.hooks import Launch, NodeFault, PrestartFailed, sub_path_of
 from agents.images.hook import DEFAULT_PATH, resolve_in
+from agents.prestart.hooks import Launch, NodeFault, PrestartFailed, sub_path_of
+from agents.prestart.secret_files import files_of
+from agents.prestart.security_context import apply_security_context
 from agents.sandboxer.linux import mounts, syscalls, uids
 from agents.sandboxer.protocol import MAIN, OUTPUT_DIRECTORY, directory_name, join_name
 from agents.sandboxer.spec import Mount
 from agents.sandboxer.start_errors import is_node_error
-from agents.secret_files import files_of
-from agents.security_context import apply_security_context
 from agents.storage.container_files import IMAGE_VOLUMES, LAYERS, image_volumes, layer_name
 from agents.storage.disk_pressure import FREE_BYTES_MIN
 from agents.storage.experiment_disks import EXPERIMENTS, link_of
 from agents.storage.local_volume_inventory import volume_ids
 from agents.storage.writable_copies import update_copies
 from scheduler.model.agent_protocol import Assignment, Key
-from scheduler.model.task import HostPath, SecurityContext, Volume, VolumeMount, is_pod, writes_volume
+from scheduler.model.containers.task import HostPath, SecurityContext, Volume, VolumeMount, is_pod, writes_volume
 from scheduler.model.units import format_memory, parse_memory_bytes
 from scheduler.model.volumes import ABSENT, INDEX_MAX, UNLABELLED, VOLUME_ID_PATTERN
 

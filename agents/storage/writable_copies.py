@@ -20,8 +20,8 @@ from typing import NamedTuple
 
 import msgspec
 
+from agents.prestart.secret_files import File
 from agents.sandboxer.linux import mounts, syscalls
-from agents.secret_files import File
 
 
 class _Copy(NamedTuple):

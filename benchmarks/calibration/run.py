@@ -21,8 +21,8 @@ import msgspec
 
 from benchmarks.calibration.program.witness import MARKER
 from benchmarks.calibration.variants import Variant, write_scenario
-from tests.support.dev_cluster import Cluster
-from tests.support.isolated_cluster import IsolatedCluster, isolated_cluster
+from tests.support.clusters.dev_cluster import Cluster
+from tests.support.clusters.isolated_cluster import IsolatedCluster, isolated_cluster
 
 RUNS_PER_CLUSTER = 6
 """Limits how many runs a damaged cluster can affect."""

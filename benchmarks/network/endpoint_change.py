@@ -31,11 +31,11 @@ from agents.sandboxer.linux.network import Bridge
 from agents.settings import AgentSettings
 from benchmarks.network.report import Comparison
 from benchmarks.network.throughput import children_cpu_s
-from scheduler.model.catalog import CatalogUpdate, Endpoint, Policy, Service, ServicePort
-from scheduler.model.network import ClusterNetwork, NodeSubnet
+from cluster.errors import SkerryError
+from scheduler.model.networking.catalog import CatalogUpdate, Endpoint, Policy, Service, ServicePort
+from scheduler.model.networking.network import ClusterNetwork, NodeSubnet
 from scheduler.model.types import NetworkRule, PortMapping
-from skerry.base.errors import SkerryError
-from tests.support.isolated_cluster import isolated_network
+from tests.support.clusters.isolated_cluster import isolated_network
 
 SMALL, LARGE = (100, 100), (10_000, 50_000)
 """(nodes, endpoints)."""

@@ -19,10 +19,10 @@ from typing import Any
 
 from benchmarks.network.report import Comparison
 from chaos.backends.netns.namespaces import Namespace
+from cluster.errors import SkerryError
 from scheduler.model.responses.allocations import Allocation
-from skerry.base.errors import SkerryError
 from skerry.client.sync import SyncClient
-from tests.support.isolated_cluster import isolated_cluster
+from tests.support.clusters.isolated_cluster import isolated_cluster
 
 COLUMNS = "Hand-made VXLAN", "Skerry"
 NODES = "a1", "a2"

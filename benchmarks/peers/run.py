@@ -22,7 +22,7 @@ from benchmarks.machine import machine
 from benchmarks.peers import programs
 from benchmarks.peers.kubernetes import PODS_PER_NODE
 from benchmarks.peers.loads import SHELL, Figures, Options
-from skerry.base.errors import SkerryError
+from cluster.errors import SkerryError
 from skerry.errors import UsageError
 
 SYSTEMS: Final = {

@@ -11,7 +11,7 @@ from typing import Final
 from agents.wasm.function import WarmPool
 from benchmarks.policies.baselines import fixed_pool
 from benchmarks.policies.results import Cell
-from scheduler.model.task import FUNCTION_INSTANCES_MAX
+from scheduler.model.containers.task import FUNCTION_INSTANCES_MAX
 from skerry.errors import UsageError
 from skerry.lab.replay.files import read_csv
 

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.raft.peers.relays import Relays
+from cluster.errors import SkerryError
 from cluster.runtime.clock import SystemClock
-from skerry.base.errors import SkerryError
 
 NAMES = ("n1", "n2", "n3")
 ELECTION_TIMEOUT_MS = 150

@@ -20,19 +20,19 @@ import uvloop
 
 from benchmarks.raft.api import BenchApi
 from benchmarks.raft.kv import Values, write
+from cluster.errors import SkerryError
 from cluster.identity.principal import Gate
 from cluster.net.tcp import AiohttpNetwork
 from cluster.runtime.clock import SystemClock
 from cluster.runtime.collector import tune_gc
+from cluster.runtime.disk import RealDisk
 from cluster.runtime.rng import SystemRng
 from cluster.telemetry.trace import file_tracer, new_incarnation
-from cluster.transport.transport import LinkIdentity, PeerTransport
 from raft.core.events import Role
 from raft.core.state import CoreConfig
 from raft.node.driver import Driver
-from raft.storage.disk import RealDisk
 from raft.storage.log_store import LogStore
-from skerry.base.errors import SkerryError
+from raft.transport.transport import LinkIdentity, PeerTransport
 
 VALUE_BYTES = 100
 KEYS = 10_000

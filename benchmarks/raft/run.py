@@ -24,7 +24,7 @@ from benchmarks.machine import OtherLoad, cpu_s, disk_floor, environment, loopba
 from benchmarks.raft.cluster import ELECTION_TIMEOUT_MS, Cluster, LeaderFault, LoadFailed
 from benchmarks.raft.peers.etcd import Etcd
 from benchmarks.raft.peers.pysyncobj import PySyncObj
-from skerry.base.histogram import BOUNDS_NS
+from cluster.telemetry.histogram import BOUNDS_NS
 
 WARM_S = 0.5
 DISK_S = 0.5

@@ -18,7 +18,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from skerry.errors import UsageError
-from tests.support.dev_cluster import Cluster
+from tests.support.clusters.dev_cluster import Cluster
 
 PROBE = """
 import json, sys, time

@@ -17,7 +17,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from agents.hooks import Launch
+from agents.prestart.hooks import Launch
 from agents.sandboxer.drivers.microvm import disk
 from agents.sandboxer.drivers.microvm.precopy import Qmp
 from agents.sandboxer.output import WORK

@@ -24,8 +24,8 @@ from chaos.backends.netns.namespaces import Namespace, check_requirements
 from chaos.backends.protocols import LiveBackend
 from chaos.faults.links import both_ways
 from cluster.config.settings import all_keys
+from cluster.faults.effects import LinkEffect, NodeEffect
 from scheduler.model.limits import LIMITS
-from skerry.base.effects import LinkEffect, NodeEffect
 from skerry.client import Client
 from skerry.lab.dev.control import DevCluster
 from skerry.lab.dev.detached import start_detached, stop_detached

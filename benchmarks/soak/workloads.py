@@ -19,7 +19,7 @@ from typing import Any, Final
 import aiohttp
 
 from benchmarks.soak.verdict import BETWEEN_NODES, BY_NAME, GATEWAY, NEW_ROUTE, ROUNDS
-from skerry.base.errors import SkerryError
+from cluster.errors import SkerryError
 from skerry.client import Client
 
 PORT: Final = 8080

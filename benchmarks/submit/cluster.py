@@ -25,13 +25,13 @@ from benchmarks.machine import cpu_s, memory_mib
 from benchmarks.raft.cluster import free_addresses
 from benchmarks.submit.nodes import HEARTBEAT_S, RECEIPTS, Census, NodesConfig, Receipts
 from benchmarks.submit.replica import Reading
+from cluster.errors import SkerryError
 from cluster.identity.principal import node_token
 from cluster.identity.tls import CA, api_client_context
 from cluster.net.connector import tcp_connector
 from scheduler.controllers.shards import OTHER_OWNERS_MIN
 from scheduler.model.limits import largest_shares
 from scheduler.sessions.redirect import REDIRECT_AFTER_S
-from skerry.base.errors import SkerryError
 from skerry.errors import Unreachable, UsageError
 from skerry.lab.dev.credentials import provision
 

@@ -58,8 +58,8 @@ from scheduler.model.agent_protocol import (
     SessionAccepted,
     Status,
 )
-from scheduler.model.catalog import CatalogUpdate
 from scheduler.model.commands import AllocationStatus
+from scheduler.model.networking.catalog import CatalogUpdate
 from scheduler.model.node_metrics import (
     ALLOCATIONS_MAX,
     BUCKETS_S,

@@ -13,9 +13,9 @@ from typing import Annotated, Any
 
 from msgspec import Meta, Struct
 
+from cluster.errors import SkerryError
+from cluster.faults.effects import EVERY_NAMESPACE
 from raft.protocols import Observer
-from skerry.base.effects import EVERY_NAMESPACE
-from skerry.base.errors import SkerryError
 
 LEASE_MS = 10_000
 RENEWALS_PER_LEASE = 10

@@ -17,7 +17,7 @@ from chaos.backends.proxy.toxics import STREAMS, Stream, effect_of
 from chaos.backends.toxiproxy_client import ToxicCall, ToxiproxyClient
 from chaos.errors import FaultUnsupported, ProxyRefused, SelectorUnresolved
 from chaos.faults.links import LinkMatrix
-from skerry.base.effects import LinkEffect, LinkTraffic, Pair
+from cluster.faults.effects import LinkEffect, LinkTraffic, Pair
 
 NO_LEASES = "warning: the Toxiproxy server at %s has no leases; if this process is killed, run `skerry chaos heal`"
 

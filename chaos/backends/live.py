@@ -29,14 +29,14 @@ from chaos.backends.toxiproxy_client import ToxiproxyClient
 from chaos.backends.workloads import AgentWorkloads
 from chaos.trace.events import Event
 from chaos.trace.reader import TraceTail
+from cluster.errors import SkerryError
+from cluster.faults.effects import NodeEffect, NodeEvidence
 from cluster.identity.tls import api_client_context
 from cluster.net.connector import tcp_connector
 from cluster.runtime.clock import SystemClock
 from cluster.runtime.rng import SystemRng
+from cluster.serialization.encoding import without_defaults
 from cluster.telemetry.trace import file_tracer, new_incarnation
-from skerry.base.effects import NodeEffect, NodeEvidence
-from skerry.base.encoding import without_defaults
-from skerry.base.errors import SkerryError
 
 FOLLOW_INTERVAL_S = 0.05
 SUPERVISOR_OPS = {"killed": "kill", "stopped": "terminate", "paused": "pause", "powered_off": "power"}

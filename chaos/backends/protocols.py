@@ -16,7 +16,7 @@ from agents.faults.protocol import DiskProof, Experiment, ExperimentReport, Proc
 from chaos.backends.simulator import Simulator
 from chaos.faults.links import LinkMatrix
 from chaos.trace.events import Event
-from skerry.base.effects import LinkEffect, LinkTraffic, NodeAction, NodeEffect, NodeEvidence, Pair
+from cluster.faults.effects import LinkEffect, LinkTraffic, NodeAction, NodeEffect, NodeEvidence, Pair
 
 FAILURES_SHOWN_MAX = 12
 

@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager
 from random import Random
 from typing import Any, Protocol
 
-from skerry.base.effects import NodeAction, Pair
+from cluster.faults.effects import NodeAction, Pair
 
 
 class Simulator(Protocol):

@@ -1,4 +1,4 @@
-"""The effects that each backend implements, by their field names in `skerry.base.effects`.
+"""The effects that each backend implements, by their field names in `cluster.faults.effects`.
 
 A backend supports a fault if it has all of the fault's effects. The contract tests measure every claim made here.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from skerry.base.effects import LinkEffect, NodeAction, NodeEffect
+from cluster.faults.effects import LinkEffect, NodeAction, NodeEffect
 
 _ALL_EFFECTS: Final = frozenset(
     name for effect in (LinkEffect, NodeEffect, NodeAction) for name in effect.__struct_fields__

@@ -19,7 +19,7 @@ from msgspec import Struct
 
 from chaos.backends.leases import Lease
 from chaos.errors import ProxyRefused, ProxyUnreachable
-from skerry.base.effects import LinkTraffic
+from cluster.faults.effects import LinkTraffic
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")  # written for Python 2 and 3 at once

@@ -38,10 +38,10 @@ from chaos.backends.protocols import (
     failed_starts,
 )
 from chaos.errors import AgentRefused, AgentUnreachable, ChaosError, SelectorUnresolved
+from cluster.faults.effects import LinkEffect, NodeEffect, Pair
 from cluster.http.problems import Problem, refusal_of
 from cluster.net.interfaces import DialRefused
 from scheduler.model.agent_protocol import EXEC_CHUNK_BYTES, ExecStart
-from skerry.base.effects import LinkEffect, NodeEffect, Pair
 
 SILENT_AFTER_S: Final = 2.0
 """An agent that has not listed its allocations after this long gets no other request until it has."""

@@ -16,7 +16,7 @@ from chaos.trace.faults import FaultInterval, fault_intervals, timing_fault
 from chaos.trace.migrations import is_destination, stopped_epochs, surplus_copies
 from chaos.trace.provisional import NOT_ADOPTED, fork_events, is_adopted_between, log_position
 from scheduler.model.provisional import is_provisional
-from scheduler.state.apply.surplus import DEFERRAL_MS_MAX
+from scheduler.state.apply.placement.surplus import DEFERRAL_MS_MAX
 
 GRANT_ACTIONS = ("grant", "renew")
 STOPPING_JOB = ("submit", "stop", "collect")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from chaos.checkers.base import Finding, Verdict
 from chaos.trace.events import Trace
-from cluster.transport.topology import HOPS_MAX
+from cluster.net.topology import HOPS_MAX
 
 
 def no_impersonation(trace: Trace) -> Finding:

@@ -18,7 +18,7 @@ from chaos.explain.sentence import duration, join_names, join_some
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import FaultInterval, fault_intervals
 from chaos.trace.reachability import Phase, phase_at, phases_between
-from skerry.base.effects import LinkEffect, NodeEffect
+from cluster.faults.effects import LinkEffect, NodeEffect
 
 DETECTION_TIMEOUTS = 3
 """A fault ends a leadership within this many election timeouts. Timers are randomised up to twice the timeout."""

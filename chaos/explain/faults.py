@@ -26,7 +26,7 @@ from chaos.trace.events import Event, Trace
 from chaos.trace.faults import HEALTHY, FaultInterval, fault_intervals
 from chaos.trace.members import member_links, member_name, member_roles, members_at, target_name
 from chaos.trace.reachability import Phase, Shape, reachability, shape_of
-from skerry.base.effects import LinkEffect, NodeEvidence, Pair
+from cluster.faults.effects import LinkEffect, NodeEvidence, Pair
 
 TOGETHER_MS = 250
 """Toxics and heals that follow each other within this time share a sentence. Shorter network states are skipped."""

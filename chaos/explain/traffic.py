@@ -20,7 +20,7 @@ from chaos.trace.members import (
 from chaos.traffic.coverage import first_between
 from chaos.traffic.links import Links, Silence, links_of
 from chaos.traffic.model import Packet, Traffic
-from skerry.base.effects import Pair
+from cluster.faults.effects import Pair
 
 SILENT_TOGETHER_US = 2_000_000
 RESUMED_TOGETHER_US = 500_000

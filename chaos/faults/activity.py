@@ -35,7 +35,7 @@ Status = Literal["ok", "failed", "unfinished"]
 
 
 class Outcome(Struct, frozen=True):
-    """How a part of a step ended. See `skerry.base.trace_events.experiments.Admin` for the attributes."""
+    """How a part of a step ended. See `cluster.trace_events.experiments.Admin` for the attributes."""
 
     part: Part
     status: Status

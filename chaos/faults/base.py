@@ -14,7 +14,7 @@ from msgspec import Struct
 from chaos.backends.simulator import Simulator
 from chaos.backends.support import ON_DISKS, ON_NODES, ON_WORKLOADS, PROCESS_EFFECTS
 from chaos.faults.parameters import PARAMETERS, Value
-from skerry.base.effects import NodeAction, NodeEffect
+from cluster.faults.effects import NodeAction, NodeEffect
 
 Group = Literal["network", "process", "machine", "clock", "disk", "leaders", "members", "windows", "admin"]
 NodeKind = Literal["node", "replica", "agent"]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from chaos.faults.base import Fault
-from skerry.base.effects import NodeEffect
+from cluster.faults.effects import NodeEffect
 
 ONLY_SKERRY = "it changes only the clocks of Skerry's own processes, and workloads read the kernel's clock"
 """Why no clock fault can test a user's system."""

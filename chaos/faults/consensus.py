@@ -9,7 +9,7 @@ from typing import Final
 from chaos.faults.base import Control, Fault, WatchingFault
 from chaos.faults.network import Isolate
 from chaos.faults.process import Power
-from skerry.base.effects import NodeEffect
+from cluster.faults.effects import NodeEffect
 
 LEADER_POLL_S: Final = 0.01
 TRANSFER_WAIT_S: Final = 0.15

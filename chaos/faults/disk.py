@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from chaos.faults.base import Fault
-from skerry.base.effects import NodeAction, NodeEffect
+from cluster.faults.effects import NodeAction, NodeEffect
 
 
 class SlowDisk(Fault, frozen=True):

@@ -40,8 +40,8 @@ from chaos.faults.resolution import ResolvedFault, check_resolvable, resolve_tog
 from chaos.faults.selectors import Member, Roles, job_of, job_selectors
 from chaos.faults.steps import ScheduledFault, check_fault, check_steps_supported
 from chaos.faults.triggers import TRIGGERS, wait_for_trigger
-from skerry.base.effects import LinkTraffic, NodeAction, NodeEffect
-from skerry.base.errors import SkerryError
+from cluster.errors import SkerryError
+from cluster.faults.effects import LinkTraffic, NodeAction, NodeEffect
 
 LATE_S: Final = 0.05
 """A fault that begins later than this postpones the rest of the schedule."""

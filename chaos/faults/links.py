@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from itertools import product
 
-from skerry.base.effects import Pair
+from cluster.faults.effects import Pair
 
 
 class LinkMatrix:

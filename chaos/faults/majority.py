@@ -14,7 +14,7 @@ from itertools import combinations
 from chaos.faults.admin import Apply
 from chaos.faults.resolution import ResolvedFault
 from chaos.faults.selectors import Member, job_of
-from skerry.base.effects import Pair
+from cluster.faults.effects import Pair
 
 MEMBERS_MIN = 3
 """A smaller group has no member that it could do without, so the rule would forbid every fault on it."""

@@ -34,7 +34,7 @@ from chaos.faults.selectors import (
     resolve,
     terms_of,
 )
-from skerry.base.errors import SkerryError
+from cluster.errors import SkerryError
 
 INTERVAL_S: Final = 1.0
 """The pause between two rounds of probes. Probes compete with the system under test for CPU."""

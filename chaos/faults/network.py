@@ -10,7 +10,7 @@ import msgspec
 
 from chaos.faults.base import Draw, Fault, Selectors
 from chaos.faults.links import both_ways, is_allocation, towards
-from skerry.base.effects import LinkEffect, Pair
+from cluster.faults.effects import LinkEffect, Pair
 
 RESET_PULSE_S: Final = 0.04
 """How long a periodic `reset` holds each time. It is below the shortest period."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from skerry.base.effects import ClockReading, NodeAction, NodeEffect, NodeEvidence
+from cluster.faults.effects import ClockReading, NodeAction, NodeEffect, NodeEvidence
 
 
 def why_unproven(effect: NodeEffect, action: NodeAction, evidence: NodeEvidence) -> str:

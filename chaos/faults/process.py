@@ -6,7 +6,7 @@ from typing import ClassVar
 
 from chaos.faults.base import Fault, NodeKind
 from chaos.faults.parameters import CRASH_POINTS
-from skerry.base.effects import NodeAction, NodeEffect
+from cluster.faults.effects import NodeAction, NodeEffect
 
 
 class Kill(Fault, frozen=True):

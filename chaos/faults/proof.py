@@ -23,7 +23,7 @@ from chaos.faults.selectors import job_of
 from chaos.trace.events import Trace
 from chaos.trace.faults import fault_intervals
 from chaos.trace.members import member_name
-from skerry.base.effects import LinkEffect, NodeEvidence, Pair
+from cluster.faults.effects import LinkEffect, NodeEvidence, Pair
 
 LINES_MAX: Final = 12
 NO_SYNC: Final = "no sync was called (plain and O_DSYNC writes and asynchronous I/O are not affected)"

@@ -27,7 +27,7 @@ from chaos.faults.selectors import (
     terms_of,
 )
 from chaos.faults.steps import ScheduledFault, Step
-from skerry.base.effects import LinkEffect, Pair
+from cluster.faults.effects import LinkEffect, Pair
 
 NAMES_MAX: Final = 6
 """The most node names that a description lists in one place."""

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from chaos.backends.protocols import Allocation
 from chaos.faults.selectors import JobSelector, Roles, job_selector, job_selectors, parts_of
-from skerry.base.effects import Pair
+from cluster.faults.effects import Pair
 
 
 class Selection:

@@ -17,7 +17,7 @@ from chaos.faults.base import Control, Draw, Length, Selectors, WatchingFault
 from chaos.faults.links import both_ways, towards
 from chaos.faults.network import DropOutbound, Isolate
 from chaos.faults.process import Power
-from skerry.base.effects import LinkEffect
+from cluster.faults.effects import LinkEffect
 
 POLL_S: Final = 0.000_5
 """Short enough to see most candidates before their votes arrive."""

@@ -33,7 +33,7 @@ KNOBS: Final = (
     Knob("scheduler.leases.nodes", "LOSSES_MAX", (1,)),
     Knob("scheduler.leases.renewals", "CALL_RENEWALS_MAX", (1, 2)),
     # Simulated clients time out after four seconds, so they only see a replica's own timeout if it is shorter.
-    Knob("scheduler.api.jobs", "WRITE_S", (1, 2)),
+    Knob("scheduler.api.endpoints.jobs", "WRITE_S", (1, 2)),
     Knob("raft.core.replication", "APPLY_ENTRIES_MAX", (1, 7)),
     # A simulated state never fills a production-size page, so hashing and copying would mostly process empty rows.
     Knob("scheduler.state.pages", "PAGE_ROWS", (64, 256), always=True),
@@ -42,30 +42,30 @@ KNOBS: Final = (
     Knob("scheduler.sessions.session", "PROPOSE_S", (0.3,)),
     Knob("agents.reporter", "RESEND_S", (1,)),
     # Production keeps finished jobs for an hour, which is longer than any simulated run.
-    Knob("scheduler.state.apply.gc", "FINISHED_KEPT_MS", (1_000, 5_000)),
+    Knob("scheduler.state.apply.jobs.gc", "FINISHED_KEPT_MS", (1_000, 5_000)),
     Knob("scheduler.controllers.gc", "POLL_S", (1.0,), always=True),
     # Simulated election timeouts are 5 to 16 times longer than production's, so most seeds lengthen these too.
-    Knob("cluster.transport.outbound", "DELAY_MAX_MS", (150, 400, 600, 750), always=True),
+    Knob("raft.transport.outbound", "DELAY_MAX_MS", (150, 400, 600, 750), always=True),
     Knob("scheduler.controllers.shards", "POLL_S", (0.1, 0.25, 0.25, 0.25), always=True),
     Knob("scheduler.controllers.deployment", "PAUSE_S", (0.05, 0.15, 0.25, 0.25), always=True),
     Knob("scheduler.state.tables.history", "ENTRY_BYTES", (1_000_000, 250_000)),
     # Simulated jobs are too small for the code that handles large ones.
     Knob("scheduler.state.store", "BULK_MIN", (1, 1, 3), always=True),
-    Knob("scheduler.state.apply.gc", "COLLECTED_AT_ONCE", (1, 3)),
+    Knob("scheduler.state.apply.jobs.gc", "COLLECTED_AT_ONCE", (1, 3)),
     # Simulated clusters are too small for the code that serves many sessions.
     Knob("scheduler.sessions.fanout", "PER_ITERATION", (1,)),
     Knob("scheduler.sessions.fanout", "BATCH_MAX", (1, 2)),
     Knob("scheduler.sessions.fanout", "BARRIER_S", (0.3,)),
     # A queue that leaks a little with each item is full only after hours in production, but here within a run.
-    Knob("cluster.transport.outbound", "CALLS_BYTES_MAX", (32 << 10,)),
-    Knob("cluster.transport.outbound", "CALLS_MAX", (32,)),
-    Knob("cluster.transport.outbound", "CONSENSUS_MESSAGES_MAX", (16,)),
+    Knob("raft.transport.outbound", "CALLS_BYTES_MAX", (32 << 10,)),
+    Knob("raft.transport.outbound", "CALLS_MAX", (32,)),
+    Knob("raft.transport.outbound", "CONSENSUS_MESSAGES_MAX", (16,)),
     Knob("agents.reporter", "REPORTS_MAX", (1, 3)),
     # With production's value, a leader would give up its shard only after the faults.
     Knob("scheduler.controllers.shards", "STABLE_LEADER_S", (1.0, 4.0), always=True),
 )
 SHORT_WAITS: Final = (
-    Knob("scheduler.state.apply.reservation", "WAITED_MS", (1_000,)),
+    Knob("scheduler.state.apply.placement.reservation", "WAITED_MS", (1_000,)),
     Knob("scheduler.controllers.reservation", "POLL_S", (0.5,)),
 )
 """Overrides for seeds that test defragmentation or starvation, which would otherwise start only after the faults."""

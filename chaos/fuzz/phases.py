@@ -29,7 +29,7 @@ from chaos.fuzz.workloads.clients import Clients
 from chaos.fuzz.workloads.generator import Call
 from chaos.sim.cluster import SimCluster
 from chaos.sim.membership import Membership
-from scheduler.state.apply.surplus import DEFERRAL_MS_MAX
+from scheduler.state.apply.placement.surplus import DEFERRAL_MS_MAX
 
 QUIET_WINDOW_S: Final = 1.5
 """The length of one observation window in the quiescence check."""

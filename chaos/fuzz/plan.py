@@ -17,7 +17,7 @@ from chaos.fuzz.workloads.generator import START_MS, Call, draw_load, qualified_
 from chaos.fuzz.workloads.job_fields import LABELS
 from chaos.sim.profile import Policy, Profile, Transport, draw_profile, stream
 from cluster.config.settings import Topology
-from scheduler.model.drivers import AVAILABLE, DRIVERS, PROCESS, driver_label
+from scheduler.model.containers.drivers import AVAILABLE, DRIVERS, PROCESS, driver_label
 
 NODE_LOSS_PERCENT: Final = 15
 """Percentage of seeds that lose a node permanently."""

@@ -21,6 +21,7 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster.errors import ProtocolViolation
 from raft.core.core import Core
 from raft.core.events import (
     Committed,
@@ -50,7 +51,6 @@ from raft.messages import (
     VoteRequest,
     encode_configuration,
 )
-from skerry.base.errors import ProtocolViolation
 
 SELF, NEXT, PREVIOUS = "n1", "n2", "n3"
 NAMES = (SELF, NEXT, PREVIOUS)

@@ -6,7 +6,7 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from scheduler.model.catalog import Endpoint, Service
+from scheduler.model.networking.catalog import Endpoint, Service
 from scheduler.state.catalog import CatalogFeed
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import AttemptTable

@@ -7,6 +7,7 @@ from hashlib import blake2b
 
 from msgspec.structs import replace
 
+from cluster.protocols import Rng
 from raft.core.confchange import halves
 from raft.core.core import Core
 from raft.core.election import Elections
@@ -35,7 +36,6 @@ from raft.messages import (
 from raft.storage.identity import Identity, new_identity
 from raft.storage.log_store import LogStore
 from raft.storage.segments import Segment
-from skerry.base.rng import Rng
 
 _on_vote_request = Elections.on_vote_request
 _become_leader = Elections.become_leader

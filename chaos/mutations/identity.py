@@ -6,7 +6,7 @@ from collections.abc import Collection
 
 from cluster.identity.principal import Gate, Principal, Role
 from cluster.net.interfaces import UpgradeRequest
-from cluster.transport.framing import Identity, LiveLink, Relayed
+from raft.transport.framing import Identity, LiveLink, Relayed
 from scheduler.model.agent_protocol import AgentHello
 from scheduler.server.server import Replica
 

@@ -6,8 +6,8 @@ from msgspec.structs import replace
 
 from agents.migration.migrator import Migrator, _Part
 from scheduler.model.migration import Migration, Phase
-from scheduler.state.apply.live_drain import LiveDrainPolicy
-from scheduler.state.apply.migrations import _abort, _commit, _stop
+from scheduler.state.apply.nodes.live_drain import LiveDrainPolicy
+from scheduler.state.apply.placement.migrations import _abort, _commit, _stop
 from scheduler.state.moves import Batch
 from scheduler.state.store import StateStore
 

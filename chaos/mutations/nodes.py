@@ -9,8 +9,6 @@ from typing import Any
 
 from agents.agent import Agent
 from agents.network.addresses import AddressPool
-from agents.restart_rules import History, single_run_fields
-from agents.restarts import RETRY_S, SupervisedAttempt, restart_single
 from agents.sandboxer.adoption import Verdict
 from agents.sandboxer.core import Attempt, SandboxCore, exit_fields
 from agents.sandboxer.events import STOPPED, Effect
@@ -19,7 +17,9 @@ from agents.sandboxer.linux.syscalls import ProcessStat
 from agents.sandboxer.records import ExitFields
 from agents.sandboxer.spec import STOP
 from agents.sandboxer_client import SandboxClient, WorkloadRecord
-from raft.protocols import Clock
+from agents.supervision.restart_rules import History, single_run_fields
+from agents.supervision.restarts import RETRY_S, SupervisedAttempt, restart_single
+from cluster.protocols import Clock
 from scheduler.leases.nodes import NodeLeaseManager
 from scheduler.leases.renewals import RenewRequest, RenewResponse
 from scheduler.leases.table import LeaseHolder, LeaseTable, LeaseTiming, _Entry

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from scheduler.model.batch import Outcome
 from scheduler.model.lifecycle import AttemptEvent, exit_event
 from scheduler.model.types import Exit
-from scheduler.state.apply import progress
+from scheduler.state.apply.jobs import progress
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import AttemptTable
 from scheduler.state.tables.jobs import JobRecord, Progress

@@ -180,18 +180,18 @@ ALL = (
     Mutation(
         "plan-not-rechecked",
         "plans are made on stale state; only the check at commit stops nodes from being over-allocated",
-        _REPLICA, "scheduler.state.apply.plan_apply", "check_node", state.capacity_unchecked, "capacity",
+        _REPLICA, "scheduler.state.apply.placement.plan_apply", "check_node", state.capacity_unchecked, "capacity",
     ),
     Mutation(
         "losing-submission-places",
         "its plan may be for another specification of the job, and apply does not recheck a profile's filter",
-        _REPLICA, "scheduler.state.apply.plan_apply", "created_job", state.any_submission_places,
+        _REPLICA, "scheduler.state.apply.placement.plan_apply", "created_job", state.any_submission_places,
         "rejected-without-effect",
     ),
     Mutation(
         "spare-not-rechecked",
         "a fallback node was chosen on the same stale state as the first choice, and may be full too",
-        _REPLICA, "scheduler.state.apply.plan_apply", "find_fallback", state.fallback_unchecked, "capacity",
+        _REPLICA, "scheduler.state.apply.placement.plan_apply", "find_fallback", state.fallback_unchecked, "capacity",
     ),
     Mutation(
         "dynamic-ports-per-node",
@@ -211,17 +211,17 @@ ALL = (
     Mutation(
         "quota-not-rechecked",
         "two replicas can both plan to use the rest of a quota, so it must be rechecked at commit",
-        _REPLICA, "scheduler.state.apply.plan_apply", "check_quota", state.quota_unchecked, "quota",
+        _REPLICA, "scheduler.state.apply.placement.plan_apply", "check_quota", state.quota_unchecked, "quota",
     ),
     Mutation(
         "share-not-checked",
         "pending allocations use no quota, so only its share keeps one namespace from filling the cluster's limits",
-        _REPLICA, "scheduler.state.apply.admission", "find_room", state.always_room, "namespace-share",
+        _REPLICA, "scheduler.state.apply.jobs.admission", "find_room", state.always_room, "namespace-share",
     ),
     Mutation(
         "volumes-not-rechecked",
         "two jobs can both be planned while a volume is free, so its node and writer must be rechecked at commit",
-        _REPLICA, "scheduler.state.apply.plan_apply", "check_volumes", state.volumes_unchecked, "local-volumes",
+        _REPLICA, "scheduler.state.apply.placement.plan_apply", "check_volumes", state.volumes_unchecked, "local-volumes",
     ),
     Mutation(
         "missing-volume-recreated",
@@ -232,18 +232,18 @@ ALL = (
     Mutation(
         "weak-job-admitted",
         "the minimum isolation can change between the validation of a job and its commit",
-        _REPLICA, "scheduler.state.apply.isolation", "check_job", state.job_isolation_unchecked, "minimum-isolation",
+        _REPLICA, "scheduler.state.apply.jobs.isolation", "check_job", state.job_isolation_unchecked, "minimum-isolation",
     ),
     Mutation(
         "minimum-raised-over-weak-job",
         "a job that was admitted under a lower minimum isolation keeps running, and keeps being restarted",
-        _REPLICA, "scheduler.state.apply.isolation", "check_minimum", state.minimum_isolation_unchecked,
+        _REPLICA, "scheduler.state.apply.jobs.isolation", "check_minimum", state.minimum_isolation_unchecked,
         "minimum-isolation",
     ),
     Mutation(
         "stopping-copy-ignored",
         "a node can become eligible for a system job again while its previous copy is still stopping",
-        _REPLICA, "scheduler.state.apply.system_jobs", "_ordinal_of_live_copy", state.no_live_copy, "one-copy-per-node",
+        _REPLICA, "scheduler.state.apply.jobs.system_jobs", "_ordinal_of_live_copy", state.no_live_copy, "one-copy-per-node",
     ),
     Mutation(
         "restart-holds-ignored",
@@ -253,7 +253,7 @@ ALL = (
     Mutation(
         "reservation-taken-over",
         "a small job that waits only because of a reservation takes it over, and the large job never starts",
-        _REPLICA, "scheduler.state.apply.reservation", "ReservationPass._choose", state.any_job_takes_over,
+        _REPLICA, "scheduler.state.apply.placement.reservation", "ReservationPass._choose", state.any_job_takes_over,
         "no-starvation",
     ),
     Mutation(
@@ -265,7 +265,7 @@ ALL = (
     Mutation(
         "gang-not-rechecked",
         "a partly placed gang blocks other gangs; only the check at commit shows whether all members still fit",
-        _REPLICA, "scheduler.state.apply.plan_apply", "check_gang", state.gang_unchecked, "gang-atomicity",
+        _REPLICA, "scheduler.state.apply.placement.plan_apply", "check_gang", state.gang_unchecked, "gang-atomicity",
     ),
     Mutation(
         "gang-restarts-piecemeal",
@@ -276,13 +276,13 @@ ALL = (
     Mutation(
         "budget-not-rechecked",
         "two plans that each preempt one allocation of a job can together exceed its disruption budget",
-        _REPLICA, "scheduler.state.apply.preemption", "check_budgets", state.budget_unchecked,
+        _REPLICA, "scheduler.state.apply.placement.preemption", "check_budgets", state.budget_unchecked,
         "disruption-budget",
     ),
     Mutation(
         "readiness-by-wall-clock",
         "running allocations must count despite clock skew, or a rollout replaces them all at once",
-        _REPLICA, "scheduler.state.apply.deployment", "next_step", state.next_step_by_the_clock, "rollout-limits",
+        _REPLICA, "scheduler.state.apply.jobs.deployment", "next_step", state.next_step_by_the_clock, "rollout-limits",
     ),
     Mutation(
         "probes-ignored",
@@ -298,23 +298,23 @@ ALL = (
     Mutation(
         "rollback-to-previous",
         "after two bad releases in a row, the previous revision is broken too",
-        _REPLICA, "scheduler.state.apply.deployment", "rollback_target", state.previous_revision, "rollout-limits",
+        _REPLICA, "scheduler.state.apply.jobs.deployment", "rollback_target", state.previous_revision, "rollout-limits",
     ),
     Mutation(
         "toleration-from-placement",
         "a toleration counts from when the taint was added; else long-running allocations are evicted at once",
-        _REPLICA, "scheduler.state.apply.labels_taints", "_eviction_deadlines", state.toleration_from_placement,
+        _REPLICA, "scheduler.state.apply.nodes.attributes", "_eviction_deadlines", state.toleration_from_placement,
         "toleration-seconds",
     ),
     Mutation(
         "no-version-check",
         "without a version check, two clients doing read-modify-write overwrite each other's changes",
-        _REPLICA, "scheduler.state.apply.job_lifecycle", "_version_conflict", state.skip_version_check, "linearizable",
+        _REPLICA, "scheduler.state.apply.jobs.job_lifecycle", "_version_conflict", state.skip_version_check, "linearizable",
     ),
     Mutation(
         "stale-owner-accepted",
         "a replica that no longer owns a node's shard must not place allocations on it",
-        _REPLICA, "scheduler.state.apply.plan_apply", "_check_shard_owner", state.shard_owner_unchecked,
+        _REPLICA, "scheduler.state.apply.placement.plan_apply", "_check_shard_owner", state.shard_owner_unchecked,
         "no-stale-owner",
     ),
     Mutation(
@@ -330,7 +330,7 @@ ALL = (
     Mutation(
         "deferred-stop-never-sent",
         "a surplus copy may serve only until its replacement is ready, and for a bounded time",
-        _REPLICA, "scheduler.state.apply.surplus", "is_stop_due", state.stop_never_due, "surplus-copy-stops",
+        _REPLICA, "scheduler.state.apply.placement.surplus", "is_stop_due", state.stop_never_due, "surplus-copy-stops",
     ),
     Mutation(
         "surplus-keeps-running",
@@ -340,7 +340,7 @@ ALL = (
     Mutation(
         "status-out-of-order",
         "status reports can be duplicated and reordered; an old one must not undo a newer one",
-        _REPLICA, "scheduler.state.apply.status_reports", "is_news", state.accept_any_status, "status-in-order",
+        _REPLICA, "scheduler.state.apply.nodes.status_reports", "is_news", state.accept_any_status, "status-in-order",
     ),
     Mutation(
         "rules-fall-back",
@@ -377,7 +377,7 @@ ALL = (
     Mutation(
         "release-by-non-holder",
         "a client that releases a lock after losing it would free the next holder's lock",
-        _REPLICA, "scheduler.state.tables.sessions_locks", "release", state.release_without_owner_check,
+        _REPLICA, "scheduler.state.tables.locks", "release", state.release_without_owner_check,
         "locks-linearizable",
     ),
     Mutation(
@@ -419,7 +419,7 @@ ALL = (
     Mutation(
         "stop-unlisted-allocations",
         "an allocation missing from the desired state must keep running until it is explicitly stopped",
-        _AGENT, "agents.reconcile", "stops_of", nodes.stop_unlisted, "no-unrequested-stop",
+        _AGENT, "agents.supervision.reconcile", "stops_of", nodes.stop_unlisted, "no-unrequested-stop",
     ),
     Mutation(
         "silent-gateway-is-idle",
@@ -473,7 +473,7 @@ ALL = (
     Mutation(
         "partial-submission",
         "if one job of an atomic submission is rejected, the others must not change either",
-        _REPLICA, "scheduler.state.apply.atomic", "first_rejection", timestamps.drop_rejected, "atomic-submission",
+        _REPLICA, "scheduler.state.apply.jobs.atomic", "first_rejection", timestamps.drop_rejected, "atomic-submission",
     ),
     Mutation(
         "non-member-served",
@@ -483,7 +483,7 @@ ALL = (
     Mutation(
         "relay-trusted",
         "an envelope only claims its origin, so anyone who may relay can speak for every member",
-        _REPLICA, "cluster.transport.relay", "check_relayed", identity.trust_envelope, "relayed-by-members",
+        _REPLICA, "raft.transport.relay", "check_relayed", identity.trust_envelope, "relayed-by-members",
     ),
     Mutation(
         "provisional-not-journaled",
@@ -555,7 +555,7 @@ ALL = (
     Mutation(
         "live-drain-does-not-wait",
         "a drain stops allocations, so it may begin only after those that can keep their memory have moved",
-        _REPLICA, "scheduler.state.apply.live_drain", "LiveDrainPolicy.check_batch", migration.never_wait,
+        _REPLICA, "scheduler.state.apply.nodes.live_drain", "LiveDrainPolicy.check_batch", migration.never_wait,
         "live-drain-keeps-memory",
     ),
     Mutation(
@@ -566,12 +566,12 @@ ALL = (
     Mutation(
         "migration-succeeds-at-commit",
         "the commit only allows the destination to run, and it may still fail to",
-        _REPLICA, "scheduler.state.apply.migrations", "_commit", migration.succeed_at_commit, "migration-outcome",
+        _REPLICA, "scheduler.state.apply.placement.migrations", "_commit", migration.succeed_at_commit, "migration-outcome",
     ),
     Mutation(
         "abort-stops-source",
         "a migration that fails must leave the workload running where it was",
-        _REPLICA, "scheduler.state.apply.migrations", "_abort", migration.abort_and_stop_source, "no-unrequested-stop",
+        _REPLICA, "scheduler.state.apply.placement.migrations", "_abort", migration.abort_and_stop_source, "no-unrequested-stop",
     ),
     Mutation(
         "unready-endpoint-published",
@@ -610,12 +610,12 @@ ALL = (
     Mutation(
         "backoff-limit-ignored",
         "a batch job that goes on beyond its backoffLimit repeats work that cannot succeed",
-        _REPLICA, "scheduler.state.apply.progress", "_exceeded_limit", outcomes.never_exceeded, "batch-limits",
+        _REPLICA, "scheduler.state.apply.jobs.progress", "_exceeded_limit", outcomes.never_exceeded, "batch-limits",
     ),
     Mutation(
         "start-order-ignored",
         "a member that starts before the earlier ones are ready may find no cluster to join",
-        _REPLICA, "scheduler.state.apply.progress", "_start_in_order", outcomes.start_all, "start-order",
+        _REPLICA, "scheduler.state.apply.jobs.progress", "_start_in_order", outcomes.start_all, "start-order",
     ),
     Mutation(
         "replacement-order-ignored",
@@ -625,7 +625,7 @@ ALL = (
     Mutation(
         "recreate-overlaps",
         "a service asks for Recreate because two of its revisions must not run at the same time",
-        _REPLICA, "scheduler.state.apply.progress", "_is_recreating", outcomes.never_recreating, "start-order",
+        _REPLICA, "scheduler.state.apply.jobs.progress", "_is_recreating", outcomes.never_recreating, "start-order",
     ),
     Mutation(
         "foreign-object-taken-over",
@@ -647,12 +647,12 @@ ALL = (
     Mutation(
         "restart-needs-quorum",
         "a program that exits during a partition stays down until the heal, unless its node restarts it",
-        _AGENT, "agents.runner", "restart_single", nodes.restart_after_quorum, "restarted-by-node",
+        _AGENT, "agents.supervision.runner", "restart_single", nodes.restart_after_quorum, "restarted-by-node",
     ),
     Mutation(
         "restart-without-lease",
         "a fenced workload may have been replaced, so its node must not restart it after the lease expires",
-        _AGENT, "agents.restart_rules", "single_run_fields", nodes.unfenced_run_fields, "no-start-after-lease-expiry",
+        _AGENT, "agents.supervision.restart_rules", "single_run_fields", nodes.unfenced_run_fields, "no-start-after-lease-expiry",
     ),
     Mutation(
         "pid-reuse",

@@ -14,17 +14,17 @@ from cluster.sharding import Ring, position
 from scheduler.engine.rules.resources import port_key
 from scheduler.fsm import FSM
 from scheduler.model.applications import Member
-from scheduler.model.catalog import DYNAMIC_PORTS
 from scheduler.model.commands import AllocationStatus, Command, Placement, ReleaseLock
-from scheduler.model.network import ClusterNetwork
+from scheduler.model.networking.catalog import DYNAMIC_PORTS
+from scheduler.model.networking.network import ClusterNetwork
 from scheduler.model.rollout import Fleet, Step, _surge, next_step
 from scheduler.model.types import UpdatePolicy
 from scheduler.model.volumes import AssignedVolume, VolumeState
 from scheduler.replication.versions import VersionGate
-from scheduler.state.apply import reservation
-from scheduler.state.apply.labels_taints import _eviction_deadlines
-from scheduler.state.apply.plan_apply import check_job
-from scheduler.state.apply.preemption import Rejection
+from scheduler.state.apply.nodes.attributes import _eviction_deadlines
+from scheduler.state.apply.placement import reservation
+from scheduler.state.apply.placement.plan_apply import check_job
+from scheduler.state.apply.placement.preemption import Rejection
 from scheduler.state.claims import Claim
 from scheduler.state.holds import Holds, Reservation, RestartHold
 from scheduler.state.pages import Int64s
@@ -33,9 +33,9 @@ from scheduler.state.results import JobResult, LockResult, Result
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import IS_STOPPABLE, NONE, RUNNING_CODE, AttemptTable
 from scheduler.state.tables.jobs import JobRecord, Revision
+from scheduler.state.tables.locks import LockTable, SessionTable
 from scheduler.state.tables.nodes import Subnets
 from scheduler.state.tables.services import DynamicPorts, ServiceTable
-from scheduler.state.tables.sessions_locks import LockTable, SessionTable
 from scheduler.state.tables.volumes import Claims, VolumeTable
 
 _apply = FSM._apply

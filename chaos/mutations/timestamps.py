@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from scheduler.model.commands import SubmitJob
 from scheduler.replication.timestamps import CommitClock, SafeTime
-from scheduler.state.apply.atomic import first_rejection
+from scheduler.state.apply.jobs.atomic import first_rejection
 from scheduler.state.results import JobResult
 from scheduler.state.store import StateStore
 from scheduler.state.tables.history import JobHistory

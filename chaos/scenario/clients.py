@@ -9,9 +9,9 @@ from typing import Any, Final
 
 from chaos.backends.protocols import Api, NoResponse, NotSent
 from chaos.history.recorder import Complete, Recorder
+from cluster.errors import OutcomeUnknown, SkerryError
 from scheduler.errors import CommandRejected, LockBusy
-from skerry.base.errors import OutcomeUnknown, SkerryError
-from skerry.lock_client import RELEASE_SERIAL, Lock, lock_path
+from scheduler.lock_client import RELEASE_SERIAL, Lock, lock_path
 
 CALL_S: Final = 4.0
 ATTEMPT_S: Final = 3.0

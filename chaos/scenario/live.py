@@ -21,9 +21,9 @@ from chaos.scenario.schema import Scenario
 from chaos.trace.checkpoint import RunTrace, load_checkpoint, save_checkpoint
 from chaos.trace.events import FLUSH_MS
 from chaos.trace.reader import read_trace
+from cluster.errors import SkerryError
 from cluster.runtime.rng import SystemRng
 from cluster.telemetry.trace import new_incarnation
-from skerry.base.errors import SkerryError
 
 
 async def run_scenario(

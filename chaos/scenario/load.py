@@ -18,9 +18,9 @@ from chaos.history.recorder import Recorder
 from chaos.scenario.clients import LockClient
 from chaos.scenario.schema import Load, parse_seconds
 from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED
+from cluster.serialization.encoding import without_defaults
+from scheduler.model.containers.task import GRACE_DEFAULT_S
 from scheduler.model.provisional import is_provisional
-from scheduler.model.task import GRACE_DEFAULT_S
-from skerry.base.encoding import without_defaults
 
 RESOLVE_TIMEOUT_S = 10.0
 """Time allowed for resolving unknown outcomes after the last heal."""

@@ -37,7 +37,7 @@ from chaos.verdict.foreign_faults import WATCH_BEGAN, WATCH_ENDED, active_fault,
 from chaos.verdict.moments import with_moment
 from chaos.verdict.stalls import Deadline, StallMeter, now_s
 from chaos.verdict.steps import failed_step, steps_claim
-from skerry.base.errors import SkerryError
+from cluster.errors import SkerryError
 
 STEADY_TIMEOUT_S = 15.0
 REGISTRATION_TIMEOUT_S = 5.0

@@ -35,6 +35,9 @@ from chaos.scenario.results import Value
 from chaos.scenario.settings import check_settings, flatten
 from chaos.system.schema import Clients, Command, System
 from chaos.verdict.claims import EXERCISED, WAIVABLE
+from cluster.errors import SkerryError
+from cluster.runtime.installation import SHARE
+from cluster.serialization.encoding import without_defaults
 from scheduler.errors import RouteInvalid
 from scheduler.jobspec.local_files import FileRefused, check_path
 from scheduler.jobspec.manifest import Bundle
@@ -42,10 +45,7 @@ from scheduler.jobspec.resolve import parse_job, resolve
 from scheduler.jobspec.routes import parse_route
 from scheduler.jobspec.schema import JobSpec
 from scheduler.model.limits import JOB_FILE_BYTES_MAX
-from scheduler.model.routes import RouteSpec
-from skerry.base.encoding import without_defaults
-from skerry.base.errors import SkerryError
-from skerry.base.resources import SHARE
+from scheduler.model.networking.routes import RouteSpec
 
 FILE_BYTES_MAX = 256 << 10
 STEPS_MAX = 256

@@ -7,17 +7,17 @@ from dataclasses import dataclass, field
 from ipaddress import IPv4Network
 from typing import Any
 
-from agents.hooks import Launch
 from agents.network.addresses import AddressPool
 from agents.network.overlay import NodeCatalog
 from agents.network.subscription import Subscription
+from agents.prestart.hooks import Launch
 from agents.sandboxer.linux.network import NetworkAttachment, VethConfig
 from agents.sandboxer.spec import Spec
 from cluster.telemetry.trace import Tracer
 from scheduler.engine.rules.resources import format_port, port_key
 from scheduler.model.agent_protocol import Key, ProbeReply, ProbeRequest
-from scheduler.model.catalog import Catalog, CatalogUpdate, Endpoint
-from scheduler.model.catalog_stream import CatalogPage
+from scheduler.model.networking.catalog import Catalog, CatalogUpdate, Endpoint
+from scheduler.model.networking.catalog_stream import CatalogPage
 
 
 @dataclass

@@ -16,7 +16,7 @@ from chaos.sim.membership import Membership
 from chaos.sim.net.links import Link
 from chaos.sim.recording import Observer, Recording
 from chaos.trace.events import Event
-from skerry.base.effects import LinkEffect, LinkTraffic, NodeEffect, Pair
+from cluster.faults.effects import LinkEffect, LinkTraffic, NodeEffect, Pair
 
 FOLLOW_INTERVAL_S = 0.001
 

@@ -29,13 +29,14 @@ from chaos.sim.os.syscalls import CRASH_POINTS
 from chaos.sim.profile import MachineProfile, Profile
 from chaos.sim.sandboxer import SANDBOXER_DIRECTORY as JOURNAL
 from chaos.sim.world import ProcessHost, SimHost, SimProcess, World
+from cluster.errors import StoreError
+from cluster.faults.effects import NodeAction, NodeEffect
 from cluster.net.interfaces import Client, DialFailed
 from cluster.telemetry.trace import Tracer
 from raft.core.events import Role
-from raft.errors import DiskFull, Removed, StoreError
+from raft.errors import DiskFull, Removed
 from scheduler.model.agent_protocol import ValuesRequest
 from scheduler.server.server import Replica
-from skerry.base.effects import NodeAction, NodeEffect
 
 RESTART_S: Final = 1.0
 SEGMENT_SUFFIX: Final = ".seg"

@@ -26,7 +26,7 @@ from cluster.config.settings import (
 from cluster.identity.principal import node_token
 from scheduler.model.agent_protocol import RENEWALS_PER_LEASE
 from scheduler.model.types import NO_CPUS, NO_GPUS, Cpus, Gpus, parse_taint
-from scheduler.state.apply import gc
+from scheduler.state.apply.jobs import gc
 
 PEER_PORT: Final = 7100
 API_PORT: Final = 7200

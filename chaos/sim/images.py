@@ -6,7 +6,7 @@ import asyncio
 from random import Random
 from typing import Final
 
-from agents.hooks import Launch
+from agents.prestart.hooks import Launch
 from scheduler.model.agent_protocol import Key
 
 DIGEST_VARIABLE: Final = "SIM_IMAGE_DIGEST"

@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from agents.agent import Agent
-from agents.data_dir import DataDir
 from agents.health.actions import Action
 from agents.logs import Chunk, Cursor
+from agents.node.data_dir import DataDir
 from agents.sandboxer.linux.syscalls import TICK_NS
 from agents.sandboxer_client import CONNECT_TIMEOUT_S, SandboxClient, SandboxerUnavailable, WorkloadRecord
 from agents.settings import AgentSettings
@@ -33,7 +33,7 @@ from chaos.sim.volumes import SimVolumeFiles
 from chaos.sim.world import ProcessHost, SimHost, SimProcess
 from cluster.telemetry.trace import Tracer
 from scheduler.model.agent_protocol import LogsRequest, ValuesReply, ValuesRequest
-from scheduler.model.catalog import Catalog
+from scheduler.model.networking.catalog import Catalog
 
 AGENT_DIRECTORY: Final = "agent"
 RESTART_S: Final = 1.0

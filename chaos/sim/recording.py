@@ -16,7 +16,7 @@ import msgspec
 
 from chaos.trace.events import Incarnation, Record
 from cluster.telemetry.trace import COMMON_FIELDS, meta_event
-from skerry.base.trace_events import mismatch
+from cluster.trace_events import mismatch
 
 Observer = Callable[[str, str, dict[str, Any]], None]
 """Is called with the node, kind and fields of each event as it is emitted."""

@@ -35,9 +35,9 @@ from chaos.sim.os.disk import read_file, replace_file
 from chaos.sim.os.kernel import Kernel
 from chaos.sim.os.syscalls import SimulatedCrash, Syscalls
 from chaos.sim.world import ProcessHost, SimHost, SimProcess
+from cluster.protocols import Disk, File
 from cluster.telemetry.trace import Tracer
-from raft.protocols import Disk, File
-from scheduler.model.drivers import DRIVERS
+from scheduler.model.containers.drivers import DRIVERS
 
 SANDBOXER_DIRECTORY: Final = "sandboxer"
 JOURNAL_LATENCY_NS: Final = 40_000

@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Awaitable, Callable
 
 from agents.errors import SessionLost
-from agents.hooks import Launch
+from agents.prestart.hooks import Launch
 from scheduler.model.agent_protocol import Key, ValuesReply, ValuesRequest
 from scheduler.model.secrets import needs_of
 

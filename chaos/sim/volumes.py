@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from agents.hooks import Launch
+from agents.prestart.hooks import Launch
 from scheduler.model.volumes import ABSENT
 
 

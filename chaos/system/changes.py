@@ -21,7 +21,7 @@ from chaos.system.waiting import Obstacle, Wait
 from chaos.trace.members import member_name
 from chaos.verdict.stalls import now_s
 from scheduler.jobspec.manifest import Bundle
-from scheduler.model.task import GRACE_DEFAULT_S
+from scheduler.model.containers.task import GRACE_DEFAULT_S
 
 
 class Changes:

@@ -23,12 +23,12 @@ from chaos.system.rollouts import ALIVE, Rollouts
 from chaos.system.schema import System
 from chaos.system.waiting import Obstacle, Wait
 from chaos.verdict.stalls import Deadline, now_s
+from cluster.serialization.encoding import without_defaults
 from scheduler.explain.reasons import describe_exit
 from scheduler.jobspec.manifest import Bundle, Resource
 from scheduler.jobspec.resolve import job_from_object
-from scheduler.model.task import GRACE_DEFAULT_S
+from scheduler.model.containers.task import GRACE_DEFAULT_S
 from scheduler.model.types import Exit
-from skerry.base.encoding import without_defaults
 
 WRITE_TIMEOUT_S: Final = 10.0
 READY_COMMAND_TIMEOUT_S: Final = 10.0

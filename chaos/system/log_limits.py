@@ -21,7 +21,7 @@ _AT: Final = attrgetter("at")
 
 
 class OutputLine(Struct, frozen=True):
-    """A line that an allocation wrote. See `skerry.base.trace_events.experiments.Output`."""
+    """A line that an allocation wrote. See `cluster.trace_events.experiments.Output`."""
 
     allocation: str
     attempt: int

@@ -20,6 +20,7 @@ from chaos.scenario.params import substitute_known
 from chaos.scenario.results import Value
 from chaos.scenario.settings import as_text
 from chaos.system.custom import CustomOperation, OperationName
+from cluster.errors import SkerryError
 from scheduler.jobspec.compose.convert import convert_compose
 from scheduler.jobspec.compose.normalise import Compose, is_compose
 from scheduler.jobspec.kubernetes.convert import convert
@@ -29,7 +30,6 @@ from scheduler.jobspec.manifest import Bundle
 from scheduler.jobspec.parse import parse_documents
 from scheduler.model.limits import JOB_FILE_BYTES_MAX
 from scheduler.model.units import format_memory, parse_memory_bytes
-from skerry.base.errors import SkerryError
 
 SCRIPTS_DIRECTORY = "/scripts"
 SCRIPTS_BYTES_MAX = 256 << 10

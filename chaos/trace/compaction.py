@@ -20,8 +20,8 @@ from chaos.trace.attempts import SHUTDOWN_NOTE
 from chaos.trace.events import Event, Incarnation, Trace
 from chaos.trace.faults import fault_intervals
 from chaos.trace.raft_state import STATE_REPLACED
-from skerry.base.trace_events import KINDS
-from skerry.base.trace_events.base import Applied
+from cluster.trace_events import KINDS
+from cluster.trace_events.base import Applied
 
 LATEST_KEPT: Final = 2
 """How many events with the same `_state_key` are kept. Some checkers also need the state before the current one."""

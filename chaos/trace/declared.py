@@ -12,7 +12,7 @@ from typing import Final
 
 from msgspec import inspect
 
-from skerry.base.trace_events import KINDS
+from cluster.trace_events import KINDS
 
 
 class UndeclaredRead(AssertionError):
@@ -59,14 +59,14 @@ SEQUENCES: Final = FieldsByKind(inspect.ListType, inspect.TupleType)
 def undeclared_field(kind: str, name: str, type_name: str = "") -> UndeclaredRead:
     """Return the error for a read of a field that the kind does not declare, or declares with another type."""
     field = f"{type_name} field".lstrip()
-    return UndeclaredRead(f"skerry.base.trace_events declares no {field} {name!r} for {kind!r} events")
+    return UndeclaredRead(f"cluster.trace_events declares no {field} {name!r} for {kind!r} events")
 
 
 def check_kinds(kinds: Iterable[str]) -> None:
     """Raise UndeclaredRead unless each of the event kinds is declared."""
     for kind in kinds:
         if kind not in KINDS:
-            raise UndeclaredRead(f"skerry.base.trace_events declares no event kind {kind!r}")
+            raise UndeclaredRead(f"cluster.trace_events declares no event kind {kind!r}")
 
 
 @cache

@@ -17,8 +17,8 @@ import msgspec
 from msgspec import Struct
 
 from chaos.trace import declared
-from skerry.base.effects import NodeEffect
-from skerry.base.trace_events.experiments import Fault, Heal
+from cluster.faults.effects import NodeEffect
+from cluster.trace_events.experiments import Fault, Heal
 
 Derived = TypeVar("Derived")
 Value = TypeVar("Value")
@@ -46,7 +46,7 @@ Record = tuple[int, int, int, int, str, dict[str, Any]]
 class Event(Struct, eq=False, gc=False):
     """One trace event. The one- to three-letter attribute names are the keys used in trace files.
 
-    The methods that read a field raise `UndeclaredRead` unless `skerry.base.trace_events` declares the field for the
+    The methods that read a field raise `UndeclaredRead` unless `cluster.trace_events` declares the field for the
     event's kind, with that type. They never raise because of the event's data.
 
     Attributes:

@@ -12,7 +12,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from chaos.trace.events import Event, Trace
-from skerry.base.effects import LinkEffect, LinkTraffic, NodeAction, NodeEffect, Pair
+from cluster.faults.effects import LinkEffect, LinkTraffic, NodeAction, NodeEffect, Pair
 
 FOREVER = float("inf")
 HEALTHY = LinkEffect()
@@ -24,7 +24,7 @@ class FaultInterval(Struct, frozen=True):
     """One fault, from injection to heal. Times are trace seconds, and `until_s` is `FOREVER` if it was not healed.
 
     `effective_s` is the (start, end) of the period in which the fault was fully in effect. `sides` are the event's
-    `groups`. See `skerry.base.trace_events.experiments.Fault` for the other attributes.
+    `groups`. See `cluster.trace_events.experiments.Fault` for the other attributes.
     """
 
     kind: str

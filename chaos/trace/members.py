@@ -17,7 +17,7 @@ from chaos.trace.events import Event, Trace
 from chaos.trace.faults import HEALTHY, fault_intervals
 from chaos.trace.reachability import Phase
 from chaos.trace.writes import LOAD_STARTED, load_note
-from skerry.base.effects import LinkEffect, Pair
+from cluster.faults.effects import LinkEffect, Pair
 
 OBSERVATION_ENDED = "the observation of the system has ended"
 """The text of the note after which the harness removes the system."""

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import HEALTHY, FaultInterval, fault_intervals, observed_end
 from chaos.trace.raft_state import configuration_of
-from skerry.base.effects import LinkEffect, Pair
+from cluster.faults.effects import LinkEffect, Pair
 
 Group = tuple[str, ...]
 

@@ -12,7 +12,7 @@ from chaos.trace.events import Trace
 from chaos.traffic.coverage import Coverage, first_between
 from chaos.traffic.model import Packet, Traffic
 from chaos.traffic.reader import traffic_of
-from skerry.base.effects import Pair
+from cluster.faults.effects import Pair
 
 SILENCE_US_MIN: Final = 1_000_000
 

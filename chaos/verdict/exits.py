@@ -22,7 +22,7 @@ from chaos.trace.writes import LOAD_STARTED, load_note
 from chaos.verdict.claims import NO_CRASH, Claim
 from chaos.verdict.full_disks import NO_SPACE, REACTION_S
 from chaos.verdict.steps import EXIT_DELAY_S, failed_step, is_announced, is_replacement
-from scheduler.model.task import GRACE_DEFAULT_S
+from scheduler.model.containers.task import GRACE_DEFAULT_S
 from scheduler.model.types import ExitReason
 
 LOG_LINES: Final = 5

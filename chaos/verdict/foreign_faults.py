@@ -13,7 +13,7 @@ from chaos.backends.protocols import LiveBackend
 from chaos.errors import ProxyUnreachable
 from chaos.trace.events import Event, Trace
 from chaos.trace.writes import LOAD_STARTED, load_note
-from skerry.base.effects import EVERY_NAMESPACE
+from cluster.faults.effects import EVERY_NAMESPACE
 
 WATCH_BEGAN: Final = "the run has begun to watch for the faults of other clients"
 WATCH_ENDED: Final = "the run has stopped watching for the faults of other clients"

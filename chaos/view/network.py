@@ -18,7 +18,7 @@ from chaos.trace.members import member_phase, target_name
 from chaos.trace.reachability import Phase, reachability
 from chaos.view.markup import render_template
 from chaos.view.timeline import Timeline
-from skerry.base.effects import LinkEffect, Pair
+from cluster.faults.effects import LinkEffect, Pair
 
 TRANSITION_US = 50_000
 """Faults that are due together are applied one after another. A shorter state between two others is not drawn."""

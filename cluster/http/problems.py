@@ -9,9 +9,8 @@ from urllib.parse import quote, unquote
 import msgspec
 from msgspec import Struct
 
-from cluster.errors import PeerError
+from cluster.errors import PeerError, SkerryError
 from cluster.net.interfaces import DialRefused, Response
-from skerry.base.errors import SkerryError
 
 PROBLEM_TYPE = "application/problem+json"
 REFUSED_HEADER, _DETAIL_HEADER, _HINT_HEADER = "Skerry-Refused", "Skerry-Detail", "Skerry-Hint"

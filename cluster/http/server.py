@@ -27,8 +27,10 @@ from cluster.errors import (
     BodyTooLarge,
     Forbidden,
     MethodNotAllowed,
+    NoQuorum,
     NotFound,
     RequestTimeout,
+    SkerryError,
     TooManyRequests,
     Unauthorized,
     UnsupportedMediaType,
@@ -36,8 +38,6 @@ from cluster.errors import (
 from cluster.http.problems import PROBLEM_TYPE, STATUSES, Problem, problem_of, problem_response
 from cluster.http.tenants import Tenants
 from cluster.net.interfaces import Request, Response
-from raft.errors import NoQuorum
-from skerry.base.errors import SkerryError
 
 JSON = "application/json"
 _PATHS_HINT = "GET /openapi.json lists the API's paths"

@@ -19,7 +19,7 @@ import structlog
 from msgspec import Meta, Struct
 
 from cluster.config.settings import Config, HostName, Id, Pool
-from cluster.errors import BadCertificate, BadJoinToken, ConfigError, PeerError, PeerNotReached
+from cluster.errors import BadCertificate, BadJoinToken, ConfigError, PeerError, PeerNotReached, SkerryError
 from cluster.http.problems import Problem, refusal_of
 from cluster.identity.certificates import Credentials, fingerprint, first_certificate, signing_request, write_secret
 from cluster.identity.principal import Role
@@ -27,7 +27,6 @@ from cluster.identity.tls import CA, CERTIFICATE, expecting, link_client_context
 from cluster.identity.validity import RENEW_CA_HINT
 from cluster.net.interfaces import DialRefused, Network
 from cluster.net.tcp import AiohttpNetwork
-from skerry.base.errors import SkerryError
 
 CA_PATH, ENROL_PATH, RENEW_PATH = "/v1/ca", "/v1/enrol", "/v1/renew"
 MESSAGE_BYTES_MAX: Final = 64 << 10

@@ -22,7 +22,7 @@ from aiohttp import HttpVersion11, web
 from aiohttp.http_exceptions import LineTooLong
 from yarl import URL
 
-from cluster.errors import BadRequest, ConfigError, ListenFailed, NotFound, PortInUse
+from cluster.errors import BadRequest, ConfigError, ListenFailed, NotFound, PortInUse, ProtocolViolation
 from cluster.http.problems import problem_of, problem_response
 from cluster.identity.tls import certificate_uri, describe_tls_error, handshake_failure
 from cluster.net.accepted import Accepted, Acceptor
@@ -41,7 +41,6 @@ from cluster.net.interfaces import (
 )
 from cluster.net.send_once import send_once
 from cluster.runtime.collector import drop_traceback
-from skerry.base.errors import ProtocolViolation
 
 BODY_STEP_BYTES = 1 << 20
 """A larger body is written in pieces, because TLS encrypts whatever it is given in one step."""

@@ -30,7 +30,7 @@ class WallClock(Protocol):
 
 
 class SystemClock:
-    """CLOCK_BOOTTIME for deadlines and CLOCK_REALTIME for timestamps; implements `raft.protocols.Clock`.
+    """CLOCK_BOOTTIME for deadlines and CLOCK_REALTIME for timestamps; implements `cluster.protocols.Clock`.
 
     Unlike CLOCK_MONOTONIC, CLOCK_BOOTTIME advances during suspend. Leases and election timeouts must keep running then,
     because the rest of the cluster does.

@@ -12,22 +12,21 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Protocol
 
+from cluster.faults.fault_file import FaultyClock
+from cluster.faults.injection import ImpairedDisk
 from cluster.net.interfaces import Network
 from cluster.net.tcp import AiohttpNetwork
+from cluster.protocols import Disk, Rng
 from cluster.runtime.bounded_clock import kernel_error_us
 from cluster.runtime.clock import SystemClock, WallClock
 from cluster.runtime.collector import Collector
-from cluster.runtime.faults import ImpairedDisk
+from cluster.runtime.disk import RealDisk
 from cluster.runtime.readiness import report_ready
 from cluster.runtime.rng import SystemRng
+from cluster.runtime.threads import SystemThreads, Threads
 from cluster.runtime.version import build_version
 from cluster.telemetry.metrics import Durations
 from cluster.telemetry.trace import Tracer, file_tracer, new_incarnation
-from raft.protocols import Disk
-from raft.storage.disk import RealDisk
-from skerry.base.fault_file import FaultyClock
-from skerry.base.rng import Rng
-from skerry.base.threads import SystemThreads, Threads
 
 
 class Host(Protocol):

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final, Self
 
-from skerry.base.errors import SkerryError
+from cluster.errors import SkerryError
 
 Attributes = Mapping[str, str | int]
 Starter = Callable[[str, str, Attributes | None, int | None, bool], "Span"]

@@ -21,8 +21,8 @@ from typing import Any, Protocol
 
 import msgspec
 
+from cluster.protocols import Rng
 from cluster.runtime.clock import WallClock
-from skerry.base.rng import Rng
 
 HEARTBEAT_SAMPLE_DEFAULT = 50
 LEASE_SAMPLE_FACTOR = 20

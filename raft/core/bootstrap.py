@@ -9,6 +9,7 @@ Invariants:
 
 from __future__ import annotations
 
+from cluster.serialization.decoding import DECODE_ERRORS
 from raft.core.confchange import MemberRole, members
 from raft.core.events import Role
 from raft.core.quorum import jointly_won
@@ -26,7 +27,6 @@ from raft.messages import (
     decode_configuration,
     encode_configuration,
 )
-from skerry.base.decoding import DECODE_ERRORS
 
 FIRST_TERM = 1
 FIRST_GENERATION = 1

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from types import MappingProxyType
 
+from cluster.protocols import Rng
 from raft.core.bootstrap import Bootstrap
 from raft.core.confchange import MemberRole, member_role
 from raft.core.consistency import ConsistencyChecker, Refetch
@@ -69,7 +70,6 @@ from raft.messages import (
     VoteReply,
     VoteRequest,
 )
-from skerry.base.rng import Rng
 
 RaftMessage = (
     Append

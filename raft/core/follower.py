@@ -9,6 +9,8 @@ Invariants:
 
 from __future__ import annotations
 
+from cluster.errors import ProtocolViolation
+from cluster.serialization.decoding import DECODE_ERRORS
 from raft.core.consistency import needs_refetch, restore_refetched
 from raft.core.events import ChunkTaken, Role, SnapshotReceived, TakeChunk
 from raft.core.replication import commit
@@ -24,8 +26,6 @@ from raft.messages import (
     Space,
     decode_configuration,
 )
-from skerry.base.decoding import DECODE_ERRORS
-from skerry.base.errors import ProtocolViolation
 
 
 def check_append(message: Append) -> None:

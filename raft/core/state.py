@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from cluster.protocols import Rng
 from raft.core.confchange import ConfigurationHistory, MemberRole, halves, member_role, members, observers
 from raft.core.events import (
     Appended,
@@ -37,7 +38,6 @@ from raft.messages import (
     Space,
     decode_configuration,
 )
-from skerry.base.rng import Rng
 
 CATCH_UP_ENTRIES = 500
 """A replica with more entries than this left to apply is catching up."""

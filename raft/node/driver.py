@@ -11,12 +11,15 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Protocol
 
+from cluster.errors import SkerryError, StoreError
+from cluster.protocols import Clock, File, Rng
+from cluster.runtime.threads import SystemThreads, Threads, Worker
 from raft.core.confchange import Change
 from raft.core.core import Core
 from raft.core.events import Proposal, RoleChanged
 from raft.core.progress import ProgressState
 from raft.core.state import CoreConfig
-from raft.errors import DiskFull, StoreError
+from raft.errors import DiskFull
 from raft.messages import Append, Message, Snapshot
 from raft.node.pending import (
     Outcome,
@@ -29,11 +32,8 @@ from raft.node.pending import (
 from raft.node.raw_node import RawNode
 from raft.node.telemetry import ConsistencyStatus, Counters, DriverStatus, status_of
 from raft.node.workers import Batch, Job, JobQueue, WriteResult, write_batch
-from raft.protocols import Clock, File, Observer, StateMachine, Transport
+from raft.protocols import Observer, StateMachine, Transport
 from raft.storage.log_store import LogStore
-from skerry.base.errors import SkerryError
-from skerry.base.rng import Rng
-from skerry.base.threads import SystemThreads, Threads, Worker
 
 _DELAY_MAX_S = 3600.0
 

@@ -13,11 +13,11 @@ from typing import Any, Protocol
 
 from msgspec import Struct
 
+from cluster.errors import NoQuorum, OutcomeUnknown, SkerryError
 from raft.errors import (
     DiskFull,
     LogFull,
     MembershipRefused,
-    NoQuorum,
     NoSuccessor,
     NotLeader,
     Overloaded,
@@ -25,7 +25,6 @@ from raft.errors import (
     SnapshotLate,
     StateDiverged,
 )
-from skerry.base.errors import OutcomeUnknown, SkerryError
 
 _BUCKET_BITS = 23
 """Deadlines are rounded up to a multiple of 2**23 ns, about 8 ms."""

@@ -15,6 +15,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from cluster.errors import ProtocolViolation
+from cluster.protocols import Clock, Rng
+from cluster.telemetry.histogram import quantile_ns
 from raft.core.confchange import Change
 from raft.core.core import Core
 from raft.core.events import (
@@ -66,11 +69,8 @@ from raft.node.pending import PendingCalls, membership_error, rejection_error
 from raft.node.state_machine import Applier, Digester, Snapshotter
 from raft.node.telemetry import Counters, Tracer
 from raft.node.workers import Job, WriteQueue, WriteResult
-from raft.protocols import Clock, Observer, StateMachine, Transport
+from raft.protocols import Observer, StateMachine, Transport
 from raft.storage.log_store import LogStore
-from skerry.base.errors import ProtocolViolation
-from skerry.base.histogram import quantile_ns
-from skerry.base.rng import Rng
 
 TURN_NS = 2_000_000
 """Time limit of one turn. Remaining work is left for the next."""

@@ -11,6 +11,8 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+from cluster.errors import StoreError
+from cluster.protocols import Clock
 from raft.core.core import Core
 from raft.core.events import (
     Apply,
@@ -32,11 +34,10 @@ from raft.core.events import (
     TakeSnapshot,
 )
 from raft.core.state import CoreConfig
-from raft.errors import StoreError
 from raft.messages import Entry, Snapshot, SnapshotChunk
 from raft.node.telemetry import ConsistencyStatus, Counters, Tracer
 from raft.node.workers import Job, JobQueue
-from raft.protocols import Clock, Frozen, StateMachine, Transport
+from raft.protocols import Frozen, StateMachine, Transport
 from raft.storage.log_store import LogStore
 from raft.storage.snapshot_files import SnapshotDamaged
 

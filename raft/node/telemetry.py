@@ -7,6 +7,8 @@ from enum import StrEnum
 
 from msgspec import Struct
 
+from cluster.errors import ProtocolViolation
+from cluster.telemetry.histogram import LONG_BOUNDS_NS, Histogram
 from raft.core.core import Core
 from raft.core.events import (
     Appended,
@@ -25,8 +27,6 @@ from raft.core.events import (
 from raft.messages import Configuration, Entry, Message, Snapshot, Space
 from raft.node.workers import WriteResult
 from raft.protocols import Observer
-from skerry.base.errors import ProtocolViolation
-from skerry.base.histogram import LONG_BOUNDS_NS, Histogram
 
 SLOW_NS = 20_000_000
 """Writes slower than this get their own trace event."""

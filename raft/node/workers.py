@@ -13,9 +13,9 @@ from typing import Any
 
 from msgspec import Struct
 
+from cluster.protocols import Clock
 from raft.core.events import Persist, Proposal, Send
 from raft.messages import Base, Entry, HardState
-from raft.protocols import Clock
 from raft.storage.log_store import ENTRY_OVERHEAD_BYTES, FRAME_OVERHEAD_BYTES, LogStore
 
 PROPOSAL_OVERHEAD_BYTES = ENTRY_OVERHEAD_BYTES + FRAME_OVERHEAD_BYTES

@@ -13,11 +13,10 @@ import google_crc32c
 import msgspec
 from msgspec import Struct
 
+from cluster.protocols import Disk, Rng
 from raft.errors import StoreCloned, StoreCorrupt, StoreForeign, StoreTooNew, StoreTooOld
 from raft.messages import StoreId
-from raft.protocols import Disk
 from raft.storage.segments import create_segment, planned_bytes
-from skerry.base.rng import Rng
 
 FORMAT_VERSION = 4
 """That of release 0.1.0. Earlier builds applied some commands differently, so their logs must not be replayed."""

@@ -14,9 +14,11 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
 from msgspec import Struct
 
+from cluster.errors import StoreError
+from cluster.protocols import Disk, Rng
 from raft.core.confchange import members
 from raft.core.state import Recovered
-from raft.errors import DiskFull, StoreCorrupt, StoreError
+from raft.errors import DiskFull, StoreCorrupt
 from raft.messages import (
     RETIRED_MAX,
     Base,
@@ -27,7 +29,7 @@ from raft.messages import (
     SnapshotId,
     encode_configuration,
 )
-from raft.protocols import Disk, Frozen
+from raft.protocols import Frozen
 from raft.storage.identity import (
     Identity,
     Retirement,
@@ -62,7 +64,6 @@ from raft.storage.segments import (
     segment_number,
 )
 from raft.storage.snapshot_files import SnapshotStore, is_snapshot_file
-from skerry.base.rng import Rng
 
 FRAME_BODY_BYTES = 8 << 20
 """A batch with more bytes of entries than this becomes several frames."""

@@ -14,9 +14,9 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
+from cluster.protocols import Disk
 from raft.core.log import EMPTY_BASE, next_hash
 from raft.messages import Base, Entry, HardState, Snapshot
-from raft.protocols import Disk
 from raft.storage.segments import (
     ALIGNMENT_BYTES,
     FRAME_HEADER_BYTES,

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from cluster.protocols import Disk
 from raft.core.state import Recovered
 from raft.errors import StoreCorrupt
 from raft.messages import HardState
-from raft.protocols import Disk
 from raft.storage.log_store import DIVERGED_NAME
 from raft.storage.recovery import RecoveredState, Replay, merge_with_snapshot
 from raft.storage.segments import (

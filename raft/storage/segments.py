@@ -33,11 +33,11 @@ import google_crc32c
 import msgspec
 from msgspec import Struct
 
-from raft.errors import DiskFull, StoreCorrupt, StoreError, StoreTooNew
+from cluster.errors import StoreError
+from cluster.protocols import Disk, File, Rng
+from cluster.serialization.decoding import DECODE_ERRORS
+from raft.errors import DiskFull, StoreCorrupt, StoreTooNew
 from raft.messages import Base, Entry, HardState
-from raft.protocols import Disk, File
-from skerry.base.decoding import DECODE_ERRORS
-from skerry.base.rng import Rng
 
 FORMAT_VERSION = 1
 SEGMENT_BYTES = 64 << 20

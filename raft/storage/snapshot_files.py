@@ -23,10 +23,10 @@ from collections.abc import Iterable, Iterator
 import google_crc32c
 import msgspec
 
+from cluster.protocols import Disk, File
+from cluster.serialization.decoding import DECODE_ERRORS
 from raft.errors import StoreCorrupt, StoreTooNew
 from raft.messages import Snapshot, SnapshotChunk, SnapshotHeader, SnapshotId
-from raft.protocols import Disk, File
-from skerry.base.decoding import DECODE_ERRORS
 
 FORMAT_VERSION = 1
 RECORD_BYTES_MAX = 256 << 10

@@ -1,1 +1,1 @@
-"""The HTTP API of a replica, with one module per resource. `routes` lists every endpoint."""
+"""The HTTP API of a replica. `routes` lists every endpoint, and `endpoints` has the handlers."""

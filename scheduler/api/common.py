@@ -15,11 +15,11 @@ from msgspec import Meta, Struct
 
 from cluster.errors import BadRequest
 from cluster.http.server import Call
+from cluster.protocols import File
 from raft.messages import Snapshot
-from raft.protocols import File
+from scheduler.api.endpoints.usage import UsageHandlers
 from scheduler.api.heavy_reads import Turns, dry_run_turns, explanation_turns
 from scheduler.api.security.audit import AuditReader
-from scheduler.api.usage import UsageHandlers
 from scheduler.encryption import Keyring
 from scheduler.errors import JobError, JobNotFound
 from scheduler.explain.merges import lost_edit

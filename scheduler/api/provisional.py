@@ -8,10 +8,10 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster.errors import NoQuorum
 from cluster.http.server import Call, Handler
-from raft.errors import NoQuorum
 from scheduler.api.common import WRITE_S, Services
-from scheduler.api.jobs import StopRequest, SubmitRequest
+from scheduler.api.endpoints.jobs import StopRequest, SubmitRequest
 from scheduler.api.security.access import check_existing_job
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.commands import Command

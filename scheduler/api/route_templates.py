@@ -9,9 +9,9 @@ from functools import partial
 from typing import Any
 
 from cluster.auth import Access, Permission, Reach, Scope
-from cluster.errors import BadRequest
+from cluster.errors import BadRequest, NoQuorum, OutcomeUnknown
 from cluster.http.server import Route
-from raft.errors import MembershipRefused, NoQuorum
+from raft.errors import MembershipRefused
 from scheduler.api.common import (
     IdempotencyQuery,
     JobReadQuery,
@@ -25,7 +25,6 @@ from scheduler.errors import (
 )
 from scheduler.model.responses.jobs import JobWriteResponse
 from scheduler.model.responses.nodes import NodeWriteResponse
-from skerry.base.errors import OutcomeUnknown
 
 _REJECTIONS = {
     "/v1/": "not-upgraded log-full disk-full over-limit",

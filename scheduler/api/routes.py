@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from cluster.auth import Authorizer, Permission, Reach, Scope
 from cluster.config.settings import Config
-from cluster.errors import NotFound
+from cluster.errors import NotFound, SkerryError
 from cluster.http.problems import STATUSES, problem_of, problem_response
 from cluster.http.server import Api, Call, HttpLimits, Route
 from cluster.http.tenants import Tenants
@@ -19,19 +19,25 @@ from cluster.net.interfaces import ListenLimits, Response
 from cluster.telemetry.audit import AuditQuery
 from cluster.telemetry.metrics import CONTENT_TYPE, Metrics
 from raft.errors import SnapshotLate, StateDiverged
-from scheduler.api.applications import ApplicationHandlers, ApplyRequest, RemoveApplicationRequest
-from scheduler.api.backup import BACKUP_MEDIA_TYPE, BackupHandler
-from scheduler.api.catalog import CatalogHandlers, CatalogQuery, NamespaceQuery, NetworkPolicyHandlers, RouteHandlers
 from scheduler.api.common import (
     ListQuery,
     NamespaceListQuery,
     PageQuery,
     Services,
 )
-from scheduler.api.events import NDJSON, EventsQuery, EventStreamHandler
-from scheduler.api.exec import ExecHandler
-from scheduler.api.exports import ExportHandlers
-from scheduler.api.jobs import (
+from scheduler.api.endpoints.applications import ApplicationHandlers, ApplyRequest, RemoveApplicationRequest
+from scheduler.api.endpoints.backup import BACKUP_MEDIA_TYPE, BackupHandler
+from scheduler.api.endpoints.catalog import (
+    CatalogHandlers,
+    CatalogQuery,
+    NamespaceQuery,
+    NetworkPolicyHandlers,
+    RouteHandlers,
+)
+from scheduler.api.endpoints.events import NDJSON, EventsQuery, EventStreamHandler
+from scheduler.api.endpoints.exec import ExecHandler
+from scheduler.api.endpoints.exports import ExportHandlers
+from scheduler.api.endpoints.jobs import (
     DryRunRequest,
     JobHandlers,
     JobQuery,
@@ -44,11 +50,11 @@ from scheduler.api.jobs import (
     StopRequest,
     SubmitRequest,
 )
-from scheduler.api.locks import AcquireRequest, LockHandlers, OpenSessionRequest, ReleaseRequest
-from scheduler.api.logs import LogsHandler, LogsQuery
-from scheduler.api.members import AddMemberRequest, MemberHandlers, TransferRequest
-from scheduler.api.namespaces import NamespaceHandlers, SetNamespaceRequest
-from scheduler.api.nodes import (
+from scheduler.api.endpoints.locks import AcquireRequest, LockHandlers, OpenSessionRequest, ReleaseRequest
+from scheduler.api.endpoints.logs import LogsHandler, LogsQuery
+from scheduler.api.endpoints.members import AddMemberRequest, MemberHandlers, TransferRequest
+from scheduler.api.endpoints.namespaces import NamespaceHandlers, SetNamespaceRequest
+from scheduler.api.endpoints.nodes import (
     DrainQuery,
     LabelRequest,
     MigrateRequest,
@@ -57,8 +63,13 @@ from scheduler.api.nodes import (
     NodeProbeRequest,
     TaintRequest,
 )
-from scheduler.api.pools import PoolHandlers, SetPoolRequest
-from scheduler.api.profiles import ProfileHandlers, SetProfileRequest
+from scheduler.api.endpoints.pools import PoolHandlers, SetPoolRequest
+from scheduler.api.endpoints.profiles import ProfileHandlers, SetProfileRequest
+from scheduler.api.endpoints.status import StatusHandler, StatusQuery
+from scheduler.api.endpoints.trace import TRACE_MEDIA_TYPE, TraceHandlers, TraceQuery
+from scheduler.api.endpoints.transactions import AtomicRequest, AtQuery, TransactionHandlers
+from scheduler.api.endpoints.usage import NodeMetricsQuery, UsageQuery
+from scheduler.api.endpoints.volumes import VolumeHandlers, VolumeQuery
 from scheduler.api.provisional import ForkDispatcher
 from scheduler.api.route_templates import (
     READ_ERRORS,
@@ -80,11 +91,6 @@ from scheduler.api.security.access import acting_on_job, hide_others_in_error
 from scheduler.api.security.identities import CreateJoinTokenRequest, IdentityHandlers, RevokeCertificateRequest
 from scheduler.api.security.secrets import ObjectHandlers, PutObjectRequest, RemoveObjectRequest
 from scheduler.api.security.tokens import CreateTokenRequest, StoredTokens, TokenHandlers
-from scheduler.api.status import StatusHandler, StatusQuery
-from scheduler.api.trace import TRACE_MEDIA_TYPE, TraceHandlers, TraceQuery
-from scheduler.api.transactions import AtomicRequest, AtQuery, TransactionHandlers
-from scheduler.api.usage import NodeMetricsQuery, UsageQuery
-from scheduler.api.volumes import VolumeHandlers, VolumeQuery
 from scheduler.errors import (
     AllocationNotFound,
     ApplicationNotFound,
@@ -113,8 +119,8 @@ from scheduler.errors import (
 from scheduler.jobspec.routes import RouteDocument, route_schemas
 from scheduler.jobspec.schema import job_schemas
 from scheduler.model.agent_protocol import ExecStart, ExecStep
-from scheduler.model.catalog import NetworkPolicySpec, ServiceSpec
 from scheduler.model.limits import APPLY_BYTES_MAX
+from scheduler.model.networking.catalog import NetworkPolicySpec, ServiceSpec
 from scheduler.model.responses.applications import ApplicationList, ApplicationResponse, ApplyResponse
 from scheduler.model.responses.catalog import CatalogResponse, PrometheusTargetGroup, TraefikConfig
 from scheduler.model.responses.events import EventLine
@@ -178,7 +184,6 @@ from scheduler.model.responses.tokens import (
 from scheduler.model.responses.usage import UsageResponse
 from scheduler.model.responses.volumes import VolumeList, VolumeWriteResponse
 from scheduler.model.secrets import CONFIG_MAP, SECRET, Kind
-from skerry.base.errors import SkerryError
 
 SCHEDULER_STATUSES: dict[str, int] = {
     "bad-job": 422,

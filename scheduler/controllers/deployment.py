@@ -7,8 +7,8 @@ from collections.abc import Iterable, Iterator
 from math import inf
 
 from scheduler.controllers.leader import Controller
-from scheduler.state.apply.deployment import candidates, rollout_due
-from scheduler.state.apply.progress import timers_due
+from scheduler.state.apply.jobs.deployment import candidates, rollout_due
+from scheduler.state.apply.jobs.progress import timers_due
 from scheduler.state.store import StateStore
 
 IDLE_S = 30.0

@@ -7,8 +7,8 @@ from math import inf
 
 from scheduler.controllers.leader import Controller
 from scheduler.model.commands import Evict
-from scheduler.state.apply import surplus
-from scheduler.state.apply.labels_taints import eviction_due
+from scheduler.state.apply.nodes.attributes import eviction_due
+from scheduler.state.apply.placement import surplus
 
 IDLE_S = 30.0
 """Maximum sleep, in case the wall clock was changed."""

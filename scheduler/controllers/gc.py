@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 from scheduler.controllers.leader import Controller
-from scheduler.state.apply.gc import FINISHED_KEPT_MS, gc_due
+from scheduler.state.apply.jobs.gc import FINISHED_KEPT_MS, gc_due
 from scheduler.state.results import CollectResult
 
 POLL_S = 60.0

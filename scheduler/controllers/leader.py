@@ -11,6 +11,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
+from cluster.errors import SkerryError
 from cluster.runtime.clock import Wakeup
 from cluster.runtime.collector import drop_traceback
 from cluster.telemetry.log import Logger
@@ -19,7 +20,6 @@ from scheduler.errors import JobError
 from scheduler.model.commands import Command, QuarantineJob, encode
 from scheduler.replication.proposals import Committed, Consensus
 from scheduler.state import ClusterState
-from skerry.base.errors import SkerryError
 
 READY_S = 5.0
 RETRY_S = 0.1

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from scheduler.controllers.leader import RETRY_S, Controller
 from scheduler.jobspec.cron import last_ms, next_ms
 from scheduler.model.commands import Run, StartRuns
-from scheduler.state.apply.job_lifecycle import must_rewind
+from scheduler.state.apply.jobs.job_lifecycle import must_rewind
 from scheduler.state.tables.jobs import JobRecord
 
 IDLE_S = 30.0

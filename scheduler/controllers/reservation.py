@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 from scheduler.controllers.leader import Controller
-from scheduler.state.apply.reservation import reservation_due
+from scheduler.state.apply.placement.reservation import reservation_due
 
 POLL_S = 5.0
 

@@ -11,12 +11,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 
+from cluster.errors import SkerryError
 from cluster.sharding import next_owners
 from cluster.telemetry.log import Logger
 from scheduler.model.commands import SetOwners, encode
 from scheduler.replication.proposals import Consensus
 from scheduler.state import ClusterState
-from skerry.base.errors import SkerryError
 
 POLL_S = 0.1
 HEALTHY_POLL_S = 0.25

@@ -24,6 +24,7 @@ from typing import Final, Protocol
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster.errors import OutcomeUnknown, SkerryError
 from cluster.runtime.clock import Wakeup
 from cluster.telemetry import spans
 from cluster.telemetry.log import Logger
@@ -38,13 +39,12 @@ from scheduler.planner.planner import Planner, ProposedPlan
 from scheduler.replication.presence import NodePresence
 from scheduler.replication.proposals import Applied, Consensus, Proposer
 from scheduler.state import ClusterState
-from scheduler.state.apply.preemption import victims_of
+from scheduler.state.apply.placement.preemption import victims_of
 from scheduler.state.results import PlannedJobResult, PlanResult, RejectedPlacement
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.views import traceparent_of
-from skerry.base.errors import OutcomeUnknown, SkerryError
 
 DECISIONS = 48
 """Decisions per planner call, which takes a few milliseconds. An expensive decision counts as several.

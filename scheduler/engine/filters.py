@@ -1,7 +1,7 @@
 """Feasibility checks: find the nodes that can take a request, and the first reason why each other node cannot.
 
 A node's verdict is the position in `filter_names(request)` of the first filter that it fails, or `FITS`. Apply checks
-the same hard rules again (`scheduler.state.apply.plan_apply`).
+the same hard rules again (`scheduler.state.apply.placement.plan_apply`).
 """
 
 from __future__ import annotations

@@ -23,8 +23,8 @@ from scheduler.model.responses.plan import AllocationOnNode, JobPlan
 from scheduler.model.types import NO_CRON, AllocationState, Exit, ExitReason, job_id
 from scheduler.planner.planner import Planner
 from scheduler.state import ClusterState
-from scheduler.state.apply.deployment import candidates, rollout_due
-from scheduler.state.apply.job_lifecycle import submitted_spec
+from scheduler.state.apply.jobs.deployment import candidates, rollout_due
+from scheduler.state.apply.jobs.job_lifecycle import submitted_spec
 from scheduler.state.results import JobResult, Result, StatusResult
 from scheduler.state.snapshot import FrozenState
 from scheduler.state.views import feature_fields

@@ -11,7 +11,7 @@ from scheduler.model.provisional import MergeDecision
 from scheduler.model.redaction import redacted
 from scheduler.model.responses.jobs import MergeRecord
 from scheduler.model.types import ResolvedJob
-from scheduler.state.apply.pinning import without_pins
+from scheduler.state.apply.jobs.pinning import without_pins
 from scheduler.state.store import StateStore
 
 

@@ -35,7 +35,7 @@ from scheduler.explain.reasons import (
     replacements,
 )
 from scheduler.jobspec.affinity import RESERVED_PREFIX
-from scheduler.model import drivers
+from scheduler.model.containers import drivers
 from scheduler.model.resources import RESOURCES, STORAGE, requests_of
 from scheduler.model.responses.explain import (
     DriverChoice,
@@ -49,7 +49,7 @@ from scheduler.model.types import ALL_POOLS, NodeTerm, ResolvedJob, format_taint
 from scheduler.model.units import format_cpu, format_memory
 from scheduler.planner import gang
 from scheduler.state import views
-from scheduler.state.apply.dependencies import describe_awaited
+from scheduler.state.apply.jobs.dependencies import describe_awaited
 from scheduler.state.cluster_state import ClusterState
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord

@@ -12,6 +12,7 @@ from typing import Final, get_args
 
 from msgspec import Struct
 
+from cluster.errors import SkerryError
 from scheduler.errors import CommandRejected
 from scheduler.explain.placement import check_feasible
 from scheduler.model import commands
@@ -24,7 +25,6 @@ from scheduler.state.apply.applications import exists, member_of
 from scheduler.state.results import Result
 from scheduler.state.tables import secrets
 from scheduler.state.tables.jobs import JobRecord
-from skerry.base.errors import SkerryError
 
 USERS_NAMED: Final = 3
 _ORDER: Final = get_args(MemberKind)

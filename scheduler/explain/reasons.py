@@ -30,9 +30,9 @@ from scheduler.model.types import (
 from scheduler.model.units import format_duration, format_time
 from scheduler.planner.preemption import passing_without
 from scheduler.state import views
-from scheduler.state.apply import progress
-from scheduler.state.apply.deployment import step_of
-from scheduler.state.apply.labels_taints import describe_evictions
+from scheduler.state.apply.jobs import progress
+from scheduler.state.apply.jobs.deployment import step_of
+from scheduler.state.apply.nodes.attributes import describe_evictions
 from scheduler.state.cluster_state import ClusterState
 from scheduler.state.estimates import NEVER
 from scheduler.state.holds import HoldKind, Reservation, respected_by

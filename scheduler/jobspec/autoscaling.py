@@ -7,8 +7,8 @@ from msgspec.structs import replace
 from cluster.config.quantities import UnitError
 from scheduler.errors import JobFileError
 from scheduler.jobspec.schema import JobSpec
+from scheduler.model.containers.task import is_sole_writer
 from scheduler.model.features.autoscaling import LEAD_STEPS_MAX, TRAFFIC_METRICS, Autoscaling, MetricTarget, Predictive
-from scheduler.model.task import is_sole_writer
 from scheduler.model.units import parse_cpu_millicores, parse_memory_bytes
 
 

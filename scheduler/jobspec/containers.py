@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from scheduler.errors import JobFileError
 from scheduler.jobspec.schema import JobSpec
-from scheduler.model.task import NamedContainer, Task, containers_of, is_pod, runs_to_completion
+from scheduler.model.containers.task import NamedContainer, Task, containers_of, is_pod, runs_to_completion
 from scheduler.model.types import AMOUNT_MAX, CPU_POLICY_LABEL, ContainerAmounts, Limits
 from scheduler.model.units import format_cpu, format_memory
 

@@ -18,7 +18,7 @@ from cronsim import CronSim, CronSimError
 
 from scheduler.errors import JobFileError
 from scheduler.jobspec.schema import JobSpec
-from scheduler.model.task import NAME_PATTERN
+from scheduler.model.containers.task import NAME_PATTERN
 from scheduler.model.types import NO_CRON, CronSchedule, run_names
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)

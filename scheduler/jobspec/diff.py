@@ -9,7 +9,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from scheduler.model.drivers import AUTO
+from scheduler.model.containers.drivers import AUTO
 from scheduler.model.pins import ABSENT, Pins
 from scheduler.model.redaction import redacted
 from scheduler.model.responses.jobs import FieldChange

@@ -11,15 +11,15 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from cluster.serialization.encoding import without_defaults
 from scheduler.errors import JobFileError
 from scheduler.jobspec.containers import expects_exclusive_cpus
 from scheduler.jobspec.diff import ports_as_written
 from scheduler.jobspec.resolve import resolve_object
-from scheduler.model.drivers import AUTO, PROCESS, driver_label, drivers_of
+from scheduler.model.containers.drivers import AUTO, PROCESS, driver_label, drivers_of
 from scheduler.model.redaction import redacted
 from scheduler.model.types import JOB_LABEL, NO_CRON, ContainerAmounts, NodeTerm, ResolvedJob
 from scheduler.model.units import format_cpu, format_duration, format_gpu, format_memory, format_time
-from skerry.base.encoding import without_defaults
 
 Fields = dict[str, Any]
 

@@ -9,7 +9,7 @@ import msgspec
 
 from scheduler.errors import JobFileError
 from scheduler.jobspec.schema import JobSpec
-from scheduler.model.task import (
+from scheduler.model.containers.task import (
     CHECKS_BYTES_MAX,
     Container,
     GrpcAction,

@@ -3,8 +3,16 @@
 from __future__ import annotations
 
 from scheduler.errors import JobFileError
-from scheduler.model.images import parse_image
-from scheduler.model.task import Container, InitContainer, NamedContainer, Task, containers_of, images_of, is_pod
+from scheduler.model.containers.images import parse_image
+from scheduler.model.containers.task import (
+    Container,
+    InitContainer,
+    NamedContainer,
+    Task,
+    containers_of,
+    images_of,
+    is_pod,
+)
 
 
 def check_images(task: Task) -> None:

@@ -10,12 +10,12 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from cluster.serialization.encoding import without_defaults
 from scheduler.errors import JobFileError
 from scheduler.jobspec.parse import HINTS
-from scheduler.model.catalog import NetworkPolicySpec, ServiceSpec
-from scheduler.model.routes import RouteSpec
+from scheduler.model.networking.catalog import NetworkPolicySpec, ServiceSpec
+from scheduler.model.networking.routes import RouteSpec
 from scheduler.model.types import JOB_LABEL
-from skerry.base.encoding import without_defaults
 
 T = TypeVar("T")
 Json = dict[str, Any]

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from scheduler.errors import JobFileError, NetworkPolicyInvalid
 from scheduler.jobspec.affinity import check_requirement
 from scheduler.jobspec.schema import JobSpec, Port
-from scheduler.model.catalog import DYNAMIC_PORTS, NetworkPolicySpec
+from scheduler.model.networking.catalog import DYNAMIC_PORTS, NetworkPolicySpec
 from scheduler.model.types import NetworkRule, NetworkRules, PortMatch
 
 DOCKER_NAMES_BYTES_MAX = 4 << 10

@@ -23,8 +23,8 @@ from scheduler.jobspec.schema import (
     JobSpec,
 )
 from scheduler.jobspec.timing import TIMING_HINTS
+from scheduler.model.containers.task import EnvSource, Task, Text
 from scheduler.model.limits import JOB_FILE_BYTES_MAX
-from scheduler.model.task import EnvSource, Task, Text
 from scheduler.model.types import (
     LabelValue,
 )

@@ -50,11 +50,8 @@ from scheduler.jobspec.storage import check_storage
 from scheduler.jobspec.timing import check_realtime_cpu, realtime_millicores, resolve_timing, times_as_text
 from scheduler.jobspec.variables import check_variables
 from scheduler.model.batch import BatchRules
-from scheduler.model.drivers import AUTO, AVAILABLE, PROCESS, driver_label, drivers_of
-from scheduler.model.limits import JOB_FILE_BYTES_MAX, JOB_ITEMS_MAX
-from scheduler.model.proportions import scaled
-from scheduler.model.provisional import AVAILABLE_REPLICAS_MAX
-from scheduler.model.task import (
+from scheduler.model.containers.drivers import AUTO, AVAILABLE, PROCESS, driver_label, drivers_of
+from scheduler.model.containers.task import (
     ContainerResources,
     NamedContainer,
     PodResources,
@@ -63,6 +60,9 @@ from scheduler.model.task import (
     has_local_volumes,
     runs_to_completion,
 )
+from scheduler.model.limits import JOB_FILE_BYTES_MAX, JOB_ITEMS_MAX
+from scheduler.model.proportions import scaled
+from scheduler.model.provisional import AVAILABLE_REPLICAS_MAX
 from scheduler.model.types import (
     AT_ONCE,
     CPU_POLICY_LABEL,

@@ -9,7 +9,7 @@ from typing import Annotated, Any
 import msgspec
 
 from scheduler.errors import RouteInvalid
-from scheduler.model.routes import RouteSpec
+from scheduler.model.networking.routes import RouteSpec
 
 _FIELD = re.compile(r"Object (contains unknown|missing required) field `(.*)`", re.DOTALL)
 _HINT = "see docs/guides/gateway.md for the fields of a route"

@@ -7,8 +7,17 @@ from msgspec.structs import replace
 from cluster.config.quantities import UnitError
 from scheduler.errors import JobFileError
 from scheduler.jobspec.schema import JobSpec
-from scheduler.model.drivers import AUTO, AVAILABLE, DRIVERS, FEATURES, PROCESS, WASM, driver_label, runs_module
-from scheduler.model.task import FUNCTION_SERVER_BYTES, SecurityContext, containers_of
+from scheduler.model.containers.drivers import (
+    AUTO,
+    AVAILABLE,
+    DRIVERS,
+    FEATURES,
+    PROCESS,
+    WASM,
+    driver_label,
+    runs_module,
+)
+from scheduler.model.containers.task import FUNCTION_SERVER_BYTES, SecurityContext, containers_of
 from scheduler.model.types import REQUIREMENTS_MAX, NodeTerm, PlacementRules, Requirement
 from scheduler.model.units import format_memory
 

@@ -12,10 +12,10 @@ from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from cluster.config.quantities import QUANTITY_PATTERN
 from scheduler.model.batch import Count, FailurePolicy, PositiveCount, SuccessPolicy, TimeoutSeconds
-from scheduler.model.catalog import DYNAMIC_PORTS
+from scheduler.model.containers.task import InitContainer, NamedContainer, Quantity, ResourceSet, SharedAmounts, Task
 from scheduler.model.features.autoscaling import Autoscaling
 from scheduler.model.features.sites import SitePreferences
-from scheduler.model.task import InitContainer, NamedContainer, Quantity, ResourceSet, SharedAmounts, Task
+from scheduler.model.networking.catalog import DYNAMIC_PORTS
 from scheduler.model.types import (
     DEFAULT_POOL,
     DEPENDENCIES_MAX,

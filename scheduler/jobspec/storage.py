@@ -11,7 +11,7 @@ from cluster.config.quantities import UnitError
 from scheduler.errors import JobFileError
 from scheduler.jobspec.schema import JobSpec
 from scheduler.jobspec.variables import check_downward
-from scheduler.model.task import (
+from scheduler.model.containers.task import (
     Container,
     DownwardFiles,
     SecurityContext,

@@ -11,7 +11,7 @@ from msgspec import Struct
 from cluster.config.quantities import duration
 from scheduler.errors import JobFileError
 from scheduler.jobspec.schema import JobSpec
-from scheduler.model.drivers import OCI, PROCESS, driver_of
+from scheduler.model.containers.drivers import OCI, PROCESS, driver_of
 from scheduler.model.types import CPU_POLICY_LABEL, DEADLINE_REPLICAS_MAX, DURATION_MS_MAX, UNIX_MS_MAX
 from scheduler.model.units import format_cpu, format_duration
 

@@ -12,8 +12,8 @@ from msgspec.structs import astuple
 from cluster.config.quantities import UnitError
 from scheduler.errors import JobFileError
 from scheduler.jobspec.schema import ENV_NAME_MAX, ENV_NAME_PATTERN
+from scheduler.model.containers.task import Container, DownwardFile, EnvSource, Task, containers_of, is_pod
 from scheduler.model.secrets import expansion_order
-from scheduler.model.task import Container, DownwardFile, EnvSource, Task, containers_of, is_pod
 
 _ENV_NAME: Final = re.compile(ENV_NAME_PATTERN)
 _RESERVED: Final = "SKERRY_"

@@ -31,7 +31,7 @@ from scheduler.model.commands import AcquireLock, EndSessions, Once, OpenSession
 from scheduler.replication.proposals import Applied, Proposer
 from scheduler.state import ClusterState
 from scheduler.state.results import LockResult, Result, SessionResult
-from scheduler.state.tables.sessions_locks import SessionRow
+from scheduler.state.tables.locks import SessionRow
 
 EXPIRED_CODES = frozenset({"session-expired", "answer-forgotten"})
 LOCK_WAITERS_MAX = 256

@@ -43,7 +43,7 @@ from scheduler.leases.table import (
 )
 from scheduler.model.commands import Loss, NodeSettled, NodesLost, RegisterNode, SetLeaseBound, SetNodeTaints
 from scheduler.protocols import Trace
-from scheduler.state.apply.node_lifecycle import awaits_lost_nodes, reject_if_in_use
+from scheduler.state.apply.nodes.node_lifecycle import awaits_lost_nodes, reject_if_in_use
 from scheduler.state.results import LossResult
 from scheduler.state.tables.nodes import Registration
 

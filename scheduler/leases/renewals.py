@@ -14,15 +14,15 @@ from typing import Protocol
 import msgspec
 from msgspec import Struct
 
+from cluster.errors import SkerryError
 from cluster.runtime.clock import Wakeup
+from cluster.serialization.decoding import DECODE_ERRORS
 from cluster.telemetry.log import Logger
 from raft.errors import NotLeader
 from scheduler.leases.table import MS_NS, LeaseTiming
 from scheduler.model.commands import Command, encode
 from scheduler.replication.proposals import BadRpc, Batcher, Consensus, Peers, decode_rpc
 from scheduler.state import ClusterState
-from skerry.base.decoding import DECODE_ERRORS
-from skerry.base.errors import SkerryError
 
 RENEW = "renew"
 RENEW_CLIENTS = "renew-clients"

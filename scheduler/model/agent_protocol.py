@@ -13,16 +13,16 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
-from scheduler.model.catalog import CatalogUpdate
-from scheduler.model.catalog_stream import CatalogBatch, CatalogSubscription
 from scheduler.model.commands import AllocationStatus, Epoch, Identity, Labels, Serial, Taints
-from scheduler.model.images import ImageNames
+from scheduler.model.containers.images import ImageNames
+from scheduler.model.containers.task import ObjectName
 from scheduler.model.migration import REPORTS_MAX, Migration, MigrationReport
-from scheduler.model.network import PeerPath
+from scheduler.model.networking.catalog import CatalogUpdate
+from scheduler.model.networking.catalog_stream import CatalogBatch, CatalogSubscription
+from scheduler.model.networking.network import PeerPath
 from scheduler.model.node_metrics import ALLOCATIONS_MAX, NodeMetrics, UsageByAllocation
 from scheduler.model.pins import ImageDigest, ImageName
 from scheduler.model.secrets import Kind
-from scheduler.model.task import ObjectName
 from scheduler.model.types import (
     DEFAULT_POOL,
     NO_CPUS,

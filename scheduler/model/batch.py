@@ -8,7 +8,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct, field
 
-from scheduler.model.task import ACTIVE_DEADLINE_S_MAX
+from scheduler.model.containers.task import ACTIVE_DEADLINE_S_MAX
 
 BACKOFF_LIMIT_MAX: Final = 2**31 - 1
 RULES_MAX: Final = 20

@@ -13,22 +13,12 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
+from cluster.serialization.decoding import DECODE_ERRORS
 from scheduler.errors import REASON_MAX, BadCommand, CommandTooNew
 from scheduler.model.applications import ApplicationId
-from scheduler.model.catalog import NetworkPolicySpec, ServiceSpec
-from scheduler.model.drivers import Isolation
-from scheduler.model.features.learning import LearnedPolicy, Mode, PolicyDecision
-from scheduler.model.features.rebalancing import MOVES_MAX, RebalancePolicy, Strategy
-from scheduler.model.features.sites import CarbonSeries, Latencies, NodeFacts
-from scheduler.model.images import ImageNames
-from scheduler.model.migration import REPORTS_MAX, TIMEOUT_MS, TIMEOUT_MS_MAX, MigrationReport, Move, Why
-from scheduler.model.network import ClusterNetwork
-from scheduler.model.pins import ImageDigest, ImageName
-from scheduler.model.provisional import JobMerge, ProvisionalIndex
-from scheduler.model.resources import CpuPercent, MemoryPercent
-from scheduler.model.routes import RouteSpec
-from scheduler.model.secrets import Kind
-from scheduler.model.task import (
+from scheduler.model.containers.drivers import Isolation
+from scheduler.model.containers.images import ImageNames
+from scheduler.model.containers.task import (
     CONTAINERS_MAX,
     INIT_CONTAINERS_MAX,
     KEYS_MAX,
@@ -38,6 +28,17 @@ from scheduler.model.task import (
     containers_of,
     task_fields,
 )
+from scheduler.model.features.learning import LearnedPolicy, Mode, PolicyDecision
+from scheduler.model.features.rebalancing import MOVES_MAX, RebalancePolicy, Strategy
+from scheduler.model.features.sites import CarbonSeries, Latencies, NodeFacts
+from scheduler.model.migration import REPORTS_MAX, TIMEOUT_MS, TIMEOUT_MS_MAX, MigrationReport, Move, Why
+from scheduler.model.networking.catalog import NetworkPolicySpec, ServiceSpec
+from scheduler.model.networking.network import ClusterNetwork
+from scheduler.model.networking.routes import RouteSpec
+from scheduler.model.pins import ImageDigest, ImageName
+from scheduler.model.provisional import JobMerge, ProvisionalIndex
+from scheduler.model.resources import CpuPercent, MemoryPercent
+from scheduler.model.secrets import Kind
 from scheduler.model.types import (
     DEFAULT_POOL,
     LABELS_MAX,
@@ -60,7 +61,6 @@ from scheduler.model.types import (
     Taint,
 )
 from scheduler.model.volumes import Entries
-from skerry.base.decoding import DECODE_ERRORS
 
 VERSION = 6
 """The newest command version that this build supports."""

@@ -1,8 +1,8 @@
 """The attempt state machine, the restart policy and the derived state of a job.
 
 An *allocation* is one slot of a job (``namespace/name.index``). An *attempt* is one placement of it on a node, which
-restarts its containers (`agents.restart_rules`). An attempt holds the node's capacity until the node reports its end or
-a reboot.
+restarts its containers (`agents.supervision.restart_rules`). An attempt holds the node's capacity until the node
+reports its end or a reboot.
 """
 
 from __future__ import annotations

@@ -7,8 +7,8 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct, msgpack
 
-from scheduler.model.task import Name
-from skerry.base.decoding import DECODE_ERRORS
+from cluster.serialization.decoding import DECODE_ERRORS
+from scheduler.model.containers.task import Name
 
 ALLOCATIONS_MAX: Final = 4096
 """Maximum allocations listed in one heartbeat."""

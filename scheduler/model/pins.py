@@ -1,6 +1,6 @@
 """What a revision has fixed of the mutable things that its job file only names.
 
-`scheduler.state.apply.pinning` has the rules.
+`scheduler.state.apply.jobs.pinning` has the rules.
 """
 
 from __future__ import annotations
@@ -9,9 +9,9 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
-from scheduler.model.images import parse_image
+from scheduler.model.containers.images import parse_image
+from scheduler.model.containers.task import Task, images_of
 from scheduler.model.secrets import Kind
-from scheduler.model.task import Task, images_of
 
 UNPINNED: Final = 0
 ABSENT: Final = -1

@@ -15,7 +15,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from cluster.config.quantities import UnitError
-from scheduler.model.drivers import MICROVM, microvm_overhead_bytes
+from scheduler.model.containers.drivers import MICROVM, microvm_overhead_bytes
 from scheduler.model.types import Capacity, ResolvedJob
 
 CPU_PERCENT_MAX: Final = 1000

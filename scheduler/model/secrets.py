@@ -14,7 +14,7 @@ from typing import Final, Literal
 from msgspec import Struct
 from msgspec.structs import replace
 
-from scheduler.model.task import Container, EnvSource, Task, Volume
+from scheduler.model.containers.task import Container, EnvSource, Task, Volume
 
 Kind = Literal["secret", "config-map"]
 SECRET: Final = "secret"  # noqa: S105  a kind, not a password

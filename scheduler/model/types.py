@@ -18,13 +18,13 @@ from msgspec.structs import replace
 from cluster.config.quantities import UnitError
 from scheduler.model.batch import BACKOFF_LIMIT_MAX as BACKOFF_LIMIT_MAX
 from scheduler.model.batch import NO_BATCH_RULES, BatchRules
+from scheduler.model.containers.task import NAME_PATTERN as NAME_PATTERN
+from scheduler.model.containers.task import Name as Name
+from scheduler.model.containers.task import PortNumber as PortNumber
+from scheduler.model.containers.task import Task, is_pod
 from scheduler.model.features.autoscaling import Autoscaling
 from scheduler.model.features.sites import SitePreferences
 from scheduler.model.pins import NO_PINS, Pins
-from scheduler.model.task import NAME_PATTERN as NAME_PATTERN
-from scheduler.model.task import Name as Name
-from scheduler.model.task import PortNumber as PortNumber
-from scheduler.model.task import Task, is_pod
 from scheduler.model.units import CPUS_MAX, GPUS_MAX, NUMA_NODES_MAX, whole_number
 
 PoolName = Annotated[str, Meta(pattern=rf"^(?!all$){NAME_PATTERN[1:]}", description="DNS label other than all")]

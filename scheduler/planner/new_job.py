@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from scheduler.engine.constraints import has_workload_preferences
 from scheduler.engine.profiles import BUILT_IN, profile_name
 from scheduler.model.types import NO_CRON, ResolvedJob, job_id
-from scheduler.state.apply.isolation import narrowed
+from scheduler.state.apply.jobs.isolation import narrowed
 from scheduler.state.holds import HoldKind
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord, initial_progress

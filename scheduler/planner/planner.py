@@ -57,7 +57,7 @@ from scheduler.planner.preemption import PRIORITY_LOWEST, Preemption, find_preem
 from scheduler.planner.repack import Repacker
 from scheduler.planner.restart_holds import WithheldRestarts
 from scheduler.planner.undo import UndoScope
-from scheduler.state.apply.preemption import available_for
+from scheduler.state.apply.placement.preemption import available_for
 from scheduler.state.cluster_state import ClusterState
 from scheduler.state.evaluations import next_attempt
 from scheduler.state.holds import ALL_KINDS, HoldKind, Reservation, RestartHold

@@ -8,7 +8,8 @@ chosen node.
 Selecting victims on every node would find the best node, but would read every attempt in the cluster for each
 allocation. The sums are kept up to date by apply, so the shortlist costs a few array operations.
 
-Nothing is stopped here. `scheduler.state.apply.preemption` checks the result against the newer state and commits it.
+Nothing is stopped here. `scheduler.state.apply.placement.preemption` checks the result against the newer state and
+commits it.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 
 from msgspec.structs import replace
 
-from scheduler.model.catalog import Catalog, CatalogUpdate, Endpoint, paginate
+from scheduler.model.networking.catalog import Catalog, CatalogUpdate, Endpoint, paginate
 from scheduler.state.catalog import PAGE_BYTES_MAX, CatalogFeed, Cursor
 from scheduler.state.cluster_state import ClusterState
 

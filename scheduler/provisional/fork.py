@@ -20,13 +20,13 @@ from raft import messages
 from scheduler.engine.rules.resources import port_number
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Desired
-from scheduler.model.catalog import DYNAMIC_PORTS
 from scheduler.model.commands import COMMAND_BYTES_MAX, Command, MergeProvisional, RollOut, ScaleJob, StopJob, SubmitJob
 from scheduler.model.limits import LIMITS
+from scheduler.model.networking.catalog import DYNAMIC_PORTS
 from scheduler.model.provisional import PROVISIONAL_BASE, Action, Edit, JobMerge, ProvisionalAttempt
 from scheduler.model.types import Exit, job_id
 from scheduler.state import ClusterState
-from scheduler.state.apply.job_lifecycle import quarantine
+from scheduler.state.apply.jobs.job_lifecycle import quarantine
 from scheduler.state.apply.merge import runtime_digest
 from scheduler.state.results import Change, JobResult, LossResult, Result
 from scheduler.state.store import StateStore

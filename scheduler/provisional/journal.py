@@ -16,10 +16,10 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import astuple
 
-from raft.protocols import Disk
+from cluster.protocols import Disk
+from cluster.serialization.decoding import DECODE_ERRORS
 from raft.storage.recovery import SECTOR_BYTES
 from scheduler.provisional.fork import Entry, Ledger
-from skerry.base.decoding import DECODE_ERRORS
 
 FILE_NAME: Final = "provisional.journal"
 COMPACT_BYTES: Final = 4 << 20

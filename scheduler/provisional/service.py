@@ -10,10 +10,12 @@ from typing import Final
 
 from msgspec import Struct
 
+from cluster.errors import NoQuorum, OutcomeUnknown, SkerryError
 from cluster.runtime.clock import Wakeup
+from cluster.serialization.decoding import DECODE_ERRORS
 from cluster.telemetry.log import Logger
 from raft import messages
-from raft.errors import NoQuorum, Overloaded
+from raft.errors import Overloaded
 from scheduler.errors import BadCommand, JobError
 from scheduler.leases.renewals import GRANTED, Grant, Renewal, RenewalResult
 from scheduler.model import commands
@@ -28,10 +30,8 @@ from scheduler.provisional.replay import replay, replay_without_checkpoint
 from scheduler.replication.proposals import Applied, Proposer
 from scheduler.state import ClusterState
 from scheduler.state.apply.clock_steps import plausible_hlc
-from scheduler.state.apply.deployment import rollout_due
+from scheduler.state.apply.jobs.deployment import rollout_due
 from scheduler.state.results import Result
-from skerry.base.decoding import DECODE_ERRORS
-from skerry.base.errors import OutcomeUnknown, SkerryError
 
 QUORUM_TIMEOUT_S: Final = 2.0
 """The quorum counts as lost when a read barrier takes longer than this. An election normally takes much less."""

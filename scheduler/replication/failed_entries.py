@@ -9,12 +9,12 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import astuple
 
+from cluster.serialization.decoding import DECODE_ERRORS
 from raft.messages import Entry
 from scheduler.errors import REASON_MAX, CommandTooNew
 from scheduler.model import commands
 from scheduler.model.types import ResolvedJob, job_id
 from scheduler.state.tables.jobs import JobRecord
-from skerry.base.decoding import DECODE_ERRORS
 
 NAMES_MAX: Final = 20
 _JOB_CHANGES: Final = (commands.StopJob, commands.ScaleJob, commands.RestartJob, commands.PromoteJob, commands.PurgeJob)

@@ -14,11 +14,11 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.transport.topology import PeerRoute
+from cluster.errors import SkerryError
+from cluster.net.topology import PeerRoute
 from raft.core.quorum import majority
 from raft.node.telemetry import LEARNER, ConsistencyStatus
 from scheduler.replication.proposals import Peers, decode_rpc
-from skerry.base.errors import SkerryError
 
 STATUS_RPC = "row"
 UNREACHABLE = "unreachable"

@@ -9,6 +9,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from cluster.config.settings import ADDRESS_PATTERN
+from cluster.errors import SkerryError
 from raft.core.confchange import AddMember, Change, PromoteMember, RemoveMember, members
 from raft.errors import MembershipRefused, NoSuccessor, NotLeader
 from raft.messages import Configuration, ReplicaId
@@ -16,7 +17,6 @@ from raft.node.driver import Driver
 from scheduler.model.responses.members import Member, MemberList
 from scheduler.replication import proposals
 from scheduler.replication.proposals import LeaderResponse, Proposals, decode_rpc, timeout_seconds
-from skerry.base.errors import SkerryError
 
 MEMBERS = "members"
 LIST_S = 1.0

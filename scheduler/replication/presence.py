@@ -15,8 +15,8 @@ from math import inf
 import msgspec
 from msgspec import Struct
 
+from cluster.errors import SkerryError
 from scheduler.replication.proposals import Peers, decode_rpc
-from skerry.base.errors import SkerryError
 
 PRESENCE_RPC = "presence"
 """Both the request and the response are the sender's connected nodes, as a MessagePack array."""

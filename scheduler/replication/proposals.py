@@ -18,13 +18,12 @@ from typing import Any, Generic, Protocol, TypeVar
 import msgspec
 from msgspec import Struct
 
-from cluster.errors import PeerError
-from raft.errors import NoQuorum, NotLeader, Overloaded
+from cluster.errors import NoQuorum, OutcomeUnknown, PeerError, SkerryError
+from cluster.serialization.decoding import DECODE_ERRORS
+from raft.errors import NotLeader, Overloaded
 from scheduler.errors import CommandRejected
 from scheduler.model import commands
 from scheduler.model.commands import Command, encode
-from skerry.base.decoding import DECODE_ERRORS
-from skerry.base.errors import OutcomeUnknown, SkerryError
 
 QUEUED_MAX = 16_384
 ROUNDS_MAX = 32

@@ -15,10 +15,9 @@ from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
-from raft.errors import NoQuorum
+from cluster.errors import NoQuorum, SkerryError
+from cluster.serialization.decoding import DECODE_ERRORS
 from scheduler.replication.proposals import BadRpc, Peers, decode_rpc
-from skerry.base.decoding import DECODE_ERRORS
-from skerry.base.errors import SkerryError
 
 TIMEOUT_S: Final = 2.0
 

@@ -13,16 +13,15 @@ from contextlib import suppress
 from typing import Final
 
 from cluster.config.settings import ClockSection
+from cluster.errors import NoQuorum, OutcomeUnknown
 from cluster.runtime.bounded_clock import BoundedClock, Interval
-from raft.errors import NoQuorum
+from cluster.serialization.decoding import DECODE_ERRORS
 from raft.messages import COMMAND, Entry
 from scheduler.errors import ClockUncertain, CommandTooNew, TimestampInFuture
 from scheduler.model import commands
 from scheduler.replication.proposals import Proposer
 from scheduler.state import ClusterState
 from scheduler.state.apply.clock_steps import step_ms
-from skerry.base.decoding import DECODE_ERRORS
-from skerry.base.errors import OutcomeUnknown
 
 FUTURE_US_MAX: Final = 1_000_000
 """A read waits for a timestamp that is up to this far ahead of the leader's clock, because the client's may differ."""

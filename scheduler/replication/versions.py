@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
+from cluster.serialization.decoding import DECODE_ERRORS
 from raft.core.log import Log
 from raft.errors import Overloaded
 from raft.messages import COMMAND
 from scheduler.errors import BadCommand, CommandTooNew, NotUpgraded
 from scheduler.model import commands
 from scheduler.state import ClusterState
-from skerry.base.decoding import DECODE_ERRORS
 
 
 class VersionGate:

@@ -18,7 +18,7 @@ import msgspec
 
 from cluster.auth import AuditRecord, redact
 from cluster.config.settings import Config
-from cluster.errors import BadRequest, NoAuthority, NotAMember
+from cluster.errors import BadRequest, NoAuthority, NotAMember, SkerryError
 from cluster.http.problems import problem_of, refusal_response
 from cluster.identity.certificates import Authority, Credentials, key_id
 from cluster.identity.enrolment import (
@@ -35,14 +35,13 @@ from cluster.identity.principal import Gate, Principal, Role
 from cluster.identity.tls import API_TOKEN, CA_KEY, SECRETS_KEY
 from cluster.net.interfaces import Channel, Response, UpgradeHandler, UpgradeRequest
 from cluster.telemetry.log import Logger
-from cluster.transport.framing import LINK_PATH
+from raft.transport.framing import LINK_PATH
 from scheduler.encryption import read_key_file
 from scheduler.fsm import FSM
 from scheduler.model.agent_protocol import NODE_HEALTH_PATH, PROVISIONAL_PATH, SESSION_PATH
 from scheduler.model.commands import Enrol, RevokeIdentity
 from scheduler.replication.proposals import Applied, Proposer
 from scheduler.state.tables.identities import check_enrolment
-from skerry.base.errors import SkerryError
 
 PUBLIC: Final[tuple[Role, ...]] = ()
 LINK_ROUTES: Final[Mapping[str, tuple[Role, ...]]] = {

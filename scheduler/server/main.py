@@ -16,16 +16,15 @@ import numpy.ma  # noqa: F401  else the first `numpy.unique` imports it, and sta
 import structlog
 
 from cluster.config.loader import LoadedConfig
-from cluster.errors import ConfigError
-from cluster.runtime.faults import new_event_loop
+from cluster.errors import ConfigError, SkerryError
+from cluster.faults.fault_file import FILE_VARIABLE, FaultyClock
+from cluster.faults.injection import new_event_loop
 from cluster.telemetry import span_export
 from cluster.telemetry.log import Logger
 from scheduler.engine import plugins
 from scheduler.engine.inputs import Profile
 from scheduler.engine.profiles import BUILT_IN
 from scheduler.server.server import Replica, cluster_network
-from skerry.base.errors import SkerryError
-from skerry.base.fault_file import FILE_VARIABLE, FaultyClock
 
 PLUGIN_GROUP: Final = "skerry.profiles"
 PLUGIN_SLOW_S: Final = 0.1

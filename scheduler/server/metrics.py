@@ -11,9 +11,9 @@ from prometheus_client.core import Metric
 from cluster.http.tenants import Tenants
 from cluster.identity.certificates import Credentials
 from cluster.telemetry.metrics import Durations, Metrics, family, histogram_family
-from cluster.transport.transport import PeerTransport
 from raft.node.driver import Driver
 from raft.node.telemetry import ConsistencyStatus, Counters
+from raft.transport.transport import PeerTransport
 from scheduler.controllers.worker import PlanStats, SchedulingService
 from scheduler.engine.rules.gpus import WHOLE, FragmentationModel, sum_devices
 from scheduler.engine.usage import fragmented, stranded_shares, utilisation

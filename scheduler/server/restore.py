@@ -12,21 +12,21 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from cluster.errors import SkerryError, StoreError
+from cluster.protocols import File, Rng
+from cluster.runtime.disk import LOCK_NAME, RealDisk, RealFile
 from raft.core.confchange import ConfigurationHistory
 from raft.core.log import Log
-from raft.errors import StoreCorrupt, StoreError
+from raft.errors import StoreCorrupt
 from raft.messages import COMMAND, Base, Configuration, Snapshot, decode_configuration
-from raft.protocols import File, Frozen
-from raft.storage.disk import LOCK_NAME, RealDisk, RealFile
+from raft.protocols import Frozen
 from raft.storage.identity import retired_directory
 from raft.storage.log_store import LogStore, PreviousGeneration, force_new_cluster
 from raft.storage.salvage import Salvage
 from raft.storage.snapshot_files import Reader
 from scheduler.fsm import FSM
 from scheduler.replication.failed_entries import FailedEntry, describe_failure
-from scheduler.state.apply.job_lifecycle import set_aside
-from skerry.base.errors import SkerryError
-from skerry.base.rng import Rng
+from scheduler.state.apply.jobs.job_lifecycle import set_aside
 
 _IGNORED_FILES = (LOCK_NAME, "lost+found")
 """Files allowed in an "empty" directory: the lock of a replica that never started, and ext4's lost+found."""

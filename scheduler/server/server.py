@@ -17,7 +17,8 @@ import structlog
 from msgspec.structs import replace
 
 from cluster.config.settings import Config
-from cluster.errors import NotAMember, Revoked
+from cluster.errors import NotAMember, Revoked, SkerryError
+from cluster.faults.fault_file import FaultyClock
 from cluster.http.tenants import Tenants
 from cluster.identity.enrolment import Renewer, certificate_hosts
 from cluster.identity.principal import Gate, Principal
@@ -28,8 +29,6 @@ from cluster.runtime.host import Host, SystemHost
 from cluster.runtime.majority_clock import MajorityClock
 from cluster.telemetry.audit import AuditLog
 from cluster.telemetry.metrics import Metrics
-from cluster.transport.framing import RETIRED_STORE
-from cluster.transport.transport import LinkIdentity, PeerTransport
 from raft.core import confchange
 from raft.core.events import Role, RoleChanged
 from raft.core.state import CoreConfig
@@ -38,11 +37,13 @@ from raft.messages import Entry, Message
 from raft.node.driver import Driver
 from raft.node.telemetry import DriverStatus, describe_slow_disks
 from raft.storage.log_store import LogStore
+from raft.transport.framing import RETIRED_STORE
+from raft.transport.transport import LinkIdentity, PeerTransport
 from scheduler.api.common import WRITE_S, Services
-from scheduler.api.events import EventStreamHandler
+from scheduler.api.endpoints.events import EventStreamHandler
+from scheduler.api.endpoints.usage import UsageHandlers
 from scheduler.api.routes import api_limits, make_api, problem
 from scheduler.api.security.audit import AuditReader
-from scheduler.api.usage import UsageHandlers
 from scheduler.controllers.clock import ClockController
 from scheduler.controllers.deployment import DeploymentController
 from scheduler.controllers.eviction import EvictionController
@@ -66,7 +67,7 @@ from scheduler.leases.renewals import RenewalForwarder
 from scheduler.leases.table import MS_NS, LeaseTiming
 from scheduler.model.agent_protocol import PROVISIONAL_PATH, PROVISIONAL_REFUSAL, SESSION_PATH
 from scheduler.model.commands import VERSION, Command, RegisterNode
-from scheduler.model.network import ClusterNetwork
+from scheduler.model.networking.network import ClusterNetwork
 from scheduler.protocols import NoTrace
 from scheduler.provisional.catalog import ForkFeed
 from scheduler.provisional.journal import FILE_NAME as JOURNAL_NAME
@@ -96,8 +97,6 @@ from scheduler.state.apply.clock_steps import STEP_MS
 from scheduler.state.catalog import CatalogFeed
 from scheduler.state.results import decode_result, encode_result
 from scheduler.usage.feed import UsageFeed
-from skerry.base.errors import SkerryError
-from skerry.base.fault_file import FaultyClock
 
 STOP_S = 1.8
 TRANSFER_S = 1.0

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from scheduler.model.agent_protocol import FRAME_BYTES_MAX, Assignment, Desired, Key, StopOrder
 from scheduler.model.commands import COMMAND_BYTES_MAX
-from scheduler.state.apply.node_lifecycle import unknown_attempts
+from scheduler.state.apply.nodes.node_lifecycle import unknown_attempts
 from scheduler.state.cluster_state import ClusterState
 from scheduler.state.store import StateStore
 from scheduler.state.views import instruction_for

@@ -11,10 +11,10 @@ from collections.abc import Callable, Iterable, Mapping
 from itertools import islice
 from typing import Final, Protocol
 
+from cluster.errors import SkerryError
 from cluster.runtime.clock import Wakeup
 from scheduler.replication.proposals import Proposer
 from scheduler.sessions.catalog import CatalogPublisher
-from skerry.base.errors import SkerryError
 
 BARRIER_S: Final = 2.0
 RETRY_S: Final = 0.2

@@ -12,11 +12,11 @@ from collections.abc import Mapping, Sequence
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
+from cluster.errors import SkerryError
 from raft.errors import Overloaded
 from scheduler.model.agent_protocol import LogsReply, LogsRequest
 from scheduler.model.responses.logs import Line
 from scheduler.sessions.relay import AgentRelay
-from skerry.base.errors import SkerryError
 
 WAIT_MS_MAX = 30_000
 LINES_MAX = 10_000

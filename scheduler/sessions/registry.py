@@ -17,7 +17,7 @@ from math import ceil, inf
 
 from msgspec.structs import replace
 
-from cluster.errors import TooManyRequests
+from cluster.errors import SkerryError, TooManyRequests
 from cluster.identity.principal import Gate, Principal, Role
 from cluster.net.interfaces import NotAnUpgrade, Response, UpgradeHandler, UpgradeRequest
 from cluster.telemetry.log import Logger
@@ -35,7 +35,7 @@ from scheduler.model.agent_protocol import (
     SessionAccepted,
 )
 from scheduler.model.commands import RegisterNode
-from scheduler.model.network import ClusterNetwork
+from scheduler.model.networking.network import ClusterNetwork
 from scheduler.model.node_metrics import NodeMetrics
 from scheduler.model.resources import vector
 from scheduler.model.types import NAME_PATTERN
@@ -50,7 +50,6 @@ from scheduler.sessions.session import CLOSE_S, AgentSession, BadFrame, SessionC
 from scheduler.state import ClusterState
 from scheduler.state.catalog import CatalogFeed
 from scheduler.state.tables.nodes import Registration
-from skerry.base.errors import SkerryError
 
 ADMISSION_BURST = 16
 ADMISSION_WAIT_S = 1.0

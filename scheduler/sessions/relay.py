@@ -12,10 +12,10 @@ from typing import Protocol
 import msgspec
 from msgspec import Struct
 
+from cluster.errors import SkerryError
 from scheduler.errors import NodeUnreachable
 from scheduler.model.agent_protocol import AgentReply, AgentRequest
 from scheduler.replication.proposals import Failure, Peers, RemoteError, decode_rpc
-from skerry.base.errors import SkerryError
 
 SESSION_REQUEST = "session-request"
 RESPONSE_S = 2.0

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 
+from cluster.errors import SkerryError
 from scheduler.model.commands import ReportStatus, ReportStatuses
 from scheduler.replication.proposals import Batcher, Proposer
 from scheduler.state.results import StatusResult
-from skerry.base.errors import SkerryError
 
 INTERVAL_S = 0.05
 """Minimum interval between two batches that are not full."""

@@ -16,8 +16,9 @@ from itertools import chain
 
 from msgspec.structs import replace
 
-from cluster.errors import Revoked
+from cluster.errors import ProtocolViolation, Revoked, SkerryError
 from cluster.net.interfaces import Channel, ChannelClosed
+from cluster.serialization.decoding import DECODE_ERRORS
 from cluster.telemetry.log import Logger
 from raft.errors import Overloaded
 from scheduler.errors import NodeUnreachable
@@ -48,7 +49,6 @@ from scheduler.model.agent_protocol import (
     decode_frame,
     encode_frame,
 )
-from scheduler.model.catalog_stream import EVERYTHING, CatalogPage, CatalogSubscription
 from scheduler.model.commands import (
     AllocationStatus,
     ReportMigration,
@@ -57,6 +57,8 @@ from scheduler.model.commands import (
     SetNodeImages,
     StopUnknown,
 )
+from scheduler.model.networking.catalog_stream import EVERYTHING, CatalogPage, CatalogSubscription
+from scheduler.model.shares import is_within_share, namespace_of
 from scheduler.protocols import Trace
 from scheduler.replication.proposals import Proposer
 from scheduler.sessions.desired_state import DesiredStateTracker, split_frames
@@ -66,12 +68,9 @@ from scheduler.sessions.tasks import SessionTasks
 from scheduler.sessions.volumes import InventoryTracker
 from scheduler.state import ClusterState
 from scheduler.state.apply.merge import is_past_merge
-from scheduler.state.apply.status_reports import STOP_RECORDS_MAX, bounded
+from scheduler.state.apply.nodes.status_reports import STOP_RECORDS_MAX, bounded
 from scheduler.state.catalog import CatalogFeed, Cursor
 from scheduler.state.results import StatusResult
-from skerry.base.decoding import DECODE_ERRORS
-from skerry.base.errors import ProtocolViolation, SkerryError
-from skerry.base.shares import is_within_share, namespace_of
 
 SEND_S = 5.0
 """The session is closed if a send blocks for this long."""

@@ -9,11 +9,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
+from cluster.errors import SkerryError
 from scheduler.model.limits import LIMITS
 from scheduler.model.volumes import ABSENT, ENTRIES_MAX, Entries, InventoryUpdate
 from scheduler.state import ClusterState
 from scheduler.state.tables.volumes import UNKNOWN_MAX
-from skerry.base.errors import SkerryError
 
 INVENTORY_MAX = LIMITS["volumes"].cluster + UNKNOWN_MAX
 """An honest node has at most all known and all unknown volumes."""

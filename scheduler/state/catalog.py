@@ -15,7 +15,7 @@ from msgspec import Raw, Struct
 from msgspec.structs import asdict, replace
 
 from scheduler.model.agent_protocol import FRAME_BYTES_MAX
-from scheduler.model.catalog import (
+from scheduler.model.networking.catalog import (
     LISTS,
     LOCAL_GATEWAY,
     POLICY_MARK,
@@ -29,12 +29,12 @@ from scheduler.model.catalog import (
     ServicePort,
     paginate,
 )
-from scheduler.model.catalog_stream import CatalogBatch, pack
-from scheduler.model.network import NodeSubnet
+from scheduler.model.networking.catalog_stream import CatalogBatch, pack
+from scheduler.model.networking.network import NodeSubnet
+from scheduler.model.networking.routes import Backend
 from scheduler.model.responses.services import ServiceEndpoint, ServicePortSummary, ServiceSummary
-from scheduler.model.routes import Backend
 from scheduler.model.types import PortMapping, job_id
-from scheduler.state.apply.deployment import canary_versions
+from scheduler.state.apply.jobs.deployment import canary_versions
 from scheduler.state.cluster_state import ClusterState
 from scheduler.state.listing import Listing
 from scheduler.state.store import StateStore

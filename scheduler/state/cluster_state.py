@@ -13,6 +13,7 @@ from typing import Final, Self
 
 from msgspec.structs import replace
 
+from cluster.serialization.decoding import DECODE_ERRORS
 from scheduler.engine.inputs import NO_LOAD_SCORES, ClusterView, Profile, Scorer
 from scheduler.engine.profiles import BUILT_IN
 from scheduler.model import commands
@@ -24,17 +25,10 @@ from scheduler.model.responses.jobs import JobDetail, JobSummary, RevisionSummar
 from scheduler.model.responses.nodes import NodeResponse, NodeSummary
 from scheduler.model.types import ResolvedJob
 from scheduler.state import views
-from scheduler.state.apply import (
-    applications,
-    clock_steps,
-    dependencies,
-    deployment,
-    migrations,
-    node_lifecycle,
-    progress,
-    reservation,
-    system_jobs,
-)
+from scheduler.state.apply import applications, clock_steps
+from scheduler.state.apply.jobs import dependencies, deployment, progress, system_jobs
+from scheduler.state.apply.nodes import node_lifecycle
+from scheduler.state.apply.placement import migrations, reservation
 from scheduler.state.evaluations import next_attempt
 from scheduler.state.results import AtomicResult, JobResult, Result, StatusesResult, StatusResult
 from scheduler.state.snapshot import FrozenState, restore_store
@@ -42,7 +36,6 @@ from scheduler.state.store import StateStore
 from scheduler.state.tables import secrets
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.nodes import Registration
-from skerry.base.decoding import DECODE_ERRORS
 
 _ATTEMPTS_ONLY: Final = (
     commands.Plan,

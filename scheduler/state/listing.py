@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping
 
-from scheduler.model.catalog import Catalog, Policy
+from scheduler.model.networking.catalog import Catalog, Policy
 from scheduler.model.types import ALL_NAMESPACES
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord

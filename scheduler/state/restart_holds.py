@@ -26,7 +26,7 @@ from scheduler.engine.rules.resources import Amounts
 from scheduler.engine.rules.selectors import required_node_affinity
 from scheduler.engine.rules.taints import untolerated
 from scheduler.engine.usage import Usage, allocation_usage
-from scheduler.model.task import has_local_volumes
+from scheduler.model.containers.task import has_local_volumes
 from scheduler.model.types import ALL_POOLS, NodeState
 from scheduler.state.claims import FreeCapacity
 from scheduler.state.evaluations import expects_attempt

@@ -8,8 +8,8 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from skerry.base.decoding import DECODE_ERRORS
-from skerry.base.errors import OutcomeUnknown
+from cluster.errors import OutcomeUnknown
+from cluster.serialization.decoding import DECODE_ERRORS
 
 Change = tuple[str, dict[str, Any]]
 """A trace event as (kind, fields), for ``tracer.emit(kind, **fields)``."""

@@ -25,12 +25,12 @@ import numpy as np
 from msgspec import Struct
 from msgspec.structs import astuple
 
+from cluster.serialization.decoding import DECODE_ERRORS
 from scheduler.errors import SnapshotTooNew, SnapshotTooOld
 from scheduler.state.deduplication import Loader, SharedValue, digest_of, encode
 from scheduler.state.pages import PAGE_BYTES_MAX, Int64s, Objects, Page, packed, unpacked
 from scheduler.state.store import SECTIONS_SINCE_0_2, StateStore
 from scheduler.state.tables.allocations import IS_HOLDING, IS_LIVE, NONE
-from skerry.base.decoding import DECODE_ERRORS
 
 T = TypeVar("T")
 

@@ -19,7 +19,7 @@ from scheduler.engine.rules.resources import Amounts, port_key
 from scheduler.engine.usage import allocation_usage
 from scheduler.model.applications import Member
 from scheduler.model.commands import VERSION_0_2
-from scheduler.model.drivers import AUTO, PROCESS, choose, driver_of
+from scheduler.model.containers.drivers import AUTO, PROCESS, choose, driver_of
 from scheduler.model.lifecycle import (
     HOLDING,
     STABLE_AFTER_MS,
@@ -29,7 +29,7 @@ from scheduler.model.lifecycle import (
     is_node_fault,
     next_state,
 )
-from scheduler.model.network import address_number, address_text, allocation_addresses
+from scheduler.model.networking.network import address_number, address_text, allocation_addresses
 from scheduler.model.provisional import ProvisionalAttempt
 from scheduler.model.resources import requests_of
 from scheduler.model.types import NO_CRON, AllocationState, ContainerStatus, Exit, ExitReason, PortMapping, ResolvedJob
@@ -55,6 +55,7 @@ from scheduler.state.tables.applications import ApplicationTable
 from scheduler.state.tables.budgets import Budgets
 from scheduler.state.tables.identities import IdentityTable
 from scheduler.state.tables.jobs import JobRecord, JobTable, is_ordinal, resource_fields_of
+from scheduler.state.tables.locks import LockTable, SessionTable
 from scheduler.state.tables.merges import MergeTable
 from scheduler.state.tables.migrations import MigrationTable
 from scheduler.state.tables.namespaces import NamespaceTable, ProfileTable
@@ -63,7 +64,6 @@ from scheduler.state.tables.nodes import NodeTable, PoolTable
 from scheduler.state.tables.routes import RouteTable
 from scheduler.state.tables.secrets import ObjectTable
 from scheduler.state.tables.services import DynamicPorts, ServiceTable
-from scheduler.state.tables.sessions_locks import LockTable, SessionTable
 from scheduler.state.tables.shards import ShardTable
 from scheduler.state.tables.usage import NO_CHARGE, LimitUsage
 from scheduler.state.tables.volumes import VolumeRow, VolumeTable, claims_of, container_volume_of

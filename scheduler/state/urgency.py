@@ -16,8 +16,8 @@ from collections.abc import Collection, Iterator
 
 from msgspec import Struct
 
-from scheduler.model.catalog import POLICY_MARK, Catalog, CatalogUpdate, Endpoint, JobEntry
-from scheduler.model.catalog_stream import EVERYTHING, docker_names_topic, label_topic
+from scheduler.model.networking.catalog import POLICY_MARK, Catalog, CatalogUpdate, Endpoint, JobEntry
+from scheduler.model.networking.catalog_stream import EVERYTHING, docker_names_topic, label_topic
 from scheduler.model.types import ALL_NAMESPACES
 from scheduler.state.store import StateStore
 from scheduler.state.tables.nodes import REGISTRATION

@@ -21,8 +21,9 @@ from scheduler.jobspec.schema import default_min_ready_s, min_ready_ms
 from scheduler.model.agent_protocol import Assignment, StopOrder
 from scheduler.model.applications import Member
 from scheduler.model.batch import NO_BATCH_RULES
-from scheduler.model.drivers import AUTO, PROCESS
-from scheduler.model.images import full_name
+from scheduler.model.containers.drivers import AUTO, PROCESS
+from scheduler.model.containers.images import full_name
+from scheduler.model.containers.task import is_pod, shown_task
 from scheduler.model.lifecycle import JobState, job_state, keeps_its_place
 from scheduler.model.limits import LIMITS
 from scheduler.model.migration import LiveDrain
@@ -44,7 +45,6 @@ from scheduler.model.responses.nodes import (
     TiedAllocation,
 )
 from scheduler.model.responses.pools import PoolOvercommit, PoolSummary
-from scheduler.model.task import is_pod, shown_task
 from scheduler.model.types import (
     DEFAULT_POOL,
     NO_CRON,

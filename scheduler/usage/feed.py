@@ -26,12 +26,12 @@ from typing import Final, Literal
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster.errors import SkerryError
 from scheduler.model.agent_protocol import Heartbeat
 from scheduler.model.node_metrics import NO_PRESSURE, AllocationUsage, Pressure
 from scheduler.replication.rpc import Replicas
 from scheduler.state import ClusterState
 from scheduler.state.store import StateStore
-from skerry.base.errors import SkerryError
 
 PAGE_SAMPLES: Final = 2000
 """A page ends when it has this many samples and nodes. It never splits a node of `InPools`."""

@@ -13,14 +13,13 @@ from typing import Any, TypeVar
 import click
 from msgspec import Struct
 
-from cluster.errors import ClearText
+from cluster.errors import ClearText, NoQuorum, SkerryError
 from cluster.identity.tls import is_loopback
-from raft.errors import NoQuorum, NotLeader
+from raft.errors import NotLeader
 from scheduler.model.responses.allocations import Allocation, Attempt
 from scheduler.model.responses.jobs import JobDetail
 from scheduler.model.responses.provisional import ProvisionalRead
 from scheduler.model.types import ContainerStatus, Exit
-from skerry.base.errors import SkerryError
 from skerry.cli.output import echo, format_age, print_json, print_table, progress, watch
 from skerry.client.client import Client
 from skerry.client.connection import CA_VARIABLE, CLEAR_TEXT_VARIABLE, Connection

@@ -8,7 +8,7 @@ from typing import TypeVar
 import click
 from click.shell_completion import get_completion_class
 
-from skerry.base.errors import SkerryError
+from cluster.errors import SkerryError
 from skerry.cli.common import call, find_target, namespaced_argument
 from skerry.client.client import Client
 

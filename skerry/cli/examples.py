@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from skerry.base.resources import SHARE
+from cluster.runtime.installation import SHARE
 from skerry.cli.common import output_option
 from skerry.cli.output import echo, print_json
 from skerry.errors import UsageError

@@ -10,12 +10,12 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from cluster.errors import SkerryError
 from scheduler.jobspec.kubernetes.hooks import hooks_for, is_awaited
 from scheduler.jobspec.manifest import Bundle, Hook, Json, Resource
 from scheduler.model.applications import Member
 from scheduler.model.responses.applications import MemberChange
 from scheduler.model.responses.jobs import JobWriteResponse
-from skerry.base.errors import SkerryError
 from skerry.cli.manifests import API_KINDS, add_file, documents_of
 from skerry.cli.output import progress
 from skerry.client.client import Client

@@ -18,11 +18,14 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.config.quantities import duration
-from raft.errors import NoQuorum, NotLeader
+from cluster.errors import NoQuorum, OutcomeUnknown, SkerryError
+from cluster.serialization.encoding import without_defaults
+from raft.errors import NotLeader
 from scheduler.jobspec import resolve
 from scheduler.jobspec.local_files import shared_paths
 from scheduler.jobspec.schema import DEFAULT_MIN_READY_S, JobSpec
 from scheduler.model.applications import Member
+from scheduler.model.containers.task import containers_of, runs_to_completion
 from scheduler.model.features.autoscaling import AutoscalingStatus, Decision, format_amount
 from scheduler.model.lifecycle import JobState
 from scheduler.model.responses.allocations import Allocation
@@ -37,11 +40,8 @@ from scheduler.model.responses.jobs import (
     RolloutStatus,
 )
 from scheduler.model.responses.plan import JobPlan
-from scheduler.model.task import containers_of, runs_to_completion
 from scheduler.model.types import REPLICAS_MAX, AllocationState
 from scheduler.model.units import format_cpu, format_memory
-from skerry.base.encoding import without_defaults
-from skerry.base.errors import OutcomeUnknown, SkerryError
 from skerry.cli.app import format_member_change
 from skerry.cli.common import (
     POLL_S,

@@ -8,8 +8,8 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import asdict, astuple
 
+from scheduler.model.containers.task import is_pod
 from scheduler.model.responses.jobs import JobDetail
-from scheduler.model.task import is_pod
 from skerry.cli.output import print_table
 
 UNLIMITED_V1 = 1 << 62

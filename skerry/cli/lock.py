@@ -16,6 +16,7 @@ from msgspec import Struct
 from agents.sandboxer.linux import syscalls
 from cluster.config.quantities import duration
 from scheduler.errors import LockLost
+from scheduler.lock_client import Lock
 from scheduler.model.commands import TTL_MS_MAX, TTL_MS_MIN
 from skerry.cli import lock_supervisor
 from skerry.cli.common import (
@@ -28,7 +29,6 @@ from skerry.cli.common import (
 )
 from skerry.cli.output import progress
 from skerry.errors import UsageError
-from skerry.lock_client import Lock
 
 STOP_SHARE: Final = 0.25
 """The fraction of the TTL that a command gets to shut down when the lock cannot be renewed."""

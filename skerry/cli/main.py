@@ -13,9 +13,9 @@ import click
 from click.shell_completion import CompletionItem
 
 import agents  # noqa: F401  every command needs its `add_missing_calls`
+from cluster.errors import SkerryError
+from cluster.runtime.installation import SHARE, locate_pages
 from skerry import errors
-from skerry.base.errors import SkerryError
-from skerry.base.resources import SHARE, locate_pages
 from skerry.cli.output import echo
 
 # Topic -> command name -> (module, attribute, one-line help). Loading lazily keeps `--help` fast.

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import click
 import yaml
 
+from cluster.errors import SkerryError
 from scheduler.errors import JobFileError
 from scheduler.jobspec.compose.convert import convert_compose
 from scheduler.jobspec.compose.normalise import Compose, is_compose
@@ -22,10 +23,9 @@ from scheduler.jobspec.manifest import Build, Bundle, Json, Resource
 from scheduler.jobspec.parse import parse_documents
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.applications import APPLICATION_PATTERN
+from scheduler.model.containers.task import local_volume_name
 from scheduler.model.limits import JOB_FILE_BYTES_MAX
-from scheduler.model.task import local_volume_name
 from scheduler.model.volumes import VolumeState
-from skerry.base.errors import SkerryError
 from skerry.cli.output import escape_controls, print_json, progress
 from skerry.client.client import Client
 from skerry.errors import OK, UsageError

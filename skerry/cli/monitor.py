@@ -12,10 +12,10 @@ from collections.abc import Callable
 import click
 from msgspec.structs import asdict
 
+from cluster.errors import SkerryError
 from scheduler.model.responses.nodes import NodeSummary
 from scheduler.model.responses.status import ReplicaSummary
 from scheduler.model.responses.usage import AllocationUsageRow, CpuAndMemory, NodeUsageRow, UsageLimits
-from skerry.base.errors import SkerryError
 from skerry.cli.common import Target, call, namespace_filter, target_options, watch_option
 from skerry.cli.completion import complete_jobs, complete_nodes
 from skerry.cli.output import WATCH_INTERVAL_S, echo, escape_controls, print_json, print_note, print_table, progress

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from scheduler.model.catalog import NetworkPolicySpec
+from scheduler.model.networking.catalog import NetworkPolicySpec
 from scheduler.model.responses.services import NetworkPolicyWriteResponse
 from scheduler.model.types import NetworkRule
 from skerry.cli.common import (

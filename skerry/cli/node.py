@@ -13,7 +13,8 @@ from msgspec import Struct, to_builtins
 from msgspec.structs import replace
 
 from cluster.config.quantities import UnitError
-from scheduler.model.drivers import node_drivers
+from cluster.serialization.encoding import if_set
+from scheduler.model.containers.drivers import node_drivers
 from scheduler.model.migration import RESTART, TIMEOUT_MS, TIMEOUT_MS_MAX, BatchState, MoveOutcome, Phase
 from scheduler.model.responses.migrations import MigrationSummary
 from scheduler.model.responses.nodes import (
@@ -26,7 +27,6 @@ from scheduler.model.responses.nodes import (
 )
 from scheduler.model.types import TaintEffect, parse_label, parse_taint
 from scheduler.model.units import format_gpu
-from skerry.base.encoding import if_set
 from skerry.cli.common import (
     POLL_S,
     Target,

@@ -27,8 +27,8 @@ from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 from rich.table import Column, Table
 from rich.text import Text
 
+from cluster.errors import SkerryError
 from scheduler.model.types import NetworkRule, Requirement
-from skerry.base.errors import SkerryError
 
 WATCH_INTERVAL_S = 1.0
 GAP = 2

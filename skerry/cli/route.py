@@ -11,8 +11,8 @@ import yaml
 from scheduler.errors import JobFileError, RouteInvalid
 from scheduler.jobspec.parse import parse_documents
 from scheduler.jobspec.routes import parse_route
+from scheduler.model.networking.routes import RouteSpec
 from scheduler.model.responses.services import BackendSummary, RouteWriteResponse
-from scheduler.model.routes import RouteSpec
 from skerry.cli.common import (
     Target,
     call,

@@ -16,10 +16,10 @@ import aiohttp
 import msgspec
 from yarl import URL
 
+from cluster.errors import OutcomeUnknown, SkerryError
 from cluster.identity.tls import describe_tls_error, is_validity_error
 from cluster.net.send_once import send_once
-from skerry.base.decoding import DECODE_ERRORS
-from skerry.base.errors import OutcomeUnknown, SkerryError
+from cluster.serialization.decoding import DECODE_ERRORS
 from skerry.client.connection import Connection
 from skerry.errors import ApiError, Unreachable
 

@@ -8,9 +8,9 @@ import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any
 
+from cluster.errors import SkerryError
+from cluster.serialization.encoding import if_set
 from scheduler.model.responses.logs import ExecOutput
-from skerry.base.encoding import if_set
-from skerry.base.errors import SkerryError
 
 CHUNK_BYTES = 64 << 10
 WAIT_MS = 2_000

@@ -27,7 +27,7 @@ from urllib.parse import urlencode
 import msgspec
 from msgspec import Struct
 
-from skerry.base.errors import OutcomeUnknown, SkerryError
+from cluster.errors import OutcomeUnknown, SkerryError
 from skerry.client.exchange import CHECK_HINT, Exchange
 from skerry.errors import ApiError, Unreachable
 

@@ -7,8 +7,8 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
-from skerry.base.errors import SkerryError
-from skerry.lock_client import Call
+from cluster.errors import SkerryError
+from scheduler.lock_client import Call
 
 REQUESTS_MAX: Final = 1_024
 CLOSE_S = 1.0

@@ -15,13 +15,13 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from scheduler.errors import LockLost
+from scheduler.lock_client import Lock
 from skerry.client.client import Client
 from skerry.client.exec import ExecSession
 from skerry.client.resources.allocations import Allocations
 from skerry.client.resources.locks import Locks
 from skerry.client.resources.resource import Resource
 from skerry.errors import ApiError, ClientMisused
-from skerry.lock_client import Lock
 
 T = TypeVar("T")
 Run = Callable[[Callable[[], Awaitable[Any]]], Any]

@@ -14,8 +14,8 @@ from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from typing import Any, TypeVar
 
+from cluster.errors import SkerryError
 from cluster.runtime.clock import SystemClock
-from skerry.base.errors import SkerryError
 from skerry.client.connection import Connection
 from skerry.client.decoding import convert, decode
 from skerry.client.exchange import (

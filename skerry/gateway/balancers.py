@@ -7,7 +7,7 @@ from hashlib import blake2b
 from math import exp
 from typing import Final, Generic, Protocol, TypeVar
 
-from scheduler.model import routes
+from scheduler.model.networking import routes
 
 LATENCY_DECAY_S: Final = 10.0
 """The time constant with which an unused endpoint's response time is forgotten, so that it is tried again."""

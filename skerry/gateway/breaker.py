@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Literal
 
-from scheduler.model.routes import Breaker
+from scheduler.model.networking.routes import Breaker
 from skerry.gateway.limits import Window
 
 State = Literal["closed", "open", "half-open"]

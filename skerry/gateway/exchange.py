@@ -11,7 +11,7 @@ from typing import Any, Final, cast
 from aiohttp import HttpVersion11, StreamReader, web
 from aiohttp.http import HttpProcessingError
 
-from scheduler.model.routes import Timeouts
+from scheduler.model.networking.routes import Timeouts
 from skerry.gateway.messages import UPGRADE, Incoming, Rejected, response_head
 from skerry.gateway.upstream import BUFFER_BYTES, Upstream
 

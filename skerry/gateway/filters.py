@@ -22,9 +22,9 @@ import structlog
 
 from agents.wasm import cgi
 from agents.wasm.types import InvalidModule, Settings, Trapped
+from cluster.errors import SkerryError
 from scheduler.errors import ObjectNotFound
-from scheduler.model.routes import Filter, RouteSpec
-from skerry.base.errors import SkerryError
+from scheduler.model.networking.routes import Filter, RouteSpec
 from skerry.client.client import Client
 from skerry.gateway.messages import Incoming, Rejected, with_headers
 

@@ -6,7 +6,7 @@ from collections import Counter, OrderedDict, deque
 from math import ceil
 from typing import Final, Protocol
 
-from scheduler.model.routes import Priority, RateLimit, Retries
+from scheduler.model.networking.routes import Priority, RateLimit, Retries
 
 WINDOW_SLOTS: Final = 32
 KEYS_MAX: Final = 10_000

@@ -18,7 +18,7 @@ from agents.wasm import cgi
 from cluster.http.problems import PROBLEM_TYPE
 from cluster.runtime.clock import Wakeup
 from cluster.telemetry.trace import Tracer
-from scheduler.model.catalog import Catalog
+from scheduler.model.networking.catalog import Catalog
 from skerry.gateway.breaker import Outcome, State, outcome_of
 from skerry.gateway.exchange import Body, Exchange
 from skerry.gateway.filters import Filters

@@ -16,11 +16,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from scheduler.model import routes
-from scheduler.model.backends import Backends, PortIndex, Published, fair_limit, subset
-from scheduler.model.catalog import Catalog, Endpoint
-from scheduler.model.routes import RouteSpec
-from skerry.base.histogram import Histogram
+from cluster.telemetry.histogram import Histogram
+from scheduler.model.networking import routes
+from scheduler.model.networking.backends import Backends, PortIndex, Published, fair_limit, subset
+from scheduler.model.networking.catalog import Catalog, Endpoint
+from scheduler.model.networking.routes import RouteSpec
 from skerry.gateway.balancers import Balancer, Member, Weighted, by_weight, make_balancer, stable_hash
 from skerry.gateway.breaker import CircuitBreaker, State
 from skerry.gateway.limits import Limiters, RetryBudget

@@ -17,19 +17,19 @@ from aiohttp import web
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster.errors import SkerryError
 from cluster.net.interfaces import ListenLimits
 from cluster.net.tcp import Listener, listen
 from cluster.runtime.clock import SystemClock
 from cluster.runtime.collector import tune_gc
+from cluster.runtime.files import write_private
 from cluster.runtime.rng import SystemRng
 from cluster.telemetry.metrics import CONTENT_TYPE, Metrics
 from cluster.telemetry.trace import Tracer, file_tracer, new_incarnation
-from scheduler.model.catalog import Catalog, CatalogUpdate
 from scheduler.model.features.traffic import REPORT_INTERVAL_S
+from scheduler.model.networking.catalog import Catalog, CatalogUpdate
 from scheduler.model.provisional import is_provisional
 from scheduler.model.responses.catalog import CatalogResponse
-from skerry.base.errors import SkerryError
-from skerry.base.files import write_private
 from skerry.client.client import Client
 from skerry.errors import UsageError
 from skerry.gateway.filters import Filters

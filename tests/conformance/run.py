@@ -8,6 +8,7 @@ from typing import Any, Final
 import msgspec
 import numpy as np
 
+from cluster.errors import SkerryError
 from scheduler.engine import constraints, filters, scores
 from scheduler.engine.rules.domain_counts import WorkloadIndex, combined_mask
 from scheduler.engine.scores import SCALE
@@ -15,7 +16,6 @@ from scheduler.errors import JobFileError
 from scheduler.model.resources import RESOURCES
 from scheduler.planner.planner import Planner
 from scheduler.state.views import request_for
-from skerry.base.errors import SkerryError
 from tests.conformance.schema import Case, read_case
 from tests.conformance.translate import NOW_MS, Cluster, Unsupported, job, missing_features
 

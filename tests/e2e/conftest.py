@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.dev_cluster import Cluster
+from tests.support.clusters.dev_cluster import Cluster
 
 
 @pytest.fixture(scope="module")

@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.e2e.test_migration import served, submit
+from tests.e2e.runtimes.test_migration import served, submit
 from tests.integration.qemu import criu_machine
-from tests.support.dev_cluster import EXAMPLES
+from tests.support.clusters.dev_cluster import EXAMPLES
+from tests.support.clusters.isolated_cluster import isolated_cluster
 from tests.support.images import CACHE, stock
-from tests.support.isolated_cluster import isolated_cluster
 from tests.support.polling import until
 
 

@@ -11,8 +11,8 @@ import pytest
 
 from tests.e2e.test_stack import nodes_of, succeed
 from tests.support import images
-from tests.support.dev_cluster import EXAMPLES
-from tests.support.isolated_cluster import cluster_with_images
+from tests.support.clusters.dev_cluster import EXAMPLES
+from tests.support.clusters.isolated_cluster import cluster_with_images
 from tests.support.polling import until
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]

@@ -25,7 +25,7 @@ from skerry.cli.optimise.policy import policy
 from skerry.lab.training.environment import ClusterEnv
 from skerry.lab.training.lstm import layer_of
 from skerry.lab.training.training import train
-from tests.support.dev_cluster import Cluster
+from tests.support.clusters.dev_cluster import Cluster
 from tests.support.polling import until
 from tests.unit.skerry.lab.training.test_environment import CLUSTER, services
 

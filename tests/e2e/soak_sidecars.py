@@ -10,7 +10,7 @@ import pytest
 from tests.e2e.test_clustered import addresses, output, start, wait_for_output
 from tests.e2e.test_stack import allocations, succeed
 from tests.support import images
-from tests.support.isolated_cluster import cluster_with_images
+from tests.support.clusters.isolated_cluster import cluster_with_images
 from tests.support.polling import until
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]

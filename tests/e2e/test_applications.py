@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.dev_cluster import Cluster
+from tests.support.clusters.dev_cluster import Cluster
 
 pytestmark = pytest.mark.root
 

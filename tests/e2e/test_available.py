@@ -13,13 +13,13 @@ from typing import Any, TypeVar
 
 import pytest
 
+from cluster.errors import SkerryError
 from scheduler.model.provisional import is_provisional
 from scheduler.model.responses.jobs import MergeRecord
-from skerry.base.errors import SkerryError
 from skerry.client.client import Client
 from skerry.lab.dev.control import DevCluster
 from tests.integration.sandbox_rig import alive
-from tests.support.dev_cluster import COMMAND_S, Cluster
+from tests.support.clusters.dev_cluster import COMMAND_S, Cluster
 from tests.support.polling import eventually
 
 T = TypeVar("T")

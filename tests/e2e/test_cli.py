@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from skerry.client import SyncClient
-from tests.support.dev_cluster import COMMAND_S, Cluster
+from tests.support.clusters.dev_cluster import COMMAND_S, Cluster
 from tests.support.polling import until
 
 pytestmark = pytest.mark.root

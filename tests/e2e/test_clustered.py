@@ -16,8 +16,8 @@ import pytest
 from tests.e2e.test_stack import WAIT, allocations, nodes_of, succeed
 from tests.support import images
 from tests.support.budget import SOAK
-from tests.support.dev_cluster import EXAMPLES
-from tests.support.isolated_cluster import IsolatedCluster, cluster_with_images
+from tests.support.clusters.dev_cluster import EXAMPLES
+from tests.support.clusters.isolated_cluster import IsolatedCluster, cluster_with_images
 from tests.support.polling import until
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]

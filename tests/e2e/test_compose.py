@@ -22,7 +22,7 @@ from chaos.scenario.results import RunResult
 from skerry.lab.ui.access import login_token
 from tests.support.browser import PageLog, chromium, load, press, shows, tab, wait_for_script
 from tests.support.captures import assert_captured
-from tests.support.compose_cluster import (
+from tests.support.clusters.compose_cluster import (
     SERVICES,
     ComposeCluster,
     HostUser,
@@ -31,7 +31,7 @@ from tests.support.compose_cluster import (
     membership,
     processes_in,
 )
-from tests.support.dev_cluster import COMMAND_S, EXAMPLES
+from tests.support.clusters.dev_cluster import COMMAND_S, EXAMPLES
 from tests.support.experiments import GALLERY
 from tests.support.images import busybox, docker_archive, stock
 from tests.support.loop_devices import LoopDevice, mounted_loop_devices

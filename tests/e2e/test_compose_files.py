@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from tests.support import images
-from tests.support.dev_cluster import EXAMPLES
-from tests.support.isolated_cluster import IsolatedCluster, isolated_cluster
+from tests.support.clusters.dev_cluster import EXAMPLES
+from tests.support.clusters.isolated_cluster import IsolatedCluster, isolated_cluster
 from tests.support.polling import until
 
 pytestmark = [pytest.mark.root, pytest.mark.netns, pytest.mark.docker]

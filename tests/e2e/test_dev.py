@@ -19,7 +19,7 @@ import pytest
 from chaos.backends.toxiproxy_client import ToxicCall, ToxiproxyClient
 from skerry.lab.dev.control import DevCluster
 from skerry.lab.dev.layout import ClusterLayout, make_layout
-from tests.support.dev_cluster import COMMAND_S, EXAMPLES, Cluster
+from tests.support.clusters.dev_cluster import COMMAND_S, EXAMPLES, Cluster
 from tests.support.polling import until
 
 pytestmark = pytest.mark.root

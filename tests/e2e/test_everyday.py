@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.dev_cluster import COMMAND_S, Cluster
+from tests.support.clusters.dev_cluster import COMMAND_S, Cluster
 
 SKERRY = [sys.executable, "-m", "skerry"]
 IDLE = {"command": ["/bin/sleep", "600"], "readinessProbe": {"exec": {"command": ["/bin/true"]}}}

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from tests.support.dev_cluster import Cluster
-from tests.support.isolated_cluster import isolated_cluster
+from tests.support.clusters.dev_cluster import Cluster
+from tests.support.clusters.isolated_cluster import isolated_cluster
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 

@@ -14,7 +14,7 @@ from chaos.scenario.live import run_scenario
 from chaos.scenario.results import RunResult
 from chaos.scenario.schema import parse_scenario
 from skerry.lab.dev.control import DevCluster
-from tests.support.dev_cluster import Cluster
+from tests.support.clusters.dev_cluster import Cluster
 from tests.support.polling import eventually
 
 pytestmark = pytest.mark.root

@@ -6,7 +6,7 @@ import json
 import time
 from pathlib import Path
 
-from tests.support.dev_cluster import Cluster
+from tests.support.clusters.dev_cluster import Cluster
 
 
 def test_trained_policy_changes_the_profile_only_after_shadow_mode(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.dev_cluster import Cluster
+from tests.support.clusters.dev_cluster import Cluster
 from tests.support.polling import until
 
 pytestmark = pytest.mark.root

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from skerry.lab.dev.control import DevControl
-from tests.support.dev_cluster import Cluster
+from tests.support.clusters.dev_cluster import Cluster
+from tests.support.clusters.isolated_cluster import isolated_cluster
 from tests.support.images import busybox
-from tests.support.isolated_cluster import isolated_cluster
 from tests.support.polling import until
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]

@@ -24,8 +24,8 @@ from cluster.config.settings import LeaseSection
 from skerry.lab.dev.control import DevControl
 from tests.integration.sandbox_rig import alive
 from tests.support import images
-from tests.support.dev_cluster import EXAMPLES
-from tests.support.isolated_cluster import IsolatedCluster, cluster_with_images
+from tests.support.clusters.dev_cluster import EXAMPLES
+from tests.support.clusters.isolated_cluster import IsolatedCluster, cluster_with_images
 from tests.support.polling import until
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.dev_cluster import EXAMPLES, Cluster
+from tests.support.clusters.dev_cluster import EXAMPLES, Cluster
 from tests.support.polling import until
 
 pytestmark = pytest.mark.root

@@ -13,8 +13,8 @@ from chaos.checkers.runner import check_trace
 from chaos.trace.reader import read_trace
 from skerry.client.client import Client
 from skerry.errors import ApiError
-from tests.support.dev_cluster import Cluster
-from tests.support.replicas import ReplicaCluster
+from tests.support.clusters.dev_cluster import Cluster
+from tests.support.clusters.replicas import ReplicaCluster
 
 SETTINGS = {"SKERRY_CLOCK_COMMIT_WAIT": "true", "SKERRY_CLOCK_ERROR_MS": "50"}
 

@@ -12,7 +12,7 @@ import pytest
 
 from agents.sandboxer.spec import Mount
 from tests.integration.sandbox_rig import VISIBLE, Decoys, Rig, guarded
-from tests.support.replicas import ReplicaProcess
+from tests.support.clusters.replicas import ReplicaProcess
 
 ReplicaProcess.forks = True
 

@@ -18,13 +18,13 @@ from typing import Any
 
 import pytest
 
-from agents.hooks import Launch
+from agents.prestart.hooks import Launch
 from agents.sandboxer.cgroups import detect
 from agents.sandboxer.linux import uids
 from agents.sandboxer.spec import TESTING, Mount
 from agents.sandboxer_client import SandboxClient, SandboxerGone, SandboxerOptions, WorkloadEvent, WorkloadRecord
 from scheduler.model.agent_protocol import NO_CAPACITY, Assignment
-from scheduler.model.task import Task
+from scheduler.model.containers.task import Task
 from scheduler.model.types import Capacity, Limits, Workload
 from tests.support.guest_kernel import guest_kernel
 from tests.support.network_range import own_range

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from agents.network.policy import LocalWorkload
 from agents.network.ruleset import Node
-from scheduler.model.catalog import CatalogUpdate, Endpoint, JobEntry, Policy, Service, ServicePort
-from scheduler.model.network import ClusterNetwork, NodeSubnet
+from scheduler.model.networking.catalog import CatalogUpdate, Endpoint, JobEntry, Policy, Service, ServicePort
+from scheduler.model.networking.network import ClusterNetwork, NodeSubnet
 from scheduler.model.types import NetworkRule, PortMapping, Requirement
 
 NODE = Node(

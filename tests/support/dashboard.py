@@ -13,7 +13,7 @@ from aiohttp.test_utils import TestClient, TestServer
 from chaos.backends.protocols import ApiResponse, LiveBackend, MachineFault, NotSent
 from chaos.backends.support import POWER_EFFECTS
 from chaos.faults.links import LinkMatrix
-from skerry.base.effects import LinkEffect, NodeEffect, NodeEvidence, Pair
+from cluster.faults.effects import LinkEffect, NodeEffect, NodeEvidence, Pair
 from skerry.lab.dev.machine import NOT_DISPOSABLE
 from skerry.lab.ui.access import login_token
 from skerry.lab.ui.server import Dashboard

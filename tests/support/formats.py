@@ -15,12 +15,14 @@ from typing import Any
 
 from msgspec import Struct, inspect
 
-from agents import data_dir, provisional, restart_inputs, restart_rules, sandboxer_client
+from agents import provisional, sandboxer_client
 from agents.images.store import Image
 from agents.network.policy import LocalWorkload
-from cluster.transport import framing
+from agents.node import data_dir
+from agents.supervision import restart_inputs, restart_rules
 from raft import messages
 from raft.storage import identity, segments
+from raft.transport import framing
 from scheduler.fsm import FSM
 from scheduler.leases import renewals
 from scheduler.model import agent_protocol, commands

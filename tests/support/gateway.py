@@ -7,9 +7,9 @@ from typing import Any
 
 import msgspec
 
-from scheduler.model.catalog import SERVICE_RANGE, Endpoint, Service, ServicePort
+from scheduler.model.networking.catalog import SERVICE_RANGE, Endpoint, Service, ServicePort
+from scheduler.model.networking.routes import RouteSpec
 from scheduler.model.responses.catalog import CatalogResponse
-from scheduler.model.routes import RouteSpec
 from scheduler.model.types import PortMapping
 from skerry.gateway.messages import Incoming, read_request
 

@@ -23,8 +23,8 @@ from msgspec.json import encode
 
 from scheduler.jobspec.schema import PREFERRED, REQUIRED
 from scheduler.model.commands import ATOMIC_JOBS_MAX
+from scheduler.model.containers.task import VOLUMES_MAX
 from scheduler.model.limits import JOB_TERMS_MAX, SELECTOR_LABELS_MAX, SERVICES_PER_JOB_MAX
-from scheduler.model.task import VOLUMES_MAX
 from scheduler.model.types import DEPENDENCIES_MAX, PORTS_MAX, REPLICAS_MAX
 
 NAMESPACE = "noisy"

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from scheduler.model.commands import SetNamespace
 from scheduler.model.limits import LIMITS
-from tests.support.scheduler_world import World
+from tests.support.scheduler.scheduler_world import World
 
 
 def shrink(monkeypatch: pytest.MonkeyPatch, name: str, *, cluster: int, share: int | None = None) -> None:

@@ -23,18 +23,18 @@ from typing import Any
 import msgspec
 from msgspec import Struct, inspect, msgpack, structs
 
-from agents.data_dir import IDENTITY_NAME, DataDir
+from agents.node.data_dir import IDENTITY_NAME, DataDir
 from agents.sandboxer import adoption, events, journal, protocol
+from cluster.runtime.disk import RealDisk
 from cluster.runtime.rng import SystemRng
-from cluster.transport import framing
+from cluster.serialization.decoding import DECODE_ERRORS
 from raft.core.log import EMPTY_BASE, next_hash
 from raft.messages import COMMAND, Base, Entry, HardState, SnapshotHeader
-from raft.storage.disk import RealDisk
 from raft.storage.log_store import LogStore
+from raft.transport import framing
 from scheduler.fsm import FSM
 from scheduler.model import agent_protocol
 from scheduler.model.features.learning import ACTIONS, FEATURES, Layer, Network
-from skerry.base.decoding import DECODE_ERRORS
 from tests.integration.sandbox_rig import Rig, assignment
 from tests.support import formats, recorded
 from tests.support.fuzz import example

@@ -25,24 +25,23 @@ import scheduler
 from agents.sandboxer import protocol
 from agents.sandboxer.protocol import ProtocolError
 from chaos.sim.os.disk import FaultyDisk
-from cluster.errors import BadRequest
+from cluster.errors import BadRequest, OutcomeUnknown, ProtocolViolation
 from cluster.http.server import _decode
-from cluster.transport import framing
+from cluster.serialization.decoding import DECODE_ERRORS
 from raft.errors import StoreTooNew
 from raft.messages import Base, Configuration, Entry, HardState, Message, SnapshotHeader, decode_configuration
 from raft.storage.segments import decode_body, decode_header, encode_body, encode_frame
 from raft.storage.snapshot_files import SnapshotDamaged, read_file, write_file
+from raft.transport import framing
 from scheduler.errors import CommandTooNew, SnapshotTooNew, SnapshotTooOld
 from scheduler.fsm import FSM
 from scheduler.model import commands
-from scheduler.model.task import Task
+from scheduler.model.containers.task import Task
 from scheduler.replication.proposals import BadRpc, decode_rpc
 from scheduler.state import results
-from skerry.base.decoding import DECODE_ERRORS
-from skerry.base.errors import OutcomeUnknown, ProtocolViolation
 from tests.support.fuzz import example, spoiled
 from tests.support.raft.manual_cluster import ManualCluster
-from tests.support.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import World, job
 
 SECONDS = float(os.environ.get("SKERRY_FUZZ_S", "0"))
 INPUTS = 150

@@ -13,8 +13,8 @@ from unittest.mock import patch
 import click
 import pytest
 
+from cluster.errors import SkerryError
 from scheduler.jobspec.resolve import parse_job
-from skerry.base.errors import SkerryError
 from tests.support.command_line import parse
 
 ROOT = Path(__file__).resolve().parents[2]

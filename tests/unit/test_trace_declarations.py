@@ -19,8 +19,8 @@ from chaos.trace.declared import UndeclaredRead
 from chaos.trace.events import Event, Trace
 from cluster.runtime.clock import SystemClock
 from cluster.telemetry.trace import COMMON_FIELDS, Tracer
+from cluster.trace_events import KINDS, mismatch
 from scheduler.fsm import FSM
-from skerry.base.trace_events import KINDS, mismatch
 from tests.support import recorded
 from tests.support.traces.emits import file_mismatches, source_mismatches
 from tests.support.traces.reads import read_problems

@@ -15,7 +15,7 @@ from agents.faults.syncs.calls import find_synchronous_file
 from agents.faults.syncs.client import SyncGate
 from agents.faults.syncs.protocol import Response, Rule
 from agents.faults.table import FaultTable, processes_in
-from agents.hooks import POD, Launch, NodeFault
+from agents.prestart.hooks import POD, Launch, NodeFault
 from agents.sandboxer import events
 from agents.sandboxer.protocol import split_name
 from agents.sandboxer.spec import OCI, PROCESS

@@ -24,7 +24,7 @@ from agents.faults.shaper import Rule
 from chaos.backends.netns.namespaces import Namespace
 from chaos.errors import FaultUnsupported, NetnsUnavailable, SelectorUnresolved
 from chaos.faults.links import LinkMatrix
-from skerry.base.effects import LinkEffect, LinkTraffic, Pair
+from cluster.faults.effects import LinkEffect, LinkTraffic, Pair
 
 TABLE: Final = "skerry_faults"
 QUEUE_CHAIN: Final = "enqueue"

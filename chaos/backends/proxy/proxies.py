@@ -32,9 +32,9 @@ from chaos.backends.proxy.toxics import (
     parse_proxy,
     parse_toxic,
 )
+from cluster.faults.effects import LinkEffect, LinkTraffic, Pair
 from cluster.net.tcp import join_address
 from raft.protocols import Observer
-from skerry.base.effects import LinkEffect, LinkTraffic, Pair
 
 CONNECTIONS_MAX = 1024
 """Maximum connections per proxy. Further ones are closed immediately."""

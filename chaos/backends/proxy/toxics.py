@@ -16,7 +16,7 @@ from typing import Any, Literal, Protocol
 import msgspec
 from msgspec import Struct
 
-from skerry.base.effects import LinkEffect
+from cluster.faults.effects import LinkEffect
 
 Stream = Literal["upstream", "downstream"]
 """``upstream`` is client to server; ``downstream`` is server to client."""

@@ -6,7 +6,7 @@ from chaos.checkers.base import Finding, Verdict
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import fault_intervals
 from chaos.trace.raft_state import ConfigurationTracker
-from skerry.base.effects import NodeEffect
+from cluster.faults.effects import NodeEffect
 
 HAND_OVER_S = 4.0
 """Time for several attempts. A successor may also need this long to recover from an earlier fault."""

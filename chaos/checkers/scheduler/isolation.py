@@ -5,7 +5,7 @@ from __future__ import annotations
 from chaos.checkers.base import Finding, Verdict
 from chaos.checkers.scheduler.placement import applied_from_start
 from chaos.trace.events import Event, Trace
-from scheduler.model.drivers import DRIVERS, ISOLATION_LEVELS, PROCESS, is_weaker
+from scheduler.model.containers.drivers import DRIVERS, ISOLATION_LEVELS, PROCESS, is_weaker
 
 
 def minimum_isolation(trace: Trace) -> Finding:

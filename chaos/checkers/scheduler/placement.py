@@ -15,7 +15,7 @@ from chaos.trace.events import Event, Incarnation, Trace
 from chaos.trace.migrations import COMMITTED_PHASES, is_destination
 from chaos.trace.provisional import fork_events, is_adopted_between, log_position
 from chaos.trace.raft_state import STATE_REPLACED, AppliedRanges, snapshot_installs
-from scheduler.model.catalog import DYNAMIC_PORTS
+from scheduler.model.networking.catalog import DYNAMIC_PORTS
 from scheduler.model.provisional import is_provisional
 
 Fields = dict[str, Any]

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from chaos.sim.os.kernel import Workload
 from scheduler.fsm import FSM
-from scheduler.model.catalog import Catalog
+from scheduler.model.networking.catalog import Catalog
 
 AttemptKey = tuple[str, int]
 Processes = Mapping[str, Mapping[AttemptKey, Workload]]

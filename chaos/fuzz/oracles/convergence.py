@@ -19,10 +19,10 @@ from chaos.fuzz.workloads.job_fields import LABELS
 from chaos.sim.os.kernel import Workload
 from chaos.sim.profile import EVICTING_TAINT, SPECIAL_TAINT, NodeProfile
 from scheduler.fsm import FSM
+from scheduler.model.containers.task import has_local_volumes
 from scheduler.model.migration import BatchState
 from scheduler.model.provisional import is_provisional
 from scheduler.model.resources import capacity_fields
-from scheduler.model.task import has_local_volumes
 from scheduler.model.types import NO_CRON, OUT_OF_SERVICE, AllocationState, NodeState, RestartPolicy, format_taint
 from scheduler.state.estimates import NEVER
 from scheduler.state.holds import HoldKind, respected_by

@@ -21,9 +21,9 @@ from chaos.fuzz.workloads.generator import Call
 from chaos.fuzz.workloads.watch import OpenStream
 from chaos.sim.os.disk import FaultyDisk
 from chaos.sim.profile import stream
+from cluster.errors import SkerryError
 from scheduler.model.types import OUT_OF_SERVICE
 from scheduler.server.restore import read_backup
-from skerry.base.errors import SkerryError
 
 BACKUP_ATTEMPTS_MAX: Final = 4
 BACKUP_TIMEOUT_S: Final = 4.0

@@ -12,7 +12,7 @@ from chaos.sim.cluster import SimCluster
 from chaos.sim.configs import LINK_TOKEN, peer_address
 from cluster.identity.principal import authorization, node_token
 from cluster.net.interfaces import Channel, Client, DialRefused
-from cluster.transport import framing
+from raft.transport import framing
 from scheduler.model import agent_protocol, commands
 from scheduler.model.agent_protocol import AgentHello, Frame, SessionAccepted, SessionRefused
 from scheduler.model.types import DEFAULT_POOL, Capacity

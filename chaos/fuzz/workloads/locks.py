@@ -15,8 +15,8 @@ from chaos.fuzz.plan import LockUse
 from chaos.history.recorder import Recorder
 from chaos.scenario.clients import PAUSE_S, RecordedLock, RetryingCaller
 from chaos.sim.effects import Token
-from skerry.base.errors import SkerryError
-from skerry.lock_client import ACQUIRE_SERIAL
+from cluster.errors import SkerryError
+from scheduler.lock_client import ACQUIRE_SERIAL
 
 LATE_S: Final = 1.6
 """Delay of duplicate requests and stale writes."""

@@ -19,7 +19,7 @@ from msgspec import Struct
 from chaos.sim.loop.incarnation import Incarnation
 from chaos.sim.net.network import DATA, FIN, RESET, Endpoint, Listener, SimNetwork
 from chaos.sim.net.request import BufferedRequest
-from cluster.errors import PortInUse
+from cluster.errors import PortInUse, ProtocolViolation
 from cluster.net.interfaces import (
     BROKEN,
     NORMAL,
@@ -32,7 +32,6 @@ from cluster.net.interfaces import (
     UpgradeHandler,
 )
 from cluster.net.tcp import join_address, split_address
-from skerry.base.errors import ProtocolViolation
 
 TRY_SEND_BYTES_MAX: Final = 1024
 """Far below the limit of a real channel, so that simulated senders take both of their paths."""

@@ -9,7 +9,7 @@ from functools import reduce
 from typing import Any, Final
 
 from chaos.sim.loop.incarnation import NS_PER_S
-from skerry.base.effects import LinkEffect
+from cluster.faults.effects import LinkEffect
 
 US: Final = 1_000
 MS: Final = 1_000_000

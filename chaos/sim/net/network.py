@@ -21,7 +21,7 @@ from chaos.sim.loop.event_loop import SimLoop
 from chaos.sim.loop.incarnation import INCARNATION, NS_PER_S, Incarnation
 from chaos.sim.loop.tasks import SimHandle
 from chaos.sim.net.links import US, Link
-from skerry.base.effects import LinkEffect
+from cluster.faults.effects import LinkEffect
 
 OPEN, DATA, FIN, RESET = 0, 1, 2, 3
 """Segment kinds: the client's first segment, payload, half-close and reset."""

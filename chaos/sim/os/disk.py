@@ -17,9 +17,9 @@ from random import Random
 from typing import Literal
 
 from chaos.sim.loop.incarnation import Incarnation
-from raft.errors import StoreLocked
-from raft.protocols import Disk
-from raft.storage.disk import free_name
+from cluster.errors import StoreLocked
+from cluster.protocols import Disk
+from cluster.runtime.disk import free_name
 
 SECTOR_BYTES = 512
 """A torn write is cut at a sector boundary half of the time, and at an arbitrary byte otherwise."""

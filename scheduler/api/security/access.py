@@ -13,21 +13,20 @@ from msgspec import Struct
 from msgspec.structs import asdict, replace
 
 from cluster.auth import Caller, Permission, Scope
-from cluster.errors import Forbidden
+from cluster.errors import Forbidden, SkerryError
 from cluster.http.server import Call, Handler
 from scheduler.errors import JobNotFound
-from scheduler.model.images import LAYOUT
+from scheduler.model.containers.images import LAYOUT
+from scheduler.model.containers.task import images_of
+from scheduler.model.networking.routes import RouteSpec
 from scheduler.model.redaction import redacted
 from scheduler.model.responses.namespaces import NamespaceSummary
-from scheduler.model.routes import RouteSpec
 from scheduler.model.secrets import SECRET, needs_of
-from scheduler.model.task import images_of
 from scheduler.model.types import ResolvedJob, Workload, job_id
 from scheduler.state import ClusterState
-from scheduler.state.apply.deployment import all_revisions
+from scheduler.state.apply.jobs.deployment import all_revisions
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
-from skerry.base.errors import SkerryError
 
 T = TypeVar("T")
 

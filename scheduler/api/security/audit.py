@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 
 from cluster.auth import AuditRecord
+from cluster.errors import StoreError
 from cluster.http.server import Call
 from cluster.telemetry.audit import AuditLog, AuditQuery
-from raft.errors import StoreError
 from scheduler.model.responses.tokens import AuditResponse
 from scheduler.replication.rpc import Replicas
 

@@ -10,13 +10,14 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import asdict
 
-from cluster.errors import BadRequest
+from cluster.errors import BadRequest, SkerryError
 from cluster.http.server import Call
 from scheduler.api.common import NAMES_LISTED_MAX, READ_S, WRITE_S, Services, read_page, visible
 from scheduler.api.security.access import check_existing_job
 from scheduler.encryption import key_id_of
 from scheduler.errors import ObjectImmutable, ObjectNotFound
 from scheduler.model.commands import KeepObject, PutObject, ReencryptSecret, RemoveObject
+from scheduler.model.containers.task import KEYS_MAX, NAME_PATTERN, DataKey, ObjectName
 from scheduler.model.limits import OBJECT_BYTES_MAX
 from scheduler.model.responses.secrets import (
     ObjectList,
@@ -27,13 +28,11 @@ from scheduler.model.responses.secrets import (
     ObjectValuesResponse,
 )
 from scheduler.model.secrets import SECRET, Kind, Values, describe, needs_of
-from scheduler.model.task import KEYS_MAX, NAME_PATTERN, DataKey, ObjectName
 from scheduler.model.types import ResolvedJob, job_id
-from scheduler.state.apply import pinning
-from scheduler.state.apply.job_lifecycle import submitted_spec
+from scheduler.state.apply.jobs import pinning
+from scheduler.state.apply.jobs.job_lifecycle import submitted_spec
 from scheduler.state.store import StateStore
 from scheduler.state.tables.secrets import ObjectRow, users
-from skerry.base.errors import SkerryError
 
 JOBS_PER_CHUNK = 1000
 PUT_ATTEMPTS = 3

@@ -15,9 +15,8 @@ from msgspec import Meta, Struct
 from msgspec.structs import asdict
 
 from cluster.auth import ISSUED_PREFIX, Caller, Permission, Scope, tokens_equal
-from cluster.errors import Forbidden, TooManyRequests, Unauthorized
+from cluster.errors import Forbidden, NoQuorum, TooManyRequests, Unauthorized
 from cluster.http.server import Call
-from raft.errors import NoQuorum
 from scheduler.api.common import READ_S, WRITE_S, Services
 from scheduler.errors import TokenNotFound
 from scheduler.model.commands import ApiToken, CreateApiToken, RevokeApiToken

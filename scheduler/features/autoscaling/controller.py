@@ -19,7 +19,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raft.errors import NoQuorum
+from cluster.errors import NoQuorum, SkerryError
 from scheduler.controllers.leader import Controller
 from scheduler.errors import REASON_MAX, JobNotFound
 from scheduler.features.autoscaling.histories import LoadHistories
@@ -42,7 +42,6 @@ from scheduler.state.catalog import STEP_ENTRIES
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.usage.feed import OfJobs, Page
 from scheduler.usage.forecast import Forecast
-from skerry.base.errors import SkerryError
 
 INTERVAL_S: Final = 1.0
 PAUSE_S: Final = 0.05

@@ -15,6 +15,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from cluster.errors import SkerryError
 from scheduler.features.autoscaling.table import autoscaled_jobs
 from scheduler.features.feature import ReplicaParts
 from scheduler.model.secrets import CONFIG_MAP, Values
@@ -22,7 +23,6 @@ from scheduler.state.tables.jobs import JobRecord
 from scheduler.usage.fitting import fit_in_thread
 from scheduler.usage.forecast import History
 from scheduler.usage.predictor import Predictor
-from skerry.base.errors import SkerryError
 
 HISTORIES_PER_REQUEST: Final = 4
 

@@ -8,7 +8,7 @@ from cluster.auth import Permission
 from cluster.errors import NotFound
 from cluster.http.server import Call, Route
 from scheduler.api.common import READ_S, WRITE_S, Services
-from scheduler.api.jobs import job_path
+from scheduler.api.endpoints.jobs import job_path
 from scheduler.api.route_templates import WRITE_ERRORS, get, read_job, write
 from scheduler.features.autoscaling.controller import Autoscaler
 from scheduler.features.autoscaling.table import ScalingTable

@@ -9,7 +9,7 @@ from scheduler.model.commands import VERSION_0_2, AddGateway, AutoscaleJob, Remo
 from scheduler.model.features.autoscaling import DECISIONS_KEPT, Decision
 from scheduler.model.limits import GATEWAYS_MAX
 from scheduler.model.proportions import scaled
-from scheduler.state.apply.job_lifecycle import put
+from scheduler.state.apply.jobs.job_lifecycle import put
 from scheduler.state.results import Change, JobResult, Result
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord

@@ -30,7 +30,7 @@ from scheduler.features.deadlines.table import Booking, DeadlineTable
 from scheduler.features.deadlines.timeline import Timeline
 from scheduler.model.types import DEADLINE_REPLICAS_MAX, ResolvedJob
 from scheduler.model.units import format_duration
-from scheduler.state.apply.deployment import still_awaited
+from scheduler.state.apply.jobs.deployment import still_awaited
 from scheduler.state.estimates import NEVER
 from scheduler.state.evaluations import due_ms
 from scheduler.state.holds import BookedNode

@@ -30,7 +30,7 @@ from scheduler.features.deadlines.table import Booking, DeadlineTable, deadline_
 from scheduler.model.commands import DelayJob
 from scheduler.model.types import NO_CRON, ResolvedJob
 from scheduler.model.units import format_time
-from scheduler.state.apply.reservation import bookings_in_the_way
+from scheduler.state.apply.placement.reservation import bookings_in_the_way
 from scheduler.state.holds import NOMINATED
 from scheduler.state.results import Change, JobResult
 from scheduler.state.store import StateStore

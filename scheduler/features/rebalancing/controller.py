@@ -18,7 +18,7 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from raft.errors import NoQuorum
+from cluster.errors import NoQuorum
 from scheduler.controllers.leader import RETRY_S, Controller
 from scheduler.engine.inputs import NO_LOAD_SCORES, LoadScores
 from scheduler.features.feature import ReplicaParts

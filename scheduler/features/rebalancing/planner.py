@@ -34,7 +34,7 @@ from scheduler.model.commands import Rebalance
 from scheduler.model.features.rebalancing import STRATEGIES, PoolLoad, RebalancePolicy, RoundPlan, Strategy
 from scheduler.model.migration import Move
 from scheduler.state import ClusterState
-from scheduler.state.apply.reservation import CLASSES_MAX, NODES_MAX, TURN_MS, WAITED_MS, starving
+from scheduler.state.apply.placement.reservation import CLASSES_MAX, NODES_MAX, TURN_MS, WAITED_MS, starving
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.views import request_for

@@ -7,7 +7,7 @@ from msgspec.structs import asdict
 
 from cluster.http.server import Call, Route
 from scheduler.api.common import WRITE_S, ReadQuery, Services
-from scheduler.api.pools import existing_pool
+from scheduler.api.endpoints.pools import existing_pool
 from scheduler.api.route_templates import read, write
 from scheduler.errors import CommandRejected, PoolNotFound
 from scheduler.features.rebalancing.controller import Rebalancer

@@ -13,9 +13,9 @@ from scheduler.model.commands import Migrate, Placement, Rebalance
 from scheduler.model.features.rebalancing import Strategy
 from scheduler.model.migration import Move, Phase
 from scheduler.model.types import ALL_POOLS, RestartPolicy
-from scheduler.state.apply import migrations
-from scheduler.state.apply.plan_apply import check_constraints, check_job, check_node, check_quota
-from scheduler.state.apply.preemption import Rejection, check_capacity
+from scheduler.state.apply.placement import migrations
+from scheduler.state.apply.placement.plan_apply import check_constraints, check_job, check_node, check_quota
+from scheduler.state.apply.placement.preemption import Rejection, check_capacity
 from scheduler.state.evaluations import next_attempt
 from scheduler.state.moves import Batch, BatchStep, MovePolicy, Obstacle, Reaction
 from scheduler.state.results import Change, Result

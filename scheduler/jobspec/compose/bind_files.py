@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from scheduler.jobspec.local_files import FileRefused, LocalFile, check_path
+from scheduler.model.containers.task import KEYS_MAX
 from scheduler.model.limits import OBJECT_BYTES_MAX
-from scheduler.model.task import KEYS_MAX
 
 _KEY_BYTES: Final = 8
 _TOO_LARGE: Final = (

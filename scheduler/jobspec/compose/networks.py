@@ -13,7 +13,7 @@ from typing import Final
 
 from scheduler.jobspec.compose.project import Project, Service, refuse
 from scheduler.jobspec.manifest import Fields, Json
-from scheduler.model.catalog import DYNAMIC_PORTS
+from scheduler.model.networking.catalog import DYNAMIC_PORTS
 
 NETWORK_LABEL: Final = "network.compose"
 _ALL_ADDRESSES: Final = ("", "0.0.0.0", "::")  # noqa: S104

@@ -11,7 +11,7 @@ from typing import Final
 
 from scheduler.jobspec.compose.normalise import Compose
 from scheduler.jobspec.manifest import Bundle, Fields, Json
-from scheduler.model.task import NAME_PATTERN
+from scheduler.model.containers.task import NAME_PATTERN
 
 GLOBAL_PREFIXES: Final = {"volume": "named-", "network": "named-network-"}
 """They start the name of a volume with a ``name``, and of the empty config map that stands for such a network."""

@@ -14,9 +14,9 @@ from scheduler.jobspec.local_files import FileRefused, check_path
 from scheduler.jobspec.manifest import Build, Fields, Json
 from scheduler.jobspec.resolve import DEFAULT_CPU_MILLICORES, DEFAULT_MEMORY_BYTES
 from scheduler.jobspec.storage import DEFAULT_CAPABILITIES
-from scheduler.model.healthcheck import readiness_probe
+from scheduler.model.containers.healthcheck import readiness_probe
+from scheduler.model.containers.task import GRACE_S_MAX, HealthcheckOptions, StopSignal, UlimitName, capability_name
 from scheduler.model.secrets import escape_references
-from scheduler.model.task import GRACE_S_MAX, HealthcheckOptions, StopSignal, UlimitName, capability_name
 from scheduler.model.types import BACKOFF_LIMIT_MAX
 
 COMPLETED: Final = "service_completed_successfully"

@@ -27,9 +27,9 @@ from scheduler.jobspec.kubernetes.volumes import bind_volumes, missing_claims
 from scheduler.jobspec.kubernetes.workloads import translate_workload
 from scheduler.jobspec.manifest import NO_API, Bundle, Fields, Json, Resource, relocated
 from scheduler.jobspec.resolve import resolve_object
-from scheduler.model.catalog import NetworkPolicySpec, ServiceSpec
-from scheduler.model.routes import RouteSpec
-from scheduler.model.task import DataKey, Name, ObjectName
+from scheduler.model.containers.task import DataKey, Name, ObjectName
+from scheduler.model.networking.catalog import NetworkPolicySpec, ServiceSpec
+from scheduler.model.networking.routes import RouteSpec
 
 WORKLOAD_KINDS: Final = {
     "Pod": ("v1",),

@@ -11,8 +11,8 @@ from collections.abc import Mapping
 from typing import Final
 
 from scheduler.jobspec.manifest import Fields
+from scheduler.model.containers.task import CHECKS_BYTES_MAX
 from scheduler.model.secrets import VARIABLE_REFERENCE
-from scheduler.model.task import CHECKS_BYTES_MAX
 
 _TOKEN: Final = re.compile(r"\$\$|\$\(([-.\w]+)\)")
 _ESCAPE: Final = re.compile(r"\$\$(\([-.\w]+\))?")

@@ -9,8 +9,8 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
+from cluster.serialization.decoding import reuse_integer_defaults
 from scheduler.model.units import format_memory
-from skerry.base.decoding import reuse_integer_defaults
 
 WINDOW_S_MAX: Final = 3600
 POLICY_PERIOD_S_MAX: Final = 1800

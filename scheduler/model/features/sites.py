@@ -13,8 +13,8 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
+from scheduler.model.containers.task import Name
 from scheduler.model.responses.base import PageResponse, WriteResponse
-from scheduler.model.task import Name
 
 LATENCIES_MAX: Final = 256
 POWER_POINTS_MAX: Final = 101

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from scheduler.model.catalog import CatalogUpdate, Endpoint, JobEntry, Policy, Service
-from scheduler.model.network import ClusterNetwork
+from scheduler.model.networking.catalog import CatalogUpdate, Endpoint, JobEntry, Policy, Service
+from scheduler.model.networking.network import ClusterNetwork
+from scheduler.model.networking.routes import RouteSpec
 from scheduler.model.responses.base import Response
-from scheduler.model.routes import RouteSpec
 
 
 class CatalogNode(Struct, frozen=True, kw_only=True):

@@ -7,6 +7,7 @@ from typing import Any, Literal
 from msgspec import UNSET, Struct, UnsetType, field
 
 from scheduler.model.batch import BatchRules, Outcome
+from scheduler.model.containers.task import Task
 from scheduler.model.features.autoscaling import Autoscaling
 from scheduler.model.features.autoscaling import Decision as ScalingDecision
 from scheduler.model.features.sites import SitePreferences
@@ -15,7 +16,6 @@ from scheduler.model.provisional import Decision
 from scheduler.model.responses.allocations import Allocation, AllocationCounts
 from scheduler.model.responses.base import Response
 from scheduler.model.responses.provisional import ProvisionalRead
-from scheduler.model.task import Task
 from scheduler.model.types import (
     NetworkRule,
     NodeTerm,

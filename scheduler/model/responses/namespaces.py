@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from scheduler.model.drivers import Isolation
+from scheduler.model.containers.drivers import Isolation
 from scheduler.model.responses.base import PageResponse, WriteResponse
 
 

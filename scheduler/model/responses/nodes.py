@@ -6,7 +6,7 @@ from msgspec import Struct
 
 from scheduler.model.features.sites import PowerCurve, Price
 from scheduler.model.migration import LiveDrain
-from scheduler.model.network import PeerPath
+from scheduler.model.networking.network import PeerPath
 from scheduler.model.responses.allocations import Attempt
 from scheduler.model.responses.base import PageResponse, Response, WriteResponse
 

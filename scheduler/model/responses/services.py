@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from scheduler.model.catalog import NetworkPolicySpec
+from scheduler.model.networking.catalog import NetworkPolicySpec
+from scheduler.model.networking.routes import RouteSpec
 from scheduler.model.responses.base import PageResponse, Response, WriteResponse
-from scheduler.model.routes import RouteSpec
 from scheduler.model.types import PortMapping
 
 

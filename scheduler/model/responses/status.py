@@ -6,8 +6,8 @@ from typing import Literal
 
 from msgspec import Struct
 
-from cluster.transport.topology import PeerRoute
-from scheduler.model.network import ClusterNetwork
+from cluster.net.topology import PeerRoute
+from scheduler.model.networking.network import ClusterNetwork
 from scheduler.model.responses.base import Response
 from scheduler.model.responses.nodes import NodeSummary
 

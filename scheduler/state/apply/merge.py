@@ -26,13 +26,15 @@ import numpy as np
 from msgspec.structs import replace
 
 from scheduler.engine.rules.taints import untolerated
-from scheduler.model.catalog import DYNAMIC_PORTS
 from scheduler.model.commands import VERSION_0_2, MergeProvisional, Placement, Plan, StopJob, SubmitJob
+from scheduler.model.networking.catalog import DYNAMIC_PORTS
 from scheduler.model.provisional import Decision, Edit, JobMerge, MergeDecision, ProvisionalAttempt, origin_replica
 from scheduler.model.types import ALL_POOLS, AllocationState, ExitReason, ResolvedJob, TaintEffect, format_taint, job_id
-from scheduler.state.apply import job_lifecycle, pinning, plan_apply, preemption, services
+from scheduler.state.apply import services
 from scheduler.state.apply.clock_steps import plausible_hlc
-from scheduler.state.apply.status_reports import RUNNING, UNREADY
+from scheduler.state.apply.jobs import job_lifecycle, pinning
+from scheduler.state.apply.nodes.status_reports import RUNNING, UNREADY
+from scheduler.state.apply.placement import plan_apply, preemption
 from scheduler.state.results import Change, JobResult, Result
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord

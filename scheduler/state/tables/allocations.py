@@ -19,9 +19,9 @@ import numpy as np
 from msgspec import Struct
 from numpy.typing import NDArray
 
+from scheduler.model.containers.task import is_pod
 from scheduler.model.lifecycle import CRASH_LOOP_EXITS, HOLDING, LIVE, TRANSITIONS, AttemptEvent, keeps_its_place
 from scheduler.model.resources import EXTENDED_FROM
-from scheduler.model.task import is_pod
 from scheduler.model.types import (
     AllocationState,
     Capacity,

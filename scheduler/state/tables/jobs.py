@@ -17,10 +17,10 @@ from scheduler.engine.rules.resources import Amounts, format_port, port_key
 from scheduler.engine.usage import allocation_usage
 from scheduler.errors import JobError
 from scheduler.model.batch import Outcome
-from scheduler.model.drivers import AUTO
+from scheduler.model.containers.drivers import AUTO
+from scheduler.model.containers.task import has_local_volumes
 from scheduler.model.pins import Pins
 from scheduler.model.resources import capacity_fields, requests_of
-from scheduler.model.task import has_local_volumes
 from scheduler.model.types import (
     JOB_LABEL,
     NO_CRON,

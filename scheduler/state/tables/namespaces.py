@@ -15,7 +15,7 @@ from cluster.config.quantities import UnitError
 from scheduler.engine.rules.resources import Amounts
 from scheduler.engine.usage import DIMENSIONS, Usage, count_within_limits, in_order, is_dimension
 from scheduler.model.commands import QUOTAS_MAX, SetNamespace, SetProfile
-from scheduler.model.drivers import Isolation
+from scheduler.model.containers.drivers import Isolation
 from scheduler.model.limits import LIMITS, NAMESPACES_MAX
 from scheduler.model.resources import STORAGE
 from scheduler.model.responses.explain import BlockingQuota, QuotaLack

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from scheduler.engine.rules.resources import Amounts
-from scheduler.model.catalog import NetworkPolicySpec
 from scheduler.model.commands import PutNetworkPolicy, RemoveNetworkPolicy
 from scheduler.model.limits import NETWORK_POLICY_BYTES_MAX
+from scheduler.model.networking.catalog import NetworkPolicySpec
 from scheduler.model.types import job_id
 from scheduler.state.pages import Section
 from scheduler.state.results import ServiceResult

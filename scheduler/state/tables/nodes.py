@@ -21,11 +21,11 @@ from scheduler.engine.rules.cpus import CpuCapacity
 from scheduler.engine.rules.gpus import GpuCapacity
 from scheduler.engine.rules.resources import port_number
 from scheduler.engine.rules.selectors import Mask, Topology
-from scheduler.model.catalog import DYNAMIC_PORTS
 from scheduler.model.commands import RemovePool, SetPool
 from scheduler.model.features.rebalancing import NO_REBALANCING, RebalancePolicy
 from scheduler.model.limits import POOLS_MAX
-from scheduler.model.network import ClusterNetwork, address_text
+from scheduler.model.networking.catalog import DYNAMIC_PORTS
+from scheduler.model.networking.network import ClusterNetwork, address_text
 from scheduler.model.resources import EXTENDED_FROM, NO_OVERCOMMIT, Overcommit, amounts_of, vector
 from scheduler.model.types import (
     CPU_POLICY_LABEL,

@@ -9,7 +9,7 @@ from __future__ import annotations
 from scheduler.engine.rules.resources import Amounts
 from scheduler.model.commands import PutRoute, RemoveRoute
 from scheduler.model.limits import ROUTE_BYTES_MAX
-from scheduler.model.routes import Match, RouteSpec
+from scheduler.model.networking.routes import Match, RouteSpec
 from scheduler.model.types import job_id
 from scheduler.state.pages import Section
 from scheduler.state.results import ServiceResult

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from scheduler.engine.rules.domain_counts import WorkloadIndex
-from scheduler.model.catalog import ServiceSpec
+from scheduler.model.networking.catalog import ServiceSpec
 
 
 class Selections:

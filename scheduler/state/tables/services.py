@@ -14,7 +14,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from scheduler.engine.rules.resources import Amounts, port_key
-from scheduler.model.catalog import DYNAMIC_PORTS, SERVICE_RANGE, ServiceSpec
+from scheduler.model.networking.catalog import DYNAMIC_PORTS, SERVICE_RANGE, ServiceSpec
 from scheduler.state.pages import NamedRows, Section, Value
 from scheduler.state.results import Change
 from scheduler.state.tables.namespaces import NamespaceTable

@@ -17,8 +17,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from scheduler.engine.inputs import VolumeRule
+from scheduler.model.containers.task import is_sole_writer, local_volume_name
 from scheduler.model.limits import LIMITS
-from scheduler.model.task import is_sole_writer, local_volume_name
 from scheduler.model.types import Workload
 from scheduler.model.volumes import ABSENT, AssignedVolume, VolumeState
 from scheduler.state.pages import NamedRows, Section

@@ -246,7 +246,7 @@ def agent(
 
 def _clean_up(loaded: LoadedConfig) -> int:
     """Stop a node's sandboxer and workloads. Raises DirectoryInUse while its agent runs."""
-    from agents.data_dir import LockedDirectory
+    from agents.node.data_dir import LockedDirectory
     from agents.sandboxer_client import SandboxerUnavailable
     from skerry.lab.dev.detached import has_sandboxer, stop_sandboxer
 

@@ -36,14 +36,14 @@ from agents.sandboxer.linux import firewall, namespaces, network, seccomp, sysca
 from agents.sandboxer.linux.netlink import Interface, Netlink
 from agents.storage.disk_pressure import HEADROOM_PERCENT, is_full
 from cluster.auth import Caller
+from cluster.errors import SkerryError
 from cluster.identity.certificates import issued_lifetime_s
 from cluster.identity.validity import CA_WARNING_S, RENEW_CA_HINT
 from cluster.runtime.bounded_clock import kernel_error_us
-from scheduler.model.drivers import AVAILABLE, DRIVERS, OCI, driver_label, node_drivers
-from scheduler.model.network import ClusterNetwork
+from scheduler.model.containers.drivers import AVAILABLE, DRIVERS, OCI, driver_label, node_drivers
+from scheduler.model.networking.network import ClusterNetwork
 from scheduler.model.responses.nodes import NodeSummary
 from scheduler.model.responses.status import StatusResponse
-from skerry.base.errors import SkerryError
 from skerry.cli.admin.doctor_paths import check_paths
 from skerry.cli.admin.findings import Finding
 from skerry.cli.common import Target, call, connection_options, find_target

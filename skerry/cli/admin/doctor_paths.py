@@ -9,10 +9,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from agents.network.routing import VXLAN_BYTES
+from cluster.errors import SkerryError
 from scheduler.model.agent_protocol import PROBE_PEERS_MAX, ProbeReply
-from scheduler.model.network import PeerPath
+from scheduler.model.networking.network import PeerPath
 from scheduler.model.responses.nodes import NodeSummary
-from skerry.base.errors import SkerryError
 from skerry.cli.admin.findings import Finding
 from skerry.client.client import Client
 from skerry.client.event_text import some_names

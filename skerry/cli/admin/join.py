@@ -9,13 +9,12 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from cluster.config.loader import LoadedConfig
-from cluster.errors import ConfigError
+from cluster.errors import ConfigError, SkerryError
 from cluster.identity.tls import CA
 from cluster.runtime.rng import SystemRng
 from raft.storage.identity import IDENTITY_NAME
 from scheduler.model.responses.members import Member
 from scheduler.server.restore import DirectoryOwner, open_survivor
-from skerry.base.errors import SkerryError
 from skerry.client.client import Client
 from skerry.errors import Unreachable
 

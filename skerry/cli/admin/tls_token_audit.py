@@ -22,7 +22,7 @@ from cluster.identity.certificates import Authority, Credentials, write_secret
 from cluster.identity.enrolment import CertificateRequest, certificate_hosts, enrol
 from cluster.identity.principal import Role, node_token
 from cluster.identity.tls import API_TOKEN, CA, CA_KEY, CERTIFICATE, SECRETS_KEY
-from scheduler.model.task import NAME_PATTERN
+from scheduler.model.containers.task import NAME_PATTERN
 from skerry.cli.common import Target, call, print_list, print_result, target_options, watch_option
 from skerry.cli.output import progress
 from skerry.errors import OK, UsageError

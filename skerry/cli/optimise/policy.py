@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
+from cluster.serialization.encoding import without_defaults
 from scheduler.model.features.learning import PolicyModel
-from skerry.base.encoding import without_defaults
 from skerry.cli.common import Target, call, output_option, print_result, target_options
 from skerry.cli.output import echo, print_json, print_note, print_table, progress
 from skerry.errors import UsageError

@@ -6,9 +6,9 @@ import time
 
 import click
 
+from cluster.serialization.encoding import if_set, unless
 from scheduler.model.migration import Move
 from scheduler.model.responses.pools import PoolSummary
-from skerry.base.encoding import if_set, unless
 from skerry.cli.common import Target, call, print_result, target_options
 from skerry.cli.output import echo, print_json, print_table
 from skerry.errors import UsageError

@@ -7,9 +7,9 @@ from pathlib import Path
 import click
 import msgspec
 
+from cluster.serialization.encoding import without_defaults
 from scheduler.model.features.sites import NodeFacts, SiteWriteResponse
 from scheduler.model.units import format_time
-from skerry.base.encoding import without_defaults
 from skerry.cli.common import Target, call, print_result, target_options
 from skerry.cli.output import echo, print_json, print_table
 from skerry.client.client import Client

@@ -41,8 +41,8 @@ from chaos.scenario.schema import Scenario, builtin_scenarios
 from chaos.search.results import BASE_FILE, MINIMAL_FILE, STATE_FILE, SearchOptions, SearchState, read_state, summarize
 from chaos.search.space import Limits, Space
 from chaos.trace.reader import CAPTURE_FILE
+from cluster.errors import SkerryError
 from scheduler.jobspec.local_files import shared_paths
-from skerry.base.errors import SkerryError
 from skerry.cli.admin.daemons import break_option
 from skerry.cli.common import (
     directory_option,

@@ -6,10 +6,10 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from urllib.parse import quote
 
+from cluster.serialization.encoding import if_set, unless
 from scheduler.model.migration import TIMEOUT_MS
 from scheduler.model.responses.logs import LogPage
 from scheduler.model.responses.migrations import MigrationBegunResponse, MigrationList
-from skerry.base.encoding import if_set, unless
 from skerry.client.exec import ExecSession
 from skerry.client.failover import PREFER_QUORUM
 from skerry.client.resources.jobs import Jobs

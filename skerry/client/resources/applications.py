@@ -6,9 +6,9 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from cluster.serialization.encoding import if_set, unless, without_defaults
 from scheduler.model.applications import Member
 from scheduler.model.responses.applications import ApplicationList, ApplicationResponse, ApplyResponse
-from skerry.base.encoding import if_set, unless, without_defaults
 from skerry.client.resources.jobs import with_versions
 from skerry.client.resources.resource import Resource, object_path
 from skerry.client.transport import new_request_id

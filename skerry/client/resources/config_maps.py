@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from cluster.serialization.encoding import if_set
 from scheduler.model.responses.secrets import (
     ObjectList,
     ObjectPutResponse,
@@ -11,7 +12,6 @@ from scheduler.model.responses.secrets import (
     ObjectResponse,
     ObjectValuesResponse,
 )
-from skerry.base.encoding import if_set
 from skerry.client.resources.resource import Resource, object_path
 
 

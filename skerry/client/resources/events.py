@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing
 from typing import Any
 
-from skerry.base.errors import SkerryError
+from cluster.errors import SkerryError
 from skerry.client.resources.resource import Resource
 from skerry.client.retry import EventCursor
 from skerry.client.transport import JsonObject

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from urllib.parse import quote
 
+from cluster.serialization.encoding import without_defaults
 from scheduler.model.features.traffic import TrafficReport
 from scheduler.model.responses.base import Response
 from scheduler.model.responses.services import GatewayRemovedResponse
-from skerry.base.encoding import without_defaults
 from skerry.client.resources.resource import Resource
 from skerry.errors import ApiError
 

@@ -6,6 +6,7 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from cluster.serialization.encoding import if_set
 from scheduler.model.features.autoscaling import AutoscalingStatus
 from scheduler.model.responses.explain import Explanation
 from scheduler.model.responses.jobs import (
@@ -19,7 +20,6 @@ from scheduler.model.responses.jobs import (
     JobWriteResponse,
 )
 from scheduler.model.responses.plan import JobPlan
-from skerry.base.encoding import if_set
 from skerry.client.failover import PREFER_QUORUM
 from skerry.client.resources.resource import Resource, job_path, split_job
 from skerry.client.transport import new_request_id

@@ -9,10 +9,10 @@ from msgspec.structs import asdict
 
 from cluster.runtime.clock import SystemClock
 from scheduler.errors import LockLost
+from scheduler.lock_client import RELEASE_SERIAL, Lock, lock_path
 from scheduler.model.responses.locks import LockList, LockResponse, ReleaseResponse, SessionRenewedResponse
 from skerry.client.resources.resource import Resource
 from skerry.client.transport import client_name
-from skerry.lock_client import RELEASE_SERIAL, Lock, lock_path
 
 
 class RenewedLock(LockResponse, frozen=True, kw_only=True):

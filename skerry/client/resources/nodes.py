@@ -6,9 +6,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 from urllib.parse import quote
 
+from cluster.serialization.encoding import if_set
 from scheduler.model.features.sites import NodeFactsResponse
 from scheduler.model.responses.nodes import NodeList, NodeProbeResponse, NodeResponse, NodeWriteResponse
-from skerry.base.encoding import if_set
 from skerry.client.resources.resource import Resource
 
 PROBE_S = 10.0

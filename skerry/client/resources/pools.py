@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import quote
 
+from cluster.serialization.encoding import if_set
 from scheduler.model.responses.pools import PoolList, PoolResponse, PoolWriteResponse, RoundResponse
-from skerry.base.encoding import if_set
 from skerry.client.resources.resource import Resource
 
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from cluster.serialization.encoding import without_defaults
+from scheduler.model.networking.routes import RouteSpec
 from scheduler.model.responses.services import RouteList, RouteResponse, RouteWriteResponse
-from scheduler.model.routes import RouteSpec
-from skerry.base.encoding import without_defaults
 from skerry.client.resources.resource import Resource, object_path
 
 

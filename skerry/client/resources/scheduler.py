@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from cluster.serialization.encoding import if_set, unless
 from scheduler.model.responses.base import WriteResponse
 from scheduler.model.responses.profiles import ProfileWriteResponse, SchedulerResponse
-from skerry.base.encoding import if_set, unless
 from skerry.client.resources.resource import Resource
 
 

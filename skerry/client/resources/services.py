@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from cluster.serialization.encoding import unless
 from scheduler.model.provisional import is_provisional
 from scheduler.model.responses.catalog import CatalogResponse
 from scheduler.model.responses.services import ServiceList, ServiceResponse, ServiceWriteResponse
-from skerry.base.encoding import unless
 from skerry.client.resources.resource import Resource, object_path
 
 

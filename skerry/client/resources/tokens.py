@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from urllib.parse import quote
 
+from cluster.serialization.encoding import if_set, unless
 from scheduler.model.responses.tokens import TokenCreatedResponse, TokenList, TokenRevokedResponse, WhoamiResponse
-from skerry.base.encoding import if_set, unless
 from skerry.client.resources.resource import Resource
 from skerry.errors import ApiError
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from urllib.parse import quote
 
+from cluster.serialization.encoding import if_set
 from scheduler.model.responses.volumes import VolumeList, VolumeWriteResponse
-from skerry.base.encoding import if_set
 from skerry.client.resources.resource import Resource
 
 

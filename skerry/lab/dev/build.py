@@ -9,7 +9,7 @@ from pathlib import Path
 
 from scheduler.jobspec.local_files import shared_paths
 from scheduler.jobspec.manifest import Build, Json
-from scheduler.model.images import full_name, parse_image
+from scheduler.model.containers.images import full_name, parse_image
 from skerry.errors import PushFailed, UsageError
 from skerry.lab.dev.push import TIMEOUT_S, find_registry, push_if_local, require
 

@@ -22,11 +22,11 @@ from msgspec import Struct
 
 from chaos.backends.leases import Lease, LeaseTable, trace_cluster_fault
 from chaos.backends.protocols import MachineFault, ProcessState
+from cluster.faults.effects import NodeEvidence
 from cluster.runtime.clock import SystemClock
 from cluster.runtime.readiness import READY_FD_VARIABLE
 from cluster.runtime.rng import SystemRng
 from cluster.telemetry.trace import Tracer, file_tracer, new_incarnation
-from skerry.base.effects import NodeEvidence
 from skerry.errors import DevError
 from skerry.lab.dev.machine import NOT_DISPOSABLE, Machine
 

@@ -14,7 +14,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from skerry.base.fault_file import path_beside
+from cluster.faults.fault_file import path_beside
 from skerry.lab.dev.child_process import LINE_BYTES_MAX, Child, ProcessTable, serve_requests
 from skerry.lab.dev.machine import Machine
 

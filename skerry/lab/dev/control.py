@@ -20,8 +20,8 @@ import msgspec
 
 from chaos.backends.leases import Lease
 from chaos.backends.protocols import AgentEndpoint, MachineFault, ProcessState
+from cluster.faults.effects import NodeEvidence
 from cluster.net.tcp import join_address
-from skerry.base.effects import NodeEvidence
 from skerry.client.client import Client
 from skerry.client.connection import CA_VARIABLE, Connection
 from skerry.client.trace_fetch import fetch_trace

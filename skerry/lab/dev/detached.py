@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from agents.prestart.secret_files import SecretFiles
 from agents.sandboxer.linux.network import Bridge
 from agents.sandboxer_client import (
     OPTIONS_NAME,
@@ -25,7 +26,6 @@ from agents.sandboxer_client import (
     launch,
     options_of_killed,
 )
-from agents.secret_files import SecretFiles
 from agents.storage.experiment_disks import release_disks
 from skerry.client.discovery import read_cluster_info
 from skerry.errors import DevError

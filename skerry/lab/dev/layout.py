@@ -37,12 +37,12 @@ import yaml
 from msgspec import Struct
 from msgspec.structs import replace
 
-from agents.fingerprint import node_pids
+from agents.node.fingerprint import node_pids
 from chaos.explain.sentence import pluralise
 from cluster.config.loader import load
 from cluster.identity.principal import node_token
-from skerry.base.files import write_private
-from skerry.base.resources import SHARE
+from cluster.runtime.files import write_private
+from cluster.runtime.installation import SHARE
 from skerry.errors import DevError
 from skerry.lab.dev.credentials import provision
 from skerry.lab.ui.access import agent_chaos_token, chaos_token

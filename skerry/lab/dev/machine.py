@@ -13,8 +13,8 @@ from agents.sandboxer.protocol import SOCKET_NAME
 from chaos.backends.leases import LEASE_MS
 from chaos.backends.protocols import MachineFault
 from chaos.backends.support import CLOCK_EFFECTS, POWER_EFFECTS, SYNC_EFFECTS
-from skerry.base.effects import ClockReading, NodeEffect, NodeEvidence
-from skerry.base.fault_file import FILE_VARIABLE, MILLION, ClockReport, DiskReport, FaultFile, Imposed, true_ns
+from cluster.faults.effects import ClockReading, NodeEffect, NodeEvidence
+from cluster.faults.fault_file import FILE_VARIABLE, MILLION, ClockReport, DiskReport, FaultFile, Imposed, true_ns
 from skerry.errors import DevError
 from skerry.lab.dev.replica_disk import ReplicaDisk
 

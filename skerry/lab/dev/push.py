@@ -21,7 +21,7 @@ import msgspec
 from msgspec import Struct
 
 from agents.images.local_registry import LocalRegistry
-from scheduler.model.images import DOCKER_HUB, ImageReference, parse_image
+from scheduler.model.containers.images import DOCKER_HUB, ImageReference, parse_image
 from skerry.client.discovery import read_cluster_info
 from skerry.errors import PushFailed, UsageError
 from skerry.lab.dev.registry import PROGRAM, STORAGE

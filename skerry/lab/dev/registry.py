@@ -22,7 +22,7 @@ from pathlib import Path
 import bcrypt
 
 from agents.images.local_registry import TIMEOUT_S, USER, LocalRegistry
-from skerry.base.files import write_private
+from cluster.runtime.files import write_private
 from skerry.lab.dev.layout import HOST
 
 PROGRAM = "docker-registry"

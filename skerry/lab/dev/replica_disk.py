@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from agents.sandboxer.linux import syscalls
+from cluster.faults.effects import NodeAction, NodeEvidence
+from cluster.faults.loop_disk import STAMP_INTERVAL_S, LoopDisk, LoopDiskFailed
 from raft.storage.segments import SEGMENT_HEADER_BYTES, segment_number
-from skerry.base.effects import NodeAction, NodeEvidence
-from skerry.base.loop_disk import STAMP_INTERVAL_S, LoopDisk, LoopDiskFailed
 from skerry.errors import DevError
 
 T = TypeVar("T")

@@ -19,12 +19,12 @@ from msgspec.structs import asdict, replace
 from chaos.backends.netns.namespaces import PrivateNetwork
 from chaos.explain.sentence import pluralise
 from cluster.config.loader import load
+from cluster.faults.fault_file import path_beside
+from cluster.runtime.files import rotate_log, write_private
 from raft.errors import Removed
 from scheduler.model.responses.nodes import NodeSummary
 from scheduler.model.responses.status import StatusResponse
 from scheduler.replication.health import UNREACHABLE
-from skerry.base.fault_file import path_beside
-from skerry.base.files import rotate_log, write_private
 from skerry.client.client import Client
 from skerry.client.connection import CA_VARIABLE
 from skerry.client.discovery import DEV_LOCK

@@ -17,9 +17,9 @@ from agents.network import host
 from agents.sandboxer.linux import firewall, namespaces, network
 from chaos.scenario.results import RunResult
 from chaos.scenario.schema import Scenario
+from cluster.errors import SkerryError
+from cluster.serialization.encoding import without_defaults
 from scheduler.jobspec.resolve import job_from_object
-from skerry.base.encoding import without_defaults
-from skerry.base.errors import SkerryError
 from skerry.errors import NeedsRoot, RunAborted
 from skerry.lab.experiments import user_namespace
 

@@ -29,7 +29,7 @@ from chaos.system.check_command import apply_check
 from chaos.trace.reader import CAPTURE_FILE, read_trace
 from chaos.view.junit import write_run_junit
 from chaos.view.page import write_report
-from skerry.base import loop_disk
+from cluster.faults import loop_disk
 from skerry.errors import RunAborted, UsageError
 from skerry.lab.dev.build import build_and_push, push_host_images
 from skerry.lab.dev.control import DevCluster

@@ -15,7 +15,7 @@ from scheduler.model.limits import largest_shares
 from scheduler.model.migration import MigrationReport, Phase, Step
 from scheduler.model.types import AllocationState, Capacity, Exit, ExitReason, Gpus
 from scheduler.planner.planner import Planner
-from scheduler.state.apply.gc import gc_due
+from scheduler.state.apply.jobs.gc import gc_due
 from scheduler.state.results import PlanResult, Result
 from skerry.errors import UsageError
 

@@ -25,7 +25,7 @@ from scheduler.model.features.rebalancing import RebalancePolicy, Strategy
 from scheduler.model.features.sites import Site, Weights
 from scheduler.model.types import DEFAULT_POOL, GPU_LABEL, Name
 from scheduler.model.units import format_gpu
-from scheduler.state.apply.reservation import WAITED_MS
+from scheduler.state.apply.placement.reservation import WAITED_MS
 from skerry.lab.replay.cluster import VirtualCluster
 from skerry.lab.replay.reservations import POLL_MS, pass_after
 

@@ -8,7 +8,7 @@ from typing import Final
 from scheduler.controllers.reservation import POLL_S
 from scheduler.features.deadlines.table import DeadlineTable
 from scheduler.model.commands import Reserve
-from scheduler.state.apply.reservation import ReservationPass
+from scheduler.state.apply.placement.reservation import ReservationPass
 from scheduler.state.estimates import NEVER
 from scheduler.state.store import StateStore
 

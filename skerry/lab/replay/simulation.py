@@ -11,13 +11,13 @@ import numpy as np
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster.errors import SkerryError
 from scheduler.engine.inputs import Profile
 from scheduler.engine.profiles import BUILT_IN
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.features.sites import HISTORY_MS, Site
 from scheduler.model.types import DEFAULT_POOL, job_id
-from skerry.base.errors import SkerryError
 from skerry.errors import UsageError
 from skerry.lab.replay.cluster import Attempt, VirtualCluster
 from skerry.lab.replay.description import Description

@@ -25,7 +25,7 @@ from chaos.scenario.load import LoadGenerator
 from chaos.scenario.purge import purge_jobs
 from chaos.scenario.schema import STEPS_MAX, Load
 from chaos.trace.writes import percentile
-from skerry.base.errors import SkerryError
+from cluster.errors import SkerryError
 from skerry.errors import DashboardConflict
 
 RATE_DEFAULT = 20

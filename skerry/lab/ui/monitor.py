@@ -21,10 +21,10 @@ from msgspec.structs import asdict
 from chaos.backends.protocols import Allocation, ApiResponse, LiveBackend, NotSent, WorkloadFault
 from chaos.faults.selectors import Roles, job_of
 from chaos.scenario.cluster_status import StatusReader
+from cluster.errors import OutcomeUnknown, SkerryError
+from cluster.faults.effects import LinkEffect
 from cluster.sharding import SPACE, position, ring_of
 from scheduler.replication.health import UNREACHABLE
-from skerry.base.effects import LinkEffect
-from skerry.base.errors import OutcomeUnknown, SkerryError
 from skerry.errors import ApiError, Unreachable
 
 FRESH_S = 0.8

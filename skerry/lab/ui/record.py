@@ -18,8 +18,8 @@ from chaos.trace.events import Trace
 from chaos.trace.reader import read_trace
 from chaos.trace.writes import LOAD_STARTED, load_note
 from chaos.view.page import write_report
+from cluster.errors import SkerryError
 from cluster.telemetry.trace import hybrid_floor
-from skerry.base.errors import SkerryError
 
 
 def record(source: Path, directory: Path, run: str, since_s: float, until_s: float) -> None:

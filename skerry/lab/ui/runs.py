@@ -29,7 +29,7 @@ from chaos.faults.parameters import parse_seconds
 from chaos.scenario.results import REPORT_FILE, RESULT_FILE, RunResult, list_runs, new_run_directory, read_result
 from chaos.scenario.schema import FILE_BYTES_MAX, Scenario, parse_scenario
 from chaos.search.results import MINIMAL_FILE, STATE_FILE, SearchState, is_running, read_state, summarize
-from skerry.base.errors import SkerryError
+from cluster.errors import SkerryError
 from skerry.errors import DashboardConflict, DashboardError, DashboardNotFound
 
 SAVED = "scenarios"

@@ -28,10 +28,10 @@ from chaos.faults.registry import FAULTS
 from chaos.faults.steps import Step
 from chaos.trace.events import FLUSH_MS
 from cluster.auth import ISSUED_PREFIX
+from cluster.errors import SkerryError
 from cluster.http.problems import PROBLEM_TYPE, problem_of
+from cluster.serialization.encoding import without_defaults
 from scheduler.jobspec.resolve import parse_job
-from skerry.base.encoding import without_defaults
-from skerry.base.errors import SkerryError
 from skerry.client.transport import new_request_id
 from skerry.errors import ApiError, DashboardConflict, DashboardError, DashboardNotFound, Unreachable, UsageError
 from skerry.lab.ui.access import login_token, matches, sign

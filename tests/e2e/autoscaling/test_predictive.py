@@ -20,7 +20,7 @@ import yaml
 
 from scheduler.model.features.autoscaling import AutoscalingStatus
 from skerry.client.client import Client
-from tests.support.dev_cluster import EXAMPLES, Cluster
+from tests.support.clusters.dev_cluster import EXAMPLES, Cluster
 
 pytestmark = [pytest.mark.soak, pytest.mark.root, pytest.mark.timeout(1200)]
 

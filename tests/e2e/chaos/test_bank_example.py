@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.clusters.isolated_cluster import isolated_cluster
 from tests.support.experiments import run
-from tests.support.isolated_cluster import isolated_cluster
 
 pytestmark = [pytest.mark.root, pytest.mark.netns, pytest.mark.soak]
 

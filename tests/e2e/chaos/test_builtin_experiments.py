@@ -12,8 +12,8 @@ import pytest
 from chaos.scenario.schema import load_scenario
 from tests.support.budget import SOAK, sample
 from tests.support.captures import assert_captured
+from tests.support.clusters.isolated_cluster import IsolatedCluster
 from tests.support.experiments import GALLERY, experiment_cluster, run, run_mixed
-from tests.support.isolated_cluster import IsolatedCluster
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 

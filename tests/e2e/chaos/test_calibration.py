@@ -11,7 +11,7 @@ import pytest
 from benchmarks.calibration.run import RUNS_PER_CLUSTER, Score, calibration_cluster, run_variant
 from benchmarks.calibration.variants import VARIANTS
 from tests.support.budget import sample
-from tests.support.dev_cluster import Cluster
+from tests.support.clusters.dev_cluster import Cluster
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 

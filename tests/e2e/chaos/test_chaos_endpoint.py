@@ -25,10 +25,10 @@ from chaos.faults.steps import Step
 from chaos.scenario.live import hold_fault
 from chaos.system.capture import TrafficRecorder
 from chaos.traffic.pcapng import read_capture
-from skerry.base.effects import LinkEffect, NodeEffect
+from cluster.faults.effects import LinkEffect, NodeEffect
 from skerry.lab.dev.control import DevCluster
 from tests.support.captures import tshark
-from tests.support.isolated_cluster import IsolatedCluster, isolated_cluster
+from tests.support.clusters.isolated_cluster import IsolatedCluster, isolated_cluster
 from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
@@ -39,7 +39,7 @@ NODE_LEASE_S = 4
 HARNESS = """
 import asyncio, json, sys
 from chaos.backends.live import open_backend
-from skerry.base.effects import NodeEffect
+from cluster.faults.effects import NodeEffect
 from skerry.lab.dev.control import DevCluster
 
 async def main():

@@ -12,7 +12,7 @@ from chaos.backends.toxiproxy_client import ToxiproxyClient
 from chaos.trace.faults import fault_intervals
 from chaos.trace.reader import read_trace
 from skerry.lab.dev.control import DevCluster
-from tests.support.dev_cluster import COMMAND_S, Cluster
+from tests.support.clusters.dev_cluster import COMMAND_S, Cluster
 
 
 def test_fault_is_healed_at_its_end_and_on_ctrl_c(tmp_path: Path) -> None:

@@ -15,16 +15,16 @@ from playwright.async_api import Page
 from chaos.backends.live import open_backend
 from chaos.backends.protocols import Allocation, ApiResponse, WorkloadFault
 from chaos.scenario.results import RunResult, write_result
+from cluster.faults.effects import LinkEffect
 from scheduler.model.features.autoscaling import AutoscalingStatus, Decision, ForecastStatus, MetricStatus, Point
-from scheduler.model.routes import Backend, Match, RouteSpec
-from skerry.base.effects import LinkEffect
+from scheduler.model.networking.routes import Backend, Match, RouteSpec
 from skerry.lab.dev.control import DevCluster
 from skerry.lab.ui.access import login_token
 from skerry.lab.ui.server import Dashboard
 from tests.support.browser import PageLog, chromium, load, press, shows, tab, type_key, wait_for_script
+from tests.support.clusters.isolated_cluster import isolated_cluster
+from tests.support.clusters.large_cluster import get, large_replica
 from tests.support.dashboard import TOKEN, FakeCluster, dashboard
-from tests.support.isolated_cluster import isolated_cluster
-from tests.support.large_cluster import get, large_replica
 
 pytestmark = pytest.mark.browser
 

@@ -12,7 +12,7 @@ from playwright.async_api import Page
 
 from chaos.faults.links import both_ways
 from chaos.faults.registry import FAULTS
-from skerry.base.effects import LinkEffect
+from cluster.faults.effects import LinkEffect
 from skerry.lab.ui import monitor
 from tests.support.browser import PageLog, chromium, load, press, settle, shows, tab, wait_for_script
 from tests.support.dashboard import TOKEN, FakeCluster, dashboard

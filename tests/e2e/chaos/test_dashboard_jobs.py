@@ -19,7 +19,7 @@ from skerry.lab.dev.control import DevCluster
 from skerry.lab.ui.access import login_token
 from skerry.lab.ui.server import Dashboard
 from tests.support.browser import PageLog, chromium, load, press, shows, tab, wait_for_script
-from tests.support.dev_cluster import Cluster
+from tests.support.clusters.dev_cluster import Cluster
 from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.browser, pytest.mark.root]

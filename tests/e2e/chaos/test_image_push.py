@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from chaos.backends.netns.namespaces import Namespace
-from tests.support.dev_cluster import Cluster
+from tests.support.clusters.dev_cluster import Cluster
+from tests.support.clusters.isolated_cluster import IsolatedCluster, isolated_cluster, isolated_network
 from tests.support.images import busybox, docker_archive
-from tests.support.isolated_cluster import IsolatedCluster, isolated_cluster, isolated_network
 
 pytestmark = [
     pytest.mark.root,

@@ -21,9 +21,9 @@ from chaos.backends.protocols import LiveBackend
 from chaos.faults.engine import Engine
 from chaos.scenario.cluster_status import StatusReader
 from chaos.scenario.results import read_result
+from cluster.faults.effects import NodeEvidence
 from raft.storage.identity import IDENTITY_NAME
 from raft.storage.segments import segment_name
-from skerry.base.effects import NodeEvidence
 from skerry.client.discovery import read_cluster_info
 from skerry.lab.dev.control import DevCluster
 from tests.support.faults.probes import scheduled

@@ -16,8 +16,8 @@ import pytest
 
 from chaos.scenario.results import RunResult
 from tests.support import images
+from tests.support.clusters.isolated_cluster import IsolatedCluster, cluster_with_images, isolated_cluster
 from tests.support.experiments import run
-from tests.support.isolated_cluster import IsolatedCluster, cluster_with_images, isolated_cluster
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 

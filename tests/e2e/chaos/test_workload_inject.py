@@ -13,7 +13,7 @@ import pytest
 
 from chaos.trace.reader import read_trace
 from chaos.traffic.reader import traffic_of
-from tests.support.isolated_cluster import IsolatedCluster, injected, isolated_cluster
+from tests.support.clusters.isolated_cluster import IsolatedCluster, injected, isolated_cluster
 from tests.support.numbered_traffic import compare_with_own_record, write_scenario
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")

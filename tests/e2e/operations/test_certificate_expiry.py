@@ -12,7 +12,7 @@ from cryptography import x509
 
 from cluster.identity.certificates import Authority
 from cluster.identity.principal import Role
-from tests.support.machines import ADDRESSES, Workstation, guide_sections, machines
+from tests.support.clusters.machines import ADDRESSES, Workstation, guide_sections, machines
 from tests.support.polling import until
 
 pytestmark = [pytest.mark.root, pytest.mark.netns, pytest.mark.soak, pytest.mark.timeout(900)]

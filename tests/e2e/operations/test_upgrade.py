@@ -1,4 +1,4 @@
-"""Upgrade and downgrade between two builds as the guides describe, on the machines of `tests.support.machines`.
+"""Upgrade and downgrade between two builds as the guides describe, on the machines of `machines`.
 
 The old build is this checkout. The new one is a copy with `NEXT_RELEASE` applied.
 """
@@ -15,7 +15,7 @@ import pytest
 
 from scheduler.model.commands import VERSION
 from scheduler.state.snapshot import FORMAT
-from tests.support.machines import ROOT, Workstation, guide_sections, machines
+from tests.support.clusters.machines import ROOT, Workstation, guide_sections, machines
 from tests.support.polling import until
 
 pytestmark = [pytest.mark.root, pytest.mark.netns, pytest.mark.soak, pytest.mark.timeout(900)]
@@ -46,7 +46,7 @@ NEXT_RELEASE = (
     ),
     # A new job field.
     (
-        "scheduler/model/task.py",
+        "scheduler/model/containers/task.py",
         "    termination_grace_period_seconds:",
         "    note: str = ''\n    termination_grace_period_seconds:",
     ),

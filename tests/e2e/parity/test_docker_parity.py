@@ -20,8 +20,8 @@ import pytest
 
 from scheduler.jobspec.compose.project import job_name
 from tests.support import images
-from tests.support.compose_cluster import ROOT, compose_command
-from tests.support.isolated_cluster import IsolatedCluster, injected, isolated_cluster
+from tests.support.clusters.compose_cluster import ROOT, compose_command
+from tests.support.clusters.isolated_cluster import IsolatedCluster, injected, isolated_cluster
 from tests.support.polling import until
 
 pytestmark = [pytest.mark.root, pytest.mark.netns, pytest.mark.docker, pytest.mark.timeout(600)]

@@ -27,8 +27,8 @@ from chaos.errors import AgentRefused, AgentUnreachable
 from chaos.system import capture as harness_module
 from chaos.system.capture import TrafficRecorder
 from chaos.traffic.pcapng import read_capture
-from scheduler.model.catalog import Catalog, Endpoint, Service
-from tests.support.isolated_cluster import isolated_network
+from scheduler.model.networking.catalog import Catalog, Endpoint, Service
+from tests.support.clusters.isolated_cluster import isolated_network
 from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]

@@ -15,14 +15,14 @@ from typing import Any
 
 import pytest
 
-from agents.hooks import Launch, NodeFault, PrestartDelayed, PrestartFailed
 from agents.images import pull, store
 from agents.images.hook import ImageHook
+from agents.prestart.hooks import Launch, NodeFault, PrestartDelayed, PrestartFailed
 from cluster.config.settings import ImagesSection
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.agent_protocol import Assignment
-from scheduler.model.images import parse_image
-from scheduler.model.task import Container
+from scheduler.model.containers.images import parse_image
+from scheduler.model.containers.task import Container
 from tests.support import images
 from tests.support.images import Entry, Registry, busybox
 

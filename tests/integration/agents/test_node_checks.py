@@ -12,14 +12,14 @@ from pathlib import Path
 
 import pytest
 
-from agents import node_health
-from agents.metrics import Operations
-from agents.node_address import NodeAddress
-from agents.node_health import NodeHealth
+from agents.node import node_health
+from agents.node.metrics import Operations
+from agents.node.node_address import NodeAddress
+from agents.node.node_health import NodeHealth
 from agents.sandboxer_client import SandboxerRefused
 from agents.settings import AgentSettings
 from tests.integration.sandbox_rig import CLUSTER, Rig, assignment, children, trees
-from tests.support.isolated_cluster import isolated_network
+from tests.support.clusters.isolated_cluster import isolated_network
 from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]

@@ -27,23 +27,31 @@ import dns.rcode
 import pytest
 from msgspec.structs import replace
 
-from agents.hooks import Launch, PrestartFailed
 from agents.network import files, manager, resolver_launcher, routing
 from agents.network.manager import NodeNetwork
 from agents.network.ruleset import Ruleset
+from agents.prestart.hooks import Launch, PrestartFailed
 from agents.sandboxer.linux import firewall
 from agents.sandboxer.linux.netlink import Netlink
 from agents.sandboxer.linux.network import bridge_name, tunnel_name
 from agents.settings import AgentSettings
 from chaos.backends.netns.namespaces import Namespace
 from scheduler.model.agent_protocol import ProbeRequest
-from scheduler.model.catalog import LOCAL_GATEWAY, CatalogUpdate, Endpoint, JobEntry, Policy, Service, ServicePort
-from scheduler.model.network import ClusterNetwork, NodeSubnet
-from scheduler.model.task import NamedContainer
+from scheduler.model.containers.task import NamedContainer
+from scheduler.model.networking.catalog import (
+    LOCAL_GATEWAY,
+    CatalogUpdate,
+    Endpoint,
+    JobEntry,
+    Policy,
+    Service,
+    ServicePort,
+)
+from scheduler.model.networking.network import ClusterNetwork, NodeSubnet
 from scheduler.model.types import NetworkRule, PortMapping
 from tests.integration.sandbox_rig import CLUSTER, Rig, assignment
 from tests.support.catalogs import NODE, history
-from tests.support.isolated_cluster import isolated_network
+from tests.support.clusters.isolated_cluster import isolated_network
 from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]

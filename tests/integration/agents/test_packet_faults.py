@@ -28,21 +28,21 @@ from msgspec.structs import replace
 from agents.faults import netfilter
 from agents.faults.packets import PacketFaults
 from agents.faults.protocol import RELAY, HostPort, NetworkFault
-from agents.hooks import Launch
 from agents.network import host
 from agents.network.manager import NodeNetwork
+from agents.prestart.hooks import Launch
 from agents.sandboxer.linux import firewall
 from agents.sandboxer.linux.netlink import Netlink
 from agents.sandboxer.linux.network import Bridge, VethConfig, configure_namespace
 from agents.settings import AgentSettings
 from chaos.backends.netns.namespaces import Namespace
-from scheduler.model.catalog import CatalogUpdate, Endpoint, Policy, Service, ServicePort
-from scheduler.model.network import NodeSubnet
+from cluster.faults.effects import LinkEffect, Pair
+from scheduler.model.networking.catalog import CatalogUpdate, Endpoint, Policy, Service, ServicePort
+from scheduler.model.networking.network import NodeSubnet
 from scheduler.model.types import NetworkRule, PortMapping
-from skerry.base.effects import LinkEffect, Pair
 from tests.integration.agents.test_node_network import HERE, NETWORK, SILENCE_S, THERE, TIMEOUT_S, VIP, Place, shell
 from tests.integration.sandbox_rig import CLUSTER, assignment
-from tests.support.isolated_cluster import isolated_network
+from tests.support.clusters.isolated_cluster import isolated_network
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 

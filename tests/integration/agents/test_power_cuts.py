@@ -16,8 +16,8 @@ from agents.faults.table import FaultTable
 from agents.faults.volumes import VolumeFaults
 from agents.storage.experiment_disks import ExperimentDisk
 from chaos.faults.node_proof import why_unproven
+from cluster.faults.effects import NodeAction, NodeEffect
 from raft.storage.segments import segment_name
-from skerry.base.effects import NodeAction, NodeEffect
 from skerry.lab.dev.replica_disk import ReplicaDisk
 
 pytestmark = [pytest.mark.root, pytest.mark.soak]

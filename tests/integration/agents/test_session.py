@@ -14,18 +14,18 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
-from agents import runner
 from agents.agent import Agent
-from agents.data_dir import DataDir, LockedDirectory
 from agents.errors import DirectoryInUse, ForeignDirectory, NotAdmitted
-from agents.reconcile import EXITED_RETAINED_MAX
+from agents.node.data_dir import DataDir, LockedDirectory
 from agents.sandboxer.linux.syscalls import LINUX
 from agents.sandboxer_client import SandboxerGone, SandboxerRefused, SandboxerUnavailable
 from agents.settings import AgentSettings
+from agents.supervision import runner
+from agents.supervision.reconcile import EXITED_RETAINED_MAX
 from cluster.runtime.clock import SystemClock
 from cluster.telemetry.trace import file_tracer
 from scheduler.model.agent_protocol import AgentHello, Assignment, Desired, SessionRefused, StopOrder
-from scheduler.model.task import Task
+from scheduler.model.containers.task import Task
 from scheduler.model.types import Exit, Limits, Taint, TaintEffect, Workload
 from tests.support.fakes.replica import TOKEN, FakeReplica
 from tests.support.fakes.sandboxer import MemoryClient, MemorySandboxer

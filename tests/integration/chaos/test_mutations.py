@@ -13,9 +13,9 @@ import pytest
 from chaos.checkers.runner import check_trace
 from chaos.trace.reader import read_trace
 from scheduler.model.agent_protocol import Assignment
-from scheduler.model.task import Task
+from scheduler.model.containers.task import Task
 from scheduler.model.types import Limits, Workload
-from tests.support.agent_process import AgentProcess
+from tests.support.clusters.agent_process import AgentProcess
 from tests.support.fakes.replica import FakeReplica
 
 pytestmark = pytest.mark.root

@@ -172,8 +172,8 @@ def overlay(target: Path) -> None:
         )
         (place / "agents/__init__.py").write_text("")
         shutil.copy(here.parents[3] / "agents/entrypoint.py", place / "agents")
-        (place / "skerry/base").mkdir(parents=True)
-        shutil.copy(here.parents[3] / "skerry/base/fault_file.py", place / "skerry/base")
+        (place / "cluster/faults").mkdir(parents=True)
+        shutil.copy(here.parents[3] / "cluster/faults/fault_file.py", place / "cluster/faults")
         (place / "tests").mkdir()
         for name in ("conformance.py", "container_case.py", "criu_case.py"):
             shutil.copy(here.with_name(name), place / "tests")

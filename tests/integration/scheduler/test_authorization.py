@@ -1,6 +1,6 @@
 """API tokens on real replicas: every route against the permission table, and the ways around it.
 
-`tests/e2e/test_tls.py` does the same for the link port and certificates.
+`tests/e2e/security/test_tls.py` does the same for the link port and certificates.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from scheduler.model.responses.tokens import TokenCreatedResponse, TokenSummary
 from scheduler.model.types import NetworkRule
 from skerry.client.client import Client
 from skerry.errors import ApiError
+from tests.support.clusters.replicas import ProblemResponse, ReplicaCluster
 from tests.support.fakes.agent import FakeAgent
-from tests.support.replicas import ProblemResponse, ReplicaCluster
 from tests.support.routes import all_routes
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")

@@ -18,14 +18,14 @@ import aiohttp
 import pytest
 import pytest_asyncio
 
+from cluster.runtime.disk import RealDisk
 from cluster.runtime.rng import SystemRng
 from raft.messages import COMMAND
-from raft.storage.disk import RealDisk
 from raft.storage.identity import IDENTITY_NAME
 from raft.storage.log_store import LogStore
 from scheduler.model import commands
+from tests.support.clusters.replicas import PROGRAM, ROOT, ProblemResponse, ReplicaCluster, ReplicaProcess
 from tests.support.fakes.agent import FakeAgent, Refused
-from tests.support.replicas import PROGRAM, ROOT, ProblemResponse, ReplicaCluster, ReplicaProcess
 
 WRONG_JOBS: list[dict[str, Any]] = [
     {"name": "x", "command": ["/bin/true"], "colour": "red"},

@@ -7,10 +7,10 @@ from pathlib import Path
 
 from scheduler.model.responses.jobs import JobWriteResponse
 from skerry.client.client import Client
+from tests.support.clusters.replicas import ReplicaCluster
 from tests.support.fakes.agent import FakeAgent
 from tests.support.polling import eventually
 from tests.support.relay import Relay
-from tests.support.replicas import ReplicaCluster
 
 JOBS = 240
 AT_ONCE = 80

@@ -7,8 +7,8 @@ import time
 from pathlib import Path
 
 from raft.storage.segments import FRAME_MAGIC, segment_name
-from tests.support.dev_cluster import Cluster
-from tests.support.replicas import ReplicaCluster
+from tests.support.clusters.dev_cluster import Cluster
+from tests.support.clusters.replicas import ReplicaCluster
 
 DAY_S = 86_400
 WRONG_CLOCK = """

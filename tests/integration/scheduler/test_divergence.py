@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
-from tests.support.replicas import ProblemResponse, ReplicaCluster
+from tests.support.clusters.replicas import ProblemResponse, ReplicaCluster
 
 EVERY = 32
 BY_CHANCE = """
 import os, secrets
 from pathlib import Path
 from msgspec.structs import replace
-from scheduler.state.apply import job_lifecycle
+from scheduler.state.apply.jobs import job_lifecycle
 
 original = job_lifecycle.submit
 

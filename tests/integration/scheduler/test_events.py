@@ -13,8 +13,8 @@ from typing import Any
 import aiohttp
 import pytest
 
+from tests.support.clusters.replicas import ProblemResponse, ReplicaCluster
 from tests.support.fakes.agent import FakeAgent
-from tests.support.replicas import ProblemResponse, ReplicaCluster
 
 
 @pytest.fixture

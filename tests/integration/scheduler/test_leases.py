@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 
-from tests.support.agent_process import AgentProcess
+from tests.support.clusters.agent_process import AgentProcess
+from tests.support.clusters.replicas import ReplicaCluster, free_ports
 from tests.support.relay import Relay
-from tests.support.replicas import ReplicaCluster, free_ports
 
 pytestmark = pytest.mark.root
 

@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 
 from scheduler.errors import LockBusy, LockLost
+from scheduler.lock_client import Lock
 from skerry.client.client import Client
 from skerry.errors import ApiError
-from skerry.lock_client import Lock
-from tests.support.replicas import ProblemResponse, ReplicaCluster
+from tests.support.clusters.replicas import ProblemResponse, ReplicaCluster
 
 
 def client_of(cluster: ReplicaCluster) -> Client:

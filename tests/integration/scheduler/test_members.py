@@ -14,8 +14,8 @@ from typing import Any
 import aiohttp
 import pytest
 
+from tests.support.clusters.replicas import ROOT, ProblemResponse, ReplicaCluster, ReplicaProcess, free_ports
 from tests.support.fakes.agent import FakeAgent
-from tests.support.replicas import ROOT, ProblemResponse, ReplicaCluster, ReplicaProcess, free_ports
 
 PACE_S = 0.1
 """Between two writes: the load is there all the while, and leaves the processor to those who join."""

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.clusters.replicas import ProblemResponse, ReplicaCluster, free_ports
 from tests.support.fakes.agent import FakeAgent
 from tests.support.relay import Relay
-from tests.support.replicas import ProblemResponse, ReplicaCluster, free_ports
 
 
 class Partitioned(ReplicaCluster):

@@ -11,8 +11,8 @@ from scheduler.engine.selection import NodePicker
 from scheduler.explain.dry_run import dry_run
 from scheduler.explain.placement import explain
 from skerry.cli import main
+from tests.support.clusters.replicas import ReplicaCluster, ReplicaProcess
 from tests.support.fakes.agent import FakeAgent
-from tests.support.replicas import ReplicaCluster, ReplicaProcess
 
 INJECT = f"""
 from importlib import import_module

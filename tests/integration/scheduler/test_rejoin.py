@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from raft.storage.disk import RealDisk
+from cluster.runtime.disk import RealDisk
 from raft.storage.identity import read_identity, write_identity
-from tests.support.replicas import ReplicaCluster, ReplicaProcess, free_ports
+from tests.support.clusters.replicas import ReplicaCluster, ReplicaProcess, free_ports
 
 
 @pytest.fixture

@@ -14,12 +14,12 @@ from typing import Any
 import msgspec
 import pytest
 
+from cluster.runtime.disk import RealDisk
 from cluster.runtime.rng import SystemRng
 from raft.messages import COMMAND, Entry
-from raft.storage.disk import RealDisk
 from raft.storage.log_store import LogStore
-from tests.support.agent_process import AgentProcess
-from tests.support.replicas import ROOT, ProblemResponse, ReplicaCluster
+from tests.support.clusters.agent_process import AgentProcess
+from tests.support.clusters.replicas import ROOT, ProblemResponse, ReplicaCluster
 
 pytestmark = pytest.mark.root
 

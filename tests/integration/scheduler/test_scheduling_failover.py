@@ -10,8 +10,8 @@ from pathlib import Path
 
 from chaos.checkers.runner import check_trace
 from chaos.trace.reader import read_trace
+from tests.support.clusters.replicas import ReplicaCluster
 from tests.support.fakes.agent import FakeAgent
-from tests.support.replicas import ReplicaCluster
 
 SMALL = {"requests": {"cpu": "10m", "memory": "1Mi", "pids": 1}}
 

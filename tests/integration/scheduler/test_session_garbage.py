@@ -6,8 +6,8 @@ import re
 import signal
 from pathlib import Path
 
+from tests.support.clusters.replicas import ReplicaCluster
 from tests.support.fakes.agent import FakeAgent
-from tests.support.replicas import ReplicaCluster
 
 SESSIONS = 12
 KEEP_GARBAGE = """

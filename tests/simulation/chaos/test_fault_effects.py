@@ -37,7 +37,7 @@ from chaos.sim.scenarios import scenario_profile
 from chaos.sim.world import ProcessHost, SimHost, World
 from chaos.trace.coverage import COVERAGE_POINTS
 from chaos.trace.events import trace_of
-from skerry.base.effects import LinkEffect, NodeAction, Pair
+from cluster.faults.effects import LinkEffect, NodeAction, Pair
 from tests.support.faults.network_effects import LINK_EFFECTS, MEASUREMENTS, measure, network_faults
 from tests.support.faults.probes import PORT, REPLICAS, FixedRoles, ProbedNetwork, scheduled
 from tests.support.polling import eventually

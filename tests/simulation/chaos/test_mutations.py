@@ -34,7 +34,8 @@ from scheduler.controllers.worker import SchedulingService
 from scheduler.model.pins import NO_PINS
 from scheduler.model.types import ResolvedJob
 from scheduler.replication import proposals
-from scheduler.state.apply import pinning, plan_apply
+from scheduler.state.apply.jobs import pinning
+from scheduler.state.apply.placement import plan_apply
 from scheduler.state.store import StateStore
 from tests.support.budget import sample
 

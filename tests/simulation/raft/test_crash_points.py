@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from raft.errors import StoreError
+from cluster.errors import StoreError
 from tests.support.budget import seeds
 from tests.support.raft.power_loss_cluster import NAMES, LostWrite, PowerCluster, Stuck
 

@@ -11,10 +11,10 @@ from msgspec.structs import replace
 
 from chaos.sim.net.links import CUT
 from chaos.sim.world import World
+from cluster.faults.effects import LinkEffect
 from raft.node.state_machine import Snapshotter
 from scheduler.provisional.service import QUORUM_TIMEOUT_S
 from scheduler.server.server import Replica
-from skerry.base.effects import LinkEffect
 from tests.support.sim.cluster import SimCluster, config_of, quiet
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from cluster.sharding import MOVE_PAUSE_MS
 from tests.support.budget import SOAK, sample
-from tests.support.shard_cluster import ShardCluster
+from tests.support.clusters.shard_cluster import ShardCluster
 from tests.support.virtual_loop import run_virtually
 
 NODES = 10_000 if SOAK else 2_000

@@ -31,8 +31,8 @@ from scheduler.model.agent_protocol import (
     decode_frame,
     encode_frame,
 )
-from scheduler.model.catalog import Catalog, CatalogUpdate
 from scheduler.model.commands import AllocationStatus
+from scheduler.model.networking.catalog import Catalog, CatalogUpdate
 from scheduler.model.types import Capacity, Exit
 
 

@@ -29,8 +29,8 @@ from scheduler.model.agent_protocol import (
     decode_frame,
     encode_frame,
 )
-from scheduler.model.catalog import CatalogUpdate
-from scheduler.model.network import ClusterNetwork, NodeSubnet
+from scheduler.model.networking.catalog import CatalogUpdate
+from scheduler.model.networking.network import ClusterNetwork, NodeSubnet
 from tests.support.network_range import own_range
 
 WAIT_S = 20.0

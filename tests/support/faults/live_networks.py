@@ -20,7 +20,7 @@ from chaos.backends.proxy.proxies import Registry
 from chaos.backends.proxy.server import application
 from chaos.backends.toxiproxy_client import ToxiproxyClient
 from chaos.faults.links import LinkMatrix
-from skerry.base.effects import LinkEffect, Pair
+from cluster.faults.effects import LinkEffect, Pair
 from tests.support.faults.probes import DIALLED, NODES, PORT, REPLICAS, Events, FixedRoles, ProbedNetwork
 
 ADDRESSES = node_addresses(NODES)

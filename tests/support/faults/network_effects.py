@@ -14,7 +14,7 @@ from functools import partial
 import pytest
 
 from chaos.faults.registry import FAULTS
-from skerry.base.effects import Pair
+from cluster.faults.effects import Pair
 from tests.support.faults.probes import DIALLED, HEADER, LINKS, TIMEOUT_S, ProbedNetwork, scheduled
 
 Check = Callable[[ProbedNetwork, Set[Pair]], Awaitable[None]]

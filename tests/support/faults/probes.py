@@ -19,7 +19,7 @@ from chaos.faults.engine import Engine
 from chaos.faults.steps import ScheduledFault
 from chaos.scenario.cluster_status import StatusReader
 from chaos.scenario.schema import fault_schedule, parse_scenario
-from skerry.base.effects import Pair
+from cluster.faults.effects import Pair
 from tests.support.polling import eventually
 from tests.support.traces.emits import validate
 

@@ -15,17 +15,16 @@ from zlib import crc32
 import msgspec
 
 from chaos.sim.os.disk import FaultyDisk, PowerLost
+from cluster.errors import SkerryError, StoreError
 from cluster.runtime.rng import SeededRng
 from raft.core.core import Core
 from raft.core.events import Proposal, Role
 from raft.core.state import CoreConfig
-from raft.errors import StoreError
 from raft.messages import Entry, Message
 from raft.node.pending import Outcome, outcome_unknown_error
 from raft.node.raw_node import RawNode
 from raft.node.workers import Batch, Job, WriteResult
 from raft.storage.log_store import LogStore
-from skerry.base.errors import SkerryError
 
 MS = 1_000_000
 NAMES = ("n1", "n2", "n3")

@@ -15,6 +15,7 @@ from zlib import crc32
 from msgspec.structs import replace
 
 from chaos.sim.os.disk import FaultyDisk
+from cluster.errors import StoreError
 from raft.core.core import Core
 from raft.core.events import (
     Apply,
@@ -40,7 +41,7 @@ from raft.core.events import (
     TransferRefused,
 )
 from raft.core.state import CoreConfig, Recovered
-from raft.errors import StoreCorrupt, StoreError
+from raft.errors import StoreCorrupt
 from raft.messages import Append, AppendReply, Message, SnapshotChunk, SnapshotReply, VoteReply, VoteRequest
 from raft.storage.log_store import LogStore
 from tests.support.raft.faults import MS, Clients, Faults, Node, SeededRng

@@ -13,9 +13,9 @@ from zlib import crc32
 
 import msgspec
 
+from cluster.errors import StoreError
 from raft.core.events import ApplyDone, Event, Restore, Send, TakeChunk
 from raft.core.state import CoreConfig
-from raft.errors import StoreError
 from raft.messages import Entry, Message, Snapshot, SnapshotReply
 from raft.node.state_machine import Snapshotter
 from raft.node.telemetry import Counters

@@ -8,6 +8,7 @@ from typing import Any
 from zlib import crc32
 
 from chaos.modelcheck.search import describe_entry, describe_message
+from cluster.errors import ProtocolViolation
 from raft.core.confchange import AddMember, Change, RemoveMember, enter_joint
 from raft.core.core import Core
 from raft.core.events import (
@@ -38,7 +39,6 @@ from raft.core.events import (
 )
 from raft.core.state import CoreConfig
 from raft.messages import HardState, Message, Snapshot, SnapshotChunk
-from skerry.base.errors import ProtocolViolation
 from tests.support.raft.manual_cluster import FIXED_T, MS, FixedRng, T, log_of
 from tests.support.raft.stepped_replica import SteppedReplica
 from tests.support.raft.transcript_format import describe_configuration, describe_effect, describe_log, describe_write

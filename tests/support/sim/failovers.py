@@ -16,9 +16,9 @@ from msgspec.structs import replace
 from chaos.sim.net.links import MS
 from chaos.sim.world import SimProcess, World
 from cluster.config.settings import RaftSection
+from cluster.errors import SkerryError
 from scheduler.model.commands import Command, SetNodeState
 from scheduler.server.server import Replica
-from skerry.base.errors import SkerryError
 from tests.support.sim.cluster import REPLICAS, config_of
 
 JITTER = 0.2

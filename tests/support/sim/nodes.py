@@ -16,7 +16,7 @@ from chaos.sim.world import SimHost, World
 from cluster.identity.principal import node_token
 from cluster.telemetry.trace import Tracer
 from scheduler.model.agent_protocol import Assignment
-from scheduler.model.task import Task
+from scheduler.model.containers.task import Task
 from scheduler.model.types import Limits, Workload
 
 WEB = "default/web.0"

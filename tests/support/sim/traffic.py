@@ -20,7 +20,7 @@ from aiohttp import web
 from chaos.sim.net.direct import MessageEndpoint, dial, listen
 from chaos.sim.net.links import CUT
 from chaos.sim.world import ProcessHost, World
-from skerry.base.effects import LinkEffect
+from cluster.faults.effects import LinkEffect
 
 SERVERS = ("s1", "s2", "s3")
 CLIENTS = ("c1", "c2")

@@ -13,7 +13,7 @@ import pytest
 
 from agents.sandboxer.trace import Tracer as SandboxerTracer
 from cluster.telemetry.trace import COMMON_FIELDS, Tracer
-from skerry.base.trace_events import KINDS, mismatch
+from cluster.trace_events import KINDS, mismatch
 
 _mismatches: list[str] = []
 

@@ -15,7 +15,7 @@ from contextlib import suppress
 from types import ModuleType
 
 from chaos.trace import declared
-from skerry.base.trace_events import KINDS
+from cluster.trace_events import KINDS
 
 Kinds = frozenset[str]
 Scope = dict[str, Kinds]

@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 from agents.storage.container_files import layer_name
-from scheduler.model.task import HealthcheckOptions, Task
+from scheduler.model.containers.task import HealthcheckOptions, Task
 
 
 def layer_with(options):

@@ -9,17 +9,17 @@ import pynvml
 import pytest
 
 from agents.hardware import cpus, gpus
-from agents.hooks import Launch, PrestartFailed
-from agents.metrics import MetricsTracker
+from agents.node.metrics import MetricsTracker
+from agents.prestart.hooks import Launch, PrestartFailed
 from agents.sandboxer import spec
 from agents.sandboxer.cgroups.kernel import format_cpu_list, oom_rank, oom_score_adj, parse_cpu_list
 from agents.sandboxer_client import spec_of
-from scheduler.api.usage import render_node_metrics
+from scheduler.api.endpoints.usage import render_node_metrics
 from scheduler.errors import JobFileError
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.agent_protocol import Assignment
 from scheduler.model.types import Cpus, Gpus, IoLimits, ResolvedJob
-from tests.support.scheduler_world import job
+from tests.support.scheduler.scheduler_world import job
 
 
 def test_cpus_are_grouped_by_numa_node_and_core_without_the_reserved_ones(tmp_path: Path) -> None:

@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-from agents.hooks import Launch, PrestartFailed, expand
 from agents.images.healthcheck import image_probe
 from agents.images.hook import apply_image, resolve_user
 from agents.images.pull import Healthcheck, ImageConfig, SourceUnavailable, credentials, credentials_for, tool_error
+from agents.prestart.hooks import Launch, PrestartFailed, expand
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.agent_protocol import Assignment
-from scheduler.model.task import Container, ExecAction, HealthcheckOptions, Probe
+from scheduler.model.containers.task import Container, ExecAction, HealthcheckOptions, Probe
 
 
 def launch(config: ImageConfig, root: Path, **fields: Any) -> Launch:

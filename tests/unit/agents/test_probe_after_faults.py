@@ -10,7 +10,7 @@ from agents.faults import endpoint
 from agents.health.probes import Checks
 from agents.sandboxer import events
 from agents.sandboxer.protocol import MAIN, join_name
-from scheduler.model.task import ExecAction, Probe
+from scheduler.model.containers.task import ExecAction, Probe
 
 NAMES = (join_name("a/db.0", MAIN), join_name("a/db.0", "proxy"), "a/db.1")
 

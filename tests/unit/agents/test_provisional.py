@@ -10,19 +10,19 @@ import pytest
 from msgspec.structs import replace
 
 from agents import provisional
-from agents.data_dir import DataDir
 from agents.errors import BadFrame
 from agents.network.addresses import AddressPool
+from agents.node.data_dir import DataDir
 from agents.provisional import MERGE_WAIT_S, ProvisionalWork
-from agents.reconcile import Action, ForgetWorkload, Reconciler, Report, StartWorkload, StopWorkload
 from agents.sandboxer import spec
 from agents.sandboxer_client import spec_of
+from agents.supervision.reconcile import Action, ForgetWorkload, Reconciler, Report, StartWorkload, StopWorkload
 from scheduler.model.agent_protocol import Assignment, Desired, Key, StopOrder
 from scheduler.model.commands import AllocationStatus
+from scheduler.model.containers.task import Task
 from scheduler.model.provisional import PROVISIONAL_BASE
-from scheduler.model.task import Task
 from scheduler.model.types import Capacity, PortMapping
-from tests.unit.agents.test_reconcile import exited, running, workload
+from tests.unit.agents.supervision.test_reconcile import exited, running, workload
 
 P = PROVISIONAL_BASE
 ORIGIN = "n1/store"

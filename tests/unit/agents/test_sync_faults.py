@@ -10,7 +10,7 @@ from agents.errors import FaultFailed
 from agents.faults.protocol import Experiment, LeasedFault, ProcessFault
 from agents.faults.syncs.faults import SyncFaults
 from agents.sandboxer import events
-from skerry.base.effects import NodeEffect
+from cluster.faults.effects import NodeEffect
 
 EXPERIMENTS = Mock(of=lambda name: Experiment(sync_jobs=("run/db",)) if name.startswith("run/") else None)
 

@@ -14,7 +14,7 @@ from agents.faults.table import FaultTable
 from agents.faults.volume_files import checksums, describe_losses, list_files
 from agents.faults.volumes import VolumeFaults
 from agents.storage.experiment_disks import ExperimentDisk
-from skerry.base.effects import NodeAction, NodeEffect
+from cluster.faults.effects import NodeAction, NodeEffect
 
 MEMBER = "run/db.0"
 FLIP, WIPE = NodeAction(flip_bit=True), NodeAction(wipe=True)

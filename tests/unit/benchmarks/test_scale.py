@@ -30,9 +30,9 @@ from benchmarks.submit.nodes import DEFERRED_COMMIT_S, Census, Node, NodesConfig
 from benchmarks.submit.replica import Reading
 from scheduler.leases.nodes import NodeLeaseManager
 from scheduler.model.agent_protocol import Assignment, Desired, Frame, HeartbeatConfirmed, SessionAccepted, encode_frame
-from scheduler.model.catalog import CatalogUpdate
-from scheduler.model.catalog_stream import CatalogBatch, pack
-from scheduler.model.network import NodeSubnet
+from scheduler.model.networking.catalog import CatalogUpdate
+from scheduler.model.networking.catalog_stream import CatalogBatch, pack
+from scheduler.model.networking.network import NodeSubnet
 from scheduler.protocols import NoTrace
 
 DOCS = Path(__file__).parents[3] / "docs"

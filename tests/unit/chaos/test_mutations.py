@@ -12,7 +12,7 @@ from chaos.fuzz.workloads import applications
 from chaos.mutations import MUTATIONS, apply_mutations, find_mutations, mutate_process, resolve_target
 from cluster.telemetry.trace import PROCESS_META
 from scheduler.model.agent_protocol import Assignment, Desired, StopOrder
-from scheduler.model.task import Task
+from scheduler.model.containers.task import Task
 from scheduler.model.types import Limits, Workload
 from skerry.cli.admin.daemons import mutations_by_role
 from skerry.cli.main import root

@@ -17,11 +17,11 @@ from cluster.runtime.rng import SeededRng, SystemRng
 from cluster.telemetry.log import configure
 from cluster.telemetry.metrics import Metrics
 from cluster.telemetry.trace import file_tracer
-from cluster.transport import outbound as outbox_module
-from cluster.transport.framing import Ping, Request, Response
-from cluster.transport.outbound import Outbox
-from cluster.transport.tracing import WireTrace
 from raft.messages import Append, AppendReply, Entry
+from raft.transport import outbound as outbox_module
+from raft.transport.framing import Ping, Request, Response
+from raft.transport.outbound import Outbox
+from raft.transport.tracing import WireTrace
 
 
 def test_seeded_rng_repeats_and_its_forks_are_independent():

@@ -20,8 +20,8 @@ from scheduler.model.types import GPU_LABEL, Gpus, Taint, TaintEffect
 from scheduler.planner.planner import make_plan
 from tests.support.api_calls import as_json
 from tests.support.budget import seeds
-from tests.support.scheduler_world import STOPPED, World, job
-from tests.support.state_views import whole
+from tests.support.scheduler.scheduler_world import STOPPED, World, job
+from tests.support.scheduler.state_views import whole
 
 A100 = Gpus(4, "A100")
 SELECTOR = ((GPU_LABEL, "A100"),)

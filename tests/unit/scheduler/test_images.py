@@ -11,9 +11,9 @@ from msgspec.structs import replace
 from scheduler.errors import JobFileError
 from scheduler.jobspec.images import check_images
 from scheduler.model.commands import SetNodeImages
-from scheduler.model.images import full_name
-from scheduler.model.task import Task
-from tests.support.scheduler_world import World, job
+from scheduler.model.containers.images import full_name
+from scheduler.model.containers.task import Task
+from tests.support.scheduler.scheduler_world import World, job
 
 DIGEST = "sha256:" + "a" * 64
 

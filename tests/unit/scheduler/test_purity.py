@@ -31,10 +31,9 @@ FORBIDDEN = {
 PURE_ELSEWHERE = (
     "cluster.config.quantities",
     "cluster.sharding",
-    "cluster.transport.topology",
-    "skerry.base.decoding",
-    "skerry.base.errors",
-    "skerry.base.shares",
+    "cluster.net.topology",
+    "cluster.serialization.decoding",
+    "cluster.errors",
 )
 """Pure modules of lower layers, which the scheduler's pure modules may import."""
 

@@ -18,11 +18,11 @@ from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.agent_protocol import ValuesReply, ValuesRequest
 from scheduler.model.commands import PutObject, RemoveObject
+from scheduler.model.containers.task import EnvSource, KeyReference
 from scheduler.model.secrets import SECRET
-from scheduler.model.task import EnvSource, KeyReference
 from scheduler.sessions.secrets import ValueService
 from tests.support.limits import shrink
-from tests.support.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import World, job
 
 OLD, NEW = b"0a" * 32, b"0b" * 32
 USES_PASSWORD = {"P": EnvSource(secret_key_ref=KeyReference(name="db", key="password"))}

@@ -13,7 +13,7 @@ from agents.hardware import cpus
 from scheduler.model.types import Limits
 from tests.integration.qemu import machine
 from tests.support.budget import SOAK
-from tests.support.scheduler_world import MIB, World, job
+from tests.support.scheduler.scheduler_world import MIB, World, job
 
 BOOT_S_MAX = 500
 

@@ -18,14 +18,14 @@ import pytest
 import pytest_asyncio
 from msgspec.structs import replace
 
-from agents.hooks import POD, Launch
+from agents.prestart.hooks import POD, Launch
 from agents.sandboxer.drivers.microvm import disk
 from agents.sandboxer.protocol import split_name
 from agents.sandboxer_client import SandboxerRefused, WorkloadRecord
-from scheduler.model import drivers
-from scheduler.model.task import Realtime
+from cluster.errors import SkerryError
+from scheduler.model.containers import drivers
+from scheduler.model.containers.task import Realtime
 from scheduler.model.types import Exit
-from skerry.base.errors import SkerryError
 from tests.integration.sandbox_rig import DEADLINE_S, Rig, alive, assignment, command_name
 from tests.support import wasm
 from tests.support.budget import sample

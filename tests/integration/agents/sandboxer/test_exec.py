@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from agents.hooks import Launch
+from agents.prestart.hooks import Launch
 from agents.sandboxer.execs import EXECS_PER_ATTEMPT_MAX
 from agents.sandboxer_client import SandboxerRefused, WorkloadRecord
-from scheduler.model.task import Ulimit
+from scheduler.model.containers.task import Ulimit
 from tests.integration.sandbox_rig import Rig, assignment, both_drivers
 from tests.support.polling import eventually
 

@@ -13,7 +13,7 @@ from unittest import mock
 import pytest
 import pytest_asyncio
 
-from agents.hooks import Launch
+from agents.prestart.hooks import Launch
 from agents.sandboxer.drivers import checkpoint
 from agents.sandboxer.spec import Mount
 from agents.sandboxer_client import WorkloadRecord

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from agents.hooks import Launch
+from agents.prestart.hooks import Launch
 from agents.sandboxer.drivers.microvm import disk
 from agents.sandboxer.drivers.microvm.precopy import Qmp
 from agents.sandboxer_client import SandboxerRefused, WorkloadRecord

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from agents.hooks import Launch
+from agents.prestart.hooks import Launch
 from agents.sandboxer.spec import Mount
 from tests.integration.agents.sandboxer.test_isolation import said_by
 from tests.integration.sandbox_rig import Rig, assignment, both_drivers

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from agents.hooks import Launch
+from agents.prestart.hooks import Launch
 from agents.sandboxer.linux.netlink import Netlink
 from agents.sandboxer.linux.network import Bridge, bridge_name
 from agents.sandboxer_client import WorkloadRecord

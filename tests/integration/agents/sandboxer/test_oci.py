@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from agents.hooks import Launch
+from agents.prestart.hooks import Launch
 from agents.sandboxer.spec import Mount
 from agents.sandboxer_client import SandboxerGone, WorkloadRecord
 from tests.integration.sandbox_rig import Rig, assignment, children, command_name

@@ -25,7 +25,7 @@ def public() -> Iterator[Path]:
         directory = Path(name)
         directory.chmod(0o755)
         shutil.copytree(ROOT / "agents/sandboxer", directory / "agents/sandboxer")
-        shutil.copytree(ROOT / "skerry/base", directory / "skerry/base")
+        shutil.copytree(ROOT / "cluster/faults", directory / "cluster/faults")
         (directory / "agents/__init__.py").touch()
         for file in (ROOT / "tests/integration/qemu/conformance.py", ROOT / "tests/integration/unprivileged_run.py"):
             shutil.copy(file, directory)

@@ -17,7 +17,7 @@ import pytest
 import pytest_asyncio
 import wasmtime
 
-from agents.hooks import Launch
+from agents.prestart.hooks import Launch
 from agents.sandboxer.spec import Mount
 from agents.sandboxer_client import WorkloadRecord
 from tests.integration.sandbox_rig import Rig, alive, assignment, children, command_name

@@ -25,15 +25,15 @@ from chaos.backends.support import BACKENDS, CLOCK_EFFECTS, ON_NODES, ON_WORKLOA
 from chaos.errors import FaultUnsupported
 from chaos.faults.engine import Engine
 from chaos.scenario.cluster_status import StatusReader
-from skerry.base.effects import NodeAction, NodeEffect
+from cluster.faults.effects import NodeAction, NodeEffect
 from skerry.errors import DevError
 from skerry.lab.dev.control import DevCluster
 from tests.support.budget import SOAK
-from tests.support.dev_cluster import Cluster
+from tests.support.clusters.dev_cluster import Cluster
+from tests.support.clusters.isolated_cluster import IsolatedCluster, isolated_cluster
 from tests.support.faults.live_networks import namespaced_network, proxied_network, workload_network, workload_pid
 from tests.support.faults.network_effects import LINK_EFFECTS, measure, network_faults
 from tests.support.faults.probes import NODES, TIMEOUT_S, FixedRoles, scheduled
-from tests.support.isolated_cluster import IsolatedCluster, isolated_cluster
 from tests.support.polling import eventually
 
 NETWORKS = {"proxy": proxied_network, "netns": namespaced_network}

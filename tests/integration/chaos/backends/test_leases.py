@@ -16,7 +16,7 @@ from chaos.backends.proxy.server import application
 from chaos.backends.proxy.toxics import BadRequest
 from chaos.backends.toxiproxy_client import ToxiproxyClient
 from chaos.errors import FaultUnsupported
-from skerry.base.effects import LinkEffect, LinkTraffic
+from cluster.faults.effects import LinkEffect, LinkTraffic
 from tests.support.toxiproxy import Events, serving, stock_toxiproxy
 
 CUT = LinkEffect(cut=True)

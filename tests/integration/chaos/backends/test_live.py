@@ -30,7 +30,7 @@ from chaos.trace.faults import fault_intervals
 from chaos.trace.reader import damage, read_trace
 from skerry.errors import Unreachable
 from skerry.lab.dev.control import DevCluster, RemoteCluster
-from tests.support.dev_cluster import Cluster
+from tests.support.clusters.dev_cluster import Cluster
 from tests.support.toxiproxy import stock_toxiproxy
 
 SHORT = """

@@ -19,10 +19,10 @@ from chaos.scenario.cluster_status import StatusReader
 from chaos.trace.events import Trace
 from chaos.trace.faults import timing_fault
 from chaos.trace.reader import read_trace
-from skerry.base.effects import NodeEffect
-from skerry.base.fault_file import FaultFile, path_beside
+from cluster.faults.effects import NodeEffect
+from cluster.faults.fault_file import FaultFile, path_beside
 from skerry.lab.dev.control import DevCluster
-from tests.support.dev_cluster import Cluster
+from tests.support.clusters.dev_cluster import Cluster
 from tests.support.faults.probes import FixedRoles, scheduled
 from tests.support.polling import eventually
 

@@ -21,9 +21,9 @@ from chaos.backends.netns.namespaces import SUBNET, check_requirements
 from chaos.errors import FaultUnsupported, NetnsUnavailable
 from chaos.trace.faults import fault_intervals
 from chaos.trace.reader import read_trace
-from skerry.base.effects import LinkEffect, LinkTraffic
+from cluster.faults.effects import LinkEffect, LinkTraffic
 from tests.support.cgroups import find_cgroups
-from tests.support.dev_cluster import Cluster
+from tests.support.clusters.dev_cluster import Cluster
 from tests.support.faults.live_networks import NamespacedNetwork, namespaced_network
 from tests.support.faults.network_effects import is_cut
 from tests.support.faults.probes import LINKS, TIMEOUT_S

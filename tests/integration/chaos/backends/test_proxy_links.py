@@ -21,7 +21,7 @@ from chaos.backends.toxiproxy_client import ToxicCall, ToxiproxyClient
 from chaos.checkers import CHECKERS
 from chaos.errors import ProxyConfigInvalid, ProxyRefused, ProxyUnreachable, SelectorUnresolved
 from chaos.trace.reader import read_trace
-from skerry.base.effects import LinkEffect
+from cluster.faults.effects import LinkEffect
 
 PAIRS = [("n1", "n2"), ("n2", "n1"), ("n1", "n3"), ("n3", "n1"), ("a1", "n1")]
 

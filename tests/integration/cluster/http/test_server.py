@@ -14,12 +14,11 @@ import pytest
 from msgspec import Meta, Struct
 
 from cluster.auth import Access, Authorizer, Scope
-from cluster.errors import NotFound, PeerError, PortInUse
+from cluster.errors import NotFound, OutcomeUnknown, PeerError, PortInUse
 from cluster.http.server import Api, Call, HttpLimits, Route
 from cluster.net.interfaces import DialFailed, DialRefused
 from cluster.net.tcp import AiohttpNetwork
 from raft.errors import NotLeader
-from skerry.base.errors import OutcomeUnknown
 from tests.support.polling import eventually
 
 READ, SUBMIT = "token-that-reads", "token-that-submits"

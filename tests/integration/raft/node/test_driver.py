@@ -7,10 +7,10 @@ import contextlib
 
 import pytest
 
+from cluster.errors import NoQuorum, OutcomeUnknown, SkerryError, StoreError
 from raft.core.events import Role, RoleChanged
-from raft.errors import DiskFull, NoQuorum, NoSuccessor, NotLeader, ProposalDropped, StoreError
+from raft.errors import DiskFull, NoSuccessor, NotLeader, ProposalDropped
 from raft.messages import Append, AppendReply
-from skerry.base.errors import OutcomeUnknown, SkerryError
 from tests.support.raft.driver_cluster import DriverCluster
 
 T_S = 0.15

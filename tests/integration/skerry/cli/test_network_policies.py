@@ -10,8 +10,8 @@ import pytest
 
 from scheduler.model.commands import AllocationStatus
 from skerry.cli import main
+from tests.support.clusters.replicas import ReplicaCluster
 from tests.support.fakes.agent import FakeAgent
-from tests.support.replicas import ReplicaCluster
 
 STACK = """
 name: web

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from skerry.cli import main
+from tests.support.clusters.replicas import ReplicaCluster
 from tests.support.fakes.agent import FakeAgent
-from tests.support.replicas import ReplicaCluster
 
 JOB = """
 name = "etl"

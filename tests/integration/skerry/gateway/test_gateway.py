@@ -20,17 +20,17 @@ from msgspec import to_builtins
 from msgspec.structs import replace
 from prometheus_client.parser import text_string_to_metric_families
 
+from cluster.errors import SkerryError
 from cluster.net.tcp import listen
 from cluster.runtime.clock import SystemClock
 from cluster.telemetry.trace import file_tracer
-from scheduler.api.exports import traefik_config
+from scheduler.api.endpoints.exports import traefik_config
 from scheduler.errors import ObjectNotFound
-from skerry.base.errors import SkerryError
 from skerry.errors import UnexpectedResponse, Unreachable
 from skerry.gateway import filters
 from skerry.gateway.server import Gateway, Options, read_catalog
 from tests.support import wasm
-from tests.support.dev_cluster import EXAMPLES
+from tests.support.clusters.dev_cluster import EXAMPLES
 from tests.support.gateway import catalog_response
 from tests.support.polling import eventually
 

@@ -11,8 +11,8 @@ from statistics import median
 
 import pytest
 
+from cluster.errors import SkerryError
 from scheduler.replication.proposals import PROPOSE, ProposeRequest, encode_request
-from skerry.base.errors import SkerryError
 from tests.support.budget import sample
 from tests.support.sim.cluster import quiet
 from tests.support.sim.failovers import FailoverCluster, failovers

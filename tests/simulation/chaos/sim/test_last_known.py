@@ -67,7 +67,7 @@ def test_surplus_copy_serves_until_its_replacement_is_ready(cluster: SimCluster)
 
 
 def test_surplus_copy_stops_at_its_deadline(cluster: SimCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("scheduler.state.apply.surplus.DEFERRAL_MS_MAX", 2_000)
+    monkeypatch.setattr("scheduler.state.apply.placement.surplus.DEFERRAL_MS_MAX", 2_000)
     _, other = replace_and_heal(cluster)
     cluster.until(lambda: len(cluster.running()) == 1)
     assert not served(cluster, other)

@@ -10,9 +10,9 @@ import pytest
 
 from chaos.sim.net.links import MS
 from cluster.config.settings import RaftSection
+from cluster.faults.effects import LinkEffect
 from scheduler.model.commands import RegisterNode
 from scheduler.model.types import Capacity
-from skerry.base.effects import LinkEffect
 from tests.support.sim.cluster import quiet
 from tests.support.sim.failovers import FailoverCluster
 

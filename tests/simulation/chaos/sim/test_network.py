@@ -11,7 +11,7 @@ import pytest
 from chaos.sim.net.direct import dial
 from chaos.sim.net.links import CUT
 from chaos.sim.world import ProcessHost, World
-from skerry.base.effects import LinkEffect
+from cluster.faults.effects import LinkEffect
 from tests.support.sim.pair import KINDS, MS, PORT, Pair
 
 LATENCY_MS = 1.0

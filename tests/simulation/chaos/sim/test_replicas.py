@@ -17,10 +17,10 @@ from chaos.sim.membership import Membership
 from chaos.sim.net.links import CUT
 from chaos.sim.profile import Profile, Transport, draw_profile
 from chaos.sim.world import ProcessHost, World
-from cluster.transport.transport import PeerTransport
+from cluster.faults.effects import LinkEffect, NodeEffect
+from raft.transport.transport import PeerTransport
 from scheduler.errors import NotUpgraded
 from scheduler.model.commands import RULES, VERSION, VERSION_0_1
-from skerry.base.effects import LinkEffect, NodeEffect
 from tests.support.sim.cluster import quiet
 
 NAMES = ("n1", "n2", "n3")

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from agents.hooks import PrestartFailed
-from agents.runner import AllocRunner
+from agents.prestart.hooks import PrestartFailed
+from agents.supervision.runner import AllocRunner
 from chaos.checkers import CHECKERS
 from chaos.explain.workloads import workloads
 from chaos.mutations import MUTATIONS, apply_mutations

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from chaos.sim.loop.incarnation import INCARNATION
 from chaos.sim.world import World
 from cluster.config.settings import RaftSection
-from scheduler.state.apply import job_lifecycle
+from scheduler.state.apply.jobs import job_lifecycle
 from tests.support.budget import seeds
 from tests.support.sim.cluster import REPLICAS, SimCluster, quiet
 from tests.support.sim.nodes import sim_run

@@ -18,8 +18,8 @@ from chaos.sim.net.links import CUT
 from chaos.sim.scenarios import scenario_profile
 from chaos.sim.world import ProcessHost, World
 from cluster.errors import PeerUnreachable
+from cluster.faults.effects import LinkEffect
 from scheduler.model.commands import VERSION
-from skerry.base.effects import LinkEffect
 from tests.simulation.chaos.sim.test_replicas import NAMES, Bed
 from tests.support.sim.cluster import quiet
 

@@ -20,7 +20,7 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from agents.reconcile import Reconciler
+from agents.supervision.reconcile import Reconciler
 from scheduler.explain.placement import explain
 from scheduler.fsm import FSM
 from scheduler.model import commands, resources
@@ -43,13 +43,13 @@ from scheduler.model.types import (
 )
 from scheduler.planner.planner import make_plan
 from scheduler.sessions.desired_state import DesiredStateTracker
-from scheduler.state.apply import labels_taints
+from scheduler.state.apply.nodes import attributes
 from scheduler.state.evaluations import due_ms
 from scheduler.state.snapshot import FrozenState
 from tests.support.budget import SOAK, examples
-from tests.support.scheduler_world import BAD, LOST, OK, OOM, STOPPED, job
-from tests.support.state_queries import pending
-from tests.support.state_views import whole
+from tests.support.scheduler.scheduler_world import BAD, LOST, OK, OOM, STOPPED, job
+from tests.support.scheduler.state_queries import pending
+from tests.support.scheduler.state_views import whole
 
 NODES = ("a1", "a2", "a3")
 JOBS = ("x", "y")
@@ -379,10 +379,10 @@ class RandomCommands(RuleBasedStateMachine):
     def evict(self) -> None:
         """What tolerates a taint for a time leaves when that is over, and none of it is left then."""
         slots = list(self.state.store.nodes.evicting)
-        command, _ = labels_taints.eviction_due(self.state.store, self.now_ms, slots)
+        command, _ = attributes.eviction_due(self.state.store, self.now_ms, slots)
         if command is not None:
             self.seen["evict"] += len(self.apply(command).changes)
-            assert labels_taints.eviction_due(self.state.store, self.now_ms, slots)[0] is None
+            assert attributes.eviction_due(self.state.store, self.now_ms, slots)[0] is None
 
     @rule(
         before_ms=st.sampled_from([0, 1_000, 50_000, 10**9]),

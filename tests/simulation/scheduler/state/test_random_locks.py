@@ -13,9 +13,9 @@ import pytest
 
 from scheduler.fsm import FSM
 from scheduler.model import commands
-from scheduler.state.tables import sessions_locks
+from scheduler.state.tables import locks as sessions_locks
 from tests.support.budget import seeds
-from tests.support.scheduler_world import job
+from tests.support.scheduler.scheduler_world import job
 
 LOCKS = ("a", "b", "c")
 STEPS = 400

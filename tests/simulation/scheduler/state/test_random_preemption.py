@@ -26,10 +26,11 @@ from scheduler.model.types import (
 )
 from scheduler.planner.planner import Planner, make_plan
 from scheduler.planner.preemption import JOB_LABEL
-from scheduler.state.apply import deployment, reservation
+from scheduler.state.apply.jobs import deployment
+from scheduler.state.apply.placement import reservation
 from tests.support.budget import seeds
-from tests.support.scheduler_world import BAD, OK, STOPPED, World, job
-from tests.support.state_views import whole
+from tests.support.scheduler.scheduler_world import BAD, OK, STOPPED, World, job
+from tests.support.scheduler.state_views import whole
 
 NODES = ("a1", "a2", "b1", "b2")
 JOBS = ("w", "x", "y", "z")

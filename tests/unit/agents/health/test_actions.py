@@ -16,7 +16,7 @@ from grpclib.server import Server
 
 from agents.health import actions
 from agents.health.probes import Checks
-from scheduler.model.task import GrpcAction, HttpGetAction, HttpHeader
+from scheduler.model.containers.task import GrpcAction, HttpGetAction, HttpHeader
 
 
 @pytest.mark.parametrize("response", [b"HTTP/1.1 500 No\r\nContent-Length: 0\r\n\r\n", b"malformed\r\n\r\n"])

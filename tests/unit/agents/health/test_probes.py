@@ -7,7 +7,7 @@ from typing import Any
 
 from agents.health.probes import Checks, Kind, Prober
 from agents.sandboxer.events import Health
-from scheduler.model.task import Probe, TcpSocketAction
+from scheduler.model.containers.task import Probe, TcpSocketAction
 
 
 def probe(**fields: Any) -> Probe:

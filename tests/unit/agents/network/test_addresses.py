@@ -6,8 +6,8 @@ from ipaddress import IPv4Network
 
 import pytest
 
-from agents.hooks import NodeFault
 from agents.network.addresses import AddressPool
+from agents.prestart.hooks import NodeFault
 
 SUBNET = IPv4Network("10.200.0.8/29")
 

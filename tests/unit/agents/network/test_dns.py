@@ -18,8 +18,8 @@ from agents.network import dns_server
 from agents.network.dns_answers import Zone
 from agents.network.dns_server import DnsServer
 from agents.network.resolver_launcher import listen
-from scheduler.model.catalog import CatalogUpdate, Endpoint, JobEntry, Service, ServicePort
-from scheduler.model.network import ClusterNetwork
+from scheduler.model.networking.catalog import CatalogUpdate, Endpoint, JobEntry, Service, ServicePort
+from scheduler.model.networking.network import ClusterNetwork
 from scheduler.model.types import PortMapping
 
 PORT = (ServicePort(name="main", port=80, target_port=6379),)

@@ -7,9 +7,9 @@ import pytest
 
 from agents.network.dns_answers import Zone
 from agents.network.policy import LocalWorkload
-from scheduler.model.catalog import CatalogUpdate, Endpoint, JobEntry
-from scheduler.model.network import ClusterNetwork
-from scheduler.model.task import DockerNames, DockerNetwork
+from scheduler.model.containers.task import DockerNames, DockerNetwork
+from scheduler.model.networking.catalog import CatalogUpdate, Endpoint, JobEntry
+from scheduler.model.networking.network import ClusterNetwork
 
 BACK, FRONT = DockerNetwork("shop.back"), DockerNetwork("front")
 DB = DockerNames(project="shop", service="db", networks=(DockerNetwork(BACK.name, ("db.example.test",)),))

@@ -9,7 +9,7 @@ import pytest
 
 from agents.network import files
 from agents.network.files import CatalogReader, CatalogWriter
-from scheduler.model.catalog import Catalog, CatalogChanges, CatalogUpdate
+from scheduler.model.networking.catalog import Catalog, CatalogChanges, CatalogUpdate
 from tests.support.catalogs import history
 
 

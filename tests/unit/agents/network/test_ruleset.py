@@ -9,17 +9,17 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from agents.hooks import Launch, PrestartFailed
 from agents.network.manager import NodeNetwork
 from agents.network.policy import LocalWorkload
 from agents.network.ruleset import Node, Ruleset
 from agents.network.table import Table
+from agents.prestart.hooks import Launch, PrestartFailed
 from agents.sandboxer_client import spec_of
 from agents.settings import AgentSettings
 from scheduler.model.agent_protocol import Assignment
-from scheduler.model.catalog import Catalog, CatalogUpdate, Endpoint, JobEntry, Policy, Service, ServicePort
-from scheduler.model.network import NodeSubnet
-from scheduler.model.task import Task
+from scheduler.model.containers.task import Task
+from scheduler.model.networking.catalog import Catalog, CatalogUpdate, Endpoint, JobEntry, Policy, Service, ServicePort
+from scheduler.model.networking.network import NodeSubnet
 from scheduler.model.types import Limits, NetworkRule, PortMapping, PortMatch, Requirement, Workload, matches
 from tests.support.catalogs import NODE, history
 

@@ -13,7 +13,7 @@ import pytest
 from agents.sandboxer.cgroups.base import Limits
 from agents.sandboxer.drivers.microvm import driver, guest, precopy
 from agents.sandboxer.drivers.probing import Host, Unavailable
-from scheduler.model.drivers import microvm_overhead_bytes
+from scheduler.model.containers.drivers import microvm_overhead_bytes
 
 TOOLS = ("qemu-system-x86_64", "mksquashfs", "busybox")
 

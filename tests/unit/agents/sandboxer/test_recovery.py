@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agents.hooks import POD, Launch
+from agents.prestart.hooks import POD, Launch
 from agents.sandboxer import events, fence, runtime
 from agents.sandboxer.adoption import Verdict, classify_process, compact_records, rebuild
 from agents.sandboxer.drivers.process import PRE_EXEC_NAME

@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from agents.storage.disk_pressure import DISK_PRESSURE_TAINT, TAINT_HOLD_S, DiskCollector, DiskPressure, is_full
-from scheduler.api.status import survey_nodes
-from tests.support.scheduler_world import World
+from scheduler.api.endpoints.status import survey_nodes
+from tests.support.scheduler.scheduler_world import World
 
 MIB = 1 << 20
 

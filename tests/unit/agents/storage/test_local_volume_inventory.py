@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from agents.hooks import Launch, NodeFault, PrestartDelayed
+from agents.prestart.hooks import Launch, NodeFault, PrestartDelayed
 from agents.storage import local_volume_inventory
 from agents.storage.local_volume_inventory import LocalVolumes
 from agents.storage.volume_mounts import VolumeDirectory
@@ -17,7 +17,7 @@ from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.model.volumes import Entries
 from scheduler.sessions.volumes import InventoryTracker
-from tests.support.scheduler_world import NODE_FAULT, STOPPED
+from tests.support.scheduler.scheduler_world import NODE_FAULT, STOPPED
 from tests.unit.chaos.checkers.test_against_fsm import Told
 from tests.unit.scheduler.state.test_local_volumes import REMOVE, reason, user
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from agents.secret_files import File
+from agents.prestart.secret_files import File
 from agents.storage.writable_copies import update_copies
 
 

@@ -14,7 +14,7 @@ from chaos.backends.leases import LeaseHolder
 from chaos.backends.protocols import AgentEndpoint
 from chaos.errors import AgentUnreachable, ChaosError
 from chaos.faults.proof import Proof
-from skerry.base.effects import LinkEffect, NodeEffect
+from cluster.faults.effects import LinkEffect, NodeEffect
 
 WEB = "default/web.0"
 

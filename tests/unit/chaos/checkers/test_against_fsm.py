@@ -15,11 +15,11 @@ from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.provisional import PROVISIONAL_BASE, JobMerge, ProvisionalAttempt
 from scheduler.model.resources import Overcommit
-from scheduler.state.apply import status_reports
 from scheduler.state.apply.merge import runtime_digest
-from scheduler.state.apply.status_reports import is_news
+from scheduler.state.apply.nodes import status_reports
+from scheduler.state.apply.nodes.status_reports import is_news
 from scheduler.state.pages import Table
-from tests.support.scheduler_world import BAD, OK, World, job
+from tests.support.scheduler.scheduler_world import BAD, OK, World, job
 
 RULES = (
     "no-slot-leaked",

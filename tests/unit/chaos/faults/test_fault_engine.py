@@ -19,7 +19,7 @@ from chaos.faults.selectors import Roles
 from chaos.faults.steps import ScheduledFault, Step
 from chaos.fuzz.faults import scope_of
 from chaos.sim.profile import draw_profile
-from skerry.base.effects import NodeAction, NodeEffect
+from cluster.faults.effects import NodeAction, NodeEffect
 from tests.support.traces.emits import validate
 from tests.support.virtual_loop import run_virtually
 

@@ -12,7 +12,7 @@ from chaos.faults import parameters
 from chaos.faults.registry import FAULTS, check_supported
 from chaos.faults.steps import Step, check_fault
 from chaos.sim.os import syscalls
-from skerry.base.effects import LinkEffect
+from cluster.faults.effects import LinkEffect
 from skerry.cli.main import run
 
 

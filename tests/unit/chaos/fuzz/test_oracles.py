@@ -16,8 +16,8 @@ from chaos.fuzz.workloads.watch import EventRange, check_watch
 from chaos.sim.profile import SPECIAL_TAINT, NodeProfile
 from chaos.trace.events import trace_of
 from scheduler.model import commands
-from scheduler.model.catalog import Catalog, CatalogUpdate, Endpoint, Service
-from scheduler.model.network import ClusterNetwork
+from scheduler.model.networking.catalog import Catalog, CatalogUpdate, Endpoint, Service
+from scheduler.model.networking.network import ClusterNetwork
 from scheduler.model.types import (
     OUT_OF_SERVICE,
     ContainerStatus,
@@ -30,7 +30,7 @@ from scheduler.model.types import (
     Toleration,
     UpdatePolicy,
 )
-from tests.support.scheduler_world import STOPPED, World, job
+from tests.support.scheduler.scheduler_world import STOPPED, World, job
 from tests.support.traces.builder import TraceBuilder
 
 

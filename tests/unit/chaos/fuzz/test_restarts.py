@@ -10,7 +10,7 @@ from chaos.fuzz.oracles.restarts import check_restarts
 from scheduler.model.batch import BatchRules
 from scheduler.model.types import RestartPolicy
 from scheduler.state import evaluations, store
-from tests.support.scheduler_world import BAD, LOST, NODE_FAULT, OK, World, job
+from tests.support.scheduler.scheduler_world import BAD, LOST, NODE_FAULT, OK, World, job
 
 ONE = "default/one.0"
 

@@ -9,8 +9,8 @@ import pytest
 
 from chaos.sim.loop.incarnation import ROOT, Incarnation
 from chaos.sim.os.disk import Disks, FaultyDisk, PowerLost, read_file, replace_file
-from raft.errors import StoreLocked
-from raft.protocols import Disk
+from cluster.errors import StoreLocked
+from cluster.protocols import Disk
 
 
 def disk(**options: object) -> FaultyDisk:

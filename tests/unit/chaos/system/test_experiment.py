@@ -41,8 +41,8 @@ from chaos.trace.reader import read_trace
 from chaos.verdict.claims import Claim, decide
 from chaos.verdict.stalls import now_s
 from chaos.view.junit import write_run_junit
+from cluster.faults.effects import LinkEffect
 from cluster.telemetry.trace import file_tracer
-from skerry.base.effects import LinkEffect
 from tests.support.virtual_loop import run_virtually
 
 IDS = ("c1/db.0", "c1/db.1")

@@ -22,8 +22,12 @@ COVERAGE = "chaos/trace/coverage.py"
         ('"its own write hangs', COVERAGE, "raft/core/replication.py"),
         ('"a majority refused its vote', COVERAGE, "raft/core/election.py"),
         ('"store ', COVERAGE, "scheduler/server/server.py"),
-        ('"budget-used-up"', COVERAGE, "scheduler/state/apply/preemption.py"),
-        ("could not be resumed on {node}", "chaos/trace/migrations.py", "scheduler/state/apply/migrations.py"),
+        ('"budget-used-up"', COVERAGE, "scheduler/state/apply/placement/preemption.py"),
+        (
+            "could not be resumed on {node}",
+            "chaos/trace/migrations.py",
+            "scheduler/state/apply/placement/migrations.py",
+        ),
     ],
 )
 def test_matched_text_appears_in_its_writer(text: str, reader: str, writer: str) -> None:

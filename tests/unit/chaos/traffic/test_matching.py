@@ -18,7 +18,7 @@ from chaos.traffic.matching import match
 from chaos.traffic.model import Address, Capture, CaptureInfo, Gap, Sighting
 from chaos.traffic.pcapng import write_capture
 from chaos.traffic.reader import traffic_of
-from scheduler.model.catalog import SERVICE_RANGE
+from scheduler.model.networking.catalog import SERVICE_RANGE
 
 SECOND = 1_000_000
 END = 100 * SECOND

@@ -11,12 +11,11 @@ from unittest.mock import patch
 
 import pytest
 
-from cluster.errors import ConfigError
+from cluster.errors import ConfigError, SkerryError
 from cluster.identity import certificates, enrolment
 from cluster.identity.certificates import Authority, Credentials, signing_request
 from cluster.identity.enrolment import CertificateResponse, Renewer
 from cluster.identity.principal import Role
-from skerry.base.errors import SkerryError
 from skerry.cli.admin.tls_token_audit import renew_ca
 from skerry.client import Client
 

@@ -7,6 +7,7 @@ from collections.abc import Callable
 import pytest
 from msgspec.structs import replace
 
+from cluster.errors import ProtocolViolation
 from raft.core.confchange import enter_joint, leave_joint, promote, replace_store
 from raft.core.core import Core
 from raft.core.events import Reconfigured, Role
@@ -24,7 +25,6 @@ from raft.messages import (
     VoteRequest,
     encode_configuration,
 )
-from skerry.base.errors import ProtocolViolation
 from tests.support.raft.manual_cluster import MS, ManualCluster, T, first_entry, store_of
 from tests.support.raft.stepped_replica import MemoryStore
 

@@ -2,9 +2,9 @@ from __future__ import annotations
 
 import pytest
 
+from cluster.errors import ProtocolViolation
 from raft.core.events import ProposalAppended, ProposalRefused
 from raft.messages import COMMAND, Append, Entry
-from skerry.base.errors import ProtocolViolation
 from tests.support.raft.manual_cluster import ManualCluster, T
 
 # -- refusals ----------------------------------------------------------------------------------

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from cluster.errors import ProtocolViolation
 from raft.core.confchange import AddMember
 from raft.core.events import (
     Apply,
@@ -24,7 +25,6 @@ from raft.core.events import (
 )
 from raft.core.progress import ProgressState
 from raft.messages import Append, AppendReply, Snapshot, SnapshotChunk, SnapshotHeader, SnapshotReply
-from skerry.base.errors import ProtocolViolation
 from tests.support.raft.manual_cluster import ManualCluster, T
 
 SIZE = 1000

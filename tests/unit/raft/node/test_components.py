@@ -11,7 +11,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from chaos.sim.os.disk import FaultyDisk
+from cluster.errors import OutcomeUnknown, SkerryError
 from cluster.runtime.rng import SeededRng
+from cluster.telemetry.histogram import BOUNDS_NS, Histogram, quantile_ns
 from raft.core.events import Apply, Persist, Role, Send
 from raft.core.state import CATCH_UP_ENTRIES, CoreConfig, Recovered
 from raft.errors import Overloaded, ProposalDropped
@@ -32,8 +34,6 @@ from raft.node.raw_node import INBOX_MAX, RawNode
 from raft.node.state_machine import BATCH_NS, Applier
 from raft.node.workers import WriteQueue, merge
 from raft.storage.log_store import LogStore
-from skerry.base.errors import OutcomeUnknown, SkerryError
-from skerry.base.histogram import BOUNDS_NS, Histogram, quantile_ns
 
 
 def entries(first: int, count: int, term: int = 1) -> tuple[Entry, ...]:

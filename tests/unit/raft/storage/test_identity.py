@@ -12,11 +12,12 @@ import msgspec
 import pytest
 
 from chaos.sim.os.disk import FaultyDisk
+from cluster.errors import StoreError, StoreLocked
+from cluster.protocols import Disk
+from cluster.runtime.disk import RealDisk
 from cluster.runtime.rng import SeededRng
-from raft.errors import StoreCloned, StoreCorrupt, StoreError, StoreForeign, StoreLocked, StoreTooNew, StoreTooOld
+from raft.errors import StoreCloned, StoreCorrupt, StoreForeign, StoreTooNew, StoreTooOld
 from raft.messages import COMMAND, Entry, HardState
-from raft.protocols import Disk
-from raft.storage.disk import RealDisk
 from raft.storage.identity import IDENTITY_NAME, read_identity, write_identity
 from raft.storage.log_store import LogStore
 
@@ -137,7 +138,7 @@ def test_store_creation_survives_a_crash_at_any_point() -> None:
 
 def test_a_second_process_is_refused_until_the_first_ends(tmp_path: Path) -> None:
     code = (
-        "import sys; from pathlib import Path; from raft.storage.disk import RealDisk\n"
+        "import sys; from pathlib import Path; from cluster.runtime.disk import RealDisk\n"
         "disk = RealDisk(Path(sys.argv[1])); disk.lock(); print('locked', flush=True); sys.stdin.read()"
     )
     holder = subprocess.Popen(

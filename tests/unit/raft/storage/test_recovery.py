@@ -10,8 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from chaos.sim.os.disk import FaultyDisk
+from cluster.errors import StoreError
 from cluster.runtime.rng import SeededRng
-from raft.errors import DiskFull, StoreCorrupt, StoreError
+from raft.errors import DiskFull, StoreCorrupt
 from raft.messages import COMMAND, Entry, HardState
 from raft.storage.log_store import LogStore
 from raft.storage.segments import SEGMENT_HEADER_BYTES, decode_header, segment_name

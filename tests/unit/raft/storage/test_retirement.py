@@ -7,8 +7,9 @@ from random import Random
 import pytest
 
 from chaos.sim.os.disk import FaultyDisk
+from cluster.errors import StoreError
 from cluster.runtime.rng import SeededRng
-from raft.errors import StoreCloned, StoreCorrupt, StoreError, StoreForeign
+from raft.errors import StoreCloned, StoreCorrupt, StoreForeign
 from raft.messages import COMMAND, Entry, HardState
 from raft.storage.identity import IDENTITY_NAME, read_identity
 from raft.storage.log_store import LogStore

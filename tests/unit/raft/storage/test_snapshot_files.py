@@ -9,9 +9,10 @@ from random import Random
 import pytest
 
 from chaos.sim.os.disk import FaultyDisk, Operation, PowerLost
+from cluster.errors import StoreError
 from cluster.runtime.rng import SeededRng
 from raft.core.log import Log
-from raft.errors import StoreCorrupt, StoreError
+from raft.errors import StoreCorrupt
 from raft.messages import COMMAND, Entry, HardState, Snapshot, SnapshotChunk, SnapshotHeader
 from raft.storage import snapshot_files
 from raft.storage.log_store import LogStore

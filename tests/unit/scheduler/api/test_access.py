@@ -21,7 +21,7 @@ from scheduler.model.responses.tokens import TokenCreatedResponse
 from scheduler.replication.proposals import Applied
 from tests.support.api_calls import api_call
 from tests.support.limits import shrink
-from tests.support.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import World, job
 
 
 def stored(name: str, **fields: Any) -> CreateApiToken:

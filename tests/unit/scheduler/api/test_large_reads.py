@@ -13,8 +13,8 @@ from cluster.net.interfaces import Response
 from cluster.net.tcp import BODY_STEP_BYTES, web_response
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.state.catalog import CatalogFeed
-from tests.support.large_cluster import get_json, idle_replica
-from tests.support.scheduler_world import World
+from tests.support.clusters.large_cluster import get_json, idle_replica
+from tests.support.scheduler.scheduler_world import World
 
 
 async def test_allocations_of_a_node_come_in_pages(tmp_path: Path) -> None:

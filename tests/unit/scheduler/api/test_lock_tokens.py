@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from scheduler.api.locks import AcquireRequest, LockHandlers
+from scheduler.api.endpoints.locks import AcquireRequest, LockHandlers
 from scheduler.state.results import LockResult
 
 

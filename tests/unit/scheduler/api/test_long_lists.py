@@ -11,14 +11,14 @@ import msgspec
 import pytest
 
 from scheduler.api.common import CHUNK_ITEMS
-from scheduler.api.jobs import JobHandlers, JobsQuery
-from scheduler.api.nodes import NodeHandlers
-from scheduler.api.status import StatusHandler, StatusQuery
+from scheduler.api.endpoints.jobs import JobHandlers, JobsQuery
+from scheduler.api.endpoints.nodes import NodeHandlers
+from scheduler.api.endpoints.status import StatusHandler, StatusQuery
 from scheduler.model.commands import StopJob
 from scheduler.model.lifecycle import JobState
 from scheduler.state import views
 from tests.support.api_calls import api_call
-from tests.support.scheduler_world import BAD, OK, World, job
+from tests.support.scheduler.scheduler_world import BAD, OK, World, job
 
 PARTS = 4
 

@@ -14,13 +14,13 @@ import pytest
 from cluster.auth import Caller
 from scheduler.api import common
 from scheduler.api.common import PAGE_ITEMS_MAX, PageQuery, page_token, read_page
-from scheduler.api.jobs import JobHandlers, JobsQuery
+from scheduler.api.endpoints.jobs import JobHandlers, JobsQuery
 from scheduler.model.responses.catalog import CatalogResponse
 from scheduler.server.server import Replica
 from skerry.cli.job import _format_progress
 from skerry.client.client import Client
 from tests.support.api_calls import api_call, as_json
-from tests.support.large_cluster import COUNT, TOKEN, get, get_json, large_replica
+from tests.support.clusters.large_cluster import COUNT, TOKEN, get, get_json, large_replica
 from tests.support.routes import all_routes
 
 NOT_WALKED = {

@@ -12,7 +12,7 @@ from structlog import get_logger
 from scheduler.controllers.deployment import JOBS_PER_BATCH, DeploymentController
 from scheduler.model.commands import RollOut, decode
 from scheduler.model.types import UpdatePolicy
-from tests.support.scheduler_world import STOPPED, World, job
+from tests.support.scheduler.scheduler_world import STOPPED, World, job
 from tests.support.virtual_loop import run_virtually
 
 

@@ -21,8 +21,8 @@ from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.commands import Evict, SetNodeTaints, decode
 from scheduler.model.types import OUT_OF_SERVICE, Taint, TaintEffect, Toleration
-from scheduler.state.apply.labels_taints import eviction_due
-from tests.support.scheduler_world import World, job
+from scheduler.state.apply.nodes.attributes import eviction_due
+from tests.support.scheduler.scheduler_world import World, job
 
 GONE, BACK = Taint("gone", "", TaintEffect.NO_EXECUTE), (("gone", ""),)
 OTHER = Taint("other", "", TaintEffect.NO_EXECUTE)

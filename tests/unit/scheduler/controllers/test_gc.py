@@ -9,7 +9,7 @@ from raft.errors import Overloaded
 from raft.node.pending import Outcome
 from scheduler.controllers.gc import GcController
 from scheduler.model import commands
-from tests.support.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import World, job
 
 
 class Log:

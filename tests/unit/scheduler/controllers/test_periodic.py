@@ -22,14 +22,14 @@ from scheduler.fsm import FSM
 from scheduler.jobspec import cron
 from scheduler.jobspec.cron import last_ms, next_ms
 from scheduler.jobspec.resolve import resolve_object
-from scheduler.model.catalog import JobEntry
 from scheduler.model.commands import Run, SetNamespace, StartRuns, SubmitJob, decode
+from scheduler.model.networking.catalog import JobEntry
 from scheduler.model.types import CONCURRENT_RUNS_MAX, JOB_LABEL, CronSchedule
 from scheduler.planner.planner import make_plan
 from tests.support.api_calls import as_json
 from tests.support.budget import SOAK
-from tests.support.scheduler_world import BAD, OK, World, job
-from tests.support.state_views import whole
+from tests.support.scheduler.scheduler_world import BAD, OK, World, job
+from tests.support.scheduler.state_views import whole
 from tests.support.virtual_loop import VirtualLoop
 
 NIGHTLY = {"name": "nightly", "kind": "batch", "command": ["/bin/true"], "schedule": "30 2 * * *"}

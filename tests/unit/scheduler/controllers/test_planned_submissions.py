@@ -10,14 +10,14 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
+from cluster.errors import OutcomeUnknown
 from scheduler.controllers.shards import STABLE_LEADER_S
 from scheduler.controllers.worker import SchedulingService
 from scheduler.errors import NotUpgraded
 from scheduler.model import commands
 from scheduler.replication.proposals import Applied
-from skerry.base.errors import OutcomeUnknown
-from tests.support.scheduler_world import job
-from tests.support.shard_cluster import EPOCH_MS, ShardCluster
+from tests.support.clusters.shard_cluster import EPOCH_MS, ShardCluster
+from tests.support.scheduler.scheduler_world import job
 from tests.support.virtual_loop import run_virtually
 
 SUBMIT = commands.SubmitJob(job(replicas=3), "r1", -1, EPOCH_MS)

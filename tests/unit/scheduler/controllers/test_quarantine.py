@@ -36,9 +36,11 @@ from scheduler.model.types import (
     Toleration,
     UpdatePolicy,
 )
-from scheduler.state.apply import deployment, labels_taints, reservation
-from tests.support.scheduler_world import BAD, World, job
-from tests.support.state_views import whole
+from scheduler.state.apply.jobs import deployment
+from scheduler.state.apply.nodes import attributes
+from scheduler.state.apply.placement import reservation
+from tests.support.scheduler.scheduler_world import BAD, World, job
+from tests.support.scheduler.state_views import whole
 from tests.support.virtual_loop import run_virtually
 
 SPREAD = PlacementRules(spread=(SpreadConstraint("skerry/node", label_selector=LabelSelector()),))
@@ -128,7 +130,7 @@ def rebalancer(**shared: Any) -> Rebalancer:
         (PeriodicController, periodic, "next_ms", {"kind": "batch", "cron": CronSchedule("* * * * *")}),
         (
             EvictionController,
-            labels_taints,
+            attributes,
             "tolerated_s",
             {"tolerations": (Toleration("a", "Exists", "", "NoExecute", 60),)},
         ),

@@ -12,7 +12,7 @@ from scheduler.jobspec.schema import REQUIRED
 from scheduler.model import commands
 from scheduler.model.types import Gpus, ResolvedJob
 from scheduler.planner.planner import Planner
-from scheduler.state.apply.reservation import (
+from scheduler.state.apply.placement.reservation import (
     CLASSES_MAX,
     JOBS_MAX,
     LONG_RUN_MS,
@@ -24,7 +24,7 @@ from scheduler.state.apply.reservation import (
     WAITED_MS,
     reservation_due,
 )
-from tests.support.scheduler_world import BAD, STOPPED, World, job
+from tests.support.scheduler.scheduler_world import BAD, STOPPED, World, job
 
 AWAY_FROM_FIRST = {"topologyKey": "skerry/node", "labelSelector": {"matchLabels": {"skerry/job": "first"}}}
 

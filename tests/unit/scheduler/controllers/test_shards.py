@@ -12,7 +12,7 @@ from scheduler.controllers.shards import DEAD_S, FIRST_ASSIGNMENT_S, STABLE_LEAD
 from scheduler.controllers.worker import SchedulingService
 from scheduler.model import commands
 from scheduler.replication.proposals import Applied
-from tests.support.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import World, job
 from tests.support.virtual_loop import run_virtually
 
 ALL = ("n1", "n2", "n3")

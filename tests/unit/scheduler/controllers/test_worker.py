@@ -10,6 +10,7 @@ from unittest.mock import Mock
 import pytest
 import structlog
 
+from cluster.errors import OutcomeUnknown
 from raft.errors import NotLeader
 from scheduler.controllers.worker import (
     DECISIONS,
@@ -25,8 +26,7 @@ from scheduler.model.commands import VERSION, Placement, Plan, SubmitJob
 from scheduler.planner.inflight import AttemptKey
 from scheduler.replication.proposals import Applied
 from scheduler.state.results import PlanResult, RejectedPlacement
-from skerry.base.errors import OutcomeUnknown
-from tests.support.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import World, job
 from tests.support.virtual_loop import run_virtually
 
 

@@ -21,7 +21,7 @@ from scheduler.engine.score_table import ScoreTable
 from scheduler.engine.selection import Decision, place
 from scheduler.model.types import Taint, TaintEffect, Toleration
 from tests.support.budget import examples
-from tests.support.score_table import decide
+from tests.support.scheduler.score_table import decide
 
 ALWAYS = ("cpu", "memory", "pids", "ephemeral-storage")
 UDP = port_key(80, "UDP")

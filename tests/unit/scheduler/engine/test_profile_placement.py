@@ -11,12 +11,12 @@ import msgspec
 import pytest
 
 from cluster.errors import BadRequest
-from scheduler.api.profiles import ProfileHandlers, SetProfileRequest
+from scheduler.api.endpoints.profiles import ProfileHandlers, SetProfileRequest
 from scheduler.model import commands
 from scheduler.model.responses.allocations import Allocation
 from scheduler.model.types import Gpus
 from scheduler.state.tables.jobs import REQUEST_SIZES_MAX, GpuDemand
-from tests.support.scheduler_world import GIB, World, job
+from tests.support.scheduler.scheduler_world import GIB, World, job
 
 NODES = ("a", "b", "c", "d")
 KINDS = ((4000, 200), (4000, 300), (6000, 460), (8000, 700), (12000, 1000), (12000, 1000), (32000, 4000), (16000, 0))

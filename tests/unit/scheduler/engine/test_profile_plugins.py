@@ -30,7 +30,7 @@ from scheduler.server import main
 from scheduler.server.main import PLUGIN_GROUP, load_profiles
 from scheduler.state.views import request_for
 from tests.support.budget import examples
-from tests.support.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import World, job
 
 RACKS = {"a": "cold", "b": "cold", "c": "warm", "d": ""}
 

@@ -13,7 +13,7 @@ from scheduler.model.responses.plan import JobPlan
 from scheduler.planner.planner import make_plan
 from scheduler.state.snapshot import FrozenState
 from tests.support.api_calls import as_json
-from tests.support.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import World, job
 from tests.unit.scheduler.state.test_rollouts import WEB, Cluster, deployed, web
 
 

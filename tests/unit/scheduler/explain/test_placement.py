@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from agents.fingerprint import driver_labels
+from agents.node.fingerprint import driver_labels
 from agents.sandboxer.spec import INSTALL
 from scheduler.explain.placement import check_feasible, explain, why_not_placed
 from scheduler.jobspec.resolve import load_job
@@ -14,7 +14,7 @@ from scheduler.model.commands import SetNodeTaints
 from scheduler.model.responses.explain import Explanation
 from scheduler.model.types import Exit, ExitReason, Taint, TaintEffect
 from tests.support.api_calls import as_json
-from tests.support.scheduler_world import BAD, GIB, MIB, OK, STOPPED, World, job
+from tests.support.scheduler.scheduler_world import BAD, GIB, MIB, OK, STOPPED, World, job
 
 
 def of(world: World, name: str = "web", **options: Any) -> Explanation:

@@ -10,9 +10,9 @@ from scheduler.explain.placement import explain
 from scheduler.explain.reasons import REPLACEMENTS_SHOWN
 from scheduler.model.commands import SetNodeTaints
 from scheduler.model.types import AT_ONCE, UpdatePolicy, parse_taint
-from scheduler.state.apply.deployment import rollout_due
+from scheduler.state.apply.jobs.deployment import rollout_due
 from skerry.cli import main
-from tests.support.scheduler_world import OOM, STOPPED, World, job
+from tests.support.scheduler.scheduler_world import OOM, STOPPED, World, job
 
 WEB = "default/web.0"
 

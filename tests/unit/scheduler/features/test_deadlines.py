@@ -21,11 +21,11 @@ from scheduler.model.responses.jobs import DeadlineForecast
 from scheduler.model.types import CronSchedule, Gpus
 from scheduler.model.units import format_time
 from scheduler.planner.planner import Planner
-from scheduler.state.apply.reservation import WAITED_MS, reservation_due
+from scheduler.state.apply.placement.reservation import WAITED_MS, reservation_due
 from tests.support.budget import seeds
-from tests.support.dev_cluster import EXAMPLES
+from tests.support.clusters.dev_cluster import EXAMPLES
 from tests.support.limits import shrink
-from tests.support.scheduler_world import STOPPED, World, job
+from tests.support.scheduler.scheduler_world import STOPPED, World, job
 
 MINUTE = 60_000
 

@@ -37,11 +37,11 @@ from scheduler.model.types import (
     WeightedNodeTerm,
 )
 from scheduler.planner.planner import Planner, make_plan
-from scheduler.state.apply.moves import STALLED_MS
-from scheduler.state.apply.reservation import WAITED_MS
-from tests.support.dev_cluster import EXAMPLES
-from tests.support.scheduler_world import BAD, GIB, STOPPED, World, job
-from tests.support.state_views import whole
+from scheduler.state.apply.placement.moves import STALLED_MS
+from scheduler.state.apply.placement.reservation import WAITED_MS
+from tests.support.clusters.dev_cluster import EXAMPLES
+from tests.support.scheduler.scheduler_world import BAD, GIB, STOPPED, World, job
+from tests.support.scheduler.state_views import whole
 
 APART = PlacementRules(
     labels=(("app", "db"),),

@@ -28,10 +28,10 @@ from scheduler.model.features.sites import (
 from scheduler.model.limits import SITES_MAX
 from scheduler.model.responses.explain import NodeScore
 from scheduler.planner.planner import Planner
-from scheduler.state.apply.reservation import reservation_due
+from scheduler.state.apply.placement.reservation import reservation_due
 from scheduler.state.views import request_for
 from tests.support.api_calls import as_json
-from tests.support.scheduler_world import World
+from tests.support.scheduler.scheduler_world import World
 
 NOW_MS = 20_000 * DAY_MS
 FLEXIBLE = {"kind": "batch", "deadline": "12h", "estimated_run_time": "1h", "resources": {"requests": {"cpu": "4"}}}

@@ -6,7 +6,7 @@ import pytest
 from scheduler.errors import JobFileError
 from scheduler.jobspec.resolve import resolve
 from scheduler.jobspec.schema import JobSpec
-from scheduler.model.drivers import driver_of
+from scheduler.model.containers.drivers import driver_of
 
 FUNCTION = {"name": "f", "command": ["/app/f"], "function": {}, "ports": [{"containerPort": 8080}]}
 

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agents.hooks import expand
+from agents.prestart.hooks import expand
 from scheduler.errors import JobFileError
 from scheduler.jobspec.kubernetes.audit import AuditedFields, audit_table
 from scheduler.jobspec.kubernetes.convert import KINDS, convert

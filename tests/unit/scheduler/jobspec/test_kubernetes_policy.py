@@ -14,7 +14,7 @@ import pytest
 from scheduler.errors import JobFileError
 from scheduler.jobspec.kubernetes.convert import convert
 from scheduler.jobspec.network import resolve_network_policy
-from scheduler.model.catalog import NetworkPolicySpec
+from scheduler.model.networking.catalog import NetworkPolicySpec
 from scheduler.model.types import NAMESPACE_NAME, NetworkRule, PortMatch, matches
 
 Json = dict[str, Any]

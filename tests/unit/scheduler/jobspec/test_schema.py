@@ -38,8 +38,10 @@ from scheduler.model.types import (
     TaintEffect,
 )
 from scheduler.planner.planner import Planner
-from scheduler.state.apply import deployment, labels_taints, reservation
-from tests.support.scheduler_world import BAD, STOPPED, World
+from scheduler.state.apply.jobs import deployment
+from scheduler.state.apply.nodes import attributes
+from scheduler.state.apply.placement import reservation
+from tests.support.scheduler.scheduler_world import BAD, STOPPED, World
 
 EXAMPLES = int(os.environ.get("SKERRY_JOB_EXAMPLES", "150"))
 """Admitted jobs. Rejected ones come on top."""
@@ -220,7 +222,7 @@ def exercise(world: World, planner: Planner, spec: ResolvedJob) -> bool:
     plan_round(state, "default", RebalancePolicy(strategies=("defragment",)), Loads(), world.now_ms)
     for command in (
         deployment.rollout_due(store, world.now_ms)[0],
-        labels_taints.eviction_due(store, world.now_ms, store.nodes.evicting)[0],
+        attributes.eviction_due(store, world.now_ms, store.nodes.evicting)[0],
         reservation.reservation_due(store, world.now_ms),
     ):
         if command is not None:

@@ -12,8 +12,8 @@ from scheduler.errors import JobFileError
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Desired, Frame, decode_frame, encode_frame
-from scheduler.model.task import Task
-from tests.support.scheduler_world import World
+from scheduler.model.containers.task import Task
+from tests.support.scheduler.scheduler_world import World
 
 PLAIN: dict[str, Any] = {"name": "web", "command": ["/bin/true"]}
 EVERY_FIELD: dict[str, Any] = {

@@ -12,6 +12,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
+from cluster.errors import OutcomeUnknown, SkerryError
 from raft.errors import NotLeader
 from scheduler.errors import NodeInUse
 from scheduler.leases import nodes as node_leases
@@ -20,8 +21,7 @@ from scheduler.leases.renewals import Grant, Renewal, RenewalForwarder, RenewReq
 from scheduler.leases.table import FLAP_LOSSES, FLAP_WINDOW_NS, FLAPPING, MS_NS, FlapDetector, LeaseTiming
 from scheduler.model import commands
 from scheduler.model.types import Capacity
-from skerry.base.errors import OutcomeUnknown, SkerryError
-from tests.support.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import World, job
 from tests.support.traces.emits import validate
 from tests.support.virtual_loop import run_virtually
 

@@ -18,21 +18,21 @@ from scheduler.fsm import FSM
 from scheduler.jobspec.cron import next_ms
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Desired, Frame, decode_frame, encode_frame
-from scheduler.model.catalog import NetworkPolicySpec, ServicePort, ServiceSpec
 from scheduler.model.features.learning import LearnedPolicy, PolicyDecision
 from scheduler.model.features.rebalancing import Move
 from scheduler.model.features.sites import CarbonSeries, NodeFacts, PowerCurve, Price
 from scheduler.model.migration import MigrationReport, Step
+from scheduler.model.networking.catalog import NetworkPolicySpec, ServicePort, ServiceSpec
+from scheduler.model.networking.routes import Backend, RouteSpec
 from scheduler.model.provisional import PROVISIONAL_BASE, Edit, JobMerge, ProvisionalAttempt
-from scheduler.model.routes import Backend, RouteSpec
 from scheduler.model.types import Capacity, CronSchedule, Gpus, Taint, TaintEffect, UpdatePolicy
 from scheduler.replication.versions import VersionGate
 from scheduler.state.apply.merge import runtime_digest
-from scheduler.state.apply.status_reports import STOP_RECORDS_MAX
+from scheduler.state.apply.nodes.status_reports import STOP_RECORDS_MAX
 from scheduler.state.results import decode_result, encode_result
 from tests.support.budget import SOAK
 from tests.support.models import always
-from tests.support.scheduler_world import BAD, GIB, World, job
+from tests.support.scheduler.scheduler_world import BAD, GIB, World, job
 
 NUMBERS = (-(1 << 63), -1, 0, 1 << 31, 1 << 47, 1 << 53, 1 << 60, (1 << 63) - 1, (1 << 64) - 1)
 TEXTS = ("", "\0/.²", "a2", "default/web.²", "default/web.99999", "default/web." + "9" * 5000)

@@ -9,9 +9,9 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Struct, inspect
 
+from scheduler.model.containers.task import HttpGetAction
+from scheduler.model.networking.routes import RouteSpec
 from scheduler.model.redaction import SENSITIVE, redacted
-from scheduler.model.routes import RouteSpec
-from scheduler.model.task import HttpGetAction
 from scheduler.model.types import ResolvedJob
 
 PUBLIC = {

@@ -17,7 +17,7 @@ from scheduler.model.types import Gpus, LabelSelector, PlacementRules, PodAffini
 from scheduler.planner import planner as drafting
 from scheduler.planner.blocked import LONG_QUEUE_JOBS, BlockedEvals
 from scheduler.planner.planner import Planner
-from tests.support.scheduler_world import BAD, GIB, World, job
+from tests.support.scheduler.scheduler_world import BAD, GIB, World, job
 
 APART = PlacementRules(
     pod_affinity=PodAffinityRules(required_anti=(PodAffinityTerm("zone", LabelSelector({"skerry/job": "web"})),))

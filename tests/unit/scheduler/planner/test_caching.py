@@ -26,7 +26,7 @@ from scheduler.model.types import (
 )
 from scheduler.planner.planner import Planner
 from tests.support.budget import examples
-from tests.support.scheduler_world import BAD, OK, World, job
+from tests.support.scheduler.scheduler_world import BAD, OK, World, job
 
 NODES = ("a1", "a2", "b1", "b2", "c1")
 JOBS = ("web", "api", "db", "etl")

@@ -22,7 +22,7 @@ from scheduler.planner.planner import Planner, make_plan
 from scheduler.state.snapshot import restore_store
 from scheduler.state.views import request_for
 from tests.support.api_calls import as_json
-from tests.support.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import World, job
 
 REQUIRED, PREFERRED = (f"{word}DuringSchedulingIgnoredDuringExecution" for word in ("required", "preferred"))
 

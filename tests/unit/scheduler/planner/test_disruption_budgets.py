@@ -16,9 +16,9 @@ from scheduler.model.commands import Plan
 from scheduler.model.responses.nodes import DrainBlocker
 from scheduler.model.types import Gpus, UpdatePolicy
 from scheduler.planner.planner import Planner, make_plan
-from scheduler.state.apply.deployment import rollout_due
+from scheduler.state.apply.jobs.deployment import rollout_due
 from tests.support.budget import examples
-from tests.support.scheduler_world import BAD, STOPPED, World, fits_on, job
+from tests.support.scheduler.scheduler_world import BAD, STOPPED, World, fits_on, job
 
 
 def guarded(*nodes: str, replicas: int, needed: int, name: str = "low", **changes: Any) -> World:

@@ -17,7 +17,7 @@ from scheduler.model.types import NO_CPUS, Cpus, Gpus, Limits, ResolvedJob
 from scheduler.planner.planner import Planner, make_plan
 from tests.support.api_calls import as_json
 from tests.support.budget import seeds
-from tests.support.scheduler_world import MIB, STOPPED, World, job
+from tests.support.scheduler.scheduler_world import MIB, STOPPED, World, job
 
 POLICIES = ("none", "best-effort", "restricted", "single-numa-node")
 

@@ -17,8 +17,8 @@ from scheduler.model.responses.explain import Explanation
 from scheduler.model.types import ResolvedJob
 from scheduler.planner.planner import Planner, make_plan
 from tests.support.api_calls import as_json
-from tests.support.scheduler_world import GIB, STOPPED, World, job
-from tests.support.state_views import whole
+from tests.support.scheduler.scheduler_world import GIB, STOPPED, World, job
+from tests.support.scheduler.state_views import whole
 
 FPGA = "example.com/fpga"
 DONGLE = "example.com/dongle"

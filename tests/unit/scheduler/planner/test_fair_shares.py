@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from scheduler.model import commands
 from scheduler.planner.planner import Planner
 from tests.support.budget import examples
-from tests.support.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import World, job
 
 
 def weigh(world: World, namespace: str, weight: int) -> None:

@@ -18,7 +18,7 @@ from scheduler.model.types import Gpus, ResolvedJob
 from scheduler.planner.inflight import AttemptKey
 from scheduler.planner.planner import Planner
 from scheduler.state.holds import HoldKind
-from tests.support.scheduler_world import BAD, GIB, World, job
+from tests.support.scheduler.scheduler_world import BAD, GIB, World, job
 
 ON_FIRST_NODE = (("skerry/node", node_name(0)),)
 
@@ -182,6 +182,6 @@ def test_restart_hold_during_a_rollout_leaves_both_paths_to_a_namespace_with_a_q
 def test_job_that_waits_for_a_system_job_adds_no_count_to_other_entries(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster()
     cluster.start(resolved("daemon", {"kind": "system"}), resolved("waiting", {"depends_on": ["daemon"]}))
-    monkeypatch.delattr("scheduler.state.apply.dependencies._is_ready")
+    monkeypatch.delattr("scheduler.state.apply.jobs.dependencies._is_ready")
     check_plain_jobs(cluster)
     cluster.runs("default/first.0")

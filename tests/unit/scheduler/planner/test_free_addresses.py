@@ -10,11 +10,11 @@ import pytest
 from scheduler.explain.placement import why_not_placed
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
-from scheduler.model.network import ClusterNetwork
+from scheduler.model.networking.network import ClusterNetwork
 from scheduler.model.types import ResolvedJob
 from scheduler.planner.blocked import LONG_QUEUE_JOBS
 from scheduler.planner.planner import Planner
-from tests.support.scheduler_world import World
+from tests.support.scheduler.scheduler_world import World
 
 NETWORK = ClusterNetwork("10.9.0.0/24", 29)
 PER_NODE = 5

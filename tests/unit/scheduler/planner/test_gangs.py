@@ -16,7 +16,7 @@ from scheduler.model.commands import SetNodeLabels
 from scheduler.model.types import Gpus, LabelSelector, PlacementRules, PodAffinityRules, PodAffinityTerm, ResolvedJob
 from scheduler.planner.planner import Planner, make_plan
 from tests.support.budget import examples
-from tests.support.scheduler_world import BAD, OK, STOPPED, World, job
+from tests.support.scheduler.scheduler_world import BAD, OK, STOPPED, World, job
 
 
 def placed(world: World, name: str) -> int:

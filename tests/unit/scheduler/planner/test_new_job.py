@@ -23,7 +23,7 @@ from scheduler.planner.new_job import ALLOCATIONS_MAX, WORKLOAD_RULES_MAX
 from scheduler.planner.planner import Planner
 from scheduler.state.results import PlannedJobResult, decode_result, encode_result
 from scheduler.state.views import traceparent_of
-from tests.support.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import World, job
 
 APART = PodAffinityTerm("zone", LabelSelector({"skerry/job": "web"}))
 

@@ -22,10 +22,10 @@ from scheduler.model.types import (
     RestartPolicy,
 )
 from scheduler.planner.planner import Planner
-from scheduler.state.apply.reservation import reservation_due
+from scheduler.state.apply.placement.reservation import reservation_due
 from scheduler.state.tables.allocations import FAILURE_TTL_MS
 from scheduler.state.views import instruction_for
-from tests.support.scheduler_world import BAD, STOPPED, job
+from tests.support.scheduler.scheduler_world import BAD, STOPPED, job
 from tests.unit.chaos.checkers.test_against_fsm import Told
 
 APART = PlacementRules(

@@ -10,8 +10,8 @@ from scheduler.engine.scores import AMOUNT_MAX, FIT_THRESHOLD, UNIT, free_of
 from scheduler.model.commands import Placement
 from scheduler.model.types import Gpus
 from scheduler.planner.planner import Planner, make_plan
-from tests.support.scheduler_world import BAD, World, job
-from tests.support.state_queries import pending
+from tests.support.scheduler.scheduler_world import BAD, World, job
+from tests.support.scheduler.state_queries import pending
 
 
 def nodes_of(world: World, name: str = "web") -> list[str]:

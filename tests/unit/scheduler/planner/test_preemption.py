@@ -24,7 +24,7 @@ from scheduler.model.types import (
 from scheduler.planner.planner import Planner, make_plan
 from scheduler.planner.preemption import JOB_LABEL
 from tests.support.budget import examples
-from tests.support.scheduler_world import BAD, STOPPED, World, fits_on, job
+from tests.support.scheduler.scheduler_world import BAD, STOPPED, World, fits_on, job
 
 
 def full(*nodes: str, **changes: Any) -> World:

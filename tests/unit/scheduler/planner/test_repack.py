@@ -8,7 +8,7 @@ from scheduler.model.types import LabelSelector, PlacementRules, PodAffinityRule
 from scheduler.planner.planner import make_plan
 from scheduler.planner.repack import WAITED_MS
 from tests.support.budget import SOAK
-from tests.support.scheduler_world import GIB, World, job
+from tests.support.scheduler.scheduler_world import GIB, World, job
 
 WORLDS = 1_000 if SOAK else 100
 WORTH = {0: 1, 5: 2, 10: 4}

@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 from scheduler.model.commands import SetNodeLabels
 from scheduler.model.types import LabelSelector, PlacementRules, SpreadConstraint, UpdatePolicy
 from scheduler.planner.planner import make_plan
-from scheduler.state.apply.deployment import rollout_due
+from scheduler.state.apply.jobs.deployment import rollout_due
 from tests.support.budget import examples
-from tests.support.scheduler_world import STOPPED, World, job
+from tests.support.scheduler.scheduler_world import STOPPED, World, job
 
 
 @settings(max_examples=examples(60), deadline=None)

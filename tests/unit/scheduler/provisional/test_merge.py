@@ -18,16 +18,16 @@ from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Desired
 from scheduler.model.commands import COMMAND_BYTES_MAX, ApiToken, Collect, CreateApiToken, RevokeApiToken, ScaleJob
-from scheduler.model.network import ClusterNetwork
+from scheduler.model.networking.network import ClusterNetwork
 from scheduler.model.provisional import AVAILABLE_REPLICAS_MAX, is_provisional
 from scheduler.model.types import PORTS_MAX, ResolvedJob, RestartPolicy
 from scheduler.provisional import fork as fork_module
 from scheduler.provisional.fork import Entry, next_index, start_fork
-from scheduler.state.apply.deployment import rollout_due
+from scheduler.state.apply.jobs.deployment import rollout_due
 from scheduler.state.tables import merges
 from tests.support.api_calls import as_json
 from tests.support.limits import set_shares, shrink
-from tests.support.scheduler_world import STOPPED, World, job
+from tests.support.scheduler.scheduler_world import STOPPED, World, job
 
 WEB, WEB_0 = "default/web", "default/web.0"
 

@@ -6,12 +6,12 @@ from msgspec.msgpack import decode, encode
 from msgspec.structs import replace
 
 from agents.network.overlay import NodeCatalog
-from scheduler.model.catalog import CatalogUpdate, ServicePort, ServiceSpec, paginate
 from scheduler.model.commands import PutService
+from scheduler.model.networking.catalog import CatalogUpdate, ServicePort, ServiceSpec, paginate
 from scheduler.model.types import PlacementRules
 from scheduler.provisional.catalog import ForkFeed
 from scheduler.state.catalog import CatalogFeed, Cursor
-from tests.support.scheduler_world import STOPPED, World, job
+from tests.support.scheduler.scheduler_world import STOPPED, World, job
 from tests.unit.scheduler.provisional.test_merge import WEB, WEB_0, Side, available
 
 

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from raft.errors import StateDiverged
 from raft.messages import COMMAND, Entry
 from raft.node.telemetry import ConsistencyStatus
-from scheduler.api.status import not_ready_reason
+from scheduler.api.endpoints.status import not_ready_reason
 from scheduler.fsm import FSM
 from scheduler.model.commands import RegisterNode, SetNodeState, encode
 from scheduler.model.types import Capacity

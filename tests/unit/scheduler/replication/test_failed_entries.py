@@ -10,9 +10,9 @@ from raft.messages import COMMAND, Entry
 from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.replication.failed_entries import FailedEntry, describe_failure
-from scheduler.state.apply.job_lifecycle import set_aside
+from scheduler.state.apply.jobs.job_lifecycle import set_aside
 from scheduler.state.store import StateStore
-from tests.support.scheduler_world import BAD, OK, World, job
+from tests.support.scheduler.scheduler_world import BAD, OK, World, job
 
 NODES = {"first": "a1", "bad": "a2", "last": "a3"}
 

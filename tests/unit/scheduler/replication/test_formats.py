@@ -8,13 +8,13 @@ import pytest
 from msgspec import defstruct, msgpack, structs
 
 from agents.sandboxer import adoption
-from cluster.transport import framing
 from raft.errors import StoreTooOld
 from raft.storage import identity
+from raft.transport import framing
 from scheduler.errors import SnapshotTooOld
 from scheduler.model import commands
 from scheduler.state import snapshot
-from scheduler.state.apply import plan_apply
+from scheduler.state.apply.placement import plan_apply
 from scheduler.state.pages import Objects
 from scheduler.state.results import Result
 from scheduler.state.snapshot import FORMAT

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.errors import PeerUnreachable
-from scheduler.api.status import alert, replica_alerts
+from scheduler.api.endpoints.status import alert, replica_alerts
 from scheduler.replication.health import ClusterHealth, ReplicaStatus, quorum_health
 
 

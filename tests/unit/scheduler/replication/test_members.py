@@ -7,12 +7,11 @@ from typing import Any
 
 import pytest
 
-from cluster.errors import PeerUnreachable
+from cluster.errors import PeerUnreachable, SkerryError
 from raft.errors import MembershipRefused
 from scheduler.replication import proposals
 from scheduler.replication.members import Members
 from scheduler.replication.proposals import Proposals
-from skerry.base.errors import SkerryError
 
 
 class Replica:

@@ -17,7 +17,7 @@ from scheduler.replication.overload import (
     TENANT_ALLOWANCE,
     SubmissionLimiter,
 )
-from tests.support.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import World, job
 from tests.support.virtual_loop import run_virtually
 
 

@@ -8,14 +8,13 @@ from typing import Any, get_args
 
 import pytest
 
-from cluster.errors import PeerNotReached, PeerUnreachable
-from raft.errors import NoQuorum, NotLeader, Overloaded
+from cluster.errors import NoQuorum, OutcomeUnknown, PeerNotReached, PeerUnreachable, SkerryError
+from raft.errors import NotLeader, Overloaded
 from scheduler.errors import CommandRejected
 from scheduler.model.commands import Command, PromoteJob, SetNodeState
 from scheduler.replication import proposals as proposals_module
 from scheduler.replication.proposals import Applied, Proposals
 from scheduler.state.results import NodeResult, decode_result, encode_result
-from skerry.base.errors import OutcomeUnknown, SkerryError
 
 COMMAND = PromoteJob("default", "web", 2, 1)
 DONE = Applied(7, 3, NodeResult(index=7, node="a1", outcome="cordoned"))

@@ -8,9 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from cluster.errors import SkerryError, StoreLocked
+from cluster.runtime.disk import RealDisk, RealFile
 from cluster.runtime.rng import SeededRng
 from raft.core.log import Log
-from raft.errors import StoreCloned, StoreCorrupt, StoreLocked, StoreTooNew
+from raft.errors import StoreCloned, StoreCorrupt, StoreTooNew
 from raft.messages import (
     COMMAND,
     CONFIGURATION,
@@ -23,7 +25,6 @@ from raft.messages import (
     decode_configuration,
     encode_configuration,
 )
-from raft.storage.disk import RealDisk, RealFile
 from raft.storage.log_store import LogStore
 from raft.storage.segments import SEGMENT_HEADER_BYTES, segment_name
 from raft.storage.snapshot_files import SnapshotStore, file_name
@@ -38,7 +39,6 @@ from scheduler.server.restore import (
     recover_damaged,
     restore,
 )
-from skerry.base.errors import SkerryError
 
 OWNER = DirectoryOwner("n1", "reef", 1 << 16)
 STORES = {"n1": "a" * 32, "n2": "b" * 32, "n3": "c" * 32}

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from raft.errors import NoQuorum
+from cluster.errors import NoQuorum
 from scheduler.replication.proposals import Batcher
 from tests.support.virtual_loop import run_virtually
 

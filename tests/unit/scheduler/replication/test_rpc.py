@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from raft.errors import NoQuorum
+from cluster.errors import NoQuorum
 from scheduler.replication.proposals import BadRpc
 from tests.unit.scheduler.linked_replicas import LinkedReplicas
 

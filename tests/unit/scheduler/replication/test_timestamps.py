@@ -7,12 +7,12 @@ import asyncio
 import pytest
 
 from cluster.config.settings import ClockSection
+from cluster.errors import OutcomeUnknown
 from cluster.runtime.bounded_clock import BoundedClock
 from scheduler.errors import ClockUncertain
 from scheduler.fsm import FSM
 from scheduler.model.commands import Reserve, StopJob
 from scheduler.replication.timestamps import CommitClock
-from skerry.base.errors import OutcomeUnknown
 
 WRITE, NOW_US = StopJob("default", "web", "r", 1), 10**15
 

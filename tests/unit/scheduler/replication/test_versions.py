@@ -13,7 +13,7 @@ from scheduler.model import commands
 from scheduler.model.commands import SetNodeState, decode_envelope, encode
 from scheduler.model.provisional import Edit, JobMerge
 from scheduler.replication.versions import VersionGate, log_version
-from tests.support.scheduler_world import job
+from tests.support.scheduler.scheduler_world import job
 
 VERSION = 7
 """A future version, which these tests pretend to run."""

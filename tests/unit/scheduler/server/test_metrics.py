@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import pytest
 
+from cluster.errors import OutcomeUnknown
 from scheduler.controllers.worker import PlanStats, PlanTimes
 from scheduler.model.commands import Placement, Plan, SubmitJob, encode
 from scheduler.model.types import Gpus
 from scheduler.replication.proposals import Applied
 from scheduler.server.metrics import cluster_metrics, plan_metrics
 from scheduler.state.views import TRACED_ALLOCATIONS_MAX
-from skerry.base.errors import OutcomeUnknown
-from tests.support.scheduler_world import World, job
-from tests.support.shard_cluster import ShardCluster
+from tests.support.clusters.shard_cluster import ShardCluster
+from tests.support.scheduler.scheduler_world import World, job
 
 
 class Counted(World):

@@ -9,13 +9,13 @@ from unittest.mock import Mock
 import pytest
 from msgspec.msgpack import decode, encode
 
-from scheduler.model.catalog import Catalog, CatalogUpdate
-from scheduler.model.catalog_stream import EVERYTHING
-from scheduler.model.network import ClusterNetwork
+from scheduler.model.networking.catalog import Catalog, CatalogUpdate
+from scheduler.model.networking.catalog_stream import EVERYTHING
+from scheduler.model.networking.network import ClusterNetwork
 from scheduler.sessions import catalog as publishing
 from scheduler.sessions.catalog import DELAY_S, SESSIONS_PER_DELAY, CatalogPublisher
 from scheduler.state.catalog import CatalogFeed, Cursor
-from tests.support.scheduler_world import World
+from tests.support.scheduler.scheduler_world import World
 from tests.support.virtual_loop import run_virtually
 from tests.unit.scheduler.state.test_services import job
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from agents.reconcile import Reconciler, StartWorkload
+from agents.supervision.reconcile import Reconciler, StartWorkload
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Assignment, Desired, StopOrder
-from scheduler.model.task import Task
+from scheduler.model.containers.task import Task
 from scheduler.model.types import Limits, Workload
 from scheduler.sessions import desired_state
 from scheduler.sessions.desired_state import DesiredStateTracker, split_frames
-from tests.support.scheduler_world import OK, World, job
+from tests.support.scheduler.scheduler_world import OK, World, job
 
 WORKLOAD = Workload("web", "default", "service", Task(command=("sleep", "1")), Limits(0, 0, 0), (), "keep")
 SET = tuple(Assignment(f"default/web.{number}", number + 1, 1, WORKLOAD) for number in range(10))

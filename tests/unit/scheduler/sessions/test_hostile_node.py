@@ -16,7 +16,7 @@ from scheduler.model.types import Exit
 from scheduler.sessions.registry import SessionRegistry
 from scheduler.sessions.session import AgentSession, SessionLost
 from scheduler.state.results import StatusResult
-from tests.support.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import World, job
 
 LARGE = "x" * (1 << 20)
 

@@ -7,12 +7,11 @@ from typing import Any
 
 import pytest
 
-from cluster.errors import PeerUnreachable
+from cluster.errors import PeerUnreachable, SkerryError
 from scheduler.errors import NodeUnreachable
 from scheduler.model.agent_protocol import LogLine, LogsReply
 from scheduler.sessions.logs import LogReader
 from scheduler.sessions.relay import AgentRelay
-from skerry.base.errors import SkerryError
 
 
 class Session:

@@ -11,11 +11,11 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
-from raft.errors import NoQuorum
+from cluster.errors import NoQuorum
 from scheduler.leases.renewals import GRANTED, Grant
 from scheduler.model.agent_protocol import PROTOCOL_VERSION, AgentHello, Desired, Heartbeat, Status, StatusCommitted
-from scheduler.model.catalog import CatalogUpdate
 from scheduler.model.commands import AllocationStatus, ReportStatus
+from scheduler.model.networking.catalog import CatalogUpdate
 from scheduler.model.types import Capacity
 from scheduler.replication.proposals import Applied, Batcher
 from scheduler.sessions.catalog import CatalogPublisher
@@ -24,7 +24,7 @@ from scheduler.sessions.reports import INTERVAL_S_MAX, NODES_MAX, REPORTS_MAX, R
 from scheduler.sessions.session import RENEWALS_MAX, STATUSES_MAX, AgentSession
 from scheduler.state.catalog import CatalogFeed
 from scheduler.state.results import StatusesResult, StatusResult
-from tests.support.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import World, job
 from tests.support.virtual_loop import run_virtually
 
 HELLO = AgentHello(PROTOCOL_VERSION, "a1", "i1", "b1", "", Capacity(4000, 1 << 32, 1000), "full", "", "a1")

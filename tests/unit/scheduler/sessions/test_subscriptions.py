@@ -16,8 +16,8 @@ from agents.network.lookups import REPEAT_S, LookupReporter
 from agents.network.overlay import NodeCatalog
 from agents.network.subscription import CONFIRM_S, KEPT_S, Subscription
 from scheduler.model.agent_protocol import Desired
-from scheduler.model.catalog import POLICY_MARK, Catalog, CatalogGap, CatalogUpdate, Policy
-from scheduler.model.catalog_stream import (
+from scheduler.model.networking.catalog import POLICY_MARK, Catalog, CatalogGap, CatalogUpdate, Policy
+from scheduler.model.networking.catalog_stream import (
     EVERYTHING,
     TOPICS_MAX,
     UNPACKED_BYTES_MAX,
@@ -26,13 +26,13 @@ from scheduler.model.catalog_stream import (
     label_topic,
     pack,
 )
-from scheduler.model.network import ClusterNetwork
+from scheduler.model.networking.network import ClusterNetwork
 from scheduler.sessions.catalog import BATCH_S_MAX, DELAY_S, CatalogPublisher
 from scheduler.sessions.fanout import Fanout
 from scheduler.sessions.session import AgentSession
 from scheduler.state import catalog as feeds
 from scheduler.state.catalog import CatalogFeed, Cursor
-from tests.support.scheduler_world import World
+from tests.support.scheduler.scheduler_world import World
 from tests.support.virtual_loop import run_virtually
 from tests.unit.scheduler.sessions.test_session import HELLO, Wire, session_of
 from tests.unit.scheduler.state.test_services import job, put, restored

@@ -7,12 +7,12 @@ import pytest
 from cluster.config.loader import load
 from cluster.errors import ConfigError
 from scheduler.model import commands
-from scheduler.model.catalog import JobEntry
-from scheduler.model.network import ClusterNetwork, NodeSubnet
+from scheduler.model.networking.catalog import JobEntry
+from scheduler.model.networking.network import ClusterNetwork, NodeSubnet
 from scheduler.model.types import Capacity
 from scheduler.server.main import check_config
 from scheduler.state.catalog import CatalogFeed
-from tests.support.scheduler_world import World
+from tests.support.scheduler.scheduler_world import World
 from tests.unit.scheduler.state.test_services import Reader, job, restored
 
 NETWORK = ClusterNetwork("10.9.0.0/27", 29)

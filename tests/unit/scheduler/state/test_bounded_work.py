@@ -12,8 +12,8 @@ import pytest
 
 from cluster.auth import Caller, Scope
 from cluster.errors import Forbidden
-from scheduler.api.catalog import NamespaceQuery
-from scheduler.api.exports import ExportHandlers, _is_small
+from scheduler.api.endpoints.catalog import NamespaceQuery
+from scheduler.api.endpoints.exports import ExportHandlers, _is_small
 from scheduler.api.security.access import admitted_job
 from scheduler.controllers.worker import DECISIONS
 from scheduler.errors import JobFileError
@@ -21,15 +21,15 @@ from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.jobspec.schema import PREFERRED, REQUIRED
 from scheduler.model import commands
-from scheduler.model.catalog import ServicePort, ServiceSpec
 from scheduler.model.limits import JOB_ITEMS_MAX, LIMITS, SERVICES_PER_JOB_MAX
+from scheduler.model.networking.catalog import ServicePort, ServiceSpec
 from scheduler.model.types import ResolvedJob
 from scheduler.planner.planner import FAILED_CYCLES_MAX, Planner
 from scheduler.sessions.catalog import CatalogPublisher
-from scheduler.state.apply.deployment import rollout_due
+from scheduler.state.apply.jobs.deployment import rollout_due
 from scheduler.state.catalog import STEP_ENTRIES, CatalogFeed, Cursor
 from tests.support.api_calls import api_call
-from tests.support.scheduler_world import World
+from tests.support.scheduler.scheduler_world import World
 
 SMALL = {"requests": {"cpu": "1m", "memory": "1Mi", "pids": 1}}
 

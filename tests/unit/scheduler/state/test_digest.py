@@ -19,8 +19,8 @@ from scheduler.model.types import NodeState
 from scheduler.planner.planner import make_plan
 from scheduler.state.pages import Objects
 from tests.support.budget import sample
-from tests.support.scheduler_world import BAD, OOM, World, job
-from tests.support.state_queries import pending
+from tests.support.scheduler.scheduler_world import BAD, OOM, World, job
+from tests.support.scheduler.state_queries import pending
 
 
 def busy() -> World:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from agents.reconcile import Reconciler
-from agents.restart_rules import History, should_hand_back
+from agents.supervision.reconcile import Reconciler
+from agents.supervision.restart_rules import History, should_hand_back
 from scheduler.model.types import ResolvedJob
 from scheduler.sessions.desired_state import DesiredStateTracker
-from tests.support.scheduler_world import BAD, World, job
+from tests.support.scheduler.scheduler_world import BAD, World, job
 
 
 class Cluster(World):

@@ -17,7 +17,7 @@ from scheduler.planner.planner import Planner
 from scheduler.state.holds import BookedNode, Hold, HoldKind, Reservation
 from scheduler.state.tables.jobs import JobRecord
 from tests.support.budget import sample, seeds
-from tests.support.scheduler_world import BAD, GIB, MIB, World, job
+from tests.support.scheduler.scheduler_world import BAD, GIB, MIB, World, job
 
 MINUTE_MS = 60_000
 NODES = ("a1", "a2")

@@ -7,19 +7,19 @@ from typing import Any
 import msgspec
 import pytest
 
-from agents.fingerprint import driver_labels
+from agents.node.fingerprint import driver_labels
 from scheduler.errors import JobFileError
 from scheduler.explain.placement import explain
 from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Assignment
-from scheduler.model.drivers import Isolation
-from scheduler.model.routes import RouteSpec
+from scheduler.model.containers.drivers import Isolation
+from scheduler.model.networking.routes import RouteSpec
 from scheduler.model.types import ResolvedJob
 from scheduler.state import views
-from scheduler.state.apply.deployment import rollback_target
-from tests.support.scheduler_world import STOPPED, World
+from scheduler.state.apply.jobs.deployment import rollback_target
+from tests.support.scheduler.scheduler_world import STOPPED, World
 from tests.unit.scheduler.provisional.test_merge import Side, decisions
 
 COSTS = {"oci": (50, 100), "gvisor": (200, 34 << 10), "microvm": (200, 60 << 10)}

@@ -16,14 +16,14 @@ from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.responses.allocations import Allocation
 from scheduler.model.types import Exit, ResolvedJob
-from scheduler.state.apply import system_jobs
-from scheduler.state.apply.dependencies import failed_dependency
-from scheduler.state.apply.deployment import rollback_target, rollout_due
-from scheduler.state.apply.pinning import without_pins
+from scheduler.state.apply.jobs import system_jobs
+from scheduler.state.apply.jobs.dependencies import failed_dependency
+from scheduler.state.apply.jobs.deployment import rollback_target, rollout_due
+from scheduler.state.apply.jobs.pinning import without_pins
 from scheduler.state.views import ready_for_ms
-from tests.support import scheduler_world
 from tests.support.api_calls import as_json
-from tests.support.scheduler_world import BAD, OK, STOPPED, World
+from tests.support.scheduler import scheduler_world
+from tests.support.scheduler.scheduler_world import BAD, OK, STOPPED, World
 from tests.unit.chaos.checkers.test_against_fsm import Told
 from tests.unit.scheduler.jobspec.test_kubernetes import manifest
 

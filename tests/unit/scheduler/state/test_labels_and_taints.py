@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.config.quantities import UnitError
-from scheduler.api.nodes import LabelRequest, NodeHandlers, TaintRemove, TaintRequest
+from scheduler.api.endpoints.nodes import LabelRequest, NodeHandlers, TaintRemove, TaintRequest
 from scheduler.engine.rules.taints import is_tolerated, tolerates
 from scheduler.errors import CommandRejected, LabelReserved
 from scheduler.explain.placement import explain
@@ -31,8 +31,8 @@ from scheduler.model.types import (
 from scheduler.planner.planner import make_plan
 from scheduler.state.results import NodeResult
 from tests.support.api_calls import as_json
-from tests.support.scheduler_world import World, job
-from tests.support.state_queries import pending
+from tests.support.scheduler.scheduler_world import World, job
+from tests.support.scheduler.state_queries import pending
 
 NO, PREFER, EVICT = TaintEffect.NO_SCHEDULE, TaintEffect.PREFER_NO_SCHEDULE, TaintEffect.NO_EXECUTE
 DB = Taint("dedicated", "db", NO)

@@ -15,13 +15,13 @@ from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.model.types import RestartPolicy, UpdatePolicy
 from scheduler.state import store as store_module
-from scheduler.state.apply import system_jobs
-from scheduler.state.apply.gc import COLLECTED_AT_ONCE, gc_due
+from scheduler.state.apply.jobs import system_jobs
+from scheduler.state.apply.jobs.gc import COLLECTED_AT_ONCE, gc_due
 from scheduler.state.evaluations import due_ms
 from scheduler.state.pages import PAGE_ROWS, Column
 from tests.support.budget import seeds
-from tests.support.scheduler_world import BAD, OK, World, job
-from tests.support.state_views import whole
+from tests.support.scheduler.scheduler_world import BAD, OK, World, job
+from tests.support.scheduler.state_views import whole
 
 COPIES = 3_000
 CALLS_MAX = COPIES // 2

@@ -9,16 +9,16 @@ import pytest
 from msgspec.structs import replace
 
 from agents.network.overlay import NodeCatalog
-from scheduler.api.exports import traefik_config
+from scheduler.api.endpoints.exports import traefik_config
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.jobspec.routes import parse_route
 from scheduler.model import commands
 from scheduler.model.types import Capacity, ContainerStatus, ExitReason
-from scheduler.state.apply.node_lifecycle import awaits_lost_nodes
-from scheduler.state.apply.surplus import DEFERRAL_MS_MAX
+from scheduler.state.apply.nodes.node_lifecycle import awaits_lost_nodes
+from scheduler.state.apply.placement.surplus import DEFERRAL_MS_MAX
 from scheduler.state.catalog import CatalogFeed
 from skerry.gateway.routing import Table
-from tests.support.scheduler_world import BAD, World
+from tests.support.scheduler.scheduler_world import BAD, World
 
 WEB = {"name": "web", "command": ["/bin/true"], "ports": [{"containerPort": 80}], "replicas": 2, "network": "host"}
 

@@ -11,15 +11,15 @@ from scheduler.explain.placement import why_not_placed
 from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
-from scheduler.model.catalog import DYNAMIC_PORTS, ServiceSpec
 from scheduler.model.limits import LIMITS, STATUS_BYTES_MAX
-from scheduler.model.routes import Backend, Match, RouteSpec
+from scheduler.model.networking.catalog import DYNAMIC_PORTS, ServiceSpec
+from scheduler.model.networking.routes import Backend, Match, RouteSpec
 from scheduler.model.types import Exit, ResolvedJob
 from scheduler.replication import events
 from scheduler.state.tables import services
 from scheduler.state.tables.jobs import REQUESTS_KEPT_MIN
 from tests.support.limits import set_shares, shrink
-from tests.support.scheduler_world import World
+from tests.support.scheduler.scheduler_world import World
 
 PORT = {"ports": [{"containerPort": 80}]}
 

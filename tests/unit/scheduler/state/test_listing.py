@@ -12,9 +12,9 @@ from scheduler.fsm import FSM
 from scheduler.jobspec.network import resolve_network_policy
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
-from scheduler.model.catalog import CatalogChanges, NetworkPolicySpec, ServiceSpec
+from scheduler.model.networking.catalog import CatalogChanges, NetworkPolicySpec, ServiceSpec
 from scheduler.state.catalog import CatalogFeed
-from tests.support.scheduler_world import World
+from tests.support.scheduler.scheduler_world import World
 
 SERVICE = commands.PutService(ServiceSpec(name="all", selector={"app": "a"}, headless=True))
 

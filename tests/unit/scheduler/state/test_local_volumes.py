@@ -18,11 +18,11 @@ from scheduler.model.applications import Member
 from scheduler.model.types import ResolvedJob
 from scheduler.planner.planner import Planner
 from scheduler.sessions.desired_state import DesiredStateTracker
-from scheduler.state.apply import plan_apply
-from scheduler.state.apply.deployment import rollback_target
-from scheduler.state.apply.gc import FINISHED_KEPT_MS, gc_due
+from scheduler.state.apply.jobs.deployment import rollback_target
+from scheduler.state.apply.jobs.gc import FINISHED_KEPT_MS, gc_due
+from scheduler.state.apply.placement import plan_apply
 from scheduler.state.ties import node_of_sharers
-from tests.support.scheduler_world import BAD, job
+from tests.support.scheduler.scheduler_world import BAD, job
 from tests.unit.chaos.checkers.test_against_fsm import Told
 
 REMOVE = commands.RemoveVolume("default", "data")

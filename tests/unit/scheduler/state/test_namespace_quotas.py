@@ -14,7 +14,7 @@ from scheduler.model import commands
 from scheduler.model.responses.namespaces import NamespaceSummary
 from scheduler.state.tables.namespaces import format_amount, parse_amount
 from scheduler.state.views import cluster_capacity, namespace, namespace_names
-from tests.support.scheduler_world import GIB, MIB, World, job
+from tests.support.scheduler.scheduler_world import GIB, MIB, World, job
 
 
 def limited(world: World, namespace: str = "team", *, weight: int = 0, **quota: int) -> Any:

@@ -13,12 +13,12 @@ from scheduler.jobspec.diff import diff_jobs
 from scheduler.jobspec.network import resolve_network_policy
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
-from scheduler.model.catalog import CatalogUpdate, NetworkPolicySpec, Policy
+from scheduler.model.networking.catalog import CatalogUpdate, NetworkPolicySpec, Policy
 from scheduler.model.types import NetworkRule, Requirement, ResolvedJob
 from scheduler.state.apply.merge import runtime_digest
 from scheduler.state.catalog import CatalogFeed, Cursor
 from tests.support.limits import shrink
-from tests.support.scheduler_world import World
+from tests.support.scheduler.scheduler_world import World
 
 
 def put(world: World, name: str = "web", **fields: Any) -> str:

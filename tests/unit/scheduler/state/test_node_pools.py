@@ -16,7 +16,7 @@ from scheduler.model.resources import RESOURCES, Overcommit, format_factor, pars
 from scheduler.model.types import Capacity, LabelSelector, PlacementRules, SpreadConstraint
 from tests.support.api_calls import as_json
 from tests.support.budget import examples
-from tests.support.scheduler_world import MIB, World, job
+from tests.support.scheduler.scheduler_world import MIB, World, job
 
 POOLS = ("default", "batch", "gpu")
 Size = tuple[int, int, int]

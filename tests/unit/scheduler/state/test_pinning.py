@@ -13,14 +13,14 @@ from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.agent_protocol import DigestRequest, PinnedRequest, ValuesReply, ValuesRequest
-from scheduler.model.drivers import AVAILABLE, Measurement, driver_label, measurement_label
+from scheduler.model.containers.drivers import AVAILABLE, Measurement, driver_label, measurement_label
 from scheduler.model.secrets import CONFIG_MAP, REGISTRY_AUTH_KEY, SECRET, Kind
 from scheduler.sessions.secrets import ValueService
-from scheduler.state.apply import pinning
-from scheduler.state.apply.deployment import REVISIONS_KEPT, rollout_due
+from scheduler.state.apply.jobs import pinning
+from scheduler.state.apply.jobs.deployment import REVISIONS_KEPT, rollout_due
 from scheduler.state.tables import secrets
 from tests.support.limits import shrink
-from tests.support.scheduler_world import BAD, STOPPED, World
+from tests.support.scheduler.scheduler_world import BAD, STOPPED, World
 from tests.unit.scheduler.provisional.test_merge import Side, decisions
 
 WEB, WEB_0, WEB_1 = "default/web", "default/web.0", "default/web.1"

@@ -12,7 +12,7 @@ from raft.messages import COMMAND, Entry
 from scheduler.replication.events import EventBroker
 from scheduler.replication.state_machine import RaftStateMachine
 from scheduler.sessions.desired_state import DesiredStateTracker
-from tests.support.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import World, job
 
 JOBS, REPLICAS = 100, 20
 TRACKED_PER_JOB = 8 if sys.version_info < (3, 14) else 20

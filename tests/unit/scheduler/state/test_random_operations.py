@@ -19,14 +19,15 @@ from scheduler.explain.placement import explain
 from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
-from scheduler.model.catalog import NetworkPolicySpec, ServicePort, ServiceSpec
-from scheduler.model.routes import Backend, RouteSpec
+from scheduler.model.networking.catalog import NetworkPolicySpec, ServicePort, ServiceSpec
+from scheduler.model.networking.routes import Backend, RouteSpec
 from scheduler.model.types import Taint, TaintEffect
 from scheduler.planner.planner import Planner
-from scheduler.state.apply import dependencies, deployment, reservation
+from scheduler.state.apply.jobs import dependencies, deployment
+from scheduler.state.apply.placement import reservation
 from scheduler.state.catalog import CatalogFeed
 from tests.support.budget import seeds
-from tests.support.scheduler_world import BAD, OK, STOPPED, World
+from tests.support.scheduler.scheduler_world import BAD, OK, STOPPED, World
 
 SEEDS = int(os.environ.get("SKERRY_OPERATION_SEEDS", "6"))
 NODES, JOBS = ("a1", "a2", "a3"), ("a", "b", "c")

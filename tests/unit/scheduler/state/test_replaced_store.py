@@ -12,7 +12,7 @@ from raft.messages import NOOP, Entry
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.replication.events import EventBroker
 from scheduler.replication.state_machine import FREED_PER_BATCH, RaftStateMachine
-from tests.support.scheduler_world import World
+from tests.support.scheduler.scheduler_world import World
 
 
 def test_store_that_a_snapshot_replaces_is_freed_without_a_collection():

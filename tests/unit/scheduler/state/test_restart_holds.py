@@ -11,14 +11,14 @@ from msgspec.structs import replace
 from chaos.mutations import apply_mutations
 from scheduler.explain.placement import explain
 from scheduler.model import commands
-from scheduler.model.network import ClusterNetwork
+from scheduler.model.networking.network import ClusterNetwork
 from scheduler.model.types import Cpus, Gpus, Limits, ResolvedJob
 from scheduler.planner.planner import Planner
 from scheduler.state import restart_holds
-from scheduler.state.apply.deployment import rollout_due
-from scheduler.state.apply.reservation import RULES_WAIT_MS, reservation_due
+from scheduler.state.apply.jobs.deployment import rollout_due
+from scheduler.state.apply.placement.reservation import RULES_WAIT_MS, reservation_due
 from tests.support.budget import seeds
-from tests.support.scheduler_world import BAD, MIB, NODE_FAULT, STOPPED, job
+from tests.support.scheduler.scheduler_world import BAD, MIB, NODE_FAULT, STOPPED, job
 from tests.unit.chaos.checkers.test_against_fsm import Told
 from tests.unit.scheduler.state.test_large_jobs import restored
 from tests.unit.scheduler.state.test_local_volumes import user

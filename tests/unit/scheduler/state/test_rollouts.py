@@ -23,13 +23,13 @@ from scheduler.model.types import (
     ResolvedJob,
     UpdatePolicy,
 )
-from scheduler.state.apply.deployment import REVISIONS_KEPT, rollout_due
+from scheduler.state.apply.jobs.deployment import REVISIONS_KEPT, rollout_due
 from scheduler.state.results import JobResult
 from tests.support.api_calls import as_json
 from tests.support.budget import seeds
 from tests.support.limits import set_shares
-from tests.support.scheduler_world import BAD, OK, STOPPED, World, job
-from tests.support.state_views import whole
+from tests.support.scheduler.scheduler_world import BAD, OK, STOPPED, World, job
+from tests.support.scheduler.state_views import whole
 from tests.unit.chaos.checkers.test_against_fsm import Told
 
 ROLLING = UpdatePolicy(unavailable_max=1, ready_ms=5_000, deadline_ms=60_000)

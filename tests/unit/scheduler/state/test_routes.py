@@ -11,10 +11,10 @@ from scheduler.errors import JobFileError, RouteInvalid
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.jobspec.routes import parse_route
 from scheduler.model import commands
-from scheduler.model.routes import Backend
+from scheduler.model.networking.routes import Backend
 from scheduler.state.catalog import CatalogFeed, Cursor
 from tests.support.limits import shrink
-from tests.support.scheduler_world import World
+from tests.support.scheduler.scheduler_world import World
 from tests.unit.scheduler.state.test_services import job
 
 ROUTE: dict[str, Any] = {"name": "web", "backends": [{"service": "web"}]}

@@ -12,15 +12,15 @@ from scheduler.explain.placement import why_not_placed
 from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
-from scheduler.model.catalog import DYNAMIC_PORTS, Catalog, CatalogGap, CatalogUpdate, Policy, ServiceSpec
-from scheduler.model.network import ClusterNetwork, NodeSubnet
+from scheduler.model.networking.catalog import DYNAMIC_PORTS, Catalog, CatalogGap, CatalogUpdate, Policy, ServiceSpec
+from scheduler.model.networking.network import ClusterNetwork, NodeSubnet
 from scheduler.model.types import Capacity, NetworkRule, ResolvedJob
 from scheduler.planner.planner import Planner
 from scheduler.state import catalog, views
 from scheduler.state.catalog import CatalogFeed, Cursor, describe_endpoint
 from scheduler.state.tables import services
 from tests.support.budget import seeds
-from tests.support.scheduler_world import World
+from tests.support.scheduler.scheduler_world import World
 
 
 def job(name: str = "web", **fields: Any) -> ResolvedJob:

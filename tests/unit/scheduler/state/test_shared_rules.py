@@ -5,8 +5,8 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from scheduler.jobspec.resolve import resolve_object
-from scheduler.state.apply.plan_apply import check_constraints
-from tests.support.scheduler_world import World
+from scheduler.state.apply.placement.plan_apply import check_constraints
+from tests.support.scheduler.scheduler_world import World
 
 
 def test_jobs_with_one_spread_constraint_count_their_own_eligible_nodes() -> None:

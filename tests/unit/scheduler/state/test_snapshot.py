@@ -14,8 +14,8 @@ from scheduler.model import commands
 from scheduler.model.types import Gpus, Taint, TaintEffect
 from scheduler.state.pages import OBJECTS_SHIFT, Objects, unpacked
 from scheduler.state.snapshot import FORMAT, FORMAT_MIN, FrozenState
-from tests.support.scheduler_world import GIB, OOM, World, job
-from tests.support.state_views import whole
+from tests.support.scheduler.scheduler_world import GIB, OOM, World, job
+from tests.support.scheduler.state_views import whole
 
 
 def busy() -> World:

@@ -19,8 +19,8 @@ from scheduler.model.types import ResolvedJob
 from scheduler.state.deduplication import Loader, SharedValue
 from scheduler.state.pages import Objects
 from scheduler.state.tables.merges import JobVector
-from tests.support.scheduler_world import World, job
-from tests.support.state_views import whole
+from tests.support.scheduler.scheduler_world import World, job
+from tests.support.scheduler.state_views import whole
 
 VALUES = [f"v{number}" for number in range(64)]
 TERM = {"matchExpressions": [{"key": f"k{number}", "operator": "In", "values": VALUES} for number in range(32)]}

@@ -9,7 +9,7 @@ from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.state import deduplication
 from scheduler.state.tables.jobs import JobRow
-from tests.support.scheduler_world import World
+from tests.support.scheduler.scheduler_world import World
 
 
 def test_state_from_an_older_snapshot_can_be_saved_again(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from chaos.mutations import apply_mutations
 from scheduler.model.types import ResolvedJob
 from tests.support.budget import seeds
-from tests.support.scheduler_world import STOPPED
+from tests.support.scheduler.scheduler_world import STOPPED
 from tests.unit.chaos.checkers.test_against_fsm import Told
 from tests.unit.scheduler.state.test_rollouts import WEB, Cluster, web
 

@@ -9,7 +9,7 @@ import pytest
 from scheduler.fsm import FSM
 from scheduler.model import commands
 from tests.support.limits import shrink
-from tests.support.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import World, job
 
 
 def submit_all(world: World, *specs, request: str = "all", **expected: int):

@@ -9,7 +9,7 @@ import pytest
 from scheduler.features.rebalancing.meter import LoadMeter
 from scheduler.model.agent_protocol import Heartbeat
 from scheduler.usage.feed import InPools, OfJobs, Page, Selection, UsageFeed
-from tests.support.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import World, job
 from tests.unit.scheduler.linked_replicas import LinkedReplicas
 
 NODES = ("a0", "a1", "a2", "a3")

@@ -2,7 +2,7 @@
 
 from contextlib import closing
 
-from agents.data_dir import LockedDirectory
+from agents.node.data_dir import LockedDirectory
 from skerry.cli.main import run
 
 

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from chaos.checkers.base import Finding
 from chaos.errors import ScenarioInvalid
-from raft.errors import NoQuorum
+from cluster.errors import NoQuorum, OutcomeUnknown
 from scheduler.errors import JobFileError
 from scheduler.model.responses.explain import Explanation
 from scheduler.model.responses.jobs import FieldChange, JobDetail, JobHistory, JobWriteResponse
@@ -25,7 +25,6 @@ from scheduler.model.responses.status import StatusResponse
 from scheduler.model.types import Exit
 from skerry import startup
 from skerry.__main__ import main
-from skerry.base.errors import OutcomeUnknown
 from skerry.cli import main as root
 from skerry.cli.common import find_target, format_exit, print_findings
 from skerry.cli.job import format_change, read_job_file, submit_and_wait

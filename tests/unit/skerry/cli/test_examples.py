@@ -7,7 +7,7 @@ import os
 import re
 from pathlib import Path
 
-from skerry.base.resources import locate_pages
+from cluster.runtime.installation import locate_pages
 from skerry.cli.main import run
 
 ROOT = Path(__file__).parents[4]

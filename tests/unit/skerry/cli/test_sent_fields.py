@@ -9,14 +9,14 @@ from typing import Any
 import msgspec
 import pytest
 
+from cluster.serialization.encoding import without_defaults
 from scheduler.jobspec.resolve import job_from_object
-from skerry.base.encoding import without_defaults
 from skerry.cli import main
 from skerry.cli.manifests import read_bundle
 from skerry.client import Client
 from skerry.client.transport import Transport
 from skerry.errors import UsageError
-from tests.support.replicas import ROOT
+from tests.support.clusters.replicas import ROOT
 
 JOB = {
     "name": "web",

@@ -12,7 +12,7 @@ from unittest.mock import AsyncMock
 import msgspec
 import pytest
 
-from skerry.base.errors import OutcomeUnknown
+from cluster.errors import OutcomeUnknown
 from skerry.client import Client, SyncClient
 from skerry.client.connection import Connection
 from skerry.client.exchange import Exchange

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from skerry.base.errors import OutcomeUnknown
+from cluster.errors import OutcomeUnknown
 from skerry.client.client import Client
 from skerry.client.transport import CONCURRENT_CALLS_MAX
 from skerry.errors import ClientMisused

@@ -9,8 +9,8 @@ from contextlib import asynccontextmanager
 import pytest
 from aiohttp import web
 
+from cluster.errors import OutcomeUnknown
 from scheduler.model.responses.jobs import JobDetail, JobWriteResponse
-from skerry.base.errors import OutcomeUnknown
 from skerry.client.client import Client
 from skerry.errors import ApiError, Unreachable, exit_code
 from tests.support.api_calls import as_json, fake_response

@@ -8,7 +8,7 @@ from itertools import pairwise
 
 import pytest
 
-from scheduler.model.routes import Breaker, RateLimit, Retries
+from scheduler.model.networking.routes import Breaker, RateLimit, Retries
 from skerry.gateway.balancers import Member, make_balancer, stable_hash
 from skerry.gateway.breaker import CircuitBreaker
 from skerry.gateway.limits import WINDOW_SLOTS, Limiters, RetryBudget, Shedder, make_limiter

@@ -8,7 +8,7 @@ from ipaddress import ip_network
 import pytest
 from msgspec.structs import replace
 
-from scheduler.model.catalog import CatalogUpdate
+from scheduler.model.networking.catalog import CatalogUpdate
 from skerry.gateway import routing
 from skerry.gateway.messages import Rejected, read_request
 from skerry.gateway.routing import Table

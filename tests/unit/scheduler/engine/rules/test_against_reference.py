@@ -34,7 +34,7 @@ from scheduler.model.types import (
     WeightedPodAffinityTerm,
 )
 from tests.support.budget import examples
-from tests.support.score_table import decide
+from tests.support.scheduler.score_table import decide
 
 KEYS = ("zone", "rack")
 

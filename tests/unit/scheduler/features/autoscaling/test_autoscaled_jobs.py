@@ -13,12 +13,12 @@ from scheduler.fsm import FSM
 from scheduler.jobspec.kubernetes.convert import convert
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
-from scheduler.model.catalog import LOCAL_GATEWAY
 from scheduler.model.features.autoscaling import DECISIONS_KEPT
+from scheduler.model.networking.catalog import LOCAL_GATEWAY
 from scheduler.model.types import ResolvedJob
 from scheduler.state.catalog import CatalogFeed
 from scheduler.state.tables.jobs import REQUESTS_KEPT, JobRecord
-from tests.support.scheduler_world import World
+from tests.support.scheduler.scheduler_world import World
 
 
 def spec(policy: dict[str, Any] | None = None, **more: Any) -> ResolvedJob:

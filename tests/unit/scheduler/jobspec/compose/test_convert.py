@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agents.hooks import expand
+from agents.prestart.hooks import expand
 from scheduler.errors import JobFileError
 from scheduler.jobspec.compose.convert import convert_compose
 from scheduler.jobspec.compose.normalise import Compose, is_compose

@@ -17,7 +17,7 @@ from scheduler.model.features.learning import MODEL_BYTES_MAX, LearnedPolicy, Po
 from scheduler.usage.forecast import History
 from scheduler.usage.lstm import forecast_with, windows
 from tests.support.models import always, seasonal_lstm
-from tests.support.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import World, job
 
 GOOD = msgspec.json.encode(always("binpack"))
 NETWORK = b'{"interval_seconds":1,"alpha":1,"beta":1,"function":{"kind":"network","layers":[%b]}}'

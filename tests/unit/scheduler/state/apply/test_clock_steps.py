@@ -12,11 +12,11 @@ from scheduler.model import commands
 from scheduler.model.commands import ApiToken, JoinToken
 from scheduler.model.types import CronSchedule, Taint, TaintEffect, Toleration, UpdatePolicy
 from scheduler.state.apply.clock_steps import STEP_MS, plausible_hlc
-from scheduler.state.apply.deployment import step_of
-from scheduler.state.apply.gc import gc_due
-from scheduler.state.apply.labels_taints import eviction_due
-from scheduler.state.apply.reservation import reservation_due
-from tests.support.scheduler_world import BAD, World, job
+from scheduler.state.apply.jobs.deployment import step_of
+from scheduler.state.apply.jobs.gc import gc_due
+from scheduler.state.apply.nodes.attributes import eviction_due
+from scheduler.state.apply.placement.reservation import reservation_due
+from tests.support.scheduler.scheduler_world import BAD, World, job
 
 MINUTE, HOUR, DAY = 60_000, 3_600_000, 86_400_000
 NOW = 1_800_000_000_000

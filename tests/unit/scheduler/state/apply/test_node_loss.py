@@ -20,8 +20,8 @@ from scheduler.model.types import (
     TaintEffect,
 )
 from scheduler.planner.planner import Planner, make_plan
-from tests.support.scheduler_world import BAD, OK, World, job
-from tests.support.state_queries import unknown_attempts_on
+from tests.support.scheduler.scheduler_world import BAD, OK, World, job
+from tests.support.scheduler.state_queries import unknown_attempts_on
 
 WEB = "default/web.0"
 LEASE = Exit(code=None, signal=15, reason="lease", status_known=True)

@@ -14,11 +14,11 @@ from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.commands import Placement, RegisterNode, Reserve, SetNamespace
 from scheduler.model.types import Capacity, ResolvedJob
-from scheduler.state.apply import plan_apply
+from scheduler.state.apply.placement import plan_apply
 from scheduler.state.results import PlanResult
 from scheduler.state.tables.jobs import JobTable
 from scheduler.state.tables.nodes import NodeTable
-from tests.support.scheduler_world import BAD, GIB, World, job
+from tests.support.scheduler.scheduler_world import BAD, GIB, World, job
 
 NODES = [f"a{number}" for number in range(8)]
 NAMESPACES = ("default", "other")

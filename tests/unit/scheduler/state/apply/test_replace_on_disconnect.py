@@ -10,7 +10,7 @@ from scheduler.explain.placement import explain
 from scheduler.fsm import FSM
 from scheduler.model.commands import Run, StartRuns
 from scheduler.model.types import CronSchedule, Exit, RestartPolicy
-from tests.support.scheduler_world import BAD, OK, STOPPED, World, job
+from tests.support.scheduler.scheduler_world import BAD, OK, STOPPED, World, job
 from tests.unit.chaos.checkers.test_against_fsm import Told
 
 WEB = "default/web.0"

@@ -12,7 +12,7 @@ from scheduler.model import commands
 from scheduler.planner.planner import make_plan
 from scheduler.state.results import OwnersResult
 from scheduler.state.tables.shards import PROBES
-from tests.support.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import World, job
 
 ALL = ("n1", "n2", "n3")
 

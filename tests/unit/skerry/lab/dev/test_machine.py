@@ -16,11 +16,11 @@ from agents.sandboxer.events import RecoveredAttempt, RecoveredState
 from agents.sandboxer.protocol import SOCKET_NAME
 from chaos.backends.protocols import MachineFault
 from chaos.faults.node_proof import why_unproven
+from cluster.faults import fault_file
+from cluster.faults.effects import ClockReading, NodeAction, NodeEffect, NodeEvidence
+from cluster.faults.fault_file import FaultyClock, path_beside
+from cluster.faults.injection import ImpairedDisk, new_event_loop
 from cluster.runtime import host
-from cluster.runtime.faults import ImpairedDisk, new_event_loop
-from skerry.base import fault_file
-from skerry.base.effects import ClockReading, NodeAction, NodeEffect, NodeEvidence
-from skerry.base.fault_file import FaultyClock, path_beside
 from skerry.errors import DevError
 from skerry.lab.dev.machine import Machine
 from tests.support.polling import eventually

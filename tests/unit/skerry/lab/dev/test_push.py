@@ -13,7 +13,7 @@ from agents.images.hook import ImageHook
 from agents.images.local_registry import LocalRegistry
 from agents.images.pull import SourceUnavailable
 from cluster.config.settings import ImagesSection
-from scheduler.model.images import parse_image
+from scheduler.model.containers.images import parse_image
 from skerry.errors import UsageError
 from skerry.lab.dev.push import find_registry, push
 

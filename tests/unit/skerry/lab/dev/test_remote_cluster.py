@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from scheduler.api.status import not_ready_reason
+from scheduler.api.endpoints.status import not_ready_reason
 from scheduler.model.responses.status import StatusResponse
 from scheduler.replication.health import ReplicaStatus
 from skerry.client.client import Client

@@ -11,9 +11,9 @@ import pytest
 from chaos.faults.node_proof import why_unproven
 from chaos.faults.registry import FAULTS
 from chaos.scenario.schema import load_scenario
+from cluster.faults import loop_disk
+from cluster.faults.effects import NodeAction, NodeEvidence
 from raft.storage.segments import segment_name
-from skerry.base import loop_disk
-from skerry.base.effects import NodeAction, NodeEvidence
 from skerry.cli.main import run
 from skerry.errors import DevError
 from skerry.lab.dev.replica_disk import ReplicaDisk

@@ -14,7 +14,7 @@ from scheduler.model.features.rebalancing import RebalancePolicy
 from scheduler.model.features.sites import CarbonSeries, NodeFacts, PowerCurve, Price, Site, Weights
 from scheduler.model.resources import Overcommit
 from scheduler.model.types import Taint, TaintEffect
-from scheduler.state.apply.reservation import reservation_due
+from scheduler.state.apply.placement.reservation import reservation_due
 from skerry.errors import UsageError
 from skerry.lab.replay import simulation
 from skerry.lab.replay.description import Description, Node

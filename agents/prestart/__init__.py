@@ -1,0 +1,1 @@
+"""Turn an assignment into a start request for the sandboxer. `hooks` runs the steps in order."""

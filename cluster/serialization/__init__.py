@@ -1,0 +1,1 @@
+"""Helpers for encoding and decoding msgspec structs."""

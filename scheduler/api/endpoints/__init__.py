@@ -1,0 +1,1 @@
+"""The request handlers, with one module per resource."""

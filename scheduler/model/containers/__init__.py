@@ -1,0 +1,1 @@
+"""What runs on a node: the task, its image, its health check and its driver."""

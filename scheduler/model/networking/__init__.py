@@ -1,0 +1,1 @@
+"""How traffic reaches workloads: addresses, services, the catalog and HTTP routes."""

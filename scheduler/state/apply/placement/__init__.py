@@ -1,0 +1,1 @@
+"""Apply the commands that decide where allocations run."""

@@ -1,0 +1,502 @@
+"""Apply Plan, and the plan that a SubmitJob may carry: check every placement again before committing it.
+
+The planner saw an older state, so it is these checks that keep nodes from being overallocated. Each `check_*` function
+returns a `Rejection` or None.
+
+A plan mostly consists of runs of placements of one job on different nodes. They are all checked first and then
+committed together (`_Run`), so that the job's rules are evaluated and its bookkeeping is done once. The result must
+equal that of committing them one by one, so a run is committed early whenever the next check could depend on it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any, Final
+
+from msgspec.structs import asdict, replace
+
+from cluster.sharding import ring_of
+from scheduler.engine import constraints
+from scheduler.engine.constraints import NodeMetadata
+from scheduler.engine.profiles import BUILT_IN, profile_name
+from scheduler.engine.rules.domain_counts import RunningFilters, all_admit
+from scheduler.engine.rules.resources import format_port
+from scheduler.engine.rules.taints import untolerated
+from scheduler.model.commands import Placement, Plan, SubmitJob
+from scheduler.model.containers.drivers import PROCESS, driver_of
+from scheduler.model.types import ALL_POOLS, format_taint
+from scheduler.state.apply.jobs import job_lifecycle
+from scheduler.state.apply.jobs.gang_lifecycle import check_gang
+from scheduler.state.apply.placement.preemption import (
+    Rejection,
+    check_capacity,
+    check_victims,
+    nominate,
+    victims_of,
+)
+from scheduler.state.apply.services import check_placement_network
+from scheduler.state.evaluations import next_attempt
+from scheduler.state.holds import NOMINATED, HoldKind, respected_by
+from scheduler.state.results import Change, JobResult, PlannedJobResult, PlanResult, RejectedPlacement
+from scheduler.state.store import StateStore
+from scheduler.state.tables.jobs import JobRecord, resource_fields_of
+from scheduler.state.tables.nodes import Registration
+from scheduler.state.tables.volumes import claims_of
+from scheduler.state.views import request_for
+
+AT_SUBMISSION: Final = "planned at submission"
+"""The reason in the trace events of these placements."""
+_WORKLOAD_CHECKS: Final = (
+    (
+        "topology-spread",
+        constraints.spread_filters,
+        "the node's domain would exceed the maxSkew of a spread constraint",
+    ),
+    (
+        "affinity",
+        constraints.affinity_filters,
+        "the node's domain has no workload that the job's pod affinity requires",
+    ),
+    (
+        "anti-affinity",
+        constraints.anti_affinity_filters,
+        "a workload in the node's domain conflicts with pod anti-affinity",
+    ),
+)
+_NO_RESOURCE_FIELDS: Final[Mapping[str, Any]] = {"requests": {}, "ports": []}
+"""The trace fields for the resources of a rejected placement."""
+
+
+@contextmanager
+def ignoring_attempts(store: StateStore, gone: Iterable[int]) -> Iterator[None]:
+    """Hide these attempts, the victims of a placement, from affinity and spread rules inside the context."""
+    with ExitStack() as stack:
+        for row in dict.fromkeys(gone):
+            if store.is_live(row):
+                stack.enter_context(store.jobs.workloads.without(store.job_of(row).id, store.attempts.node[row]))
+        yield
+
+
+def check_constraints(store: StateStore, job: JobRecord, node: str) -> tuple[str, str] | None:
+    """Check node affinity, topology spread and pod affinity for one more allocation of the job on a node."""
+    rules, nodes = job.spec.rules, store.nodes
+    has_workload_rules = store.jobs.depends_on_workloads(job)
+    if rules.node_terms is None and not has_workload_rules:
+        return None
+    request, slot = request_for(job, store.nodes.capacities.resources), nodes.slot_of[node]
+    nodes_meta = NodeMetadata(nodes.names, nodes.topology(), nodes.label_index.taints)
+    if rules.node_terms is not None and not constraints.node_affinity_mask(nodes_meta, request)[slot]:
+        return "node-affinity", "the node matches no term of the job's required node affinity"
+    if not has_workload_rules:
+        return None
+    for code, filters_for, reason in _WORKLOAD_CHECKS:
+        if not all(
+            domain_filter.admits(slot) for domain_filter in filters_for(nodes_meta, request, store.jobs.workloads)
+        ):
+            return code, reason
+    return None
+
+
+def _can_batch(store: StateStore, job: JobRecord) -> bool:
+    """Return whether `_Run` knows every way in which one placement of the job can affect the checks of the next."""
+    if not job.is_plain or job.spec.rules.pod_affinity.required:
+        return False
+    return store.restart_holds.is_quota_ample(job, len(job.pending))
+
+
+class _RunConstraints:
+    """The verdicts of `check_constraints` for one job, including placements that are not committed yet."""
+
+    def __init__(self, store: StateStore, job: JobRecord) -> None:
+        nodes, workloads = store.nodes, store.jobs.workloads
+        request = request_for(job, nodes.capacities.resources)
+        nodes_meta = NodeMetadata(nodes.names, nodes.topology(), nodes.label_index.taints)
+        self._matching = constraints.node_affinity_mask(nodes_meta, request)
+        limits = constraints.spread_filters(nodes_meta, request, workloads)
+        limits += constraints.anti_affinity_filters(nodes_meta, request, workloads)
+        self.running = RunningFilters(limits, workloads, job.group)
+
+    def admits(self, slot: int) -> bool:
+        """Return whether one more allocation may go to the node."""
+        return self._matching.item(slot) and all_admit(self.running.filters, slot)
+
+
+class _Run:
+    """Placements of one job that have passed their checks and are not committed yet."""
+
+    def __init__(self, store: StateStore, plan: Plan, index: int) -> None:
+        self._store, self._plan, self._index = store, plan, index
+        self._job: JobRecord | None = None
+        self._is_batched = False
+        self._constraints: _RunConstraints | None = None
+        """None if no constraint concerns the job."""
+        self._slots: dict[int, int] = {}
+        """By ordinal."""
+        self._events: dict[int | str, dict[str, Any]] = {}
+        """The fields of the placements' trace events, by `_machine`."""
+        self._fields: Mapping[str, Any] = {}
+        """The first placement's trace event, which the others copy."""
+
+    def prepare(self, job: JobRecord | None, ordinal: int, placement: Placement) -> bool:
+        """Commit the run if the checks of this placement could depend on it.
+
+        Returns:
+            Whether the placement is known to pass `check_constraints`. If not, the run has been committed.
+        """
+        store, slot = self._store, self._store.nodes.slot_of.get(placement.node)
+        # The rules of a job that was stopped or quarantined are not evaluated: they may be why it was.
+        if job is None or slot is None or placement.victims is not None or ordinal not in job.pending:
+            self._begin(None)
+            return False
+        if job is not self._job:
+            self._begin(job)
+        if not self._is_batched:
+            return False
+        meets_constraints = self._constraints is None or self._constraints.admits(slot)
+        # Whether a hold counts can depend on the usage of the job's namespace, and on the job's other placements.
+        is_affected = ordinal in self._slots or self._machine(job, slot) in self._events or slot in store.holds.on
+        if is_affected or not meets_constraints:
+            self.commit()
+        return meets_constraints
+
+    def _begin(self, job: JobRecord | None) -> None:
+        self.commit()
+        store = self._store
+        self._job, self._is_batched, self._constraints = job, False, None
+        if job is not None and self._plan.ring_epoch == store.shards.epoch and _can_batch(store, job):
+            self._is_batched = True
+            if job.spec.rules.node_terms is not None or store.jobs.depends_on_workloads(job):
+                self._constraints = _RunConstraints(store, job)
+
+    def _machine(self, job: JobRecord, slot: int) -> int | str:
+        """Identify what a placement takes resources from. Nodes with the same address share their host ports."""
+        return self._store.nodes.entries[slot].address if job.spec.workload.ports else slot
+
+    def add(self, job: JobRecord, ordinal: int, placement: Placement) -> Change:
+        """Commit a placement that has passed its checks, now or with the run, and return its trace event."""
+        store, plan, index = self._store, self._plan, self._index
+        slot = store.nodes.slot_of[placement.node]
+        if not self._is_batched:
+            row = store.place(job, ordinal, slot, index=index, time_ms=plan.time_ms)
+            return bind_event(store, plan, placement, job, row, index)
+        if not self._slots:
+            driver = driver_of(job.spec.workload.task, job.spec.workload.task)
+            resources = job.resource_fields if driver == PROCESS else {**job.resource_fields, "driver": driver}
+            _, self._fields = _place_event(store, plan, placement, index, "bind", plan.why, resources)
+        if self._constraints is not None:
+            self._constraints.running.add(slot)
+        self._slots[ordinal] = slot
+        fields = self._events[self._machine(job, slot)] = {
+            **self._fields,
+            "allocation": placement.allocation,
+            "attempt": placement.attempt,
+            "node": placement.node,
+            "owner": store.shards.owner(placement.node),
+        }
+        return "place", fields
+
+    def commit(self) -> None:
+        """Commit the placements that were added, and complete their trace events with their dynamic ports."""
+        if not self._slots:
+            return
+        job = self._job  # a failure is attributed to the innermost local job, and the callers hold the next one
+        assert job is not None, "a checked placement names a job"
+        rows = self._store.place_many(job, self._slots, index=self._index, time_ms=self._plan.time_ms)
+        if job.dynamic_ports:
+            for row, fields in zip(rows, self._events.values(), strict=True):
+                fields["ports"] = [format_port(port) for port in self._store.attempts.ports[row]]
+        self._slots, self._events = {}, {}
+
+
+def apply_plan(store: StateStore, index: int, plan: Plan) -> PlanResult:
+    """Commit the placements that are still valid, and reject each of the others with a reason."""
+    placed: list[tuple[str, int, int]] = []
+    rejected: list[RejectedPlacement] = []
+    changes: list[Change] = []
+    run = _Run(store, plan, index)
+    for job, ordinal, placement, rejection in _checked_placements(store, plan, run):
+        if rejection is not None:
+            if job is not None and not job.spec.gang:  # it loses its nomination and is planned again
+                store.holds.release(job, NOMINATED, ordinals=(ordinal,))
+            rejected.append(RejectedPlacement(placement.allocation, placement.attempt, placement.node, *rejection))
+            changes.append(_place_event(store, plan, placement, index, "refuse", f"{rejection[0]}: {rejection[1]}"))
+            continue
+        assert job is not None, "a checked placement names a job"
+        if placement.victims is not None:
+            changes.append(nominate(store, job, ordinal, placement, index))
+            continue
+        placed.append((placement.allocation, placement.attempt, index))
+        changes.append(run.add(job, ordinal, placement))
+    run.commit()
+    return PlanResult(index=index, placed=tuple(placed), refused=tuple(rejected), changes=tuple(changes))
+
+
+def submit_and_place(store: StateStore, index: int, command: SubmitJob) -> JobResult:
+    """Submit the job, then check and commit its plan like any other. Rejected placements stay pending."""
+    submitted = job_lifecycle.submit(store, index, command)
+    if command.plan is None or not created_job(submitted):
+        return submitted
+    if profile_name(store.profiles.selected, command.job.profile, command.job.workload.namespace) not in BUILT_IN:
+        return submitted  # it was planned before this plugin was selected, and apply cannot run the plugin's filter
+    # The command's time has been checked against the leader's clock, and the plan's has not.
+    plan = replace(command.plan, why=AT_SUBMISSION, time_ms=command.time_ms)
+    planned = apply_plan(store, index, plan)
+    result = PlannedJobResult(**asdict(submitted), plan=replace(planned, changes=()))
+    return replace(result, changes=(*submitted.changes, *planned.changes))
+
+
+def created_job(result: JobResult) -> bool:
+    """Return whether this entry created the job. Otherwise its plan may have been made for another specification."""
+    return result.outcome == "created" and not result.repeated
+
+
+def bind_event(store: StateStore, plan: Plan, placement: Placement, job: JobRecord, row: int, index: int) -> Change:
+    """Return the `place` trace event for the attempt in `row`, which was just added."""
+    resources = job.resource_fields
+    if job.spec.gpu_thousandths or job.exclusive_cpus:
+        resources = resources | store.hardware_fields(row)
+    if job.spec.workload.ports:
+        resources = resources | resource_fields_of(job.need, store.attempts.ports[row])
+    if job.spec.workload.task.volumes and (claims := claims_of(job.spec.workload, store.attempts.ordinal[row])):
+        resources = {**resources, "volumes": claims}
+    if driver := store.attempts.drivers.get(row):
+        resources = {**resources, "driver": driver}
+    return _place_event(store, plan, placement, index, "bind", plan.why, resources)
+
+
+def _checked_placements(
+    store: StateStore, plan: Plan, run: _Run
+) -> Iterator[tuple[JobRecord | None, int, Placement, Rejection | None]]:
+    """Yield (job, ordinal, placement or its fallback, rejection). Apply each before requesting the next.
+
+    A gang's members are yielded consecutively, so that no other placement can invalidate their joint check.
+    """
+    located = [(*store.locate(placement.allocation), placement) for placement in plan.placements]
+    gangs = _gangs(located)
+    for job, ordinal, placement in located:
+        meets_constraints = run.prepare(job, ordinal, placement)
+        if job is None:
+            yield None, 0, placement, ("no-such-job", "the job is gone")
+        elif job.id not in gangs:
+            if placement.victims:
+                with ignoring_attempts(store, victims_of(store, placement)):
+                    rejection = _check_placement(store, job, ordinal, placement, plan.ring_epoch)
+            else:
+                rejection = _check_placement(
+                    store, job, ordinal, placement, plan.ring_epoch, meets_constraints=meets_constraints
+                )
+            spare = None
+            if rejection is not None:
+                run.commit()  # a fallback may be one of the run's nodes
+                spare = find_fallback(store, job, ordinal, placement, plan.ring_epoch)
+            yield (job, ordinal, placement, rejection) if spare is None else (job, ordinal, spare, None)
+        elif members := gangs[job.id]:
+
+            def check_member(
+                ordinal: int, placement: Placement, others: int | None, gang: JobRecord = job
+            ) -> Rejection | None:
+                return _check_placement(store, gang, ordinal, placement, plan.ring_epoch, others)
+
+            with ignoring_attempts(store, [row for _, member in members for row in victims_of(store, member)]):
+                rejection = check_gang(store, job, members, check_member)
+            # A stale plan must not cost a member the capacity that is held for it.
+            store.holds.release(job, NOMINATED if rejection is None else (HoldKind.NOMINATION,))
+            for member in members:
+                yield job, *member, rejection
+            members.clear()
+
+
+def _gangs(located: Sequence[tuple[JobRecord | None, int, Placement]]) -> dict[str, list[tuple[int, Placement]]]:
+    """Group the (ordinal, placement) pairs of gangs by job id."""
+    gangs: dict[str, list[tuple[int, Placement]]] = {}
+    for job, ordinal, placement in located:
+        if job is not None and job.spec.gang:
+            gangs.setdefault(job.id, []).append((ordinal, placement))
+    return gangs
+
+
+def find_fallback(
+    store: StateStore, job: JobRecord, ordinal: int, placement: Placement, ring_epoch: int
+) -> Placement | None:
+    """Return the placement on its first fallback node that passes every check, or None."""
+    for node, generation in placement.spares:
+        other = replace(placement, node=node, node_generation=generation, spares=())
+        if _check_placement(store, job, ordinal, other, ring_epoch) is None:
+            return other
+    return None
+
+
+def _place_event(
+    store: StateStore,
+    plan: Plan,
+    placement: Placement,
+    index: int,
+    do: str,
+    why: str,
+    resources: Mapping[str, Any] = _NO_RESOURCE_FIELDS,
+) -> Change:
+    """Return the `place` trace event for a committed or rejected placement.
+
+    It includes the shard epoch and the node's owner, both at planning time and now.
+    """
+    shards = store.shards
+    fields = {
+        "do": do,
+        "index": index,
+        "allocation": placement.allocation,
+        "attempt": placement.attempt,
+        "job": placement.allocation.rpartition(".")[0],
+        "node": placement.node,
+        "epoch": index,
+        **resources,
+        "by": plan.decided_by,
+        "why": why,
+        "ring": plan.ring_epoch,
+        "ring_now": shards.epoch,
+        "owner": shards.owner(placement.node),
+    }
+    if plan.ring_epoch != shards.epoch and (then := shards.owners_at(plan.ring_epoch)) is not None:
+        fields["owner_then"] = ring_of(then).owner(placement.node)
+    return "place", fields
+
+
+def _check_placement(
+    store: StateStore,
+    job: JobRecord,
+    ordinal: int,
+    placement: Placement,
+    ring_epoch: int,
+    others: int | None = 0,
+    *,
+    meets_constraints: bool = False,
+) -> Rejection | None:
+    """Run all checks. `others` is the number of other gang members on the node. None skips the capacity check."""
+    return (
+        check_job(store, job, ordinal, placement)
+        or check_rules(store, job, ordinal, placement, others, meets_constraints=meets_constraints)
+        or _check_shard_owner(store, placement, ring_epoch)
+    )
+
+
+def check_rules(
+    store: StateStore,
+    job: JobRecord,
+    ordinal: int,
+    placement: Placement,
+    others: int | None = 0,
+    *,
+    meets_constraints: bool = False,
+) -> Rejection | None:
+    """Check every hard rule for one more attempt on the placement's node, except constraints known to be met."""
+    return (
+        check_quota(store, job)
+        or check_node(store, job, ordinal, placement, others)
+        or check_volumes(store, job, ordinal, placement.node)
+        or (None if meets_constraints else check_constraints(store, job, placement.node))
+        or check_placement_network(store, job, placement.node, others or 0)
+        or check_restart_holds(store, job, ordinal, placement.node, others or 0)
+    )
+
+
+def check_restart_holds(
+    store: StateStore, job: JobRecord, ordinal: int, node: str, others: int = 0
+) -> Rejection | None:
+    """Check that restart holds keep their quota, addresses and dynamic ports. `check_capacity` covers the rest."""
+    if not store.holds.on:
+        return None
+    restarts, slot = store.restart_holds, store.nodes.slot_of[node]
+    if not restarts.is_quota_ample(job):
+        held = restarts.quota_held_against(job, ordinal)
+        if held and store.namespaces.shortfalls(job.namespace, job.usage, held=held):
+            return "over-quota", f"the rest of the quota of namespace {job.namespace} is held for a restart"
+    if slot not in store.holds.on:
+        return None
+    holds = restarts.on(slot)
+    is_holder = any(hold.job is job and hold.ordinal == ordinal for hold in holds)
+    if not is_holder and not restarts.leaves_network(job, slot, respected_by(job, ordinal, holds), others + 1):
+        return "held-for-restart", "the node's remaining addresses or dynamic host ports are held for a restart"
+    return None
+
+
+def _check_shard_owner(store: StateStore, placement: Placement, ring_epoch: int) -> Rejection | None:
+    shards = store.shards
+    if shards.moved_since(placement.node, ring_epoch):
+        owner = shards.owner(placement.node)
+        return "node-moved", f"{owner} owns the node at epoch {shards.epoch}, the plan was made at {ring_epoch}"
+    return None
+
+
+def check_job(store: StateStore, job: JobRecord, ordinal: int, placement: Placement) -> Rejection | None:
+    """Check that the job still wants this attempt."""
+    if job.stopped:
+        return "job-stopped", "the job was stopped"
+    if placement.job_version != job.version:
+        return "job-changed", f"the job is at version {job.version}, the plan was made for {placement.job_version}"
+    row = job.newest_row(ordinal)
+    if store.is_holding(row):
+        return "already-placed", f"epoch {store.attempts.epoch[row]} of it is still live"
+    if ordinal not in job.pending:
+        return "not-wanted", "the allocation needs no attempt"
+    if job.is_system and store.nodes.slot_of.get(placement.node) != job.system_slots[ordinal]:
+        return "other-node", "this allocation of a system job belongs to another node"
+    expected = next_attempt(job, store.attempts, ordinal)
+    if placement.attempt != expected:
+        return "already-placed", f"the next attempt is {expected}, not {placement.attempt}"
+    return None
+
+
+def check_quota(store: StateStore, job: JobRecord) -> Rejection | None:
+    """Check that the namespace's quota allows one more allocation of the job."""
+    shortfalls = store.namespaces.shortfalls(job.namespace, job.usage)
+    return ("over-quota", f"the quota of namespace {job.namespace}: {shortfalls[0]}") if shortfalls else None
+
+
+def check_volumes(store: StateStore, job: JobRecord, ordinal: int, node: str) -> Rejection | None:
+    """Check that the allocation's local volumes are on this node or new, and that they get no second writer."""
+    if not job.spec.workload.task.volumes:
+        return None
+    objection = store.volumes.rule(claims_of(job.spec.workload, ordinal)).objection(node)
+    return ("volumes", objection) if objection else None
+
+
+def selects(store: StateStore, job: JobRecord, slot: int) -> bool:
+    """Return whether a node has the labels of the job's nodeSelector."""
+    labels = store.nodes.label_index.labels
+    return all(slot in labels.get(label, ()) for label in job.spec.node_selector)
+
+
+def _unschedulable_reason(node: Registration) -> Rejection:
+    if node.lost_index:
+        return "node-lost", "the node was declared lost"
+    if not node.settled:
+        return "node-not-settled", "the node has just registered again, and gets no work yet"
+    return "node-not-ready", f"the node is {node.state}"
+
+
+def check_node(
+    store: StateStore, job: JobRecord, ordinal: int, placement: Placement, others: int | None
+) -> Rejection | None:
+    """Check that the node can take the placement and `others` more gang members. None skips the capacity check."""
+    nodes = store.nodes
+    slot = nodes.slot_of.get(placement.node)
+    if slot is None:
+        return "no-such-node", "the node is not registered"
+    entry = nodes.entries[slot]
+    if not nodes.capacities.ready[slot]:
+        return _unschedulable_reason(entry)
+    if entry.generation != placement.node_generation:
+        return "node-changed", f"the node is at generation {entry.generation}, not {placement.node_generation}"
+    if job.spec.pool not in (entry.pool, ALL_POOLS):
+        return "other-pool", f"the node is in pool {entry.pool}, the job goes to {job.spec.pool}"
+    if job.spec.node_selector and not selects(store, job, slot):
+        return "node-not-selected", "the node lacks a label of the job's nodeSelector"
+    if (
+        nodes.label_index.taints
+        and (taints := entry.all_taints())
+        and (blocking := untolerated(job.spec.tolerations, taints))
+    ):
+        return "node-tainted", f"the job does not tolerate {format_taint(blocking[0])}"
+    if others is None:
+        return None
+    return check_victims(store, job, placement) or check_capacity(store, job, ordinal, placement, others)

@@ -1,0 +1,698 @@
+"""Apply Reserve: reserve nodes for a starving job.
+
+Small allocations take capacity as soon as it is freed, so a gang or a large allocation could wait forever. The job that
+has waited longest therefore gets the nodes that are closest to fitting it once their batch jobs end. It keeps them
+until it is placed, and no later job of its priority takes them over. Each node pool has at most one reservation.
+
+Reserved capacity is idle, so three rules limit the cost:
+
+- Most large batch jobs find a gap by themselves, and get some time to do so (`ReservationPass._delay_ms`).
+- A reservation does not wait for services, or for batch work that will not end soon (`ReservationPass._may_end`).
+- A reservation expires if the work that it waited for has ended and the job still is not placed (`UNUSED_MS`).
+
+The same periodic command expires failure records, releases incomplete gangs and lets features update their holds.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from contextlib import ExitStack
+from functools import cache, partial
+from itertools import chain
+from typing import Final, NamedTuple, TypeVar
+
+import numpy as np
+from msgspec.structs import replace
+
+from scheduler.engine import filters
+from scheduler.engine.constraints import colocation_domains, has_workload_rules
+from scheduler.engine.profiles import BUILT_IN, profile_name
+from scheduler.engine.rules.selectors import Int64s
+from scheduler.engine.rules.topology_spread import hard
+from scheduler.errors import JobError
+from scheduler.model.commands import VERSION_0_2, Reserve
+from scheduler.model.types import NO_CRON, RestartPolicy
+from scheduler.state.apply.clock_steps import STEP_MS
+from scheduler.state.apply.jobs import gang_lifecycle
+from scheduler.state.apply.placement import plan_apply
+from scheduler.state.claims import FreeCapacity
+from scheduler.state.estimates import NEVER
+from scheduler.state.evaluations import due_ms
+from scheduler.state.holds import Hold, HoldKind, Reservation
+from scheduler.state.results import Change, Result
+from scheduler.state.store import StateStore
+from scheduler.state.tables.allocations import NONE
+from scheduler.state.tables.jobs import JobRecord
+from scheduler.state.tables.volumes import claims_of
+from scheduler.state.views import cluster_view, request_for
+
+T = TypeVar("T")
+
+WAITED_MS: Final = 10_000
+"""The shortest wait after which a job counts as starving."""
+FULL_DELAY_PERCENT: Final = 10
+"""A batch job that needs this share of its pool waits for the whole delay, and a smaller one in proportion."""
+MAJORITY_DELAY_DIVISOR: Final = 16
+"""A job that needs more than half of its pool rarely finds a gap, so its delay is this many times shorter.
+
+Giving all jobs that short delay turns a busy queue into first come, first served: the jobs that waited behind one
+reservation then each get their own, and idle the nodes again.
+"""
+LONG_RUN_MS: Final = 12 * 3_600_000
+"""A batch attempt is expected to end until it has outlasted its estimate, if it has one, by at least this long."""
+UNUSED_MS: Final = 300_000
+"""How long a job has to use its reservation, once the work that was in its way has ended."""
+PAUSE_MS: Final = 1_800_000
+"""After an unused reservation has expired, the job's wait starts again this much later."""
+TAKEOVER_0_1_MS: Final = 300_000
+"""Under the rules of release 0.1.0, any starving job may take over a reservation of this age."""
+RULES_WAIT_MS: Final = 300_000
+"""How long a restart hold waits for affinity and spread to admit it. The workloads it needs may be restarting too."""
+RESERVATIONS_MAX: Final = 16
+"""How many pools can have a reservation at once. Every pass and every scheduling cycle examines them all."""
+JOBS_MAX: Final = 256
+CLASSES_MAX: Final = 4
+"""Equivalence classes examined per pass. The next ones get their turn `TURN_MS` later."""
+DOMAINS_MAX: Final = 2
+"""The same for the topology domains of a gang with pod affinity."""
+TURN_MS: Final = 5_000
+NODES_MAX: Final = 64
+"""Nodes examined for one reservation, plus one per allocation."""
+
+
+def reserve(store: StateStore, index: int, command: Reserve) -> Result:
+    """Refresh failure records, release incomplete gangs and useless holds, and reserve capacity for a starving job."""
+    store.failures.refresh(command.time_ms)
+    changes: list[Change] = []
+    try:
+        for gang, action in _gang_actions(store, command.time_ms):
+            changes += gang_lifecycle.apply_gang_action(store, gang, action, index, command.time_ms)
+        for job, ordinals in _useless_restart_holds(store, command.time_ms):
+            store.holds.release(job, (HoldKind.RESTART,), ordinals=ordinals)
+            changes.append(("hold-released", {"index": index, "job": job.id}))
+        for feature in store.features:
+            changes.extend(feature.refresh(index, command.time_ms))
+        decision = ReservationPass(store, command.time_ms, command.delay_ms).decide()
+    except JobError:  # raised only while deciding; the leader's controller hits the same error and quarantines the job
+        decision = Decision()
+    if decision.expiring is not None:
+        store.holds.expiry_ms[decision.expiring.number] = decision.expiry_ms
+    if decision.given_up is not None:
+        store.holds.release(decision.given_up, (HoldKind.RESERVATION,))
+        changes.append(("hold-released", {"index": index, "job": decision.given_up.id}))
+    if (reservation := decision.replacement) is not None:
+        nodes = sorted(dict.fromkeys(store.nodes.names[hold.slot] for hold in reservation.holds))
+        fields = {"index": index, "job": reservation.job.id if nodes else "", "nodes": nodes}
+        if _has_rules_of_0_1(store):
+            store.holds.end_reservations()
+        else:
+            fields["pool"] = reservation.job.spec.pool
+        store.holds.reserve(reservation)
+        changes.append(("reserve", fields))
+    return Result(index=index, changes=tuple(changes))
+
+
+def _has_rules_of_0_1(store: StateStore) -> bool:
+    return (store.command_version or store.log_version) < VERSION_0_2  # a snapshot restores only the latter
+
+
+def reservation_due(store: StateStore, now_ms: int, delay_ms: int = 0) -> Reserve | None:
+    """Return the Reserve command to propose at `now_ms` (Unix milliseconds), if any. See `Reserve.delay_ms`."""
+    return ReservationPass(store, now_ms, delay_ms).command()
+
+
+class Decision(NamedTuple):
+    """What to do about the reservations. The defaults change nothing.
+
+    Attributes:
+        replacement: The new reservation of a pool. One without holds ends the current one.
+        given_up: A job whose reservation ends because it cannot be met.
+        expiring: A job whose reservation will expire at the Unix time `expiry_ms` unless it is used.
+    """
+
+    replacement: Reservation | None = None
+    given_up: JobRecord | None = None
+    expiring: JobRecord | None = None
+    expiry_ms: int = 0
+
+
+class ReservationPass:
+    """One pass of the reservation controller. It only reads the state.
+
+    Time affects the choice of a reservation only through `_has_come` and `_pages`. They record when the same state
+    could give another choice, so that a replay can skip the passes in between.
+
+    Attributes:
+        next_ms: The earliest Unix time that this pass found to be in the future.
+        turns: After how many turns the pages that this pass examined come up again.
+    """
+
+    def __init__(self, store: StateStore, now_ms: int, delay_ms: int) -> None:
+        self._store = store
+        self._now_ms = now_ms
+        self._delay_max_ms = delay_ms
+        self._capacity_of = cache(store.holds.total_capacity)
+        self.next_ms = NEVER
+        self.turns = 1
+
+    def command(self) -> Reserve | None:
+        """Return the command to propose, or None if it would change nothing."""
+        store, now_ms = self._store, self._now_ms
+        # Evaluate both, so that a JobError in either reaches the controller.
+        actions, decision = list(_gang_actions(store, now_ms)), self.decide()
+        is_due = bool(actions) or decision != Decision() or store.failures.is_outdated(now_ms)
+        is_due = is_due or any(feature.needs_refresh(now_ms) for feature in store.features)
+        return Reserve(now_ms, self._delay_max_ms) if _useless_restart_holds(store, now_ms) or is_due else None
+
+    def decide(self) -> Decision:
+        """Make, replace or end one reservation. Further changes are left to the next pass."""
+        store = self._store
+        if _has_rules_of_0_1(store):
+            return Decision(_choose_as_in_0_1(store, self._now_ms))
+        reservations, decision = store.holds.reservations(), Decision()
+        for current in reservations:
+            holder, first_hold = current.job, current.holds[0]
+            expiry_ms = store.holds.expiry_ms.get(holder.number, 0)
+            is_expiring = expiry_ms > first_hold.since_ms  # otherwise the time is that of an earlier reservation
+            with store.jobs.guard(holder, "reserving capacity"):
+                gives_up = (is_expiring and self._has_come(expiry_ms)) or not self._can_be_met(current)
+                is_drained = _is_drained(store, current)
+            if gives_up:
+                others = [other for other in reservations if other is not current]
+                return Decision(self._choose(others) or Reservation(holder, ()), given_up=holder)
+            if is_drained and not is_expiring:  # backfilled work may run until the reservation's start
+                decision = Decision(expiring=holder, expiry_ms=max(self._now_ms, first_hold.start_ms) + UNUSED_MS)
+        successor = self._choose(reservations)
+        return decision if successor is None else Decision(successor)
+
+    def _can_be_met(self, reservation: Reservation) -> bool:
+        store, job = self._store, reservation.job
+        ordinals = [hold.ordinal for hold in reservation.holds]
+        if store.holds.has_bookings(job) or not _may_be_placed(store, job, ordinals):
+            return False
+        if not np.isin([hold.slot for hold in reservation.holds], _nearest_nodes(store, job)).all():
+            return False
+        return _will_fit(store, reservation, partial(self._may_end, _waiting_since_ms(store, job, ordinals)))
+
+    def _may_end(self, waiting_since_ms: int, row: int) -> bool:
+        """Return whether a job should wait for a batch attempt to end.
+
+        Without a limit, an attempt that never ends would idle the rest of its node forever. With a fixed limit, a
+        stream of longer attempts would starve the job. So an attempt gets as long as the job had already waited when
+        the attempt overtook it. Sooner or later, that exceeds any run time.
+
+        The limit counts from the attempt's start, because estimates are often far too long, and both ways from its
+        estimated end. An estimate of a year thus neither idles the nodes for a year nor prevents a reservation.
+        """
+        placed_ms, estimate_ms = self._store.attempts.placed_ms[row], self._store.job_of(row).spec.estimate_ms
+        end_ms, limit_ms = placed_ms + estimate_ms, max(LONG_RUN_MS, placed_ms - waiting_since_ms)
+        is_young = not self._has_come(placed_ms + limit_ms)
+        return is_young or (self._has_come(end_ms - limit_ms) and not self._has_come(end_ms + limit_ms))
+
+    def _choose(self, current: Sequence[Reservation]) -> Reservation | None:
+        """Return a reservation for the first starving job that can be helped, and may replace that of its pool."""
+        store = self._store
+        jobs, turns = self._pages(self._pending_jobs(current), JOBS_MAX // 2, 1)
+        classes, turns = self._pages(self._starving_classes(jobs), CLASSES_MAX, turns)
+        for job, ordinals in classes:
+            replaced = [reservation for reservation in current if reservation.concerns(job.spec.pool)]
+            if len(current) - len(replaced) >= RESERVATIONS_MAX:
+                continue
+            with store.jobs.guard(job, "reserving capacity"):
+                holds = self._find_holds(job, ordinals, turns)
+                if holds is None:
+                    continue
+                reservation = _reservation_of(store, job, holds, self._now_ms)
+                if all(_may_take_over(store, reservation, other) for other in replaced):
+                    return reservation
+        return None
+
+    def _find_holds(self, job: JobRecord, ordinals: list[int], turns: int) -> tuple[Hold, ...] | None:
+        """Return holds for the job's next allocations, if this pass's nodes will have room for them."""
+        store = self._store
+        if job.spec.gang and _uses_plugins(store, job):
+            return None  # nothing tells which nodes a plugin's filter accepts
+        if _members_constrain_each_other(job):
+            return self._find_holds_within_rules(job, ordinals, turns)
+        choices = [ordinals]
+        if job.is_pinned and not job.spec.gang:  # each has its own node, and the first one's may be hopeless
+            others, turns = self._pages(sorted(_pending_ordinals(job))[1:], 1, turns)
+            choices += [[other] for other in others if self._has_come(due_ms(job, store.attempts, other) or 0)]
+        for choice in choices:
+            slots, _ = self._pages(_usable_nodes(store, job, choice[0]), NODES_MAX + len(choice), turns)
+            if _uses_plugins(store, job):
+                # Apply cannot run a plugin's filter, but the filter must have rejected the nodes that have room now.
+                slots = [slot for slot in slots if FreeCapacity(store.nodes, store.attempts, slot).check(job)]
+            may_end = partial(self._may_end, _waiting_since_ms(store, job, choice))
+            if holds := _holds_on(store, job, choice, slots, may_end):
+                return holds
+        return None
+
+    def _find_holds_within_rules(self, job: JobRecord, ordinals: list[int], turns: int) -> tuple[Hold, ...] | None:
+        """Like `_find_holds`, for a gang with required pod affinity, anti-affinity or spread."""
+        store = self._store
+        may_end = partial(self._may_end, _waiting_since_ms(store, job, ordinals))
+        domains, turns = self._pages(_colocation_domains(store, job), DOMAINS_MAX, turns)
+        for domain in domains:
+            slots, _ = self._pages(_interleaved(store, job, domain), NODES_MAX + len(ordinals), turns)
+            room = {slot: _eventual_fit_count(store, job, slot, len(ordinals), may_end) for slot in slots}
+            if holds := _holds_within_rules(store, job, ordinals, room):
+                return holds
+        return None
+
+    def _pending_jobs(self, current: Sequence[Reservation]) -> list[JobRecord]:
+        """Return the jobs that may be starving, by priority and age. There may be tens of thousands."""
+        rivals = [self._store.jobs.by_id[name] for name in self._store.jobs.pending]
+        for held in current:
+            rivals = [job for job in rivals if not held.concerns(job.spec.pool) or _precedes(job, held.job)]
+        waiting = (job for job in rivals if self._has_come(_began_ms(job) + WAITED_MS))
+        return sorted(waiting, key=lambda job: (-job.spec.priority, _began_ms(job), job.number))
+
+    def _starving_classes(self, jobs: Sequence[JobRecord]) -> list[tuple[JobRecord, list[int]]]:
+        """Return (job, ordinals) by priority and wait. Of equivalent jobs, only the first is listed."""
+        store, overdue = self._store, []
+        nominated = dict.fromkeys(job.number for job, _ in store.holds.nominations())
+        for job in jobs:
+            with store.jobs.guard(job, "reserving capacity"):
+                if job.number in nominated or store.holds.has_bookings(job):
+                    continue
+                ordinals = _next_ordinals(job)
+                since_ms = _waiting_since_ms(store, job, ordinals)
+                delay_ms = max(WAITED_MS, self._delay_ms(job, len(ordinals)))
+                if self._has_come(since_ms + delay_ms) and _may_be_placed(store, job, ordinals):
+                    overdue.append((-job.spec.priority, since_ms, job.number, ordinals))
+        classes: dict[Hashable, tuple[JobRecord, list[int]]] = {}
+        for _, _, number, ordinals in sorted(overdue):
+            job = store.jobs.by_number[number]
+            with store.jobs.guard(job, "reserving capacity"):
+                is_unique = job.is_pinned or store.jobs.depends_on_workloads(job) or store.failures.of(job)
+                fit = job.feasibility_key, len(ordinals), job.spec.priority, job.spec.preemption
+                key = number if is_unique or _uses_plugins(store, job) else fit
+                classes.setdefault(key, (job, ordinals))
+        return list(classes.values())
+
+    def _delay_ms(self, job: JobRecord, count: int) -> int:
+        """Return how long `count` allocations must try to find room without a reservation."""
+        store, spec = self._store, job.spec
+        if spec.workload.kind != "batch" or store.nodes.by_priority.any_below(spec.priority):
+            return 0
+        # The next run would restart the wait, an incomplete gang is soon requeued, and bookings leave no gaps to find.
+        if spec.cron != NO_CRON or (spec.gang and job.live) or store.holds.has_bookings():
+            return 0
+        total, longest_ms = self._capacity_of(spec.pool), self._delay_max_ms
+        shares_ms = [
+            longest_ms * count * amount // total[name] for name, amount in job.usage.items() if total.get(name)
+        ]
+        share_ms = max(shares_ms, default=0)
+        if 2 * share_ms > longest_ms:
+            return longest_ms // MAJORITY_DELAY_DIVISOR
+        return min(longest_ms, share_ms * 100 // FULL_DELAY_PERCENT)
+
+    def _has_come(self, time_ms: int) -> bool:
+        if time_ms > self._now_ms:
+            self.next_ms = min(self.next_ms, time_ms)
+        return time_ms <= self._now_ms
+
+    def _pages(self, items: list[T], size: int, outer_turns: int) -> tuple[list[T], int]:
+        """Return the first page of `items` with one of the others, and the turns that a full rotation takes.
+
+        This bounds the work of a pass, while hopeless jobs or nodes at the front cannot hide the rest. The second page
+        changes every `outer_turns`, so that nested rotations reach every combination.
+        """
+        other_pages = max(1, (len(items) - 1) // size)
+        start = size * (1 + self._now_ms // TURN_MS // outer_turns % other_pages)
+        self.turns = max(self.turns, outer_turns * other_pages)
+        return items[:size] + items[start : start + size], outer_turns * other_pages
+
+
+def _precedes(job: JobRecord, holder: JobRecord) -> bool:
+    """Return whether a job has a higher priority than the holder, or the same and was created earlier."""
+    return (-job.spec.priority, job.number) < (-holder.spec.priority, holder.number)
+
+
+def _may_take_over(store: StateStore, rival: Reservation, current: Reservation) -> bool:
+    """Return whether a preceding job has a higher priority, or has waited longer and not just for the reservation."""
+    if rival.job.spec.priority > current.job.spec.priority:
+        return True
+    rival_ms = _waiting_since_ms(store, rival.job, _next_ordinals(rival.job))
+    holder_ms = _waiting_since_ms(store, current.job, _next_ordinals(current.job))
+    return rival_ms <= holder_ms and not _is_drained(store, rival)
+
+
+def _is_drained(store: StateStore, reservation: Reservation) -> bool:
+    """Return whether no batch work from before the reservation is in its way.
+
+    Later work, such as a higher priority or a retry, was allowed to ignore it and may keep coming. The margin is for
+    the clocks of the replicas that placed the work.
+    """
+    later_ms = reservation.holds[0].since_ms + STEP_MS
+    return _will_fit(store, reservation, lambda row: store.attempts.placed_ms[row] > later_ms)
+
+
+def _waiting_since_ms(store: StateStore, job: JobRecord, ordinals: Sequence[int]) -> int:
+    """Return since when these allocations have been due, without any placement of their job."""
+    times_ms = [_began_ms(job), _last_progress_ms(store, job, ordinals)]
+    times_ms += [store.attempts.ended_ms[row] for row in map(job.newest_row, ordinals) if row != NONE]
+    if expiry_ms := store.holds.expiry_ms.get(job.number, 0):
+        times_ms.append(expiry_ms + PAUSE_MS)
+    return max(times_ms)
+
+
+def _members_constrain_each_other(job: JobRecord) -> bool:
+    """Return whether the nodes that a gang's member may use can depend on where the others go."""
+    affinity = job.spec.rules.pod_affinity
+    return job.spec.gang and bool(affinity.required or affinity.required_anti or hard(job.spec.rules.spread))
+
+
+def _colocation_domains(store: StateStore, job: JobRecord) -> list[list[int]]:
+    """Split the `_nearest_nodes` into the domains that a gang's affinity keeps it within. Without any, there is one."""
+    view = cluster_view(store, ())
+    request = request_for(job, view.resources)
+    topologies = colocation_domains(filters.node_metadata(view), request, store.jobs.workloads)
+    slots_by_domain: dict[tuple[int, ...], list[int]] = {}
+    for slot in _nearest_nodes(store, job).tolist():
+        domain = tuple([domain_of.item(slot) for domain_of in topologies])
+        slots_by_domain.setdefault(domain, []).append(slot)
+    return list(slots_by_domain.values())
+
+
+def _interleaved(store: StateStore, job: JobRecord, slots: list[int]) -> list[int]:
+    """Let the domains that a gang must spread over take turns, so that one page of nodes has many of them."""
+    keys = [term.topology_key for term in job.spec.rules.pod_affinity.required_anti]
+    keys += [constraint.topology_key for constraint in hard(job.spec.rules.spread)]
+    rank_in_domain = dict.fromkeys(slots, 0)
+    for key in dict.fromkeys(keys):
+        seen = Counter[int]()
+        for slot, domain in zip(slots, store.nodes.topology().domains(key)[slots].tolist(), strict=True):
+            seen[domain] += 1
+            rank_in_domain[slot] = max(rank_in_domain[slot], seen[domain])
+    return sorted(slots, key=rank_in_domain.__getitem__)
+
+
+def _holds_within_rules(
+    store: StateStore, job: JobRecord, ordinals: list[int], room: dict[int, int]
+) -> tuple[Hold, ...] | None:
+    """Give each member of a gang the first node that its rules allow beside the earlier members, or return None.
+
+    `room` says by slot how many members will fit.
+    """
+    if sum(room.values()) < len(ordinals):
+        return None
+    view, workloads = cluster_view(store, ()), store.jobs.workloads
+    request = request_for(job, view.resources)
+    slots, room_left = np.array(list(room)), np.array(list(room.values()))
+    holds = []
+    with ExitStack() as undo:
+        for ordinal in ordinals:
+            is_usable = room_left > 0
+            for domain_filter in chain.from_iterable(filters.workload_filters(view, request)):
+                is_usable &= domain_filter.node_mask()[slots]
+            if not is_usable.any():
+                return None
+            first = is_usable.argmax()
+            room_left[first] -= 1
+            slot = int(slots[first])
+            holds.append(Hold(HoldKind.RESERVATION, slot, ordinal, job.version, store.nodes.entries[slot].generation))
+            workloads.add(job.id, slot)
+            undo.callback(workloads.add, job.id, slot, -1)
+    return tuple(holds)
+
+
+def _usable_nodes(store: StateStore, job: JobRecord, ordinal: int) -> list[int]:
+    """Return the `_nearest_nodes` that an allocation's volumes, pod affinity and spread constraints allow now."""
+    view, slots = cluster_view(store, ()), _nearest_nodes(store, job, excluded_nodes(store, job))
+    if job.is_system:
+        slots = slots[slots == job.system_slots[ordinal]]
+    if job.is_pinned:
+        slots = slots[filters.volumes_mask(view, store.volumes.rule(claims_of(job.spec.workload, ordinal)))[slots]]
+    for domain_filter in chain.from_iterable(filters.workload_filters(view, request_for(job, view.resources))):
+        slots = slots[domain_filter.node_mask()[slots]]
+    return list(slots.tolist())
+
+
+def _useless_restart_holds(store: StateStore, now_ms: int) -> list[tuple[JobRecord, list[int]]]:
+    """Return, by job, the ordinals whose holds are obsolete or fail a rule too costly to check on each read."""
+    useless = []
+    for job, _ in store.holds.restarting():
+        with store.jobs.guard(job, "checking its holds"):
+            excluded = excluded_nodes(store, job)
+            holds = store.holds.of(job.number, HoldKind.RESTART)
+            ordinals = [hold.ordinal for hold in holds if _is_useless(store, job, hold, excluded, now_ms)]
+        if ordinals:
+            useless.append((job, ordinals))
+    return useless
+
+
+def _is_useless(store: StateStore, job: JobRecord, hold: Hold, excluded: list[int], now_ms: int) -> bool:
+    if not store.restart_holds.is_awaited(job, hold.ordinal, hold.slot):
+        return True
+    if (due_ms(job, store.attempts, hold.ordinal) or 0) > now_ms:
+        return False
+    if hold.slot in excluded and store.failures.penalties(job, hold.ordinal).get(hold.slot, 0) >= 0:
+        return True
+    may_roll_back = job.rollout.is_active and job.spec.update.auto_rollback
+    if may_roll_back or now_ms - store.attempts.ended_ms[job.newest_row(hold.ordinal)] < RULES_WAIT_MS:
+        return False
+    return plan_apply.check_constraints(store, job, store.nodes.names[hold.slot]) is not None
+
+
+def bookings_in_the_way(store: StateStore, now_ms: int, select: Callable[[JobRecord], bool]) -> list[JobRecord]:
+    """Return the selected jobs whose bookings alone keep a starving job off its reserved nodes, oldest first."""
+    numbers: dict[int, None] = {}
+    for reservation in store.holds.reservations() if store.holds.has_bookings() else ():
+        if reservation.job.number not in store.holds.due_ms:
+            numbers |= dict.fromkeys(_booked_ahead_of(store, reservation, now_ms, select))
+    return [store.jobs.by_number[number] for number in sorted(numbers)]
+
+
+def _booked_ahead_of(
+    store: StateStore, reservation: Reservation, now_ms: int, select: Callable[[JobRecord], bool]
+) -> Iterator[int]:
+    holds, job = store.holds, reservation.job
+    outranks = holds.outranking(job)
+
+    def counts(number: int) -> bool:
+        return select(store.jobs.by_number[number]) and outranks(number)
+
+    for slot, count in Counter(hold.slot for hold in reservation.holds).items():
+        free = FreeCapacity(store.nodes, store.attempts, slot)
+        if free.check(job, count) is None:
+            free.take(holds.booked_against(job, slot, now_ms, counts))
+            if free.check(job, count) is not None:
+                yield from (holder.number for holder, _ in holds.bookings_on(slot, NEVER, counts))
+
+
+def _gang_actions(store: StateStore, now_ms: int) -> Iterator[tuple[JobRecord, gang_lifecycle.GangAction]]:
+    """Yield due actions lazily, least important gang first: the capacity that it releases may complete the next."""
+    gangs = [store.jobs.by_number[number] for number in store.jobs.gangs]
+    for job in sorted(gangs, key=lambda job: (job.spec.priority, -job.number)):
+        with store.jobs.guard(job, "checking its gang"):
+            action = gang_lifecycle.next_gang_action(store, job, now_ms, partial(_may_fit, store, job))
+        if action is not None:
+            yield job, action
+
+
+def _may_fit(store: StateStore, job: JobRecord, ordinals: list[int]) -> bool:
+    may_preempt = job.spec.preemption != "Never" and store.nodes.by_priority.any_below(job.spec.priority)
+    return may_preempt or _choose_nodes(store, job, ordinals) is not None
+
+
+def excluded_nodes(store: StateStore, job: JobRecord) -> list[int]:
+    """Return the nodes that the job must not use now, even if no other node has free capacity.
+
+    A job with limited retries does not spend them where it keeps failing, as long as another node will have capacity
+    once its batch work finishes.
+    """
+    has_limit = max(job.spec.backoff_limit, job.spec.retries_per_allocation) >= 0
+    if job.spec.gang or not (has_limit or job.policy is RestartPolicy.NEVER):
+        return []
+    slots = [] if job.is_pinned else store.failures.repeated(job)
+    return slots if slots and _choose_nodes(store, job, [0], slots) is not None else []
+
+
+def _choose_as_in_0_1(store: StateStore, time_ms: int) -> Reservation | None:
+    """Return `Decision.replacement` for an entry that a replica of release 0.1.0 may apply too."""
+    current = next(iter(store.holds.reservations()), None)
+    holder, priority, fallback = None, None, None
+    if current is not None:
+        holder = current.job
+        if store.holds.has_bookings(holder) or not _will_fit(store, current):
+            fallback = Reservation(holder, ())
+        elif time_ms - current.holds[0].since_ms < TAKEOVER_0_1_MS:
+            priority = holder.spec.priority
+    classes: dict[Hashable, tuple[JobRecord, list[int]]] = {}
+    for job, ordinals in starving(store, time_ms):
+        if job is not holder and (priority is None or job.spec.priority > priority):
+            with store.jobs.guard(job, "reserving capacity"):
+                classes.setdefault((job.feasibility_key, len(ordinals)), (job, ordinals))
+    first = time_ms // TURN_MS * CLASSES_MAX % len(classes) if len(classes) > CLASSES_MAX else 0
+    for job, ordinals in list(classes.values())[first : first + CLASSES_MAX]:
+        with store.jobs.guard(job, "reserving capacity"):
+            reserved = _choose_nodes(store, job, ordinals, excluded_nodes(store, job))
+        if reserved is not None:
+            return _reservation_of(store, job, reserved, time_ms)
+    return fallback
+
+
+def _reservation_of(store: StateStore, job: JobRecord, holds: Sequence[Hold], now_ms: int) -> Reservation:
+    start_ms = _start_ms(store, job, holds, now_ms)
+    return Reservation(job, tuple(replace(hold, start_ms=start_ms, since_ms=now_ms) for hold in holds))
+
+
+def _start_ms(store: StateStore, job: JobRecord, reserved: Sequence[Hold], now_ms: int) -> int:
+    """Return when the reserved nodes are expected to have room, or 0 if that depends on work without an estimate."""
+    estimates, start_ms = store.estimates, now_ms
+    for slot, count in Counter(hold.slot for hold in reserved).items():
+        lacking = count * np.array(estimates.need(job)) - estimates.free(slot)
+        ends = (
+            (now_ms if _is_victim(store, job, row) else estimates.expected_end_ms(row, now_ms), row)
+            for row in store.nodes.rows[slot]
+        )
+        for end_ms, row in sorted(ends):
+            if (lacking <= 0).all():
+                break
+            if end_ms >= NEVER:
+                return 0
+            lacking, start_ms = lacking - estimates.held_by(row), max(start_ms, end_ms)
+    # Jobs backfill until then, even if the work in the way ends long before its estimate.
+    return start_ms if _has_rules_of_0_1(store) else min(start_ms, now_ms + LONG_RUN_MS)
+
+
+def _will_fit(store: StateStore, reservation: Reservation, may_end: Callable[[int], bool] | None = None) -> bool:
+    """Return whether a reservation can still be met. A higher-priority service may have taken its capacity."""
+    job, reserved = reservation.job, Counter(hold.slot for hold in reservation.holds)
+    with store.jobs.guard(job, "reserving capacity"):
+        return all(_eventual_fit_count(store, job, slot, count, may_end) == count for slot, count in reserved.items())
+
+
+def starving(
+    store: StateStore, time_ms: int, only: Callable[[JobRecord], bool] | None = None
+) -> Iterator[tuple[JobRecord, list[int]]]:
+    """Yield starving jobs without pins or workload rules, by priority and age, and the ordinals to place together."""
+    since_ms = time_ms - WAITED_MS
+    jobs, overdue = store.jobs, list[tuple[int, int, int]]()
+    for name in jobs.pending:  # there may be tens of thousands
+        job = jobs.by_id[name]
+        if (
+            (began_ms := _began_ms(job)) <= since_ms
+            and not has_workload_rules(job.spec.rules)
+            and not job.is_pinned
+            and not store.holds.has_bookings(job)
+            and (only is None or only(job))
+        ):
+            overdue.append((-job.spec.priority, began_ms, job.number))
+    nominated = dict.fromkeys(job.number for job, _ in store.holds.nominations())
+    for _, _, number in heapq.nsmallest(JOBS_MAX, overdue):
+        job = jobs.by_number[number]
+        if job.number in nominated:
+            continue  # it is already waiting for victims to exit
+        if _uses_plugins(store, job):
+            continue  # a plugin's filter might reject the nodes
+        ordinals = _next_ordinals(job)
+        if _last_progress_ms(store, job, ordinals) <= since_ms and _may_be_placed(store, job, ordinals):
+            yield job, ordinals
+
+
+def _uses_plugins(store: StateStore, job: JobRecord) -> bool:
+    return profile_name(store.profiles.selected, job.spec.profile, job.namespace) not in BUILT_IN
+
+
+def _pending_ordinals(job: JobRecord) -> Iterator[int]:
+    """Yield all pending allocations. Replicas differ in their order, and in which of them are ready."""
+    return chain(job.pending.ready(), job.pending.in_backoff())
+
+
+def _next_ordinals(job: JobRecord) -> list[int]:
+    """Return the pending allocations to place together."""
+    pending = _pending_ordinals(job)
+    return sorted(pending) if job.spec.gang else [min(pending)]
+
+
+def _last_progress_ms(store: StateStore, job: JobRecord, ordinals: Sequence[int]) -> int:
+    """Return the later of the job's last placement and the end of these allocations' backoff."""
+    rows = job.newest[job.newest != NONE]
+    placed_ms = int(store.attempts.placed_ms.gather(rows).max()) if len(rows) else 0
+    return max([placed_ms, *(due_ms(job, store.attempts, ordinal) or 0 for ordinal in ordinals)])
+
+
+def _may_be_placed(store: StateStore, job: JobRecord, ordinals: Sequence[int]) -> bool:
+    """Return whether free capacity would be of use to these allocations."""
+    if job.spec.gang and store.has_stopping_member(job):
+        return False  # the reservation would cover only part of the gang
+    return not store.namespaces.shortfalls(job.namespace, job.usage, len(ordinals))
+
+
+def _began_ms(job: JobRecord) -> int:
+    """Return when the job was submitted or its current run was due."""
+    due_ms, submitted_ms = job.runs.due_ms, job.status.time_ms
+    return due_ms if due_ms > submitted_ms else submitted_ms
+
+
+def _choose_nodes(
+    store: StateStore, job: JobRecord, ordinals: list[int], excluded: Sequence[int] = ()
+) -> tuple[Hold, ...] | None:
+    """Choose nodes for all these allocations, or return None."""
+    return _holds_on(store, job, ordinals, _nearest_nodes(store, job, excluded)[: NODES_MAX + len(ordinals)].tolist())
+
+
+def _nearest_nodes(store: StateStore, job: JobRecord, excluded: Sequence[int] = ()) -> Int64s:
+    """Return the nodes on which the job would fit if they were empty, by how much they lack now."""
+    nodes = cluster_view(store, ())
+    request = request_for(job, nodes.resources)
+    if request.needs_unknown_resource(nodes):
+        return np.zeros(0, dtype=np.int64)
+    fits, shortfall = nodes.ready & filters.large_enough(nodes, request.need), np.zeros(len(nodes), dtype=np.int64)
+    fits[list(excluded)] = False
+    for mask in filters.static_masks(nodes, request):
+        fits &= mask
+    for total, used, need in zip(nodes.capacity, nodes.used, request.need, strict=True):
+        if need:
+            fits &= total >= need
+            shortfall += np.clip(need - (total - used), 0, need) // max(1, need >> 10)
+    return np.flatnonzero(fits)[np.argsort(shortfall[fits], kind="stable")]
+
+
+def _holds_on(
+    store: StateStore,
+    job: JobRecord,
+    ordinals: list[int],
+    slots: Sequence[int],
+    may_end: Callable[[int], bool] | None = None,
+) -> tuple[Hold, ...] | None:
+    """Return holds for all these allocations on the first nodes that will have room, or None."""
+    reserved: list[Hold] = []
+    for slot in slots:
+        generation = store.nodes.entries[slot].generation
+        remaining = ordinals[len(reserved) :]
+        fitting = remaining[: _eventual_fit_count(store, job, slot, len(remaining), may_end)]
+        reserved += [Hold(HoldKind.RESERVATION, slot, ordinal, job.version, generation) for ordinal in fitting]
+        if len(reserved) == len(ordinals):
+            return tuple(reserved)
+    return None
+
+
+def _eventual_fit_count(
+    store: StateStore, job: JobRecord, slot: int, limit: int, may_end: Callable[[int], bool] | None
+) -> int:
+    """Return how many of the job's allocations fit on a node once its batch and stopping attempts have ended.
+
+    If `may_end` is given, only the batch attempts whose rows it accepts will end, and the job's victims will too.
+    """
+    leaving = []
+    for row in store.nodes.rows[slot]:
+        owner = store.job_of(row)
+        ends = owner.spec.workload.kind == "batch" and not (owner is job and job.spec.gang)  # members wait for the rest
+        if may_end is not None:
+            ends = _is_victim(store, job, row) or (ends and may_end(row))
+        if ends or store.attempts.stop_index[row]:
+            leaving.append(row)
+    return store.holds.eventually_available_to(job, slot, leaving).fit_count(job, limit)
+
+
+def _is_victim(store: StateStore, job: JobRecord, row: int) -> bool:
+    """Return whether the job can count on preempting an attempt."""
+    if _has_rules_of_0_1(store) or store.attempts.priority[row] >= job.spec.priority:
+        return False
+    return store.holds.may_preempt(job, store.job_of(row))

@@ -1,0 +1,72 @@
+"""Exclusive CPUs, GPUs, I/O limits and pressure on a development cluster."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from agents.sandboxer.cgroups import detect
+from tests.support.clusters.dev_cluster import EXAMPLES, Cluster
+from tests.support.polling import until
+
+pytestmark = pytest.mark.root
+EVERY = os.sched_getaffinity(0)
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    running = Cluster(tmp_path_factory.mktemp("hardware") / "cluster")
+    topology = running.directory.parent / "gpus.toml"
+    # Every workload sees /dev/full, so only the device cgroup can deny it. No workload sees /dev/kmsg by default.
+    text = (EXAMPLES / "hardware/gpus.toml").read_text().replace("nvlink", 'devices = ["/dev/kmsg"]\nnvlink')
+    topology.write_text(text.replace("[[gpus]]\n", '[[gpus]]\ndevices = ["/dev/full"]\n', 1))
+    settings = ("cpu=2", "cpu_policy=static", "topology_policy=single-numa-node", f"gpu_topology={topology}")
+    running.start("--replicas", "1", "--agents", "1", "--no-ui", *(f"--set=a1:agent.{each}" for each in settings))
+    try:
+        yield running
+    finally:
+        running.json("dev", "stop")
+        assert running.cgroups() == []
+
+
+def run(cluster: Cluster, name: str, script: str, **more: Any) -> None:
+    path = cluster.directory.parent / f"{name}.json"
+    path.write_text(json.dumps({"name": name, "command": ["/bin/sh", "-c", script], **more}))
+    cluster.json("run", str(path), "--wait")
+
+
+def test_a_pinned_job_takes_its_cpu_from_a_throttled_one_and_returns_it(cluster: Cluster) -> None:
+    run(cluster, "busy", "while :; do :; done", resources={"limits": {"cpu": "50m"}}, terminationGracePeriodSeconds=0)
+    (busy,) = cluster.json("job", "show", "busy")["allocations"]
+    cluster.json("run", str(EXAMPLES / "hardware/pinned.toml"), "--wait")
+    (pinned,) = cluster.json("job", "show", "pinned", "--limits")["allocations"]
+    own = set(pinned["cpus"])
+    assert len(own) == 1
+    assert min(EVERY) not in own, "it is reserved"
+    assert (os.sched_getaffinity(pinned["pid"]), os.sched_getaffinity(busy["pid"])) == (own, EVERY - own)
+    assert (pinned["kernel"]["cpu_millicores"], pinned["kernel"]["equals_spec"]) == (None, True)
+    blkio = Path(detect.read_mounts().v1["blkio"], pinned["kernel"]["cgroup"].lstrip("/"))
+    assert set((blkio / "blkio.throttle.write_bps_device").read_text().split()[1::2]) == {str(50 << 20)}
+    assert "static, single-numa-node" in cluster.run("node", "show", "a1").stdout
+    until(lambda: re.search(r"used +(?!0\.0 )[\d.]+ s of CPU time", cluster.run("node", "show", "a1").stdout))
+
+    until(lambda: any(each["pressure_percent"]["cpu"] for each in cluster.json("top", "--job", "busy")["allocations"]))
+    assert "CPU WAIT" in cluster.run("top", "--pressure").stdout.upper()
+    cluster.json("stop", "pinned")
+    until(lambda: os.sched_getaffinity(busy["pid"]) == EVERY)
+    cluster.json("stop", "busy")
+
+
+def test_a_job_gets_the_linked_gpus_and_no_other_device(cluster: Cluster) -> None:
+    script = "exec 2>/dev/null; ls /dev/kmsg; head -c0 /dev/full || echo denied"
+    for name, requests, seen in (("pair", {"gpu": 2}, ["/dev/kmsg", "denied"]), ("plain", {}, ["denied"])):
+        run(cluster, name, script, kind="batch", resources={"requests": requests})
+        assert [line["text"] for line in cluster.json("logs", name)["lines"]] == seen
+    cluster.json("run", str(EXAMPLES / "hardware/training.toml"), "--wait")
+    assert cluster.json("job", "show", "training")["allocations"][0]["gpus"] == [2, 3]

@@ -1,0 +1,137 @@
+"""``skerry migrate`` and ``skerry node drain --live`` on a real cluster, with gVisor."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import socket
+import subprocess
+import sys
+import urllib.request
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from skerry.client.sync import SyncClient
+from tests.support.clusters.dev_cluster import EXAMPLES
+from tests.support.clusters.isolated_cluster import IsolatedCluster, isolated_cluster
+from tests.support.images import CACHE, stock
+from tests.support.polling import until
+
+pytestmark = [pytest.mark.root, pytest.mark.netns]
+
+
+def submit(cluster: IsolatedCluster, job: dict[str, Any]) -> None:
+    file = cluster.directory.parent / "job.json"
+    file.write_text(json.dumps(job))
+    cluster.json("run", str(file), "--wait", "--wait-timeout=90")
+
+
+@contextlib.contextmanager
+def cluster_with_counter(directory: Path) -> Iterator[IsolatedCluster]:
+    job = yaml.safe_load((EXAMPLES / "migration/counter.yaml").read_text()) | {"image": f"oci:{stock('busybox')}"}
+    job["resources"].setdefault("limits", {})["ephemeral-storage"] = "256Ki"  # less than its checkpoint
+    job["volumes"] = [{"name": "settings", "configMap": {"name": "settings", "optional": True}}]
+    job["volumeMounts"] = [{"name": "settings", "mountPath": "/etc/settings"}]
+    options = ("--driver=gvisor", "--no-gateway", f"--set=images.layout_dirs={CACHE}")
+    with isolated_cluster(directory, *options, agents=2) as cluster:
+        until(lambda: all(n["labels"]["skerry/driver.gvisor"] == "true" for n in cluster.json("node", "ls")["nodes"]))
+        submit(cluster, job)
+        yield cluster
+
+
+def served(cluster: IsolatedCluster) -> tuple[tuple[str, int], int]:
+    """The counter's endpoint, and the value that it serves there."""
+    [allocation] = cluster.json("job", "show", "counter")["allocations"]
+    endpoint = cluster.address_of(allocation["node"]), allocation["ports"][0]["hostPort"]
+
+    def get() -> int:
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with (
+            contextlib.suppress(OSError, ValueError),
+            opener.open("http://{}:{}/".format(*endpoint), timeout=5) as page,
+        ):
+            return int(page.read())
+        return 0
+
+    return endpoint, until(get)
+
+
+def test_counter_keeps_its_memory_and_files_and_a_process_is_restarted(tmp_path: Path) -> None:
+    with cluster_with_counter(tmp_path) as cluster:
+        assert cluster.run("exec", "counter", "--", "sh", "-c", "rm /bin/vi; echo kept >/file").returncode == 0
+        endpoint, before = served(cluster)
+        with socket.create_connection(endpoint) as closed:  # the server closes first, so it stays in TIME-WAIT
+            closed.sendall(b"GET / HTTP/1.0\r\n\r\n")
+            assert closed.makefile("rb").read().startswith(b"HTTP")
+        with socket.create_connection(endpoint):  # runsc can save neither connection
+            moved = cluster.json("migrate", "counter.0")
+        assert (moved["method"], moved["live"], moved["downtime_ms"] > 0) == ("checkpoint", True, True)
+        assert served(cluster)[1] >= before
+        assert (
+            cluster.address_of(moved["destination"]) in cluster.run("service", "show", "counter", "-o", "json").stdout
+        )
+        assert cluster.run("exec", "counter", "--", "sh", "-c", "ls /bin/vi; cat /file").stdout == "kept\n"
+
+        redis = {"name": "redis", "image": f"oci:{stock('redis')}", "runtimeClassName": "gvisor"}
+        submit(cluster, redis | {"ports": [{"containerPort": 6379}]})
+        until(lambda: cluster.run("exec", "redis", "--", "redis-cli", "set", "key", "kept").stdout == "OK\n")
+        attempted = cluster.run("migrate", "redis.0")  # an older runsc would kill it, so that is refused
+        assert attempted.returncode == 0 or "uses epoll" in attempted.stderr, attempted.stderr
+        assert cluster.run("exec", "redis", "--", "redis-cli", "get", "key").stdout == "kept\n"
+        cluster.json("stop", "redis")
+
+        submit(cluster, {"name": "plain", "command": ["sleep", "600"]})
+        assert "was restarted, because its driver" in cluster.run("migrate", "plain.0").stdout
+        refused = cluster.run("migrate", "plain.0", "--to", "a9")
+        assert (refused.returncode, "a9 is not registered" in refused.stderr) == (1, True)
+
+        drained = cluster.run("node", "drain", moved["destination"], "--live", "--wait")
+        assert (drained.returncode, "with its memory" in drained.stderr) == (0, True), drained.stderr
+        with SyncClient(directory=cluster.directory, timeout_s=30) as client:
+            listed = [len(client.allocations.migrations(name).migrations) for name in ("counter", "counter.0", "count")]
+        assert listed == [2, 2, 0]
+        outputs = sorted(cluster.directory.glob("a*/allocations/default_counter.0@*/stdout"), key=_epoch)
+        counted = [int(line) for output in outputs for line in output.read_text().split()]
+        assert (len(outputs), counted) == (3, list(range(1, len(counted) + 1)))
+        assert "FAIL" not in cluster.run("trace", "check", str(cluster.directory / "trace")).stdout
+
+
+def test_live_drain_continues_after_its_client_is_killed(tmp_path: Path) -> None:
+    with cluster_with_counter(tmp_path) as cluster, SyncClient(directory=cluster.directory, timeout_s=30) as client:
+        [allocation] = cluster.json("job", "show", "counter")["allocations"]
+        source = allocation["node"]
+        other = {"a1": "a2", "a2": "a1"}[source]
+        cluster.json("node", "cordon", other)
+        sleeper = {"image": f"oci:{stock('busybox')}", "runtimeClassName": "gvisor", "command": ["sleep", "600"]}
+        submit(cluster, sleeper | {"name": "second"})
+        submit(cluster, {"name": "plain", "command": ["sleep", "600"]})
+        cluster.json("node", "uncordon", other)
+        before = served(cluster)[1]
+
+        command = [sys.executable, "-m", "skerry", "node", "drain", source, "--live", "--wait"]
+        with subprocess.Popen(command, env=cluster.environment) as draining:
+            try:
+                until(lambda: client.allocations.migrations("counter").migrations, pause_s=0.02)
+            finally:
+                draining.kill()
+        assert not client.allocations.migrations("plain").migrations, "the client was killed too late to show anything"
+
+        until(lambda: not client.nodes.get(source).allocations)
+        assert client.nodes.get(source).state == "draining"
+        for name in ("counter", "second"):
+            [migration] = client.allocations.migrations(name).migrations
+            assert (migration.phase, migration.live) == ("succeeded", True)
+        assert served(cluster)[1] >= before
+        assert "FAIL" not in cluster.run("trace", "check", str(cluster.directory / "trace")).stdout
+
+        refused = cluster.run("node", "drain", other, "--live")
+        assert (refused.returncode, "fits on no other node" in refused.stderr) == (1, True), refused.stderr
+        assert "live drain failed" in cluster.run("node", "show", other).stdout
+
+
+def _epoch(output: Path) -> int:
+    return int(output.parent.name.rpartition("@")[2])
