@@ -22,7 +22,7 @@ from scheduler.state.apply.placement import migrations, moves, plan_apply, reser
 from scheduler.state.results import Result
 from scheduler.state.store import StateStore
 from scheduler.state.tables import identities, namespaces, secrets, shards
-from scheduler.state.tables import locks as sessions_locks
+from scheduler.state.tables import locks
 from scheduler.state.tables.network_policies import put_network_policy, remove_network_policy
 from scheduler.state.tables.nodes import remove_pool, set_pool
 from scheduler.state.tables.routes import put_route, remove_route
@@ -189,20 +189,18 @@ class FSM(ClusterState):
             case commands.SetOwners():
                 return shards.set_owners(store.shards, index, command)
             case commands.Once():
-                return sessions_locks.apply_once(
-                    store.clients, index, command, lambda: self._apply_in_session(index, command)
-                )
+                return locks.apply_once(store.clients, index, command, lambda: self._apply_in_session(index, command))
             case commands.OpenSession():
-                return sessions_locks.open_session(store.clients, index, command)
+                return locks.open_session(store.clients, index, command)
             case commands.EndSessions():
-                return sessions_locks.end_sessions(store.clients, store.locks, index, command)
+                return locks.end_sessions(store.clients, store.locks, index, command)
         assert_never(command)
 
     def _apply_in_session(self, index: int, once: commands.Once) -> Result:
         """Apply a session's request. Lock commands need the session id, and all others are applied as usual."""
         match once.command:
             case commands.AcquireLock():
-                return sessions_locks.acquire(self.store.locks, index, once.session, once.command)
+                return locks.acquire(self.store.locks, index, once.session, once.command)
             case commands.ReleaseLock():
-                return sessions_locks.release(self.store.locks, index, once.session, once.command)
+                return locks.release(self.store.locks, index, once.session, once.command)
         return self._apply(index, once.command)

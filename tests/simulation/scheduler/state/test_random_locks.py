@@ -13,7 +13,7 @@ import pytest
 
 from scheduler.fsm import FSM
 from scheduler.model import commands
-from scheduler.state.tables import locks as sessions_locks
+from scheduler.state.tables import locks
 from tests.support.budget import seeds
 from tests.support.scheduler.scheduler_world import job
 
@@ -152,7 +152,7 @@ def test_request_older_than_the_window_is_rejected_and_not_reapplied() -> None:
     walk.open()
     first, _ = walk.ask(commands.AcquireLock("a", False, 0))
     walk.ask(commands.ReleaseLock("a", 0))
-    walk.serials[first.session] += sessions_locks.WINDOW - 2
+    walk.serials[first.session] += locks.WINDOW - 2
     walk.ask(commands.ReleaseLock("b", 0))  # takes the first one's place
     assert walk.apply(first).code == "answer-forgotten"
     assert walk.state.store.locks.get("a") is None
@@ -170,11 +170,11 @@ def test_lock_is_granted_once_when_several_sessions_end_together() -> None:
 
 
 def test_sessions_responses_locks_and_waiters_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sessions_locks, "SESSIONS_MAX", 3)
-    monkeypatch.setattr(sessions_locks, "RESPONSES_MAX", 6)
-    monkeypatch.setattr(sessions_locks, "LOCKS_MAX", 2)
-    monkeypatch.setattr(sessions_locks, "WAITING_MAX", 1)
-    monkeypatch.setattr(sessions_locks, "SESSION_LOCKS_MAX", 2)
+    monkeypatch.setattr(locks, "SESSIONS_MAX", 3)
+    monkeypatch.setattr(locks, "RESPONSES_MAX", 6)
+    monkeypatch.setattr(locks, "LOCKS_MAX", 2)
+    monkeypatch.setattr(locks, "WAITING_MAX", 1)
+    monkeypatch.setattr(locks, "SESSION_LOCKS_MAX", 2)
     walk = Walk(0)
     for _ in range(3):
         walk.open()
