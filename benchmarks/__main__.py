@@ -360,13 +360,16 @@ def scale(
       exhaustion  fill the cluster, submit more, then free the capacity
 
     Phases with a load also count log entries, consensus rounds, socket writes and task switches per placement, and
-    split the latency. docs/benchmarks.md defines these figures. Each election is listed with its cause.
+    split the latency. benchmarks/scale/costs.py defines these figures. Each election is listed with its cause.
     The phase `clear` stops the jobs of the previous run. The replicas have default settings, except that
     network.name_all_jobs is off and the default namespace may use the whole cluster.
 
     --docs takes docs/benchmarks.md. It also rewrites the charts and the sizing guide, from all phases in --save.
     Phases with the same name and cluster size count as repeats, and are shown as a median with its range.
-    With --compare, --docs also writes the comparison.
+    A table whose runs are not in that file becomes "Not measured".
+
+    To compare two versions, run them alternately, the older one with --source, and --save each to its own file.
+    Then pass one file to --from and the other to --compare. Two runs of the same code can differ by 15%.
     """
     from benchmarks.machine import machine
     from benchmarks.scale import report
@@ -400,7 +403,7 @@ def scale(
         phases = result["phases"]
         progress("\n".join(map(report.describe, phases)))
     if docs is not None:
-        write_docs(docs, result if save is None else report.load(save), before or ())
+        write_docs(docs, result if save is None else report.load(save))
     changes = [] if before is None else report.compare(before, phases)
     if output == "json":
         print_json({**result, "comparison": json.loads(json.dumps(changes))})  # medians as plain numbers
@@ -466,9 +469,8 @@ def compare_owners(replicas: str, loads: tuple[str, ...], repeat: int, docs: Pat
     show_default=True,
     help="Where the result goes.",
 )
-@docs_option
 @output_option
-def soak(minutes: float, out: Path, docs: Path | None, output: str) -> int:
+def soak(minutes: float, out: Path, output: str) -> int:
     """Run a live cluster with job churn, traffic and faults. Needs root.
 
     Exit with 1 if memory, descriptors, kernel objects, disk use or latency grow, or if the traffic stops. The first
@@ -485,8 +487,6 @@ def soak(minutes: float, out: Path, docs: Path | None, output: str) -> int:
     out.parent.mkdir(parents=True, exist_ok=True)
     out.write_text(json.dumps({"v": 1, **document}) + "\n", encoding="utf-8")
     report = markdown_report(result)
-    if docs is not None:
-        rewrite_table(docs, "bench soak", report)
     print_json(document) if output == "json" else print(report)
     if not result.problems:
         shutil.rmtree(directory)
@@ -685,6 +685,8 @@ def network(part: str, runs: int | None, seconds: int, against: Path | None, doc
         columns, rows = throughput.COLUMNS, throughput.run_bench(runs or 5, seconds)
     elif part == "change":
         columns, rows = endpoint_change.COLUMNS, endpoint_change.run_bench(runs or 20)
+    elif docs is not None:
+        raise UsageError("the documentation has no table that compares two checkouts", hint="leave out --docs")
     elif against is None:
         raise UsageError("start needs --against", hint="create another checkout with `git worktree add`")
     else:

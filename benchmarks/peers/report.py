@@ -28,9 +28,6 @@ class Comparison(NamedTuple):
     title: str
     work: str
     rows: Mapping[str, str]
-    rival: str
-    """The system that `target`, a ratio of throughputs, refers to."""
-    target: int
     unequal: tuple[str, ...]
 
 
@@ -47,8 +44,6 @@ COMPARISONS: Final = {
             "single_ms": "Request to placement when idle, median, ms",
             "memory_mib": "Control plane memory afterwards (PSS), MiB",
         },
-        rival="kubernetes",
-        target=6,
         unequal=(
             "**In Kubernetes' favour:** it has no kubelets, node leases or controller manager, while Skerry's nodes "
             "send heartbeats, receive their work and report it through Raft. It runs one API server and one scheduler, "
@@ -73,8 +68,6 @@ COMPARISONS: Final = {
             "single_ms": "Request to running task when idle, median, ms",
             "memory_mib": "Memory of idle servers and node (PSS), MiB",
         },
-        rival="nomad-exec",
-        target=10,
         unequal=(
             "**In Nomad's favour:** `exec` gets a chroot of a few files instead of its default, which includes /usr. "
             "`raw_exec` does not isolate tasks, while `exec` and Skerry's `process` driver use namespaces and cgroups. "
@@ -95,7 +88,7 @@ def write_docs(document: Path, result: Result) -> None:
 
 
 def markdown(result: Result) -> str:
-    """Describe each load that was measured: the work, a table, the ratio against its target, and what is unequal."""
+    """Describe each load that was measured: the work, a table, the ratios of the rates, and what is unequal."""
     blocks = [block for load in _loads(result) for block in _describe(result, load)]
     machine, measured = result["environment"], result["figures"].values()
     others, runs = max(run["others_share"] for rounds in measured for run in rounds), min(map(len, measured))
@@ -158,8 +151,7 @@ def _describe(result: Result, load: str) -> Iterator[str]:
     for name, each in figures.items():
         if name != "skerry":
             ratio = figures["skerry"]["per_s"] / each["per_s"]
-            verdict = f" The target of {comparison.target} is {'met' if ratio >= comparison.target else 'missed'}."
-            yield f"Against {NAMES[name]}: {ratio:.2f} times the rate." + verdict * (name == comparison.rival)
+            yield f"Against {NAMES[name]}: {ratio:.2f} times the rate."
     if len(figures) > 1:
         yield from comparison.unequal
 

@@ -99,7 +99,5 @@ def markdown_table(result: dict[str, Any]) -> str:
         names = ("exclusive" if case["policy"] == "static" else "shared", "yes" if case["noisy"] else "no")
         figures = (f"{case[key]:.2f} ms" for key in ("median_ms", "p99_ms", "jitter_ms"))
         lines.append(f"| {' | '.join((*names, *figures))} |")
-    ratio = result["jitter_ratio"]
-    outcome = "met" if ratio >= 2 else "missed"
-    verdict = f"Exclusive CPUs divide the jitter by {ratio:.1f}. The target of 2 is {outcome}."
-    return "\n".join((*lines, "", verdict))
+    summary = f"Exclusive CPUs divide the jitter by {result['jitter_ratio']:.1f}."
+    return "\n".join((*lines, "", summary))

@@ -27,7 +27,6 @@ from tests.integration.sandbox_rig import Rig, assignment
 from tests.support.polling import eventually
 
 METHODS = ("pre-copy", "stop-and-copy")
-TARGET = 0.2
 TIMEOUT_S = 600
 CHUNK_BYTES = 256 << 10
 SCRIPT = """
@@ -130,9 +129,8 @@ def markdown_table(result: dict[str, Any]) -> str:
         times = " | ".join(f"{row[key]:.0f} ms" for key in ("paused_ms", "silent_ms", "total_ms"))
         lines.append(f"| {method} | {times} | {row['sent_mib']:.0f} MiB |")
     ours, theirs = (result["methods"][method] for method in METHODS)
-    ratios = [ours[key] / theirs[key] for key in ("paused_ms", "silent_ms")]
-    verdicts = " | ".join(f"{ratio:.2f}: {'met' if ratio <= TARGET else 'missed'}" for ratio in ratios)
-    lines.append(f"| Ratio (target: at most {TARGET}) | {verdicts} | | |")
+    ratios = " | ".join(f"{ours[key] / theirs[key]:.2f}" for key in ("paused_ms", "silent_ms"))
+    lines.append(f"| Ratio | {ratios} | | |")
     conditions = f"{result['ballast_mib']} MiB of data and {result['gbit_per_s']:g} Gbit/s"
     return "\n".join(
         [

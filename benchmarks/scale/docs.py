@@ -6,13 +6,11 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from benchmarks.scale.kinds import KINDS
 from benchmarks.scale.phases import Phase
-from benchmarks.scale.report import compare, summarize
+from benchmarks.scale.report import summarize
 from chaos.view.plot import Axis, Plot, Series, image
 from skerry.cli.common import rewrite_table
 
-P99_REQUIRED_MS: Final = 80
 SIZING: Final = "guides/sizing.md"
 CHARTS: Final = "charts"
 
@@ -20,7 +18,7 @@ _CPU: Final = {"Leader CPU": "{leader_cpu_percent:.1f}%", "Follower CPU": "{foll
 _MEMORY: Final = {"Memory": "{memory_mib:,} MiB"}
 _PER_PLACEMENT: Final = {"CPU per placement": "{cpu_ms_per_placement:.2f} ms"}
 _HARM: Final = {"Elections": "{new_terms}", "Lapsed leases": "{lapsed_leases:,}"}
-_WORDS: Final = ("{state}", "{code}", "{title}", "{outcome}")
+_WORDS: Final = ("{state}", "{title}", "{outcome}")
 _LOADS: Final = {"offered": "empty", "filled offered": "filled"}
 _MIXED: Final = {"mixed": "empty", "filled mixed": "filled"}
 _LATENCY: Final = {
@@ -30,37 +28,12 @@ _LATENCY: Final = {
     "Not placed": "{unplaced:,}",
     **_PER_PLACEMENT,
 }
-_KINDS: Final = {
-    "Beside": "{state}",
-    "Planned at submission": "{planned_percent:.0f}%",
-    "Placements per batch": "{placements_per_batch:.0f}",
-    "P99": "{p99_ms:,.0f} ms",
-    **_PER_PLACEMENT,
-}
-_COUNTS: Final = {
-    "Log entries": "{log_entries_per_placement:.2f}",
-    "Consensus rounds": "{consensus_rounds_per_placement:.2f}",
-    "Socket writes": "{socket_writes_per_placement:.1f}",
-    "Task switches": "{task_switches_per_placement:.1f}",
-}
-_STAGES: Final = {
-    "Acknowledged, P50": "{acknowledged_p50_ms:,.0f} ms",
-    **{f"{stage.title()}, mean": f"{{{stage}_mean_ms:,.1f}} ms" for stage in ("queue", "plan", "commit")},
-    "Placed, P50": "{p50_ms:,.0f} ms",
-    "At the node, P50": "{assigned_p50_ms:,.0f} ms",
-}
 _RESTART: Final = {
     "Allocations": "{allocations:,}",
     "Caught up after": "{caught_up_s:.1f} s",
     "All leases renewed after": "{all_renewed_s:.1f} s",
     **_HARM,
 }
-_COMPARED: Final = {
-    ("offered", "cpu_ms_per_placement"): "CPU per placement, ms",
-    ("offered", "p99_ms"): "P99, ms",
-    ("idle", "replicas_cpu_percent"): "Idle CPU of all replicas, % of one core",
-}
-"""Titles by phase and figure. They also apply to the phases of a filled cluster."""
 _SUMMARIES: Final = {
     "hold": "{seconds:.0f} s with a leader kill and a node kill|All leases were renewed {all_renewed_s:g} s after the "
     "leader died. The node was declared lost after {declared_lost_s:.0f} s. Healthy nodes lost: {nodes_lost}. "
@@ -79,29 +52,18 @@ _SUMMARIES: Final = {
 """By phase: a title and a sentence, separated by a bar."""
 
 
-def write_docs(document: Path, result: Mapping[str, Any], before: Sequence[Phase] = ()) -> None:
+def write_docs(document: Path, result: Mapping[str, Any]) -> None:
     """Rewrite the generated parts of `document`, of the sizing guide and the charts next to it.
-
-    Args:
-        before: The phases of another commit, to compare `result` with.
 
     Raises:
         UsageError: A document lacks its markers.
     """
     phases, directory = _by_size(summarize(result["phases"])), document.parent / CHARTS
     loads, conditions = _select(phases, _LOADS), _conditions(result)
-    versions = [phase | {"code": "before"} for phase in _select(summarize(before), _LOADS)]
-    versions += [phase | {"code": "after"} for phase in loads]
-    versions.sort(key=lambda phase: (phase["nodes"], phase["state"]))
-    version = {"Cluster": "{state}", "Code": "{code}"}
     sections = {
         "conditions": conditions,
         "latency": _chart(directory / "latency.svg", _latency_plot(phases)) + _table(loads, _LATENCY),
-        "comparison": _comparison(before, result["phases"]),
-        "counts": _table(versions, version | _COUNTS),
-        "stages": _table(versions, version | _STAGES),
         "mixed": _table(_select(phases, _MIXED), _LATENCY),
-        "kinds": _table(_select(phases, {f"beside {kind}": kind for kind in KINDS}), _KINDS),
         "cpu": _chart(directory / "cpu.svg", _cpu_plot(phases)) or "Not measured.",
         "stress": _stress(phases),
         "restart": _table(_select(phases, {"restart": ""}), _RESTART),
@@ -130,14 +92,12 @@ def _select(phases: Sequence[Phase], states: Mapping[str, str]) -> list[Phase]:
 
 
 def _latency_plot(phases: Sequence[Phase]) -> Plot:
-    nodes = _nodes_axis(phases)
     series = [
         *_series(phases, "P50", "offered", "p50_ms", "c0"),
         *_series(phases, "P99", "offered", "p99_ms", "c1"),
         *_series(phases, "P99, filled", "filled offered", "p99_ms", "c2"),
-        Series("P99 requirement", [(x or 0, P99_REQUIRED_MS) for x in (nodes.low, nodes.high)], "dashed", "bad"),
     ]
-    return Plot("Submission to committed placement", nodes, Axis("ms", log=True), series)
+    return Plot("Submission to committed placement", _nodes_axis(phases), Axis("ms", log=True), series)
 
 
 def _cpu_plot(phases: Sequence[Phase]) -> Plot:
@@ -164,20 +124,11 @@ def _series(phases: Sequence[Phase], label: str, name: str, figure: str, colour:
 
 def _chart(file: Path, plot: Plot) -> str:
     """Write the plot and return the Markdown that shows it, unless nothing in it was measured."""
-    if not any(series.points for series in plot.series if series.style != "dashed"):
+    if not any(series.points for series in plot.series):
         return ""
     file.parent.mkdir(exist_ok=True)
     file.write_text(image(plot), encoding="utf-8")
     return f"![{plot.title}]({CHARTS}/{file.name})\n\n"
-
-
-def _comparison(before: Sequence[Phase], after: Sequence[Phase]) -> str:
-    rows = []
-    for row in _by_size(compare(before, after)):
-        if title := _COMPARED.get((row["phase"].removeprefix("filled "), row["figure"])):
-            rows.append(row | {"title": title, "state": "filled" if row["filled"] else "empty"})
-    columns = {"Cluster": "{state}", "Figure": "{title}", "Before": "{before:,.5g}", "After": "{after:,.5g}"}
-    return _table(rows, columns | {"Ratio of medians": "{ratio}"})
 
 
 def _table(phases: Sequence[Phase], columns: Mapping[str, str]) -> str:

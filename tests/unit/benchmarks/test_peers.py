@@ -33,11 +33,11 @@ def result(rates: Sequence[float], others_share: float = 0.0) -> dict[str, Any]:
     }
 
 
-def test_report_judges_each_target_against_its_rival() -> None:
+def test_report_gives_the_ratio_to_each_other_system() -> None:
     text = markdown(result([1200, 300, 40, 4, 8]))
     assert "| Placements per second | 1,200 | 300 |" in text
-    assert "Against Kubernetes: 4.00 times the rate. The target of 6 is missed." in text
-    assert "Against Nomad, exec: 10.00 times the rate. The target of 10 is met." in text
+    assert "Against Kubernetes: 4.00 times the rate.\n" in text
+    assert "Against Nomad, exec: 10.00 times the rate.\n" in text
     assert "Against Nomad, raw_exec: 5.00 times the rate.\n" in text
     assert text.count("In Skerry's favour") == 2
 

@@ -196,12 +196,10 @@ def test_docs_show_figures_and_failures(tmp_path: Path) -> None:
         PASSING | {"phase": "hold", "problems": ["nodes_lost is 7"]},
         {"phase": "fill", "nodes": 10, "replicas": 3, "problems": ["n1 ended early:\nits log"]},
     ]
-    before = [PASSING | {"phase": "offered", "p99_ms": 8642}]
-    write_docs(tmp_path / "benchmarks.md", {"environment": machine(), "phases": phases}, before)
+    write_docs(tmp_path / "benchmarks.md", {"environment": machine(), "phases": phases})
     page = (tmp_path / "benchmarks.md").read_text()
     assert all(text in page for text in ("4,321 ms", "**Failed:** nodes_lost is 7", "**Failed:** n1 ended early"))
     assert "| 55 (50 to 70) ms | 0 |  | 3 |" in page
-    assert "| P99, ms | 8,642 | 4,321 | 0.5 | 1 and 1 |" in page
     assert "8,765 MiB" in (tmp_path / SIZING).read_text()
     assert "charts/cpu.svg" not in page
     minidom.parse(str(tmp_path / "charts" / "latency.svg"))
