@@ -15,16 +15,28 @@ from typing import Any
 import structlog
 
 from chaos.errors import BreakUnknown
-from chaos.mutations.registry import ALL, Mutation
+from chaos.mutations import (  # noqa: F401 (their decorators fill MUTATIONS)
+    autoscaling,
+    catalog,
+    consensus,
+    identity,
+    migration,
+    nodes,
+    outcomes,
+    provisional,
+    rebalancing,
+    state,
+    timestamps,
+)
+from chaos.mutations.registry import MUTATIONS, Mutation
 from cluster.telemetry.trace import PROCESS_META
+
+__all__ = ["LIVE_ROLES", "MUTATIONS", "apply_mutations", "find_mutations", "mutate_process", "resolve_target"]
 
 LIVE_ROLES = ("replica", "agent")
 """Process roles that can start with a mutation. The sandboxer cannot, because it imports no other package."""
 
 log = structlog.get_logger(__name__)
-
-
-MUTATIONS: dict[str, Mutation] = {each.name: each for each in ALL}
 
 
 def find_mutations(names: Iterable[str]) -> list[Mutation]:
@@ -36,7 +48,7 @@ def find_mutations(names: Iterable[str]) -> list[Mutation]:
     found = []
     for name in dict.fromkeys(names):
         if name not in MUTATIONS:
-            suggestion = "".join(f"did you mean {each}? " for each in difflib.get_close_matches(name, MUTATIONS, n=1))
+            suggestion = "".join(f"did you mean {match}? " for match in difflib.get_close_matches(name, MUTATIONS, n=1))
             raise BreakUnknown(f"there is no mutation {name!r}", hint=f"{suggestion}`skerry sim breaks` lists them")
         found.append(MUTATIONS[name])
     return found
@@ -59,14 +71,19 @@ def mutate_process(names: Iterable[str], role: str) -> list[Mutation]:
         BreakUnknown: A mutation is unknown or belongs to another role.
     """
     mutations = find_mutations(names)
-    for each in mutations:
-        if each.role != role:
-            raise BreakUnknown(f"the mutation {each.name} applies to {each.role}s, not to {role}s")
-        owner, name = resolve_target(each)
-        setattr(owner, name, each.replacement)
-        log.warning("DELIBERATELY BROKEN", broken=each.name, replaces=f"{each.module}.{each.function}", why=each.lesson)
+    for mutation in mutations:
+        if mutation.role != role:
+            raise BreakUnknown(f"the mutation {mutation.name} applies to {mutation.role}s, not to {role}s")
+        owner, name = resolve_target(mutation)
+        setattr(owner, name, mutation.replacement)
+        log.warning(
+            "DELIBERATELY BROKEN",
+            broken=mutation.name,
+            replaces=f"{mutation.module}.{mutation.function}",
+            why=mutation.lesson,
+        )
     if mutations:
-        PROCESS_META["breaks"] = [each.name for each in mutations]
+        PROCESS_META["breaks"] = [mutation.name for mutation in mutations]
     return mutations
 
 
@@ -80,10 +97,10 @@ def apply_mutations(names: Iterable[str]) -> Iterator[None]:
     mutations = find_mutations(names)
     replaced = []
     try:
-        for each in mutations:
-            owner, name = resolve_target(each)
+        for mutation in mutations:
+            owner, name = resolve_target(mutation)
             replaced.append((owner, name, getattr(owner, name)))
-            setattr(owner, name, each.replacement)
+            setattr(owner, name, mutation.replacement)
         yield
     finally:
         for owner, name, original in reversed(replaced):

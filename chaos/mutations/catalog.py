@@ -6,6 +6,7 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
+from chaos.mutations.registry import mutation
 from scheduler.model.networking.catalog import Endpoint, Service
 from scheduler.state.catalog import CatalogFeed
 from scheduler.state.store import StateStore
@@ -17,30 +18,60 @@ from scheduler.state.urgency import ReuseGuard
 _endpoint, _service = CatalogFeed._endpoint, CatalogFeed._service
 
 
+@mutation(
+    "unready-endpoint-published",
+    replaces="scheduler.state.catalog:CatalogFeed._endpoint",
+    checker="published-endpoints",
+    lesson="a process that has started cannot serve traffic until it passes its readiness probe",
+)
 def ready_once_started(self: CatalogFeed, store: StateStore, slot: int, row: int) -> Endpoint | None:
-    """`unready-endpoint-published`: publish an attempt as ready from its start until its stop order."""
+    """Publish an attempt as ready from its start until its stop order."""
     endpoint = _endpoint(self, store, slot, row)
     if endpoint is None or endpoint.terminating:
         return endpoint
     return replace(endpoint, ready=store.attempts.started_ms[row] > 0)
 
 
+@mutation(
+    "fenced-endpoint-last-known",
+    replaces="scheduler.state.tables.allocations:AttemptTable.is_last_known",
+    checker="fenced-never-last-known",
+    lesson="a fenced workload must get no traffic once its node's lease has expired",
+)
 def last_known_despite_fence(self: AttemptTable, row: int) -> bool:
-    """`fenced-endpoint-last-known`: fall back to a lost node's attempts even if they stop with its lease."""
+    """Fall back to a lost node's attempts even if they stop with its lease."""
     return self.lost_index[row] > 0 and not self.stop_index[row] and self.ready_ms[row] > 0
 
 
+@mutation(
+    "ended-endpoint-kept",
+    replaces="scheduler.state.tables.nodes:NodeTable.touch_endpoint",
+    checker="published-endpoints",
+    lesson="the address of an attempt that has ended may soon belong to another workload",
+)
 def ignore_change(self: NodeTable, slot: int, row: int) -> None:
-    """`ended-endpoint-kept`: do not tell the catalog that a single attempt has changed or ended."""
+    """Do not tell the catalog that a single attempt has changed or ended."""
 
 
+@mutation(
+    "reused-address-not-urgent",
+    replaces="scheduler.state.urgency:ReuseGuard.is_reuse_near",
+    checker="reused-address-withdrawn",
+    lesson="a node that waits for the next batch would take the address's new owner for the previous one",
+)
 def reuse_never_near(self: ReuseGuard, store: StateStore, slot: int, rows: Collection[int]) -> bool:
-    """`reused-address-not-urgent`: leave the end of an endpoint to the next batch, even if its address is reused."""
+    """Leave the end of an endpoint to the next batch, even if its address is reused."""
     return False
 
 
+@mutation(
+    "virtual-ip-not-from-state",
+    replaces="scheduler.state.catalog:CatalogFeed._service",
+    checker="published-services",
+    lesson="nodes get their catalogs from different replicas, so only the log can assign virtual IPs",
+)
 def virtual_ip_by_position(self: CatalogFeed, store: StateStore, name: str) -> Service | None:
-    """`virtual-ip-not-from-state`: number the services in the order in which this replica lists them."""
+    """Number the services in the order in which this replica lists them."""
     service = _service(self, store, name)
     if service is None or not service.address:
         return service

@@ -19,6 +19,7 @@ from agents.sandboxer.spec import STOP
 from agents.sandboxer_client import SandboxClient, WorkloadRecord
 from agents.supervision.restart_rules import History, single_run_fields
 from agents.supervision.restarts import RETRY_S, SupervisedAttempt, restart_single
+from chaos.mutations.registry import mutation
 from cluster.protocols import Clock
 from scheduler.leases.nodes import NodeLeaseManager
 from scheduler.leases.renewals import RenewRequest, RenewResponse
@@ -37,32 +38,71 @@ FAR_NS = 3_000 * 1_000_000_000
 _confirmed = Agent.on_heartbeat_confirmed
 
 
+@mutation(
+    "no-fencing",
+    replaces="agents.lease:deadline_ns",
+    role="agent",
+    checker="at-most-one-process",
+    lesson="the sandboxer's deadline never comes, so a workload runs on after its lease",
+)
 def far_deadline_ns(sent_ns: int, lease_ns: int) -> int:
-    """`no-fencing`: set the lease deadline so far ahead that no workload is ever fenced."""
+    """Set the lease deadline so far ahead that no workload is ever fenced."""
     return sent_ns + max(lease_ns, FAR_NS)
 
 
+@mutation(
+    "addresses-not-adopted",
+    replaces="agents.network.addresses:AddressPool.adopt",
+    role="agent",
+    checker="unique-addresses",
+    lesson="workloads outlive their agent, so a new agent must learn which addresses they hold",
+)
 def forget_addresses(self: AddressPool, running: Mapping[Key, str]) -> None:
-    """`addresses-not-adopted`: start with an empty pool after a restart of the agent."""
+    """Start with an empty pool after a restart of the agent."""
 
 
+@mutation(
+    "deadline-from-receipt",
+    replaces="agents.agent:Agent.on_heartbeat_confirmed",
+    role="agent",
+    checker="lease-starts-at-send",
+    lesson="a confirmation can be delayed, but the leader counts the lease from when it received the renewal",
+)
 def confirmed_now(self: Agent, message: HeartbeatConfirmed, sent_ns: int) -> None:
-    """`deadline-from-receipt`: count the lease from the confirmation's arrival, not from the request."""
+    """Count the lease from the confirmation's arrival, not from the request."""
     _confirmed(self, message, self.now_ns())
 
 
+@mutation(
+    "no-grace-after-election",
+    replaces="scheduler.leases.table:LeaseTable.inherit",
+    checker="no-early-node-loss",
+    lesson="a new leader has seen no renewals yet, so nodes need time to reconnect before they are declared lost",
+)
 def track_without_grace(self: LeaseTable, holder: LeaseHolder) -> None:
-    """`no-grace-after-election`: a new leader gives nodes no grace period to reconnect."""
+    """A new leader gives nodes no grace period to reconnect."""
     self._entries[holder.node] = _Entry(holder, self._elected_ns, 0, self._inherited)
 
 
+@mutation(
+    "lease-bound-forgotten",
+    replaces="scheduler.leases.nodes:NodeLeaseManager._inherited_timing",
+    checker="no-early-node-loss",
+    lesson="leases grow with the cluster, so a new leader must wait for the longest one that its predecessors granted",
+)
 def configured_timing(self: NodeLeaseManager) -> LeaseTiming:
-    """`lease-bound-forgotten`: a new leader waits only for the configured lease, although longer ones were granted."""
+    """A new leader waits only for the configured lease, although longer ones were granted."""
     return self._timing
 
 
+@mutation(
+    "renewal-without-quorum-round",
+    replaces="scheduler.leases.nodes:NodeLeaseManager.renew",
+    checker="lease-by-quorum",
+    lesson="a deposed leader that renews leases on its own keeps nodes running that its successor declared lost",
+)
 async def renew_without_round(self: NodeLeaseManager, request: RenewRequest) -> RenewResponse:
-    """`renewal-without-quorum-round`: renew leases without confirming leadership with a quorum."""
+    """Renew leases without confirming leadership with a quorum."""
     table = self._active_table()
     now_ns = self._now_ns()
     noted = [table.receive(r.node, r.incarnation, r.number, now_ns) for r in request.renewals]
@@ -71,8 +111,15 @@ async def renew_without_round(self: NodeLeaseManager, request: RenewRequest) -> 
     return RenewResponse(self._state.index, grants)
 
 
+@mutation(
+    "late-start-past-deadline",
+    replaces="agents.sandboxer.fence:may_run",
+    role="sandboxer",
+    checker="fencing",
+    lesson="a start that was approved during the lease must not happen after the lease expires",
+)
 def may_run_past_deadline(lease: Lease, on_disconnect: str, registration: int, now_ns: int) -> bool:
-    """`late-start-past-deadline`: check a start against the registration but not the lease deadline."""
+    """Check a start against the registration but not the lease deadline."""
     return on_disconnect != STOP or registration == lease.registration
 
 
@@ -89,8 +136,15 @@ class _WallClock:
 _wall_clocks: dict[int, tuple[Clock, _WallClock]] = {}
 
 
+@mutation(
+    "lease-on-wall-clock",
+    replaces="agents.lease:now_ns",
+    role="agent",
+    checker="lease-starts-at-send",
+    lesson="operators and NTP can step the wall clock, which would move the lease deadline",
+)
 def wall_ns(clock: Clock) -> int:
-    """`lease-on-wall-clock`: measure renewals and deadlines on the wall clock."""
+    """Measure renewals and deadlines on the wall clock."""
     if id(clock) not in _wall_clocks:
         _wall_clocks[id(clock)] = (clock, _WallClock(clock))
     return _wall_clocks[id(clock)][1].now_ns()
@@ -100,8 +154,15 @@ _exit_fields = exit_fields
 _order_stop = SandboxCore._order_stop
 
 
+@mutation(
+    "stop-unlisted-allocations",
+    replaces="agents.supervision.reconcile:stops_of",
+    role="agent",
+    checker="no-unrequested-stop",
+    lesson="an allocation missing from the desired state must keep running until it is explicitly stopped",
+)
 def stop_unlisted(desired: Desired, live: tuple[tuple[str, int], ...]) -> dict[tuple[str, int], StopOrder]:
-    """`stop-unlisted-allocations`: stop every running attempt that the desired state does not list."""
+    """Stop every running attempt that the desired state does not list."""
     stops = {(order.allocation, order.epoch): order for order in desired.stops}
     listed = {(item.allocation, item.epoch) for item in desired.assignments}
     for key in live:
@@ -110,63 +171,123 @@ def stop_unlisted(desired: Desired, live: tuple[tuple[str, int], ...]) -> dict[t
     return stops
 
 
+@mutation(
+    "pid-reuse",
+    replaces="agents.sandboxer.adoption:classify_process",
+    role="sandboxer",
+    checker="no-stray-signals",
+    lesson="after a process exits, its PID can be reused by an unrelated process",
+)
 def identify_by_pid(stat: ProcessStat | None, ticks: int, in_group: Callable[[], bool]) -> Verdict:
-    """`pid-reuse`: identify a process by its PID alone."""
+    """Identify a process by its PID alone."""
     return Verdict.GONE if stat is None else Verdict.OURS
 
 
+@mutation(
+    "invented-exit-status",
+    replaces="agents.sandboxer.core:exit_fields",
+    role="sandboxer",
+    checker="exit-status-accurate",
+    lesson="if an unobserved exit is reported as a success, the job is never retried",
+)
 def exit_as_success(attempt: Attempt) -> ExitFields:
-    """`invented-exit-status`: report an unknown exit status as 0."""
+    """Report an unknown exit status as 0."""
     fields = _exit_fields(attempt)
     if not fields["status_known"] and fields["reason"] not in ("start-failed", "node-fault"):
         fields |= {"code": 0, "status_known": True}
     return fields
 
 
+@mutation(
+    "kill-without-grace",
+    replaces="agents.sandboxer.core:SandboxCore._order_stop",
+    role="sandboxer",
+    checker="termination-grace-period",
+    lesson="a workload needs its grace period to shut down cleanly",
+)
 def stop_without_grace(
     self: SandboxCore, attempt: Attempt, grace_ms: int, now_ns: int, reason: str = STOPPED
 ) -> list[Effect]:
-    """`kill-without-grace`: kill workloads without a grace period."""
+    """Kill workloads without a grace period."""
     return _order_stop(self, attempt, 0, now_ns, reason)
 
 
 _assigned_workload = secrets.assigned_workload
 
 
+@mutation(
+    "secret-to-any-node",
+    replaces="scheduler.sessions.secrets:assigned_workload",
+    checker="secrets-only-where-needed",
+    lesson="one compromised node could read the secrets of every running job",
+)
 def workload_on_any_node(store: StateStore, node: str, allocation: str, epoch: int) -> Workload | None:
-    """`secret-to-any-node`: answer a request for a secret without checking which node sent it."""
+    """Answer a request for a secret without checking which node sent it."""
     row = store.find(allocation, epoch)
     owner = store.nodes.names[store.attempts.node[row]] if store.is_live(row) else node
     return _assigned_workload(store, owner, allocation, epoch)
 
 
+@mutation(
+    "secret-with-all-keys",
+    replaces="scheduler.sessions.secrets:needed_values",
+    checker="secrets-only-where-needed",
+    lesson="a job that needs one key of a secret would expose the other keys to its node",
+)
 def all_values(values: Values, needs: list[Need]) -> Values:
-    """`secret-with-all-keys`: send a whole secret although the attempt refers to one key."""
+    """Send a whole secret although the attempt refers to one key."""
     return values
 
 
+@mutation(
+    "pin-ignored",
+    replaces="scheduler.sessions.secrets:version_to_send",
+    checker="revision-keeps-its-values",
+    lesson="scaling out, or a rollback, would run an old revision with the newest values",
+)
 def current_version(
     store: StateStore, namespace: str, request: ValuesRequest, pin: ObjectPin | None
 ) -> ObjectRow | None:
-    """`pin-ignored`: send the current version of a secret instead of the one that the revision has pinned."""
+    """Send the current version of a secret instead of the one that the revision has pinned."""
     return store.objects.get(request.kind, namespace, request.name)
 
 
 _single_run_fields = single_run_fields
 
 
+@mutation(
+    "restart-needs-quorum",
+    replaces="agents.supervision.runner:restart_single",
+    role="agent",
+    checker="restarted-by-node",
+    lesson="a program that exits during a partition stays down until the heal, unless its node restarts it",
+)
 async def restart_after_quorum(record: WorkloadRecord, attempt: SupervisedAttempt, client: SandboxClient) -> None:
-    """`restart-needs-quorum`: restart a container only after a quorum has responded."""
+    """Restart a container only after a quorum has responded."""
     while not await attempt.is_replaceable():  # noqa: ASYNC110
         await asyncio.sleep(RETRY_S)
     await restart_single(record, attempt, client)
 
 
+@mutation(
+    "restart-without-lease",
+    replaces="agents.supervision.restart_rules:single_run_fields",
+    role="agent",
+    checker="no-start-after-lease-expiry",
+    lesson="a fenced workload may have been replaced, so its node must not restart it after the lease expires",
+)
 def unfenced_run_fields(assignment: Assignment, restarts: int, history: History) -> dict[str, Any]:
-    """`restart-without-lease`: let only the first run of a container depend on the lease."""
+    """Let only the first run of a container depend on the lease."""
     return _single_run_fields(assignment, restarts, history) | {"on_disconnect": "keep"}
 
 
+@mutation(
+    "pod-exits-before-its-containers",
+    replaces="agents.sandboxer.core:SandboxCore._containers",
+    role="sandboxer",
+    checker="exit-after-last-process",
+    lesson="a pod's exit frees the capacity of all its containers",
+)
 def no_containers(self: object, pod: object) -> list[object]:
-    """`pod-exits-before-its-containers`: overlook a pod's containers when it is stopped or exits."""
+    """Overlook a pod's containers when it is stopped or exits."""
     return []

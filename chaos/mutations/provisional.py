@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from agents import provisional as agent
 from agents.network.addresses import AddressPool
+from chaos.mutations.registry import mutation
 from scheduler.model.agent_protocol import Assignment, Key
 from scheduler.model.provisional import Edit, ProvisionalAttempt, is_provisional
 from scheduler.provisional.fork import Entry, Fork
@@ -21,53 +22,121 @@ _retain = AddressPool.retain
 _shortages = agent.Ledger.shortages
 
 
+@mutation(
+    "provisional-not-journaled",
+    replaces="scheduler.provisional.journal:Journal.append",
+    checker="edit-decided-once",
+    lesson="an edit that only one replica knows is lost when that replica restarts",
+)
 def skip_journal(self: Journal, entries: Sequence[Entry]) -> None:
-    """`provisional-not-journaled`: answer without writing the command to the journal."""
+    """Answer without writing the command to the journal."""
 
 
+@mutation(
+    "merge-not-idempotent",
+    replaces="scheduler.state.apply.merge:is_decided",
+    checker="edit-decided-once",
+    lesson="a replica that loses the quorum during its merge proposes the same edits again",
+)
 def never_decided(progress: Progress, item: Edit | ProvisionalAttempt) -> bool:
-    """`merge-not-idempotent`: decide everything again when a merge is repeated."""
+    """Decide everything again when a merge is repeated."""
     return False
 
 
+@mutation(
+    "merge-overrides-committed",
+    replaces="scheduler.state.apply.merge:check_committed",
+    checker="committed-edit-wins",
+    lesson="a replica that missed a committed stop would revive the job",
+)
 def ignore_committed(job: JobRecord | None, vector: JobVector, base: int) -> None:
-    """`merge-overrides-committed`: apply an edit whatever was committed meanwhile."""
+    """Apply an edit whatever was committed meanwhile."""
 
 
+@mutation(
+    "last-merge-wins",
+    replaces="scheduler.state.apply.merge:check_provisional",
+    checker="later-edit-wins",
+    lesson="the outcome of concurrent edits must not depend on the order in which partitions heal",
+)
 def ignore_clocks(winner: Winner, edit: Edit, origin: str, base: int) -> None:
-    """`last-merge-wins`: let the fork that merges last win."""
+    """Let the fork that merges last win."""
 
 
+@mutation(
+    "merge-ignores-revocation",
+    replaces="scheduler.state.apply.merge:check_tokens",
+    checker="revoked-edit-rejected",
+    lesson="a replica without a quorum cannot know that a token was revoked",
+)
 def ignore_tokens(store: StateStore, edit: Edit) -> None:
-    """`merge-ignores-revocation`: trust the replica's check of the token."""
+    """Trust the replica's check of the token."""
 
 
+@mutation(
+    "merge-ignores-capacity",
+    replaces="scheduler.state.apply.merge:check_capacity",
+    checker="capacity",
+    lesson="both sides of a partition may have given away the same capacity",
+)
 def ignore_capacity(store: StateStore, job: JobRecord, attempt: ProvisionalAttempt) -> None:
-    """`merge-ignores-capacity`: adopt an attempt although its node is full."""
+    """Adopt an attempt although its node is full."""
 
 
+@mutation(
+    "agent-admits-everything",
+    replaces="agents.provisional:Ledger.shortages",
+    role="agent",
+    checker="capacity-on-nodes",
+    lesson="only the agent knows all the committed and provisional work on its node",
+)
 def only_exclusive_shortages(self: agent.Ledger, item: agent.Entry | Assignment) -> dict[str, str]:
-    """`agent-admits-everything`: check ports and allocations, but not the node's capacity."""
+    """Check ports and allocations, but not the node's capacity."""
     return {name: why for name, why in _shortages(self, item).items() if " " in name}
 
 
+@mutation(
+    "provisional-address-freed",
+    replaces="agents.network.addresses:AddressPool.retain",
+    role="agent",
+    checker="unique-addresses",
+    lesson="committed and provisional work share the node's subnet, and the quorum knows only the first",
+)
 def retain_only_committed(self: AddressPool, live: Collection[Key]) -> None:
-    """`provisional-address-freed`: free the addresses of all attempts that the quorum has not placed."""
+    """Free the addresses of all attempts that the quorum has not placed."""
     _retain(self, [key for key in live if not is_provisional(key[1])])
 
 
+@mutation(
+    "stop-before-merge",
+    replaces="scheduler.sessions.session:is_past_merge",
+    checker="no-unrequested-stop",
+    lesson="an agent may reach the quorum long before the replica that placed its provisional work",
+)
 def always_past_merge(store: StateStore, origin: str, epoch: int) -> bool:
-    """`stop-before-merge`: stop provisional attempts as soon as their node reaches the quorum."""
+    """Stop provisional attempts as soon as their node reaches the quorum."""
     return True
 
 
+@mutation(
+    "adoption-restarts",
+    replaces="scheduler.state.store:StateStore.adopt",
+    checker="no-unrequested-stop",
+    lesson="work that was started during a partition must keep running when it heals",
+)
 def adopt_with_new_epoch(
     self: StateStore, job: JobRecord, slot: int, attempt: ProvisionalAttempt, *, index: int, time_ms: int
 ) -> int:
-    """`adoption-restarts`: give an adopted attempt a committed epoch, which restarts it."""
+    """Give an adopted attempt a committed epoch, which restarts it."""
     return _adopt(self, job, slot, replace(attempt, epoch=index), index=index, time_ms=time_ms)
 
 
+@mutation(
+    "fork-schedules-strong-jobs",
+    replaces="scheduler.provisional.fork:Fork.is_available",
+    checker="fork-only-available",
+    lesson="a strong job could run on both sides of a partition",
+)
 def any_job(self: Fork, name: str) -> bool:
-    """`fork-schedules-strong-jobs`: treat every job as available."""
+    """Treat every job as available."""
     return self.state.store.jobs.get(name) is not None
