@@ -47,7 +47,7 @@ def test_guide_works_from_empty_machines_to_removal(workstation):
 
     before = workstation.web_servers()
     workstation("ssh a2 'echo 10.0.0.22 box >> /etc/hosts; sed -i s/10.0.0.22/box/ /etc/skerry/agent.env'")
-    workstation(sections.pop("Upgrade"))
+    workstation(guide_sections("upgrading.md")["Upgrade the machines"])
     workstation("for i in 0 1; do until skerry exec shop/web.$i -- /bin/true; do sleep 1; done; done")
     check_change_of_address(workstation)
     assert workstation.web_servers() == before

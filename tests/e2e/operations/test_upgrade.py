@@ -111,8 +111,8 @@ def versions(status: dict) -> list[str]:
 
 
 def test_rolling_upgrade_keeps_workloads_and_writes(workstation: Workstation) -> None:
-    sections = guide_sections()
-    workstation.deploy(sections, *FREQUENT_SNAPSHOTS)
+    upgrade = guide_sections("upgrading.md")["Upgrade the machines"]
+    workstation.deploy(guide_sections(), *FREQUENT_SNAPSHOTS)
     (workstation.home / "fenced.yaml").write_text(FENCED_JOB)
     (workstation.home / "noted.yaml").write_text(NEW_FIELD_JOB)
     workstation("BUILD=new skerry run ~/fenced.yaml --wait")
@@ -128,7 +128,7 @@ def test_rolling_upgrade_keeps_workloads_and_writes(workstation: Workstation) ->
     )
     with workstation.writing():
         workstation.wait_for_writes(40)
-        workstation(f"export BUILD=new\n{sections['Upgrade']}", timeout_s=400)
+        workstation(f"export BUILD=new\n{upgrade}", timeout_s=400)
         mixed = json.loads((workstation.home / "mixed").read_text())
         new = versions(mixed)[0]
         assert (mixed["health"], versions(mixed)) == ("healthy", [new, new, old])
