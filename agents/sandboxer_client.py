@@ -476,8 +476,8 @@ def _has_hidden_paths(launch: Launch) -> bool:
 
 def _pod_fields(assignment: Assignment) -> dict[str, Any]:
     """Return the fields that mark a pod, and that let the sandboxer tell without an agent whether it has finished."""
-    policy, others = assignment.restart_policy, [each.name for each in assignment.workload.task.containers]
-    names = [protocol.join_name(assignment.allocation, each) for each in (protocol.MAIN, *others)]
+    policy, others = assignment.restart_policy, [container.name for container in assignment.workload.task.containers]
+    names = [protocol.join_name(assignment.allocation, name) for name in (protocol.MAIN, *others)]
     return {
         "is_pod": True,
         "shared": _shared_of(assignment),
@@ -493,7 +493,7 @@ def _shared_of(assignment: Assignment) -> list[int]:
     """
     workload, shared = assignment.workload, assignment.workload.task.pod_resources
     cpu_millicores = workload.limits.cpu_millicores if shared and shared.limits.cpu else 0
-    own = {each.name: each.limits.memory_bytes for each in workload.amounts}
+    own = {amount.name: amount.limits.memory_bytes for amount in workload.amounts}
     stages, sidecars_bytes = [workload.limits.memory_bytes], 0
     for container in () if shared and shared.limits.memory else workload.task.init_containers:
         limit = own.get(container.name, own[""])

@@ -602,14 +602,20 @@ class SandboxCore:
 
     def _containers(self, pod: Attempt) -> list[Attempt]:
         """Return the containers of a pod that have not exited."""
-        containers = (each for each in self._attempts.values() if each.meta.pod_key == pod.meta.key)
-        return [each for each in containers if each.state is not AttemptState.EXITED] if pod.meta.is_pod else []
+        containers = (attempt for attempt in self._attempts.values() if attempt.meta.pod_key == pod.meta.key)
+        return (
+            [container for container in containers if container.state is not AttemptState.EXITED]
+            if pod.meta.is_pod
+            else []
+        )
 
     def _stop_containers(self, pod: Attempt, grace_ms: int, now_ns: int) -> list[events.Effect]:
         """Stop the containers of a pod, unless the pod is running."""
         if pod.state is AttemptState.RUNNING:
             return []
-        return [effect for each in self._containers(pod) for effect in self._order_stop(each, grace_ms, now_ns)]
+        return [
+            effect for container in self._containers(pod) for effect in self._order_stop(container, grace_ms, now_ns)
+        ]
 
     def _kill(self, attempt: Attempt, now_ns: int) -> list[events.Effect]:
         attempt.killed = True
@@ -782,7 +788,7 @@ class SandboxCore:
 
     def _trim(self) -> list[events.Effect]:
         surplus = list(self._released.values())[: max(0, len(self._released) - EXITED_MAX)]
-        surplus = [each for each in surplus if each.meta.pod_key not in self._attempts]  # or it would run again
+        surplus = [exited for exited in surplus if exited.meta.pod_key not in self._attempts]  # or it would run again
         return [effect for attempt in surplus if not attempt.awaits_restart for effect in self._drop(attempt)]
 
     def _all(self) -> tuple[Attempt, ...]:

@@ -502,17 +502,17 @@ TASK_FIELDS: Final[dict[str, Callable[[Any, str], Any]]] = {
 
 
 def _mounts(value: Any) -> tuple[Mount, ...]:
-    if not isinstance(value, list) or len(value) > MOUNTS_MAX or not all(isinstance(each, dict) for each in value):
+    if not isinstance(value, list) or len(value) > MOUNTS_MAX or not all(isinstance(mount, dict) for mount in value):
         raise BadSpec(f"mounts is not a list of at most {MOUNTS_MAX} objects")
     return tuple(
         Mount(
-            _absolute_path(each.get("source"), "a mount's source"),
-            _absolute_path(each.get("target"), "a mount's target"),
-            bool(each.get("read_only")),
-            _checked_string(each.get("sub_path", ""), "a mount's sub_path"),
-            bool(each.get("optional")),
+            _absolute_path(mount.get("source"), "a mount's source"),
+            _absolute_path(mount.get("target"), "a mount's target"),
+            bool(mount.get("read_only")),
+            _checked_string(mount.get("sub_path", ""), "a mount's sub_path"),
+            bool(mount.get("optional")),
         )
-        for each in value
+        for mount in value
     )
 
 

@@ -199,7 +199,7 @@ class Checkpointer:
         own = [f"etc/{name}" for name in etc.network_files("", "", host_network=False)]
 
         def portable(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
-            member.uid, member.gid = (each - self._config.uid_base for each in (member.uid, member.gid))
+            member.uid, member.gid = (host_id - self._config.uid_base for host_id in (member.uid, member.gid))
             return None if member.ischr() or member.isblk() else member
 
         for parent, directories, files in os.walk(upper):
@@ -311,8 +311,8 @@ def _extract(stream: BinaryIO, root: str, uid_base: int) -> None:
             elif not _unlink(path):
                 continue
             if not (member.ischr() or member.isblk()):
-                ids = (each if 0 <= each < BLOCK_SIZE else NOBODY for each in (member.uid, member.gid))
-                member.uid, member.gid = (uid_base + each for each in ids)
+                ids = (number if 0 <= number < BLOCK_SIZE else NOBODY for number in (member.uid, member.gid))
+                member.uid, member.gid = (uid_base + number for number in ids)
                 archive.extract(member, "/", numeric_owner=True)
     while stream.read(COPY_BYTES):  # the archive's padding
         pass

@@ -115,9 +115,11 @@ class _MonitoredRunc(monitor.MonitoredDriver):
             with contextlib.suppress(FileExistsError):
                 os.mkdir(f"{_RESTORED_ROOT}/tmp")  # noqa: S108 - in the image
             syscalls.mount_read_only(_RESTORED_ROOT)
-        described = bundle.runtime_config(config, 0, [*((bundle.source_path(each), each) for each in own), *binds])
+        described = bundle.runtime_config(config, 0, [*((bundle.source_path(path), path) for path in own), *binds])
         described["process"]["args"] = [INIT, "--", *config.task.command]
-        described["linux"]["namespaces"] = [{"type": each["type"]} for each in described["linux"]["namespaces"]]
+        described["linux"]["namespaces"] = [
+            {"type": namespace["type"]} for namespace in described["linux"]["namespaces"]
+        ]
         defaults = (
             Ulimit("nofile", *self._shared.nofile_limit),
             Ulimit("core", 0, resource.getrlimit(resource.RLIMIT_CORE)[1]),
@@ -164,7 +166,9 @@ class _Checkpointer(checkpoint.Checkpointer):
     def _save(self) -> None:
         sources = self._sources()
         known = {identity: os.path.basename(path) for path, identity in _mounts("self") if path in sources}
-        external = [f"--external=mnt[{path}]:{known[each]}" for path, each in _mounts(self.sandbox) if each in known]
+        external = [
+            f"--external=mnt[{path}]:{known[source]}" for path, source in _mounts(self.sandbox) if source in known
+        ]
         with self._image_directory() as directory:
             with open(f"{directory}/{_PIPES}", "w", encoding="ascii") as file:
                 json.dump([os.fstat(fd).st_ino for fd in (self._config.stdout, self._config.stderr)], file)

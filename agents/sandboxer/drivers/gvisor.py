@@ -135,9 +135,9 @@ class GvisorDriver(monitor.MonitoredDriver):
         """Run the command until it exits or `sock` is shut down, and return its status. Raises OSError."""
         with open(f"{bundle.DIRECTORY}/config.json", "rb") as file:
             described = json.load(file)["process"] | {"args": config.argv, "terminal": config.tty}
-        if config.tty and not any(each.startswith("TERM=") for each in described["env"]):
+        if config.tty and not any(variable.startswith("TERM=") for variable in described["env"]):
             described["env"].append("TERM=xterm")
-        inherited = [each for each in described["env"] if each.partition("=")[0] not in config.env]
+        inherited = [variable for variable in described["env"] if variable.partition("=")[0] not in config.env]
         described["env"] = [*inherited, *(f"{name}={value}" for name, value in config.env.items())]
         paths = spec, pid_file, log = [f"{bundle.DIRECTORY}/exec{os.getpid()}.{end}" for end in ("json", "pid", "log")]
         with open(spec, "w", encoding="utf-8") as text:

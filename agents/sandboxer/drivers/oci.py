@@ -247,7 +247,7 @@ def is_monitor(pid: int) -> bool:
 def _container_of(monitor: int) -> tuple[int, int]:
     """Return the PID and a pidfd of the container below a monitor. Raises OSError."""
     with open(f"/proc/{monitor}/task/{monitor}/children", "rb") as file:
-        children = [int(each) for each in file.read().split()]
+        children = [int(child) for child in file.read().split()]
     for pid in children:
         pidfd = os.pidfd_open(pid)
         stat = syscalls.process_stat(pid)
@@ -268,7 +268,7 @@ def _redirect_init_fds(pid: int) -> None:
     """Show the descriptors of a created container's process as ``/proc/1/fd``, where images expect its output."""
     with open(f"/proc/{pid}/status", "rb") as file:
         inner = next(int(line.split()[-1]) for line in file if line.startswith(b"NSpid:"))
-    ours, theirs = (os.open(f"/proc/{each}/ns/mnt", os.O_RDONLY | os.O_CLOEXEC) for each in ("self", pid))
+    ours, theirs = (os.open(f"/proc/{owner}/ns/mnt", os.O_RDONLY | os.O_CLOEXEC) for owner in ("self", pid))
     syscalls.setns(theirs, syscalls.CLONE_NEWNS)
     try:
         with contextlib.suppress(OSError):  # most images do without it

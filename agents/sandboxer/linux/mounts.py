@@ -114,11 +114,11 @@ def clone_all(mounts: Iterable[Mount], data_dir: str) -> list[tuple[Mount, int]]
     directory above it includes the agent's files. Sources inside `data_dir` are copied before that. Raises OSError.
     """
     ordered = in_order(mounts)
-    own = [belongs_to_agent(os.path.realpath(each.source), data_dir) for each in ordered]
-    trees = {index: _clone(each, data_dir) for index, each in enumerate(ordered) if own[index]}
+    own = [belongs_to_agent(os.path.realpath(mount.source), data_dir) for mount in ordered]
+    trees = {index: _clone(mount, data_dir) for index, mount in enumerate(ordered) if own[index]}
     if data_dir:
         syscalls.mount("skerry", data_dir, "tmpfs", syscalls.MS_RDONLY, "mode=0755")
-    return [(each, trees[index] if own[index] else _clone(each, data_dir)) for index, each in enumerate(ordered)]
+    return [(mount, trees[index] if own[index] else _clone(mount, data_dir)) for index, mount in enumerate(ordered)]
 
 
 def _clone(mount: Mount, data_dir: str) -> int:

@@ -145,8 +145,10 @@ class Bridge:
 
     def cluster_interfaces(self, interfaces: list[Interface]) -> list[Interface]:
         """Return the bridges, veths and tunnel of all nodes of this cluster."""
-        prefixes = [each.name for each in interfaces if each.alias.startswith(self._cluster_owner)]
-        return [each for each in interfaces if each.name.startswith((self.name, self._tunnel, *prefixes))]
+        prefixes = [interface.name for interface in interfaces if interface.alias.startswith(self._cluster_owner)]
+        return [
+            interface for interface in interfaces if interface.name.startswith((self.name, self._tunnel, *prefixes))
+        ]
 
     def remove_range_route(self, netlink: Netlink) -> None:
         """Remove the node's unreachable route, if it has one."""

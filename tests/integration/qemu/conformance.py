@@ -259,7 +259,7 @@ class Conformance(unittest.TestCase):
         assert self.client.exit_of("f/slow.0")["code"] == 0, self.output("f/slow.0", "stderr")
         self.client.start("f/fast.0", *PYTHON, DIRECT_IO, target, devices=devices)
         self.client.exit_of("f/fast.0")
-        slow, fast = ([float(each) for each in self.output(f"f/{name}.0").split()] for name in ("slow", "fast"))
+        slow, fast = ([float(word) for word in self.output(f"f/{name}.0").split()] for name in ("slow", "fast"))
         assert min(slow) > 0.75, "1 MiB at 1 MiB/s, then 16 reads at 16/s"
         assert min(fast) < min(slow)
         if KIND != "v1":

@@ -35,10 +35,12 @@ def command(directory: Path, script: str) -> list[str]:
     modules = {path.name.partition(".")[0]: path for path in kernel.parents[1].rglob("*.ko*")}
     with tempfile.TemporaryDirectory() as name:
         root = Path(name)
-        programs = [Path(each) for each in PROGRAMS]
-        machine.install((*programs, *machine.libraries(each for each in programs if "static" not in each.name)), root)
+        programs = [Path(program) for program in PROGRAMS]
+        machine.install(
+            (*programs, *machine.libraries(program for program in programs if "static" not in program.name)), root
+        )
         (root / "modules").mkdir()
-        for number, module in enumerate(each for each in MODULES if each in modules):
+        for number, module in enumerate(name for name in MODULES if name in modules):
             shutil.copy(modules[module], root / f"modules/{number:02}.ko")
         (root / "init").write_text(INIT % script)
         (root / "init").chmod(0o755)

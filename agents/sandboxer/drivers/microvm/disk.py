@@ -64,8 +64,8 @@ def build(rootfs: str, uid_base: int) -> None:
         with open(partial, "rb") as file, open(f"{target}.sha256", "w", encoding="ascii") as digest:
             digest.write(hashlib.file_digest(file, "sha256").hexdigest())
             digest.flush()
-            for each in (file, digest):
-                os.fsync(each.fileno())
+            for written in (file, digest):
+                os.fsync(written.fileno())
         os.chmod(partial, 0o444)
         os.rename(partial, target)
     finally:

@@ -104,7 +104,7 @@ class MicroVmDriver:
         """See `Driver.spawn`."""
         if not config.own_network:
             raise OSError("a microVM cannot use the host network, and this node has no bridge network")
-        if mounts := [each.target for each in config.mounts if each.target != "/etc/resolv.conf"]:
+        if mounts := [mount.target for mount in config.mounts if mount.target != "/etc/resolv.conf"]:
             raise OSError(f"a microVM cannot mount {mounts[0]}")
         os.chown(config.directory, 0, 0)  # QEMU must not replace its QMP socket
         outer = replace(config, task=Task((self.qemu,)), env={}, mounts=(), user=QEMU_USER, capabilities=())
@@ -225,8 +225,8 @@ def connect(veth: VethConfig) -> int:
         index = netlink.index(_TAP)
         netlink.set_up(index)
         netlink.add_address(index, guest.GATEWAY, 30)
-        for each in (index, netlink.index(WORKLOAD_INTERFACE)):
-            netlink.allow_routing(each, loopback=False)
+        for interface in (index, netlink.index(WORKLOAD_INTERFACE)):
+            netlink.allow_routing(interface, loopback=False)
     rules = _RULES.format(veth=veth, guest=guest.ADDRESS, gateway=guest.GATEWAY, tap=_TAP)
     command = [firewall.find_tool("nft"), "-f", "-"]
     done = subprocess.run(command, input=rules, capture_output=True, text=True, check=False)  # noqa: S603

@@ -77,7 +77,7 @@ def find_modules(kernel: str) -> tuple[str, ...]:
     """
     boot, name = os.path.split(os.path.realpath(kernel))
     trees = [f"{os.path.dirname(boot)}/{lib}/modules/{name.partition('-')[2]}" for lib in ("lib", "usr/lib")]
-    tree = next((each for each in trees if os.path.exists(f"{each}/modules.order")), None)
+    tree = next((candidate for candidate in trees if os.path.exists(f"{candidate}/modules.order")), None)
     if tree is None:
         return ()
     with open(f"{tree}/modules.order", encoding="utf-8") as file:
@@ -106,7 +106,7 @@ def is_static(program: str) -> bool:
         head = file.read(4096)
     try:
         offset, size, count = struct.unpack_from("<32xQ14xHH", head)
-        return all(struct.unpack_from("<I", head, offset + each * size)[0] != _PT_INTERP for each in range(count))
+        return all(struct.unpack_from("<I", head, offset + index * size)[0] != _PT_INTERP for index in range(count))
     except (struct.error, OverflowError):
         return False
 
@@ -149,7 +149,7 @@ def _run_script(config: SpawnConfig) -> str:
             text = _read(mount.source).decode()
             files["resolv.conf"] = text.replace(f" {config.veth.gateway}\n", f" {GATEWAY}\n")
     program, *arguments = config.task.command
-    search = [f"{each or '.'}/{program}" for each in config.env.get("PATH", "").split(":")]
+    search = [f"{directory or '.'}/{program}" for directory in config.env.get("PATH", "").split(":")]
     return _RUN.format(
         files="\n".join(f"printf %s {shlex.quote(text)} >{name}" for name, text in files.items()),
         directory=shlex.quote(config.task.working_dir or "/"),

@@ -109,7 +109,7 @@ def carry_out(step: migration.MigrationStep) -> float | None:
 
 
 def _send(qmp: Qmp) -> float:
-    if not all(each["frontend-open"] for each in qmp.call("query-chardev") if each["label"].startswith("port")):
+    if not all(device["frontend-open"] for device in qmp.call("query-chardev") if device["label"].startswith("port")):
         raise OSError("its guest is still booting; try again later")  # the initramfs is not part of the stream
     limit_ms = downtime_limit_ms(0)
     qmp.call("migrate-set-parameters", {"downtime-limit": limit_ms, "max-bandwidth": BANDWIDTH_BYTES_MAX})
