@@ -116,7 +116,7 @@ class ProxyLinks:
         if not self._extended and not self._warned:
             self._warned = True
             logging.getLogger(__name__).warning(NO_LEASES, self._client.api)
-        streams = dict.fromkeys(each for pair in pairs for each in _streams(pair, effect, dialled))
+        streams = dict.fromkeys(stream for pair in pairs for stream in _streams(pair, effect, dialled))
         calls = self._active[fault] = [
             ToxicCall(proxy_name(proxy), f"{fault}_{kind}_{stream}", kind, stream, attributes)
             for proxy, stream in streams

@@ -233,28 +233,28 @@ class AgentWorkloads:
 
     def _newest(self) -> dict[str, tuple[str, wire.LocalAllocation]]:
         """Return the node and the newest attempt of each allocation, but prefer an attempt that has not exited."""
-        attempts = [(node, each) for node, agent in self._agents.items() for each in agent.report.allocations]
+        attempts = [(node, attempt) for node, agent in self._agents.items() for attempt in agent.report.allocations]
         attempts.sort(key=lambda pair: (pair[1].state not in ("exited", "stopped"), pair[1].epoch))
-        return {each.id: (node, each) for node, each in attempts}
+        return {attempt.id: (node, attempt) for node, attempt in attempts}
 
     def _known(self) -> dict[str, Allocation]:
         return {
-            each.id: Allocation(
-                each.id,
+            attempt.id: Allocation(
+                attempt.id,
                 node,
-                each.attempt,
-                each.address,
-                each.state,
-                each.restarts,
-                each.is_backing_off,
+                attempt.attempt,
+                attempt.address,
+                attempt.state,
+                attempt.restarts,
+                attempt.is_backing_off,
                 self._agents[node].report.bridge_error,
-                each.is_listening,
-                each.has_probe,
-                each.probe_timeout_s > 0,
+                attempt.is_listening,
+                attempt.has_probe,
+                attempt.probe_timeout_s > 0,
                 is_stale=self._agents[node].has_listing_failed,
             )
-            for node, each in self._newest().values()
-            if each.state != "stopped"
+            for node, attempt in self._newest().values()
+            if attempt.state != "stopped"
         }
 
     async def impair(
@@ -478,7 +478,10 @@ class AgentWorkloads:
         """Undo the faults of all injectors, and list them. Raise ChaosError if a killed allocation does not start."""
         listed = await self._listed()
         reports = await asyncio.gather(
-            *(agent.request("DELETE", f"/v1/faults/{each}?by-hand", wire.FaultReport) for agent, each, _ in listed)
+            *(
+                agent.request("DELETE", f"/v1/faults/{fault_id}?by-hand", wire.FaultReport)
+                for agent, fault_id, _ in listed
+            )
         )
         for (_, _, fault), report in zip(listed, reports, strict=True):
             if fault.processes is not None and fault.processes.kind != "disk":

@@ -183,7 +183,7 @@ class Campaign:
         plan = self._options.apply(self._options.draw(result.seed))
         self._say(f"seed {result.seed} fails {result.failures[0].checker}; shrinking its {len(plan.faults)} faults")
         checker = result.failures[0].checker
-        found = shrink_plan(plan, lambda each: self._still_fails(each, checker), self._trials)
+        found = shrink_plan(plan, lambda candidate: self._still_fails(candidate, checker), self._trials)
         smaller = replace(
             self._options,
             faults=_fault_indexes(self._options.draw(result.seed).faults, found.faults),

@@ -54,28 +54,28 @@ class MutationScore(Struct, frozen=True):
     @property
     def caught(self) -> bool:
         """Whether every campaign caught the mutation with the expected checker, in a seed that otherwise passes."""
-        return all(each.seed is not None and each.clean is not False for each in self.detections)
+        return all(detection.seed is not None and detection.clean is not False for detection in self.detections)
 
     @property
     def seeds_median(self) -> int:
         """The median number of seeds needed to catch the mutation."""
-        return int(median([each.seeds for each in self.detections]))
+        return int(median([detection.seeds for detection in self.detections]))
 
 
-def run_until_caught(each: Mutation, start: int, runner: Runner, seeds_max: int) -> Detection:
+def run_until_caught(mutation: Mutation, start: int, runner: Runner, seeds_max: int) -> Detection:
     """Run seeds from `start` until the mutation is caught, then rerun that seed without the mutation."""
     found: SeedResult | None = None
-    with runner((each.name,)) as run:
+    with runner((mutation.name,)) as run:
         for seed in range(start, start + seeds_max):
-            result = _run(run, each, seed)
-            if each.checker in _violated(result):
+            result = _run(run, mutation, seed)
+            if mutation.checker in _violated(result):
                 found = result
                 break
     if found is None:
         return Detection(start, None, seeds_max)
     with runner(()) as run:
-        clean = not _run(run, each, found.seed).failed
-    also = tuple(sorted({name for name in _violated(found) if name != each.checker}))
+        clean = not _run(run, mutation, found.seed).failed
+    also = tuple(sorted({name for name in _violated(found) if name != mutation.checker}))
     return Detection(start, found.seed, found.seed - start + 1, also, clean)
 
 
@@ -94,10 +94,10 @@ def score_mutations(
     """Measure each of the named mutations."""
     found = []
     for name in names:
-        each = MUTATIONS[name]
-        detections = tuple([run_until_caught(each, start, runner, SEEDS_MAX) for start in starts])
-        found.append(MutationScore(name, each.checker, each.lesson, detections))
-        counts = [str(each.seeds) if each.seed is not None else "never" for each in detections]
+        mutation = MUTATIONS[name]
+        detections = tuple([run_until_caught(mutation, start, runner, SEEDS_MAX) for start in starts])
+        found.append(MutationScore(name, mutation.checker, mutation.lesson, detections))
+        counts = [str(detection.seeds) if detection.seed is not None else "never" for detection in detections]
         say(f"{name}: {', '.join(counts)} seeds")
     return found
 
@@ -105,9 +105,11 @@ def score_mutations(
 def markdown(scores: Sequence[MutationScore], before: str = "") -> str:
     """Render the table for the documentation, keeping the rows in `before` for mutations that were not measured."""
     rows = {found[1]: found[0] for found in _ROW.finditer(before) if found[1] in MUTATIONS}
-    for each in scores:
-        seeds = str(each.seeds_median) if each.caught else "not always caught"
-        rows[each.name] = f"| `{each.name}` | {each.lesson} | `{each.checker}` | {seeds} | {len(each.detections)} |"
+    for score in scores:
+        seeds = str(score.seeds_median) if score.caught else "not always caught"
+        rows[score.name] = (
+            f"| `{score.name}` | {score.lesson} | `{score.checker}` | {seeds} | {len(score.detections)} |"
+        )
     head = [
         "| break | what it teaches | caught by | seeds until caught, median | campaigns |",
         "| --- | --- | --- | --- | --- |",

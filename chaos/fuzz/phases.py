@@ -112,7 +112,7 @@ class Phases:
             power = "power" if name in plan.profile.replica_names else "power-agent"
             if kind := {"off": power, "paused": "stall", "cut": "isolate"}.get(mode):
                 await self._engine.inject(ScheduledFault.of(f"{FROZEN}-{name}", step_on(kind, 0, 0, [name])))
-        self._mark("recovery", core=list(plan.core), rest=[list(each) for each in plan.rest])
+        self._mark("recovery", core=list(plan.core), rest=[list(group) for group in plan.rest])
         replicas = [name for name in plan.core if name in plan.profile.replica_names]
         agents = [name for name in plan.core if name in plan.surviving_agents]
         await self._converges("core-recovery", replicas, agents, self._recovery_timeout_s())

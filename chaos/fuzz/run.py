@@ -124,15 +124,17 @@ def _check_run(plan: Plan, recording: Recording, observations: Observations, *, 
         *check_watch(trace, observations.event_ranges),
     ]
     violations = [
-        Failure(each.name, each.detail, each.refs)
-        for each in found
-        if each.ok is False and each.name not in IGNORED_CHECKERS
+        Failure(verdict.name, verdict.detail, verdict.refs)
+        for verdict in found
+        if verdict.ok is False and verdict.name not in IGNORED_CHECKERS
     ]
     return SeedResult(
         seed=plan.seed,
         transport=plan.profile.transport,
         failures=(*failures, *violations),
-        unknown=tuple(each.name for each in found if each.ok is not False and SEARCH_GAVE_UP in each.detail),
+        unknown=tuple(
+            verdict.name for verdict in found if verdict.ok is not False and SEARCH_GAVE_UP in verdict.detail
+        ),
         sometimes={name: count > 0 for name, count in sometimes(trace).items()},
         events=recording.events,
         steps=observations.steps,
@@ -205,7 +207,7 @@ def _simulate(world: World, plan: Plan) -> Observations:
     except Exception as error:
         failures.append(Failure("harness", describe_error(error)))  # one seed must not end a campaign
     # Listed first, as the likely root cause.
-    failures[:0] = [Failure("no-unexpected-exit", str(each)) for each in unexpected_exits]
+    failures[:0] = [Failure("no-unexpected-exit", str(unexpected_exit)) for unexpected_exit in unexpected_exits]
     failures += [
         Failure("no-uncaught-exception", f"{incarnation}: {message}: {describe_error(error)}")
         for _, incarnation, message, error in world.loop.failures

@@ -96,8 +96,8 @@ def merge_reports(parts: Sequence[Report]) -> Report:
 
 def _sums(counts: Iterable[dict[str, int]]) -> dict[str, int]:
     total: dict[str, int] = {}
-    for each in counts:
-        for name, count in each.items():
+    for campaign_counts in counts:
+        for name, count in campaign_counts.items():
             total[name] = total.get(name, 0) + count
     return dict(sorted(total.items()))
 

@@ -86,7 +86,7 @@ def commit_kept(views: tuple[View, ...]) -> None:
     """§5.4.2: a committed entry stays on the disks of a majority forever."""
     for view in views:
         for term, index, prefix in view.leader_commits:
-            holders = sum([len(each.disk) >= index and each.disk[index - 1] == prefix for each in views])
+            holders = sum([len(holder.disk) >= index and holder.disk[index - 1] == prefix for holder in views])
             if holders < majority(len(views)):
                 raise InvariantViolation(
                     "commit-kept", f"entry {index}, committed in term {term}, is on {holders} disks"

@@ -116,18 +116,18 @@ def _clone(value: Any, done: dict[int, Any]) -> Any:
     if isinstance(value, _VALUES):
         return value
     if isinstance(value, list):
-        return [_clone(each, done) for each in value]
+        return [_clone(element, done) for element in value]
     if isinstance(value, dict):
-        return {key: _clone(each, done) for key, each in value.items()}
+        return {key: _clone(element, done) for key, element in value.items()}
     if isinstance(value, deque):
-        return deque([_clone(each, done) for each in value])
+        return deque([_clone(element, done) for element in value])
     known = done.get(id(value))
     if known is not None:
         return known
     duplicate = done[id(value)] = value.__class__.__new__(value.__class__)
     for name in _fields(value):
-        each = getattr(value, name)
-        setattr(duplicate, name, each if name in _CONSTANT and name != "effects" else _clone(each, done))
+        attribute = getattr(value, name)
+        setattr(duplicate, name, attribute if name in _CONSTANT and name != "effects" else _clone(attribute, done))
     return duplicate
 
 
@@ -177,13 +177,13 @@ def _freeze(value: Any, done: set[int]) -> Fingerprint:
     if isinstance(value, HardState):
         return ("voted", value.term, value.voted_for)
     if isinstance(value, tuple):
-        return tuple([_freeze(each, done) for each in value])
+        return tuple([_freeze(element, done) for element in value])
     if isinstance(value, _VALUES):
         return value
     if isinstance(value, list | deque):
-        return tuple([_freeze(each, done) for each in value])
+        return tuple([_freeze(element, done) for element in value])
     if isinstance(value, dict):
-        return frozenset([(key, _freeze(each, done)) for key, each in value.items()])
+        return frozenset([(key, _freeze(element, done)) for key, element in value.items()])
     if id(value) in done:
         return "seen"
     done.add(id(value))
@@ -195,9 +195,9 @@ def mirrored(frozen: Fingerprint) -> Fingerprint:
     if isinstance(frozen, str):
         return _SWAPPED.get(frozen, frozen)
     if isinstance(frozen, tuple):
-        return tuple([mirrored(each) for each in frozen])
+        return tuple([mirrored(element) for element in frozen])
     if isinstance(frozen, frozenset):
-        return frozenset([mirrored(each) for each in frozen])
+        return frozenset([mirrored(element) for element in frozen])
     return frozen
 
 
@@ -296,7 +296,7 @@ class Member:
         write = self._write()
         last = self.disk[-1]
         ready = [(to, message) for number, to, message in self.held if number <= write.write]
-        self.held = [each for each in self.held if each[0] > write.write]
+        self.held = [held for held in self.held if held[0] > write.write]
         self._step(Persisted(0, write.write, last.term, last.index))
         for to, message in ready:
             self._release(to, message)
@@ -388,7 +388,7 @@ class Member:
                 raise InvariantViolation(
                     "commit-own-term", f"entry {effect.last} was committed by counting, and is of an old term"
                 )
-            counted = tuple([each for each in known.leader_commits if each[0] != core.term])
+            counted = tuple([commit for commit in known.leader_commits if commit[0] != core.term])
             known = replace(known, leader_commits=(*counted, (core.term, effect.last, hashes[-1])))
         self.history = replace(known, committed=max(hashes, known.committed, key=len))
 

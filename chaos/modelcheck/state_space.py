@@ -360,7 +360,7 @@ class StateSpace:
             outcome = member_states.outcome(slots[ring[member]][0], event)
             if outcome is None:
                 continue
-            rest = tuple([each for each in link if each != message])
+            rest = tuple([queued for queued in link if queued != message])
             left = self.slot_number((sent[0], rest, sent[2]) if distance == 2 else (sent[0], sent[1], rest))
             without = _replace_slot(ring, sender, left)
             yield (member, "", event), outcome, self._after(without, member, outcome), spent
@@ -401,4 +401,4 @@ def bounds_of(scope: Scope) -> int:
     """Encode a scope's bounds in the format of `Spent`."""
     allowed = (scope.crashes_max, scope.duplicates_max, scope.losses_max, scope.timeouts_max, scope.beats_max)
     assert max(allowed) <= 7, "three bits for each bound"
-    return sum([each << 3 * number for number, each in enumerate(allowed)])
+    return sum([count << 3 * number for number, count in enumerate(allowed)])

@@ -88,7 +88,7 @@ class StatusReader:
         """Return the replica that most replicas name as their leader. Each answers from its own state."""
         votes: Counter[str] = Counter()
         asked = [self._api.request(name, "/readyz", timeout_s=REQUEST_TIMEOUT_S) for name in self._api.replicas]
-        tasks = [asyncio.ensure_future(each) for each in asked]
+        tasks = [asyncio.ensure_future(request) for request in asked]
         try:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(LEADER_TIMEOUT_S) as deadline:

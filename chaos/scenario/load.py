@@ -95,7 +95,9 @@ class LoadGenerator:
             for replica in replicas
         ]
         self._started_s = asyncio.get_running_loop().time()
-        self._trace.emit("note", text=LOAD_STARTED, run=self._run, sides={s: list(each) for s, each in sides.items()})
+        self._trace.emit(
+            "note", text=LOAD_STARTED, run=self._run, sides={s: list(replicas) for s, replicas in sides.items()}
+        )
         async with asyncio.TaskGroup() as tasks:
             for number, client in enumerate(self._clients):
                 tasks.create_task(self._send_at_rate(number, self._load.per_second, self._write, stop))

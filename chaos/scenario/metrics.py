@@ -118,11 +118,11 @@ def _percentiles(name: str, samples_s: Sequence[float]) -> dict[str, int | None]
 
 
 def _http_metrics(trace: Trace, run: str) -> dict[str, int | None]:
-    requests = [each for each in trace.derive(http_requests) if each.run == run]
+    requests = [request for request in trace.derive(http_requests) if request.run == run]
     return {
         "http_requests": len(requests) or None,
-        "http_failed": sum(bool(each.error) for each in requests) if requests else None,
-        **_percentiles("http", [each.latency_ms / 1000 for each in requests]),
+        "http_failed": sum(bool(request.error) for request in requests) if requests else None,
+        **_percentiles("http", [request.latency_ms / 1000 for request in requests]),
     }
 
 
@@ -150,7 +150,7 @@ def client_recoveries(trace: Trace, run: str) -> dict[str, Recovery]:
         return {}
     recoveries = {}
     for client, operations in trace.derive(measured_operations).get(run, {}).items():
-        acks_ms = [each.ended.ms for each in operations if each.outcome == "ok" and each.is_write]
+        acks_ms = [operation.ended.ms for operation in operations if operation.outcome == "ok" and operation.is_write]
         # How long another client keeps a lock is the scenario's choice.
         acks_ms += [operation.ended.ms for operation in operations if operation.ended.get("contended")]
         elapsed_ms = min((at_ms - healed_ms for at_ms in acks_ms if at_ms >= healed_ms), default=None)
@@ -233,7 +233,9 @@ def _writable_ms(trace: Trace, attempts: Sequence[Write], healed_ms: int) -> int
     resumed_ms = min((at_ms for at_ms in acks_ms if at_ms >= healed_ms), default=None)
     if resumed_ms is None:
         return None
-    return max([healed_ms, *(each.until_ms for each in outages_of(trace, attempts) if each.until_ms <= resumed_ms)])
+    return max(
+        [healed_ms, *(outage.until_ms for outage in outages_of(trace, attempts) if outage.until_ms <= resumed_ms)]
+    )
 
 
 def _replacement_metrics(trace: Trace, run: str) -> dict[str, int | None]:
@@ -293,7 +295,7 @@ def replacements(trace: Trace, run: str) -> list[tuple[Attempt, Attempt]]:
 def _during_fault(trace: Trace, run: str, spans: list[tuple[Event, Event]]) -> int:
     """Count the spans that begin and end while one fault of the run is fully in effect."""
     own = {event.ref for event in _faults(trace, run)}
-    faults = [each for each in trace.derive(fault_intervals) if each.fault.ref in own]
+    faults = [interval for interval in trace.derive(fault_intervals) if interval.fault.ref in own]
     return sum(any(fault.lasts_through(begin.t - ROUNDING_S, end.t) for fault in faults) for begin, end in spans)
 
 

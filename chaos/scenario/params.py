@@ -95,9 +95,9 @@ def _substitute(value: Any, params: Mapping[str, Value], source: str, depth: int
     if depth > NESTING_MAX:
         raise ScenarioInvalid(f"{source} is nested more than {NESTING_MAX} levels deep")
     if isinstance(value, dict):
-        return {key: _substitute(each, params, source, depth + 1) for key, each in value.items()}
+        return {key: _substitute(element, params, source, depth + 1) for key, element in value.items()}
     if isinstance(value, list):
-        return [_substitute(each, params, source, depth + 1) for each in value]
+        return [_substitute(element, params, source, depth + 1) for element in value]
     if not isinstance(value, str):
         return value
     if (whole := _REFERENCE.fullmatch(value)) and not whole[1]:

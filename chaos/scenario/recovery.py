@@ -94,6 +94,9 @@ def _delayed_starts(trace: Trace, healed_ms: int, is_own: Callable[[str], bool])
     }
     found = attempts(trace)
     return [
-        min((each.start_ms for each in found.get(allocation, ()) if each.start_ms >= since_ms), default=healed_ms)
+        min(
+            (interval.start_ms for interval in found.get(allocation, ()) if interval.start_ms >= since_ms),
+            default=healed_ms,
+        )
         for allocation, since_ms in waiting_since.items()
     ]

@@ -217,7 +217,7 @@ class Run:
             task.cancel()
         conditions = {} if is_faulty else self._conditions(under_load=True)
         self._recoveries = {
-            name: asyncio.create_task(self._time_until(name, each)) for name, each in conditions.items()
+            name: asyncio.create_task(self._time_until(name, condition)) for name, condition in conditions.items()
         }
 
     async def _time_until(self, name: str, condition: Condition) -> Claim:

@@ -30,7 +30,7 @@ def flatten(table: Any) -> Any:
     flat: dict[str, Any] = {}
     for key, value in table.items():
         if isinstance(value, dict):
-            flat |= {f"{key}.{name}": each for name, each in flatten(value).items()}
+            flat |= {f"{key}.{name}": setting for name, setting in flatten(value).items()}
         else:
             flat[key] = value
     return flat

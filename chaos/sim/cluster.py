@@ -344,7 +344,7 @@ class RunningReplica:
     def undecided(self) -> list[tuple[str, str]]:
         """The (node, allocation) of each provisional attempt that a connected agent reports as undecided."""
         heartbeats = {node: session.last_heartbeat for node, session in self._replica.sessions.by_node().items()}
-        return [(node, each[0]) for node, last in heartbeats.items() if last for each in last.undecided]
+        return [(node, attempt[0]) for node, last in heartbeats.items() if last for attempt in last.undecided]
 
     @property
     def digest(self) -> str:
@@ -384,7 +384,7 @@ def _format_error(error: BaseException) -> str:
 
 def _leaves(error: BaseException | None) -> list[BaseException]:
     if isinstance(error, BaseExceptionGroup):
-        return [leaf for each in error.exceptions for leaf in _leaves(each)]
+        return [leaf for inner in error.exceptions for leaf in _leaves(inner)]
     return [] if error is None else [error]
 
 

@@ -63,7 +63,7 @@ def replica_config(profile: Profile, name: str) -> Config:
             data_dir=DATA,
             listen_links=peer_address(name),
             listen_api=api_address(name),
-            peers={each: peer_address(each) for each in dict.fromkeys((*initial_members, name))},
+            peers={peer: peer_address(peer) for peer in dict.fromkeys((*initial_members, name))},
             observers=profile.observers,
             join=() if name in initial_members else (api_address(initial_members[0]),),
         ),
@@ -104,7 +104,7 @@ def agent_settings(profile: Profile, name: str) -> AgentSettings:
         node=name,
         directory=Path(DATA),
         cluster="sim",
-        replicas=tuple(peer_address(each) for each in order),
+        replicas=tuple(peer_address(replica) for replica in order),
         token=node_token(LINK_TOKEN, name, (node.pool,)),
         address=f"machine{number // 2}",  # pairs of agents share an address, and so their dynamic ports
         pool=node.pool,
@@ -142,7 +142,9 @@ def override_agent(agent: AgentSettings, settings: Mapping[str, str]) -> AgentSe
         return agent
     required = {"agent.id": agent.node, "agent.data_dir": DATA, "agent.replicas": agent.replicas}
     required |= {"security.node_token": agent.token, "security.allow_clear_text": "true"}
-    default, changed = (asdict(settings_from(load(None, {}, required | dict(each)))) for each in ({}, settings))
+    default, changed = (
+        asdict(settings_from(load(None, {}, required | dict(overrides)))) for overrides in ({}, settings)
+    )
     agent = replace(agent, **{name: value for name, value in changed.items() if value != default[name]})
     return replace(agent, token=node_token(LINK_TOKEN, agent.node, (agent.pool,)))
 

@@ -94,8 +94,8 @@ class SimHost:
             return
         incarnation.end()
         self.incarnations.remove(incarnation)
-        for each in tuple(incarnation.sockets):
-            each.on_process_exit()
+        for socket in tuple(incarnation.sockets):
+            socket.on_process_exit()
         self.disks.release(incarnation)
 
     def power_off(self) -> None:
@@ -107,8 +107,8 @@ class SimHost:
         self.stalled.clear()
         for incarnation in tuple(self.incarnations):
             incarnation.end()
-            for each in tuple(incarnation.sockets):
-                each.on_power_loss()
+            for socket in tuple(incarnation.sockets):
+                socket.on_power_loss()
         self.incarnations.clear()
         self.listeners.clear()
         self.storage.clear_blocked()

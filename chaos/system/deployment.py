@@ -300,7 +300,7 @@ class Deployment:
         to_probe = []
         not_listening = await self._why_not_listening()  # first, so that the checks below see an exit that ends it
         # The replicas learn of a kill or pause late or never, so the agents are asked too.
-        running = {each.id: each for each in await self._workloads.allocations() if each.state == "running"}
+        running = {member.id: member for member in await self._workloads.allocations() if member.state == "running"}
         probed = {member.id for member in running.values() if member.has_any_probe}
         self._probed.update(job_of(member.id) for member in running.values() if member.has_probe)
         self._had_open_port.update(member.id for member in running.values() if member.is_listening)
@@ -353,7 +353,9 @@ class Deployment:
             text = f"{allocation['id']} is on {allocation['node']}, where no chaos endpoint responds"
             return Obstacle(text, _SKERRY_FAILED)
         details = [allocation.get("probe_failure"), job.get("progress", {}).get(allocation["id"])]
-        if ended := next((each["exit"] for each in (allocation, *allocation["previous"]) if each["exit"]), None):
+        if ended := next(
+            (attempt["exit"] for attempt in (allocation, *allocation["previous"]) if attempt["exit"]), None
+        ):
             details.append(f"last exit: {describe_exit(msgspec.convert(ended, Exit))}")
             if lines := await last_lines(self._status, allocation, LAST_LINES):
                 details.append(f"last output: {' | '.join(excerpt(line.encode()) for line in lines)}")
@@ -365,7 +367,9 @@ class Deployment:
 
     async def _describe_state(self, allocation: Json) -> str:
         """Ask the node, because the replicas list an attempt as running while its process exits and restarts."""
-        member = next((each for each in await self._workloads.allocations() if each.id == allocation["id"]), None)
+        member = next(
+            (candidate for candidate in await self._workloads.allocations() if candidate.id == allocation["id"]), None
+        )
         if member is None:
             return f"is {allocation['state']} and not ready"
         restarts = f", after {pluralise(member.restarts, 'restart')}" if member.restarts else ""

@@ -87,8 +87,8 @@ class NftLinks:
     async def active(self) -> dict[Pair, LinkEffect]:
         """Return the combined impairment of each impaired link."""
         found: dict[Pair, LinkEffect] = {}
-        for each in self._applied:
-            found[each.pair] = found.get(each.pair, LinkEffect()).combined(each.effect)
+        for impairment in self._applied:
+            found[impairment.pair] = found.get(impairment.pair, LinkEffect()).combined(impairment.effect)
         return found
 
     async def impair(self, fault: str, pairs: Sequence[Pair], effect: LinkEffect) -> None:
@@ -112,7 +112,7 @@ class NftLinks:
         Raises:
             NetnsUnavailable: nft failed, or the shaper has exited, so that packets were not delayed throughout.
         """
-        self._wanted = [each for each in self._wanted if each.fault != fault]
+        self._wanted = [impairment for impairment in self._wanted if impairment.fault != fault]
         await self._apply()
         return self._traffic.pop(fault, [])
 
@@ -129,21 +129,23 @@ class NftLinks:
             wanted, applied = list(self._wanted), self._applied
             if wanted == applied and not self._interrupted:
                 return
-            healed = [each for each in applied if each not in wanted]
+            healed = [impairment for impairment in applied if impairment not in wanted]
             counters = await self._counters() if healed or self._interrupted else {}
-            needed = {f"{name}{each.number}" for each in wanted for name in COUNTERS}
+            needed = {f"{name}{impairment.number}" for impairment in wanted for name in COUNTERS}
             deletions = [f"delete counter {TABLE} {name}" for name in counters if name not in needed]
             self._interrupted = True
             # First, so that packets which no longer enter the queue cannot overtake the queued packets.
-            await self._shape([self._shaper_rule(each) for each in wanted if each.effect.holds_packets])
+            await self._shape(
+                [self._shaper_rule(impairment) for impairment in wanted if impairment.effect.holds_packets]
+            )
             await self._hub.run("nft", "-f", "-", lines=[*self._ruleset(wanted), *deletions])
             self._applied, self._interrupted = wanted, False
-            for each in healed:
-                if f"data{each.number}" in counters:  # an interrupted transaction may have deleted it
-                    arrived, forwarded, data = (counters[f"{name}{each.number}"]["bytes"] for name in COUNTERS)
+            for impairment in healed:
+                if f"data{impairment.number}" in counters:  # an interrupted transaction may have deleted it
+                    arrived, forwarded, data = (counters[f"{name}{impairment.number}"]["bytes"] for name in COUNTERS)
                     dropped = max(0, arrived - forwarded)  # the counters are not read at the same instant
-                    traffic = LinkTraffic(link=each.pair, crossed=data, dropped_bytes=dropped)
-                    self._traffic.setdefault(each.fault, []).append(traffic)
+                    traffic = LinkTraffic(link=impairment.pair, crossed=data, dropped_bytes=dropped)
+                    self._traffic.setdefault(impairment.fault, []).append(traffic)
 
     async def _shape(self, rules: list[Rule]) -> None:
         """Replace the shaper's rules. It starts with the first rule."""
@@ -170,23 +172,32 @@ class NftLinks:
 
     async def _counters(self) -> dict[str, dict[str, int]]:
         listed = json.loads(await self._hub.run("nft", "--json", "list counters"))["nftables"]
-        return {each["counter"]["name"]: each["counter"] for each in listed if "counter" in each}
+        return {entry["counter"]["name"]: entry["counter"] for entry in listed if "counter" in entry}
 
     def _ruleset(self, impairments: Sequence[_Impairment]) -> list[str]:
         """Return the commands that replace all rules. Existing counters keep their values."""
-        delayed = dict.fromkeys(each.pair for each in impairments if each.effect.holds_packets)
+        delayed = dict.fromkeys(impairment.pair for impairment in impairments if impairment.effect.holds_packets)
         rules = {
             "delays": [f"{self._packets(pair)} goto {QUEUE_CHAIN}" for pair in delayed],
-            "arrived": [f"{self._packets(each.pair)} counter name arrived{each.number}" for each in impairments],
+            "arrived": [
+                f"{self._packets(impairment.pair)} counter name arrived{impairment.number}"
+                for impairment in impairments
+            ],
             "faults": self._fault_rules(impairments),
             "forwarded": [
-                *(f"{self._packets(each.pair)} counter name forwarded{each.number}" for each in impairments),
+                *(
+                    f"{self._packets(impairment.pair)} counter name forwarded{impairment.number}"
+                    for impairment in impairments
+                ),
                 *ACCEPT_EMPTY_SEGMENTS,
-                *(f"{self._messages(each.pair)} counter name data{each.number}" for each in impairments),
+                *(
+                    f"{self._messages(impairment.pair)} counter name data{impairment.number}"
+                    for impairment in impairments
+                ),
             ],
         }
         lines = [f"add table {TABLE}"]
-        lines += [f"add counter {TABLE} {name}{each.number}" for each in impairments for name in COUNTERS]
+        lines += [f"add counter {TABLE} {name}{impairment.number}" for impairment in impairments for name in COUNTERS]
         for chain, priority in CHAINS.items():
             lines.append(f"add chain {TABLE} {chain} {{ type filter hook forward priority {priority}; }}")
             lines.append(f"flush chain {TABLE} {chain}")
@@ -194,8 +205,8 @@ class NftLinks:
         return lines
 
     def _fault_rules(self, impairments: Sequence[_Impairment]) -> list[str]:
-        cuts = dict.fromkeys(each.pair for each in impairments if each.effect.cut)
-        losses = [(each.pair, each.effect.loss) for each in impairments if each.effect.loss]
+        cuts = dict.fromkeys(impairment.pair for impairment in impairments if impairment.effect.cut)
+        losses = [(impairment.pair, impairment.effect.loss) for impairment in impairments if impairment.effect.loss]
         return [
             *(f"{self._packets((a, b))} drop" for a, b in cuts if (b, a) in cuts),
             *(f"{self._packets(pair)} {random_share(loss)} drop" for pair, loss in losses),

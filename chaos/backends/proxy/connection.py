@@ -89,8 +89,8 @@ class Pipe:
         self._link()
         if blackhole:
             self.blackholed = True
-            for each in self._stages:
-                self.counters.discarded += each.drop()
+            for existing in self._stages:
+                self.counters.discarded += existing.drop()
             self._discard_output()
             self._stop_writing()
             self._resume()
@@ -357,12 +357,12 @@ class Connection:
 
     def on_eof(self, pipe: Pipe) -> None:
         """Close the connection once both directions have delivered EOF."""
-        if all(each.done for each in self.pipes.values()):
+        if all(direction.done for direction in self.pipes.values()):
             self.close()
 
     def on_blackholed_eof(self, pipe: Pipe) -> None:
         """Keep the connection open until the blackhole is removed, unless the other side is gone too."""
-        if pipe.sink is None or all(each.source_ended for each in self.pipes.values()):
+        if pipe.sink is None or all(direction.source_ended for direction in self.pipes.values()):
             self.close()
 
     # -- closing --------------------------------------------------------------------------

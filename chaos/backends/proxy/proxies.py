@@ -292,7 +292,7 @@ class Proxy:
             **msgspec.to_builtins(event),
             stream=stream,
             link_effect=msgspec.to_builtins(effect),
-            links=sorted({self._link(each) for each in STREAMS if stream in (each, "both")}),
+            links=sorted({self._link(direction) for direction in STREAMS if stream in (direction, "both")}),
             period_ms=period_ms,
         )
 
@@ -366,7 +366,7 @@ class Registry:
         """
         if not isinstance(body, list):
             raise BadRequest("populate takes a list of proxies")
-        specs = [parse_proxy(each) for each in body]
+        specs = [parse_proxy(document) for document in body]
         if len({spec.name for spec in specs}) != len(specs):
             raise BadRequest("duplicate proxy name")
         created: list[str] = []
@@ -493,7 +493,7 @@ class Registry:
         if len(self._faults) >= FAULTS_MAX:
             raise BadRequest(f"at most {FAULTS_MAX} faults")
         toxics = [
-            (self.get(check_name(each.pop("proxy", None), "proxy")), parse_toxic(each)) for each in request.toxics
+            (self.get(check_name(toxic.pop("proxy", None), "proxy")), parse_toxic(toxic)) for toxic in request.toxics
         ]
         names = {proxy: set(proxy.toxics) for proxy, _ in toxics}
         for proxy, toxic in toxics:
@@ -547,6 +547,6 @@ class Registry:
 
 
 def _same_addresses(proxy: Proxy, wanted: ProxySpec) -> bool:
-    listens = [parse_address(each, "listen") for each in (proxy.spec.listen, proxy.requested_listen)]
+    listens = [parse_address(address, "listen") for address in (proxy.spec.listen, proxy.requested_listen)]
     same_upstream = parse_address(wanted.upstream, "upstream") == parse_address(proxy.spec.upstream, "upstream")
     return same_upstream and parse_address(wanted.listen, "listen") in listens

@@ -71,11 +71,11 @@ class AffinityModel(Struct, frozen=True):
         """Return the skew after placing `job` on `node`. With fewer than `minDomains` domains, the minimum is 0."""
         key = rule["topologyKey"]
         counted = [name for name in self.nodes if self._is_eligible(job, name)]
-        each = Counter({self.nodes[name][key]: 0 for name in counted})
+        per_domain = Counter({self.nodes[name][key]: 0 for name in counted})
         matching = [place for other, place in placed if place in counted and self._selects(rule, job, other)]
-        each.update(self.nodes[place][key] for place in matching)
-        fewest = min(each.values()) if len(each) >= rule.get("minDomains", 1) else 0
-        return each[self.nodes[node][key]] + self._selects(rule, job, job) - fewest
+        per_domain.update(self.nodes[place][key] for place in matching)
+        fewest = min(per_domain.values()) if len(per_domain) >= rule.get("minDomains", 1) else 0
+        return per_domain[self.nodes[node][key]] + self._selects(rule, job, job) - fewest
 
     def _is_eligible(self, job: str, node: str) -> bool:
         """Whether a job's pool, node selector and node affinity admit a node."""
@@ -91,8 +91,8 @@ class AffinityModel(Struct, frozen=True):
         required = file.get("affinity", {}).get("nodeAffinity", {}).get(REQUIRED, {"nodeSelectorTerms": [{}]})
         return any(
             all(
-                (labels.get(each["key"]) in each["values"]) == (each["operator"] == "In")
-                for each in (*term.get("matchExpressions", ()), *term.get("matchFields", ()))
+                (labels.get(requirement["key"]) in requirement["values"]) == (requirement["operator"] == "In")
+                for requirement in (*term.get("matchExpressions", ()), *term.get("matchFields", ()))
             )
             for term in required["nodeSelectorTerms"]
         )
@@ -138,7 +138,7 @@ def check_affinity(trace: Trace, model: AffinityModel) -> list[Failure]:
             changes.setdefault((event.number("index"), do, *attempt), event)
     placed: dict[tuple[str, int], Placement] = {}
     nodes = dict(model.nodes)
-    for (index, do, allocation, epoch), event in sorted(changes.items(), key=lambda each: each[0][0]):
+    for (index, do, allocation, epoch), event in sorted(changes.items(), key=lambda change: change[0][0]):
         job, node = allocation.rpartition(".")[0], event.text("node")
         if event.k == "node":
             if do == "removed":  # the node no longer belongs to any topology domain

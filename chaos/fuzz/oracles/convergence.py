@@ -232,11 +232,11 @@ def _fits(state: FSM, record: JobRecord, entry: Registration, node: str) -> bool
         return False
     for taint in entry.all_taints():
         if taint.effect != "PreferNoSchedule" and not any(
-            (not each.key or each.key == taint.key)
-            and (each.operator == "Exists" or each.value == taint.value)
-            and each.effect in ("", taint.effect)
-            and each.seconds is UNSET
-            for each in record.spec.tolerations
+            (not toleration.key or toleration.key == taint.key)
+            and (toleration.operator == "Exists" or toleration.value == taint.value)
+            and toleration.effect in ("", taint.effect)
+            and toleration.seconds is UNSET
+            for toleration in record.spec.tolerations
         ):
             return False
     slot, attempts = state.store.nodes.slot_of[node], state.store.attempts
@@ -349,7 +349,9 @@ def check_no_transient_attempts(state: FSM, nodes: Iterable[str]) -> str:
             if waiting and state.store.objects.missing(state.store.job_of(row).spec):
                 continue
             claims = claims_of(state.store.job_of(row).spec.workload, state.store.attempts.ordinal[row])
-            if not state.store.attempts.stop_index[row] and any(each in state.store.volumes.missing for each in claims):
+            if not state.store.attempts.stop_index[row] and any(
+                claim in state.store.volumes.missing for claim in claims
+            ):
                 continue
             if attempt_state in transient:
                 return f"{key[0]} of epoch {key[1]} on {node} is still {attempt_state.value}"
@@ -358,8 +360,8 @@ def check_no_transient_attempts(state: FSM, nodes: Iterable[str]) -> str:
 
 def check_migrations(state: FSM, processes: Mapping[str, Mapping[AttemptKey, Workload]]) -> str:
     """Check that every migration has ended, and has left no workload paused."""
-    for each in state.store.migrations.active:
-        return f"the migration of {each.allocation} is still in phase {each.phase}"
+    for migration in state.store.migrations.active:
+        return f"the migration of {migration.allocation} is still in phase {migration.phase}"
     paused = [(key, node) for node, running in sorted(processes.items()) for key in running if running[key].paused]
     return next((f"{key[0]} of epoch {key[1]} is still paused on {node}" for key, node in paused), "")
 
@@ -378,7 +380,9 @@ def check_drains(state: FSM) -> str:
         for row in sorted(store.nodes.rows[slot]) if entry.state is NodeState.DRAINING and not entry.lost_index else ():
             record = store.job_of(row)
             busy = record.rollout.is_active or len(record.pending) > 0 or record.admitted < record.replicas
-            states = [store.attempts.state(each) for each in record.newest[: record.replicas].tolist() if each >= 0]
+            states = [
+                store.attempts.state(newest) for newest in record.newest[: record.replicas].tolist() if newest >= 0
+            ]
             active = states.count(AllocationState.RUNNING) + states.count(AllocationState.PLACED)
             if record.spec.workload.kind == "service" and not busy and record.spec.available_min < active:
                 return f"{store.allocation_of(row)} is still on {node}, which is drained"
@@ -430,7 +434,7 @@ def check_out_of_service(state: FSM) -> str:
             continue
         for row in sorted(store.nodes.rows[slot]):
             record, ordinal = store.job_of(row), store.attempts.ordinal[row]
-            tolerates = any(each.key in ("", OUT_OF_SERVICE) for each in record.spec.tolerations)
+            tolerates = any(toleration.key in ("", OUT_OF_SERVICE) for toleration in record.spec.tolerations)
             if _is_wanted(state, row) and not tolerates and ordinal not in record.pending:
                 return f"{record.allocation(ordinal)} was not moved off {node}, which is out of service"
     return ""
@@ -502,7 +506,9 @@ def check_limit_usage(state: FSM) -> str:
     """Check that the usage of limits, which is kept incrementally, equals the recount after loading a snapshot."""
     store, loaded = state.store, restore_store(state.empty_store(), state.index, state.term, state.freeze().chunks())
     for namespace in sorted(store.usage.by_namespace | loaded.usage.by_namespace):
-        kept, counted = ((each.usage.of(namespace), each.dynamic_ports.held_by(namespace)) for each in (store, loaded))
+        kept, counted = (
+            (source.usage.of(namespace), source.dynamic_ports.held_by(namespace)) for source in (store, loaded)
+        )
         if kept != counted:
             return f"namespace {namespace} is charged {kept}, but a recount gives {counted}"
     return ""
@@ -612,7 +618,9 @@ def check_node_constraints(
                 return f"{key[0]} runs on {node}, which is in pool {node_spec.pool}"
             if any(labels.get(name) != value for name, value in file.get("nodeSelector", {}).items()):
                 return f"{key[0]} runs on {node}, whose labels are {labels}"
-            tolerated = [each for each in file.get("tolerations", ()) if each.get("key", _SPECIAL) == _SPECIAL]
+            tolerated = [
+                toleration for toleration in file.get("tolerations", ()) if toleration.get("key", _SPECIAL) == _SPECIAL
+            ]
             if node_spec.taints and not tolerated:
                 return f"{key[0]} runs on {node}, which has the taints {node_spec.taints}"
     return ""
@@ -643,7 +651,7 @@ def check_node_records(state: FSM, millicores: Mapping[str, int], operations: Ma
         if "label" in last and entry.all_labels().get("touched") != "yes":
             return f"{node} lost the label that it was given"
         for group, taint in (("taint", SPECIAL_TAINT), ("evict", EVICTING_TAINT)):
-            given = any(format_taint(each) == taint for each in entry.given_taints)
+            given = any(format_taint(given_taint) == taint for given_taint in entry.given_taints)
             if group in last and (last[group] == group) != given:
                 return f"{node} has the taints {entry.given_taints}, but the last operation was {last[group]}"
     return ""
@@ -667,9 +675,9 @@ def _file_of(key: AttemptKey, files: JobFiles) -> Mapping[str, Any] | None:
 def _has_lost_container(state: FSM, row: int) -> bool:
     """Return whether a container has failed under `restartPolicy: Never`, which keeps its pod unready for good."""
     store = state.store
-    exits = [each.last_exit for each in store.attempts.containers.get(row, ()) if each.state == "exited"]
+    exits = [container.last_exit for container in store.attempts.containers.get(row, ()) if container.state == "exited"]
     return store.job_of(row).spec.restart_policy == "Never" and any(
-        each is not None and each.code != 0 for each in exits
+        last_exit is not None and last_exit.code != 0 for last_exit in exits
     )
 
 

@@ -104,7 +104,7 @@ def _history(state: FSM, record: JobRecord, ordinal: int) -> tuple[list[AttemptR
             attempts.ended_ms[row],
             attempts.failures[row] - (row in failed) if row == adopted else 0,
             row in faults,
-            0 if row == adopted else sum(each.failures for each in attempts.containers.get(row, ())),
+            0 if row == adopted else sum(container.failures for container in attempts.containers.get(row, ())),
             _weight(record, attempts.exit_codes(row)),
             any(container.is_handed_back for container in attempts.containers.get(row, ())),
         )

@@ -195,8 +195,8 @@ def _check_attempts(
 def _check_pod(processes: Sequence[Workload], revision: Revision) -> Iterator[str]:
     """Check that a pod's containers begin in order, and that only the restart policy repeats one."""
     file = revision.file or {}
-    inits = {each["name"]: each for each in file.get("initContainers", ())}
-    containers = {**inits, MAIN: file, **{each["name"]: each for each in file.get("containers", ())}}
+    inits = {container["name"]: container for container in file.get("initContainers", ())}
+    containers = {**inits, MAIN: file, **{container["name"]: container for container in file.get("containers", ())}}
     newest: dict[str, Workload] = {}
     for process in processes:
         name = process.container

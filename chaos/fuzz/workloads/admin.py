@@ -96,7 +96,7 @@ def check_backup(saved: Backup | None, files: Mapping[str, Mapping[str, Any]], l
     except SkerryError as error:
         return [Failure("backup-restorable", error.message)]
     stopped = {call.target for call in load if call.kind == "stop"}
-    never_stopped = {job: each for job, each in files.items() if job not in stopped}
+    never_stopped = {job: file for job, file in files.items() if job not in stopped}
     problem = convergence.check_acknowledged_writes(
         state, saved.acknowledged, never_stopped
     ) or convergence.check_accounting(state)

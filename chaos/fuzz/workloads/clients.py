@@ -238,7 +238,7 @@ def classify_response(call: Call, status: int, document: Any) -> Outcome:
     if status == 200 and call.kind == "list" and document.get("provisional"):  # it omits the strong jobs
         return "fail", {}, "no-quorum"
     if status == 200 and call.kind == "list":
-        found = (each for each in document["jobs"] if each["job"] == qualified_name(call.target))
+        found = (listed for listed in document["jobs"] if listed["job"] == qualified_name(call.target))
         return "ok", {"version": next(found, {"version": 0})["version"]}, ""
     if status in (200, 201):
         version = {"version": document.get("version", 0)}

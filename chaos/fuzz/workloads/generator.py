@@ -144,7 +144,7 @@ def _spread(rng: Random, name: str) -> list[dict[str, Any]]:
     strict, loose = rng.sample(TOPOLOGIES, 2)
     hard = {"topologyKey": strict, "maxSkew": rng.choice((1, 1, 2)), "whenUnsatisfiable": "DoNotSchedule"}
     soft = {"topologyKey": loose, "maxSkew": 1, "whenUnsatisfiable": "ScheduleAnyway"}
-    return [each | {"labelSelector": _job_selector(name)} for each in (hard, soft)[: rng.randint(1, 2)]]
+    return [constraint | {"labelSelector": _job_selector(name)} for constraint in (hard, soft)[: rng.randint(1, 2)]]
 
 
 def _job_selector(name: str) -> dict[str, Any]:
@@ -357,7 +357,9 @@ def _booking_calls(rng: Random, profile: Profile) -> list[Call]:
     """Maybe let a job with a deadline wait for a node, then offer that node work with and without an estimate."""
     if rng.randrange(100) >= BOOKING_PERCENT:
         return []
-    name, node = max(zip(profile.agent_names, profile.nodes, strict=True), key=lambda each: each[1].cpu_millicores)
+    name, node = max(
+        zip(profile.agent_names, profile.nodes, strict=True), key=lambda named_node: named_node[1].cpu_millicores
+    )
     common: dict[str, Any] = {"kind": "batch", "replicas": 1, "priority": 15, "preemptionPolicy": "Never"}
     common |= {"pool": "all", "nodeSelector": {"skerry/node": name}, "tolerations": [{"operator": "Exists"}]}
     jobs: tuple[tuple[str, int, int, dict[str, str]], ...] = (

@@ -74,7 +74,7 @@ class TransactionWorkload:
             complete[name] = recorder.invoke(request, "submit", key, atomic=list(keys.values()), **value)
         jobs = [{"job": _job(name, request), "expected_version": expected.get(name, -1)} for name in keys]
         phase, document = await self._send(replica, {"jobs": jobs, "request_id": request})
-        results = {each["job"]: each for each in document.get("jobs", ())}
+        results = {result["job"]: result for result in document.get("jobs", ())}
         for name, key in keys.items():
             value = {field: results[key][field] for field in ("index", "version", "timestamp_us") if key in results}
             complete[name](phase, value, document.get("code", ""))

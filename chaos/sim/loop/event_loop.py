@@ -146,7 +146,7 @@ class Livelock(ChaosError):
 def waiting_tasks(loop: asyncio.AbstractEventLoop) -> list[str]:
     """Describe each unfinished task of a live process: its process, name, stack and what it awaits."""
     tasks = [task for task in asyncio.all_tasks(loop) if not _is_dead(task)]
-    return [_describe_task(task) for task in sorted(tasks, key=lambda each: getattr(each, "number", 0))]
+    return [_describe_task(task) for task in sorted(tasks, key=lambda task: getattr(task, "number", 0))]
 
 
 def _is_dead(task: asyncio.Task[Any]) -> bool:

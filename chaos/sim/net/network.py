@@ -150,10 +150,10 @@ class Pipe:
         if reason:
             return self._lose_one(reason, kind, data)
         at = loop.now
-        for each in (link, self.route):
-            at += each.latency_ns(self._random())
-            if each.bytes_per_s:
-                at += each.queue_ns(loop.now, _size(data))
+        for hop in (link, self.route):
+            at += hop.latency_ns(self._random())
+            if hop.bytes_per_s:
+                at += hop.queue_ns(loop.now, _size(data))
         self.last_ns = at = max(at, self.last_ns + 1)
         self.in_flight.append(loop.at_root(at, self.far.context, self._arrive, kind, data))
         return True
@@ -380,8 +380,8 @@ class SimNetwork:
     def shut_down(self) -> None:
         """Drop all hosts and links at the end of the simulation."""
         self.closed = True
-        for each in (self._links, self._routes, self.hosts, self._by_address):
-            each.clear()
+        for table in (self._links, self._routes, self.hosts, self._by_address):
+            table.clear()
 
     # -- names --------------------------------------------------------------------------------
 

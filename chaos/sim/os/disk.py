@@ -208,7 +208,7 @@ class FaultyDisk:
             self._begin_operation("rename", name)
             content = self._existing(name)
             taken = [
-                each.removeprefix(f"{directory}/") for each in self._state.names if each.startswith(f"{directory}/")
+                path.removeprefix(f"{directory}/") for path in self._state.names if path.startswith(f"{directory}/")
             ]
             self._state.change_names(rename_entry(name, f"{directory}/{free_name(name, taken)}", content))
 
