@@ -25,7 +25,7 @@ from chaos.backends.protocols import Workloads
 from chaos.system.capture import TrafficRecorder
 from chaos.traffic.pcapng import read_capture
 from skerry.lab.dev.control import DevCluster
-from tests.support.clusters.isolated_cluster import IsolatedCluster, isolated_cluster
+from testbed.clusters.isolated_cluster import IsolatedCluster, isolated_cluster
 
 MODES = ("off", "headers", "payloads")
 REQUESTS_PER_S = 1000

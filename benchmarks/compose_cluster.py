@@ -12,7 +12,7 @@ import sys
 import time
 from pathlib import Path
 
-from tests.support.clusters.compose_cluster import ROOT, SERVICES, ComposeCluster, membership
+from testbed.clusters.compose_cluster import ROOT, SERVICES, ComposeCluster, membership
 
 SETTLE_S = 20.0
 IDLE_S = 300.0

@@ -26,7 +26,7 @@ from skerry.cli.output import print_table, progress
 from skerry.client.client import Client
 from skerry.lab.dev.control import DevCluster
 from skerry.lab.dev.detached import start_detached, stop_detached
-from tests.support.browser import chromium, load, press, shows, tab, wait_for_script
+from testbed.browser import chromium, load, press, shows, tab, wait_for_script
 
 PAGES = ("closed", "Cluster", "Jobs")
 INJECTIONS = 10

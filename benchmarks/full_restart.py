@@ -24,7 +24,7 @@ from scheduler.model.containers.task import Task
 from scheduler.model.limits import largest_shares
 from scheduler.model.types import Capacity, Limits, ResolvedJob, RestartPolicy, Workload
 from scheduler.server.server import Replica
-from tests.support.clusters.replicas import ProblemResponse, ReplicaCluster
+from testbed.clusters.replicas import ProblemResponse, ReplicaCluster
 
 NODES = 100
 JOBS = 10

@@ -28,8 +28,8 @@ from typing import Any
 
 from agents.sandboxer.linux import uids
 from agents.sandboxer_client import SandboxerOptions, launch
+from testbed.clusters.isolated_cluster import isolated_network
 from tests.integration.qemu.conformance import Client
-from tests.support.clusters.isolated_cluster import isolated_network
 
 NETWORKS = ("host", "none", "bridge")
 STARTS = 10

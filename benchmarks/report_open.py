@@ -14,8 +14,8 @@ from tempfile import TemporaryDirectory
 import click
 
 from chaos.view.page import write_report
-from tests.support.browser import PageLog, chromium, load, settle, tab
-from tests.support.traces.view_runs import long_run
+from testbed.browser import PageLog, chromium, load, settle, tab
+from testbed.traces.view_runs import long_run
 
 SIZES = (50_000, 250_000)
 FRAME_MS = """[1, 0.1, 0.01].flatMap((width) => [0, 0.3, 0.6].map((at) => {

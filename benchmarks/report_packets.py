@@ -15,8 +15,8 @@ from tempfile import TemporaryDirectory
 import click
 
 from chaos.view.page import write_report
-from tests.support.browser import PageLog, chromium, load, press, settle, tab
-from tests.support.traces.system_runs import busy_traffic, lossy_run
+from testbed.browser import PageLog, chromium, load, press, settle, tab
+from testbed.traces.system_runs import busy_traffic, lossy_run
 
 PAYLOAD_CHARACTERS = (0, 40, 96)
 """At 40 characters, the report keeps both the most packets and the most text."""

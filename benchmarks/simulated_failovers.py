@@ -10,8 +10,8 @@ from __future__ import annotations
 import sys
 from statistics import median, quantiles
 
-from tests.support.sim.cluster import quiet
-from tests.support.sim.failovers import Failover, FailoverCluster, failovers
+from testbed.sim.failovers import Failover, FailoverCluster, failovers
+from testbed.sim.settings import quiet
 
 ROUND_TRIPS_MS = (1, 10, 100)
 MINUTES = 10

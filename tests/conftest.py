@@ -24,8 +24,8 @@ from hypothesis import HealthCheck, settings
 import agents  # noqa: F401  tests need its `add_missing_calls` too
 from chaos.backends.netns.namespaces import check_requirements
 from chaos.errors import NetnsUnavailable
+from testbed.clusters.compose_cluster import why_no_docker
 from tests.support.budget import SOAK
-from tests.support.clusters.compose_cluster import why_no_docker
 from tests.support.traces.emits import validating_tracers
 
 NO_SKIPS = os.environ.get("SKERRY_NO_SKIPS") == "1"

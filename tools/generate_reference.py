@@ -62,7 +62,7 @@ from skerry.cli.main import root
 from skerry.errors import exit_code
 from skerry.gateway.metrics import gateway_metrics
 from skerry.gateway.proxy import Proxy
-from tests.support.routes import all_routes
+from testbed.routes import all_routes
 
 ROOT = Path(__file__).resolve().parent.parent
 REFERENCE = ROOT / "docs" / "reference"

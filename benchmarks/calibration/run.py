@@ -21,8 +21,8 @@ import msgspec
 
 from benchmarks.calibration.program.witness import MARKER
 from benchmarks.calibration.variants import Variant, write_scenario
-from tests.support.clusters.dev_cluster import Cluster
-from tests.support.clusters.isolated_cluster import IsolatedCluster, isolated_cluster
+from testbed.clusters.dev_cluster import CliCluster
+from testbed.clusters.isolated_cluster import IsolatedCluster, isolated_cluster
 
 RUNS_PER_CLUSTER = 6
 """Limits how many runs a damaged cluster can affect."""
@@ -82,7 +82,7 @@ def calibration_cluster(directory: Path) -> contextlib.AbstractContextManager[Is
     return isolated_cluster(directory, "--no-gateway", agents=1)
 
 
-def run_variant(variant: Variant, cluster: Cluster, directory: Path) -> Outcome:
+def run_variant(variant: Variant, cluster: CliCluster, directory: Path) -> Outcome:
     """Run one variant, from the thread that started `cluster`. Its files go to `directory`."""
     scenario = write_scenario(variant, directory / "scenario")
     run_directory = directory / "run"
@@ -121,7 +121,7 @@ def run_bench(
     outcomes: dict[str, Outcome] = {}
     stopping = threading.Event()
 
-    def use_cluster(cluster: Cluster) -> None:
+    def use_cluster(cluster: CliCluster) -> None:
         for _ in range(RUNS_PER_CLUSTER):
             if stopping.is_set():
                 return

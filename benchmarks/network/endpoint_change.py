@@ -35,7 +35,7 @@ from cluster.errors import SkerryError
 from scheduler.model.networking.catalog import CatalogUpdate, Endpoint, Policy, Service, ServicePort
 from scheduler.model.networking.network import ClusterNetwork, NodeSubnet
 from scheduler.model.types import NetworkRule, PortMapping
-from tests.support.clusters.isolated_cluster import isolated_network
+from testbed.clusters.isolated_cluster import isolated_network
 
 SMALL, LARGE = (100, 100), (10_000, 50_000)
 """(nodes, endpoints)."""

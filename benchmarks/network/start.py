@@ -17,7 +17,7 @@ from unittest.mock import patch
 from benchmarks.network.report import Comparison
 from benchmarks.network.throughput import run_job
 from skerry.client.sync import SyncClient
-from tests.support.clusters.isolated_cluster import isolated_cluster
+from testbed.clusters.isolated_cluster import isolated_cluster
 
 COLUMNS = "Other checkout", "This checkout"
 CASES = {"Without a port, ms": [], "With a port, ms": [{"containerPort": 80}]}

@@ -22,7 +22,7 @@ from chaos.backends.netns.namespaces import Namespace
 from cluster.errors import SkerryError
 from scheduler.model.responses.allocations import Allocation
 from skerry.client.sync import SyncClient
-from tests.support.clusters.isolated_cluster import isolated_cluster
+from testbed.clusters.isolated_cluster import isolated_cluster
 
 COLUMNS = "Hand-made VXLAN", "Skerry"
 NODES = "a1", "a2"

@@ -16,8 +16,8 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from agents.sandboxer.drivers.probing import tree_memory_kib
-from tests.integration.agents.sandboxer.test_drivers import DRIVERS, output, processes, request_start
-from tests.integration.sandbox_rig import Rig
+from testbed.sandboxer.drivers import DRIVERS, output, processes, request_start
+from testbed.sandboxer.rig import Rig
 
 START_TIMEOUT_S = 120
 POLL_S = 0.001

@@ -24,8 +24,8 @@ from agents.sandboxer.spec import TESTING, Function
 from agents.sandboxer_client import SandboxerOptions, launch
 from agents.wasm.engine import Engine
 from agents.wasm.function import FunctionServer
+from testbed import wasm
 from tests.integration.qemu.conformance import Client
-from tests.support import wasm
 
 INITIALISERS = {
     "minimal module": "",

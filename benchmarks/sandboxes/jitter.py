@@ -18,7 +18,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from skerry.errors import UsageError
-from tests.support.clusters.dev_cluster import Cluster
+from testbed.clusters.dev_cluster import CliCluster
 
 PROBE = """
 import json, sys, time
@@ -38,13 +38,13 @@ CASES = (("none", False), ("none", True), ("static", True))
 """(CPU policy, whether the neighbour runs)."""
 
 
-def _submit(cluster: Cluster, **job: Any) -> None:
+def _submit(cluster: CliCluster, **job: Any) -> None:
     path = cluster.directory.parent / "job.json"
     path.write_text(json.dumps(job))
     cluster.json("run", str(path), "--wait", "--wait-timeout", "120")
 
 
-def _probe(cluster: Cluster, name: str, seconds: float) -> dict[str, float]:
+def _probe(cluster: CliCluster, name: str, seconds: float) -> dict[str, float]:
     """Run the probe once. Nothing polls the cluster in the meantime."""
     command = ["/bin/sh", "-c", '"$@"; exec sleep 3600', "sh", "/usr/bin/python3", "-c", PROBE, str(seconds)]
     _submit(cluster, name=name, command=command, resources={"limits": {"cpu": 1, "memory": "64Mi"}})
@@ -62,7 +62,7 @@ def _probe(cluster: Cluster, name: str, seconds: float) -> dict[str, float]:
 def _measure(policy: str, noisy: bool, runs: int, seconds: float) -> list[dict[str, float]]:
     cpus = len(os.sched_getaffinity(0))
     with TemporaryDirectory(prefix="skerry-jitter-") as directory:
-        cluster = Cluster(Path(directory, "cluster"))
+        cluster = CliCluster(Path(directory, "cluster"))
         settings = (f"agent.cpu_policy={policy}", f"agent.cpu={cpus}")
         options = ("--replicas", "1", "--agents", "1", "--no-ui")
         try:

@@ -23,8 +23,8 @@ from agents.sandboxer.drivers.microvm.precopy import Qmp
 from agents.sandboxer.output import WORK
 from agents.sandboxer_client import WorkloadRecord
 from skerry.errors import UsageError
-from tests.integration.sandbox_rig import Rig, assignment
-from tests.support.polling import eventually
+from testbed.polling import eventually
+from testbed.sandboxer.rig import Rig, assignment
 
 METHODS = ("pre-copy", "stop-and-copy")
 TIMEOUT_S = 600

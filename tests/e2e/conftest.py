@@ -6,13 +6,13 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.clusters.dev_cluster import Cluster
+from testbed.clusters.dev_cluster import CliCluster
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CliCluster]:
     """Three replicas and four agents, for one module."""
-    running = Cluster(tmp_path_factory.mktemp("dev") / "cluster")
+    running = CliCluster(tmp_path_factory.mktemp("dev") / "cluster")
     running.start("--replicas", "3", "--agents", "4")
     try:
         yield running

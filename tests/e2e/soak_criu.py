@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 import yaml
 
+from testbed.clusters.dev_cluster import EXAMPLES
+from testbed.clusters.isolated_cluster import isolated_cluster
+from testbed.polling import until
 from tests.e2e.runtimes.test_migration import served, submit
 from tests.integration.qemu import criu_machine
-from tests.support.clusters.dev_cluster import EXAMPLES
-from tests.support.clusters.isolated_cluster import isolated_cluster
 from tests.support.images import CACHE, stock
-from tests.support.polling import until
 
 
 def test_oci_workloads_migrate_with_criu(tmp_path: Path) -> None:

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from testbed.clusters.dev_cluster import EXAMPLES
+from testbed.polling import until
 from tests.e2e.test_stack import nodes_of, succeed
 from tests.support import images
-from tests.support.clusters.dev_cluster import EXAMPLES
-from tests.support.clusters.isolated_cluster import cluster_with_images
-from tests.support.polling import until
+from tests.support.clusters.image_mirror import cluster_with_images
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 

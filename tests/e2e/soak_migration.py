@@ -14,10 +14,10 @@ import pytest
 from scheduler.model.responses.migrations import MigrationSummary
 from skerry.client.sync import SyncClient
 from skerry.lab.dev.control import DevControl
+from testbed.cgroups import find_cgroups
+from testbed.clusters.isolated_cluster import IsolatedCluster
+from testbed.polling import until
 from tests.e2e.runtimes.test_migration import cluster_with_counter, served
-from tests.support.cgroups import find_cgroups
-from tests.support.clusters.isolated_cluster import IsolatedCluster
-from tests.support.polling import until
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 

@@ -25,8 +25,8 @@ from skerry.cli.optimise.policy import policy
 from skerry.lab.training.environment import ClusterEnv
 from skerry.lab.training.lstm import layer_of
 from skerry.lab.training.training import train
-from tests.support.clusters.dev_cluster import Cluster
-from tests.support.polling import until
+from testbed.clusters.dev_cluster import CliCluster
+from testbed.polling import until
 from tests.unit.skerry.lab.training.test_environment import CLUSTER, services
 
 
@@ -59,7 +59,7 @@ def test_ppo_policies_move_and_place_allocations_only_when_active(tmp_path: Path
     # Packing from the start would overload a node under the high load, so this policy must wait and consolidate.
     consolidating = train_ppo(tmp_path / "mixed", percents=(5, 95), steps=6, episodes=400)
     packing = train_ppo(tmp_path / "quiet", percents=(5,), steps=2, episodes=256)
-    cluster = Cluster(tmp_path / "cluster")
+    cluster = CliCluster(tmp_path / "cluster")
 
     def shows(text: str) -> None:
         print(until(lambda: cluster.run("policy", "show").stdout, text, accept=lambda shown: text in shown))

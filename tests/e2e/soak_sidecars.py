@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from testbed.polling import until
 from tests.e2e.test_clustered import addresses, output, start, wait_for_output
 from tests.e2e.test_stack import allocations, succeed
 from tests.support import images
-from tests.support.clusters.isolated_cluster import cluster_with_images
-from tests.support.polling import until
+from tests.support.clusters.image_mirror import cluster_with_images
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.clusters.dev_cluster import Cluster
+from testbed.clusters.dev_cluster import CliCluster
 
 pytestmark = pytest.mark.root
 
@@ -37,8 +37,8 @@ DB = job(
 
 
 @pytest.fixture
-def small(tmp_path: Path) -> Iterator[Cluster]:
-    cluster = Cluster(tmp_path / "cluster")
+def small(tmp_path: Path) -> Iterator[CliCluster]:
+    cluster = CliCluster(tmp_path / "cluster")
     try:
         cluster.start("--replicas", "1", "--agents", "1")
         yield cluster
@@ -46,7 +46,7 @@ def small(tmp_path: Path) -> Iterator[Cluster]:
         cluster.run("dev", "stop")
 
 
-def test_application_is_updated_and_removed_as_one_thing(small: Cluster, tmp_path: Path) -> None:
+def test_application_is_updated_and_removed_as_one_thing(small: CliCluster, tmp_path: Path) -> None:
     def run(documents: list[dict[str, Any]], *options: str, code: int = 0) -> dict[str, Any]:
         file = tmp_path / "shop.yaml"
         file.write_text("\n---\n".join(map(json.dumps, documents)))

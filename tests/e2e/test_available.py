@@ -18,16 +18,16 @@ from scheduler.model.provisional import is_provisional
 from scheduler.model.responses.jobs import MergeRecord
 from skerry.client.client import Client
 from skerry.lab.dev.control import DevCluster
-from tests.integration.sandbox_rig import alive
-from tests.support.clusters.dev_cluster import COMMAND_S, Cluster
-from tests.support.polling import eventually
+from testbed.clusters.dev_cluster import COMMAND_S, CliCluster
+from testbed.polling import eventually
+from testbed.sandboxer.rig import alive
 
 T = TypeVar("T")
 Running = dict[str, tuple[str, int, int]]
 """(node, epoch, PID) by allocation."""
 
 
-class Splittable(Cluster):
+class Splittable(CliCluster):
     dev: DevCluster
 
     def client(self, *replicas: str, timeout_s: float = 10.0) -> Client:

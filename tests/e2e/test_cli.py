@@ -15,16 +15,16 @@ from pathlib import Path
 import pytest
 
 from skerry.client import SyncClient
-from tests.support.clusters.dev_cluster import COMMAND_S, Cluster
-from tests.support.polling import until
+from testbed.clusters.dev_cluster import COMMAND_S, CliCluster
+from testbed.polling import until
 
 pytestmark = pytest.mark.root
 JOB = {"name": "web", "namespace": "shop", "command": ["/bin/sleep", "600"]}
 
 
 @pytest.fixture(scope="module")
-def small(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    cluster = Cluster(tmp_path_factory.mktemp("cli") / "cluster")
+def small(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CliCluster]:
+    cluster = CliCluster(tmp_path_factory.mktemp("cli") / "cluster")
     try:
         cluster.start("--replicas", "3", "--agents", "1", "--no-ui")
         with SyncClient(directory=cluster.directory) as client:
@@ -35,7 +35,7 @@ def small(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 @contextmanager
-def following(cluster: Cluster, file: Path, *arguments: str) -> Iterator[None]:
+def following(cluster: CliCluster, file: Path, *arguments: str) -> Iterator[None]:
     with file.open("w") as out:
         process = subprocess.Popen([sys.executable, "-m", "skerry", *arguments], stdout=out, env=cluster.environment)
     try:
@@ -51,7 +51,7 @@ def wait_for(file: Path, pattern: str) -> None:
     until(file.read_text, f"the file contains {pattern}", accept=re.compile(pattern).search)
 
 
-def test_top_exec_and_locks(small: Cluster, tmp_path: Path) -> None:
+def test_top_exec_and_locks(small: CliCluster, tmp_path: Path) -> None:
     with following(small, tmp_path / "top", "top", "--watch"):
         wait_for(tmp_path / "top", r"(?s)a1 +ready +1 .*shop/web\.0 +a1 +\d+m")
     with SyncClient(directory=small.directory) as client, client.locks.lock("deploy") as lock:
@@ -63,14 +63,14 @@ def test_top_exec_and_locks(small: Cluster, tmp_path: Path) -> None:
         assert client.allocations.exec("shop/web", ["cat"], stdin=b"hi").stdout == b"hi"
 
 
-def test_doctor_passes_and_notices_a_wrong_token(small: Cluster) -> None:
+def test_doctor_passes_and_notices_a_wrong_token(small: CliCluster) -> None:
     results = {each["check"]: each["result"] for each in small.json("doctor")["cluster"]}
     assert [results[check] for check in ("reachability", "credentials", "certificates", "quorum")] == ["ok"] * 4
     [finding] = small.json("doctor", "--token", "wrong", code=1)["cluster"]
     assert (finding["check"], finding["result"]) == ("credentials", "failed")
 
 
-def test_bash_completes_job_and_node_names(small: Cluster) -> None:
+def test_bash_completes_job_and_node_names(small: CliCluster) -> None:
     script = """eval "$(skerry completion bash)"
     try() { COMP_WORDS=(skerry "$@"); COMP_CWORD=$#; COMPREPLY=(); _skerry_completion skerry; echo "${COMPREPLY[@]}"; }
     try job show s; try logs -n shop w; try node drain a"""
@@ -78,7 +78,7 @@ def test_bash_completes_job_and_node_names(small: Cluster) -> None:
     assert subprocess.check_output(["bash", "-c", script], env=environment).split() == [b"shop/web", b"web", b"a1"]
 
 
-def test_watch_and_follow_survive_the_loss_of_the_leader(small: Cluster, tmp_path: Path) -> None:
+def test_watch_and_follow_survive_the_loss_of_the_leader(small: CliCluster, tmp_path: Path) -> None:
     jobs, events = tmp_path / "jobs", tmp_path / "events"
     with SyncClient(directory=small.directory, timeout_s=30) as client:
         if client.cluster.status().leader != "n1":  # the replica that commands try first

@@ -20,9 +20,8 @@ import pytest
 
 from chaos.scenario.results import RunResult
 from skerry.lab.ui.access import login_token
-from tests.support.browser import PageLog, chromium, load, press, shows, tab, wait_for_script
-from tests.support.captures import assert_captured
-from tests.support.clusters.compose_cluster import (
+from testbed.browser import PageLog, chromium, load, press, shows, tab, wait_for_script
+from testbed.clusters.compose_cluster import (
     SERVICES,
     ComposeCluster,
     HostUser,
@@ -31,11 +30,12 @@ from tests.support.clusters.compose_cluster import (
     membership,
     processes_in,
 )
-from tests.support.clusters.dev_cluster import COMMAND_S, EXAMPLES
+from testbed.clusters.dev_cluster import COMMAND_S, EXAMPLES
+from testbed.polling import until
+from tests.support.captures import assert_captured
 from tests.support.experiments import GALLERY
 from tests.support.images import busybox, docker_archive, stock
 from tests.support.loop_devices import LoopDevice, mounted_loop_devices
-from tests.support.polling import until
 
 pytestmark = [pytest.mark.docker, pytest.mark.root, pytest.mark.timeout(1800)]
 

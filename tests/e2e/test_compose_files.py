@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
+from testbed.clusters.dev_cluster import EXAMPLES
+from testbed.clusters.isolated_cluster import IsolatedCluster, isolated_cluster
+from testbed.polling import until
 from tests.support import images
-from tests.support.clusters.dev_cluster import EXAMPLES
-from tests.support.clusters.isolated_cluster import IsolatedCluster, isolated_cluster
-from tests.support.polling import until
 
 pytestmark = [pytest.mark.root, pytest.mark.netns, pytest.mark.docker]
 

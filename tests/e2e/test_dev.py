@@ -19,8 +19,8 @@ import pytest
 from chaos.backends.toxiproxy_client import ToxicCall, ToxiproxyClient
 from skerry.lab.dev.control import DevCluster
 from skerry.lab.dev.layout import ClusterLayout, make_layout
-from tests.support.clusters.dev_cluster import COMMAND_S, EXAMPLES, Cluster
-from tests.support.polling import until
+from testbed.clusters.dev_cluster import COMMAND_S, EXAMPLES, CliCluster
+from testbed.polling import until
 
 pytestmark = pytest.mark.root
 
@@ -50,7 +50,7 @@ def command(pid: int) -> list[bytes]:
     return Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
 
 
-def sandboxers(cluster: Cluster) -> list[int]:
+def sandboxers(cluster: CliCluster) -> list[int]:
     """Pids of the cluster's sandboxers, by their command lines."""
     found = []
     for entry in Path("/proc").iterdir():
@@ -65,7 +65,7 @@ def sandboxers(cluster: Cluster) -> list[int]:
 
 
 def test_ctrl_c_stops_all_workloads_and_removes_every_cgroup(tmp_path):
-    cluster = Cluster(tmp_path / "c")
+    cluster = CliCluster(tmp_path / "c")
     child = subprocess.Popen(
         [sys.executable, "-m", "skerry", "dev", "--replicas", "1", "--agents", "1"],
         stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True, env=cluster.environment,
@@ -93,7 +93,7 @@ def test_ctrl_c_stops_all_workloads_and_removes_every_cgroup(tmp_path):
 
 
 def test_logs_are_rotated_while_their_processes_run(tmp_path):
-    cluster = Cluster(tmp_path / "c")
+    cluster = CliCluster(tmp_path / "c")
     cluster.start("--replicas", "1", "--agents", "0", "--set", "log.rotate_bytes=4096")
     logs = [cluster.directory / "logs" / "n1.log", tmp_path / "c.supervisor.log"]
     try:
@@ -110,7 +110,7 @@ def test_logs_are_rotated_while_their_processes_run(tmp_path):
 
 
 def test_trace_limit_applies_to_the_chaos_proxy(tmp_path):
-    cluster = Cluster(tmp_path / "c")
+    cluster = CliCluster(tmp_path / "c")
     dev = DevCluster(cluster.start("--replicas", "3", "--agents", "0", "--set", "trace.roll_bytes=4096"))
     proxy = ToxiproxyClient(dev.chaos_api, token=dev.chaos_token)
 
@@ -127,7 +127,7 @@ def test_trace_limit_applies_to_the_chaos_proxy(tmp_path):
 
 
 def test_acknowledged_writes_survive_sigkill_of_all_processes(tmp_path):
-    cluster = Cluster(tmp_path / "c")
+    cluster = CliCluster(tmp_path / "c")
     facts = cluster.start("--replicas", "3", "--agents", "1")
     acknowledged = [
         cluster.json("run", str(EXAMPLES / "service.toml"), "--request-id", "first", "--wait"),
@@ -147,7 +147,7 @@ def test_acknowledged_writes_survive_sigkill_of_all_processes(tmp_path):
 
 @pytest.mark.parametrize("kills_sandboxer", [pytest.param(False, marks=pytest.mark.soak), True])
 def test_stop_terminates_orphaned_workloads(tmp_path, kills_sandboxer):
-    cluster = Cluster(tmp_path / "c")
+    cluster = CliCluster(tmp_path / "c")
     facts = cluster.start("--replicas", "1", "--agents", "1")
     cluster.json("run", str(EXAMPLES / "service.toml"), "--wait")
     end([*facts["pids"].values(), facts["supervisor"]])  # an agent that outlives its supervisor stops its workloads
@@ -161,7 +161,7 @@ def test_stop_terminates_orphaned_workloads(tmp_path, kills_sandboxer):
 
 @pytest.mark.soak
 def test_stop_reports_a_hung_sandboxer_and_succeeds_on_retry(tmp_path):
-    cluster = Cluster(tmp_path / "c")
+    cluster = CliCluster(tmp_path / "c")
     cluster.start("--replicas", "1", "--agents", "2")
     hung = [pid for pid in sandboxers(cluster) if f"{cluster.directory}/a1".encode() in command(pid)]
     descriptors = [os.pidfd_open(pid) for pid in hung]
@@ -182,7 +182,7 @@ def test_stop_reports_a_hung_sandboxer_and_succeeds_on_retry(tmp_path):
 
 @pytest.mark.soak
 def test_cluster_starts_without_a_removed_replica(tmp_path):
-    cluster = Cluster(tmp_path / "c")
+    cluster = CliCluster(tmp_path / "c")
     cluster.start("--agents", "1")
     try:
         cluster.json("member", "remove", "n1")
@@ -202,7 +202,7 @@ def test_cluster_starts_without_a_removed_replica(tmp_path):
 
 
 def test_scratch_files_are_deleted_before_their_storage_is_reused(tmp_path):
-    cluster, file = Cluster(tmp_path / "c"), tmp_path / "big.json"
+    cluster, file = CliCluster(tmp_path / "c"), tmp_path / "big.json"
     cluster.start("--replicas", "1", "--agents", "1")
     try:
         whole_disk = cluster.json("node", "show", "a1")["capacity"]["storage_bytes"]
@@ -216,7 +216,7 @@ def test_scratch_files_are_deleted_before_their_storage_is_reused(tmp_path):
 
 
 def test_drain_without_a_destination_fails_and_names_the_job(tmp_path):
-    cluster, file = Cluster(tmp_path / "c"), tmp_path / "only.yaml"
+    cluster, file = CliCluster(tmp_path / "c"), tmp_path / "only.yaml"
     file.write_text("{name: only, command: [/bin/sleep, '300'], minReadySeconds: 0}")
     cluster.start("--replicas", "1", "--agents", "1")
     try:
@@ -232,7 +232,7 @@ def test_drain_without_a_destination_fails_and_names_the_job(tmp_path):
 
 @pytest.mark.soak
 def test_a_cluster_with_a_drained_node_starts_again(tmp_path):
-    cluster = Cluster(tmp_path / "c")
+    cluster = CliCluster(tmp_path / "c")
     cluster.start("--replicas", "1", "--agents", "1")
     try:
         cluster.json("node", "drain", "a1")
@@ -245,7 +245,7 @@ def test_a_cluster_with_a_drained_node_starts_again(tmp_path):
 
 @pytest.mark.soak
 def test_stop_reports_a_manually_started_agent(tmp_path):
-    cluster = Cluster(tmp_path / "c")
+    cluster = CliCluster(tmp_path / "c")
     cluster.start("--replicas", "1", "--agents", "0")
     plan = msgspec.json.decode((cluster.directory / "plan.json").read_bytes(), type=ClusterLayout)
     settings = {
@@ -271,7 +271,7 @@ def test_stop_reports_a_manually_started_agent(tmp_path):
 
 
 def test_startup_failure_is_reported_once(tmp_path):
-    cluster = Cluster(tmp_path / "c")
+    cluster = CliCluster(tmp_path / "c")
     cluster.directory.mkdir()
     plan = make_layout(1, 0, 1000, 1 << 30)
     (cluster.directory / "plan.json").write_bytes(msgspec.json.encode(plan))
@@ -334,5 +334,5 @@ def test_a_missing_or_wrong_token_is_not_allowed(cluster):
 
 
 def test_stop_without_a_running_cluster_reports_an_error(tmp_path):
-    answer = Cluster(tmp_path / "nothing").json("dev", "stop", code=1)
+    answer = CliCluster(tmp_path / "nothing").json("dev", "stop", code=1)
     assert "no cluster runs" in answer["error"]["message"]

@@ -18,15 +18,15 @@ from typing import Any
 
 import pytest
 
-from tests.support.clusters.dev_cluster import COMMAND_S, Cluster
+from testbed.clusters.dev_cluster import COMMAND_S, CliCluster
 
 SKERRY = [sys.executable, "-m", "skerry"]
 IDLE = {"command": ["/bin/sleep", "600"], "readinessProbe": {"exec": {"command": ["/bin/true"]}}}
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    running = Cluster(tmp_path_factory.mktemp("everyday") / "dev")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CliCluster]:
+    running = CliCluster(tmp_path_factory.mktemp("everyday") / "dev")
     try:
         running.start("--replicas=3", "--agents=2", "--no-ui")
         submit(running, {"name": "web", "depends_on": ["daemon"], **IDLE})
@@ -37,22 +37,22 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         running.run("dev", "stop")
 
 
-def submit(cluster: Cluster, job: dict[str, Any], *options: str) -> None:
+def submit(cluster: CliCluster, job: dict[str, Any], *options: str) -> None:
     file = cluster.directory.parent / "job.json"
     file.write_text(json.dumps(job))
     cluster.json("run", str(file), *options)
 
 
-def run(cluster: Cluster, *arguments: str, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
+def run(cluster: CliCluster, *arguments: str, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
     command = [*SKERRY, *arguments]
     return subprocess.run(command, input=stdin, capture_output=True, timeout=COMMAND_S, env=cluster.environment)
 
 
-def attempts(cluster: Cluster, name: str) -> list[tuple[str, int]]:
+def attempts(cluster: CliCluster, name: str) -> list[tuple[str, int]]:
     return [(each["state"], each["attempt"]) for each in cluster.json("job", "show", name)["allocations"]]
 
 
-def test_scale_and_restart(cluster: Cluster) -> None:
+def test_scale_and_restart(cluster: CliCluster) -> None:
     cluster.json("job", "scale", "web", "2", "--wait")
     assert attempts(cluster, "web") == [("running", 1)] * 2
     cluster.json("job", "restart", "daemon", "--wait")
@@ -60,7 +60,7 @@ def test_scale_and_restart(cluster: Cluster) -> None:
     assert "restarted" in cluster.run("job", "history", "daemon").stdout
 
 
-def test_batch_jobs_keep_to_their_parallelism_and_end_as_a_whole(cluster: Cluster) -> None:
+def test_batch_jobs_keep_to_their_parallelism_and_end_as_a_whole(cluster: CliCluster) -> None:
     def batch(name: str, script: str, **fields: Any) -> str:
         return json.dumps({"name": name, "kind": "batch", "command": ["/bin/sh", "-c", script], **fields})
 
@@ -80,7 +80,7 @@ def test_batch_jobs_keep_to_their_parallelism_and_end_as_a_whole(cluster: Cluste
     assert {state for state, _ in attempts(cluster, "limit")[1:]} <= {"stopping", "stopped"}
 
 
-def test_exec_passes_binary_streams_and_the_exit_code(cluster: Cluster) -> None:
+def test_exec_passes_binary_streams_and_the_exit_code(cluster: CliCluster) -> None:
     data = b"PRIVATE-INPUT" + random.Random(0).randbytes(1 << 20)
     for allocation in ("daemon.0", "daemon.1"):
         ran = run(cluster, "exec", "-i", allocation, "--", "sh", "-c", "cat; printf oops >&2; exit 7", stdin=data)
@@ -92,7 +92,7 @@ def test_exec_passes_binary_streams_and_the_exit_code(cluster: Cluster) -> None:
     assert not any(text in file.read_bytes() for file in files for text in (b"PRIVATE-INPUT", b"UFJJVkFURS1JTlBV"))
 
 
-def test_exec_and_followed_logs_are_audited_and_end_with_their_token(cluster: Cluster) -> None:
+def test_exec_and_followed_logs_are_audited_and_end_with_their_token(cluster: CliCluster) -> None:
     submit(cluster, {"name": "talker", "command": ["/bin/sh", "-c", "echo ready; sleep 600"]}, "--wait")
     token = cluster.json(
         "token", "create", "dev", "--scope=submit", "-n", "default", "--allow=exec", "--allow=host-network"
@@ -115,7 +115,7 @@ def test_exec_and_followed_logs_are_audited_and_end_with_their_token(cluster: Cl
     assert "PRIVATE" not in audit
 
 
-def test_exec_with_a_terminal(cluster: Cluster) -> None:
+def test_exec_with_a_terminal(cluster: CliCluster) -> None:
     master, slave = os.openpty()
     termios.tcsetwinsize(slave, (30, 100))
     modes = termios.tcgetattr(slave)
@@ -144,7 +144,7 @@ def test_exec_with_a_terminal(cluster: Cluster) -> None:
         os.close(slave)
 
 
-def test_command_is_killed_when_the_client_exits(cluster: Cluster) -> None:
+def test_command_is_killed_when_the_client_exits(cluster: CliCluster) -> None:
     command = [*SKERRY, "exec", "daemon.0", "--", "sh", "-c", "echo $$; exec sleep 601"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, env=cluster.environment) as process:
         assert process.stdout is not None
@@ -156,7 +156,7 @@ def test_command_is_killed_when_the_client_exits(cluster: Cluster) -> None:
         assert time.monotonic() < deadline
 
 
-def test_raw_and_previous_logs(cluster: Cluster) -> None:
+def test_raw_and_previous_logs(cluster: CliCluster) -> None:
     script = r"printf 'a\r\n\377\000'; head -c 600000 /dev/zero; printf $V; printf 'e\r' >&2"
     job = {"name": "bytes", "kind": "batch", "command": ["/bin/sh", "-c", script]}
     for version in ("first", "second"):

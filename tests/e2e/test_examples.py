@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from tests.support.clusters.dev_cluster import EXAMPLES
+from testbed.clusters.dev_cluster import EXAMPLES
 
 pytestmark = pytest.mark.root
 

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from tests.support.clusters.dev_cluster import Cluster
-from tests.support.clusters.isolated_cluster import isolated_cluster
+from testbed.clusters.dev_cluster import CliCluster
+from testbed.clusters.isolated_cluster import isolated_cluster
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 
@@ -32,18 +32,18 @@ http.server.ThreadingHTTPServer(("", 8080), Handler).serve_forever()
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CliCluster]:
     with isolated_cluster(tmp_path_factory.mktemp("health"), agents=1) as running:
         yield running
 
 
-def submit(cluster: Cluster, job: dict[str, Any], *options: str) -> None:
+def submit(cluster: CliCluster, job: dict[str, Any], *options: str) -> None:
     file = cluster.directory.parent / "job.json"
     file.write_text(json.dumps(job))
     cluster.json("run", str(file), *options)
 
 
-def wait_for(cluster: Cluster, name: str, condition: Callable[[dict[str, Any]], Any]) -> dict[str, Any]:
+def wait_for(cluster: CliCluster, name: str, condition: Callable[[dict[str, Any]], Any]) -> dict[str, Any]:
     deadline = time.monotonic() + 30
     while not condition(shown := cluster.json("job", "show", name)):
         assert time.monotonic() < deadline, shown
@@ -62,7 +62,7 @@ def web(status: int) -> dict[str, Any]:
     }
 
 
-def test_unready_revision_never_replaces_the_ready_one(cluster: Cluster) -> None:
+def test_unready_revision_never_replaces_the_ready_one(cluster: CliCluster) -> None:
     submit(cluster, web(302), "--wait")  # a redirect is a success, and is not followed
     (before,) = cluster.json("job", "show", "web")["allocations"]
     assert before["ready"]
@@ -81,7 +81,7 @@ def test_unready_revision_never_replaces_the_ready_one(cluster: Cluster) -> None
     assert [line.split()[-1] for line in lines] == ["postStart", "preStop", "SIGTERM"]
 
 
-def test_failed_liveness_probe_fails_the_attempt_even_if_the_hook_hangs(cluster: Cluster) -> None:
+def test_failed_liveness_probe_fails_the_attempt_even_if_the_hook_hangs(cluster: CliCluster) -> None:
     job = {
         "name": "stuck",
         "command": ["/bin/sleep", "600"],
@@ -100,7 +100,7 @@ def test_failed_liveness_probe_fails_the_attempt_even_if_the_hook_hangs(cluster:
     assert allocation["exit"]["detail"] == "liveness probe failed: the command exited with code 3: deadlock"
 
 
-def test_failed_post_start_hook_fails_the_attempt(cluster: Cluster) -> None:
+def test_failed_post_start_hook_fails_the_attempt(cluster: CliCluster) -> None:
     hook = {"exec": {"command": ["/bin/sh", "-c", "echo no schema; exit 4"]}}
     job = {"name": "hook", "command": ["/bin/sleep", "600"], "restartPolicy": "Never", "lifecycle": {"postStart": hook}}
     submit(cluster, job)
@@ -108,7 +108,7 @@ def test_failed_post_start_hook_fails_the_attempt(cluster: Cluster) -> None:
     assert allocation["exit"]["detail"] == "postStart hook failed: the command exited with code 4: no schema"
 
 
-def test_grpc_probe_asks_a_real_server(cluster: Cluster) -> None:
+def test_grpc_probe_asks_a_real_server(cluster: CliCluster) -> None:
     urls = ["--listen-client-urls=http://0.0.0.0:2379", "--advertise-client-urls=http://127.0.0.1:2379"]
     job = {
         "name": "etcd",
@@ -123,7 +123,7 @@ def test_grpc_probe_asks_a_real_server(cluster: Cluster) -> None:
     wait_for(cluster, "etcd", lambda job: any(each.get("probe_failure") == expected for each in job["allocations"]))
 
 
-def test_sidecar_has_its_own_hook_and_the_allocations_names(cluster: Cluster) -> None:
+def test_sidecar_has_its_own_hook_and_the_allocations_names(cluster: CliCluster) -> None:
     hook = "sleep 0.3; grep -h -e legacy -e nameserver /etc/hosts /etc/resolv.conf >/shared/$(hostname)"
     mounts = [{"name": "shared", "mountPath": "/shared"}]
     sidecar = {"name": "side", "restartPolicy": "Always", "command": ["/bin/sleep", "600"], "volumeMounts": mounts}

@@ -14,8 +14,8 @@ from chaos.scenario.live import run_scenario
 from chaos.scenario.results import RunResult
 from chaos.scenario.schema import parse_scenario
 from skerry.lab.dev.control import DevCluster
-from tests.support.clusters.dev_cluster import Cluster
-from tests.support.polling import eventually
+from testbed.clusters.dev_cluster import CliCluster
+from testbed.polling import eventually
 
 pytestmark = pytest.mark.root
 
@@ -69,8 +69,8 @@ ALIVE = START + 'target = "agent:1"\n'
 
 
 @pytest.fixture
-async def home(tmp_path: Path) -> AsyncIterator[Cluster]:
-    dev = Cluster(tmp_path / "cluster")
+async def home(tmp_path: Path) -> AsyncIterator[CliCluster]:
+    dev = CliCluster(tmp_path / "cluster")
     yield dev
     await asyncio.to_thread(dev.run, "dev", "stop")
 
@@ -106,7 +106,7 @@ def _faults_wait_for_the_workloads(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Engine, "heal", heal_when_replaced)
 
 
-async def _run(dev: Cluster, scenario: str, *more: str) -> RunResult:
+async def _run(dev: CliCluster, scenario: str, *more: str) -> RunResult:
     settings = ("--replicas", "3", "--agents", "4", "--set", f"lease.duration_ms={LEASE_MS}", *more)
     facts = await asyncio.to_thread(dev.start, *settings)
     return await run_scenario(parse_scenario(scenario, "isolated-agents.toml"), DevCluster(facts), seed=3)

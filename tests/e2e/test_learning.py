@@ -6,7 +6,7 @@ import json
 import time
 from pathlib import Path
 
-from tests.support.clusters.dev_cluster import Cluster
+from testbed.clusters.dev_cluster import CliCluster
 
 
 def test_trained_policy_changes_the_profile_only_after_shadow_mode(tmp_path: Path) -> None:
@@ -15,7 +15,7 @@ def test_trained_policy_changes_the_profile_only_after_shadow_mode(tmp_path: Pat
     monday, tuesday = str(tmp_path / "monday.csv"), str(tmp_path / "tuesday.csv")
     for day, percent in ((monday, 20), (tuesday, 25)):
         Path(day).write_text("vm,t0,t1\n" + "".join(f"{vm},{percent},{percent}\n" for vm in range(4)))
-    cluster = Cluster(tmp_path / "cluster")
+    cluster = CliCluster(tmp_path / "cluster")
     trained = cluster.run("policy", "train", monday, "--cluster", description, "--episodes", "16", "--out", model)
     assert trained.returncode == 0, trained.stderr
     assert "was trained on" in cluster.run("policy", "evaluate", model, monday, "--cluster", description).stderr

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from tests.support.clusters.dev_cluster import Cluster
-from tests.support.polling import until
+from testbed.clusters.dev_cluster import CliCluster
+from testbed.polling import until
 
 pytestmark = pytest.mark.root
 
@@ -17,8 +17,8 @@ BUSY = {"command": ["/bin/sh", "-c", "while :; do :; done"], "terminationGracePe
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    running = Cluster(tmp_path_factory.mktemp("rebalancing") / "cluster")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CliCluster]:
+    running = CliCluster(tmp_path_factory.mktemp("rebalancing") / "cluster")
     running.start("--replicas", "1", "--agents", "2", "--agent-cpu", "200m")
     try:
         yield running
@@ -26,20 +26,20 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         running.json("dev", "stop")
 
 
-def submit(cluster: Cluster, name: str, cpu: str, *options: str, **fields: Any) -> None:
+def submit(cluster: CliCluster, name: str, cpu: str, *options: str, **fields: Any) -> None:
     file = cluster.directory.parent / "job.json"
     resources = {"requests": {"cpu": cpu, "memory": "16Mi"}, "limits": {"cpu": cpu}}
     file.write_text(json.dumps({"name": name, "command": ["/bin/sleep", "600"], "resources": resources, **fields}))
     cluster.json("run", str(file), *options)
 
 
-def running_on(cluster: Cluster, job: str) -> list[str]:
+def running_on(cluster: CliCluster, job: str) -> list[str]:
     return sorted(
         each["node"] for each in cluster.json("job", "show", job)["allocations"] if each["state"] == "running"
     )
 
 
-def test_hot_node_is_relieved_and_then_left_alone(cluster: Cluster) -> None:
+def test_hot_node_is_relieved_and_then_left_alone(cluster: CliCluster) -> None:
     cluster.json("node", "cordon", "a2")
     submit(cluster, "busy", "30m", replicas=2, **BUSY)
     cluster.json("node", "uncordon", "a2")
@@ -74,7 +74,7 @@ def test_hot_node_is_relieved_and_then_left_alone(cluster: Cluster) -> None:
     until(lambda: cluster.run("rebalance", "--dry-run").stdout, accept=lambda text: "within the threshold" in text)
 
 
-def test_blocked_large_job_runs_after_defragmentation(cluster: Cluster) -> None:
+def test_blocked_large_job_runs_after_defragmentation(cluster: CliCluster) -> None:
     cluster.json("pool", "rebalancing", "default", "--off")
     cluster.run("stop", "busy")
     submit(cluster, "small", "80m", replicas=2)

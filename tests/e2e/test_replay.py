@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.browser import PageLog, chromium, shows, tab, wait_for_script
+from testbed.browser import PageLog, chromium, shows, tab, wait_for_script
 
 pytestmark = pytest.mark.browser
 

@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 from skerry.lab.dev.control import DevControl
-from tests.support.clusters.dev_cluster import Cluster
-from tests.support.clusters.isolated_cluster import isolated_cluster
+from testbed.clusters.dev_cluster import CliCluster
+from testbed.clusters.isolated_cluster import isolated_cluster
+from testbed.polling import until
 from tests.support.images import busybox
-from tests.support.polling import until
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 
@@ -24,7 +24,7 @@ SCRIPT = """echo run >>/data/runs; echo "run $(wc -l </data/runs) $PASSWORD $(ca
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Cluster]:
+def cluster(tmp_path: Path) -> Iterator[CliCluster]:
     busybox(tmp_path / "busybox")
     options = ("--driver=gvisor", "--no-gateway", f"--set=images.layout_dirs={tmp_path}")
     with isolated_cluster(tmp_path, *options, agents=1) as running:
@@ -32,7 +32,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         yield running
 
 
-def test_node_restarts_containers_without_a_replica(cluster: Cluster, tmp_path: Path) -> None:
+def test_node_restarts_containers_without_a_replica(cluster: CliCluster, tmp_path: Path) -> None:
     image = {"image": f"oci:{tmp_path}/busybox:latest", "imagePullPolicy": "Always"}
     variants: dict[str, dict[str, Any]] = {
         "process": {},

@@ -22,11 +22,12 @@ import pytest
 
 from cluster.config.settings import LeaseSection
 from skerry.lab.dev.control import DevControl
-from tests.integration.sandbox_rig import alive
+from testbed.clusters.dev_cluster import EXAMPLES
+from testbed.clusters.isolated_cluster import IsolatedCluster
+from testbed.polling import until
+from testbed.sandboxer.rig import alive
 from tests.support import images
-from tests.support.clusters.dev_cluster import EXAMPLES
-from tests.support.clusters.isolated_cluster import IsolatedCluster, cluster_with_images
-from tests.support.polling import until
+from tests.support.clusters.image_mirror import cluster_with_images
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 

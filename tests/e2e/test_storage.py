@@ -9,15 +9,15 @@ from typing import Any
 
 import pytest
 
-from tests.support.clusters.dev_cluster import EXAMPLES, Cluster
-from tests.support.polling import until
+from testbed.clusters.dev_cluster import EXAMPLES, CliCluster
+from testbed.polling import until
 
 pytestmark = pytest.mark.root
 
 
 @pytest.fixture(scope="module")
-def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    cluster = Cluster(tmp_path_factory.mktemp("storage") / "cluster")
+def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CliCluster]:
+    cluster = CliCluster(tmp_path_factory.mktemp("storage") / "cluster")
     try:
         cluster.start("--replicas=1", "--agents=2", "--host-path=/etc/nginx", "--host-path=/var/www")
         yield cluster
@@ -25,7 +25,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         cluster.run("dev", "stop")
 
 
-def batch(cluster: Cluster, tmp_path: Path, name: str, script: str, code: int, **fields: Any) -> str:
+def batch(cluster: CliCluster, tmp_path: Path, name: str, script: str, code: int, **fields: Any) -> str:
     """Run a batch job to its end, and return what the command printed."""
     file = tmp_path / "job.json"
     job = {"name": name, "kind": "batch", "backoffLimit": 0, "command": ["/bin/sh", "-ec", script], **fields}
@@ -35,7 +35,7 @@ def batch(cluster: Cluster, tmp_path: Path, name: str, script: str, code: int, *
     return ran.stdout + ran.stderr
 
 
-def test_database_outlives_its_job_until_the_volume_is_removed(nodes: Cluster, tmp_path: Path) -> None:
+def test_database_outlives_its_job_until_the_volume_is_removed(nodes: CliCluster, tmp_path: Path) -> None:
     nodes.json("run", str(EXAMPLES / "storage/postgres.yaml"))
     until(lambda: "ready to accept connections" in nodes.run("logs", "postgres").stderr)
     assert nodes.json("volume", "rm", "postgres", code=1)["error"]["code"] == "volume-in-use"
@@ -57,7 +57,7 @@ def test_database_outlives_its_job_until_the_volume_is_removed(nodes: Cluster, t
     until(lambda: not (files / "local/default/postgres").exists() and not (files / "trash").exists())
 
 
-def test_stock_nginx_gives_its_directories_to_its_worker_user(nodes: Cluster) -> None:
+def test_stock_nginx_gives_its_directories_to_its_worker_user(nodes: CliCluster) -> None:
     nodes.json("run", str(EXAMPLES / "storage/nginx.yaml"), "--wait")
     until(lambda: list(nodes.directory.glob("a*/volumes/empty/*/state/lib/uwsgi")))
     [body] = nodes.directory.glob("a*/volumes/empty/*/state/lib/body")
@@ -66,13 +66,15 @@ def test_stock_nginx_gives_its_directories_to_its_worker_user(nodes: Cluster) ->
     until(lambda: not body.exists())
 
 
-def test_exceeding_ephemeral_storage_fails_the_attempt_with_the_reason(nodes: Cluster, tmp_path: Path) -> None:
+def test_exceeding_ephemeral_storage_fails_the_attempt_with_the_reason(nodes: CliCluster, tmp_path: Path) -> None:
     limit = {"limits": {"ephemeral-storage": "1Mi"}}
     said = batch(nodes, tmp_path, "big", "head -c 3M /dev/urandom > /var/tmp/big; sleep 600", 1, resources=limit)
     assert "evicted: it exceeded its ephemeral-storage of 1Mi" in said
 
 
-def test_drain_names_a_tied_allocation_which_then_waits_for_its_missing_volume(nodes: Cluster, tmp_path: Path) -> None:
+def test_drain_names_a_tied_allocation_which_then_waits_for_its_missing_volume(
+    nodes: CliCluster, tmp_path: Path
+) -> None:
     def states() -> list[tuple[str, str]]:
         return [(each["name"], each["state"]) for each in nodes.json("volume", "ls")["volumes"]]
 
@@ -100,7 +102,7 @@ def test_drain_names_a_tied_allocation_which_then_waits_for_its_missing_volume(n
     nodes.json("stop", "store")
 
 
-def test_waiting_job_does_not_take_the_place_of_an_updated_database(nodes: Cluster, tmp_path: Path) -> None:
+def test_waiting_job_does_not_take_the_place_of_an_updated_database(nodes: CliCluster, tmp_path: Path) -> None:
     def run(name: str, *options: str, **fields: Any) -> None:
         job = {"name": name, "command": ["/bin/sleep", "600"], "resources": {"requests": {"cpu": "600m"}}}
         (tmp_path / "job.json").write_text(json.dumps(job | {"minReadySeconds": 0} | fields))

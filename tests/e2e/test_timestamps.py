@@ -13,8 +13,8 @@ from chaos.checkers.runner import check_trace
 from chaos.trace.reader import read_trace
 from skerry.client.client import Client
 from skerry.errors import ApiError
-from tests.support.clusters.dev_cluster import Cluster
-from tests.support.clusters.replicas import ReplicaCluster
+from testbed.clusters.dev_cluster import CliCluster
+from testbed.clusters.replicas import ReplicaCluster
 
 SETTINGS = {"SKERRY_CLOCK_COMMIT_WAIT": "true", "SKERRY_CLOCK_ERROR_MS": "50"}
 
@@ -23,7 +23,7 @@ async def test_jobs_are_submitted_together_and_read_at_their_timestamps(tmp_path
     async with ReplicaCluster(tmp_path, 3, election_timeout_ms=600, more=SETTINGS) as replicas:
         await replicas.start()
         await replicas.whole()
-        urls, cli = [replicas.url(name) for name in replicas.names], Cluster(tmp_path)
+        urls, cli = [replicas.url(name) for name in replicas.names], CliCluster(tmp_path)
         cli.environment |= {"SKERRY_ADDRESS": ",".join(urls), "SKERRY_TOKEN": replicas.api_token}
         jobs = [{"name": name, "command": ["/bin/true"]} for name in ("api", "web")]
         files = [tmp_path / f"{job['name']}.json" for job in jobs]

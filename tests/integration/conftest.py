@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 
 from agents.sandboxer.spec import Mount
-from tests.integration.sandbox_rig import VISIBLE, Decoys, Rig, guarded
-from tests.support.clusters.replicas import ReplicaProcess
+from testbed.clusters.replicas import ReplicaProcess
+from testbed.sandboxer.rig import VISIBLE, Rig
+from tests.support.sandboxer.decoys import Decoys, guarded
 
 ReplicaProcess.forks = True
 

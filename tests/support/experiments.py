@@ -24,8 +24,9 @@ from msgspec import Struct
 
 from chaos.scenario.results import RunResult, new_run_directory, read_result
 from chaos.scenario.schema import scenario_directory, scenario_text
+from testbed.clusters.isolated_cluster import IsolatedCluster
 from tests.support import images
-from tests.support.clusters.isolated_cluster import IsolatedCluster, cluster_with_images
+from tests.support.clusters.image_mirror import cluster_with_images
 
 MIXED = "mixed"
 HIT_RATE_MIN = 0.8

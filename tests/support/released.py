@@ -35,7 +35,7 @@ from raft.transport import framing
 from scheduler.fsm import FSM
 from scheduler.model import agent_protocol
 from scheduler.model.features.learning import ACTIONS, FEATURES, Layer, Network
-from tests.integration.sandbox_rig import Rig, assignment
+from testbed.sandboxer.rig import Rig, assignment
 from tests.support import formats, recorded
 from tests.support.fuzz import example
 

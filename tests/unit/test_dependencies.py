@@ -14,7 +14,7 @@ import pytest
 ROOT = Path(__file__).parents[2]
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PRODUCT = PYPROJECT["tool"]["importlinter"]["root_packages"]
-DEVELOPMENT = ["tests", "benchmarks", "tools", "spec"]
+DEVELOPMENT = ["tests", "testbed", "benchmarks", "tools", "spec"]
 OUR_MODULES = {*PRODUCT, *DEVELOPMENT, "conformance"}  # tests/integration/qemu/conformance.py also runs on its own
 PRODUCT_EXTRAS = ["otel", "wasm", "ml"]
 EXTRAS = PYPROJECT["project"]["optional-dependencies"]

@@ -21,8 +21,9 @@ from cluster.runtime.clock import SystemClock
 from cluster.telemetry.trace import COMMON_FIELDS, Tracer
 from cluster.trace_events import KINDS, mismatch
 from scheduler.fsm import FSM
+from testbed.traces.validation import file_mismatches
 from tests.support import recorded
-from tests.support.traces.emits import file_mismatches, source_mismatches
+from tests.support.traces.emits import source_mismatches
 from tests.support.traces.reads import read_problems
 
 ROOT = Path(__file__).parents[2]

@@ -20,7 +20,7 @@ import yaml
 
 from scheduler.model.features.autoscaling import AutoscalingStatus
 from skerry.client.client import Client
-from tests.support.clusters.dev_cluster import EXAMPLES, Cluster
+from testbed.clusters.dev_cluster import EXAMPLES, CliCluster
 
 pytestmark = [pytest.mark.soak, pytest.mark.root, pytest.mark.timeout(1200)]
 
@@ -41,8 +41,8 @@ def gateway_port() -> int:
 
 
 @pytest.fixture
-def cluster(tmp_path: Path, gateway_port: int) -> Iterator[Cluster]:
-    running = Cluster(tmp_path / "cluster")
+def cluster(tmp_path: Path, gateway_port: int) -> Iterator[CliCluster]:
+    running = CliCluster(tmp_path / "cluster")
     running.start("--replicas", "1", "--agents", "2", "--no-ui", "--gateway-port", str(gateway_port))
     try:
         for name, autoscaling in JOBS.items():
@@ -52,7 +52,7 @@ def cluster(tmp_path: Path, gateway_port: int) -> Iterator[Cluster]:
         running.json("dev", "stop")
 
 
-def submit(cluster: Cluster, name: str, autoscaling: dict[str, object]) -> None:
+def submit(cluster: CliCluster, name: str, autoscaling: dict[str, object]) -> None:
     job = yaml.safe_load((EXAMPLES / "autoscaling/web.yaml").read_text()) | {"name": name}
     job["command"][-1] = f"import time; time.sleep({START_S})\n{job['command'][-1]}"
     job["autoscaling"] |= {"minReplicas": 1, "metrics": [{"name": "requests", "averageValue": TARGET_PER_S}]}
@@ -102,7 +102,7 @@ def ready_after_s(status: AutoscalingStatus, peak_s: int) -> float:
 
 
 async def test_forecast_has_replicas_ready_before_a_peak_and_reactive_scaling_does_not(
-    cluster: Cluster, gateway_port: int
+    cluster: CliCluster, gateway_port: int
 ) -> None:
     responses: Counter[str] = Counter()
     async with Client(directory=cluster.directory, timeout_s=30) as client, asyncio.TaskGroup() as tasks:

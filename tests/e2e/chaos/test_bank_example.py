@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.clusters.isolated_cluster import isolated_cluster
+from testbed.clusters.isolated_cluster import isolated_cluster
 from tests.support.experiments import run
 
 pytestmark = [pytest.mark.root, pytest.mark.netns, pytest.mark.soak]

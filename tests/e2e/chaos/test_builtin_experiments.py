@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from chaos.scenario.schema import load_scenario
+from testbed.clusters.isolated_cluster import IsolatedCluster
 from tests.support.budget import SOAK, sample
 from tests.support.captures import assert_captured
-from tests.support.clusters.isolated_cluster import IsolatedCluster
 from tests.support.experiments import GALLERY, experiment_cluster, run, run_mixed
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]

@@ -10,8 +10,8 @@ import pytest
 
 from benchmarks.calibration.run import RUNS_PER_CLUSTER, Score, calibration_cluster, run_variant
 from benchmarks.calibration.variants import VARIANTS
+from testbed.clusters.dev_cluster import CliCluster
 from tests.support.budget import sample
-from tests.support.clusters.dev_cluster import Cluster
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 
@@ -27,10 +27,10 @@ IN_CI = (
 
 
 @pytest.fixture(scope="module")
-def clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Iterator[Cluster]]:
+def clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Iterator[CliCluster]]:
     """The cluster for each run. The sample shares one, and a soak run replaces it regularly."""
 
-    def rotate() -> Generator[Cluster, None, None]:
+    def rotate() -> Generator[CliCluster, None, None]:
         while True:
             with calibration_cluster(tmp_path_factory.mktemp("calibration")) as cluster:
                 for _ in range(RUNS_PER_CLUSTER):
@@ -41,6 +41,6 @@ def clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Iterator[Clus
 
 
 @pytest.mark.parametrize("name", sample(VARIANTS, IN_CI))
-def test_verdict_matches_the_ground_truth(name: str, clusters: Iterator[Cluster], tmp_path: Path) -> None:
+def test_verdict_matches_the_ground_truth(name: str, clusters: Iterator[CliCluster], tmp_path: Path) -> None:
     outcome = run_variant(VARIANTS[name], next(clusters), tmp_path)
     assert outcome.score == Score.RIGHT, str(outcome)

@@ -27,9 +27,9 @@ from chaos.system.capture import TrafficRecorder
 from chaos.traffic.pcapng import read_capture
 from cluster.faults.effects import LinkEffect, NodeEffect
 from skerry.lab.dev.control import DevCluster
+from testbed.clusters.isolated_cluster import IsolatedCluster, isolated_cluster
+from testbed.polling import eventually
 from tests.support.captures import tshark
-from tests.support.clusters.isolated_cluster import IsolatedCluster, isolated_cluster
-from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 

@@ -12,11 +12,11 @@ from chaos.backends.toxiproxy_client import ToxiproxyClient
 from chaos.trace.faults import fault_intervals
 from chaos.trace.reader import read_trace
 from skerry.lab.dev.control import DevCluster
-from tests.support.clusters.dev_cluster import COMMAND_S, Cluster
+from testbed.clusters.dev_cluster import COMMAND_S, CliCluster
 
 
 def test_fault_is_healed_at_its_end_and_on_ctrl_c(tmp_path: Path) -> None:
-    cluster = Cluster(tmp_path / "cluster")
+    cluster = CliCluster(tmp_path / "cluster")
     try:
         dev = DevCluster(cluster.start("--replicas", "3", "--agents", "0"))
         proxy = ToxiproxyClient(dev.chaos_api, token=dev.chaos_token)

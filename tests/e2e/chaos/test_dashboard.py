@@ -21,8 +21,8 @@ from scheduler.model.networking.routes import Backend, Match, RouteSpec
 from skerry.lab.dev.control import DevCluster
 from skerry.lab.ui.access import login_token
 from skerry.lab.ui.server import Dashboard
-from tests.support.browser import PageLog, chromium, load, press, shows, tab, type_key, wait_for_script
-from tests.support.clusters.isolated_cluster import isolated_cluster
+from testbed.browser import PageLog, chromium, load, press, shows, tab, type_key, wait_for_script
+from testbed.clusters.isolated_cluster import isolated_cluster
 from tests.support.clusters.large_cluster import get, large_replica
 from tests.support.dashboard import TOKEN, FakeCluster, dashboard
 

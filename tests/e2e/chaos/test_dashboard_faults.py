@@ -14,7 +14,7 @@ from chaos.faults.links import both_ways
 from chaos.faults.registry import FAULTS
 from cluster.faults.effects import LinkEffect
 from skerry.lab.ui import monitor
-from tests.support.browser import PageLog, chromium, load, press, settle, shows, tab, wait_for_script
+from testbed.browser import PageLog, chromium, load, press, settle, shows, tab, wait_for_script
 from tests.support.dashboard import TOKEN, FakeCluster, dashboard
 
 pytestmark = pytest.mark.browser

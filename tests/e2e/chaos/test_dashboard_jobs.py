@@ -18,9 +18,9 @@ from skerry.client.client import Client
 from skerry.lab.dev.control import DevCluster
 from skerry.lab.ui.access import login_token
 from skerry.lab.ui.server import Dashboard
-from tests.support.browser import PageLog, chromium, load, press, shows, tab, wait_for_script
-from tests.support.clusters.dev_cluster import Cluster
-from tests.support.polling import eventually
+from testbed.browser import PageLog, chromium, load, press, shows, tab, wait_for_script
+from testbed.clusters.dev_cluster import CliCluster
+from testbed.polling import eventually
 
 pytestmark = [pytest.mark.browser, pytest.mark.root]
 
@@ -36,7 +36,7 @@ def browser() -> Iterator[str]:
 
 @pytest.fixture(scope="module")
 def dev(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Any]]:
-    running = Cluster(tmp_path_factory.mktemp("dev") / "cluster")
+    running = CliCluster(tmp_path_factory.mktemp("dev") / "cluster")
     try:
         yield running.start("--replicas", "3", "--agents", "2", "--no-gateway")
     finally:

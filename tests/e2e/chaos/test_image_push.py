@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from chaos.backends.netns.namespaces import Namespace
-from tests.support.clusters.dev_cluster import Cluster
-from tests.support.clusters.isolated_cluster import IsolatedCluster, isolated_cluster, isolated_network
+from testbed.clusters.dev_cluster import CliCluster
+from testbed.clusters.isolated_cluster import IsolatedCluster, isolated_cluster, isolated_network
 from tests.support.images import busybox, docker_archive
 
 pytestmark = [
@@ -74,7 +74,7 @@ def test_chaos_run_pushes_to_its_temporary_cluster(tmp_path: Path, backend: str)
     (tmp_path / "job.json").write_text(json.dumps(job))
     options = [f"--backend={backend}", f"--image={archive}", f"--job={tmp_path / 'job.json'}", f"--out={tmp_path}/out"]
     with isolated_network():
-        cluster = Cluster(tmp_path / "unused")
+        cluster = CliCluster(tmp_path / "unused")
         ran = cluster.run("chaos", "run", "leader-killed", "--temporary", *options)
     assert "pushed myapp:dev" in ran.stderr
     assert any("image pulled" in log.read_text() for log in (tmp_path / "out/logs").glob("a*.log")), ran.stderr

@@ -14,7 +14,7 @@ import pytest
 
 from chaos.scenario.schema import load_scenario
 from chaos.search.results import read_state
-from tests.support.clusters.isolated_cluster import IsolatedCluster, isolated_cluster
+from testbed.clusters.isolated_cluster import IsolatedCluster, isolated_cluster
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 

@@ -26,9 +26,9 @@ from raft.storage.identity import IDENTITY_NAME
 from raft.storage.segments import segment_name
 from skerry.client.discovery import read_cluster_info
 from skerry.lab.dev.control import DevCluster
+from testbed.polling import eventually, until
 from tests.support.faults.probes import scheduled
 from tests.support.loop_devices import LoopDevice, mounted_loop_devices
-from tests.support.polling import eventually, until
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1800)]
 

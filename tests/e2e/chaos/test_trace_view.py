@@ -14,11 +14,11 @@ from chaos.scenario.results import RunResult
 from chaos.trace.events import Event, Trace
 from chaos.trace.reader import read_trace
 from chaos.view.page import render
-from tests.support.browser import PageLog, chromium, load, press, settle, tab, type_key, wait_for_script
+from testbed.browser import PageLog, chromium, load, press, settle, tab, type_key, wait_for_script
+from testbed.traces.faults import on_links
+from testbed.traces.system_runs import LOST_MS, busy_traffic, lossy_run, packet
+from testbed.traces.view_runs import long_run, partitioned_run
 from tests.support.traces.builder import good_run
-from tests.support.traces.faults import on_links
-from tests.support.traces.system_runs import LOST_MS, busy_traffic, lossy_run, packet
-from tests.support.traces.view_runs import long_run, partitioned_run
 
 pytestmark = pytest.mark.browser
 

@@ -15,8 +15,9 @@ from pathlib import Path
 import pytest
 
 from chaos.scenario.results import RunResult
+from testbed.clusters.isolated_cluster import IsolatedCluster, isolated_cluster
 from tests.support import images
-from tests.support.clusters.isolated_cluster import IsolatedCluster, cluster_with_images, isolated_cluster
+from tests.support.clusters.image_mirror import cluster_with_images
 from tests.support.experiments import run
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]

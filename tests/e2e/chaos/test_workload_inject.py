@@ -13,7 +13,8 @@ import pytest
 
 from chaos.trace.reader import read_trace
 from chaos.traffic.reader import traffic_of
-from tests.support.clusters.isolated_cluster import IsolatedCluster, injected, isolated_cluster
+from testbed.clusters.isolated_cluster import IsolatedCluster, isolated_cluster
+from tests.support.faults.injection import injected
 from tests.support.numbered_traffic import compare_with_own_record, write_scenario
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import yaml
 
-from tests.support.clusters.dev_cluster import COMMAND_S
+from testbed.clusters.dev_cluster import COMMAND_S
 
 ROOT = Path(__file__).parents[3]
 

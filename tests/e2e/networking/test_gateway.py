@@ -19,8 +19,8 @@ from typing import Any
 import pytest
 
 from skerry.lab.dev.control import DevControl
-from tests.support.clusters.isolated_cluster import isolated_cluster
-from tests.support.polling import until
+from testbed.clusters.isolated_cluster import isolated_cluster
+from testbed.polling import until
 
 pytestmark = [pytest.mark.root, pytest.mark.netns, pytest.mark.skipif(not shutil.which("wrk"), reason="needs wrk")]
 

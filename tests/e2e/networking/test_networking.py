@@ -25,9 +25,9 @@ from agents.sandboxer.linux import firewall
 from agents.sandboxer.linux.network import bridge_name
 from chaos.backends.netns.namespaces import Namespace
 from skerry.lab.dev.control import DevControl
-from tests.integration.sandbox_rig import alive
-from tests.support.clusters.isolated_cluster import RESOLVER, IsolatedCluster, isolated_cluster, isolated_network
-from tests.support.polling import until
+from testbed.clusters.isolated_cluster import RESOLVER, IsolatedCluster, isolated_cluster, isolated_network
+from testbed.polling import until
+from testbed.sandboxer.rig import alive
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 

@@ -12,8 +12,8 @@ from benchmarks.autoscale import deployed, measure_round
 from cluster.errors import SkerryError
 from scheduler.model.features.autoscaling import AutoscalingStatus
 from skerry.cli.common import find_target
-from tests.support.clusters.dev_cluster import Cluster
-from tests.support.polling import until
+from testbed.clusters.dev_cluster import CliCluster
+from testbed.polling import until
 
 pytestmark = pytest.mark.root
 
@@ -27,7 +27,9 @@ WEB = {
 }
 
 
-def test_job_with_a_port_becomes_a_service_that_can_be_selected_and_watched(cluster: Cluster, tmp_path: Path) -> None:
+def test_job_with_a_port_becomes_a_service_that_can_be_selected_and_watched(
+    cluster: CliCluster, tmp_path: Path
+) -> None:
     (tmp_path / "web.json").write_text(json.dumps(WEB))
     cluster.json("run", str(tmp_path / "web.json"), "--wait")
     shown = cluster.json("service", "show", "web")
@@ -54,7 +56,7 @@ def test_job_with_a_port_becomes_a_service_that_can_be_selected_and_watched(clus
     assert cluster.json("service", "ls")["services"] == []
 
 
-def test_service_scales_from_zero_and_back_behind_a_gateway_without_losing_a_request(cluster: Cluster) -> None:
+def test_service_scales_from_zero_and_back_behind_a_gateway_without_losing_a_request(cluster: CliCluster) -> None:
     with deployed(cluster.directory) as url:
         _, responses = asyncio.run(measure_round(cluster.directory, url, low_s=0))
         assert "1 → 0: there is no traffic" in cluster.run("explain", "elastic").stdout
@@ -64,7 +66,7 @@ def test_service_scales_from_zero_and_back_behind_a_gateway_without_losing_a_req
     assert "no gateway edge" in cluster.run("service", "forget-gateway", "edge").stderr, "it left when it stopped"
 
 
-def test_autoscaler_does_not_take_the_memory_of_a_surge_for_demand(cluster: Cluster, tmp_path: Path) -> None:
+def test_autoscaler_does_not_take_the_memory_of_a_surge_for_demand(cluster: CliCluster, tmp_path: Path) -> None:
     job = {
         "name": "cache",
         "command": ["/usr/bin/python3", "-S", "-c", "import time; data = b'x' * (40 << 20); time.sleep(600)"],

@@ -10,17 +10,17 @@ from pathlib import Path
 from chaos.checkers import CHECKERS
 from chaos.trace.reader import read_trace
 from skerry.lab.dev.control import DevCluster
-from tests.support.clusters.dev_cluster import COMMAND_S, Cluster
+from testbed.clusters.dev_cluster import COMMAND_S, CliCluster
 
 
-def routes(cluster: Cluster) -> dict[tuple[str, str], list[str]]:
+def routes(cluster: CliCluster) -> dict[tuple[str, str], list[str]]:
     """The relays on each route that works."""
     rows = cluster.json("status")["replicas"]
     return {(row["id"], each["to"]): each["via"] for row in rows for each in row["routes"] if each["round_trip_ms"]}
 
 
 def test_replicas_relay_around_a_cut_link(tmp_path: Path) -> None:
-    cluster = Cluster(tmp_path / "cluster")
+    cluster = CliCluster(tmp_path / "cluster")
     settings = ("--set", "links.topology=mesh", "--set", "raft.election_timeout_ms=2000")
     try:
         dev = DevCluster(cluster.start("--replicas", "3", "--agents", "0", "--no-ui", *settings))

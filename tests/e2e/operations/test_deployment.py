@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from testbed.polling import until
 from tests.support.clusters.machines import ROOT, Workstation, guide_sections, machines
-from tests.support.polling import until
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from agents.sandboxer.linux.firewall import find_tool
-from tests.support.clusters.isolated_cluster import IsolatedCluster, isolated_cluster
+from testbed.clusters.isolated_cluster import IsolatedCluster, isolated_cluster
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 

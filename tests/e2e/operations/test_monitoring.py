@@ -22,10 +22,10 @@ import pytest
 import yaml
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 
+from testbed.clusters.dev_cluster import EXAMPLES, CliCluster
+from testbed.clusters.replicas import free_ports
+from testbed.polling import until
 from tests.support import images
-from tests.support.clusters.dev_cluster import EXAMPLES, Cluster
-from tests.support.clusters.replicas import free_ports
-from tests.support.polling import until
 
 DEPLOY = EXAMPLES.parent / "deploy"
 TRACE, CALLER = "4bf92f3577b34da6a3ce929d0e0e4700", "00f067aa0ba90200"
@@ -57,8 +57,8 @@ def collector() -> Iterator[Any]:
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory, collector: Any) -> Iterator[Cluster]:
-    running = Cluster(tmp_path_factory.mktemp("monitoring") / "cluster")
+def cluster(tmp_path_factory: pytest.TempPathFactory, collector: Any) -> Iterator[CliCluster]:
+    running = CliCluster(tmp_path_factory.mktemp("monitoring") / "cluster")
     running.environment["OTEL_EXPORTER_OTLP_ENDPOINT"] = f"http://127.0.0.1:{collector.server_port}"
     running.environment["OTEL_BSP_SCHEDULE_DELAY"] = "100"
     settings = (f"images.layout_dirs={running.directory.parent}", "a1:agent.gpus=1:T4")
@@ -71,7 +71,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, collector: Any) -> Iterato
 
 
 @pytest.fixture(scope="module")
-def query(cluster: Cluster) -> Iterator[Callable[[str], list[float]]]:
+def query(cluster: CliCluster) -> Iterator[Callable[[str], list[float]]]:
     """Run Prometheus with the cluster's own configuration, only faster. Return a query's values, without NaN."""
     config = yaml.safe_load((cluster.directory / "prometheus.yml").read_text())
     config["global"] = {"scrape_interval": "1s", "evaluation_interval": "1s"}
@@ -95,7 +95,7 @@ def query(cluster: Cluster) -> Iterator[Callable[[str], list[float]]]:
             process.kill()
 
 
-def example(cluster: Cluster, guide: str, word: str) -> Any:
+def example(cluster: CliCluster, guide: str, word: str) -> Any:
     """Return the guide's YAML example that contains `word`, adapted to the cluster."""
     info = json.loads((cluster.directory / "dev.json").read_text())
     blocks = re.findall(r"```yaml\n(.*?)```", (EXAMPLES.parent / "docs" / "guides" / guide).read_text(), re.DOTALL)
@@ -111,7 +111,7 @@ def example(cluster: Cluster, guide: str, word: str) -> Any:
     return yaml.safe_load(text)
 
 
-def api(cluster: Cluster, replica: str, path: str, body: object = None, **headers: str) -> Any:
+def api(cluster: CliCluster, replica: str, path: str, body: object = None, **headers: str) -> Any:
     info = json.loads((cluster.directory / "dev.json").read_text())
     headers |= {"Authorization": f"Bearer {Path(info['token_file']).read_text().strip()}"}
     data = None if body is None else json.dumps(body).encode()
@@ -120,11 +120,11 @@ def api(cluster: Cluster, replica: str, path: str, body: object = None, **header
         return json.load(response)
 
 
-def submit(cluster: Cluster, name: str, headers: dict[str, str] | None = None, **fields: Any) -> Any:
+def submit(cluster: CliCluster, name: str, headers: dict[str, str] | None = None, **fields: Any) -> Any:
     return api(cluster, "n2", "/v1/jobs", {"job": {"name": name, **fields}, "request_id": name}, **headers or {})
 
 
-def test_prometheus_and_a_collector_see_what_happens(cluster: Cluster, query: Any, collector: Any) -> None:
+def test_prometheus_and_a_collector_see_what_happens(cluster: CliCluster, query: Any, collector: Any) -> None:
     until(
         lambda: query("count(skerry_node_oom_kills_total) + count(skerry_leading)") != [5],
         accept=operator.not_,
@@ -202,7 +202,7 @@ def test_prometheus_and_a_collector_see_what_happens(cluster: Cluster, query: An
 
 
 @pytest.fixture
-def traefik(cluster: Cluster, tmp_path: Path) -> Iterator[str]:
+def traefik(cluster: CliCluster, tmp_path: Path) -> Iterator[str]:
     """Run Traefik with the guide's configuration, and return its URL."""
     config, address = example(cluster, "networking.md", "providers"), f"127.0.0.1:{free_ports(1)[0]}"
     config["entryPoints"]["web"]["address"] = address
@@ -230,7 +230,7 @@ def get(url: str, **headers: str) -> str:
 
 @pytest.mark.skipif(not shutil.which("traefik"), reason="needs Traefik")
 def test_traefik_and_prometheus_follow_the_catalog_as_the_gateway_does(
-    cluster: Cluster, query: Any, traefik: str
+    cluster: CliCluster, query: Any, traefik: str
 ) -> None:
     job = yaml.safe_load((EXAMPLES / "gateway" / "web.yaml").read_text()) | {"replicas": 2, "minReadySeconds": 0}
     job["ports"][0]["name"] = "metrics"

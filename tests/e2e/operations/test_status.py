@@ -14,14 +14,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.clusters.dev_cluster import COMMAND_S, EXAMPLES, Cluster
+from testbed.clusters.dev_cluster import COMMAND_S, EXAMPLES, CliCluster
 
 pytestmark = pytest.mark.root
 
 
 @pytest.fixture(scope="module")
-def small(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    cluster = Cluster(tmp_path_factory.mktemp("status") / "cluster")
+def small(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CliCluster]:
+    cluster = CliCluster(tmp_path_factory.mktemp("status") / "cluster")
     try:
         cluster.start("--replicas", "1", "--agents", "2")
         yield cluster
@@ -29,7 +29,7 @@ def small(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         cluster.run("dev", "stop")
 
 
-def test_crash_loop_fails_wait_is_listed_and_is_followed_by_logs(small: Cluster, tmp_path: Path) -> None:
+def test_crash_loop_fails_wait_is_listed_and_is_followed_by_logs(small: CliCluster, tmp_path: Path) -> None:
     file = tmp_path / "job.json"
     file.write_text(json.dumps({"name": "flaky", "command": ["/bin/sh", "-c", "echo up; sleep 0.3; exit 7"]}))
     assert "crash-looping: code 7" in small.json("run", str(file), "--wait", code=1)["error"]["message"]
@@ -46,7 +46,7 @@ def test_crash_loop_fails_wait_is_listed_and_is_followed_by_logs(small: Cluster,
             logs.kill()
 
 
-def test_demo_detects_cgroups(small: Cluster) -> None:
+def test_demo_detects_cgroups(small: CliCluster) -> None:
     [function] = re.findall(r"^has_cgroups\(\).*?^}", (EXAMPLES / "demo.sh").read_text(), re.DOTALL | re.MULTILINE)
     without = json.dumps({"nodes": [{"isolation": {"level": "degraded", "why": "no cgroups (read-only)"}}]})
     for nodes, code in ((small.run("node", "ls", "-o", "json").stdout, 0), (without, 1)):
@@ -54,7 +54,7 @@ def test_demo_detects_cgroups(small: Cluster) -> None:
         assert subprocess.run(["bash", "-c", script], input=nodes, text=True).returncode == code
 
 
-def test_status_is_degraded_while_an_agent_is_down(small: Cluster) -> None:
+def test_status_is_degraded_while_an_agent_is_down(small: CliCluster) -> None:
     wait_for_output(small, "^healthy", "status")
     [pid] = subprocess.check_output(["pgrep", "-f", f"skerry agent .*{small.directory}.*a2"]).split()
     os.kill(int(pid), signal.SIGSTOP)
@@ -65,7 +65,7 @@ def test_status_is_degraded_while_an_agent_is_down(small: Cluster) -> None:
     wait_for_output(small, "^healthy", "status")
 
 
-def wait_for_output(cluster: Cluster, pattern: str, *arguments: str) -> None:
+def wait_for_output(cluster: CliCluster, pattern: str, *arguments: str) -> None:
     deadline = time.monotonic() + COMMAND_S
     while not re.search(pattern, output := cluster.run(*arguments).stdout):
         assert time.monotonic() < deadline, output

@@ -15,8 +15,8 @@ import pytest
 
 from scheduler.model.commands import VERSION
 from scheduler.state.snapshot import FORMAT
+from testbed.polling import until
 from tests.support.clusters.machines import ROOT, Workstation, guide_sections, machines
-from tests.support.polling import until
 
 pytestmark = [pytest.mark.root, pytest.mark.netns, pytest.mark.soak, pytest.mark.timeout(900)]
 

@@ -19,10 +19,11 @@ from pathlib import Path
 import pytest
 
 from scheduler.jobspec.compose.project import job_name
+from testbed.clusters.compose_cluster import ROOT, compose_command
+from testbed.clusters.isolated_cluster import IsolatedCluster, isolated_cluster
+from testbed.polling import until
 from tests.support import images
-from tests.support.clusters.compose_cluster import ROOT, compose_command
-from tests.support.clusters.isolated_cluster import IsolatedCluster, injected, isolated_cluster
-from tests.support.polling import until
+from tests.support.faults.injection import injected
 
 pytestmark = [pytest.mark.root, pytest.mark.netns, pytest.mark.docker, pytest.mark.timeout(600)]
 

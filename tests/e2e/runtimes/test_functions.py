@@ -8,9 +8,10 @@ import json
 
 import pytest
 
-from tests.support import images, wasm
-from tests.support.clusters.dev_cluster import EXAMPLES, Cluster
-from tests.support.polling import until
+from testbed import wasm
+from testbed.clusters.dev_cluster import EXAMPLES, CliCluster
+from testbed.polling import until
+from tests.support import images
 
 pytestmark = pytest.mark.root
 
@@ -22,7 +23,7 @@ def layouts(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def dev(tmp_path_factory, layouts):
-    cluster = Cluster(tmp_path_factory.mktemp("functions"))
+    cluster = CliCluster(tmp_path_factory.mktemp("functions"))
     try:
         sizes = "--replicas", "1", "--agents", "1"
         cluster.started = cluster.start(*sizes, "--driver", "wasm", f"--set=images.layout_dirs={layouts}")

@@ -12,16 +12,16 @@ from typing import Any
 import pytest
 
 from agents.sandboxer.cgroups import detect
-from tests.support.clusters.dev_cluster import EXAMPLES, Cluster
-from tests.support.polling import until
+from testbed.clusters.dev_cluster import EXAMPLES, CliCluster
+from testbed.polling import until
 
 pytestmark = pytest.mark.root
 EVERY = os.sched_getaffinity(0)
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    running = Cluster(tmp_path_factory.mktemp("hardware") / "cluster")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CliCluster]:
+    running = CliCluster(tmp_path_factory.mktemp("hardware") / "cluster")
     topology = running.directory.parent / "gpus.toml"
     # Every workload sees /dev/full, so only the device cgroup can deny it. No workload sees /dev/kmsg by default.
     text = (EXAMPLES / "hardware/gpus.toml").read_text().replace("nvlink", 'devices = ["/dev/kmsg"]\nnvlink')
@@ -35,13 +35,13 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         assert running.cgroups() == []
 
 
-def run(cluster: Cluster, name: str, script: str, **more: Any) -> None:
+def run(cluster: CliCluster, name: str, script: str, **more: Any) -> None:
     path = cluster.directory.parent / f"{name}.json"
     path.write_text(json.dumps({"name": name, "command": ["/bin/sh", "-c", script], **more}))
     cluster.json("run", str(path), "--wait")
 
 
-def test_a_pinned_job_takes_its_cpu_from_a_throttled_one_and_returns_it(cluster: Cluster) -> None:
+def test_a_pinned_job_takes_its_cpu_from_a_throttled_one_and_returns_it(cluster: CliCluster) -> None:
     run(cluster, "busy", "while :; do :; done", resources={"limits": {"cpu": "50m"}}, terminationGracePeriodSeconds=0)
     (busy,) = cluster.json("job", "show", "busy")["allocations"]
     cluster.json("run", str(EXAMPLES / "hardware/pinned.toml"), "--wait")
@@ -63,7 +63,7 @@ def test_a_pinned_job_takes_its_cpu_from_a_throttled_one_and_returns_it(cluster:
     cluster.json("stop", "busy")
 
 
-def test_a_job_gets_the_linked_gpus_and_no_other_device(cluster: Cluster) -> None:
+def test_a_job_gets_the_linked_gpus_and_no_other_device(cluster: CliCluster) -> None:
     script = "exec 2>/dev/null; ls /dev/kmsg; head -c0 /dev/full || echo denied"
     for name, requests, seen in (("pair", {"gpu": 2}, ["/dev/kmsg", "denied"]), ("plain", {}, ["denied"])):
         run(cluster, name, script, kind="batch", resources={"requests": requests})

@@ -9,16 +9,16 @@ from typing import Any
 
 import pytest
 
+from testbed.clusters.dev_cluster import CliCluster
+from testbed.polling import until
 from tests.support import images
-from tests.support.clusters.dev_cluster import Cluster
-from tests.support.polling import until
 
 pytestmark = pytest.mark.root
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    running = Cluster(tmp_path_factory.mktemp("images") / "cluster")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CliCluster]:
+    running = CliCluster(tmp_path_factory.mktemp("images") / "cluster")
     running.start("--replicas", "1", "--agents", "1", "--no-ui", "--set", f"images.layout_dirs={images.CACHE}")
     try:
         yield running
@@ -27,17 +27,17 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         assert running.cgroups() == []
 
 
-def submit(cluster: Cluster, name: str, *options: str, code: int = 0, **fields: Any) -> None:
+def submit(cluster: CliCluster, name: str, *options: str, code: int = 0, **fields: Any) -> None:
     file = cluster.directory.parent / f"{name}.json"
     file.write_text(json.dumps({"name": name, **fields}))
     cluster.json("run", str(file), *options, code=code)
 
 
-def output(cluster: Cluster, *arguments: str) -> str:
+def output(cluster: CliCluster, *arguments: str) -> str:
     return cluster.run("logs", *arguments).stdout
 
 
-def test_init_container_survives_an_agent_restart_and_ends_with_a_stop(cluster: Cluster) -> None:
+def test_init_container_survives_an_agent_restart_and_ends_with_a_stop(cluster: CliCluster) -> None:
     first = {"name": "first", "command": ["echo", "once"]}
     slow = "trap 'sleep 1; echo cleaned up; exit' TERM; echo waiting; sleep 600 & wait"
     second = {"name": "second", "image": f"oci:{images.stock('busybox')}", "command": ["sh", "-c", slow]}
@@ -55,7 +55,7 @@ def test_init_container_survives_an_agent_restart_and_ends_with_a_stop(cluster: 
     assert "FAIL" not in cluster.run("trace", "check", str(cluster.directory / "trace")).stdout
 
 
-def test_init_container_fills_a_volume_for_the_main_process(cluster: Cluster) -> None:
+def test_init_container_fills_a_volume_for_the_main_process(cluster: CliCluster) -> None:
     shared = {"image": f"oci:{images.stock('busybox')}", "volumeMounts": [{"name": "data", "mountPath": "/data"}]}
     init = {"name": "fill", "command": ["sh", "-c", "echo $(hostname) $SKERRY_ALLOCATION >/data/file"], **shared}
     fields = {"volumes": [{"name": "data", "emptyDir": {}}], "initContainers": [init], **shared}
@@ -63,7 +63,7 @@ def test_init_container_fills_a_volume_for_the_main_process(cluster: Cluster) ->
     assert "good-0 default/good.0" in output(cluster, "good")
 
 
-def test_failed_init_container_fails_the_attempt(cluster: Cluster) -> None:
+def test_failed_init_container_fails_the_attempt(cluster: CliCluster) -> None:
     batch = {"kind": "batch", "restartPolicy": "Never", "command": ["echo", "main"]}
     failing = {"name": "migrate", "command": ["sh", "-c", "echo no database >&2; exit 3"]}
     submit(cluster, "bad", "--wait", code=1, **batch, initContainers=[failing])
@@ -71,7 +71,9 @@ def test_failed_init_container_fails_the_attempt(cluster: Cluster) -> None:
     assert (end["reason"], end["detail"]) == ("start-failed", "init container migrate: exited with code 3: no database")
 
 
-def test_revision_keeps_its_image_and_values_and_a_rollback_returns_to_them(cluster: Cluster, tmp_path: Path) -> None:
+def test_revision_keeps_its_image_and_values_and_a_rollback_returns_to_them(
+    cluster: CliCluster, tmp_path: Path
+) -> None:
     def publish(version: str) -> str:
         cluster.json("config-map", "put", "pinned", f"MODE={version}")
         return registry.push(images.busybox(tmp_path / version, {"/version": version}), "app:latest")

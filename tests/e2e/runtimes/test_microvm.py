@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.support.clusters.dev_cluster import EXAMPLES
-from tests.support.clusters.isolated_cluster import isolated_cluster
-from tests.support.guest_kernel import guest_kernel
+from testbed.clusters.dev_cluster import EXAMPLES
+from testbed.clusters.isolated_cluster import isolated_cluster
+from testbed.polling import until
+from testbed.sandboxer.guest_kernel import guest_kernel
 from tests.support.images import Entry, busybox
-from tests.support.polling import until
 
 pytestmark = [pytest.mark.root, pytest.mark.netns, pytest.mark.qemu, pytest.mark.timeout(900)]
 

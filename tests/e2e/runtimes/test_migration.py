@@ -16,10 +16,10 @@ import pytest
 import yaml
 
 from skerry.client.sync import SyncClient
-from tests.support.clusters.dev_cluster import EXAMPLES
-from tests.support.clusters.isolated_cluster import IsolatedCluster, isolated_cluster
+from testbed.clusters.dev_cluster import EXAMPLES
+from testbed.clusters.isolated_cluster import IsolatedCluster, isolated_cluster
+from testbed.polling import until
 from tests.support.images import CACHE, stock
-from tests.support.polling import until
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 

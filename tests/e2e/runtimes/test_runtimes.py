@@ -10,15 +10,15 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.support.clusters.dev_cluster import EXAMPLES, Cluster
-from tests.support.clusters.isolated_cluster import isolated_cluster
+from testbed.clusters.dev_cluster import EXAMPLES, CliCluster
+from testbed.clusters.isolated_cluster import isolated_cluster
 from tests.support.images import CACHE, busybox, stock
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CliCluster]:
     directory = tmp_path_factory.mktemp("runtimes")
     busybox(directory / "busybox")
     layouts = f"--set=images.layout_dirs={directory},{CACHE}"
@@ -29,13 +29,13 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield running
 
 
-def submit(cluster: Cluster, example: str, code: int = 0, **changes: Any) -> dict[str, Any]:
+def submit(cluster: CliCluster, example: str, code: int = 0, **changes: Any) -> dict[str, Any]:
     file = cluster.directory.parent / "job.json"
     file.write_text(json.dumps(yaml.safe_load((EXAMPLES / "runtimes" / example).read_text()) | changes))
     return cluster.json("run", str(file), "--wait", "--wait-timeout=90", code=code)
 
 
-def test_sandbox_reaches_another_by_name_and_has_its_volumes_secrets_and_user(cluster: Cluster) -> None:
+def test_sandbox_reaches_another_by_name_and_has_its_volumes_secrets_and_user(cluster: CliCluster) -> None:
     submit(cluster, "gvisor.yaml", image=f"oci:{stock('nginx')}:latest")
     assert cluster.run("secret", "put", "db", "password=hunter2").returncode == 0
     assert cluster.run("namespace", "set", "default", "--minimum-isolation", "sandbox").returncode == 0
@@ -63,7 +63,7 @@ def test_sandbox_reaches_another_by_name_and_has_its_volumes_secrets_and_user(cl
 
 
 @pytest.mark.parametrize("driver", ["oci", "gvisor"])
-def test_workload_binds_its_own_address_and_name(cluster: Cluster, driver: str) -> None:
+def test_workload_binds_its_own_address_and_name(cluster: CliCluster, driver: str) -> None:
     serve = (
         "mkdir /tmp/cgi-bin; printf '#!/bin/sh\\necho; echo $REMOTE_ADDR' >/tmp/cgi-bin/who; chmod +x /tmp/cgi-bin/who"
     )

@@ -19,9 +19,9 @@ import pytest
 
 from cluster.runtime.clock import Wakeup
 from scheduler.model.limits import LIMITS
-from tests.support.clusters.isolated_cluster import IsolatedCluster, isolated_cluster
+from testbed.clusters.isolated_cluster import IsolatedCluster, isolated_cluster
+from testbed.polling import until
 from tests.support.hostile_tenant import NAMESPACE, NEED_A_PARTITION, Api, HostileTenant
-from tests.support.polling import until
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 

@@ -18,10 +18,10 @@ import pytest
 
 from agents.prestart.secret_files import MEMORY_DIRECTORY
 from scheduler.model.agent_protocol import ValuesReply, ValuesRequest
+from testbed.clusters.dev_cluster import CliCluster
+from testbed.polling import until
 from tests.support import images
-from tests.support.clusters.dev_cluster import Cluster
 from tests.support.fakes.agent import FakeAgent
-from tests.support.polling import until
 
 pytestmark = pytest.mark.root
 
@@ -48,8 +48,8 @@ JOB = {
 
 
 @pytest.fixture
-def small(tmp_path: Path) -> Iterator[Cluster]:
-    cluster = Cluster(tmp_path / "cluster")
+def small(tmp_path: Path) -> Iterator[CliCluster]:
+    cluster = CliCluster(tmp_path / "cluster")
     try:
         cluster.start("--replicas", "3", "--agents", "1", "--no-tls")  # the fake agent has no certificate
         yield cluster
@@ -74,7 +74,7 @@ def files_with_marker(directory: Path, pattern: str = "**/*") -> list[Path]:
     return found
 
 
-def leaks(cluster: Cluster) -> list[Path]:
+def leaks(cluster: CliCluster) -> list[Path]:
     """Return the cluster's files that have the marker, except the output of the job that prints it."""
     files = files_with_marker(cluster.directory)
     return [file for file in files if not file.parent.name.startswith("default_leak.0_leak@")]
@@ -95,7 +95,7 @@ def inflated(backup: bytes) -> bytes:
     return pages
 
 
-async def ask_as_another_node(cluster: Cluster, epoch: int) -> ValuesReply:
+async def ask_as_another_node(cluster: CliCluster, epoch: int) -> ValuesReply:
     port = json.loads((cluster.directory / "plan.json").read_text())["replicas"][0]["links_port"]
     stranger = FakeAgent("stranger", cpu=1)
     try:
@@ -107,7 +107,7 @@ async def ask_as_another_node(cluster: Cluster, epoch: int) -> ValuesReply:
     return stranger.values[0]
 
 
-def run_from_private_registry(cluster: Cluster, directory: Path) -> None:
+def run_from_private_registry(cluster: CliCluster, directory: Path) -> None:
     """Run the job as the image's user, after an init container that needs the same file."""
     with images.Registry(directory, private=True) as registry:
         image = registry.push(images.busybox(directory / "layout", User="1234"), "app")
@@ -120,7 +120,7 @@ def run_from_private_registry(cluster: Cluster, directory: Path) -> None:
         check_output(cluster, "image")
 
 
-def start_live_pod(cluster: Cluster) -> None:
+def start_live_pod(cluster: CliCluster) -> None:
     """Start a job that follows the config map `live`, then change that and make it immutable."""
 
     def apply(level: str, *, immutable: bool) -> subprocess.CompletedProcess[str]:
@@ -138,7 +138,7 @@ def start_live_pod(cluster: Cluster) -> None:
     assert cluster.json("config-map", "put", "live", "level=newer", code=1)["error"]["code"] == "immutable"
 
 
-def check_output(cluster: Cluster, job: str) -> None:
+def check_output(cluster: CliCluster, job: str) -> None:
     until(lambda: "read-only\n" in cluster.run("logs", job).stdout)
     logs = cluster.run("logs", job).stdout
     for content in (b"db://" + MARKER + b"@host", KEY):
@@ -146,7 +146,7 @@ def check_output(cluster: Cluster, job: str) -> None:
     assert "visible-setting" in logs
 
 
-def test_secret_reaches_the_workload_and_no_file(small: Cluster, tmp_path: Path) -> None:
+def test_secret_reaches_the_workload_and_no_file(small: CliCluster, tmp_path: Path) -> None:
     job, key = tmp_path / "job.json", tmp_path / "tls"
     job.write_text(json.dumps(JOB))
     key.write_bytes(KEY)

@@ -26,8 +26,8 @@ from cluster.net.tcp import AiohttpNetwork
 from scheduler.server.identity import LINK_ROUTES, PUBLIC, PUBLIC_EXCHANGES_MAX
 from skerry.client.client import Client
 from skerry.lab.dev.layout import free_ports, load_or_make_layout
-from tests.support.clusters.dev_cluster import Cluster
-from tests.support.polling import until
+from testbed.clusters.dev_cluster import CliCluster
+from testbed.polling import until
 
 pytestmark = pytest.mark.root
 
@@ -35,7 +35,7 @@ LIFETIME_S = 24
 SECRET = "the-secret-of-the-tls-test"
 
 
-class Captured(Cluster):
+class Captured(CliCluster):
     """A development cluster whose links, on both sides of the chaos proxy, and API ports are recorded."""
 
     def __init__(self, directory: Path, replicas: int) -> None:

@@ -28,8 +28,8 @@ from chaos.system import capture as harness_module
 from chaos.system.capture import TrafficRecorder
 from chaos.traffic.pcapng import read_capture
 from scheduler.model.networking.catalog import Catalog, Endpoint, Service
-from tests.support.clusters.isolated_cluster import isolated_network
-from tests.support.polling import eventually
+from testbed.clusters.isolated_cluster import isolated_network
+from testbed.polling import eventually
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 

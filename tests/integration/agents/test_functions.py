@@ -15,7 +15,7 @@ from agents.sandboxer.spec import Function
 from agents.wasm.engine import Engine, FilterEngine
 from agents.wasm.function import FunctionServer
 from agents.wasm.types import Settings, TimedOut, Trapped
-from tests.support import wasm
+from testbed import wasm
 
 HEAD = wasm.write("Content-Type: text/plain\n\n")
 ENGINE = Engine()

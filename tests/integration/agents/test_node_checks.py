@@ -18,9 +18,9 @@ from agents.node.node_address import NodeAddress
 from agents.node.node_health import NodeHealth
 from agents.sandboxer_client import SandboxerRefused
 from agents.settings import AgentSettings
-from tests.integration.sandbox_rig import CLUSTER, Rig, assignment, children, trees
-from tests.support.clusters.isolated_cluster import isolated_network
-from tests.support.polling import eventually
+from testbed.clusters.isolated_cluster import isolated_network
+from testbed.polling import eventually
+from testbed.sandboxer.rig import CLUSTER, Rig, assignment, children, trees
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 

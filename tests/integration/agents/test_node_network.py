@@ -49,10 +49,10 @@ from scheduler.model.networking.catalog import (
 )
 from scheduler.model.networking.network import ClusterNetwork, NodeSubnet
 from scheduler.model.types import NetworkRule, PortMapping
-from tests.integration.sandbox_rig import CLUSTER, Rig, assignment
+from testbed.clusters.isolated_cluster import isolated_network
+from testbed.polling import eventually
+from testbed.sandboxer.rig import CLUSTER, Rig, assignment
 from tests.support.catalogs import NODE, history
-from tests.support.clusters.isolated_cluster import isolated_network
-from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 

@@ -40,9 +40,9 @@ from cluster.faults.effects import LinkEffect, Pair
 from scheduler.model.networking.catalog import CatalogUpdate, Endpoint, Policy, Service, ServicePort
 from scheduler.model.networking.network import NodeSubnet
 from scheduler.model.types import NetworkRule, PortMapping
+from testbed.clusters.isolated_cluster import isolated_network
+from testbed.sandboxer.rig import CLUSTER, assignment
 from tests.integration.agents.test_node_network import HERE, NETWORK, SILENCE_S, THERE, TIMEOUT_S, VIP, Place, shell
-from tests.integration.sandbox_rig import CLUSTER, assignment
-from tests.support.clusters.isolated_cluster import isolated_network
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 

@@ -20,7 +20,7 @@ from agents.faults.syncs.client import SyncGate, why_unavailable
 from agents.faults.syncs.gate import HELD_MAX
 from agents.faults.syncs.protocol import GATE_DIED, INTERCEPTED, SYNC_FAILED, SYNC_INTERRUPTED, Response, Rule
 from agents.sandboxer.linux.stopping import thread_states
-from tests.support.polling import eventually
+from testbed.polling import eventually
 
 pytestmark = pytest.mark.skipif(bool(why_unavailable()), reason=why_unavailable())
 

@@ -12,8 +12,8 @@ import aiohttp
 import pytest
 
 from agents.sandboxer_client import SandboxClient
+from testbed.clusters.replicas import ProblemResponse, ReplicaCluster
 from tests.support.clusters.agent_process import AgentProcess
-from tests.support.clusters.replicas import ProblemResponse, ReplicaCluster
 
 pytestmark = pytest.mark.root
 

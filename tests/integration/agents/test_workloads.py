@@ -14,7 +14,7 @@ from agents.sandboxer_client import SandboxClient
 from scheduler.model.agent_protocol import Assignment, StopOrder
 from scheduler.model.containers.task import ExecAction, Lifecycle, LifecycleHandler, Probe, Task
 from scheduler.model.types import Capacity, Limits, Workload
-from tests.support.cgroups import find_cgroups
+from testbed.cgroups import find_cgroups
 from tests.support.clusters.agent_process import AgentProcess
 from tests.support.fakes.replica import FakeReplica
 

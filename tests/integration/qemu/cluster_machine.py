@@ -15,8 +15,8 @@ from pathlib import Path
 
 from agents.images.pull import TOOLS
 from agents.sandboxer.linux.firewall import find_tool
+from testbed.sandboxer.guest_kernel import guest_kernel
 from tests.integration.qemu import machine
-from tests.support.guest_kernel import guest_kernel
 
 SOURCES = Path(__file__).resolve().parents[3]
 PACKAGES = ("skerry", "chaos", "agents", "scheduler", "cluster", "raft")

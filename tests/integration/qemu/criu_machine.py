@@ -6,8 +6,8 @@ import shutil
 import tempfile
 from pathlib import Path
 
+from testbed.sandboxer.guest_kernel import guest_kernel
 from tests.integration.qemu import machine
-from tests.support.guest_kernel import guest_kernel
 
 PROGRAMS = ("/usr/sbin/criu", "/usr/bin/tini-static", "/bin/tar", "/bin/gzip")
 MODULES = (

@@ -3,7 +3,7 @@
 Requires the Debian packages in `PACKAGES`. The first run fetches a kernel with ``apt-get download``. The kernel and
 base image are cached in ``~/.cache/skerry-test`` (or `SKERRY_TEST_CACHE`), keyed by their inputs.
 
-``python tests/integration/qemu/machine.py`` builds the image and runs the tests.
+``python -m tests.integration.qemu.machine`` builds the image and runs the tests.
 """
 
 from __future__ import annotations
@@ -22,8 +22,9 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
+from testbed.sandboxer.guest_kernel import KERNEL_PACKAGE, cache, run
+
 PACKAGES = ("qemu-system-x86", "busybox-static", "cpio", "python3-minimal", "libpython3.11-stdlib")
-KERNEL_PACKAGE = "linux-image-cloud-amd64"
 PYTHON = Path("/usr/bin/python3.11")
 STDLIB = Path("/usr/lib/python3.11")
 BUSYBOX = Path("/bin/busybox")
@@ -66,19 +67,6 @@ export PYTHONPATH=/skerry
 echo "ENDED $?"
 poweroff -f
 """
-
-
-def cache() -> Path:
-    path = Path(os.environ.get("SKERRY_TEST_CACHE", Path.home() / ".cache" / "skerry-test"))
-    path.mkdir(parents=True, exist_ok=True)
-    return path
-
-
-def run(command: list[str], **more: Any) -> str:
-    done = subprocess.run(command, check=False, capture_output=True, text=True, **more)
-    if done.returncode != 0:
-        raise RuntimeError(f"{' '.join(command)}: {done.stderr.strip() or done.stdout.strip()}")
-    return str(done.stdout)
 
 
 def kernel() -> Path:

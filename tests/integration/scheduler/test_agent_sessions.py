@@ -13,7 +13,7 @@ import pytest
 
 from scheduler.model.agent_protocol import Frame, Heartbeat, encode_frame
 from scheduler.sessions.registry import ADMISSION_BURST
-from tests.support.clusters.replicas import ProblemResponse, ReplicaCluster
+from testbed.clusters.replicas import ProblemResponse, ReplicaCluster
 from tests.support.fakes.agent import FakeAgent, Refused
 
 

@@ -24,9 +24,9 @@ from scheduler.model.responses.tokens import TokenCreatedResponse, TokenSummary
 from scheduler.model.types import NetworkRule
 from skerry.client.client import Client
 from skerry.errors import ApiError
-from tests.support.clusters.replicas import ProblemResponse, ReplicaCluster
+from testbed.clusters.replicas import ProblemResponse, ReplicaCluster
+from testbed.routes import all_routes
 from tests.support.fakes.agent import FakeAgent
-from tests.support.routes import all_routes
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

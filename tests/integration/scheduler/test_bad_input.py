@@ -24,7 +24,7 @@ from raft.messages import COMMAND
 from raft.storage.identity import IDENTITY_NAME
 from raft.storage.log_store import LogStore
 from scheduler.model import commands
-from tests.support.clusters.replicas import PROGRAM, ROOT, ProblemResponse, ReplicaCluster, ReplicaProcess
+from testbed.clusters.replicas import PROGRAM, ROOT, ProblemResponse, ReplicaCluster, ReplicaProcess
 from tests.support.fakes.agent import FakeAgent, Refused
 
 WRONG_JOBS: list[dict[str, Any]] = [

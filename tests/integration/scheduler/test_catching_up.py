@@ -11,7 +11,7 @@ import pytest
 from cluster.identity.principal import authorization, node_token
 from scheduler.model.agent_protocol import SESSION_PATH
 from scheduler.provisional.service import PROBE_INTERVAL_S, QUORUM_TIMEOUT_S
-from tests.support.clusters.replicas import ProblemResponse, ReplicaCluster
+from testbed.clusters.replicas import ProblemResponse, ReplicaCluster
 
 SLOW_LOAD = """
 import asyncio, os, threading, time

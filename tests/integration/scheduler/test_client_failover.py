@@ -7,9 +7,9 @@ from pathlib import Path
 
 from scheduler.model.responses.jobs import JobWriteResponse
 from skerry.client.client import Client
-from tests.support.clusters.replicas import ReplicaCluster
+from testbed.clusters.replicas import ReplicaCluster
+from testbed.polling import eventually
 from tests.support.fakes.agent import FakeAgent
-from tests.support.polling import eventually
 from tests.support.relay import Relay
 
 JOBS = 240

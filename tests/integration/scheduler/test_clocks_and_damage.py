@@ -7,8 +7,8 @@ import time
 from pathlib import Path
 
 from raft.storage.segments import FRAME_MAGIC, segment_name
-from tests.support.clusters.dev_cluster import Cluster
-from tests.support.clusters.replicas import ReplicaCluster
+from testbed.clusters.dev_cluster import CliCluster
+from testbed.clusters.replicas import ReplicaCluster
 
 DAY_S = 86_400
 WRONG_CLOCK = """
@@ -76,7 +76,7 @@ async def test_damaged_last_record_is_reported_and_can_be_recovered_from(tmp_pat
         assert "the last record" in replica.said()
 
         options = ("--id", "n1", "--dir", str(tmp_path / "n1"), "--set", "cluster.name=test", "--accept-data-loss")
-        recovered = await asyncio.to_thread(Cluster(tmp_path).run, "recover", *options)
+        recovered = await asyncio.to_thread(CliCluster(tmp_path).run, "recover", *options)
         assert "are lost" in recovered.stderr
         with segment.open("r+b") as file:  # as if power had been lost during a write
             file.seek(100_000)

@@ -12,7 +12,7 @@ import pytest
 import pytest_asyncio
 
 from cluster.runtime.version import build_version
-from tests.support.clusters.replicas import ProblemResponse, ReplicaCluster
+from testbed.clusters.replicas import ProblemResponse, ReplicaCluster
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

@@ -15,8 +15,8 @@ from scheduler.jobspec.compose import normalise
 from scheduler.jobspec.compose.convert import convert_compose
 from scheduler.jobspec.compose.normalise import Compose
 from scheduler.model.secrets import escape_references
+from testbed.clusters.dev_cluster import EXAMPLES
 from tests.support.budget import sample
-from tests.support.clusters.dev_cluster import EXAMPLES
 
 FILES = {
     ".env": "TAG=7\nCOMPOSE_PROFILES=debug\n",

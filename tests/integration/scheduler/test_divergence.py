@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.clusters.replicas import ProblemResponse, ReplicaCluster
+from testbed.clusters.replicas import ProblemResponse, ReplicaCluster
 
 EVERY = 32
 BY_CHANCE = """

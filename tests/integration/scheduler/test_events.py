@@ -13,7 +13,7 @@ from typing import Any
 import aiohttp
 import pytest
 
-from tests.support.clusters.replicas import ProblemResponse, ReplicaCluster
+from testbed.clusters.replicas import ProblemResponse, ReplicaCluster
 from tests.support.fakes.agent import FakeAgent
 
 

@@ -6,7 +6,7 @@ import asyncio
 import time
 from pathlib import Path
 
-from tests.support.clusters.replicas import ReplicaCluster
+from testbed.clusters.replicas import ReplicaCluster
 
 ELECTION_TIMEOUT_MS = 3_000
 """So long that an election by time-out could not be taken for a hand-over."""

@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
+from testbed.clusters.replicas import ReplicaCluster, free_ports
 from tests.support.clusters.agent_process import AgentProcess
-from tests.support.clusters.replicas import ReplicaCluster, free_ports
 from tests.support.relay import Relay
 
 pytestmark = pytest.mark.root

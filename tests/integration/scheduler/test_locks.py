@@ -16,7 +16,7 @@ from scheduler.errors import LockBusy, LockLost
 from scheduler.lock_client import Lock
 from skerry.client.client import Client
 from skerry.errors import ApiError
-from tests.support.clusters.replicas import ProblemResponse, ReplicaCluster
+from testbed.clusters.replicas import ProblemResponse, ReplicaCluster
 
 
 def client_of(cluster: ReplicaCluster) -> Client:

@@ -14,7 +14,7 @@ from typing import Any
 import aiohttp
 import pytest
 
-from tests.support.clusters.replicas import ROOT, ProblemResponse, ReplicaCluster, ReplicaProcess, free_ports
+from testbed.clusters.replicas import ROOT, ProblemResponse, ReplicaCluster, ReplicaProcess, free_ports
 from tests.support.fakes.agent import FakeAgent
 
 PACE_S = 0.1

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.clusters.replicas import ProblemResponse, ReplicaCluster, free_ports
+from testbed.clusters.replicas import ProblemResponse, ReplicaCluster, free_ports
 from tests.support.fakes.agent import FakeAgent
 from tests.support.relay import Relay
 

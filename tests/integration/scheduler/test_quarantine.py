@@ -11,7 +11,7 @@ from scheduler.engine.selection import NodePicker
 from scheduler.explain.dry_run import dry_run
 from scheduler.explain.placement import explain
 from skerry.cli import main
-from tests.support.clusters.replicas import ReplicaCluster, ReplicaProcess
+from testbed.clusters.replicas import ReplicaCluster, ReplicaProcess
 from tests.support.fakes.agent import FakeAgent
 
 INJECT = f"""

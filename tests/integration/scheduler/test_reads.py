@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from tests.support.clusters.replicas import ReplicaCluster
+from testbed.clusters.replicas import ReplicaCluster
 
 
 async def lease_reads(cluster: ReplicaCluster, name: str) -> float:

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from cluster.runtime.disk import RealDisk
 from raft.storage.identity import read_identity, write_identity
-from tests.support.clusters.replicas import ReplicaCluster, ReplicaProcess, free_ports
+from testbed.clusters.replicas import ReplicaCluster, ReplicaProcess, free_ports
 
 
 @pytest.fixture

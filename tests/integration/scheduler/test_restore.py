@@ -18,8 +18,8 @@ from cluster.runtime.disk import RealDisk
 from cluster.runtime.rng import SystemRng
 from raft.messages import COMMAND, Entry
 from raft.storage.log_store import LogStore
+from testbed.clusters.replicas import ROOT, ProblemResponse, ReplicaCluster
 from tests.support.clusters.agent_process import AgentProcess
-from tests.support.clusters.replicas import ROOT, ProblemResponse, ReplicaCluster
 
 pytestmark = pytest.mark.root
 

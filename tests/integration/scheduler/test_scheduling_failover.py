@@ -10,7 +10,7 @@ from pathlib import Path
 
 from chaos.checkers.runner import check_trace
 from chaos.trace.reader import read_trace
-from tests.support.clusters.replicas import ReplicaCluster
+from testbed.clusters.replicas import ReplicaCluster
 from tests.support.fakes.agent import FakeAgent
 
 SMALL = {"requests": {"cpu": "10m", "memory": "1Mi", "pids": 1}}

@@ -6,7 +6,7 @@ import re
 import signal
 from pathlib import Path
 
-from tests.support.clusters.replicas import ReplicaCluster
+from testbed.clusters.replicas import ReplicaCluster
 from tests.support.fakes.agent import FakeAgent
 
 SESSIONS = 12

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from chaos.checkers.runner import check_trace
 from chaos.trace.reader import read_trace
-from tests.support.clusters.replicas import ReplicaCluster
+from testbed.clusters.replicas import ReplicaCluster
 
 SMALL = {
     "SKERRY_RAFT_SNAPSHOT_ENTRIES": "20",

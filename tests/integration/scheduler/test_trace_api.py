@@ -13,7 +13,7 @@ import pytest
 from skerry.client import trace_fetch
 from skerry.client.trace_fetch import TOTAL_BYTES_MAX, fetch_trace
 from skerry.errors import ApiError, Unreachable
-from tests.support.clusters.replicas import ProblemResponse, ReplicaCluster
+from testbed.clusters.replicas import ProblemResponse, ReplicaCluster
 
 
 @pytest.fixture

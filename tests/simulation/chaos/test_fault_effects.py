@@ -38,9 +38,9 @@ from chaos.sim.world import ProcessHost, SimHost, World
 from chaos.trace.coverage import COVERAGE_POINTS
 from chaos.trace.events import trace_of
 from cluster.faults.effects import LinkEffect, NodeAction, Pair
+from testbed.polling import eventually
 from tests.support.faults.network_effects import LINK_EFFECTS, MEASUREMENTS, measure, network_faults
 from tests.support.faults.probes import PORT, REPLICAS, FixedRoles, ProbedNetwork, scheduled
-from tests.support.polling import eventually
 
 
 def simulate(replicas: int, test: Callable[[SimCluster, ProcessHost, Any], Awaitable[None]]) -> None:

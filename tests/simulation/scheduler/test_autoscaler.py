@@ -15,8 +15,9 @@ from chaos.backends.protocols import NoResponse, NotSent
 from chaos.sim.cluster import SimApi
 from chaos.sim.os import kernel
 from chaos.sim.world import World
+from testbed.sim.settings import REPLICAS, quiet
 from tests.support.models import seasonal_lstm
-from tests.support.sim.cluster import REPLICAS, SimCluster, quiet
+from tests.support.sim.cluster import SimCluster
 from tests.support.sim.nodes import sim_run
 
 REQUESTS = {"name": "requests", "averageValue": 10}

@@ -15,7 +15,8 @@ from cluster.faults.effects import LinkEffect
 from raft.node.state_machine import Snapshotter
 from scheduler.provisional.service import QUORUM_TIMEOUT_S
 from scheduler.server.server import Replica
-from tests.support.sim.cluster import SimCluster, config_of, quiet
+from testbed.sim.settings import config_of, quiet
+from tests.support.sim.cluster import SimCluster
 
 
 @pytest.mark.parametrize(("delay_ms", "has_journal"), [(0, False), (150, False), (0, True)])
@@ -42,7 +43,7 @@ def test_replica_that_receives_a_snapshot_forks_only_once_it_is_cut_off(
             cluster.isolate("n3")
             cluster.until(lambda: replicas["n3"].provisional.is_active, 5 * QUORUM_TIMEOUT_S)
             with monkeypatch.context() as patch:
-                patch.setattr("tests.support.sim.cluster.REPLICAS", ("n3",))
+                patch.setattr("testbed.sim.settings.REPLICAS", ("n3",))
                 cluster.submit("provisional", "/bin/true", replicas=0, consistency="available")
         cluster.replicas["n3"].crash()
         cluster.heal()

@@ -9,8 +9,9 @@ import msgspec
 import pytest
 
 from chaos.sim.world import World
+from testbed.sim.settings import quiet
 from tests.support.models import always
-from tests.support.sim.cluster import SimCluster, quiet
+from tests.support.sim.cluster import SimCluster
 from tests.support.sim.nodes import sim_run
 
 ROUNDS = {

@@ -9,7 +9,8 @@ import pytest
 from chaos.sim.world import World
 from scheduler.fsm import FSM
 from scheduler.server import server
-from tests.support.sim.cluster import REPLICAS, SimCluster, quiet
+from testbed.sim.settings import REPLICAS, quiet
+from tests.support.sim.cluster import SimCluster
 
 
 def test_every_replica_has_the_scores_until_they_are_stale(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -18,8 +18,9 @@ from chaos.sim.world import World
 from scheduler.provisional.fork import Fork
 from scheduler.provisional.journal import FILE_NAME
 from scheduler.server.server import Replica
+from testbed.sim.settings import config_of, quiet
 from tests.support.sim import cluster as sim
-from tests.support.sim.cluster import SimCluster, config_of, quiet
+from tests.support.sim.cluster import SimCluster
 
 
 class Split(SimCluster):

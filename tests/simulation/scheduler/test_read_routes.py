@@ -15,8 +15,9 @@ from chaos.sim.world import World
 from cluster.auth import Scope
 from scheduler.explain import placement
 from scheduler.replication.proposals import Proposals
-from tests.support.routes import all_routes
-from tests.support.sim.cluster import REPLICAS, SimCluster, quiet
+from testbed.routes import all_routes
+from testbed.sim.settings import REPLICAS, quiet
+from tests.support.sim.cluster import SimCluster
 from tests.support.sim.nodes import events_of
 
 READS = [

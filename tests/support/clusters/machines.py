@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from chaos.backends.netns.namespaces import PrivateNetwork
-from tests.support.polling import until
+from testbed.polling import until
 
 ROOT = Path(__file__).resolve().parents[3]
 ADDRESSES = {"n1": "10.0.0.11", "n2": "10.0.0.12", "n3": "10.0.0.13", "a1": "10.0.0.21", "a2": "10.0.0.22"}

@@ -17,7 +17,7 @@ from cluster.runtime.rng import SeededRng
 from cluster.telemetry.trace import Tracer, file_tracer
 from raft.messages import Append, AppendReply, Entry, Message
 from raft.transport.transport import LinkIdentity, PeerTransport
-from tests.support.polling import eventually
+from testbed.polling import eventually
 from tests.support.relay import Relay
 
 TOKEN = "a-token-for-tests"

@@ -31,7 +31,7 @@ from scheduler.model.agent_protocol import (
 )
 from scheduler.model.networking.catalog import CatalogUpdate
 from scheduler.model.networking.network import ClusterNetwork, NodeSubnet
-from tests.support.network_range import own_range
+from testbed.network_range import own_range
 
 WAIT_S = 20.0
 TOKEN = "a-link-token"

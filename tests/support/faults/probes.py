@@ -20,7 +20,7 @@ from chaos.faults.steps import ScheduledFault
 from chaos.scenario.cluster_status import StatusReader
 from chaos.scenario.schema import fault_schedule, parse_scenario
 from cluster.faults.effects import Pair
-from tests.support.polling import eventually
+from testbed.polling import eventually
 from tests.support.traces.emits import validate
 
 REPLICAS = ("n1", "n2", "n3", "n4", "n5")

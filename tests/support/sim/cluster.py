@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable
-from contextlib import contextmanager
 from typing import Any
 
 import msgspec
@@ -17,28 +15,9 @@ from chaos.sim.net.links import CUT
 from chaos.sim.node import SimNode
 from chaos.sim.os.kernel import KernelFeatures
 from chaos.sim.world import SimProcess, World
-from cluster.config.settings import ClusterSection, Config, LeaseSection, ReplicaSection, SecuritySection, TraceSection
 from scheduler.server.server import Replica
+from testbed.sim.settings import REPLICAS, config_of
 from tests.support.sim.nodes import events_of, settings_for, trace_of
-
-REPLICAS = ("n1", "n2", "n3")
-LEASE_MS, DELTA_MS = 3_000, 500
-
-
-def config_of(name: str) -> Config:
-    return Config(
-        cluster=ClusterSection(name="sim"),
-        replica=ReplicaSection(
-            id=name,
-            data_dir="data",
-            listen_links=f"{name}:7100",
-            listen_api=f"{name}:7200",
-            peers={each: f"{each}:7100" for each in REPLICAS},
-        ),
-        lease=LeaseSection(duration_ms=LEASE_MS, drift_ppm=1_000, fence_margin_ms=DELTA_MS),
-        security=SecuritySection(link_token="t", api_token="t"),
-        trace=TraceSection(dir="t"),
-    )
 
 
 class SimCluster:
@@ -150,14 +129,3 @@ async def _asked(client: Any, name: str, method: str, target: str, headers: dict
 
 async def _replica(machine: Any) -> None:
     await Replica(config_of(machine.machine.name), structlog.get_logger(), host=machine).run()
-
-
-@contextmanager
-def quiet() -> Any:
-    """Disable logging, because a simulated cluster produces hours of logs in seconds."""
-    before = structlog.get_config()
-    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
-    try:
-        yield
-    finally:
-        structlog.configure(**before)

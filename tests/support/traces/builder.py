@@ -10,7 +10,7 @@ from typing import Any
 
 from chaos.trace.events import Trace
 from chaos.trace.reader import read_trace
-from tests.support.traces.faults import KILLED, on_links
+from testbed.traces.faults import KILLED, on_links
 
 Line = dict[str, Any]
 START_MS = 1_790_000_000_000

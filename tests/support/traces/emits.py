@@ -1,18 +1,17 @@
-"""Check emitted trace events against their declarations: in this process, in trace files and in the source."""
+"""Check emitted trace events against their declarations, both in this process and in the source."""
 
 from __future__ import annotations
 
 import ast
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from pathlib import Path
+from contextlib import contextmanager
 from typing import Any
 
 import msgspec
 import pytest
 
 from agents.sandboxer.trace import Tracer as SandboxerTracer
-from cluster.telemetry.trace import COMMON_FIELDS, Tracer
+from cluster.telemetry.trace import Tracer
 from cluster.trace_events import KINDS, mismatch
 
 _mismatches: list[str] = []
@@ -43,17 +42,6 @@ def validating_tracers() -> Iterator[list[str]]:
         for tracer in (Tracer, SandboxerTracer):
             patch.setattr(tracer, "emit", validating(tracer.emit))
         yield _mismatches
-
-
-def file_mismatches(directory: Path) -> list[str]:
-    """Return the distinct mismatches of the events in a directory of trace files."""
-    mismatches = set()
-    for file in directory.glob("*.jsonl"):
-        for line in file.read_bytes().splitlines():
-            with suppress(msgspec.DecodeError):  # a killed process leaves half a line
-                event = msgspec.json.decode(line)
-                mismatches.add(mismatch(event["k"], {name: event[name] for name in event.keys() - COMMON_FIELDS}))
-    return sorted(mismatches - {""})
 
 
 def source_mismatches(source: str) -> list[str]:

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.sandbox_rig import Decoys
 from tests.support.budget import sample
+from tests.support.sandboxer.decoys import Decoys
 
 ROOT = next(path for path in Path(__file__).resolve().parents if (path / "pyproject.toml").exists())
 

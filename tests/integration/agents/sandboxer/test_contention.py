@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from agents.sandboxer.cgroups import detect
 from scheduler.model.types import Capacity
-from tests.integration.sandbox_rig import CLUSTER, Rig, assignment
-from tests.support.polling import eventually
+from testbed.polling import eventually
+from testbed.sandboxer.rig import CLUSTER, Rig, assignment
 
 pytestmark = pytest.mark.root
 

@@ -20,8 +20,9 @@ from agents.sandboxer import journal, protocol
 from agents.sandboxer.cgroups import base
 from agents.sandboxer.linux import syscalls
 from agents.sandboxer_client import SandboxerGone, SandboxerRefused
-from tests.integration.sandbox_rig import CLUSTER, Rig, alive, assignment, both_drivers, children, trees
-from tests.support.polling import eventually
+from testbed.polling import eventually
+from testbed.sandboxer.rig import CLUSTER, Rig, alive, assignment, children, trees
+from tests.support.sandboxer.marks import both_drivers
 
 pytestmark = pytest.mark.root
 

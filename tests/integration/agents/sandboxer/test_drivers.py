@@ -1,6 +1,7 @@
 """The conformance suite of drivers, with the real runtimes. Each driver has one sandboxer for all its tests.
 
-To add a driver, add it to `DRIVERS`. If it cannot run a shell, give it a function that prepares each of `PROGRAMS`.
+To add a driver, add it to `DRIVERS` in `testbed.sandboxer.drivers`. If it cannot run a shell, give it a function that
+prepares each of `PROGRAMS`.
 A driver in `POD_DRIVERS` must meet the same contract for a container that runs beside another one: see `subjects`.
 Emulated guests boot slowly, so only `make soak` runs it for microVMs. CI has `test_microvm.py`.
 """
@@ -9,9 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-import shutil
-from collections.abc import AsyncIterator, Callable
-from pathlib import Path
+from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
@@ -19,62 +18,27 @@ import pytest_asyncio
 from msgspec.structs import replace
 
 from agents.prestart.hooks import POD, Launch
-from agents.sandboxer.drivers.microvm import disk
 from agents.sandboxer.protocol import split_name
 from agents.sandboxer_client import SandboxerRefused, WorkloadRecord
 from cluster.errors import SkerryError
 from scheduler.model.containers import drivers
 from scheduler.model.containers.task import Realtime
 from scheduler.model.types import Exit
-from tests.integration.sandbox_rig import DEADLINE_S, Rig, alive, assignment, command_name
-from tests.support import wasm
+from testbed.polling import eventually
+from testbed.sandboxer.drivers import (
+    DRIVERS,
+    MEMORY_BYTES,
+    output,
+    processes,
+    request_start,
+)
+from testbed.sandboxer.rig import DEADLINE_S, Rig, alive, assignment, command_name
 from tests.support.budget import sample
-from tests.support.polling import eventually
 
-PROGRAMS = {
-    "exit": "echo out; echo err >&2; exit 3",
-    "wait": "echo ready; exec sleep 600",
-    "grow": "x=0123456789abcdef; while :; do x=$x$x; done",
-}
-"""exit: write to both streams and exit with 3. wait: write a line and run for ever. grow: allocate without end."""
 STUBBORN = "trap '' TERM; echo ready; while :; do sleep 1; done"
-MEMORY_BYTES = 192 << 20
 LEASE_S = 1.0
 
 
-def in_shell(launch: Launch, program: str, directory: Path) -> None:
-    """Run a program with BusyBox, from an image unless the driver is ``process``."""
-    launch.argv = ("/bin/sh", "-c", PROGRAMS[program])
-    if launch.driver == "process":
-        return
-    image = directory / "busybox"
-    if not image.exists():
-        (image / "bin").mkdir(parents=True)
-        shutil.copy(str(shutil.which("busybox")), image / "bin")
-        for name in ("sh", "sleep"):
-            (image / "bin" / name).symlink_to("busybox")
-        if launch.driver == "microvm":
-            disk.build(str(image), 0)
-    launch.spec["rootfs"] = str(image)
-
-
-def as_module(launch: Launch, program: str, directory: Path) -> None:
-    """Run a program as a WebAssembly module."""
-    steps = {
-        "exit": (wasm.write("out\n"), wasm.write("err\n", 2), wasm.exit_with(3)),
-        "wait": (wasm.write("ready\n"), wasm.sleep(600)),
-        "grow": (wasm.GROW,),
-    }
-    launch.argv = (wasm.module(*steps[program]),)
-
-
-DRIVERS: dict[str, Callable[[Launch, str, Path], None]] = {
-    "process": in_shell,
-    "oci": in_shell,
-    "gvisor": in_shell,
-    "wasm": as_module,
-    "microvm": in_shell,
-}
 POD_DRIVERS = ("process", "oci")
 
 pytestmark = [pytest.mark.root, pytest.mark.asyncio(loop_scope="module")]
@@ -89,30 +53,6 @@ async def node(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPath
         yield rig
     finally:
         await rig.end()
-
-
-async def request_start(
-    node: Rig,
-    name: str,
-    program: str,
-    on_disconnect: str = "keep",
-    *,
-    script: str = "",
-    memory: int = MEMORY_BYTES,
-    **fields: object,
-) -> WorkloadRecord:
-    """Start a workload, or the container of a pod. `script` replaces the program, and `fields` go into the spec."""
-    allocation, container = split_name(name)
-    grace_s, network = (1, "none") if container else (300, "")
-    assigned = assignment(
-        allocation, "-", memory=memory, pids=128, grace_s=grace_s, on_disconnect=on_disconnect, network=network
-    )
-    launch = Launch.of(assigned)
-    launch.driver = node.driver
-    DRIVERS[node.driver](launch, program, node.directory)
-    launch.argv = ("/bin/sh", "-c", script) if script else launch.argv
-    launch.spec |= {"allocation": name, "pod": allocation if container else "", **fields}
-    return await node.client.start(assigned, launch=launch)
 
 
 async def start_pod(node: Rig, pod: str, on_disconnect: str = "keep", **fields: object) -> WorkloadRecord:
@@ -165,17 +105,6 @@ async def start_fenced(node: Rig, job: str) -> tuple[list[str], list[int]]:
     else:
         records += [await start(node, name, "wait", "stop") for name in names]
     return [split_name(name)[0] for name in names], [pid for each in records for pid in processes(each)]
-
-
-def output(record: WorkloadRecord, stream: str = "stdout") -> str:
-    return Path(record.output, stream).read_text()
-
-
-def processes(record: WorkloadRecord) -> list[int]:
-    """Every process of a running workload, including those of its runtime."""
-    found = [int(pid) for pid in Path(record.cgroup, "cgroup.procs").read_text().split()]
-    assert found
-    return found
 
 
 async def test_output_and_exit_status_are_reported(node: Rig) -> None:

@@ -16,8 +16,9 @@ from agents.prestart.hooks import Launch
 from agents.sandboxer.execs import EXECS_PER_ATTEMPT_MAX
 from agents.sandboxer_client import SandboxerRefused, WorkloadRecord
 from scheduler.model.containers.task import Ulimit
-from tests.integration.sandbox_rig import Rig, assignment, both_drivers
-from tests.support.polling import eventually
+from testbed.polling import eventually
+from testbed.sandboxer.rig import Rig, assignment
+from tests.support.sandboxer.marks import both_drivers
 
 pytestmark = [pytest.mark.root, both_drivers]
 

@@ -17,8 +17,8 @@ from agents.prestart.hooks import Launch
 from agents.sandboxer.drivers import checkpoint
 from agents.sandboxer.spec import Mount
 from agents.sandboxer_client import WorkloadRecord
-from tests.integration.sandbox_rig import Rig, assignment, children
-from tests.support.polling import eventually
+from testbed.polling import eventually
+from testbed.sandboxer.rig import Rig, assignment, children
 
 pytestmark = [pytest.mark.root, pytest.mark.asyncio(loop_scope="module")]
 

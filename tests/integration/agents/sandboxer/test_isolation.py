@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from agents.sandboxer_client import WorkloadRecord
-from tests.integration.sandbox_rig import Rig, assignment
-from tests.support.polling import eventually
+from testbed.polling import eventually
+from testbed.sandboxer.rig import Rig, assignment
 
 pytestmark = pytest.mark.root
 

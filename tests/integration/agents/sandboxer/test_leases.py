@@ -11,8 +11,9 @@ from collections.abc import Callable
 import pytest
 
 from agents.sandboxer_client import SandboxerRefused
-from tests.integration.sandbox_rig import Rig, alive, assignment, both_drivers
-from tests.support.polling import eventually
+from testbed.polling import eventually
+from testbed.sandboxer.rig import Rig, alive, assignment
+from tests.support.sandboxer.marks import both_drivers
 
 pytestmark = pytest.mark.root
 

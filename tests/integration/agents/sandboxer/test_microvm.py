@@ -18,8 +18,8 @@ from agents.prestart.hooks import Launch
 from agents.sandboxer.drivers.microvm import disk
 from agents.sandboxer.drivers.microvm.precopy import Qmp
 from agents.sandboxer_client import SandboxerRefused, WorkloadRecord
-from tests.integration.sandbox_rig import Rig, assignment, children
-from tests.support.polling import eventually
+from testbed.polling import eventually
+from testbed.sandboxer.rig import Rig, assignment, children
 
 pytestmark = [pytest.mark.root, pytest.mark.qemu, pytest.mark.asyncio(loop_scope="module")]
 

@@ -10,8 +10,9 @@ import pytest
 
 from agents.prestart.hooks import Launch
 from agents.sandboxer.spec import Mount
+from testbed.sandboxer.rig import Rig, assignment
 from tests.integration.agents.sandboxer.test_isolation import said_by
-from tests.integration.sandbox_rig import Rig, assignment, both_drivers
+from tests.support.sandboxer.marks import both_drivers
 
 pytestmark = pytest.mark.root
 

@@ -16,7 +16,7 @@ from agents.prestart.hooks import Launch
 from agents.sandboxer.linux.netlink import Netlink
 from agents.sandboxer.linux.network import Bridge, bridge_name
 from agents.sandboxer_client import WorkloadRecord
-from tests.integration.sandbox_rig import CLUSTER, Rig, assignment
+from testbed.sandboxer.rig import CLUSTER, Rig, assignment
 
 pytestmark = pytest.mark.root
 

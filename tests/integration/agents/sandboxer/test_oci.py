@@ -17,8 +17,8 @@ import pytest
 from agents.prestart.hooks import Launch
 from agents.sandboxer.spec import Mount
 from agents.sandboxer_client import SandboxerGone, WorkloadRecord
-from tests.integration.sandbox_rig import Rig, assignment, children, command_name
-from tests.support.polling import eventually
+from testbed.polling import eventually
+from testbed.sandboxer.rig import Rig, assignment, children, command_name
 
 pytestmark = pytest.mark.root
 

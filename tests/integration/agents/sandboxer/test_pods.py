@@ -13,18 +13,11 @@ import pytest
 from agents.sandboxer.events import FINISHED, Health
 from agents.sandboxer_client import SandboxerRefused
 from scheduler.model.types import Exit
+from testbed.polling import eventually
+from testbed.sandboxer.drivers import PROGRAMS, output
+from testbed.sandboxer.rig import Rig, alive, children, command_name
 from tests.integration.agents.sandboxer import test_drivers
-from tests.integration.agents.sandboxer.test_drivers import (
-    POD_DRIVERS,
-    PROGRAMS,
-    STUBBORN,
-    exit_of,
-    output,
-    start_in,
-    start_pod,
-)
-from tests.integration.sandbox_rig import Rig, alive, children, command_name
-from tests.support.polling import eventually
+from tests.integration.agents.sandboxer.test_drivers import POD_DRIVERS, STUBBORN, exit_of, start_in, start_pod
 
 node = test_drivers.node
 pytestmark = [*test_drivers.pytestmark, pytest.mark.parametrize("node", POD_DRIVERS, indirect=True)]

@@ -17,9 +17,9 @@ import pytest
 from agents.sandboxer.cgroups import base
 from agents.sandboxer.linux import uids
 from agents.sandboxer_client import WorkloadRecord
+from testbed.polling import eventually
+from testbed.sandboxer.rig import Rig, assignment, trees
 from tests.integration.agents.sandboxer.test_isolation import output_of, said_by
-from tests.integration.sandbox_rig import Rig, assignment, trees
-from tests.support.polling import eventually
 
 pytestmark = pytest.mark.root
 

@@ -20,9 +20,9 @@ import wasmtime
 from agents.prestart.hooks import Launch
 from agents.sandboxer.spec import Mount
 from agents.sandboxer_client import WorkloadRecord
-from tests.integration.sandbox_rig import Rig, alive, assignment, children, command_name
-from tests.support import wasm
-from tests.support.polling import eventually
+from testbed import wasm
+from testbed.polling import eventually
+from testbed.sandboxer.rig import Rig, alive, assignment, children, command_name
 
 pytestmark = [pytest.mark.root, pytest.mark.asyncio(loop_scope="module")]
 NUMBERS = itertools.count()

@@ -15,8 +15,10 @@ import pytest
 from agents.sandboxer import protocol
 from agents.sandboxer.cgroups import base, detect
 from agents.sandboxer_client import SandboxClient, SandboxerRefused, SandboxerUnavailable, WorkloadRecord
-from tests.integration.sandbox_rig import CLUSTER, Decoys, Rig, alive, assignment, both_drivers, children, trees
-from tests.support.polling import eventually
+from testbed.polling import eventually
+from testbed.sandboxer.rig import CLUSTER, Rig, alive, assignment, children, trees
+from tests.support.sandboxer.decoys import Decoys
+from tests.support.sandboxer.marks import both_drivers
 
 pytestmark = pytest.mark.root
 

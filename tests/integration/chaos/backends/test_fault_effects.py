@@ -28,13 +28,13 @@ from chaos.scenario.cluster_status import StatusReader
 from cluster.faults.effects import NodeAction, NodeEffect
 from skerry.errors import DevError
 from skerry.lab.dev.control import DevCluster
+from testbed.clusters.dev_cluster import CliCluster
+from testbed.clusters.isolated_cluster import IsolatedCluster, isolated_cluster
+from testbed.polling import eventually
 from tests.support.budget import SOAK
-from tests.support.clusters.dev_cluster import Cluster
-from tests.support.clusters.isolated_cluster import IsolatedCluster, isolated_cluster
 from tests.support.faults.live_networks import namespaced_network, proxied_network, workload_network, workload_pid
 from tests.support.faults.network_effects import LINK_EFFECTS, measure, network_faults
 from tests.support.faults.probes import NODES, TIMEOUT_S, FixedRoles, scheduled
-from tests.support.polling import eventually
 
 NETWORKS = {"proxy": proxied_network, "netns": namespaced_network}
 LIVE = [backend for backend in BACKENDS if backend != "sim"]
@@ -128,7 +128,7 @@ async def open_lab(info: dict[str, Any]) -> AsyncIterator[Lab]:
 
 @pytest.fixture(scope="module")
 def dev(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Any]]:
-    cluster = Cluster(tmp_path_factory.mktemp("effects") / "cluster")
+    cluster = CliCluster(tmp_path_factory.mktemp("effects") / "cluster")
     yield cluster.start("--replicas=1", "--agents=0", *(["--netns"] if request.param == "netns" else []))
     cluster.run("dev", "stop")
 

@@ -30,7 +30,7 @@ from chaos.trace.faults import fault_intervals
 from chaos.trace.reader import damage, read_trace
 from skerry.errors import Unreachable
 from skerry.lab.dev.control import DevCluster, RemoteCluster
-from tests.support.clusters.dev_cluster import Cluster
+from testbed.clusters.dev_cluster import CliCluster
 from tests.support.toxiproxy import stock_toxiproxy
 
 SHORT = """
@@ -108,7 +108,7 @@ asyncio.run(main())
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevCluster]:
-    dev = Cluster(tmp_path_factory.mktemp("live") / "cluster")
+    dev = CliCluster(tmp_path_factory.mktemp("live") / "cluster")
     facts = dev.start("--replicas", "3", "--agents", "1")
     try:
         yield DevCluster(facts)
@@ -140,7 +140,7 @@ async def test_a_partitioned_leader_loses_nothing_and_a_cancelled_run_heals(clus
     with pytest.raises(asyncio.CancelledError):
         await running
     assert await client.toxics() == []
-    listed = await asyncio.to_thread(Cluster(cluster.trace.parent).json, "job", "ls")
+    listed = await asyncio.to_thread(CliCluster(cluster.trace.parent).json, "job", "ls")
     assert listed["jobs"] == []
     with pytest.raises(ProxyRefused, match="401"):
         await ToxiproxyClient(cluster.chaos_api).set_enabled("n1~n2", False)

@@ -22,9 +22,9 @@ from chaos.trace.reader import read_trace
 from cluster.faults.effects import NodeEffect
 from cluster.faults.fault_file import FaultFile, path_beside
 from skerry.lab.dev.control import DevCluster
-from tests.support.clusters.dev_cluster import Cluster
+from testbed.clusters.dev_cluster import CliCluster
+from testbed.polling import eventually
 from tests.support.faults.probes import FixedRoles, scheduled
-from tests.support.polling import eventually
 
 
 class Lab:
@@ -98,7 +98,7 @@ async def run_faults(cluster):
 
 
 def test_clock_and_disk_faults_have_their_effect(tmp_path):
-    cluster = Cluster(tmp_path / "cluster")
+    cluster = CliCluster(tmp_path / "cluster")
     try:
         dev = DevCluster(cluster.start("--replicas=1", "--agents=1"))
         asyncio.run(run_faults(dev))

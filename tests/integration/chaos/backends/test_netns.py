@@ -22,8 +22,8 @@ from chaos.errors import FaultUnsupported, NetnsUnavailable
 from chaos.trace.faults import fault_intervals
 from chaos.trace.reader import read_trace
 from cluster.faults.effects import LinkEffect, LinkTraffic
-from tests.support.cgroups import find_cgroups
-from tests.support.clusters.dev_cluster import Cluster
+from testbed.cgroups import find_cgroups
+from testbed.clusters.dev_cluster import CliCluster
 from tests.support.faults.live_networks import NamespacedNetwork, namespaced_network
 from tests.support.faults.network_effects import is_cut
 from tests.support.faults.probes import LINKS, TIMEOUT_S
@@ -230,7 +230,7 @@ async def test_cut_drops_delayed_packets_and_a_dead_shaper_is_an_error() -> None
 def test_a_scenario_with_loss_delay_jitter_bandwidth_and_a_partition_passes(tmp_path: Path) -> None:
     (tmp_path / "run.toml").write_text(RUN)
     arguments = ("chaos", "run", str(tmp_path / "run.toml"), "--backend=netns", f"--out={tmp_path / 'run'}")
-    result = Cluster(tmp_path / "unused").json(*arguments)
+    result = CliCluster(tmp_path / "unused").json(*arguments)
     assert result["verdict"] == "pass"
     assert result["metrics"]["write_p50_ms"] >= 40, "a commit takes a round trip"
     faults = fault_intervals(read_trace(Path(result["trace"])))

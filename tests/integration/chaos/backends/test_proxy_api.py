@@ -15,7 +15,7 @@ from toxiproxy.exceptions import InvalidToxic, NotFound, ProxyExists
 
 from chaos.backends.proxy.proxies import Registry
 from chaos.backends.proxy.server import application
-from tests.support.polling import eventually
+from testbed.polling import eventually
 from tests.support.traces.emits import validate
 
 DEADLINE_S = 10.0

@@ -19,7 +19,7 @@ from cluster.http.server import Api, Call, HttpLimits, Route
 from cluster.net.interfaces import DialFailed, DialRefused
 from cluster.net.tcp import AiohttpNetwork
 from raft.errors import NotLeader
-from tests.support.polling import eventually
+from testbed.polling import eventually
 
 READ, SUBMIT = "token-that-reads", "token-that-submits"
 READER = Access(Scope.READ)

@@ -16,7 +16,7 @@ from cluster.identity.certificates import Authority, Credentials
 from cluster.identity.principal import Role
 from cluster.net.interfaces import ChannelClosed, Request, Response, UpgradeRequest
 from cluster.net.tcp import AiohttpNetwork
-from tests.support.polling import eventually
+from testbed.polling import eventually
 
 PARTS = {"Connection", "_Connection", "SSLProtocol", "BaseRequest", "WebSocketResponse", "ClientWebSocketResponse"}
 HEAD = b"PUT / HTTP/1.1\r\nHost: test\r\nExpect: 100-continue\r\nContent-Length: 2\r\n\r\n"

@@ -11,8 +11,8 @@ from cluster.errors import PeerError, PeerNotReached, PeerUnreachable
 from cluster.runtime.clock import SystemClock
 from raft.errors import NotLeader
 from raft.transport.framing import Pong, Request
+from testbed.polling import eventually
 from tests.support.clusters.transport_cluster import Member, append, both_up, is_up, pair, reply
-from tests.support.polling import eventually
 
 
 async def test_messages_arrive_in_order_in_both_directions():

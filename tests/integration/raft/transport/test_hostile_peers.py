@@ -15,8 +15,8 @@ from structlog.testing import capture_logs
 from cluster.net.interfaces import ListenLimits
 from cluster.net.tcp import AiohttpNetwork, listen
 from raft.transport.framing import Hello, encode_hello
+from testbed.polling import eventually
 from tests.support.clusters.transport_cluster import TOKEN, Member, append, both_up, pair
-from tests.support.polling import eventually
 
 
 def hello(**changes) -> str:

@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from cluster.errors import PeerUnreachable
+from testbed.polling import eventually
 from tests.support.budget import sample
 from tests.support.clusters.transport_cluster import Member, append, both_up, pair
-from tests.support.polling import eventually
 
 HEAL_S = 0.8  # 300 ms are promised on a quiet machine; tests share theirs
 

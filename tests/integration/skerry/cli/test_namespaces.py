@@ -11,7 +11,7 @@ from unittest.mock import ANY
 import pytest
 
 from skerry.cli import main
-from tests.support.clusters.replicas import ReplicaCluster
+from testbed.clusters.replicas import ReplicaCluster
 
 JOB = """
 name = "web"

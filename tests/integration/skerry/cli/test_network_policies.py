@@ -10,7 +10,7 @@ import pytest
 
 from scheduler.model.commands import AllocationStatus
 from skerry.cli import main
-from tests.support.clusters.replicas import ReplicaCluster
+from testbed.clusters.replicas import ReplicaCluster
 from tests.support.fakes.agent import FakeAgent
 
 STACK = """

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from skerry.cli import main
-from tests.support.clusters.replicas import ReplicaCluster
+from testbed.clusters.replicas import ReplicaCluster
 from tests.support.fakes.agent import FakeAgent
 
 JOB = """

@@ -29,10 +29,10 @@ from scheduler.errors import ObjectNotFound
 from skerry.errors import UnexpectedResponse, Unreachable
 from skerry.gateway import filters
 from skerry.gateway.server import Gateway, Options, read_catalog
-from tests.support import wasm
-from tests.support.clusters.dev_cluster import EXAMPLES
+from testbed import wasm
+from testbed.clusters.dev_cluster import EXAMPLES
+from testbed.polling import eventually
 from tests.support.gateway import catalog_response
-from tests.support.polling import eventually
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 FAILED = b"HTTP/1.1 503 No\r\nContent-Length: 0\r\n\r\n"

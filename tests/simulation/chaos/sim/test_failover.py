@@ -13,9 +13,9 @@ import pytest
 
 from cluster.errors import SkerryError
 from scheduler.replication.proposals import PROPOSE, ProposeRequest, encode_request
+from testbed.sim.failovers import FailoverCluster, failovers
+from testbed.sim.settings import quiet
 from tests.support.budget import sample
-from tests.support.sim.cluster import quiet
-from tests.support.sim.failovers import FailoverCluster, failovers
 
 ELECTED_MS = 300
 ROUND_TRIPS = 3

@@ -8,8 +8,9 @@ from typing import Any
 import pytest
 
 from chaos.sim.world import World
+from testbed.sim.settings import LEASE_MS, REPLICAS, quiet
 from tests.support.budget import seeds
-from tests.support.sim.cluster import LEASE_MS, REPLICAS, SimCluster, quiet
+from tests.support.sim.cluster import SimCluster
 from tests.support.sim.nodes import sim_run
 
 T_MS, SYNC_MS = 150, 2

@@ -11,7 +11,8 @@ from chaos.checkers import CHECKERS
 from chaos.mutations import MUTATIONS, apply_mutations
 from chaos.sim.world import World
 from chaos.trace.events import trace_of
-from tests.support.sim.cluster import REPLICAS, SimCluster, quiet
+from testbed.sim.settings import REPLICAS, quiet
+from tests.support.sim.cluster import SimCluster
 from tests.support.sim.nodes import sim_run
 
 IDLE = sim_run("forever", 0, "obeys", "alone", "quiet")

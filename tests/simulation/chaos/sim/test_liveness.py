@@ -13,8 +13,8 @@ from cluster.config.settings import RaftSection
 from cluster.faults.effects import LinkEffect
 from scheduler.model.commands import RegisterNode
 from scheduler.model.types import Capacity
-from tests.support.sim.cluster import quiet
-from tests.support.sim.failovers import FailoverCluster
+from testbed.sim.failovers import FailoverCluster
+from testbed.sim.settings import quiet
 
 GAP_MS = 100
 

@@ -12,8 +12,9 @@ import pytest
 from chaos.sim.net.links import CUT
 from chaos.sim.sandboxer import SANDBOXER_DIRECTORY
 from chaos.sim.world import World
+from testbed.sim.settings import REPLICAS, quiet
 from tests.support.budget import sample
-from tests.support.sim.cluster import REPLICAS, SimCluster, quiet
+from tests.support.sim.cluster import SimCluster
 from tests.support.sim.nodes import events_of
 
 ALLOCATION = "default/counter.0"

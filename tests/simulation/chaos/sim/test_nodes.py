@@ -16,8 +16,9 @@ from chaos.sim.world import World
 from chaos.trace.events import trace_of
 from scheduler.model.agent_protocol import REDIRECT_PREFIX
 from scheduler.sessions.redirect import RECONNECT_S
+from testbed.sim.settings import REPLICAS, quiet
 from tests.support.budget import sample, seeds
-from tests.support.sim.cluster import REPLICAS, SimCluster, quiet
+from tests.support.sim.cluster import SimCluster
 from tests.support.sim.nodes import events_of, sim_run, truth_spans
 
 FOREVER = sim_run("forever", 0, "obeys", "alone")

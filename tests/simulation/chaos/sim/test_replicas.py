@@ -21,7 +21,7 @@ from cluster.faults.effects import LinkEffect, NodeEffect
 from raft.transport.transport import PeerTransport
 from scheduler.errors import NotUpgraded
 from scheduler.model.commands import RULES, VERSION, VERSION_0_1
-from tests.support.sim.cluster import quiet
+from testbed.sim.settings import quiet
 
 NAMES = ("n1", "n2", "n3")
 LATER = ("g1", "g2", "g3")

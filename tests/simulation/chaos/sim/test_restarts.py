@@ -17,7 +17,8 @@ from chaos.sim.os.syscalls import CRASH_POINTS
 from chaos.sim.world import World
 from chaos.trace.events import trace_of
 from skerry.client.event_text import describe
-from tests.support.sim.cluster import SimCluster, quiet
+from testbed.sim.settings import quiet
+from tests.support.sim.cluster import SimCluster
 from tests.support.sim.nodes import events_of, sim_run
 
 CRASHES = sim_run("500", 1, "alone")

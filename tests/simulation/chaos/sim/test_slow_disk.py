@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from chaos.sim.net.links import MS
-from tests.support.sim.cluster import quiet
-from tests.support.sim.failovers import FailoverCluster
+from testbed.sim.failovers import FailoverCluster
+from testbed.sim.settings import quiet
 
 
 @pytest.mark.soak

@@ -12,8 +12,9 @@ from chaos.sim.loop.incarnation import INCARNATION
 from chaos.sim.world import World
 from cluster.config.settings import RaftSection
 from scheduler.state.apply.jobs import job_lifecycle
+from testbed.sim.settings import REPLICAS, quiet
 from tests.support.budget import seeds
-from tests.support.sim.cluster import REPLICAS, SimCluster, quiet
+from tests.support.sim.cluster import SimCluster
 from tests.support.sim.nodes import sim_run
 
 EVERY = 32

@@ -20,8 +20,8 @@ from chaos.sim.world import ProcessHost, World
 from cluster.errors import PeerUnreachable
 from cluster.faults.effects import LinkEffect
 from scheduler.model.commands import VERSION
+from testbed.sim.settings import quiet
 from tests.simulation.chaos.sim.test_replicas import NAMES, Bed
-from tests.support.sim.cluster import quiet
 
 MESH = {"links.topology": "mesh"}
 

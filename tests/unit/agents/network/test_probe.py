@@ -12,7 +12,7 @@ from agents.network.probe import SMALL_BYTES, largest_passing, probe_peers
 from agents.network.ruleset import Node
 from scheduler.model.agent_protocol import ProbeRequest
 from scheduler.model.networking.network import ClusterNetwork, NodeSubnet
-from tests.support.clusters.isolated_cluster import isolated_network
+from testbed.clusters.isolated_cluster import isolated_network
 
 
 @pytest.mark.parametrize("limit", [SMALL_BYTES, 1349, 1350, 8949])

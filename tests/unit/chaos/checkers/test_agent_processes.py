@@ -19,7 +19,7 @@ from chaos.explain import workloads
 from chaos.scenario.metrics import metrics, sometimes
 from chaos.trace.attempts import attempts, gap_ms, overlap_ms, successions
 from chaos.trace.events import Event, Trace
-from tests.support.traces.faults import KILLED
+from testbed.traces.faults import KILLED
 
 START_MS = 1_790_000_000_000
 EXIT = {"code": None, "signal": 15, "reason": "lease", "status_known": True}

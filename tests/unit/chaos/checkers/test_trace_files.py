@@ -14,8 +14,8 @@ from chaos.errors import ScenarioInvalid, TraceUnreadable
 from chaos.explain.summary import explain_trace
 from chaos.trace.events import Event, Trace
 from chaos.trace.reader import read_trace
+from testbed.traces.faults import KILLED
 from tests.support.traces.builder import ALL, REST, TraceBuilder, good_run
-from tests.support.traces.faults import KILLED
 
 
 def check(made: TraceBuilder, directory: Path) -> CheckResult:

@@ -11,8 +11,8 @@ from chaos.explain.headlines import headlines
 from chaos.explain.summary import explain_trace
 from chaos.faults.registry import FAULTS
 from chaos.trace.outages import outages, outages_by_side
+from testbed.traces.faults import on_links
 from tests.support.traces.builder import ALL, TraceBuilder, started_cluster
-from tests.support.traces.faults import on_links
 
 BOTH_WAYS = "n1=n2 n1=n3"
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 from chaos.explain.summary import explain_trace
 from chaos.trace.reader import read_trace
+from testbed.traces.faults import KILLED, PAUSED, POWERED_OFF, on_links
 from tests.support.traces.builder import ALL, TraceBuilder, good_run
-from tests.support.traces.faults import KILLED, PAUSED, POWERED_OFF, on_links
 
 
 def story(made: TraceBuilder, directory: Path) -> str:

@@ -8,7 +8,7 @@ import pytest
 
 from chaos.trace.coverage import COVERAGE_POINTS, sometimes
 from chaos.trace.events import Event, Trace, trace_of
-from tests.support.traces.faults import on_links
+from testbed.traces.faults import on_links
 from tests.support.traces.full_run import full_run
 from tests.support.traces.long_run import records
 

@@ -12,8 +12,8 @@ from chaos.trace.declared import FIELDS
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import FOREVER, FaultInterval, fault_intervals, separating_fault, timing_fault
 from chaos.view.page import render
+from testbed.traces.faults import FROZEN, KILLED, PAUSED, POWERED_OFF, on_links
 from tests.support.traces.builder import good_run
-from tests.support.traces.faults import FROZEN, KILLED, PAUSED, POWERED_OFF, on_links
 
 
 def fault(at_ms: int, id: str, kind: str, target: str, **more: Any) -> Event:

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from chaos.trace.reachability import Shape, reachability, shape_of
+from testbed.traces.faults import KILLED, on_links
+from testbed.traces.view_runs import SyntheticRun
 from tests.support.traces.builder import started_cluster
-from tests.support.traces.faults import KILLED, on_links
-from tests.support.traces.view_runs import Made
 
 
 def cuts(text: str) -> set[tuple[str, str]]:
@@ -45,6 +45,6 @@ def test_overlapping_faults_combine_and_heal_independently(tmp_path: Path) -> No
 
 @pytest.mark.parametrize("node", ["n2", "a1"])
 def test_killed_node_is_down_until_its_process_runs_again(node: str) -> None:
-    made = Made().replicas(3).fault(100, 200, "kill", target=node, **KILLED)
+    made = SyntheticRun().replicas(3).fault(100, 200, "kill", target=node, **KILLED)
     started = made.at(900, node, "meta", inc="2")
     assert [phase.until_ms for phase in reachability(made.trace()) if phase.down == (node,)] == [started.ms]

@@ -1,10 +1,10 @@
 from __future__ import annotations
 
 from chaos.view.logs import log_states
-from tests.support.traces.view_runs import Made, partitioned_run
+from testbed.traces.view_runs import SyntheticRun, partitioned_run
 
 
-def _states(made: Made, node: str) -> list[tuple[int, int, tuple[tuple[int, int], ...]]]:
+def _states(made: SyntheticRun, node: str) -> list[tuple[int, int, tuple[tuple[int, int], ...]]]:
     return [(state.last, state.commit, state.terms) for state in log_states(made.line())[node]]
 
 
@@ -17,7 +17,7 @@ def test_uncommitted_entry_is_overwritten_after_the_heal():
 
 
 def test_batch_that_spans_terms_takes_them_from_the_leader():
-    made = Made()
+    made = SyntheticRun()
     made.at(1, "n1", "append", first=1, index=4, last_term=1)
     made.at(2, "n1", "append", first=5, index=6, last_term=3)
     made.at(3, "n2", "append", first=1, index=6, last_term=3)
@@ -25,7 +25,7 @@ def test_batch_that_spans_terms_takes_them_from_the_leader():
 
 
 def test_restart_forgets_the_commit_index_and_a_snapshot_replaces_the_log():
-    made = Made()
+    made = SyntheticRun()
     made.at(1, "n1", "append", first=1, index=4, last_term=1)
     made.at(2, "n1", "commit", index=3)
     made.at(3, "n1", "store", inc="2", index=4)

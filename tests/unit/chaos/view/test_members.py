@@ -15,8 +15,8 @@ from chaos.view.members import MemberTimeline, cited_operations
 from chaos.view.page import render, write_report
 from chaos.view.page_data import PageData, system_data
 from chaos.view.timeline import timeline_of
-from tests.support.traces.system_runs import LOST_MS, busy_traffic, lossy_run, packet, unix_us
-from tests.support.traces.view_runs import Made
+from testbed.traces.system_runs import LOST_MS, busy_traffic, lossy_run, packet, unix_us
+from testbed.traces.view_runs import SyntheticRun
 
 
 def data_of(packets=(), events_max: int = 10_000) -> PageData:
@@ -37,7 +37,7 @@ def test_every_affected_operation_is_marked_whatever_the_limit(events_max):
 
 
 def test_cited_operation_is_found_in_the_warm_up_too():
-    made = Made()
+    made = SyntheticRun()
     for ms, time_ns in ((100, None), (400, None), (700, None), (1500, 500_000_000)):
         for phase in ("invoke", "ok"):
             made.at(ms, "client", "operation", run="r", process=0, type=phase, f="read", time=time_ns)
@@ -56,7 +56,7 @@ def test_malformed_fields_of_a_system_still_give_a_page(value):
 
 @pytest.mark.parametrize(("attempt", "states"), [(2, ["running", "exited", "running"]), (1, ["running"])])
 def test_exit_between_two_polls_ends_the_state_of_its_own_attempt(attempt, states):
-    made = Made()
+    made = SyntheticRun()
     made.at(0, "client", "member", run="r", allocation="r/db.0", attempt=2, state="running")
     for ms, do in ((100, "exit"), (200, "start")):
         made.at(ms, "a1", "run", do=do, allocation="r/db.0", attempt=attempt)

@@ -3,19 +3,19 @@ from __future__ import annotations
 import pytest
 
 from chaos.view.network import bands, drawing, matrix, periods, short_labels
-from tests.support.traces.faults import KILLED, on_links
-from tests.support.traces.view_runs import Made
+from testbed.traces.faults import KILLED, on_links
+from testbed.traces.view_runs import SyntheticRun
 
 
-def _cluster(replicas: int = 3) -> Made:
-    made = Made().replicas(replicas)
+def _cluster(replicas: int = 3) -> SyntheticRun:
+    made = SyntheticRun().replicas(replicas)
     for node in ("a1", "a2"):
         made.at(0, node, "run", do="start", allocation="default/x.0", epoch=1)
     return made
 
 
 def test_five_partitions_applied_in_quick_succession_are_one_ring():
-    made = Made().replicas(5)
+    made = SyntheticRun().replicas(5)
     for number, link in enumerate(("n1=n3", "n1=n4", "n2=n4", "n2=n5", "n3=n5")):
         made.fault(100 + 5 * number, 900 + 5 * number, "partition", link)
     (band,) = bands(made.line())
@@ -54,7 +54,7 @@ def test_overlapping_faults_make_a_band_for_each_state():
 
 
 def test_toxics_added_by_hand_form_a_band():
-    made = Made().replicas(3)
+    made = SyntheticRun().replicas(3)
     for link in ("n1~n2", "n2~n1", "n1~n3", "n3~n1"):
         made.at(10, "proxy", "fault", id=link, kind="timeout", target=link, stream="upstream", **on_links(link))
         made.at(20, "proxy", "heal", id=link, kind="timeout", target=link)

@@ -19,8 +19,8 @@ from chaos.trace.events import Event, Trace
 from chaos.view import page as page_module
 from chaos.view.page import render, view_directory
 from skerry.cli.main import root
+from testbed.traces.view_runs import SyntheticRun, long_run
 from tests.support.traces.builder import good_run
-from tests.support.traces.view_runs import Made, long_run
 
 EVIL = "</script><script>window.hacked = 1</script><img src=x onerror='window.hacked = 1'>"
 
@@ -52,7 +52,7 @@ def page(tmp_path: Path) -> str:
 
 def test_nothing_in_a_trace_becomes_markup():
     def page_with(text: str) -> str:
-        made = Made().replicas(2).fault(1, 900, "cut", "n1~n2").fault(1, 900, text, target=text)
+        made = SyntheticRun().replicas(2).fault(1, 900, "cut", "n1~n2").fault(1, 900, text, target=text)
         made.at(2, "client", "fault", id="evil", links=[["n1", text]], link_effect={"cut": True})
         violation = made.at(5, text, "role", role="leader", term=2)
         made.at(6, text, "note", waits="election", timeout_ms=300)

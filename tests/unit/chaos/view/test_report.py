@@ -11,8 +11,8 @@ from chaos.trace.outages import outages_by_side
 from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED
 from chaos.verdict.claims import Claim
 from chaos.view.report import Report, violations
-from tests.support.traces.faults import KILLED
-from tests.support.traces.view_runs import START_MS, Made, partitioned_run
+from testbed.traces.faults import KILLED
+from testbed.traces.view_runs import START_MS, SyntheticRun, partitioned_run
 
 
 def _result(verdict: str = "pass", **fields: Any) -> RunResult:
@@ -20,7 +20,7 @@ def _result(verdict: str = "pass", **fields: Any) -> RunResult:
     return RunResult(scenario="demo", verdict=verdict, **(empty | fields))
 
 
-def _text(made: Made, result: RunResult | None = None) -> str:
+def _text(made: SyntheticRun, result: RunResult | None = None) -> str:
     """What a reader sees."""
     page = Report(made.line(), result, result.invariants if result else ()).html("demo")
     return " ".join(html.unescape(re.sub(r"<title>.*?</title>|<[^>]*>", " ", page)).split())
@@ -64,7 +64,7 @@ def test_partition_is_told_per_side():
 
 
 def test_run_without_faults_shows_no_outage_network_or_timeout():
-    made = Made().replicas(3)
+    made = SyntheticRun().replicas(3)
     made.at(0, "n1", "store", election_ms=150)
     for ms in range(0, 1000, 50):
         made.write(ms, 3, "n1")
@@ -74,7 +74,7 @@ def test_run_without_faults_shows_no_outage_network_or_timeout():
 
 
 def test_throughput_is_plotted_until_the_last_write():
-    made = Made().replicas(3)
+    made = SyntheticRun().replicas(3)
     for ms in range(0, 19_900, 160):
         made.write(ms, 3, "n1")
     report = Report(made.line(), None, ())
@@ -103,7 +103,10 @@ def test_plots_cover_only_this_run_of_a_long_lived_cluster():
 
 def test_figures_leave_out_earlier_loads_retries_and_idle_time():
     made = (
-        Made().replicas(3).fault(1000, 2000, "kill", target="n1", **KILLED).fault(62_000, 63_000, "partition", "n2=n3")
+        SyntheticRun()
+        .replicas(3)
+        .fault(1000, 2000, "kill", target="n1", **KILLED)
+        .fault(62_000, 63_000, "partition", "n2=n3")
     )
     made.at(0, "client", "note", text=LOAD_STARTED, run="old")
     made.write(900, 2, "n1", id="old.1")
@@ -124,7 +127,7 @@ def test_figures_leave_out_earlier_loads_retries_and_idle_time():
 
 
 def test_violations_are_ordered_by_the_event_that_completed_the_first_of_each():
-    made = Made()
+    made = SyntheticRun()
     a, b, c, d = (made.at(ms, "n1", "note") for ms in range(4))
     late, early = Verdict("late"), Verdict("early")
     late.violated("x", c, a)

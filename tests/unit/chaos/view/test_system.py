@@ -23,14 +23,14 @@ from chaos.view.page_data import page_data
 from chaos.view.plot import Axis, Span, strips
 from chaos.view.report import Report
 from chaos.view.timeline import timeline_of
-from tests.support.traces.faults import KILLED, PAUSED, on_links
-from tests.support.traces.view_runs import START_MS, Made
+from testbed.traces.faults import KILLED, PAUSED, on_links
+from testbed.traces.view_runs import START_MS, SyntheticRun
 
 EVIL = "<img src=x>"
 
 
-def system() -> Made:
-    made = Made().replicas(1)
+def system() -> SyntheticRun:
+    made = SyntheticRun().replicas(1)
     made.at(0, "client", "meta", scenario="demo")
     for index in range(3):
         made.at(0, "n1", "node", do="register", node=f"a{index}")
@@ -38,23 +38,23 @@ def system() -> Made:
     return made
 
 
-def member(made: Made, ms: int, index: int, **fields) -> None:
+def member(made: SyntheticRun, ms: int, index: int, **fields) -> None:
     defaults = {"node": f"a{index}", "attempt": 1, "state": "running", "roles": []}
     made.at(ms, "client", "member", run="r", allocation=f"r/db.{index}", **(defaults | fields))
 
 
-def fault(made: Made, kind: str, target: str, args: dict, healed: dict) -> None:
+def fault(made: SyntheticRun, kind: str, target: str, args: dict, healed: dict) -> None:
     made.at(1000, "client", "fault", id="r-f", kind=kind, target=target, **args)
     made.at(3000, "client", "heal", id="r-f", kind=kind, target=target, **healed)
 
 
-def write(made: Made, ms: int, took_ms: int, index: int, outcome: str = "ok", f: str = "write") -> None:
+def write(made: SyntheticRun, ms: int, took_ms: int, index: int, outcome: str = "ok", f: str = "write") -> None:
     fields = {"run": "r", "process": ms, "f": f, "value": EVIL, "node": f"r/db.{index}", "time": ms}
     made.at(ms, "client", "operation", type="invoke", **fields)
     made.at(ms + took_ms, "client", "operation", type=outcome, error=EVIL, **fields)
 
 
-def story(made: Made) -> str:
+def story(made: SyntheticRun) -> str:
     return "\n".join(sentence.text for sentence in explain_trace(made.trace()))
 
 
@@ -189,9 +189,9 @@ def test_lesson_shows_code_without_backticks():
     assert "Set <code>a&lt;b</code> or `c" in report(system().trace(), lesson="Set `a<b` or `c")
 
 
-def old_cluster() -> Made:
+def old_cluster() -> SyntheticRun:
     """A cluster that saw another run a minute before the harness of this one started."""
-    made = Made().replicas(3).fault(1000, 2000, "kill", target="n2", **KILLED)
+    made = SyntheticRun().replicas(3).fault(1000, 2000, "kill", target="n2", **KILLED)
     made.at(500, "client", "meta", inc="old", scenario="earlier")
     made.write(600, 3, "n1")
     made.at(60_000, "client", "meta", scenario="demo")
@@ -286,7 +286,7 @@ def packet(sent_ms: int, received_ms: int | None, kind: str = "data", **fields) 
     return Packet("db.1", "db.0", unix_us(sent_ms), received_us, kind, fate, "tcp", 80, sent_ms, 1, **fields)
 
 
-def isolated_leader(monkeypatch, packets: list[Packet], gap_ms: tuple[int, ...] = ()) -> Made:
+def isolated_leader(monkeypatch, packets: list[Packet], gap_ms: tuple[int, ...] = ()) -> SyntheticRun:
     gaps = (Gap("db.0", *map(unix_us, gap_ms), "overflow"),) if gap_ms else ()
     traffic = Traffic(
         CaptureInfo(unix_us(0), unix_us(9000), gaps=gaps, has_payloads=True), [packet(500, 501), *packets]
@@ -472,7 +472,7 @@ def test_late_refusal_is_told_at_the_attempt_to_connect(monkeypatch):
 
 
 def test_probing_is_mentioned_only_with_roles():
-    made = Made().replicas(1)
+    made = SyntheticRun().replicas(1)
     member(made, 10, 0)
     assert "Roles are probed" not in report(made.trace())
     assert "Roles are probed" in report(system().trace())

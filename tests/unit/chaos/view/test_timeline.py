@@ -28,10 +28,10 @@ from chaos.view.timeline import (
     timeline_of,
     workloads,
 )
+from testbed.traces.faults import KILLED, PAUSED, POWERED_OFF, on_links
+from testbed.traces.view_runs import SyntheticRun
 from tests.support.budget import examples
 from tests.support.traces.builder import good_run
-from tests.support.traces.faults import KILLED, PAUSED, POWERED_OFF, on_links
-from tests.support.traces.view_runs import Made
 
 
 @pytest.fixture
@@ -55,7 +55,7 @@ def _words(bars: list[Bar]) -> list[tuple[str, str]]:
 
 
 def test_lanes_are_replicas_then_agents_then_callers_then_proxies_in_natural_order():
-    made = Made()
+    made = SyntheticRun()
     for node in ("n10", "n2"):
         made.at(1, node, "role", role="follower", term=1)
     made.at(1, "a1", "run", do="start", allocation="default/x.0", epoch=1)
@@ -67,7 +67,7 @@ def test_lanes_are_replicas_then_agents_then_callers_then_proxies_in_natural_ord
 
 def test_client_that_also_injects_faults_keeps_a_client_lane():
     """One process of a simulated scenario does both."""
-    made = Made()
+    made = SyntheticRun()
     made.at(1, "client", "op", ph="invoke", id="r", op="submit", key="default/x")
     made.at(2, "client", "fault", id="f", kind="cut", target="n1", **on_links("n1~n2"))
     made.at(3, "client", "op", ph="ok", id="r", op="submit", key="default/x")
@@ -77,7 +77,7 @@ def test_client_that_also_injects_faults_keeps_a_client_lane():
 
 
 def test_replica_that_serves_writes_is_not_a_client():
-    made = Made()
+    made = SyntheticRun()
     made.at(1, "n1", "role", role="leader", term=1)
     made.at(2, "n1", "op", ph="ok", id="r")
     assert [lane.kind for lane in lanes_of(made.trace())] == ["replica"]
@@ -101,7 +101,7 @@ def test_axis_is_monotonic_within_an_incarnation():
 
 
 def test_sends_are_paired_with_receives_or_marked_lost():
-    made = Made()
+    made = SyntheticRun()
     made.at(1, "n1", "send", m="1", to="n2", type="append")
     made.at(2, "n2", "recv", m="1", fr="n1", type="append")
     made.at(3, "n1", "send", m="2", to="n2", type="vote-request")
@@ -114,7 +114,7 @@ def test_sends_are_paired_with_receives_or_marked_lost():
 
 
 def test_a_message_received_twice_is_two_arrows():
-    made = Made()
+    made = SyntheticRun()
     made.at(1, "n1", "send", m="1", to="n2", type="append")
     made.at(2, "n2", "recv", m="1", fr="n1", type="append")
     made.at(3, "n2", "recv", m="1", fr="n1", type="append")
@@ -123,7 +123,7 @@ def test_a_message_received_twice_is_two_arrows():
 
 
 def test_address_is_resolved_to_the_node_that_received_the_message():
-    made = Made()
+    made = SyntheticRun()
     made.at(1, "a1", "send", m="1", to="127.0.0.1:9", type="AgentHello")
     made.at(2, "n1", "recv", m="1", fr="a1", type="AgentHello")
     made.at(3, "a1", "send", m="2", to="127.0.0.1:9", type="Heartbeat")
@@ -145,7 +145,7 @@ def test_message_types_fall_into_classes(type_, expected):
 
 
 def test_roles_follow_each_other_and_a_term_seen_in_a_vote_does_not_end_a_role():
-    made = Made()
+    made = SyntheticRun()
     made.at(0, "n1", "meta")
     made.at(10, "n1", "role", role="follower", term=1)
     made.at(20, "n1", "vote", term=2, candidate="n2")
@@ -159,7 +159,7 @@ def test_roles_follow_each_other_and_a_term_seen_in_a_vote_does_not_end_a_role()
 
 
 def test_killed_replica_leads_until_the_kill_and_is_down_until_it_restarts():
-    made = Made()
+    made = SyntheticRun()
     made.at(0, "n1", "role", role="leader", term=1)
     made.at(50, "client", "fault", id="k", kind="kill", target="n1", **KILLED)
     made.at(60, "client", "heal", id="k", kind="kill", target="n1")
@@ -172,7 +172,7 @@ def test_killed_replica_leads_until_the_kill_and_is_down_until_it_restarts():
 
 
 def test_a_pause_of_an_agents_process_greys_its_node():
-    made = Made()
+    made = SyntheticRun()
     made.at(0, "a1", "run", do="start", allocation="default/x.0", epoch=1)
     made.at(5, "client", "fault", id="p", kind="pause", target="a1.sandboxer", **PAUSED)
     made.at(9, "client", "note", text="end")
@@ -181,7 +181,7 @@ def test_a_pause_of_an_agents_process_greys_its_node():
 
 
 def test_workload_bars_show_the_exit_and_overlaps_use_separate_rows():
-    made = Made()
+    made = SyntheticRun()
     code = {"code": 0, "signal": None, "reason": "exited", "status_known": True}
     for number, exit_ in enumerate([code, code | {"code": 1}, code | {"status_known": False}, None]):
         made.at(number, "a1", "run", do="start", allocation=f"default/x.{number}", epoch=number, attempt=1)
@@ -196,7 +196,7 @@ def test_workload_bars_show_the_exit_and_overlaps_use_separate_rows():
 
 
 def test_only_client_operations_get_bars_with_their_outcome():
-    made = Made()
+    made = SyntheticRun()
     made.at(0, "n1", "role", role="leader", term=1)
     for id_, phase in (("a", "ok"), ("b", "fail"), ("c", "info"), ("d", "")):
         made.at(1, "client", "op", ph="invoke", id=id_, op="submit", key="default/x")
@@ -208,7 +208,7 @@ def test_only_client_operations_get_bars_with_their_outcome():
 
 
 def test_unanswered_operation_frees_its_row_when_its_client_exits():
-    made = Made()
+    made = SyntheticRun()
     for inc, start in (("1", 0), ("2", 100)):
         made.at(start, "client", "op", inc, ph="invoke", id=inc, op="submit", key="default/x")
         made.at(start + 20, "client", "note", inc, text="interrupted")
@@ -216,7 +216,7 @@ def test_unanswered_operation_frees_its_row_when_its_client_exits():
 
 
 def test_power_loss_ends_workload_bars():
-    made = Made()
+    made = SyntheticRun()
     for node in ("a1", "a2"):
         made.at(0, node, "run", do="start", allocation="default/x.0", epoch=1)
     made.at(40, "client", "fault", id="f", kind="power-agent", target="a1", **POWERED_OFF)
@@ -225,7 +225,7 @@ def test_power_loss_ends_workload_bars():
 
 
 def test_clients_that_share_a_process_get_a_lane_each():
-    made = Made()
+    made = SyntheticRun()
     for ms, client in enumerate(("west", "east")):
         made.at(ms, "client", "op", ph="invoke", id="r", client=client)
     made.at(5, "client", "op", ph="ok", id="r", client="west")
@@ -320,7 +320,7 @@ def test_no_trace_that_can_be_read_breaks_the_page(events):
 
 
 def test_lost_node_is_shown_until_it_registers_again():
-    made = Made()
+    made = SyntheticRun()
     made.at(0, "a1", "run", do="start", allocation="default/x.0", epoch=1)
     for replica in ("n1", "n2"):
         made.at(10, replica, "node", do="lost", index=5, node="a1", state="lost")
@@ -332,7 +332,7 @@ def test_lost_node_is_shown_until_it_registers_again():
 
 
 def test_fenced_and_stopped_workloads_are_distinguished():
-    made = Made()
+    made = SyntheticRun()
     for name, do in (("x", "fenced"), ("y", "stop")):
         made.at(1, "a1", "run", do="start", allocation=f"default/{name}.0", epoch=1)
         made.at(2, "a1", "run", do=do, allocation=f"default/{name}.0", epoch=1)

@@ -15,7 +15,7 @@ from cluster.auth import Access, Authorizer, Scope
 from cluster.http.server import Api, Call, Route
 from cluster.net.interfaces import ListenLimits
 from cluster.net.tcp import Listener, make_handler
-from tests.support.polling import eventually
+from testbed.polling import eventually
 
 BODY = b'{"text": "PUT /echo HTTP/1.1"}'
 PUT = b"PUT /echo HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n"

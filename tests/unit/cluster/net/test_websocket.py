@@ -14,7 +14,7 @@ import uvloop
 
 from cluster.net.interfaces import ChannelClosed, UpgradeRequest
 from cluster.net.tcp import AiohttpNetwork, SocketChannel
-from tests.support.polling import eventually
+from testbed.polling import eventually
 
 UPGRADE = (
     b"GET /ws HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: upgrade\r\n"

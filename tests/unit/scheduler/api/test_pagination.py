@@ -19,9 +19,9 @@ from scheduler.model.responses.catalog import CatalogResponse
 from scheduler.server.server import Replica
 from skerry.cli.job import _format_progress
 from skerry.client.client import Client
+from testbed.routes import all_routes
 from tests.support.api_calls import api_call, as_json
 from tests.support.clusters.large_cluster import COUNT, TOKEN, get, get_json, large_replica
-from tests.support.routes import all_routes
 
 NOT_WALKED = {
     "/v1/catalog": "an export",

@@ -10,7 +10,7 @@ import pytest
 from msgspec import Struct, inspect
 
 from cluster.http.server import JSON, Route
-from tests.support.routes import all_routes
+from testbed.routes import all_routes
 
 FREE_FORM = {"FieldChange.before", "FieldChange.after", "JobSpecification.specification"}
 """The fields that may hold any JSON value."""

@@ -22,8 +22,8 @@ from scheduler.model.types import CronSchedule, Gpus
 from scheduler.model.units import format_time
 from scheduler.planner.planner import Planner
 from scheduler.state.apply.placement.reservation import WAITED_MS, reservation_due
+from testbed.clusters.dev_cluster import EXAMPLES
 from tests.support.budget import seeds
-from tests.support.clusters.dev_cluster import EXAMPLES
 from tests.support.limits import shrink
 from tests.support.scheduler.scheduler_world import STOPPED, World, job
 

@@ -39,7 +39,7 @@ from scheduler.model.types import (
 from scheduler.planner.planner import Planner, make_plan
 from scheduler.state.apply.placement.moves import STALLED_MS
 from scheduler.state.apply.placement.reservation import WAITED_MS
-from tests.support.clusters.dev_cluster import EXAMPLES
+from testbed.clusters.dev_cluster import EXAMPLES
 from tests.support.scheduler.scheduler_world import BAD, GIB, STOPPED, World, job
 from tests.support.scheduler.state_views import whole
 

@@ -22,7 +22,7 @@ from scheduler.replication.consistency import ConsistencyGuard, StateDigester
 from scheduler.replication.events import EventBroker
 from scheduler.replication.health import ReplicaStatus, quorum_health
 from scheduler.replication.state_machine import RaftStateMachine
-from tests.support.routes import all_routes
+from testbed.routes import all_routes
 
 REGISTER = encode(RegisterNode("a1", "i1", "b1", Capacity(1000, 1 << 30, 1000), "none", "", "127.0.0.1", 1))
 CORDON = encode(SetNodeState("a1", "cordoned", 2))

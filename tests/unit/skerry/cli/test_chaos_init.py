@@ -11,7 +11,7 @@ import yaml
 
 from chaos.scenario.schema import Scenario, parse_scenario
 from skerry.cli.main import run
-from tests.support.clusters.dev_cluster import EXAMPLES
+from testbed.clusters.dev_cluster import EXAMPLES
 
 
 def job(name: str, command: str = "serve", **fields: Any) -> dict[str, Any]:

@@ -16,7 +16,7 @@ from skerry.cli.manifests import read_bundle
 from skerry.client import Client
 from skerry.client.transport import Transport
 from skerry.errors import UsageError
-from tests.support.clusters.replicas import ROOT
+from testbed.clusters.replicas import ROOT
 
 JOB = {
     "name": "web",

@@ -22,7 +22,7 @@ from skerry.lab.dev.container import main, supervise
 from skerry.lab.dev.control import RemoteCluster, named_addresses
 from skerry.lab.dev.layout import free_ports
 from skerry.lab.ui.access import supervisor_token
-from tests.support.polling import eventually
+from testbed.polling import eventually
 
 CHILD = """
 import os, signal, sys, time

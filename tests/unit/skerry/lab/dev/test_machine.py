@@ -23,7 +23,7 @@ from cluster.faults.injection import ImpairedDisk, new_event_loop
 from cluster.runtime import host
 from skerry.errors import DevError
 from skerry.lab.dev.machine import Machine
-from tests.support.polling import eventually
+from testbed.polling import eventually
 
 S = 10**9
 

@@ -16,25 +16,22 @@ from __future__ import annotations
 
 import contextlib
 import json
-import signal
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 from chaos.backends.netns.namespaces import Namespace
-from tests.support.clusters.dev_cluster import COMMAND_S, Cluster
-from tests.support.images import Registry
+from testbed.clusters.dev_cluster import COMMAND_S, CliCluster
 
-MIRROR = "203.0.113.1"
 RESOLVER = "127.0.0.53"
 """The name server in the cluster's ``/etc/resolv.conf``. Nothing listens there unless the test does."""
 
 
-class IsolatedCluster(Cluster):
+class IsolatedCluster(CliCluster):
     """A cluster whose processes see their own ``/etc/resolv.conf``."""
 
     info: dict[str, Any]
@@ -93,30 +90,3 @@ def isolated_cluster(
             yield cluster
         finally:
             cluster.run("dev", "stop")
-
-
-@contextlib.contextmanager
-def cluster_with_images(directory: Path, layouts: Mapping[str, Path], replicas: int = 1) -> Iterator[IsolatedCluster]:
-    """Run three nodes with a local mirror of Docker Hub and Quay. `layouts` has keys such as ``library/redis:7``."""
-    address = f"{MIRROR}:5000"
-    mirrors = f"docker.io={address},quay.io={address}"
-    settings = (f"--set=images.mirrors={mirrors}", f"--set=images.insecure_registries={address}")
-    with isolated_cluster(directory, *settings, replicas=replicas) as cluster:
-        subprocess.run(["ip", "address", "add", f"{MIRROR}/32", "dev", "lo"], check=True)
-        with Registry(directory, address) as registry:
-            for name, layout in layouts.items():
-                registry.push(layout, name)
-            yield cluster
-
-
-@contextlib.contextmanager
-def injected(cluster: IsolatedCluster, *arguments: str) -> Iterator[None]:
-    """Keep a fault in place during the block. `arguments` go to ``skerry chaos inject``."""
-    command = [sys.executable, "-m", "skerry", "chaos", "inject", "--for", "2m", *arguments]
-    with subprocess.Popen(command, env=cluster.environment, stderr=subprocess.PIPE, text=True) as process:
-        try:
-            assert any("injected" in line for line in process.stderr)
-            yield
-        finally:
-            process.send_signal(signal.SIGINT)
-            process.communicate(timeout=60)

@@ -8,12 +8,12 @@ from typing import Any
 
 from chaos.trace.events import Event, Trace
 from chaos.view.timeline import Timeline, timeline_of
-from tests.support.traces.faults import on_links
+from testbed.traces.faults import on_links
 
 START_MS = 1_790_000_000_000
 
 
-class Made:
+class SyntheticRun:
     """A builder for a trace with events at given milliseconds, numbered per incarnation."""
 
     def __init__(self) -> None:
@@ -32,12 +32,14 @@ class Made:
     def line(self) -> Timeline:
         return timeline_of(self.trace())
 
-    def replicas(self, count: int) -> Made:
+    def replicas(self, count: int) -> SyntheticRun:
         for number in range(1, count + 1):
             self.at(0, f"n{number}", "role", role="leader" if number == 1 else "follower", term=1)
         return self
 
-    def fault(self, ms: float, until_ms: float, kind: str, links: str = "", target: str = "", **args: Any) -> Made:
+    def fault(
+        self, ms: float, until_ms: float, kind: str, links: str = "", target: str = "", **args: Any
+    ) -> SyntheticRun:
         """Add a fault and its heal. With `links`, `args` is the effect for `on_links`, and otherwise more fields."""
         common = {"id": f"f{len(self.events)}", "kind": kind, "target": target}
         self.at(ms, "client", "fault", **(on_links(links, **args) if links else args), **common)
@@ -50,9 +52,9 @@ class Made:
         self.at(ms + took_ms, "client", "op", ph=outcome, **common)
 
 
-def partitioned_run() -> Made:
+def partitioned_run() -> SyntheticRun:
     """n1 is cut off from 1 s to 3 s with an uncommitted entry, n2 takes over at 1.5 s, and two clients write."""
-    made = Made().replicas(3).fault(1000, 3000, "partition", "n1=n2 n1=n3")
+    made = SyntheticRun().replicas(3).fault(1000, 3000, "partition", "n1=n2 n1=n3")
     for node in ("n1", "n2", "n3"):
         made.at(10, node, "append", term=1, first=1, index=2, last_term=1)
         made.at(20, node, "commit", term=1, first=1, index=2)

@@ -24,7 +24,7 @@ import sys
 from pathlib import Path
 from typing import BinaryIO
 
-ROOT = Path(__file__).resolve().parents[3]
+ROOT = Path(__file__).resolve().parents[2]
 PRELOADED = ("cluster.config.loader", "cluster.telemetry.log", "encodings.idna", "scheduler.server.main")
 REQUEST_BYTES_MAX = 1 << 17
 

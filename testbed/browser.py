@@ -24,7 +24,7 @@ from pathlib import Path
 from playwright.async_api import Page, async_playwright
 
 from agents.sandboxer.linux import seccomp
-from tests.support.polling import eventually
+from testbed.polling import eventually
 
 NAMES = ("chromium", "chromium-browser", "google-chrome")
 START_S = 20.0

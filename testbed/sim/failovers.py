@@ -19,7 +19,7 @@ from cluster.config.settings import RaftSection
 from cluster.errors import SkerryError
 from scheduler.model.commands import Command, SetNodeState
 from scheduler.server.server import Replica
-from tests.support.sim.cluster import REPLICAS, config_of
+from testbed.sim.settings import REPLICAS, config_of
 
 JITTER = 0.2
 """The one-way latency of a packet, which varies uniformly by ±20 %."""

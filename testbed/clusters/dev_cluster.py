@@ -9,14 +9,14 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from tests.support.cgroups import find_cgroups
-from tests.support.traces.emits import file_mismatches
+from testbed.cgroups import find_cgroups
+from testbed.traces.validation import file_mismatches
 
-EXAMPLES = Path(__file__).resolve().parents[3] / "examples"
+EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 COMMAND_S = 100
 
 
-class Cluster:
+class CliCluster:
     """Runs ``skerry`` against one directory."""
 
     def __init__(self, directory: Path) -> None:

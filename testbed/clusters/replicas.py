@@ -1,4 +1,4 @@
-"""Start, kill and query real replica processes in integration tests."""
+"""Start, kill and query real replica processes."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from typing import Any
 import aiohttp
 import msgspec
 
-from tests.support.clusters.fork_server import ForkedProcess
-from tests.support.network_range import own_range
-from tests.support.polling import eventually
+from testbed.clusters.fork_server import ForkedProcess
+from testbed.network_range import own_range
+from testbed.polling import eventually
 
-ROOT = Path(__file__).resolve().parents[3]
+ROOT = Path(__file__).resolve().parents[2]
 PROGRAM = """
 import os, sys
 from cluster.config.loader import load

@@ -16,8 +16,8 @@ from chaos.trace.writes import LOAD_STARTED
 from chaos.traffic.model import CaptureInfo, Gap, Packet, Traffic
 from chaos.traffic.reader import traffic_of
 from chaos.verdict.claims import Claim
-from tests.support.traces.faults import KILLED, on_links
-from tests.support.traces.view_runs import START_MS, Made
+from testbed.traces.faults import KILLED, on_links
+from testbed.traces.view_runs import START_MS, SyntheticRun
 
 ZERO_MS = 1000
 """When the run's clock starts. All other times here are on that clock."""
@@ -60,7 +60,7 @@ def lossy_run(
 
     `text` becomes part of a role, of the log lines and of the gap's reason.
     """
-    made = Made().replicas(1)
+    made = SyntheticRun().replicas(1)
     made.at(0, "client", "meta", scenario="demo")
     primary = f"r/db.{victim}"
 

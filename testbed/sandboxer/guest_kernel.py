@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import fcntl
 import functools
+import os
 import re
+import subprocess
 import tempfile
 from pathlib import Path
+from typing import Any
 
-from tests.integration.qemu.machine import KERNEL_PACKAGE, cache, run
+KERNEL_PACKAGE = "linux-image-cloud-amd64"
 
 
 @functools.cache
@@ -24,3 +27,16 @@ def guest_kernel() -> str:
                 run(["dpkg-deb", "-x", *map(str, Path(directory).glob("*.deb")), f"{directory}/tree"])
                 Path(directory, "tree").rename(root)
     return str(next(root.glob("boot/vmlinuz-*")))
+
+
+def cache() -> Path:
+    path = Path(os.environ.get("SKERRY_TEST_CACHE", Path.home() / ".cache" / "skerry-test"))
+    path.mkdir(parents=True, exist_ok=True)
+    return path
+
+
+def run(command: list[str], **more: Any) -> str:
+    done = subprocess.run(command, check=False, capture_output=True, text=True, **more)
+    if done.returncode != 0:
+        raise RuntimeError(f"{' '.join(command)}: {done.stderr.strip() or done.stdout.strip()}")
+    return str(done.stdout)

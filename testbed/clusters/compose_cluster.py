@@ -15,7 +15,7 @@ from typing import Any
 
 from skerry.lab.dev.layout import free_ports
 
-ROOT = Path(__file__).resolve().parents[3]
+ROOT = Path(__file__).resolve().parents[2]
 IMAGE = "skerry:test"
 SERVICES = ("n1", "n2", "n3", "a1", "a2", "a3", "a4", "proxy", "cli", "ui", "gateway", "registry")
 COMMAND_S = 100

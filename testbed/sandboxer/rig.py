@@ -1,4 +1,4 @@
-"""Start real sandboxers for tests, and check that they touch only their own cgroups."""
+"""Start a real sandboxer, run workloads in it, and check that it leaves nothing behind."""
 
 from __future__ import annotations
 
@@ -8,15 +8,12 @@ import itertools
 import os
 import re
 import signal
-import subprocess
 import sys
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Any
-
-import pytest
 
 from agents.prestart.hooks import Launch
 from agents.sandboxer.cgroups import detect
@@ -26,9 +23,9 @@ from agents.sandboxer_client import SandboxClient, SandboxerGone, SandboxerOptio
 from scheduler.model.agent_protocol import NO_CAPACITY, Assignment
 from scheduler.model.containers.task import Task
 from scheduler.model.types import Capacity, Limits, Workload
-from tests.support.guest_kernel import guest_kernel
-from tests.support.network_range import own_range
-from tests.support.polling import eventually
+from testbed.network_range import own_range
+from testbed.polling import eventually
+from testbed.sandboxer.guest_kernel import guest_kernel
 
 DEADLINE_S = 30.0
 BOOT_DEADLINE_S = 200.0
@@ -100,10 +97,6 @@ def alive(pid: int) -> bool:
     except (FileNotFoundError, ProcessLookupError):  # the latter if it exits between open and read
         return False
     return state not in (b"Z", b"X")
-
-
-both_drivers = pytest.mark.parametrize("driver", ["process", "oci"])
-"""Marks the contract suite: the tests that every driver must pass. Select it with ``-k oci``."""
 
 
 _ADDRESSES = itertools.cycle(IPv4Network(own_range("rig")).hosts())
@@ -243,55 +236,3 @@ def command_name(pid: int) -> str:
     with contextlib.suppress(OSError):
         return Path(f"/proc/{pid}/comm").read_text().strip()
     return ""
-
-
-class Decoys:
-    """Unrelated cgroups that contain a process. A sandboxer must not touch them."""
-
-    LIMITS = (("memory.limit_in_bytes", "134217728"), ("pids.max", "77"), ("cpu.cfs_quota_us", "50000"))
-
-    def __init__(self) -> None:
-        self.process = subprocess.Popen(["sleep", "1000"])
-        names = (f"guard-{os.getpid()}", f"skerry-{CLUSTER}-other-{os.getpid()}")
-        self.paths = [os.path.join(mount, name) for mount in cgroup_mounts() for name in names]
-        for path in self.paths:
-            os.mkdir(path)
-            for file, value in self.LIMITS:
-                if os.path.exists(f"{path}/{file}"):
-                    Path(path, file).write_text(value)
-            for file in ("cpuset.cpus", "cpuset.mems") if os.path.exists(f"{path}/cpuset.mem_exclusive") else ():
-                Path(path, file).write_text(Path(path, "..", file).read_text())  # a v1 cpuset starts empty
-            Path(path, "cgroup.procs").write_text(str(self.process.pid))
-        self.before = self.state()
-
-    def state(self) -> dict[str, list[str]]:
-        """Return each decoy's limits and members, and the sibling cgroups that concurrent tests do not create."""
-        state = {}
-        for path in self.paths:
-            files = [f"{path}/{file}" for file, _ in self.LIMITS if os.path.exists(f"{path}/{file}")]
-            state[path] = [Path(file).read_text() for file in (f"{path}/cgroup.procs", *files)]
-        for mount in cgroup_mounts():
-            entries = sorted(entry.name for entry in os.scandir(mount) if entry.is_dir())
-            state[mount] = [name for name in entries if not name.startswith(("skerry-", "guard-", "docker"))]
-        return state
-
-    def check(self) -> None:
-        assert self.process.poll() is None, "a process of another cgroup was killed"
-        assert self.state() == self.before, "another cgroup was changed"
-
-    def remove(self) -> None:
-        self.process.kill()
-        self.process.wait()
-        for path in self.paths:
-            with contextlib.suppress(FileNotFoundError):
-                os.rmdir(path)
-
-
-def guarded() -> Iterator[Decoys]:
-    """Create decoys for a test, and check afterwards that they are unchanged."""
-    decoys = Decoys()
-    try:
-        yield decoys
-        decoys.check()
-    finally:
-        decoys.remove()

@@ -1,0 +1,1 @@
+"""Start and drive clusters of real processes."""

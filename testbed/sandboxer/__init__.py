@@ -1,0 +1,1 @@
+"""Drive a real sandboxer without an agent."""

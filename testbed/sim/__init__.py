@@ -1,0 +1,1 @@
+"""Run production replicas in the simulator."""

@@ -1,0 +1,1 @@
+"""Build synthetic traces, and validate recorded ones."""
