@@ -43,7 +43,7 @@ def test_replica_that_receives_a_snapshot_forks_only_once_it_is_cut_off(
             cluster.isolate("n3")
             cluster.until(lambda: replicas["n3"].provisional.is_active, 5 * QUORUM_TIMEOUT_S)
             with monkeypatch.context() as patch:
-                patch.setattr("testbed.sim.settings.REPLICAS", ("n3",))
+                patch.setattr("tests.support.sim.cluster.REPLICAS", ("n3",))
                 cluster.submit("provisional", "/bin/true", replicas=0, consistency="available")
         cluster.replicas["n3"].crash()
         cluster.heal()
