@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
+from cluster.runtime.compat import patch_asyncio_timeout
 from skerry.cli import main as root
 from skerry.cli.common import output_option, rewrite_table
 from skerry.cli.output import print_json, print_table, progress
@@ -866,4 +867,5 @@ def main(arguments: list[str]) -> int:
 
 
 if __name__ == "__main__":
+    patch_asyncio_timeout()
     sys.exit(main(sys.argv[1:]))

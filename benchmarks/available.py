@@ -14,6 +14,7 @@ from pathlib import Path
 from statistics import median, quantiles
 from tempfile import TemporaryDirectory
 
+from cluster.runtime.compat import patch_asyncio_timeout
 from scheduler.model.limits import largest_shares
 from testbed.clusters.replicas import ProblemResponse, ReplicaCluster
 
@@ -67,4 +68,5 @@ async def main(jobs: int) -> None:
 
 
 if __name__ == "__main__":
+    patch_asyncio_timeout()
     asyncio.run(main(int(sys.argv[1]) if len(sys.argv) > 1 else 1000))

@@ -24,6 +24,7 @@ from chaos.backends.live import open_backend
 from chaos.backends.protocols import Workloads
 from chaos.system.capture import TrafficRecorder
 from chaos.traffic.pcapng import read_capture
+from cluster.runtime.compat import patch_asyncio_timeout
 from skerry.lab.dev.control import DevCluster
 from testbed.clusters.isolated_cluster import IsolatedCluster, isolated_cluster
 
@@ -146,4 +147,5 @@ def main(rounds: int, flood_seconds: int) -> None:
 
 
 if __name__ == "__main__":
+    patch_asyncio_timeout()
     main()

@@ -14,6 +14,7 @@ from pathlib import Path
 from statistics import median, quantiles
 from tempfile import TemporaryDirectory
 
+from cluster.runtime.compat import patch_asyncio_timeout
 from testbed.clusters.replicas import ReplicaCluster
 
 ERRORS_MS = (1, 4, 20, 50)
@@ -50,4 +51,5 @@ async def main(writes: int) -> None:
 
 
 if __name__ == "__main__":
+    patch_asyncio_timeout()
     asyncio.run(main(int(sys.argv[1]) if len(sys.argv) > 1 else 200))

@@ -22,6 +22,7 @@ from playwright.async_api import Page
 from chaos.backends.live import open_backend
 from chaos.faults.links import both_ways
 from cluster.faults.effects import LinkEffect, NodeEffect
+from cluster.runtime.compat import patch_asyncio_timeout
 from skerry.cli.output import print_table, progress
 from skerry.client.client import Client
 from skerry.lab.dev.control import DevCluster
@@ -121,4 +122,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    patch_asyncio_timeout()
     main()

@@ -19,6 +19,7 @@ import structlog
 from aiohttp import ClientError
 
 from cluster.config.loader import load
+from cluster.runtime.compat import patch_asyncio_timeout
 from scheduler.model import commands
 from scheduler.model.containers.task import Task
 from scheduler.model.limits import largest_shares
@@ -129,4 +130,5 @@ async def measure(allocations: int) -> dict[str, Any]:
 
 
 if __name__ == "__main__":
+    patch_asyncio_timeout()
     print(json.dumps(asyncio.run(measure(int(sys.argv[1]) if len(sys.argv) > 1 else 100_000))))

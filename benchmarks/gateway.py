@@ -30,6 +30,7 @@ from aiohttp import web
 
 from benchmarks.machine import cpu_s, machine, memory_mib
 from cluster.net.connector import tcp_connector
+from cluster.runtime.compat import patch_asyncio_timeout
 from scheduler.model.networking.catalog import Endpoint, Service, ServicePort
 from scheduler.model.types import PortMapping
 
@@ -198,4 +199,5 @@ async def _bare_proxy(port: int, backend: int) -> None:
 
 
 if __name__ == "__main__":
+    patch_asyncio_timeout()
     uvloop.run(_bare_proxy(int(sys.argv[1]), int(sys.argv[2])))

@@ -14,6 +14,7 @@ from tempfile import TemporaryDirectory
 import click
 
 from chaos.view.page import write_report
+from cluster.runtime.compat import patch_asyncio_timeout
 from testbed.browser import PageLog, chromium, load, settle, tab
 from testbed.traces.view_runs import long_run
 
@@ -61,4 +62,5 @@ def main(rounds: int) -> None:
 
 
 if __name__ == "__main__":
+    patch_asyncio_timeout()
     main()

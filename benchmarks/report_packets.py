@@ -15,6 +15,7 @@ from tempfile import TemporaryDirectory
 import click
 
 from chaos.view.page import write_report
+from cluster.runtime.compat import patch_asyncio_timeout
 from testbed.browser import PageLog, chromium, load, press, settle, tab
 from testbed.traces.system_runs import busy_traffic, lossy_run
 
@@ -70,4 +71,5 @@ def main(packets: int) -> None:
 
 
 if __name__ == "__main__":
+    patch_asyncio_timeout()
     main()

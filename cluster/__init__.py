@@ -2,7 +2,3 @@
 
 This is the lowest package. It knows neither Raft nor scheduling, except that it declares their settings and events.
 """
-
-from cluster.runtime.compat import patch_asyncio_timeout
-
-patch_asyncio_timeout()

@@ -15,16 +15,11 @@ def main() -> None:
         if reason := startup.check_environment():
             print(f"skerry: {reason}", file=sys.stderr)
             sys.exit(70)
-        with startup.fast_imports():
-            from skerry.cli.main import preload, run  # noqa: PLC0415  needs the packages that were just checked
-
-            preload(sys.argv[1:])
+        from skerry.cli.main import run  # noqa: PLC0415  needs the packages that were just checked
     except KeyboardInterrupt:  # imports can be slow on a busy machine
         print("interrupted", file=sys.stderr)
         sys.exit(130)
-    code = run(sys.argv[1:])
-    gc.freeze()  # the collections at exit would take a tenth of a short command's time
-    sys.exit(code)
+    sys.exit(run(sys.argv[1:]))
 
 
 if __name__ == "__main__":

@@ -24,6 +24,7 @@ from hypothesis import HealthCheck, settings
 import agents  # noqa: F401  tests need its `add_missing_calls` too
 from chaos.backends.netns.namespaces import check_requirements
 from chaos.errors import NetnsUnavailable
+from cluster.runtime.compat import patch_asyncio_timeout
 from testbed.clusters.compose_cluster import why_no_docker
 from tests.support.budget import SOAK
 from tests.support.traces.emits import validating_tracers
@@ -33,6 +34,8 @@ HEAVY = ("test_compose.py", "test_cgroup_v2_in_qemu.py")
 """System test files that each keep two CPUs busy. They would miss their deadlines if they ran at the same time."""
 SHORT = ("tests/integration/cluster/", "tests/integration/raft/", "tests/integration/skerry/")
 """Folders of short system test files. They run last, so that no worker is idle while another ends a long file."""
+
+patch_asyncio_timeout()
 
 settings.register_profile("skerry", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("skerry")

@@ -21,6 +21,7 @@ from pathlib import Path
 from chaos.errors import FaultUnsupported
 from chaos.scenario.results import new_run_directory, read_result
 from chaos.scenario.schema import Scenario, builtin_scenarios
+from cluster.runtime.compat import patch_asyncio_timeout
 from skerry.lab.experiments.runs import check_replica_disks, destructive_faults
 
 OUT = Path(__file__).resolve().parent.parent / "out" / "catalogue"
@@ -101,4 +102,5 @@ def main(names: list[str]) -> int:
 
 
 if __name__ == "__main__":
+    patch_asyncio_timeout()
     sys.exit(main(sys.argv[1:]))

@@ -24,6 +24,7 @@ from agents.network.files import CatalogReader, read_workloads
 from agents.network.lookups import LookupReporter
 from agents.network.policy import LocalWorkload
 from agents.network.resolver_launcher import ResolverOptions
+from cluster.runtime.compat import patch_asyncio_timeout
 
 CHECK_INTERVAL_S: Final = 1.0
 
@@ -93,4 +94,5 @@ def main(arguments: list[str]) -> None:
 
 
 if __name__ == "__main__":
+    patch_asyncio_timeout()
     main(sys.argv[1:])

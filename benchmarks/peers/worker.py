@@ -13,6 +13,7 @@ import uvloop
 
 from benchmarks.peers import kubernetes, nomad, skerry
 from benchmarks.peers.loads import Figures, Options, measure_placements, measure_tasks
+from cluster.runtime.compat import patch_asyncio_timeout
 
 
 async def measure(system: str, directory: Path, options: Options) -> Figures:
@@ -32,5 +33,6 @@ async def measure(system: str, directory: Path, options: Options) -> Figures:
 
 
 if __name__ == "__main__":
+    patch_asyncio_timeout()
     figures = uvloop.run(measure(sys.argv[1], Path(sys.argv[2]), msgspec.json.decode(sys.argv[3], type=Options)))
     print(msgspec.json.encode(figures).decode())

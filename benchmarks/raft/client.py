@@ -22,6 +22,7 @@ import uvloop
 
 from benchmarks.raft.api import PREFIX
 from benchmarks.raft.replica import KEYS, VALUE_BYTES
+from cluster.runtime.compat import patch_asyncio_timeout
 
 VALUE = b"x" * VALUE_BYTES
 _OK, _NOT_FOUND = b"HTTP/1.1 200", b"HTTP/1.1 404"
@@ -148,4 +149,5 @@ async def main(what: str, address: str, token: str, outstanding: str, seconds: s
 
 
 if __name__ == "__main__":
+    patch_asyncio_timeout()
     print(json.dumps(uvloop.run(main(*sys.argv[1:]))))

@@ -25,6 +25,7 @@ from cluster.identity.principal import Gate
 from cluster.net.tcp import AiohttpNetwork
 from cluster.runtime.clock import SystemClock
 from cluster.runtime.collector import tune_gc
+from cluster.runtime.compat import patch_asyncio_timeout
 from cluster.runtime.disk import RealDisk
 from cluster.runtime.rng import SystemRng
 from cluster.telemetry.trace import file_tracer, new_incarnation
@@ -205,4 +206,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    patch_asyncio_timeout()
     main()

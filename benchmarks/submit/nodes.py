@@ -42,6 +42,7 @@ from cluster.identity.principal import Principal, Role, node_token
 from cluster.identity.tls import KEY
 from cluster.net.interfaces import Network
 from cluster.runtime.clock import SystemClock
+from cluster.runtime.compat import patch_asyncio_timeout
 from cluster.runtime.rng import SystemRng
 from cluster.sharding import ring_of
 from scheduler.model import agent_protocol, node_metrics
@@ -452,4 +453,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    patch_asyncio_timeout()
     main()

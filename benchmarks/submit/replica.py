@@ -25,6 +25,7 @@ from msgspec import Struct
 from cluster.config.loader import load
 from cluster.config.settings import all_keys
 from cluster.net.tcp import Connection
+from cluster.runtime.compat import patch_asyncio_timeout
 from cluster.telemetry import log
 from raft.core.replication import Replication
 from scheduler.server.main import SWITCH_INTERVAL_S, run_replica
@@ -205,4 +206,5 @@ def main() -> int:
 
 
 if __name__ == "__main__":
+    patch_asyncio_timeout()
     sys.exit(main())

@@ -35,6 +35,7 @@ from chaos.sim.recording import Recording
 from cluster.net.interfaces import Network
 from cluster.net.tcp import AiohttpNetwork
 from cluster.runtime.clock import WallClock
+from cluster.runtime.compat import patch_asyncio_timeout
 from cluster.runtime.rng import SeededRng
 from cluster.telemetry.metrics import Durations
 from cluster.telemetry.trace import Tracer, new_incarnation
@@ -327,6 +328,7 @@ class World:
     def __enter__(self) -> World:
         assert ROOT.clock.__class__ is not TrueClock, "two worlds at once"
         self._open = True
+        patch_asyncio_timeout()
         gc.disable()  # a collection would run finalisers at nondeterministic moments
         self._root_clock, ROOT.clock = ROOT.clock, self.clock
         self._patches.apply()

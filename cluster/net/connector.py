@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import functools
 import socket
-from ssl import PROTOCOL_TLS_CLIENT, SSLContext, SSLObject, create_default_context
+from ssl import SSLContext
 from typing import Any
 
 import aiohttp
@@ -21,27 +20,6 @@ class _TransportSocket(socket.socket):
         self.detach()
 
 
-class _SystemTrust(SSLContext):
-    """Trusts the system's CAs, and reads them at the first handshake.
-
-    aiohttp's own default context cannot be used, because the command line imports aiohttp without those CAs.
-    """
-
-    @functools.cached_property
-    def _loaded(self) -> SSLContext:
-        return create_default_context()
-
-    def wrap_bio(self, *arguments: Any, **options: Any) -> SSLObject:
-        return self._loaded.wrap_bio(*arguments, **options)
-
-
-_SYSTEM_TRUST = _SystemTrust(PROTOCOL_TLS_CLIENT)
-
-
 def tcp_connector(*, ssl: SSLContext | bool = True, **options: Any) -> aiohttp.TCPConnector:
     """Create an aiohttp connector that is safe to use with TLS on uvloop. By default, it trusts the system's CAs."""
-    return aiohttp.TCPConnector(
-        ssl=_SYSTEM_TRUST if ssl is True else ssl,
-        socket_factory=lambda address: _TransportSocket(*address[:3]),
-        **options,
-    )
+    return aiohttp.TCPConnector(ssl=ssl, socket_factory=lambda address: _TransportSocket(*address[:3]), **options)

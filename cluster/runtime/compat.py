@@ -1,17 +1,22 @@
 """Work around an asyncio bug in Python 3.11.0 to 3.11.2; Debian 12 ships 3.11.2.
 
 In a task where a `TaskGroup` has failed before, `asyncio.timeout` mistakes its own expiry for an external cancellation,
-so retry loops exit silently (CPython issue 102780). Importing `cluster` applies the patch.
+so retry loops exit silently (CPython issue 102780).
+
+Every program that runs an event loop calls `patch_asyncio_timeout` first. The Python client and the simulator call it
+themselves, because other people's programs use them.
 """
 
 from __future__ import annotations
 
+import functools
 import sys
 from asyncio import CancelledError, timeouts
 from types import TracebackType
 from typing import Any
 
 
+@functools.cache  # so that only the first call patches
 def patch_asyncio_timeout() -> None:
     """Patch `asyncio.timeout` to ignore cancellations from before it was entered, as 3.11.3 does."""
     if sys.version_info >= (3, 11, 3):
@@ -29,7 +34,8 @@ def patch_asyncio_timeout() -> None:
     ) -> None:
         expires = self.expired()
         await leave(self, kind, error, trace)
-        if expires and kind is CancelledError and self._task.cancelling() <= self._cancelled_before:
+        # A timeout that was entered before the patch has no count. With 0, it behaves as it would have without it.
+        if expires and kind is CancelledError and self._task.cancelling() <= getattr(self, "_cancelled_before", 0):
             raise TimeoutError
 
     timeouts.Timeout.__aenter__, timeouts.Timeout.__aexit__ = patched_enter, patched_exit  # type: ignore[method-assign, assignment]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import importlib
 import json
 import sys
@@ -14,6 +13,7 @@ from click.shell_completion import CompletionItem
 
 import agents  # noqa: F401  every command needs its `add_missing_calls`
 from cluster.errors import SkerryError
+from cluster.runtime.compat import patch_asyncio_timeout
 from cluster.runtime.installation import SHARE, locate_pages
 from skerry import errors
 from skerry.cli.output import echo
@@ -172,15 +172,9 @@ def root() -> None:
     """
 
 
-def preload(arguments: list[str]) -> None:
-    """Import the module of the command that `arguments` name. Any error is left for `run` to meet and report."""
-    if arguments and arguments[0] in COMMANDS:
-        with contextlib.suppress(Exception):
-            root.resolve_command(click.Context(root), arguments)
-
-
 def run(arguments: list[str], command: click.Command = root, name: str = "skerry") -> int:
     """Run the command line and return the exit code; see `skerry.errors`."""
+    patch_asyncio_timeout()
     try:
         result: Any = command.main(args=arguments, prog_name=name, standalone_mode=False)
         return result if isinstance(result, int) else errors.OK

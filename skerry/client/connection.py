@@ -16,6 +16,7 @@ from cluster.errors import ClearText
 from cluster.identity.tls import api_client_context, is_loopback, unverified_context
 from cluster.identity.validity import RENEW_CA_HINT, validity_problem
 from cluster.net.connector import tcp_connector
+from cluster.runtime.compat import patch_asyncio_timeout
 
 CA_VARIABLE, CLEAR_TEXT_VARIABLE = "SKERRY_CA_FILE", "SKERRY_ALLOW_CLEAR_TEXT"
 INSPECT_TIMEOUT_S = 1.0
@@ -38,6 +39,7 @@ class Connection:
     """
 
     def __init__(self, ca_file: str | os.PathLike[str] | None = None, *, allow_clear_text: bool = False) -> None:
+        patch_asyncio_timeout()  # every client has a connection, and its retries depend on timeouts
         ca_file = ca_file or os.environ.get(CA_VARIABLE)
         self.tls: ssl.SSLContext | None = api_client_context(ca_file) if ca_file else None
         self._allow_clear_text = allow_clear_text or clear_text_allowed()

@@ -24,7 +24,9 @@ PROGRAM = """
 import os, sys
 from cluster.config.loader import load
 from cluster.telemetry.log import configure
+from cluster.runtime.compat import patch_asyncio_timeout
 from scheduler.server.main import main_replica
+patch_asyncio_timeout()
 loaded = load(environ=os.environ)
 configure(level=loaded.config.log.level, form=loaded.config.log.format)
 sys.exit(main_replica(loaded))

@@ -25,6 +25,7 @@ from msgspec import Struct, inspect, msgpack, structs
 
 from agents.node.data_dir import IDENTITY_NAME, DataDir
 from agents.sandboxer import adoption, events, journal, protocol
+from cluster.runtime.compat import patch_asyncio_timeout
 from cluster.runtime.disk import RealDisk
 from cluster.runtime.rng import SystemRng
 from cluster.serialization.decoding import DECODE_ERRORS
@@ -259,6 +260,7 @@ def current_version() -> str:
 
 
 if __name__ == "__main__":
+    patch_asyncio_timeout()
     with tempfile.TemporaryDirectory() as temporary:
         encoded = lzma.compress(msgpack.encode(record(Path(temporary))), preset=9)
     DIRECTORY.mkdir(exist_ok=True)

@@ -36,6 +36,7 @@ from agents.faults.syncs.protocol import (
 from agents.sandboxer.linux import syscalls
 from agents.sandboxer.linux.sync_filter import Role
 from agents.sandboxer.protocol import split_name
+from cluster.runtime.compat import patch_asyncio_timeout
 
 HELD_MAX: Final = 1024
 """The most calls of one filter that wait. Further ones pass, and the fault is then reported as bypassed."""
@@ -242,4 +243,5 @@ async def main(control_fd: int, listeners_fd: int) -> None:
 
 
 if __name__ == "__main__":
+    patch_asyncio_timeout()
     asyncio.run(main(*map(int, sys.argv[1:])))

@@ -32,7 +32,6 @@ from skerry.cli.admin.tls_token_audit import with_identity
 from skerry.cli.common import Target, target_options
 from skerry.cli.output import progress
 from skerry.errors import UsageError
-from skerry.startup import fast_imports
 
 PR_SET_PDEATHSIG = 1
 
@@ -190,9 +189,8 @@ def replica(
     configure_logging(loaded)
     raise_open_file_limit()
     apply_mutations(breaks, "replica")
-    with fast_imports():
-        from scheduler.server.main import main_replica
-        from skerry.cli.admin.join import join
+    from scheduler.server.main import main_replica
+    from skerry.cli.admin.join import join
 
     if loaded.config.replica.join:
         loaded = asyncio.run(join(loaded, progress))
@@ -238,8 +236,7 @@ def agent(
     loaded = load_daemon_settings("node", config, settings, named, identity)
     configure_logging(loaded)
     apply_mutations(breaks, "agent")
-    with fast_imports():
-        from agents.agent import main_agent
+    from agents.agent import main_agent
 
     return main_agent(loaded)
 

@@ -15,6 +15,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from cluster.faults.fault_file import path_beside
+from cluster.runtime.compat import patch_asyncio_timeout
 from skerry.lab.dev.child_process import LINE_BYTES_MAX, Child, ProcessTable, serve_requests
 from skerry.lab.dev.machine import Machine
 
@@ -86,4 +87,5 @@ def main(arguments: Sequence[str], environment: Mapping[str, str]) -> int | str:
 
 
 if __name__ == "__main__":
+    patch_asyncio_timeout()
     sys.exit(main(sys.argv[1:], os.environ))

@@ -40,6 +40,7 @@ HARNESS = """
 import asyncio, json, sys
 from chaos.backends.live import open_backend
 from cluster.faults.effects import NodeEffect
+from cluster.runtime.compat import patch_asyncio_timeout
 from skerry.lab.dev.control import DevCluster
 
 async def main():
@@ -49,6 +50,7 @@ async def main():
         print("injected", flush=True)
         await asyncio.sleep(60)
 
+patch_asyncio_timeout()
 asyncio.run(main())
 """
 

@@ -16,11 +16,11 @@ from tests.support.fakes.replica import TOKEN
 START = """
 import sys
 from pathlib import Path
-from skerry.startup import fast_imports
-with fast_imports():
-    from agents.agent import main_agent
-    from cluster.config.loader import load
-    from cluster.telemetry.log import configure
+from agents.agent import main_agent
+from cluster.config.loader import load
+from cluster.runtime.compat import patch_asyncio_timeout
+from cluster.telemetry.log import configure
+patch_asyncio_timeout()
 loaded = load(Path(sys.argv[1]))
 configure(level=loaded.config.log.level, form=loaded.config.log.format)
 sys.exit(main_agent(loaded))

@@ -90,6 +90,7 @@ from chaos.backends.live import open_backend
 from chaos.scenario.cluster_status import StatusReader
 from chaos.faults.engine import Engine
 from chaos.faults.steps import ScheduledFault, Step
+from cluster.runtime.compat import patch_asyncio_timeout
 from skerry.lab.dev.control import DevCluster
 from skerry.client.discovery import read_cluster_info
 
@@ -102,6 +103,7 @@ async def main():
         print("injected", flush=True)
         await asyncio.sleep(600)
 
+patch_asyncio_timeout()
 asyncio.run(main())
 """
 

@@ -1,4 +1,4 @@
-"""A connector without a CA file trusts the system's CAs, although the command line imports aiohttp without them."""
+"""A connector without a CA file trusts the system's CAs."""
 
 from __future__ import annotations
 
@@ -14,10 +14,8 @@ from cluster.identity.principal import Role
 
 PROGRAM = """
 import sys
-from skerry.startup import fast_imports
-with fast_imports():
-    import aiohttp, asyncio, uvloop
-    from cluster.net.connector import tcp_connector
+import aiohttp, asyncio, uvloop
+from cluster.net.connector import tcp_connector
 
 async def fetch():
     async with aiohttp.ClientSession(connector=tcp_connector()) as session:

@@ -12,7 +12,12 @@ HEAVY = {"numpy", "jinja2", "requests", "scheduler.state", "scheduler.model.comm
 
 
 def imported_by(command: str) -> set[str]:
-    program = "import sys; from skerry.cli.main import preload; preload(sys.argv[1:]); print(*sys.modules)"
+    program = """
+import sys, click
+from skerry.cli.main import root
+root.resolve_command(click.Context(root), sys.argv[1:])
+print(*sys.modules)
+"""
     return set(subprocess.check_output([sys.executable, "-c", program, *command.split()], text=True).split())
 
 
