@@ -21,7 +21,6 @@ import pytest
 import structlog
 from hypothesis import HealthCheck, settings
 
-import agents  # noqa: F401  tests need its `add_missing_calls` too
 from chaos.backends.netns.namespaces import check_requirements
 from chaos.errors import NetnsUnavailable
 from cluster.runtime.compat import patch_asyncio_timeout

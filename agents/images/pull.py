@@ -25,6 +25,7 @@ from agents.sandboxer.linux.uids import UID_MAX
 from agents.sandboxer.spec import USER_ID_MAX
 from agents.sandboxer.start_errors import names_disk_fault
 from cluster.config.settings import ImagesSection
+from cluster.runtime import linux_fds
 from scheduler.model.containers.images import ImageReference, registry_name
 
 TOOLS = {"skopeo": "skopeo", "umoci": "umoci", "prlimit": "util-linux", "setpriv": "util-linux", "tar": "tar"}
@@ -392,7 +393,7 @@ def _digest(data: bytes) -> str:
 
 
 def _memory_file(text: str = "") -> BinaryIO:
-    file = os.fdopen(os.memfd_create("image-pull"), "w+b", buffering=0)
+    file = os.fdopen(linux_fds.memfd_create("image-pull"), "w+b", buffering=0)
     file.write(text.encode())
     return file
 

@@ -34,6 +34,8 @@ from array import array
 from collections.abc import Sequence
 from typing import Any, Final
 
+from cluster.runtime import linux_fds
+
 PROTOCOL_VERSION: Final = 5
 SOCKET_NAME: Final = "sandboxer.sock"
 LOCK_NAME: Final = "sandboxer.lock"
@@ -108,7 +110,7 @@ def send(sock: socket.socket, data: bytes, fds: Sequence[int] = ()) -> None:
         return
     if len(data) > MEMFD_BYTES_MAX:
         raise ProtocolError(f"a message of {len(data)} bytes; at most {MEMFD_BYTES_MAX} are sent")
-    fd = os.memfd_create("skerry-message", os.MFD_CLOEXEC)
+    fd = linux_fds.memfd_create("skerry-message", linux_fds.MFD_CLOEXEC)
     try:
         view = memoryview(data)
         while view:

@@ -24,6 +24,7 @@ from typing import Final
 import wasmtime
 
 from agents.wasm.types import Directory, InvalidModule, Settings, TimedOut, Trapped
+from cluster.runtime import linux_fds
 
 WASI: Final = "wasi_snapshot_preview1"
 TICK_S: Final = 0.005
@@ -294,7 +295,7 @@ class Instance:
         with self._store as store:
             self._wasi.env = env.items()
             if stdin:
-                with open(os.memfd_create("stdin"), "wb") as file:
+                with open(linux_fds.memfd_create("stdin"), "wb") as file:
                     file.write(stdin)
                     file.flush()
                     self._wasi.stdin_file = f"/proc/self/fd/{file.fileno()}"

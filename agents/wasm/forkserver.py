@@ -33,10 +33,11 @@ from agents.sandboxer.drivers.wasm import receive
 from agents.sandboxer.linux import seccomp, syscalls
 from agents.wasm import workload
 from agents.wasm.engine import Engine
+from cluster.runtime import linux_fds
 
 CACHE_BYTES_MAX: Final = 256 << 20
 CACHE_ENTRIES_MAX: Final = 256
-_SEALS: Final = fcntl.F_SEAL_WRITE | fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL
+_SEALS: Final = linux_fds.F_SEAL_WRITE | linux_fds.F_SEAL_SHRINK | linux_fds.F_SEAL_GROW | linux_fds.F_SEAL_SEAL
 
 
 class ModuleCache:
@@ -61,9 +62,11 @@ class ModuleCache:
             return
         while len(self._entries) >= CACHE_ENTRIES_MAX or size + self._used_bytes() > self._bytes_max:
             os.close(self._entries.pop(next(iter(self._entries)))[0])
-        with open(os.memfd_create("skerry-module", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING), "wb") as copy:
+        with open(
+            linux_fds.memfd_create("skerry-module", linux_fds.MFD_CLOEXEC | linux_fds.MFD_ALLOW_SEALING), "wb"
+        ) as copy:
             if os.sendfile(copy.fileno(), source, 0, size) == size:
-                fcntl.fcntl(copy, fcntl.F_ADD_SEALS, _SEALS)
+                fcntl.fcntl(copy, linux_fds.F_ADD_SEALS, _SEALS)
                 self._entries[digest] = os.dup(copy.fileno()), size
 
     def _used_bytes(self) -> int:

@@ -29,6 +29,7 @@ from agents.sandboxer.spec import Mount
 from agents.wasm.engine import Engine, Program
 from agents.wasm.function import FunctionServer
 from agents.wasm.types import Directory, InvalidModule, Trapped
+from cluster.runtime import linux_fds
 
 IMAGE: Final = "/.image"
 """Where the image is mounted. The module sees it as ``/``."""
@@ -151,7 +152,7 @@ def _load(engine: Engine, source: bytes, cache: socket.socket, started: Callable
     if len(source) > QUICK_BYTES_MAX:
         started()
     program = engine.compile(source)
-    with contextlib.suppress(OSError), open(os.memfd_create("skerry-compiled"), "wb") as file:
+    with contextlib.suppress(OSError), open(linux_fds.memfd_create("skerry-compiled"), "wb") as file:
         file.write(program.serialize())
         file.flush()
         socket.send_fds(cache, [b"compiled"], [file.fileno()])

@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import gc
 import logging
-import os
 import re
 import ssl
 import sys
@@ -41,6 +40,7 @@ from cluster.identity.certificates import Authority, signing_request
 from cluster.identity.principal import Principal, Role, node_token
 from cluster.identity.tls import KEY
 from cluster.net.interfaces import Network
+from cluster.runtime import linux_fds
 from cluster.runtime.clock import SystemClock
 from cluster.runtime.compat import patch_asyncio_timeout
 from cluster.runtime.rng import SystemRng
@@ -182,7 +182,7 @@ class Issuer:
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         context.set_ecdh_curve(KEY_EXCHANGE)
-        with open(os.memfd_create(name), "wb", buffering=0) as file:  # the ssl module reads only files
+        with open(linux_fds.memfd_create(name), "wb", buffering=0) as file:  # the ssl module reads only files
             file.write((self._key + certificate).encode())
             context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
         return context

@@ -33,6 +33,7 @@ from cluster.errors import BadRequest, ConfigError
 from cluster.identity.principal import Principal, Role, parse_principal
 from cluster.identity.tls import CA, CA_KEY, CERTIFICATE, KEY, link_client_context, server_context
 from cluster.identity.validity import CA_WARNING_S, RENEW_CA_HINT, validity_problem
+from cluster.runtime import linux_fds
 
 CA_LIFETIME_S = 10 * 365 * 86_400
 PINNED_LIFETIME_S = 2 * 86_400
@@ -391,7 +392,7 @@ class PinnedKey:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_REQUIRED
         context.load_verify_locations(cadata=peer)
-        with open(os.memfd_create("skerry-key"), "wb", buffering=0) as file:  # the ssl module reads only files
+        with open(linux_fds.memfd_create("skerry-key"), "wb", buffering=0) as file:  # the ssl module reads only files
             file.write(self._pem)
             context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
         return context

@@ -11,7 +11,6 @@ from typing import Any
 import click
 from click.shell_completion import CompletionItem
 
-import agents  # noqa: F401  every command needs its `add_missing_calls`
 from cluster.errors import SkerryError
 from cluster.runtime.compat import patch_asyncio_timeout
 from cluster.runtime.installation import SHARE, locate_pages

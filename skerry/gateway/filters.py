@@ -23,6 +23,7 @@ import structlog
 from agents.wasm import cgi
 from agents.wasm.types import InvalidModule, Settings, Trapped
 from cluster.errors import SkerryError
+from cluster.runtime import linux_fds
 from scheduler.errors import ObjectNotFound
 from scheduler.model.networking.routes import Filter, RouteSpec
 from skerry.client.client import Client
@@ -211,7 +212,7 @@ class Filters:
             except ImportError:
                 raise InvalidModule("the gateway lacks wasmtime; install Skerry with the extra `wasm`") from None
             self._engine = self._engine or engine
-        output, pipe = os.memfd_create("skerry-filter"), asyncio.subprocess.PIPE
+        output, pipe = linux_fds.memfd_create("skerry-filter"), asyncio.subprocess.PIPE
         try:
             command = sys.executable, "-P", "-m", "agents.wasm.compiler"
             compiler = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=output, stderr=pipe)

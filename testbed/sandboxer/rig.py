@@ -20,6 +20,7 @@ from agents.sandboxer.cgroups import detect
 from agents.sandboxer.linux import uids
 from agents.sandboxer.spec import TESTING, Mount
 from agents.sandboxer_client import SandboxClient, SandboxerGone, SandboxerOptions, WorkloadEvent, WorkloadRecord
+from cluster.runtime import linux_fds
 from scheduler.model.agent_protocol import NO_CAPACITY, Assignment
 from scheduler.model.containers.task import Task
 from scheduler.model.types import Capacity, Limits, Workload
@@ -206,8 +207,8 @@ class Rig:
         """Kill the sandboxer with SIGKILL, and wait until both it and its journal process are gone."""
         pid = self.client.hello.pid
         journal = [child for child in children(pid) if command_name(child) == "skerry-journal"]
-        pidfd = os.pidfd_open(pid)
-        signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+        pidfd = linux_fds.pidfd_open(pid)
+        linux_fds.pidfd_send_signal(pidfd, signal.SIGKILL)
         os.close(pidfd)
         await self.client.close()
         await eventually(lambda: not any(alive(process) for process in (pid, *journal)), "the sandboxer died")

@@ -17,6 +17,7 @@ import msgspec
 import pytest
 
 from chaos.backends.toxiproxy_client import ToxicCall, ToxiproxyClient
+from cluster.runtime import linux_fds
 from skerry.lab.dev.control import DevCluster
 from skerry.lab.dev.layout import ClusterLayout, make_layout
 from testbed.clusters.dev_cluster import COMMAND_S, EXAMPLES, CliCluster
@@ -29,10 +30,10 @@ def end(pids: list[int]) -> None:
     """SIGKILL these processes of ours, and wait until they are gone."""
     for pid in pids:
         try:
-            descriptor = os.pidfd_open(pid)
+            descriptor = linux_fds.pidfd_open(pid)
         except ProcessLookupError:
             continue
-        signal.pidfd_send_signal(descriptor, signal.SIGKILL)
+        linux_fds.pidfd_send_signal(descriptor, signal.SIGKILL)
         select.select([descriptor], [], [], 10)
         os.close(descriptor)
 
@@ -164,14 +165,14 @@ def test_stop_reports_a_hung_sandboxer_and_succeeds_on_retry(tmp_path):
     cluster = CliCluster(tmp_path / "c")
     cluster.start("--replicas", "1", "--agents", "2")
     hung = [pid for pid in sandboxers(cluster) if f"{cluster.directory}/a1".encode() in command(pid)]
-    descriptors = [os.pidfd_open(pid) for pid in hung]
+    descriptors = [linux_fds.pidfd_open(pid) for pid in hung]
     for descriptor in descriptors:
-        signal.pidfd_send_signal(descriptor, signal.SIGSTOP)
+        linux_fds.pidfd_send_signal(descriptor, signal.SIGSTOP)
     try:
         message = cluster.json("dev", "stop", code=1)["error"]["message"]
     finally:
         for descriptor in descriptors:
-            signal.pidfd_send_signal(descriptor, signal.SIGCONT)
+            linux_fds.pidfd_send_signal(descriptor, signal.SIGCONT)
     assert "the workloads of a1, whose" in message
     cluster.run("dev", "stop")  # which finds nobody if the first one was heard after all
     for descriptor in descriptors:

@@ -13,6 +13,8 @@ from pathlib import Path
 import conformance
 from conformance import Client, alive, wait
 
+from cluster.runtime import linux_fds
+
 INSIDE = """ls -d /proc/[0-9]* | wc -l; hostname; grep CapBnd /proc/self/status | cut -f2
 ls /sys/class/net >/dev/null; grep -c : /proc/net/dev; mount -t tmpfs none /tmp 2>/dev/null || echo refused"""
 
@@ -63,8 +65,8 @@ def main(directory: Path) -> None:
     strict = client.start("d/strict.0", "sleep", "100", on_disconnect="stop", memory_bytes=roomy)
     keep = client.start("d/keep.0", "sleep", "100", memory_bytes=roomy)
     hello = client.hello
-    pidfd = os.pidfd_open(hello["pid"])
-    signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+    pidfd = linux_fds.pidfd_open(hello["pid"])
+    linux_fds.pidfd_send_signal(pidfd, signal.SIGKILL)
     wait(lambda: not alive(strict["pid"]) and not alive(hello["pid"]), "sandboxer and stop workload died")
     client = launch(directory)
     adopted = client.record("d/keep.0")

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from agents.sandboxer.linux import syscalls
+from cluster.runtime import linux_fds
 
 PIDS_MAX: Final = 4_194_304
 """The kernel rejects a higher ``pids.max``. A driver's own threads can take a limit beyond it."""
@@ -355,13 +356,13 @@ def kill_members(backend: CgroupBackend, name: str) -> int:
     opened: dict[int, int] = {}
     for pid in backend.members(name):
         with contextlib.suppress(OSError):
-            opened[pid] = os.pidfd_open(pid)
+            opened[pid] = linux_fds.pidfd_open(pid)
     current = frozenset(backend.members(name))
     killed = 0
     for pid, pidfd in opened.items():
         with contextlib.suppress(ProcessLookupError):
             if pid in current:
-                signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+                linux_fds.pidfd_send_signal(pidfd, signal.SIGKILL)
                 killed += 1
         os.close(pidfd)
     return killed

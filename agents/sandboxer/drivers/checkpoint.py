@@ -31,6 +31,7 @@ from agents.sandboxer.drivers.base import SpawnConfig
 from agents.sandboxer.linux import etc, network, syscalls
 from agents.sandboxer.linux.netlink import Netlink
 from agents.sandboxer.linux.uids import BLOCK_SIZE
+from cluster.runtime import linux_fds
 
 CONTROL: Final = f"{bundle.DIRECTORY}/control"
 IMAGE: Final = f"{bundle.DIRECTORY}/image"
@@ -123,7 +124,7 @@ class Checkpointer:
             if program.find(EPOLL_PANIC) < 0:
                 return
         for _ in range(STACK_SAMPLES):
-            with open(os.memfd_create("stacks"), "r+b") as stacks:
+            with open(linux_fds.memfd_create("stacks"), "r+b") as stacks:
                 self._run("debug", "--stacks", stdio=(stacks.fileno(), stacks.fileno()))
                 stacks.seek(0)
                 if any(EPOLL_FRAME in line for line in stacks):

@@ -28,6 +28,7 @@ from agents.sandboxer.drivers.base import ExecConfig
 from agents.sandboxer.linux import rlimits, syscalls
 from agents.sandboxer.linux.sync_filter import Interception
 from agents.sandboxer.spec import Ulimit, User
+from cluster.runtime import linux_fds
 
 CONTEXT_FD: Final = 63
 """The number of the memfd in init."""
@@ -72,7 +73,7 @@ class Context:
 
 def keep_context(context: bytes) -> None:
     """In init, just before its exec: store the context at `CONTEXT_FD`."""
-    fd = os.memfd_create("skerry-context", 0)
+    fd = linux_fds.memfd_create("skerry-context", 0)
     with open(fd, "wb", closefd=False) as file:
         file.write(context)
     if fd != CONTEXT_FD:
@@ -134,7 +135,7 @@ def _monitor(config: ExecConfig, restrict: Callable[[Context], None], sock: sock
         os.close(fd)
     poll = select.poll()
     poll.register(sock, select.POLLIN)
-    poll.register(os.pidfd_open(pid), select.POLLIN)
+    poll.register(linux_fds.pidfd_open(pid), select.POLLIN)
     if any(fd == sock.fileno() for fd, _ in poll.poll()):
         for kill in (os.kill, os.killpg):
             with contextlib.suppress(ProcessLookupError):

@@ -30,6 +30,7 @@ from agents.sandboxer.drivers.base import ExecConfig, SpawnConfig
 from agents.sandboxer.drivers.probing import Host
 from agents.sandboxer.drivers.runtime_spec import RuntimeConfig
 from agents.sandboxer.linux import syscalls
+from cluster.runtime import linux_fds
 
 SMOKE_TIMEOUT_S: Final = 30.0
 START_TIMEOUT_S: Final = 25
@@ -148,7 +149,7 @@ class GvisorDriver(monitor.MonitoredDriver):
             runsc = subprocess.Popen([self._runsc, *FLAGS, *options], stdin=stdin, stdout=stdout, stderr=stderr, env={})  # noqa: S603
             for fd in {*config.stdio}:
                 os.close(fd)
-            exited = os.pidfd_open(runsc.pid)
+            exited = linux_fds.pidfd_open(runsc.pid)
             if exited not in select.select([exited, sock.fileno()], [], [])[0]:
                 self._cancel(pid_file, exited)
                 runsc.kill()

@@ -15,6 +15,7 @@ from agents.sandboxer.drivers import checkpoint, oci, process
 from agents.sandboxer.drivers.base import SpawnConfig
 from agents.sandboxer.linux import rlimits, syscalls
 from agents.sandboxer.linux.namespaces import GO, SyncSocket
+from cluster.runtime import linux_fds
 
 NOT_FORWARDED: Final = (signal.SIGCHLD, signal.SIGURG, signal.SIGPIPE)
 """The monitor gets SIGPIPE when a migration is aborted while it sends the checkpoint."""
@@ -62,11 +63,11 @@ class MonitoredDriver(ABC):
             child.init_pid = os.fork()
             if child.init_pid == 0:
                 process.run_init(self._shared, replace(config, uid_base=0), parent, -1, sync, context=context)
-            child.init_pidfd = os.pidfd_open(child.init_pid)
+            child.init_pidfd = linux_fds.pidfd_open(child.init_pid)
             child.pid = os.fork()
             if child.pid == 0:
                 self._monitor(config, gate, reporter, sync)
-            child.pidfd = os.pidfd_open(child.pid)
+            child.pidfd = linux_fds.pidfd_open(child.pid)
         except BaseException:
             child.abort()
             raise

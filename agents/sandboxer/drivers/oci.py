@@ -34,6 +34,7 @@ from agents.sandboxer.linux.namespaces import GO, SyncSocket
 from agents.sandboxer.linux.netlink import Netlink
 from agents.sandboxer.linux.uids import BLOCK_SIZE
 from agents.sandboxer.spec import ROOT
+from cluster.runtime import linux_fds
 
 RUNC_TIMEOUT_S: Final = 30
 RUNC_DATA_BYTES_MAX: Final = 256 << 20
@@ -66,8 +67,8 @@ class Container:
             raise OSError(self.failure() or "the launcher of runc was killed")
         self._close("creating")
         self.init_pid, self.pid = json.loads(created)
-        self.init_pidfd = os.pidfd_open(self.init_pid)
-        self.pidfd = os.pidfd_open(self.pid)
+        self.init_pidfd = linux_fds.pidfd_open(self.init_pid)
+        self.pidfd = linux_fds.pidfd_open(self.pid)
 
     def failure(self) -> str | None:
         """Consume the launcher's report, and return the error in it, if any."""
@@ -119,7 +120,7 @@ class OciDriver:
             pid = os.fork()
             if pid == 0:
                 self._launch(config, context, parent, (created, gate, reporter))
-            container = Container(os.pidfd_open(pid), creating, opener, report, context)
+            container = Container(linux_fds.pidfd_open(pid), creating, opener, report, context)
             ours.pop_all()
         return container
 
@@ -249,7 +250,7 @@ def _container_of(monitor: int) -> tuple[int, int]:
     with open(f"/proc/{monitor}/task/{monitor}/children", "rb") as file:
         children = [int(child) for child in file.read().split()]
     for pid in children:
-        pidfd = os.pidfd_open(pid)
+        pidfd = linux_fds.pidfd_open(pid)
         stat = syscalls.process_stat(pid)
         if stat is not None and stat.parent == monitor and not stat.zombie and not is_monitor(pid):
             return pid, pidfd

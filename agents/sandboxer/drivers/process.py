@@ -36,6 +36,7 @@ from agents.sandboxer.linux.namespaces import GO, SyncSocket
 from agents.sandboxer.linux.netlink import Netlink
 from agents.sandboxer.output import TEMPORARY
 from agents.sandboxer.spec import ROOT, User
+from cluster.runtime import linux_fds
 
 _INIT_BASE_ADDRESS: Final = 0x40_0000
 _ELF_HEADER_BYTES: Final = 64 + 56
@@ -108,9 +109,9 @@ def create_init_memfd() -> int:
     image = build_init_elf(platform.machine())
     if image is None:
         return -1
-    for flags in (os.MFD_CLOEXEC | _MFD_EXEC, os.MFD_CLOEXEC):
+    for flags in (linux_fds.MFD_CLOEXEC | _MFD_EXEC, linux_fds.MFD_CLOEXEC):
         try:
-            fd = os.memfd_create("skerry", flags)
+            fd = linux_fds.memfd_create("skerry", flags)
         except OSError:
             continue
         os.write(fd, image)
@@ -506,8 +507,8 @@ class ProcessDriver:
             else:
                 self._fork_main(config, parent, child, main)
             if child.init_pid:
-                child.init_pidfd = os.pidfd_open(child.init_pid)
-            child.pidfd = os.pidfd_open(child.pid)
+                child.init_pidfd = linux_fds.pidfd_open(child.init_pid)
+            child.pidfd = linux_fds.pidfd_open(child.pid)
         except BaseException:
             child.abort()
             raise
@@ -601,7 +602,7 @@ def _kill_and_reap(pidfd: int) -> None:
     if pidfd < 0:
         return
     with contextlib.suppress(ProcessLookupError):
-        signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+        linux_fds.pidfd_send_signal(pidfd, signal.SIGKILL)
     with contextlib.suppress(ChildProcessError):
-        os.waitid(os.P_PIDFD, pidfd, os.WEXITED)
+        os.waitid(linux_fds.P_PIDFD, pidfd, os.WEXITED)
     os.close(pidfd)

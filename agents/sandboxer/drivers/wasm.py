@@ -21,6 +21,7 @@ from agents.sandboxer.drivers.base import ExecConfig, SpawnConfig
 from agents.sandboxer.drivers.probing import Host, Unavailable
 from agents.sandboxer.linux import syscalls
 from agents.sandboxer.spec import INSTALL, Task
+from cluster.runtime import linux_fds
 
 FORK_SERVER: Final = "agents.wasm.forkserver"
 FDS_MAX: Final = 64
@@ -89,7 +90,7 @@ class WasmDriver:
     def spawn(self, config: SpawnConfig) -> Instance:
         """See `Driver.spawn`."""
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        with ours, theirs, open(os.memfd_create("skerry-request"), "wb") as request:
+        with ours, theirs, open(linux_fds.memfd_create("skerry-request"), "wb") as request:
             pickle.dump(config, request)
             request.flush()
             fds = (request.fileno(), theirs.fileno(), config.stdout, config.stderr, *config.cgroup_fds)

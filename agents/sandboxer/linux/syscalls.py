@@ -7,7 +7,6 @@ import ctypes
 import errno
 import fcntl
 import os
-import signal
 import struct
 import time
 from collections.abc import Callable
@@ -16,6 +15,7 @@ from typing import Final
 
 from agents.sandboxer.events import ExitStatus
 from agents.sandboxer.spec import Realtime
+from cluster.runtime import linux_fds
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -380,19 +380,19 @@ class LinuxKernel:
 
     def open_process(self, pid: int) -> int:
         """Open a pidfd for the process that currently has `pid`. Raises OSError if there is none."""
-        return os.pidfd_open(pid)
+        return linux_fds.pidfd_open(pid)
 
     def signal(self, pidfd: int, number: int) -> bool:
         """Send a signal (0 only probes). Return False if the process was already reaped."""
         try:
-            signal.pidfd_send_signal(pidfd, number)
+            linux_fds.pidfd_send_signal(pidfd, number)
         except ProcessLookupError:
             return False
         return True
 
     def wait(self, pidfd: int) -> ExitStatus | None:
         """Reap a child, or return None if it is still running. Raises ChildProcessError if it is not our child."""
-        result = os.waitid(os.P_PIDFD, pidfd, os.WEXITED | os.WNOHANG)
+        result = os.waitid(linux_fds.P_PIDFD, pidfd, os.WEXITED | os.WNOHANG)
         if result is None:
             return None
         code = result.si_status if result.si_code == os.CLD_EXITED else None

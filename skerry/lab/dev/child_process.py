@@ -23,6 +23,7 @@ from msgspec import Struct
 from chaos.backends.leases import Lease, LeaseTable, trace_cluster_fault
 from chaos.backends.protocols import MachineFault, ProcessState
 from cluster.faults.effects import NodeEvidence
+from cluster.runtime import linux_fds
 from cluster.runtime.clock import SystemClock
 from cluster.runtime.readiness import READY_FD_VARIABLE
 from cluster.runtime.rng import SystemRng
@@ -212,7 +213,7 @@ class Child:
                 pass_fds=pass_fds,
             )
         with contextlib.suppress(ProcessLookupError):
-            self._pidfd = os.pidfd_open(self._process.pid)
+            self._pidfd = linux_fds.pidfd_open(self._process.pid)
         self.paused = self.awaits_restart = False
 
     async def kill(self) -> None:
@@ -231,7 +232,7 @@ class Child:
         """Send a signal through the pidfd, if the process is running."""
         if self.running and self._pidfd >= 0:
             with contextlib.suppress(ProcessLookupError):
-                signal.pidfd_send_signal(self._pidfd, number)
+                linux_fds.pidfd_send_signal(self._pidfd, number)
 
     async def wait(self) -> int:
         """Wait for the process to exit, and return its exit code."""

@@ -27,6 +27,7 @@ from agents.sandboxer_client import (
     options_of_killed,
 )
 from agents.storage.experiment_disks import release_disks
+from cluster.runtime import linux_fds
 from skerry.client.discovery import read_cluster_info
 from skerry.errors import DevError
 from skerry.lab.dev.control import DevControl
@@ -116,7 +117,7 @@ def stop_detached(directory: Path) -> list[str]:
             return []
         raise DevError(f"no cluster runs in {directory}", hint="it has stopped, or --dir names another directory")
     pid = info["supervisor"]
-    pidfd = os.pidfd_open(pid)
+    pidfd = linux_fds.pidfd_open(pid)
     try:
         others = asyncio.run(DevControl(directory).stop())
         ended, _, _ = select.select([pidfd], [], [], STOP_S)

@@ -26,6 +26,7 @@ from typing import IO, Final
 
 from agents.sandboxer.linux import syscalls
 from agents.sandboxer.linux.netlink import Netlink
+from cluster.runtime import linux_fds
 
 _NAMESPACES: Final = syscalls.CLONE_NEWNET | syscalls.CLONE_NEWNS | syscalls.CLONE_NEWPID
 _INTERRUPTS: Final = (signal.SIGINT, signal.SIGTERM)
@@ -104,11 +105,11 @@ def _monitor(function: Callable[[], bytes], result: IO[bytes], caller_gone: int)
         _set_up()
         result.write(function())
 
-    monitor_gone = os.pidfd_open(os.getpid())
+    monitor_gone = linux_fds.pidfd_open(os.getpid())
     _unshare()
     init = _fork(run_init)
     worker = _fork(run_worker)
-    select.select([caller_gone, os.pidfd_open(worker)], [], [])
+    select.select([caller_gone, linux_fds.pidfd_open(worker)], [], [])
     os.kill(init, signal.SIGKILL)
     os.waitpid(worker, 0)
     os.waitpid(init, 0)  # returns only when the namespace is empty

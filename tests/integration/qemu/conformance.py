@@ -24,6 +24,7 @@ from typing import Any
 from agents.sandboxer import protocol
 from agents.sandboxer.cgroups import detect
 from agents.sandboxer.linux import syscalls
+from cluster.runtime import linux_fds
 
 CLUSTER = "conf"
 KIND = "v2"
@@ -331,8 +332,8 @@ class Conformance(unittest.TestCase):
         assert self.client.ask("renew", deadline_ns=deadline_ns, registration=0)["ok"]
         strict = self.client.start("c7/strict.0", "sleep", "100", on_disconnect="stop")
         pid = self.client.hello["pid"]
-        pidfd = os.pidfd_open(pid)
-        signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+        pidfd = linux_fds.pidfd_open(pid)
+        linux_fds.pidfd_send_signal(pidfd, signal.SIGKILL)
         os.close(pidfd)
         wait(lambda: not alive(pid) and not alive(strict["pid"]), "sandboxer and stop workload died")
         assert alive(keep["pid"])

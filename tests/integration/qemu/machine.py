@@ -46,6 +46,7 @@ LEFT_OUT = (
     *("asyncio", "concurrent", "curses", "dbm", "distutils", "email", "html", "http", "msilib", "multiprocessing"),
     *("sqlite3", "venv", "wsgiref", "xml", "xmlrpc", "mailbox.py", "pdb.py", "pydoc.py", "doctest.py"),
 )
+MODULES = ("agents/__init__.py", "agents/entrypoint.py", "cluster/faults/fault_file.py", "cluster/runtime/linux_fds.py")
 CPU = "Nehalem"
 """Emulating newer features, such as AVX and five-level paging, only costs time."""
 RECIPE = 6
@@ -148,20 +149,22 @@ def libraries(files: Iterable[Path]) -> list[Path]:
     return sorted({Path(path) for path in re.findall(r"(/\S+) \(0x", listed)})
 
 
+def copy_sandboxer(target: Path) -> None:
+    """Copy the sandboxer, the container's entry point and all that they import besides the standard library."""
+    root = Path(__file__).resolve().parents[3]
+    bytecode = shutil.ignore_patterns("__pycache__")
+    shutil.copytree(root / "agents/sandboxer", target / "agents/sandboxer", ignore=bytecode)
+    for name in MODULES:
+        (target / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(root / name, target / name)
+
+
 def overlay(target: Path) -> None:
     """Pack the current sandboxer, the container setup and the test suite."""
     here = Path(__file__).resolve()
     with tempfile.TemporaryDirectory() as directory:
         place = Path(directory, "skerry")
-        shutil.copytree(
-            here.parents[3] / "agents/sandboxer",
-            place / "agents/sandboxer",
-            ignore=shutil.ignore_patterns("__pycache__"),
-        )
-        (place / "agents/__init__.py").write_text("")
-        shutil.copy(here.parents[3] / "agents/entrypoint.py", place / "agents")
-        (place / "cluster/faults").mkdir(parents=True)
-        shutil.copy(here.parents[3] / "cluster/faults/fault_file.py", place / "cluster/faults")
+        copy_sandboxer(place)
         (place / "tests").mkdir()
         for name in ("conformance.py", "container_case.py", "criu_case.py"):
             shutil.copy(here.with_name(name), place / "tests")

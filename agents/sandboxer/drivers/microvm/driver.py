@@ -31,6 +31,7 @@ from agents.sandboxer.linux.netlink import Netlink
 from agents.sandboxer.linux.network import WORKLOAD_INTERFACE, VethConfig
 from agents.sandboxer.output import OOM_KILLS
 from agents.sandboxer.spec import INSTALL, Task, User
+from cluster.runtime import linux_fds
 
 KVM, TCG = "kvm", "tcg"
 KVM_DEVICE: Final = "/dev/kvm"
@@ -245,7 +246,7 @@ def _listen(directory: str) -> int:
 
 
 def _memory_file(data: bytes) -> int:
-    fd = os.memfd_create("skerry")
+    fd = linux_fds.memfd_create("skerry")
     with open(fd, "wb", closefd=False) as file:
         file.write(data)
     return fd

@@ -20,6 +20,7 @@ from agents.sandboxer import journal, protocol
 from agents.sandboxer.cgroups import base
 from agents.sandboxer.linux import syscalls
 from agents.sandboxer_client import SandboxerGone, SandboxerRefused
+from cluster.runtime import linux_fds
 from testbed.polling import eventually
 from testbed.sandboxer.rig import CLUSTER, Rig, alive, assignment, children, trees
 from tests.support.sandboxer.marks import both_drivers
@@ -249,7 +250,7 @@ async def test_a_reused_process_id_is_never_signalled(rig: Rig) -> None:
         assert stranger.poll() is None
         assert not alive(record.pid)
         stranger.kill()
-    linux_kill(os.pidfd_open(init))
+    linux_kill(linux_fds.pidfd_open(init))
     await eventually(lambda: not alive(init), "the init ended, and with it its hold on the node's users")
 
 
@@ -284,7 +285,7 @@ async def test_starts_wait_for_a_broken_journal_and_stops_do_not(rig: Rig) -> No
     (path).rename(rig.directory / "aside")
     path.mkdir()  # the child that comes next cannot open it
     [child] = [pid for pid in children(rig.client.hello.pid) if syscalls.process_stat(pid).name == "skerry-journal"]  # type: ignore[union-attr]
-    linux_kill(os.pidfd_open(child))
+    linux_kill(linux_fds.pidfd_open(child))
 
     async def refusal() -> str:
         try:
@@ -394,7 +395,7 @@ def linux_kill(pidfd: int) -> None:
     import signal
 
     try:
-        signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+        linux_fds.pidfd_send_signal(pidfd, signal.SIGKILL)
     finally:
         os.close(pidfd)
 

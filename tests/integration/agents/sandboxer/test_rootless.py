@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.qemu.machine import PYTHON
+from tests.integration.qemu.machine import PYTHON, copy_sandboxer
 
 ROOT = next(path for path in Path(__file__).resolve().parents if (path / "pyproject.toml").exists())
 NOBODY = 65534
@@ -24,9 +24,7 @@ def public() -> Iterator[Path]:
     with tempfile.TemporaryDirectory(prefix="skerry-public-") as name:
         directory = Path(name)
         directory.chmod(0o755)
-        shutil.copytree(ROOT / "agents/sandboxer", directory / "agents/sandboxer")
-        shutil.copytree(ROOT / "cluster/faults", directory / "cluster/faults")
-        (directory / "agents/__init__.py").touch()
+        copy_sandboxer(directory)
         for file in (ROOT / "tests/integration/qemu/conformance.py", ROOT / "tests/integration/unprivileged_run.py"):
             shutil.copy(file, directory)
         (directory / "node").mkdir()

@@ -15,6 +15,7 @@ import pytest
 from agents.sandboxer import protocol
 from agents.sandboxer.cgroups import base, detect
 from agents.sandboxer_client import SandboxClient, SandboxerRefused, SandboxerUnavailable, WorkloadRecord
+from cluster.runtime import linux_fds
 from testbed.polling import eventually
 from testbed.sandboxer.rig import CLUSTER, Rig, alive, assignment, children, trees
 from tests.support.sandboxer.decoys import Decoys
@@ -448,8 +449,8 @@ async def test_shutdown_stops_all_workloads_and_leaves_nothing(rig: Rig, other_c
 async def test_sigterm_shuts_down_in_the_same_way(rig: Rig) -> None:
     record = await rig.client.start(assignment("default/w.0", "sleep", "100"))
     sandboxer = rig.client.hello.pid
-    pidfd = os.pidfd_open(sandboxer)
-    signal.pidfd_send_signal(pidfd, signal.SIGTERM)
+    pidfd = linux_fds.pidfd_open(sandboxer)
+    linux_fds.pidfd_send_signal(pidfd, signal.SIGTERM)
     os.close(pidfd)
     await eventually(lambda: not alive(sandboxer), "it ended")
     assert not alive(record.pid)

@@ -19,6 +19,8 @@ for module in (os, signal, fcntl):
             delattr(module, name)
 """
 USE = """
+from cluster.runtime import linux_fds
+
 def raises(kind, function, *arguments):
     try:
         function(*arguments)
@@ -26,24 +28,26 @@ def raises(kind, function, *arguments):
         return True
 
 child = subprocess.Popen(["sleep", "60"])
-pidfd = os.pidfd_open(child.pid)
-signal.pidfd_send_signal(pidfd, signal.SIGTERM)
-assert os.waitid(os.P_PIDFD, pidfd, os.WEXITED).si_status == signal.SIGTERM
-assert raises(ProcessLookupError, signal.pidfd_send_signal, pidfd, signal.SIGTERM)
+pidfd = linux_fds.pidfd_open(child.pid)
+linux_fds.pidfd_send_signal(pidfd, signal.SIGTERM)
+assert os.waitid(linux_fds.P_PIDFD, pidfd, os.WEXITED).si_status == signal.SIGTERM
+assert raises(ProcessLookupError, linux_fds.pidfd_send_signal, pidfd, signal.SIGTERM)
 
-assert not os.get_inheritable(os.memfd_create("private"))
-assert os.get_inheritable(os.memfd_create("shared", 0))
-file = os.memfd_create("sealed", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+assert not os.get_inheritable(linux_fds.memfd_create("private"))
+assert os.get_inheritable(linux_fds.memfd_create("shared", 0))
+file = linux_fds.memfd_create("sealed", linux_fds.MFD_CLOEXEC | linux_fds.MFD_ALLOW_SEALING)
 os.write(file, b"text")
-fcntl.fcntl(file, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_WRITE | fcntl.F_SEAL_SEAL)
+seals = linux_fds.F_SEAL_SHRINK | linux_fds.F_SEAL_GROW | linux_fds.F_SEAL_WRITE | linux_fds.F_SEAL_SEAL
+fcntl.fcntl(file, linux_fds.F_ADD_SEALS, seals)
 assert raises(PermissionError, os.pwrite, file, b"x", 0)
 assert raises(PermissionError, os.ftruncate, file, 0)
 assert raises(PermissionError, os.ftruncate, file, 9)
+assert not hasattr(os, "pidfd_open"), "an import has patched the standard library"
 """
 
 
-@pytest.mark.parametrize("start", ["import agents.sandboxer", "import skerry.cli.main"])
-def test_missing_calls_are_added(start: str) -> None:
+@pytest.mark.parametrize("start", ["import agents.sandboxer.__main__", "import skerry.cli.main"])
+def test_pidfds_and_memfds_work_on_a_portable_build(start: str) -> None:
     subprocess.run([sys.executable, "-c", f"{PORTABLE_BUILD}\n{start}\n{USE}"], check=True, timeout=60)
 
 

@@ -25,6 +25,7 @@ from agents.sandboxer.drivers import process
 from agents.sandboxer.linux import syscalls
 from agents.sandboxer.output import Outputs
 from agents.sandboxer.spec import AttemptMeta, BadSpec, parse
+from cluster.runtime import linux_fds
 
 SPEC: dict[str, Any] = {
     "allocation": "default/web.0",
@@ -131,7 +132,7 @@ def test_garbage_is_a_protocol_error(data: bytes) -> None:
 @pytest.mark.parametrize("size", [-1, 0, 10, 1 << 40, "5", None])
 def test_a_memfd_message_that_lies_about_its_size_is_refused(size: object) -> None:
     left, right = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    fd = os.memfd_create("test")
+    fd = linux_fds.memfd_create("test")
     os.write(fd, b"{}")
     with left, right:
         socket.send_fds(left, [protocol.encode({"memfd": size})], [fd])
@@ -216,7 +217,7 @@ def test_the_init_image_waits_until_it_is_killed() -> None:
     if pid == 0:
         process.exec_init(image)
     os.close(image)
-    pidfd = os.pidfd_open(pid)
+    pidfd = linux_fds.pidfd_open(pid)
     try:
         while True:
             stat = syscalls.process_stat(pid)
@@ -227,7 +228,7 @@ def test_the_init_image_waits_until_it_is_killed() -> None:
             if executed and stat.state == "S":
                 break
     finally:
-        signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+        linux_fds.pidfd_send_signal(pidfd, signal.SIGKILL)
         os.close(pidfd)
         assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == -signal.SIGKILL
 
