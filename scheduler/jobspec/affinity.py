@@ -120,7 +120,9 @@ def resolve_rules(spec: JobSpec, *, is_denied_exclusive_cpus: bool = False) -> P
             tuple(map(_normalise_weighted, near.preferred)),
             tuple(map(_normalise_weighted, apart.preferred)),
         ),
-        tuple(replace(each, label_selector=_expressions(each.label_selector)) for each in spec.spread),
+        tuple(
+            replace(constraint, label_selector=_expressions(constraint.label_selector)) for constraint in spec.spread
+        ),
         placement=_site_preferences(spec),
     )
     return NO_RULES if rules == NO_RULES else rules
@@ -129,14 +131,16 @@ def resolve_rules(spec: JobSpec, *, is_denied_exclusive_cpus: bool = False) -> P
 def _check_totals(spec: JobSpec, nodes: NodeAffinity, near: WorkloadAffinity, apart: WorkloadAffinity) -> None:
     """Limit all rules together. The limits of the nested lists alone would allow millions of comparisons per node."""
     pod_terms = [term for affinity in (near, apart) for _, term in _pod_terms("", affinity)]
-    selectors = [each.label_selector for each in spec.spread]
-    selectors += [each for term in pod_terms for each in (term.label_selector, term.namespace_selector)]
-    requirements = [each for selector in selectors if selector for each in selector.requirements()]
-    requirements += [each for _, term in _node_terms(nodes) for each in (*term.match_expressions, *term.match_fields)]
+    selectors = [constraint.label_selector for constraint in spec.spread]
+    selectors += [selector for term in pod_terms for selector in (term.label_selector, term.namespace_selector)]
+    requirements = [requirement for selector in selectors if selector for requirement in selector.requirements()]
+    requirements += [
+        requirement for _, term in _node_terms(nodes) for requirement in (*term.match_expressions, *term.match_fields)
+    ]
     for what, count, limit in (
         ("pod affinity terms and spread constraints", len(pod_terms) + len(spec.spread), JOB_TERMS_MAX),
         ("labels and expressions", len(requirements), JOB_REQUIREMENTS_MAX),
-        ("values", sum(len(each.values) for each in requirements), JOB_VALUES_MAX),
+        ("values", sum(len(requirement.values) for requirement in requirements), JOB_VALUES_MAX),
     ):
         if count > limit:
             raise JobFileError(
@@ -165,8 +169,12 @@ def _site_preferences(spec: JobSpec) -> SitePreferences | None:
 def _check_satisfiable(spec: JobSpec, nodes: NodeAffinity, near: WorkloadAffinity, apart: WorkloadAffinity) -> None:
     """Reject rules that no node could satisfy, whatever its labels."""
     always = [Requirement(key, "In", (value,)) for key, value in spec.node_selector.items()]
-    always += [Requirement(each.topology_key, "Exists") for each in near.required]
-    always += [Requirement(each.topology_key, "Exists") for each in spec.spread if each.when_unsatisfiable == _HARD]
+    always += [Requirement(term.topology_key, "Exists") for term in near.required]
+    always += [
+        Requirement(constraint.topology_key, "Exists")
+        for constraint in spec.spread
+        if constraint.when_unsatisfiable == _HARD
+    ]
     terms = nodes.required.node_selector_terms if nodes.required else ()
     unmet = [
         contradictory_key((*term.match_expressions, *always)) or contradictory_key(term.match_fields) for term in terms
@@ -286,22 +294,22 @@ def check_requirement(field: str, requirement: Requirement, *, of_nodes: bool = 
 
 def _check_spread(constraints: tuple[SpreadConstraint, ...]) -> None:
     seen: dict[tuple[str, str], int] = {}
-    for number, each in enumerate(constraints):
+    for number, constraint in enumerate(constraints):
         field = f"topologySpreadConstraints[{number}]"
-        if each.label_selector is None:
+        if constraint.label_selector is None:
             raise JobFileError(
                 f"{field}.labelSelector is missing, so nothing would be spread",
                 hint="name the job's own labels, or skerry/job: labelSelector: {matchLabels: {skerry/job: NAME}}",
                 field=f"{field}.labelSelector",
             )
-        _check_selector(f"{field}.labelSelector", each.label_selector)
-        if each.min_domains is not None and each.when_unsatisfiable != "DoNotSchedule":
+        _check_selector(f"{field}.labelSelector", constraint.label_selector)
+        if constraint.min_domains is not None and constraint.when_unsatisfiable != "DoNotSchedule":
             raise JobFileError(
                 f"{field}.minDomains: only DoNotSchedule can wait for more domains",
                 hint="leave minDomains out, or use whenUnsatisfiable DoNotSchedule",
                 field=f"{field}.minDomains",
             )
-        pair = (each.topology_key, each.when_unsatisfiable)
+        pair = (constraint.topology_key, constraint.when_unsatisfiable)
         if pair in seen:
             raise JobFileError(
                 f"{field} repeats topologyKey and whenUnsatisfiable of topologySpreadConstraints[{seen[pair]}]",

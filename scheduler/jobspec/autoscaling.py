@@ -24,7 +24,7 @@ def resolve_autoscaling(spec: JobSpec) -> Autoscaling | None:
     if spec.kind != "service" or spec.gang:
         what = "a gang" if spec.gang else f"kind {spec.kind}"
         raise _invalid("", f"cannot be used with {what}", "only services whose replicas are independent can scale")
-    shared = [each for each in spec.volumes if each.local and not each.local.per_allocation]
+    shared = [volume for volume in spec.volumes if volume.local and not volume.local.per_allocation]
     if policy.max_replicas > 1 and any(is_sole_writer(spec, volume) for volume in shared):
         raise _invalid("", "cannot be used with a local volume that has one writer", "set per_allocation: true")
     if policy.min_replicas > policy.max_replicas:
@@ -44,7 +44,9 @@ def resolve_autoscaling(spec: JobSpec) -> Autoscaling | None:
         raise _invalid(".metrics", "lists a metric twice", "give each metric one target")
     if policy.predictive is not None:
         _check_predictive(policy.predictive)
-    return replace(policy, metrics=tuple(_target(each, f".metrics[{at}]") for at, each in enumerate(policy.metrics)))
+    return replace(
+        policy, metrics=tuple(_target(metric, f".metrics[{at}]") for at, metric in enumerate(policy.metrics))
+    )
 
 
 def _target(metric: MetricTarget, path: str) -> MetricTarget:

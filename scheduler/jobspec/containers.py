@@ -46,18 +46,21 @@ def _static_policy_field(spec: JobSpec) -> str:
     if spec.node_selector.get(CPU_POLICY_LABEL) == "static":
         return "nodeSelector"
     required = spec.affinity and spec.affinity.node_affinity and spec.affinity.node_affinity.required
-    rules = [each for term in required.node_selector_terms for each in term.match_expressions] if required else []
-    is_required = any(each.key == CPU_POLICY_LABEL and each.operator in ("In", "Exists") for each in rules)
+    rules = [rule for term in required.node_selector_terms for rule in term.match_expressions] if required else []
+    is_required = any(rule.key == CPU_POLICY_LABEL and rule.operator in ("In", "Exists") for rule in rules)
     return "affinity.nodeAffinity" if is_required else ""
 
 
 def expects_exclusive_cpus(spec: Task, amounts: Sequence[ContainerAmounts]) -> bool:
     """Return whether it is a pod in which Kubernetes' static CPU policy would give a container exclusive CPUs."""
     is_guaranteed = all(
-        (each.limits.cpu_millicores, each.limits.memory_bytes) == (each.cpu_millicores, each.memory_bytes)
-        for each in amounts
+        (container.limits.cpu_millicores, container.limits.memory_bytes)
+        == (container.cpu_millicores, container.memory_bytes)
+        for container in amounts
     )
-    has_whole_cpus = any(each.cpu_millicores >= 1000 and each.cpu_millicores % 1000 == 0 for each in amounts)
+    has_whole_cpus = any(
+        container.cpu_millicores >= 1000 and container.cpu_millicores % 1000 == 0 for container in amounts
+    )
     return is_pod(spec) and not spec.pod_resources and is_guaranteed and has_whole_cpus
 
 
@@ -67,7 +70,7 @@ def total_amounts(spec: JobSpec, amounts: Sequence[ContainerAmounts]) -> Contain
     As in Kubernetes, each request is the most that is needed at any time: an init container runs beside the sidecars
     before it, and finally all containers and sidecars run together. The limits are those of that final stage.
     """
-    by_name, main = {each.name: each for each in amounts}, amounts[0]
+    by_name, main = {container.name: container for container in amounts}, amounts[0]
     stages: list[list[ContainerAmounts]] = []
     sidecars: list[ContainerAmounts] = []
     for container in spec.init_containers:
@@ -79,19 +82,19 @@ def total_amounts(spec: JobSpec, amounts: Sequence[ContainerAmounts]) -> Contain
     final = [*sidecars, main, *(by_name[container.name] for container in spec.containers)]
     stages.append(final)
     limits = Limits(
-        _total_limit(each.limits.cpu_millicores for each in final),
-        _total_limit(each.limits.memory_bytes for each in final),
-        _total_limit(each.limits.pids for each in final),
+        _total_limit(container.limits.cpu_millicores for container in final),
+        _total_limit(container.limits.memory_bytes for container in final),
+        _total_limit(container.limits.pids for container in final),
         max(_total_storage_limit(stage) for stage in stages) if _total_storage_limit(final) else 0,
         main.limits.io,
     )
     total = ContainerAmounts(
         "",
         limits,
-        max(sum(each.cpu_millicores for each in stage) for stage in stages),
-        max(sum(each.memory_bytes for each in stage) for stage in stages),
-        max(sum(each.pids for each in stage) for stage in stages),
-        max(sum(each.storage_bytes for each in stage) for stage in stages),
+        max(sum(container.cpu_millicores for container in stage) for stage in stages),
+        max(sum(container.memory_bytes for container in stage) for stage in stages),
+        max(sum(container.pids for container in stage) for stage in stages),
+        max(sum(container.storage_bytes for container in stage) for stage in stages),
     )
     if max(limits.memory_bytes, limits.storage_bytes, total.memory_bytes, total.storage_bytes) > AMOUNT_MAX:
         why = "the containers have more than 1Ei of memory or ephemeral-storage together"
@@ -115,7 +118,7 @@ def share_resources(
         if not request and not limit:
             continue
         unset = _without_request(spec, resource)
-        written = [replace(each, **{field: 0}) if each.name in unset else each for each in amounts]
+        written = [replace(container, **{field: 0}) if container.name in unset else container for container in amounts]
         needed = getattr(total_amounts(spec, written), field)
         if needed > (request or limit):
             path = f"pod_resources.{'requests' if request else 'limits'}.{resource}"
@@ -125,13 +128,13 @@ def share_resources(
         lasting = [name for name, is_lasting in unset.items() if is_lasting]
         share = max(1, (request - needed) // max(1, len(lasting)))
         shared = []
-        for each in written:
-            own_limit = getattr(each.limits, field)
+        for container in written:
+            own_limit = getattr(container.limits, field)
             if 0 < limit < own_limit:
-                path, name = f"pod_resources.limits.{resource}", each.name or spec.container_name
+                path, name = f"pod_resources.limits.{resource}", container.name or spec.container_name
                 why = f"{path} ({show(limit)}) is less than the limit of container {name} ({show(own_limit)})"
                 raise JobFileError(why, hint="raise it, or lower the container's limit", field=path)
-            shared.append(_with_amount(each, field, getattr(each, field) or share, own_limit or limit))
+            shared.append(_with_amount(container, field, getattr(container, field) or share, own_limit or limit))
         amounts = tuple(shared)
         total = _with_amount(total, field, request, limit or getattr(total.limits, field))
     return amounts, total
@@ -157,7 +160,7 @@ def _with_amount(amounts: ContainerAmounts, field: str, request: int, limit: int
 
 def _total_storage_limit(stage: Sequence[ContainerAmounts]) -> int:
     """Return the limit that also covers the shared volumes. A request without a limit is the limit."""
-    return _total_limit(each.limits.storage_bytes or each.storage_bytes for each in stage)
+    return _total_limit(container.limits.storage_bytes or container.storage_bytes for container in stage)
 
 
 def _total_limit(limits: Iterable[int]) -> int:

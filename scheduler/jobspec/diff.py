@@ -102,7 +102,7 @@ def _diff(path: str, before: Any, after: Any, shown_before: Any, shown_after: An
         old, new = ports_as_written(before), ports_as_written(after)
         if old != new:
             yield FieldChange("ports", old, new)
-        before, after = (replace(each, ports=(), protocols=(), container_ports=()) for each in (before, after))
+        before, after = (replace(version, ports=(), protocols=(), container_ports=()) for version in (before, after))
     values = before, after, shown_before, shown_after
     if isinstance(before, Struct) and type(before) is type(after):
         for field, name in zip(before.__struct_fields__, before.__struct_encode_fields__, strict=True):

@@ -184,8 +184,8 @@ def _fields_by_path(kind: types.Type, path: str) -> Iterator[tuple[str, list[str
             for field in fields:
                 yield from _fields_by_path(field.type, f"{path}.{field.encode_name}".lstrip("."))
         case types.UnionType(types=several):
-            for each in several:
-                yield from _fields_by_path(each, path)
+            for alternative in several:
+                yield from _fields_by_path(alternative, path)
         case types.Metadata(type=inner) | types.CollectionType(item_type=inner) | types.DictType(value_type=inner):
             yield from _fields_by_path(inner, path)
 

@@ -423,7 +423,9 @@ def _task(spec: JobSpec) -> Task:
     fields = {name: getattr(spec, name) for name in Task.__struct_fields__}
     fields["annotations"] = dict(sorted(spec.annotations.items()))
     for name in ("init_containers", "containers"):
-        fields[name] = tuple(msgspec.structs.replace(each, env=dict(sorted(each.env.items()))) for each in fields[name])
+        fields[name] = tuple(
+            msgspec.structs.replace(container, env=dict(sorted(container.env.items()))) for container in fields[name]
+        )
     return Task(**fields | {"env": dict(sorted(spec.env.items()))})
 
 
@@ -456,7 +458,7 @@ def _quantities_as_text(value: Mapping[str, Any]) -> Mapping[str, Any]:
     """Allow ``cpu: 2``, ``cpu: 0.5`` and ``memory: 1048576`` without quotes, as Kubernetes does."""
     for name in ("initContainers", "containers"):
         if isinstance(listed := value.get(name), list | tuple):
-            value = {**value, name: [_container_quantities_as_text(each) for each in listed]}
+            value = {**value, name: [_container_quantities_as_text(container) for container in listed]}
     if isinstance(shared := value.get("pod_resources"), Mapping):
         value = {**value, "pod_resources": {part: _stringify(amounts) for part, amounts in shared.items()}}
     resources = value.get("resources")

@@ -61,7 +61,7 @@ def _schema_at(path: str, *, key: bool) -> dict[str, Any]:
     schemas = route_schemas()
 
     def resolved(schema: dict[str, Any]) -> dict[str, Any]:
-        schema = next((each for each in schema.get("anyOf", ()) if each.get("type") != "null"), schema)
+        schema = next((variant for variant in schema.get("anyOf", ()) if variant.get("type") != "null"), schema)
         return schemas[schema["$ref"].rpartition("/")[2]] if "$ref" in schema else schema
 
     schema = schemas["RouteSpec"]

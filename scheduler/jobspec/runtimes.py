@@ -34,25 +34,25 @@ def features_of(spec: JobSpec) -> tuple[str, ...]:
     )
     used = {
         "module": runs_module(spec),
-        "program": not runs_module(spec) and any(not each.image for each in containers),
-        "image": not runs_module(spec) and any(each.image for each in containers),
+        "program": not runs_module(spec) and any(not container.image for container in containers),
+        "image": not runs_module(spec) and any(container.image for container in containers),
         "initContainers": spec.init_containers,
         "containers": spec.containers,
-        "sidecars": any(each.restart_policy for each in spec.init_containers),
+        "sidecars": any(container.restart_policy for container in spec.init_containers),
         "pod_resources": spec.pod_resources,
-        "emptyDir": any(each.empty_dir is not None for each in spec.volumes),
-        "hostPath": any(each.host_path for each in spec.volumes),
-        "local": any(each.local for each in spec.volumes),
-        "configMap": any(each.config_map for each in spec.volumes),
-        "secret": any(each.secret for each in spec.volumes),
-        "projected": any(each.projected or each.downward_api for each in spec.volumes),
-        "imageVolume": any(each.image for each in spec.volumes),
-        "securityContext": any(each.security_context for each in containers),
-        "capabilities": any(_drops_capabilities_of_root(each.security_context) for each in containers),
+        "emptyDir": any(volume.empty_dir is not None for volume in spec.volumes),
+        "hostPath": any(volume.host_path for volume in spec.volumes),
+        "local": any(volume.local for volume in spec.volumes),
+        "configMap": any(volume.config_map for volume in spec.volumes),
+        "secret": any(volume.secret for volume in spec.volumes),
+        "projected": any(volume.projected or volume.downward_api for volume in spec.volumes),
+        "imageVolume": any(volume.image for volume in spec.volumes),
+        "securityContext": any(container.security_context for container in containers),
+        "capabilities": any(_drops_capabilities_of_root(container.security_context) for container in containers),
         "ulimits": spec.ulimits,
         "ports": spec.ports,
         "hostNetwork": spec.network == "host",
-        "exec": any(each and each.exec for each in actions),
+        "exec": any(action and action.exec for action in actions),
         "gpu": spec.resources.requests.gpu,
     }
     return tuple(name for name in FEATURES if used[name])
@@ -70,8 +70,10 @@ def with_drivers(spec: JobSpec, rules: PlacementRules) -> PlacementRules:
     if spec.runtime_class_name != AUTO:
         return rules
     used = features_of(spec)
-    refused = {name: [FEATURES[each] for each in used if each in DRIVERS[name].refuses] for name in DRIVERS}
-    drivers = tuple((name, f"does not support {', '.join(each)}" if each else "") for name, each in refused.items())
+    refused = {name: [FEATURES[feature] for feature in used if feature in DRIVERS[name].refuses] for name in DRIVERS}
+    drivers = tuple(
+        (name, f"does not support {', '.join(features)}" if features else "") for name, features in refused.items()
+    )
     rules = replace(rules, drivers=drivers)
     if PROCESS in rules.allowed_drivers():
         return rules
@@ -96,15 +98,15 @@ def check_runtime(spec: JobSpec) -> None:
     if name is None:
         return
     used = features_of(spec)
-    able = [other for other, driver in DRIVERS.items() if not any(each in driver.refuses for each in used)]
+    able = [other for other, driver in DRIVERS.items() if not any(feature in driver.refuses for feature in used)]
     if name == AUTO and not able:
         raise JobFileError(
-            f"no driver supports all of {', '.join(FEATURES[each] for each in used)}",
+            f"no driver supports all of {', '.join(FEATURES[feature] for feature in used)}",
             hint="give every container an image, or leave runtimeClassName out",
             field="runtimeClassName",
         )
     if name != AUTO and name not in able:
-        refused = ", ".join(FEATURES[each] for each in used if each in DRIVERS[name].refuses)
+        refused = ", ".join(FEATURES[feature] for feature in used if feature in DRIVERS[name].refuses)
         raise JobFileError(
             f"runtimeClassName {name} does not support {refused}",
             hint=f"change the job, or use {' or '.join(able)}" if able else "change the job",

@@ -334,7 +334,9 @@ def job_schemas(ref_template: str = "#/components/schemas/{name}") -> dict[str, 
     """
     _, schemas = msgspec.json.schema_components([JobSpec], ref_template=ref_template)
     requests = schemas[Requests.__name__]
-    for fields in (schemas[each.__name__]["properties"] for each in (Requests, LimitSet, ResourceSet, SharedAmounts)):
+    for fields in (
+        schemas[struct.__name__]["properties"] for struct in (Requests, LimitSet, ResourceSet, SharedAmounts)
+    ):
         for name, (minimum, maximum) in QUANTITY_RANGES.items():
             if name in fields:
                 forms = fields[name]["anyOf"]

@@ -135,7 +135,9 @@ def _check_mounts(container: Container, names: list[str], prefix: str) -> None:
 
 def _check_copies(container: Container, spec: JobSpec, prefix: str) -> None:
     # The agent makes the copy, so in a volume in memory it would escape the container's memory limit.
-    fillable = [each.name for each in spec.volumes if each.local or (each.empty_dir and not each.empty_dir.medium)]
+    fillable = [
+        volume.name for volume in spec.volumes if volume.local or (volume.empty_dir and not volume.empty_dir.medium)
+    ]
     for position, mount in enumerate(container.volume_mounts):
         is_part = mount.sub_path or mount.sub_path_expr
         if mount.copy_from_image and (container.image is None or is_part or mount.name not in fillable):

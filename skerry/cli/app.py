@@ -79,7 +79,7 @@ def show_application(target: Target, name: str) -> int:
       skerry app show shop
     """
     response = call(target, lambda client: _find(client, name))
-    rows = ([each.member.kind, each.member.id, each.state or "-"] for each in response.members)
+    rows = ([status.member.kind, status.member.id, status.state or "-"] for status in response.members)
     return print_list(target, response, ("kind", "name", "state"), rows)
 
 
@@ -122,14 +122,14 @@ def remove_application(target: Target, name: str, volumes: bool, wait_s: float) 
             await asyncio.sleep(VOLUME_POLL_S)
             index = response.application_index
             later = await client.applications.remove(namespace, bare, volumes=volumes, expected_index=index)
-            removed = [each for each in response.changes if each.outcome == "removed"]
+            removed = [change for change in response.changes if change.outcome == "removed"]
             response = replace(later, changes=[*removed, *later.changes])
         return response
 
     with spinner("removing"):
         response = call(target, remove)
     print_result(target, response, "\n".join(map(format_member_change, response.changes)) or f"{name}: removed")
-    outcomes = [each.outcome for each in response.changes]
+    outcomes = [change.outcome for change in response.changes]
     if "orphaned" in outcomes:
         progress(f"to delete the volumes and their data, run `skerry app rm {name} --volumes`")
     if "kept" in outcomes or _is_waiting(response):
@@ -144,8 +144,8 @@ def _is_waiting(response: ApplyResponse) -> bool:
 async def _find(client: Client, name: str) -> ApplicationResponse:
     """Return the application that the user means. Raises UsageError rather than guess."""
     if "/" not in name:
-        listed = [each.application for each in (await client.applications.list()).applications]
-        found = [each for each in listed if each in (f"default/{name}", f"{name}/{name}")]
+        listed = [summary.application for summary in (await client.applications.list()).applications]
+        found = [application for application in listed if application in (f"default/{name}", f"{name}/{name}")]
         if len(found) > 1:
             raise UsageError(f"there are two applications {name}", hint=f"write {' or '.join(found)}")
         name = found[0] if found else name

@@ -331,8 +331,8 @@ def format_container_exit(container: ContainerStatus) -> str:
 
 def failing_container(attempt: Attempt) -> ContainerStatus | None:
     """Return the container that has exited most often in a row, if any has exited."""
-    exited = [each for each in attempt.containers if each.last_exit]
-    return max(exited, key=lambda each: (each.streak, each.restarts), default=None)
+    exited = [container for container in attempt.containers if container.last_exit]
+    return max(exited, key=lambda container: (container.streak, container.restarts), default=None)
 
 
 def last_exit(newest: Attempt) -> str:
@@ -402,10 +402,17 @@ def print_allocations(
 def print_containers(attempts: Sequence[Attempt]) -> None:
     """Print a table of the containers of the attempts that have several, after an empty line."""
     rows = [
-        [attempt.id, each.name, each.state, "yes" if each.ready else "no", each.restarts, format_container_exit(each)]
+        [
+            attempt.id,
+            container.name,
+            container.state,
+            "yes" if container.ready else "no",
+            container.restarts,
+            format_container_exit(container),
+        ]
         for attempt in attempts
         if len(attempt.containers) > 1
-        for each in attempt.containers
+        for container in attempt.containers
     ]
     if rows:
         print()

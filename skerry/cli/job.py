@@ -266,7 +266,7 @@ def run_job(
 
     async def follow(client: Client, writes: Sequence[JobWriteResponse]) -> list[JobWriteResponse]:
         # Jobs may need each other to become ready, so this begins only once all are submitted.
-        return [await _follow(client, each, by_name[each.job], request, wait, wait_s) for each in writes]
+        return [await _follow(client, write, by_name[write.job], request, wait, wait_s) for write in writes]
 
     async def submit_all(client: Client) -> list[JobWriteResponse]:
         if atomic:
@@ -286,24 +286,26 @@ def run_job(
                 raise
             progress("warning: without a quorum, the jobs cannot be checked together; submitting them one by one")
             return await follow(client, await submit_singly(client))
-        for each in hooks.choose(applied.changes) if dry_run else hooks.without_hooks(applied.changes):
-            is_inactive = each.outcome == "kept" and each.member in inactive
-            changes.append(replace(each, reason="its profile is not active") if is_inactive else each)
+        for change in hooks.choose(applied.changes) if dry_run else hooks.without_hooks(applied.changes):
+            is_inactive = change.outcome == "kept" and change.member in inactive
+            changes.append(replace(change, reason="its profile is not active") if is_inactive else change)
         for warning in applied.warnings:
             progress(f"warning: {warning}")
         if dry_run:
             return []
-        _print_changes([each for each in changes if each.member.kind != "job" or each.member.id not in by_name])
+        _print_changes([change for change in changes if change.member.kind != "job" or change.member.id not in by_name])
         responses = await follow(client, applied.jobs)
         kept = [
-            each.member for each in changes if each.outcome == "kept" and each.member.kind in ("secret", "config-map")
+            change.member
+            for change in changes
+            if change.outcome == "kept" and change.member.kind in ("secret", "config-map")
         ]
         if wait and kept and application:  # the revisions that used them may be gone now
             index = applied.application_index
             pruned = await client.applications.remove(*split_name(application), only=kept, expected_index=index)
-            removed = {each.member: each for each in pruned.changes if each.outcome == "removed"}
+            removed = {change.member: change for change in pruned.changes if change.outcome == "removed"}
             _print_changes(list(removed.values()))
-            changes[:] = [removed.get(each.member, each) for each in changes]
+            changes[:] = [removed.get(change.member, change) for change in changes]
         await hooks.run(client, "post")
         changes.extend(hooks.changes)
         return [*responses, *hooks.responses]
@@ -483,12 +485,14 @@ def _is_unproven(current: JobDetail) -> bool:
     """
     if current.ready_for_ms is None or current.ready_for_ms >= 1000 * DEFAULT_MIN_READY_S:
         return False
-    return not all(each.readiness_probe or runs_to_completion(each) for each in containers_of(current).values())
+    return not all(
+        container.readiness_probe or runs_to_completion(container) for container in containers_of(current).values()
+    )
 
 
 def _follows_an_exit(allocation: Allocation) -> bool:
     """Return whether one of the allocation's containers or its previous attempt exited by itself."""
-    if any(each.restarts for each in allocation.containers):
+    if any(container.restarts for container in allocation.containers):
         return True
     return any(attempt.state in ENDED_STATES for attempt in allocation.previous[:1])
 

@@ -92,7 +92,9 @@ def check_limits(job: JobDetail) -> dict[str, CheckedLimits]:
     for allocation in job.allocations:
         if allocation.state != "running":
             continue
-        processes = [(f"{allocation.id}/{each.name}", each.name, each.pid) for each in allocation.containers]
+        processes = [
+            (f"{allocation.id}/{container.name}", container.name, container.pid) for container in allocation.containers
+        ]
         if not is_pod(job):  # a pod's own process only holds its namespaces, and has no limits
             processes = [(allocation.id, job.container_name, allocation.pid or 0)]
         for key, container, pid in processes:

@@ -95,9 +95,11 @@ async def check_global_names(client: Client, bundle: Bundle) -> None:
     kinds = [kind for kind, _ in bundle.global_names]
     existing = []
     if "volume" in kinds:
-        existing += [("volume", each.namespace, each.name) for each in (await client.volumes.list()).volumes]
+        existing += [("volume", volume.namespace, volume.name) for volume in (await client.volumes.list()).volumes]
     if "network" in kinds:
-        existing += [("network", each.namespace, each.name) for each in (await client.config_maps.list()).items]
+        existing += [
+            ("network", config_map.namespace, config_map.name) for config_map in (await client.config_maps.list()).items
+        ]
     for kind, namespace, name in existing:
         default_name = f"{GLOBAL_PREFIXES[kind]}{namespace}-{name}"  # Docker calls the volume data of shop shop_data
         where = bundle.global_names.get((kind, name)) or bundle.global_names.get((kind, default_name))
@@ -120,7 +122,7 @@ async def order_by_shared_volumes(client: Client, jobs: Sequence[Json]) -> list[
     if not groups:
         return list(jobs)
     volumes = (await client.volumes.list(namespace=namespace)).volumes
-    nodes = {each.name: each.node for each in volumes if each.state != VolumeState.UNKNOWN}
+    nodes = {volume.name: volume.node for volume in volumes if volume.state != VolumeState.UNKNOWN}
     placed = []
     for group in groups:
         volume_on: dict[str, str] = {}

@@ -304,15 +304,15 @@ def top(
         nodes = sorted(response.nodes, key=lambda row: -getattr(row.usage, key) if row.usage else 0)
         columns = ("node", "state", "allocations", "cpu", "requested", "memory", "requested")
         if pressure:
-            print_table(("node", *_PRESSURE_COLUMNS), [[each.id, *_pressure(each)] for each in nodes])
+            print_table(("node", *_PRESSURE_COLUMNS), [[node.id, *_pressure(node)] for node in nodes])
         else:
-            print_table(columns, [_node_usage(each) for each in nodes])
+            print_table(columns, [_node_usage(node) for node in nodes])
         if len(nodes) < response.node_count:
             echo(f"only the busiest {len(nodes)} of {response.node_count:,} nodes are listed; see --limit and --node")
     if what is None:
         print()
     if what != "nodes" and pressure:
-        rows = [[each.id, each.node, *_pressure(each)] for each in response.allocations]
+        rows = [[allocation.id, allocation.node, *_pressure(allocation)] for allocation in response.allocations]
         print_table(("allocation", "node", *_PRESSURE_COLUMNS), rows)
     elif what != "nodes":
         print_table(

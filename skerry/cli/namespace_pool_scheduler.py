@@ -67,7 +67,7 @@ def show_namespace(target: Target, name: str) -> int:
     names = list(dict.fromkeys([*response.quota, *response.used]))
     print_table(("resource", "used", "quota"), [[n, response.used.get(n, "0"), response.quota.get(n)] for n in names])
     echo("")
-    print_table(("limit", "used", "share"), [_limit_row(*each) for each in response.limits.items()])
+    print_table(("limit", "used", "share"), [_limit_row(*limit) for limit in response.limits.items()])
     return 0
 
 
@@ -102,7 +102,7 @@ def set_namespace(target: Target, name: str, quotas: tuple[str, ...], weight: in
     if not quotas and weight is None and minimum is None:
         raise UsageError("nothing to set", hint="pass RESOURCE=AMOUNT, RESOURCE-, --weight or --minimum-isolation")
     names = [text.partition("=")[0].removesuffix("-") for text in quotas]
-    if duplicates := [each for each in dict.fromkeys(names) if names.count(each) > 1]:
+    if duplicates := [limit_name for limit_name in dict.fromkeys(names) if names.count(limit_name) > 1]:
         raise UsageError(f"{duplicates[0]} is set more than once", hint="name each resource once")
     remove = [text[:-1] for text in quotas if text.endswith("-") and "=" not in text]
     put = dict(_parse_quota(text) for text in quotas if text[:-1] not in remove)

@@ -47,8 +47,8 @@ def list_policies(target: Target, namespace: str) -> int:
     """
     response = call(target, lambda client: client.network_policies.list(namespace))
     rows = (
-        [each.policy, _selected(each.spec), _count(each.spec.ingress), _count(each.spec.egress)]
-        for each in response.policies
+        [policy.policy, _selected(policy.spec), _count(policy.spec.ingress), _count(policy.spec.egress)]
+        for policy in response.policies
     )
     return print_list(target, response, ("policy", "selector", "ingress", "egress"), rows)
 

@@ -120,7 +120,7 @@ def _share(node: NodeSummary, resource: str) -> str:
 
 def _drain_summary(node: NodeSummary) -> str:
     """Summarize the jobs that a drain is waiting for, for a table cell."""
-    jobs = [each.job for each in node.waits_for or ()]
+    jobs = [wait.job for wait in node.waits_for or ()]
     return f", waits for {', '.join(jobs[:JOBS_NAMED])}{' …' if jobs[JOBS_NAMED:] else ''}" if jobs else ""
 
 
@@ -410,13 +410,15 @@ async def _drain_status(client: Client, name: str) -> _DrainStatus:
 def _drain_details(node: NodeResponse | _DrainStatus) -> list[str]:
     """Describe what a drain is waiting for, one line per job."""
     jobs = node.waits_for or []
-    lines = [f"waits for {each.allocations} of {each.job}: {each.why}" for each in jobs[:JOBS_NAMED]]
+    lines = [f"waits for {wait.allocations} of {wait.job}: {wait.why}" for wait in jobs[:JOBS_NAMED]]
     if jobs[JOBS_NAMED:]:
         lines.append(f"and for {len(jobs) - JOBS_NAMED} other jobs")
     displaced = node.displaced or []
-    for each in displaced[:JOBS_NAMED]:
-        reason = each.why if isinstance(each, _ExplainedJob) else f"see `skerry explain {each.job}`"
-        lines.append(f"{each.job} has {each.allocations} allocation(s) not running elsewhere: {reason}")
+    for displacement in displaced[:JOBS_NAMED]:
+        reason = (
+            displacement.why if isinstance(displacement, _ExplainedJob) else f"see `skerry explain {displacement.job}`"
+        )
+        lines.append(f"{displacement.job} has {displacement.allocations} allocation(s) not running elsewhere: {reason}")
     if displaced[JOBS_NAMED:]:
         lines.append(f"so do {len(displaced) - JOBS_NAMED} other jobs (see `skerry node show -o json`)")
     return lines
@@ -425,7 +427,7 @@ def _drain_details(node: NodeResponse | _DrainStatus) -> list[str]:
 def _tied_details(node: NodeResponse | _DrainStatus) -> list[str]:
     """Name the allocations that a drain has stopped and that can only wait for the node."""
     tied = node.tied or []
-    lines = [f"{each.allocation} waits for the node, because of {each.why}" for each in tied[:TIED_NAMED]]
+    lines = [f"{tie.allocation} waits for the node, because of {tie.why}" for tie in tied[:TIED_NAMED]]
     if tied[TIED_NAMED:]:
         lines.append(f"so do {len(tied) - TIED_NAMED} other allocations (see `skerry node show -o json`)")
     return lines

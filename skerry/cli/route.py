@@ -93,14 +93,14 @@ def list_routes(target: Target, namespace: str) -> int:
     response = call(target, lambda client: client.routes.list(namespace))
     rows = (
         [
-            each.route,
+            route.route,
             ", ".join(match.hosts) or "*",
             match.path,
-            ", ".join(f"{_backend(to)} {to.percent:g}%" for to in each.backends),
-            sum(to.ready for to in each.backends),
+            ", ".join(f"{_backend(to)} {to.percent:g}%" for to in route.backends),
+            sum(to.ready for to in route.backends),
         ]
-        for each in response.routes
-        for match in [each.spec.match]
+        for route in response.routes
+        for match in [route.spec.match]
     )
     return print_list(target, response, ("route", "hosts", "path", "backends", "ready"), rows)
 
@@ -125,7 +125,7 @@ def show_route(target: Target, name: str) -> int:
     for line in yaml.safe_dump(spec, sort_keys=False).splitlines():
         echo(line)
     echo("")
-    rows = [[_backend(each), f"{each.percent:g}%", each.ready] for each in response.backends]
+    rows = [[_backend(backend), f"{backend.percent:g}%", backend.ready] for backend in response.backends]
     print_table(("backend", "share", "ready"), rows)
     for warning in response.warnings:
         echo(f"warning: {warning}")

@@ -220,7 +220,7 @@ def gather_values(
 def _pairs(
     literals: tuple[str, ...], files: tuple[str, ...], env_files: tuple[str, ...]
 ) -> Iterator[tuple[str, bytes]]:
-    if [*(each.split("=", 1)[-1] for each in files), *env_files].count(STDIN) > 1:
+    if [*(argument.split("=", 1)[-1] for argument in files), *env_files].count(STDIN) > 1:
         raise UsageError("standard input can be read only once", hint="pass - for one source")
     for number, literal in enumerate(literals, start=1):
         yield _pair(os.fsencode(literal), f"value number {number}")

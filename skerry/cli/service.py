@@ -78,13 +78,13 @@ def show_service(target: Target, name: str) -> int:
         echo(f"warning: {warning}")
     rows = [
         [
-            each.name,
-            each.address or None,
-            each.node,
-            _published_at(each) or None,
-            _endpoint_state(each),
+            endpoint.name,
+            endpoint.address or None,
+            endpoint.node,
+            _published_at(endpoint) or None,
+            _endpoint_state(endpoint),
         ]
-        for each in response.endpoints
+        for endpoint in response.endpoints
     ]
     if rows:
         print()

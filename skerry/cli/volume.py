@@ -57,12 +57,12 @@ def list_volumes(target: Target, namespace: str) -> int:
     response = call(target, lambda client: client.volumes.list(namespace=namespace))
     rows = (
         [
-            f"{each.namespace}/{each.name}",
-            each.node,
-            each.state,
-            ", ".join(map(_user, each.users)) or "-",
+            f"{volume.namespace}/{volume.name}",
+            volume.node,
+            volume.state,
+            ", ".join(map(_user, volume.users)) or "-",
         ]
-        for each in response.volumes
+        for volume in response.volumes
     )
     return print_list(target, response, ("volume", "node", "state", "used by"), rows)
 
@@ -104,7 +104,7 @@ def adopt_volume(target: Target, name: str, node: str) -> int:
       skerry volume adopt shop/data
     """
     namespace, bare = split_name(name)
-    unknown = [each for each in _copies(target, namespace, bare) if each.state == VolumeState.UNKNOWN]
+    unknown = [copy for copy in _copies(target, namespace, bare) if copy.state == VolumeState.UNKNOWN]
     if (chosen := _choose(name, unknown, node)) is None:
         raise UsageError(f"there is no unknown volume {name}", hint="see `skerry volume ls`")
     response = call(target, lambda client: client.volumes.adopt(bare, chosen.node, namespace=namespace))
@@ -114,20 +114,20 @@ def adopt_volume(target: Target, name: str, node: str) -> int:
 def _copies(target: Target, namespace: str, name: str) -> list[VolumeSummary]:
     """Return the known volume of this name and the unknown ones."""
     listed = call(target, lambda client: client.volumes.list(namespace=namespace)).volumes
-    return [each for each in listed if each.name == name]
+    return [volume for volume in listed if volume.name == name]
 
 
 def _choose(name: str, copies: list[VolumeSummary], node: str) -> VolumeSummary | None:
     """Return the volume that the user means, or None if there is none. Raises UsageError rather than guess."""
     if node:
-        copies = [each for each in copies if each.node == node]
+        copies = [copy for copy in copies if copy.node == node]
         if not copies:
             raise UsageError(f"{node} has no such volume {name}", hint="see `skerry volume ls`")
     # On one node, only the unknown volume has files. Without a node, removing a missing volume deletes nothing.
     preferred = VolumeState.UNKNOWN if node else VolumeState.MISSING
-    copies = [each for each in copies if each.state == preferred] or copies
+    copies = [copy for copy in copies if copy.state == preferred] or copies
     if len(copies) > 1:
-        listed = ", ".join(f"{each.node} ({each.state})" for each in copies)
+        listed = ", ".join(f"{copy.node} ({copy.state})" for copy in copies)
         raise UsageError(f"several volumes are called {name}: {listed}", hint="choose one with --node")
     return copies[0] if copies else None
 

@@ -76,7 +76,7 @@ def matches(event: Event, namespace: str, job: str, node: str) -> bool:
     if node and node not in (event.get("node"), event.get("source"), event.get("destination")):
         return False
     names = [event[key] for key in ("job", "service", "object", "volume") if key in event and (not job or key == "job")]
-    names += [str(each).rpartition(".")[0] for key in ("victims", "evicted") for each in event.get(key, ())]
+    names += [str(allocation).rpartition(".")[0] for key in ("victims", "evicted") for allocation in event.get(key, ())]
     return not namespace or any(
         name == f"{namespace}/{job}" if job else name.startswith(f"{namespace}/") for name in names
     )

@@ -58,11 +58,11 @@ W = TypeVar("W", bound=Weighted)
 def by_weight(choices: Sequence[W]) -> W:
     """Choose by smooth weighted round robin: the weights 5, 1, 1 give a, a, b, a, c, a, a."""
     best, total = choices[0], 0
-    for each in choices:
-        each.credit += each.weight
-        total += each.weight
-        if each.credit > best.credit:
-            best = each
+    for choice in choices:
+        choice.credit += choice.weight
+        total += choice.weight
+        if choice.credit > best.credit:
+            best = choice
     best.credit -= total
     return best
 
@@ -100,8 +100,8 @@ class LeastConnections(RoundRobin[M]):
 
     def choose(self, members: Sequence[M], key: int, now_s: float) -> M:
         """Return the least busy endpoint. Ties are broken by round robin."""
-        least = min(each.active for each in members)
-        return super().choose([each for each in members if each.active == least], key, now_s)
+        least = min(member.active for member in members)
+        return super().choose([member for member in members if member.active == least], key, now_s)
 
 
 class LeastResponseTime(Generic[M]):
@@ -109,7 +109,7 @@ class LeastResponseTime(Generic[M]):
 
     def choose(self, members: Sequence[M], key: int, now_s: float) -> M:
         """Return the endpoint with the lowest product of response time and requests in flight, counting this one."""
-        return min(members, key=lambda each: (each.latency_s(now_s) + LATENCY_FLOOR_S) * (each.active + 1))
+        return min(members, key=lambda member: (member.latency_s(now_s) + LATENCY_FLOOR_S) * (member.active + 1))
 
 
 class ConsistentHash(Generic[M]):
@@ -117,7 +117,7 @@ class ConsistentHash(Generic[M]):
 
     def choose(self, members: Sequence[M], key: int, now_s: float) -> M:
         """Return the endpoint with the highest hash of itself and the key."""
-        return max(members, key=lambda each: _mix(key ^ each.seed))
+        return max(members, key=lambda member: _mix(key ^ member.seed))
 
 
 def _mix(value: int) -> int:

@@ -101,7 +101,7 @@ def routing_path(path: str) -> str:
     """
     if not _NEEDS_DECODING.search(path):
         return path
-    segments = [each.partition(";")[0] for each in unquote(path).replace("\\", "/").split("/")]
+    segments = [segment.partition(";")[0] for segment in unquote(path).replace("\\", "/").split("/")]
     if "." in segments or ".." in segments:
         raise Rejected("bad-request", "the path has a . or .. segment")
     return re.sub("//+", "/", "/".join(segments))
@@ -118,7 +118,7 @@ def join_fields(headers: Headers) -> dict[bytes, bytes]:
 
 def _connection_options(fields: dict[bytes, bytes]) -> set[bytes]:
     value = fields.get(b"connection")
-    return {each.strip() for each in value.lower().split(b",")} if value else set()
+    return {token.strip() for token in value.lower().split(b",")} if value else set()
 
 
 def _is_trusted(address: str, trusted: Networks) -> bool:
@@ -129,7 +129,7 @@ def _is_trusted(address: str, trusted: Networks) -> bool:
 
 
 def _lines(headers: Iterable[tuple[bytes, bytes]]) -> bytes:
-    return b"".join([b"%b: %b\r\n" % each for each in headers])
+    return b"".join([b"%b: %b\r\n" % header for header in headers])
 
 
 def _body_length(fields: dict[bytes, bytes], version: tuple[int, int]) -> int | None:
@@ -181,8 +181,8 @@ def read_request(
     client, chain = peer, peer.encode()
     if earlier := fields.pop(b"x-forwarded-for", None):
         chain = earlier + b", " + chain
-        hops = [each.strip() for each in earlier.decode("latin-1").split(",")]
-        client = next((each for each in reversed(hops) if not _is_trusted(each, trusted)), hops[0])
+        hops = [hop.strip() for hop in earlier.decode("latin-1").split(",")]
+        client = next((hop for hop in reversed(hops) if not _is_trusted(hop, trusted)), hops[0])
     scheme = fields.pop(b"x-forwarded-proto", b"https" if tls else b"http")
     public_host = fields.pop(b"x-forwarded-host", authority)
     head = (
@@ -192,7 +192,7 @@ def read_request(
         method.encode(),
         target.encode(errors="surrogateescape"),
         authority,
-        _lines(each for each in headers if each[0].lower() in fields),
+        _lines(header for header in headers if header[0].lower() in fields),
         framing,
         UPGRADE if websocket else b"",
         chain,
@@ -218,9 +218,9 @@ def with_headers(request: Incoming, headers: Headers) -> Incoming:
     for name in names:
         if name in _NOT_COPIED or name.startswith(_FORWARDING):
             raise ValueError(f"only the gateway can set the header {name.decode()}")
-    added = [each for each in headers if each[1]]
+    added = [header for header in headers if header[1]]
     first, *lines = request.head.splitlines(keepends=True)[:-1]
-    head = b"".join([first, *(each for each in lines if canonical(each.partition(b":")[0]) not in names)])
+    head = b"".join([first, *(line for line in lines if canonical(line.partition(b":")[0]) not in names)])
     head += _lines(added) + b"\r\n"
     if len(head) > FORWARDED_BYTES_MAX:
         raise ValueError(f"the request line and headers are larger than {FORWARDED_BYTES_MAX} bytes")

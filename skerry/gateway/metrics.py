@@ -38,7 +38,7 @@ def gateway_metrics(proxy: Proxy, *, connections: int, refused: int = 0, catalog
     yield family(
         "gateway_retries",
         "Failed attempts that were retried, or that were not because they were over-budget",
-        (((name, each), route.retries[each]) for name, route in routes for each in ("retried", "over-budget")),
+        (((name, outcome), route.retries[outcome]) for name, route in routes for outcome in ("retried", "over-budget")),
         labels=("route", "decision"),
         counts=True,
     )
@@ -56,7 +56,7 @@ def gateway_metrics(proxy: Proxy, *, connections: int, refused: int = 0, catalog
     yield family(
         "gateway_endpoints",
         "Ready endpoints by the state of their circuit breaker",
-        (((name, each), found.count(each)) for name, found in states.items() for each in get_args(State)),
+        (((name, state), found.count(state)) for name, found in states.items() for state in get_args(State)),
         labels=("route", "breaker"),
     )
     yield family(

@@ -102,7 +102,7 @@ class Proxy:
         before, incomplete, pause_s = self.table.routes, self.table.incomplete, monotonic() + UPDATE_STEP_S
         for route in self.table.update(catalog):
             if route is not None:
-                endpoints = [each.allocation for each in route.targets.values()]
+                endpoints = [target.allocation for target in route.targets.values()]
                 self._tracer.emit("gateway.route", route=route.id, index=catalog.index, endpoints=endpoints)
             if monotonic() >= pause_s:
                 await asyncio.sleep(0)
@@ -200,7 +200,9 @@ class Proxy:
             chosen, target = route.choose(backend, call.key, call.tried, monotonic())
             if (response := await self._attempt(call, chosen, target)) is not None:
                 return response
-            if not route.lacks_ready and not any(each.available(monotonic(), call.tried) for each in route.backends):
+            if not route.lacks_ready and not any(
+                backend.available(monotonic(), call.tried) for backend in route.backends
+            ):
                 await asyncio.sleep(random.uniform(0.5, 1) * min(BACKOFF_S * 2 ** len(call.tried), BACKOFF_S_MAX))  # noqa: S311
 
     async def _wait_for_endpoint(self, call: Call) -> None:
@@ -295,7 +297,7 @@ class Proxy:
             return True
         if len(call.tried) > retries.attempts or (sent and not (call.repeatable and call.body.replayable)):
             return False
-        if not route.lacks_ready and not any(each.available(now_s) for each in route.backends):
+        if not route.lacks_ready and not any(backend.available(now_s) for backend in route.backends):
             return False
         allowed = route.budget.spend(retries, now_s)
         decision = "retried" if allowed else "over-budget"

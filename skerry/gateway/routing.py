@@ -105,11 +105,11 @@ class Route:
 
     def update(self, spec: RouteSpec, endpoints: Sequence[Backends]) -> None:
         """Take over a new version of the route, and the endpoints of each of its backends that has a weight."""
-        weighted = [each for each in spec.backends if each.weight]
+        weighted = [backend for backend in spec.backends if backend.weight]
         if spec != self.spec or not self.backends:
             self.backends = [Backend(f"{spec.namespace}/{b.service}", b.weight, spec.balancer) for b in weighted]
-            kept = [each for each in self._limits if each.spec in spec.rate_limits]
-            added = [Limiters(each) for each in spec.rate_limits if all(each != old.spec for old in kept)]
+            kept = [limiters for limiters in self._limits if limiters.spec in spec.rate_limits]
+            added = [Limiters(limit) for limit in spec.rate_limits if all(limit != old.spec for old in kept)]
             self.spec, self._limits = spec, kept + added
             self._headers = {name.lower().encode(): value.encode() for name, value in spec.match.headers.items()}
         before, self.targets = self.targets, {}
@@ -154,9 +154,9 @@ class Route:
             if limiter is None:
                 raise Rejected("unknown-tenant", f"the tenant in {header} has no share of this route")
             limiters.append(limiter)
-        if wait_s := max(each.retry_after_s(now_s) for each in limiters):
+        if wait_s := max(limiter.retry_after_s(now_s) for limiter in limiters):
             raise Rejected("rate-limited", "the request exceeds a rate limit", wait_s)
-        return max([each.take(now_s) for each in limiters])
+        return max([limiter.take(now_s) for limiter in limiters])
 
     def hash_key(self, request: Incoming) -> int:
         """Return the request's key for consistent hashing, or 0 with another balancer."""
@@ -170,8 +170,8 @@ class Route:
         backends = backends or self.backends
         if not key:
             return by_weight(backends)
-        point = key % sum(each.weight for each in backends)
-        return next(each for each in backends if (point := point - each.weight) < 0)
+        point = key % sum(backend.weight for backend in backends)
+        return next(backend for backend in backends if (point := point - backend.weight) < 0)
 
     def choose(self, backend: Backend, key: int, tried: Sequence[Target], now_s: float) -> tuple[Backend, Target]:
         """Choose an endpoint of `backend`, or else of another backend. Endpoints in `tried` are the last resort.
@@ -188,7 +188,7 @@ class Route:
                     targets = backend.available(now_s, avoid)
             if targets:
                 return backend, backend.balancer.choose(targets, key, now_s)
-        until_s = min(each.breaker.open_until_s for each in self.targets.values() if each.breaker)
+        until_s = min(target.breaker.open_until_s for target in self.targets.values() if target.breaker)
         raise Rejected("circuit-open", "the circuit breakers of all endpoints are open", until_s - now_s)
 
 
@@ -228,7 +228,7 @@ class Table:
         for spec in specs:
             sizes.setdefault(spec.namespace, []).extend(sum(map(len, lists)) for lists in endpoints_of(spec))
             yield None
-        limits = {name: max(1, fair_limit(each, NAMESPACE_TARGETS_MAX)) for name, each in sizes.items()}
+        limits = {name: max(1, fair_limit(counts, NAMESPACE_TARGETS_MAX)) for name, counts in sizes.items()}
         updated: dict[str, Route] = {}
         by_host: dict[str, list[Route]] = {}
         for spec in specs:
@@ -239,7 +239,7 @@ class Table:
                 by_host.setdefault(host, []).append(route)
             yield route if before != (spec, list(route.targets)) else None
         self.routes, self._by_host, self.namespaces = updated, by_host, len(sizes)
-        self.incomplete = {name for name, each in sizes.items() if max(each) > limits[name]}
+        self.incomplete = {name for name, counts in sizes.items() if max(counts) > limits[name]}
 
     def match(self, request: Incoming) -> Route:
         """Return the route with the highest precedence that matches. Raises Rejected if there is none."""

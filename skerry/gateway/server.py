@@ -139,7 +139,7 @@ class Gateway:
             lambda: gateway_metrics(
                 self.proxy,
                 connections=self._connections(),
-                refused=sum(each.refused for each in self._public()),
+                refused=sum(listener.refused for listener in self._public()),
                 catalog_age_s=monotonic() - self._confirmed_s,
             )
         )
@@ -158,7 +158,7 @@ class Gateway:
             await self._listen(stack)
             async with asyncio.TaskGroup() as group:
                 loops = self._watch_catalog, self._report, self._tidy, self._filters.refresh
-                tasks = [group.create_task(each()) for each in loops]
+                tasks = [group.create_task(loop()) for loop in loops]
                 await stop.wait()
                 await self._drain()
                 async with self._reporting:  # a report that arrived after the final one would register the name again
@@ -206,10 +206,10 @@ class Gateway:
                 self._log.info("listening", option=key, address=listener.address)
 
     def _public(self) -> list[Listener]:
-        return [each for key, each in self.listeners.items() if key != "--listen-admin"]
+        return [listener for key, listener in self.listeners.items() if key != "--listen-admin"]
 
     def _connections(self) -> int:
-        return sum(each.connections for each in self._public())
+        return sum(listener.connections for listener in self._public())
 
     async def _drain(self) -> None:
         self._log.info("draining", requests=self.proxy.active)
@@ -217,7 +217,11 @@ class Gateway:
         for listener in self._public():
             listener.stop_accepting()
         while self._connections() and (waited_s := monotonic() - started_s) < self._options.drain_s:
-            if waited_s >= LINGER_S and not self.proxy.active and not any(each.unsent for each in self._public()):
+            if (
+                waited_s >= LINGER_S
+                and not self.proxy.active
+                and not any(listener.unsent for listener in self._public())
+            ):
                 return
             await asyncio.sleep(0.05)
 

@@ -47,7 +47,7 @@ class TrafficMeter:
         """Return the traffic since the previous report."""
         interval_ms = min(max(1, round((now_s - self._since_s) * 1000)), INTERVAL_MS_MAX)
         traffic = [meter.take(name, interval_ms / 1000, now_s) for name, meter in self.services.items()]
-        traffic.sort(key=lambda each: (-each.queued, -each.requests))
+        traffic.sort(key=lambda report: (-report.queued, -report.requests))
         self._since_s = now_s
         self.services = defaultdict(ServiceMeter, {k: v for k, v in self.services.items() if v.active or v.queued})
         services = tuple(traffic[:SERVICES_MAX])

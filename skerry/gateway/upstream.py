@@ -245,9 +245,9 @@ class Pool:
         """Close the connections that have been idle for `idle_s_max`."""
         oldest_s = time.monotonic() - idle_s_max
         for idle in self._idle.values():
-            for each in idle:
-                if each.idle_since_s <= oldest_s:
-                    each.close()
-            idle[:] = [each for each in idle if each.is_open]
+            for connection in idle:
+                if connection.idle_since_s <= oldest_s:
+                    connection.close()
+            idle[:] = [connection for connection in idle if connection.is_open]
         self._idle = {address: idle for address, idle in self._idle.items() if idle}
         self._count = sum(map(len, self._idle.values()))

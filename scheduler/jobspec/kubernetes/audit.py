@@ -52,7 +52,7 @@ class Row(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         empty = [[]] if self.type.endswith("[]") else [] if self.type else ["", []]
         if value is None or (value in empty and self.default != REQUIRED):
             return True
-        return any(value == each and type(value) is type(each) for each in self.unset)  # 0 is not false
+        return any(value == default and type(value) is type(default) for default in self.unset)  # 0 is not false
 
 
 @cache

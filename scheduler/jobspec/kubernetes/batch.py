@@ -47,7 +47,7 @@ def _failure_rule(rule: Fields, pod: Fields) -> Json:
         translated["onExitCodes"] = codes.take("operator", "values")
     if name := codes.get("containerName", str, ""):
         containers = [*pod.get("containers", list, []), *pod.get("initContainers", list, [])]
-        if [each.get("name") for each in containers if isinstance(each, dict)] != [name]:
+        if [container.get("name") for container in containers if isinstance(container, dict)] != [name]:
             codes.refuse("containerName", "must name the pod's only container, because an attempt has one exit code")
     for condition in rule.children("onPodConditions"):
         if condition.get("status", str, "True") != "True":

@@ -60,7 +60,9 @@ def as_installation(bundle: Bundle) -> str:
     skipped = [hook for hook in bundle.hooks if hook not in before and hook not in after]
     workloads = [job for job in bundle.jobs if not any(job in hook.jobs for hook in bundle.hooks)]
     bundle.jobs = [job for job in bundle.jobs if not any(job in hook.jobs for hook in skipped)]
-    bundle.resources = [each for each in bundle.resources if not any(each in hook.resources for hook in skipped)]
+    bundle.resources = [
+        resource for resource in bundle.resources if not any(resource in hook.resources for hook in skipped)
+    ]
     previous: list[str] = []
     for hook in (*before, None, *after):
         for job in workloads if hook is None else hook.jobs:

@@ -67,7 +67,9 @@ def locate_in_resource(resource: Resource, field: str) -> str:
         return "metadata.namespace" if name == "namespace" else "metadata.name"
     if name == "keys" and index is not None:
         key = list(resource.body)[index]
-        sections = (each for each in ("stringData", "binaryData") if key in (resource.manifest.get(each) or ()))
+        sections = (
+            section for section in ("stringData", "binaryData") if key in (resource.manifest.get(section) or ())
+        )
         return f"{next(sections, 'data')}.{key[:80]}"
     if resource.kind == "NetworkPolicy":  # each peer has become a rule, so the positions differ
         return f"spec.podSelector{rest}" if name == "selector" else f"spec.{name}".removesuffix(".")

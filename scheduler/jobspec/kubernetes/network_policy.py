@@ -35,11 +35,13 @@ def translate_network_policy(spec: Fields) -> Json:
     """Return the policy's selector and rules. Whatever cannot be translated is refused in `spec`."""
     policy: Json = {"selector": msgspec.to_builtins(_pod_selector(spec))}
     types = spec.get("policyTypes", list, []) or ["Ingress", *(["Egress"] if spec.value.get("egress") else [])]
-    if any(each not in ("Ingress", "Egress") for each in types):
+    if any(policy_type not in ("Ingress", "Egress") for policy_type in types):
         spec.refuse("policyTypes", "expected Ingress, Egress or both")
     for direction, peers_key in (("ingress", "from"), ("egress", "to")):
         if direction.title() in types:
-            policy[direction] = [each for rule in spec.children(direction) for each in _rules(rule, peers_key)]
+            policy[direction] = [
+                translated for rule in spec.children(direction) for translated in _rules(rule, peers_key)
+            ]
             if len(policy[direction]) > NETWORK_RULES_MAX:
                 spec.refuse(direction, f"has more than {NETWORK_RULES_MAX} peers in total; split the policy")
         elif spec.get(direction, list, []):
@@ -86,7 +88,7 @@ def _peer(peer: Fields) -> Json | None:
     if "namespaceSelector" not in given:
         return rule
     requirements = _selector(peer, "namespaceSelector").requirements()
-    for key in dict.fromkeys(each.key for each in requirements if each.key != NAMESPACE_NAME):
+    for key in dict.fromkeys(requirement.key for requirement in requirements if requirement.key != NAMESPACE_NAME):
         peer.refuse("namespaceSelector", f"no namespace has the label {key}; select by {NAMESPACE_NAME}")
     names = requirements[0].values if len(requirements) == 1 and requirements[0].operator == "In" else ()
     if len(names) == 1 and re.match(NAME_PATTERN, names[0]):
@@ -110,7 +112,7 @@ def _ip_block(block: Fields) -> Json | None:
 
 def _pod_selector(parent: Fields) -> LabelSelector:
     selector = _selector(parent, "podSelector")
-    keys = [each.key for each in selector.requirements()]
+    keys = [requirement.key for requirement in selector.requirements()]
     refuse_missing_labels(parent, "podSelector", keys)
     if NAMESPACE_NAME in keys:  # Skerry's rules would compare it with the namespace, and not with a pod's label
         parent.refuse("podSelector", f"{NAMESPACE_NAME} is a label of namespaces; use a namespaceSelector")
@@ -120,7 +122,7 @@ def _pod_selector(parent: Fields) -> LabelSelector:
 def _selector(parent: Fields, key: str) -> LabelSelector:
     fields = parent.child(key)
     labels = fields.get("matchLabels", dict, {})
-    expressions = [each.take("key", "operator", "values") for each in fields.children("matchExpressions")]
+    expressions = [expression.take("key", "operator", "values") for expression in fields.children("matchExpressions")]
     try:
         selector = msgspec.convert({"matchLabels": labels, "matchExpressions": expressions}, LabelSelector)
         for position, requirement in enumerate(selector.match_expressions):

@@ -92,10 +92,12 @@ def translate_pod(pod: Fields, job: Json) -> None:
 def _uses_objects(job: Json) -> bool:
     """Return whether a translated pod may give a secret or config map to a container."""
     containers = (job, *job.get("initContainers", ()), *job.get("containers", ()))
-    sources = [value for each in containers for value in each.get("env", {}).values() if isinstance(value, dict)]
+    sources = [
+        value for container in containers for value in container.get("env", {}).values() if isinstance(value, dict)
+    ]
     kinds = ("secretKeyRef", "configMapKeyRef", "secret", "configMap", "projected")
     is_named = any(kind in source for source in (*sources, *job.get("volumes", ())) for kind in kinds)
-    return is_named or any("envFrom" in each for each in containers)
+    return is_named or any("envFrom" in container for container in containers)
 
 
 def _stays_on_lost_node(pod: Fields) -> bool:
@@ -206,7 +208,7 @@ def _supervision(container: Fields, *, on_host: bool) -> Json:
         "resources": _resources(container.child("resources")),
         "lifecycle": container.child("lifecycle").take("postStart", "preStop", "stopSignal"),
     }
-    values = {each.get("name", str, ""): each.get("value", str, "") for each in container.children("env")}
+    values = {variable.get("name", str, ""): variable.get("value", str, "") for variable in container.children("env")}
     for name in _PROBES:
         probe = container.child(name)
         fields[name] = probe.take("exec", "grpc", *_PROBE_TIMING)

@@ -79,7 +79,9 @@ def declare_target_ports(job: Json, resources: list[Resource]) -> bool:
             continue
         for port in service.body["ports"]:
             target = port["targetPort"], port.get("protocol", "TCP")
-            declared = [(each.get("containerPort"), each.get("protocol", "TCP")) for each in job.get("ports", ())]
+            declared = [
+                (job_port.get("containerPort"), job_port.get("protocol", "TCP")) for job_port in job.get("ports", ())
+            ]
             if isinstance(target[0], int) and target not in declared:
                 job.setdefault("ports", []).append({"containerPort": target[0], "protocol": target[1]})
                 added = True

@@ -58,7 +58,7 @@ def bind_volumes(volumes: list[tuple[str, Fields]], claims: list[tuple[str, str,
         spec.take("capacity", "accessModes", "storageClassName")  # they only serve to match claims
         path = spec.take("hostPath")
         matching = [claim for claim in unbound if claim[2].value.get("volumeName") == name]
-        rivals = [each for _, each in volumes if _same_class(each, spec)]
+        rivals = [rival for _, rival in volumes if _same_class(rival, spec)]
         if not matching and len(rivals) == 1:
             matching = [
                 claim for claim in unbound if _same_class(claim[2], spec) and not claim[2].value.get("volumeName")
@@ -72,7 +72,7 @@ def bind_volumes(volumes: list[tuple[str, Fields]], claims: list[tuple[str, str,
         unbound.remove(matching[0])
         namespace, claim_name, claim = matching[0]
         claim.take("volumeName", "storageClassName", "accessModes", "resources")
-        mounted = [each for job in select_jobs(jobs, namespace, {}) for each in job.get("volumes", ())]
+        mounted = [volume for job in select_jobs(jobs, namespace, {}) for volume in job.get("volumes", ())]
         users = [volume for volume in mounted if volume.get("local") == {"name": claim_name}]
         for volume in users:
             del volume["local"]
@@ -89,7 +89,7 @@ def missing_claims(job: Json, claims: list[tuple[str, str, Fields]]) -> list[str
     """Return the claims that a translated job names, but that are not among `claims`."""
     defined = [name for namespace, name, _ in claims if namespace == job.get("namespace", "default")]
     local = [volume["local"] for volume in job.get("volumes", ()) if "local" in volume]
-    return [each["name"] for each in local if not each.get("per_allocation") and each["name"] not in defined]
+    return [volume["name"] for volume in local if not volume.get("per_allocation") and volume["name"] not in defined]
 
 
 def _same_class(one: Fields, other: Fields) -> bool:

@@ -166,7 +166,9 @@ def recover(
         for job in quarantine:
             progress(f"warning: recovery quarantines {job} and stops its allocations")
         if not accept_data_loss:
-            others = ", ".join(each for each in sorted(previous.configuration.voters) if each != owner.node) or "others"
+            others = (
+                ", ".join(voter for voter in sorted(previous.configuration.voters) if voter != owner.node) or "others"
+            )
             kept, last = previous.end.index, store.last_index
             discarded = f"entries {kept + 1} to {last} would be discarded; " if kept < last else ""
             raise UsageError(

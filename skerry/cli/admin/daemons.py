@@ -130,12 +130,12 @@ def mutations_by_role(breaks: tuple[str, ...]) -> dict[str, list[str]]:
         from chaos.mutations import LIVE_ROLES, find_mutations
 
         try:
-            for each in find_mutations(breaks):
-                if each.role not in LIVE_ROLES:
+            for mutation in find_mutations(breaks):
+                if mutation.role not in LIVE_ROLES:
                     raise BreakUnknown(
-                        f"the mutation {each.name} needs a simulated node", hint="see `skerry sim --break`"
+                        f"the mutation {mutation.name} needs a simulated node", hint="see `skerry sim --break`"
                     )
-                roles.setdefault(each.role, []).append(each.name)
+                roles.setdefault(mutation.role, []).append(mutation.name)
         except BreakUnknown as error:
             raise UsageError(error.message, hint=error.hint or "") from None
     return roles

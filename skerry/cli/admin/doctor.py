@@ -66,7 +66,7 @@ def _check_drivers(nodes: list[NodeSummary]) -> Iterator[Finding]:
     counts = Counter(name for node in nodes for name in node_drivers(node.labels))
     if counts:
         yield Finding("drivers", "ok", "nodes with " + ", ".join(f"{name}: {count}" for name, count in counts.items()))
-    for name in (each for each in DRIVERS if each != OCI):
+    for name in (driver for driver in DRIVERS if driver != OCI):
         states = {node.id: node.labels.get(driver_label(name), AVAILABLE) for node in nodes}
         if broken := [f"{node} ({state})" for node, state in states.items() if state != AVAILABLE]:
             problem = f"{name} is not available on {', '.join(broken[:3])}{' …' * bool(broken[3:])}"
@@ -269,7 +269,7 @@ def check_range(cluster_range: str, kind: str) -> Iterator[Finding]:
 
 
 def _skerry_interfaces(interfaces: list[Interface]) -> list[Interface]:
-    return [each for each in interfaces if re.match("sk[0-9a-f]{8}", each.name)]
+    return [interface for interface in interfaces if re.match("sk[0-9a-f]{8}", interface.name)]
 
 
 def _is_rootless() -> bool:
@@ -368,7 +368,7 @@ def check_certificates(by_address: dict[str, Any], authorities: list[Any], now_s
     problem = f"{', '.join(overdue)} not renewed; {expiry}" if overdue else ""
     yield _judge("certificates", expiry, problem, "start a replica that has the CA's key; its log shows any error")
     if authorities:
-        ca_left_s = max(ssl.cert_time_to_seconds(each["notAfter"]) for each in authorities) - now_s
+        ca_left_s = max(ssl.cert_time_to_seconds(authority["notAfter"]) for authority in authorities) - now_s
         expiry = f"expires in {ca_left_s / DAY_S:.0f} days"
         yield _judge("CA", expiry, expiry * (ca_left_s < CA_WARNING_S), RENEW_CA_HINT)
 

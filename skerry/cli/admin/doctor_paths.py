@@ -52,7 +52,9 @@ async def check_paths(client: Client, nodes: list[NodeSummary], vxlan_port: int)
             replies[node] = ProbeReply(0, response.mtu, response.paths, response.failure)
 
     plan = choose_peers(list(addresses), random.Random())  # noqa: S311 - another run tests another sample
-    errors = await asyncio.gather(*(probe(*each) for each in plan.items() if each[1]), return_exceptions=True)
+    errors = await asyncio.gather(
+        *(probe(*assignment) for assignment in plan.items() if assignment[1]), return_exceptions=True
+    )
     for error in filter(None, errors):
         if not isinstance(error, SkerryError):
             raise error
@@ -74,7 +76,7 @@ def judge_paths(
     for node, reply in sorted(replies.items()):
         if reply.failure:
             broken[reply.failure].append(node)
-        for path in sorted(reply.paths, key=lambda each: each.peer):
+        for path in sorted(reply.paths, key=lambda path: path.peer):
             if path.peer not in replies or not replies[path.peer].failure:  # the peer's own finding says why
                 paths[path.result].append((node, path))
     remedy = "correct that on each of these nodes; its agent keeps retrying"
@@ -104,7 +106,7 @@ def _unreachable(paths: list[Path], addresses: Mapping[str, str], vxlan_port: in
     if misaddressed := [(node, path) for node, path in paths if has_bad_address(node, path.peer)]:
         problem = f"{_named(misaddressed)}: no connection, and a node has a loopback address or both have the same"
         yield Finding(CHECK, "failed", problem, "set agent.address to the address at which other nodes reach each one")
-    if blocked := [each for each in paths if each not in misaddressed]:
+    if blocked := [path for path in paths if path not in misaddressed]:
         remedy = (
             f"open UDP port {vxlan_port} (network.vxlan_port) between the nodes, and accept pings on the interfaces "
             "sk*; check that each agent.address is the address at which other nodes reach that node"

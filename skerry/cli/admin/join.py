@@ -39,7 +39,7 @@ async def join(loaded: LoadedConfig, on_progress: Callable[[str], None]) -> Load
     security = loaded.config.security
     loaded.require_credentials("security.link_token", (*section.join, section.listen_links, section.listen_api))
     ca_file = Path(security.tls_dir) / CA if security.tls_dir else None
-    addresses = [f"{'https' if ca_file else 'http'}://{each}" for each in section.join]
+    addresses = [f"{'https' if ca_file else 'http'}://{address}" for address in section.join]
     async with Client(
         addresses, token=security.api_token, ca_file=ca_file, allow_clear_text=security.allow_clear_text
     ) as client:

@@ -253,7 +253,7 @@ def api_token() -> None:
 @click.option(
     "--allow",
     "permissions",
-    type=click.Choice([each.value for each in Permission]),
+    type=click.Choice([permission.value for permission in Permission]),
     multiple=True,
     help="A further permission; repeatable.",
 )
@@ -269,7 +269,7 @@ def create_api_token(
       skerry token create grafana --ttl never
       skerry token create ci --scope submit --namespace shop --allow secrets --ttl 90d
     """
-    for what, text in (("token name", name), *(("namespace", each) for each in namespaces)):
+    for what, text in (("token name", name), *(("namespace", namespace) for namespace in namespaces)):
         _check(NAME_PATTERN, text, what)
     ttl_s = None if ttl == "never" else _seconds("--ttl", ttl)
     made = call(

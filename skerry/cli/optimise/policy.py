@@ -108,10 +108,10 @@ def evaluate(file: Path, episodes: Sequence[str], cluster: Path, allow_seen: boo
             f"{file} was trained with another interval", hint=f'set interval = "{model.interval_seconds}s"'
         )
     scores = []
-    for name, each in {**environment.SIMPLE, "learned": environment.chooser(model)}.items():
+    for name, chooser in {**environment.SIMPLE, "learned": environment.chooser(model)}.items():
         progress(f"replaying under {name}")
-        scores.append(environment.evaluate(env, name, each))
-    best, learned = max(scores[:-1], key=lambda each: each.reward), scores[-1]
+        scores.append(environment.evaluate(env, name, chooser))
+    best, learned = max(scores[:-1], key=lambda score: score.reward), scores[-1]
     if output == "json":
         print_json({"best_simple": best.policy, "policies": msgspec.to_builtins(scores)})
         return
@@ -154,7 +154,7 @@ def train_forecast(
     if not 100 <= len(load) <= _VALUES_MAX:
         raise UsageError(f"{file} has too few or too many rows", hint=f"give 100 to {_VALUES_MAX:,}")
     least, most = max(2, horizon), min(2048, len(load) // 2)
-    periods = sorted({each // step for each in seasons if each % step == 0 and least <= each // step <= most})
+    periods = sorted({season // step for season in seasons if season % step == 0 and least <= season // step <= most})
     if not 1 <= len(periods) <= 4:
         hint = f"give one to four --season values of {least} to {most} whole steps"
         raise UsageError(f"{len(periods)} of the seasons fit {file}", hint=hint)
@@ -215,11 +215,11 @@ def show(target: Target) -> int:
     else:
         echo(f"{learned.kind} policy in pool {learned.pool}, deciding every {learned.interval_seconds} s")
         echo(f"mode     {learned.mode}\nprofile  {response.profile}")
-        for each in learned.decisions[:_DECISIONS_SHOWN]:
-            when = time.strftime("%b %d %H:%M:%S", time.localtime(each.time_ms / 1000))
+        for decision in learned.decisions[:_DECISIONS_SHOWN]:
+            when = time.strftime("%b %d %H:%M:%S", time.localtime(decision.time_ms / 1000))
             echo()
-            print_note(f"{when}  {each.action or 'no action'}: {each.outcome}")
-            print_note(each.reason)
+            print_note(f"{when}  {decision.action or 'no action'}: {decision.outcome}")
+            print_note(decision.reason)
     return 0
 
 

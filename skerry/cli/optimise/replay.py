@@ -69,7 +69,7 @@ def replay(
     for policy in policies:
         progress(f"replaying {len(workload.arrivals):,} jobs on {len(description.nodes):,} nodes under {policy.name}")
         results.append(summarise(Replay(description, workload, policy, profiles).run()))
-    notes = [f"{each.policy} first refused {each.first_refusal}." for each in results if each.first_refusal]
+    notes = [f"{result.policy} first refused {result.first_refusal}." for result in results if result.first_refusal]
     if workload.skipped:
         notes.append(f"Skipped {workload.skipped:,} jobs without a run time or processors.")
     _show(results, output)

@@ -46,12 +46,12 @@ def list_sites(target: Target) -> int:
         print_json(response)
         return 0
     rows = []
-    for each in response.sites:
-        grams, until_ms = each.grams_per_kwh, each.forecast_until_ms
-        carbon = f"{grams:.0f}" if grams is not None else "stale" if each.measured_ms or until_ms else "-"
-        nearest = sorted(each.latency_ms.items(), key=lambda item: item[1])
+    for summary in response.sites:
+        grams, until_ms = summary.grams_per_kwh, summary.forecast_until_ms
+        carbon = f"{grams:.0f}" if grams is not None else "stale" if summary.measured_ms or until_ms else "-"
+        nearest = sorted(summary.latency_ms.items(), key=lambda item: item[1])
         latencies = ", ".join(f"{place} {ms:g}" for place, ms in nearest[:3]) + ", ..." * (len(nearest) > 3)
-        rows.append([each.site, each.node_count, carbon, format_time(until_ms) if until_ms else "-", latencies])
+        rows.append([summary.site, summary.node_count, carbon, format_time(until_ms) if until_ms else "-", latencies])
     if rows:
         print_table(("site", "nodes", "g/kwh", "forecast until", "latency (ms)"), rows)
     else:

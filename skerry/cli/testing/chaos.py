@@ -530,15 +530,17 @@ def _parse_time_limit(text: str) -> float:
 def _resumed_options(directory: Path, trials: int) -> SearchOptions:
     """Return the options of an earlier search. Raise a SkerryError if there is none, or the command contradicts it."""
     context = click.get_current_context()
-    sources = {each: context.get_parameter_source(each.name or "") for each in context.command.params}
-    given = [each for each, source in sources.items() if source is ParameterSource.COMMANDLINE]
-    if fixed := [each.opts[0] for each in given if each.expose_value and each.name not in RESUME_OPTIONS]:
+    sources = {parameter: context.get_parameter_source(parameter.name or "") for parameter in context.command.params}
+    given = [parameter for parameter, source in sources.items() if source is ParameterSource.COMMANDLINE]
+    if fixed := [
+        parameter.opts[0] for parameter in given if parameter.expose_value and parameter.name not in RESUME_OPTIONS
+    ]:
         raise UsageError(f"{fixed[0]} cannot be combined with --resume", hint="omit it; the search remembers its own")
     if (saved := read_state(directory)) is None:
         raise SearchInvalid(f"{directory} has no readable {STATE_FILE}", hint="pass the directory of a search")
     if saved.phase == "done" and saved.finding is not None:
         progress("this search has finished, so its result is only shown again")
-    if "trials" not in (each.name for each in given):
+    if "trials" not in (parameter.name for parameter in given):
         return saved.options
     if trials < saved.trials:
         raise UsageError(f"the search has already run {saved.trials} trials", hint="--trials counts those too")
@@ -581,7 +583,7 @@ def _summary(results: list[RunResult]) -> _Summary:
 def _print_summary(summary: _Summary) -> None:
     passed = sum(1 for run in summary.runs if run.verdict == "pass")
     print(f"{summary.scenario}: {passed} of {len(summary.runs)} runs passed")
-    rows = [(name, each["min"], each["median"], each["max"]) for name, each in summary.metrics.items()]
+    rows = [(name, spread["min"], spread["median"], spread["max"]) for name, spread in summary.metrics.items()]
     print_table(("metric", "min", "median", "max"), rows)
 
 
@@ -858,7 +860,7 @@ def heal(address: str | None, token: str | None, chaos_api: str | None, director
     if output == "json":
         print_json({"ok": True, "healed": healed})
     else:
-        names = dict.fromkeys(each.partition(":")[0] for each in healed)  # a link may have had several toxics
+        names = dict.fromkeys(fault.partition(":")[0] for fault in healed)  # a link may have had several toxics
         print(f"healed: {', '.join(names) or 'nothing was broken'}")
     return OK
 

@@ -149,17 +149,18 @@ def breaks_command(names: tuple[str, ...], docs: Path | None, starts: int, outpu
       skerry sim breaks
     """
     try:
-        rows = find_mutations(names) if names else [each for _, each in sorted(MUTATIONS.items())]
+        rows = find_mutations(names) if names else [mutation for _, mutation in sorted(MUTATIONS.items())]
     except BreakUnknown as error:
         raise UsageError(error.message, hint=error.hint or "") from None
     if docs is not None:
-        return _measure([each.name for each in rows], docs, starts, output)
+        return _measure([mutation.name for mutation in rows], docs, starts, output)
     if output == "json":
-        found = [{"name": each.name, "checker": each.checker, "lesson": each.lesson} for each in rows]
+        found = [{"name": mutation.name, "checker": mutation.checker, "lesson": mutation.lesson} for mutation in rows]
         print_json({"breaks": found})
     else:
         print_table(
-            ("mutation", "caught by", "what is wrong"), [(each.name, each.checker, each.lesson) for each in rows]
+            ("mutation", "caught by", "what is wrong"),
+            [(mutation.name, mutation.checker, mutation.lesson) for mutation in rows],
         )
     return OK
 
@@ -176,9 +177,12 @@ def _measure(names: list[str], docs: Path, starts: int, output: str) -> int:
     if output == "json":
         print_json({"breaks": msgspec.to_builtins(found)})
     else:
-        rows = [(each.name, each.checker, str(each.seeds_median), "yes" if each.caught else "no") for each in found]
+        rows = [
+            (result.name, result.checker, str(result.seeds_median), "yes" if result.caught else "no")
+            for result in found
+        ]
         print_table(("mutation", "caught by", "seeds (median)", "always"), rows)
-    return OK if all(each.caught for each in found) else FAILED
+    return OK if all(result.caught for result in found) else FAILED
 
 
 @sim.command("exhaustive")
@@ -205,13 +209,19 @@ def exhaustive(scopes: tuple[str, ...], states: int, output: str) -> int:
         print_json(msgspec.to_builtins(found))
     else:
         rows = [
-            (each.scope, str(each.states), "yes" if each.complete else "no", str(each.depth), f"{each.wall_s:.1f} s")
-            for each in found.scopes
+            (
+                scope.scope,
+                str(scope.states),
+                "yes" if scope.complete else "no",
+                str(scope.depth),
+                f"{scope.wall_s:.1f} s",
+            )
+            for scope in found.scopes
         ]
         print_table(("scope", "states", "complete", "depth", "time"), rows)
-        for each in found.scopes:
-            if each.violated:
-                print("\n".join([f"{each.violated}: {each.why}", *[f"  {line}" for line in each.path]]))
+        for scope in found.scopes:
+            if scope.violated:
+                print("\n".join([f"{scope.violated}: {scope.why}", *[f"  {line}" for line in scope.path]]))
     return FAILED if found.violated else OK
 
 

@@ -60,10 +60,10 @@ class Applications(Resource):
         """
         lists = {
             "jobs": with_versions(jobs, expected_versions),
-            "services": [dict(each) for each in services],
-            "network_policies": [dict(each) for each in network_policies],
-            "routes": [dict(each) for each in routes],
-            "objects": [dict(each) for each in objects],
+            "services": [dict(service) for service in services],
+            "network_policies": [dict(policy) for policy in network_policies],
+            "routes": [dict(route) for route in routes],
+            "objects": [dict(stored) for stored in objects],
         }
         body = {
             "request_id": request_id or new_request_id(),

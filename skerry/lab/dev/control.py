@@ -297,7 +297,7 @@ class RemoteCluster(ProcessControl):
         """
         request = Request(op, name, lease, fault=fault)
         if not name:
-            responses = await asyncio.gather(*(self._query(each, request) for each in self._supervisors))
+            responses = await asyncio.gather(*(self._query(supervisor, request) for supervisor in self._supervisors))
             pids = {process: pid for response in responses for process, pid in response.pids.items()}
             states = {process: state for response in responses for process, state in response.states.items()}
             faults = [fault for response in responses for fault in response.faults]

@@ -54,7 +54,7 @@ def reserve_range(cluster: str, saved: str) -> tuple[str, socket.socket]:
     """
     pools = (tuple(IPv4Network(pool).subnets(new_prefix=16)) for pool in RANGES)
     reservation = socket.socket(socket.AF_UNIX)
-    for candidate in [saved] if saved else (each for pool in pools for each in _unrouted(pool, cluster)):
+    for candidate in [saved] if saved else (subnet for pool in pools for subnet in _unrouted(pool, cluster)):
         with contextlib.suppress(OSError):
             reservation.bind(f"\0skerry-range-{candidate}")  # an abstract name belongs to the network namespace
             return candidate, reservation

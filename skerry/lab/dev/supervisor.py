@@ -191,7 +191,7 @@ class Supervisor:
         else:
             role = "agent" if name in self._layout.agents else "replica"
             arguments = [role, "--config", str(self._directory / f"{name}.toml"), *common]
-            arguments += [word for each in self._breaks.get(role, ()) for word in ("--break", each)]
+            arguments += [word for mutation in self._breaks.get(role, ()) for word in ("--break", mutation)]
         environment = {k: v for k, v in os.environ.items() if not k.startswith("SKERRY_")}
         network = self._network or self._nodes
         launcher = network.nodes[name].launcher if network and name in network.nodes else ()
@@ -332,9 +332,9 @@ class Supervisor:
 
     async def _find_network_problems(self) -> None:
         nodes = await self._registered_nodes()
-        reasons = (each for node in nodes for each in re.split(r"; (?![^()]*\))", node.isolation.why))
+        reasons = (reason for node in nodes for reason in re.split(r"; (?![^()]*\))", node.isolation.why))
         self._warnings = list(
-            dict.fromkeys(each for each in reasons if re.search("bridge|forward|firewall|workload network", each))
+            dict.fromkeys(reason for reason in reasons if re.search("bridge|forward|firewall|workload network", reason))
         )
         if self._nodes:
             open_it = self._config.agent.open_firewall

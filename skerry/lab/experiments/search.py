@@ -173,7 +173,8 @@ class SearchDirectory:
             injected=tuple(
                 str(step.fault) for number, step in enumerate(schedule, 1) if f"f{number}" in result.injected
             ),
-            taints_cluster=self._runner.reuses_cluster and any(each.ok is False for each in result.invariants),
+            taints_cluster=self._runner.reuses_cluster
+            and any(invariant.ok is False for invariant in result.invariants),
             unhealed=next((claim.summary for claim in result.claims if claim.name == HEALED), ""),
         )
 

@@ -117,11 +117,11 @@ def default_metrics(sweep: Sweep) -> list[str]:
 def table(sweep: Sweep, metrics: Sequence[str]) -> tuple[list[str], list[list[str]]]:
     """Return the header and one row per value. A cell is the median, with the range if the seeds differ."""
 
-    def cell(each: dict[str, float] | None) -> str:
-        if each is None:
+    def cell(spread: dict[str, float] | None) -> str:
+        if spread is None:
             return "-"
-        median = f"{each['median']:.10g}"
-        return median if each["min"] == each["max"] else f"{median} ({each['min']}..{each['max']})"
+        median = f"{spread['median']:.10g}"
+        return median if spread["min"] == spread["max"] else f"{median} ({spread['min']}..{spread['max']})"
 
     rows = [
         [

@@ -144,12 +144,12 @@ class VirtualCluster:
     def _advance_migrations(self) -> list[tuple[int, int]]:
         """Prepare new migrations, as restarts. Return (slot, epoch) of the attempts that wait for their source."""
         store = self.state.store
-        for each in store.migrations.active:
-            if each.phase is Phase.RESERVED:
-                for node, step in ((each.source, Step.OFFERED), (each.destination, Step.PREPARED)):
-                    self.apply(commands.ReportMigration(node, (MigrationReport(each.id, step),), self.now_ms))
-        stopping = (each for each in store.migrations.active if each.phase is Phase.STOPPING)
-        return [(store.nodes.slot_of[each.destination], each.id) for each in stopping]
+        for migration in store.migrations.active:
+            if migration.phase is Phase.RESERVED:
+                for node, step in ((migration.source, Step.OFFERED), (migration.destination, Step.PREPARED)):
+                    self.apply(commands.ReportMigration(node, (MigrationReport(migration.id, step),), self.now_ms))
+        stopping = (migration for migration in store.migrations.active if migration.phase is Phase.STOPPING)
+        return [(store.nodes.slot_of[migration.destination], migration.id) for migration in stopping]
 
     def _start(self, attempt: Attempt) -> commands.AllocationStatus:
         if (replaced := self.running.get(attempt.allocation)) is not None:  # it is migrating, and stops at this instant

@@ -188,10 +188,10 @@ def read_description(file: Path) -> Description:
         except UnitError as error:
             raise source.error(f"overcommit.{resource}", str(error), error.hint) from None
     policies = tuple(
-        replace(each, learned=read_model(file.parent / each.learned, PolicyModel))
-        if isinstance(each.learned, str)
-        else each
-        for each in parsed.policies
+        replace(policy, learned=read_model(file.parent / policy.learned, PolicyModel))
+        if isinstance(policy.learned, str)
+        else policy
+        for policy in parsed.policies
     )
     return Description(
         nodes=tuple(nodes),

@@ -63,11 +63,11 @@ class Meter:
         self.node_cpu = np.zeros(len(facts))
         self._served, self._was_on = np.zeros(len(facts)), np.zeros(len(facts), dtype=bool)
         self._latency_sum = self._latency_weight = 0.0
-        prices = [each.price or Price(math.nan, "reserved") for each in facts]
+        prices = [node.price or Price(math.nan, "reserved") for node in facts]
         self._price_on, self._price_off = (np.array([price.hourly(on) for price in prices]) for on in (True, False))
         curves: dict[PowerCurve | None, list[int]] = {}
-        for slot, each in enumerate(facts):
-            curves.setdefault(each.power, []).append(slot)
+        for slot, node_facts in enumerate(facts):
+            curves.setdefault(node_facts.power, []).append(slot)
         self._has_power = None not in curves
         self._curves = [
             (np.array(slots), np.linspace(0, 1, len(curve.watts)), np.array(curve.watts))
@@ -76,7 +76,7 @@ class Meter:
         ]
         self._sites = list(description.sites.values())
         positions: dict[str | None, int] = {name: number for number, name in enumerate(description.sites)}
-        self._site_of = np.array([positions.get(each.site, -1) for each in facts])
+        self._site_of = np.array([positions.get(node.site, -1) for node in facts])
 
     def add(self, now_ms: int, length_ms: int, demand: Floats, on: NDArray[np.bool_]) -> None:
         """Account for a time from `now_ms` (Unix) in which each node's demand, in millicores, is constant."""

@@ -79,8 +79,8 @@ def render(title: str, description: Description, results: Sequence[Result], note
 
 
 def _wait_minutes(part: Sequence[Sample]) -> float:
-    started = sum(each.started for each in part)
-    return sum(each.waited_s for each in part) / started / 60 if started else math.nan
+    started = sum(sample.started for sample in part)
+    return sum(sample.waited_s for sample in part) / started / 60 if started else math.nan
 
 
 class _Plots:
@@ -118,7 +118,7 @@ class _Plots:
         series = list[Series]()
         for (policy, parts), line in zip(self._parts.items(), lines, strict=True):
             points = [(p[-1].end_ms / self._unit_ms, y) for p, y in zip(parts, line, strict=True) if not math.isnan(y)]
-            if hidden := next((each.name for each in series if each.points == points), None):
+            if hidden := next((earlier.name for earlier in series if earlier.points == points), None):
                 note = f"{note} The line of {policy} covers that of {hidden}.".strip()
             series.append(Series(policy, points, "line" if len(points) > 1 else "dots"))
         return figure(Plot(title, self._x, Axis(unit), series, note=note, height=150))

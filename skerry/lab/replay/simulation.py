@@ -82,7 +82,7 @@ class Replay:
         """By node, the demand of the allocations without a usage series."""
         self._cpu_allocated = self._gpu_allocated = self._latency_count = 0
         self._latency_total_ms = 0.0
-        series = {_id(each): each.usage for each in self._arrivals if each.usage is not None}
+        series = {_id(arrival): arrival.usage for arrival in self._arrivals if arrival.usage is not None}
         periods = min(map(len, series.values()), default=0)
         self._usage = np.array([usage[:periods] for usage in series.values()]).T
         """(sample periods, jobs with a usage series). Such a job has one allocation."""

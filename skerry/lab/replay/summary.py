@@ -59,19 +59,19 @@ class Result(Struct, frozen=True):
 
 def mean(samples: Sequence[Sample], level: str) -> float:
     """Return the mean of a level of `Sample` over time. Latency is averaged over the intervals in which work ran."""
-    samples = [each for each in samples if each.cpu_allocated] if level == "latency_ms" else samples
-    length_ms = sum(each.length_ms for each in samples)
-    return sum(getattr(each, level) * each.length_ms for each in samples) / length_ms if length_ms else math.nan
+    samples = [sample for sample in samples if sample.cpu_allocated] if level == "latency_ms" else samples
+    length_ms = sum(sample.length_ms for sample in samples)
+    return sum(getattr(sample, level) * sample.length_ms for sample in samples) / length_ms if length_ms else math.nan
 
 
 def _on_time_percent(replay: Replay) -> float:
     """Return the share of admitted jobs that met their deadline. Jobs that still have time do not count."""
     met = []
-    for each in replay.outcomes.values():
-        if each.arrival.job.deadline_s is not None and not each.refusal:
-            due_ms = each.arrival.submit_ms + 1000 * each.arrival.job.deadline_s
-            if each.finished_ms is not None or due_ms < replay.elapsed_ms:
-                met.append(each.finished_ms is not None and each.finished_ms <= due_ms)
+    for outcome in replay.outcomes.values():
+        if outcome.arrival.job.deadline_s is not None and not outcome.refusal:
+            due_ms = outcome.arrival.submit_ms + 1000 * outcome.arrival.job.deadline_s
+            if outcome.finished_ms is not None or due_ms < replay.elapsed_ms:
+                met.append(outcome.finished_ms is not None and outcome.finished_ms <= due_ms)
     return 100 * sum(met) / len(met) if met else math.nan
 
 

@@ -149,7 +149,7 @@ def evaluate(env: ClusterEnv, name: str, policy: Chooser) -> Score:
     episodes = [play(env, workload, policy) for workload in range(len(env.workloads))]
     steps = [step for episode in episodes for step in episode]
     reward, latency, cost = (float(np.mean([step[key] for step in steps])) for key in ("reward", "latency", "cost"))
-    actions = {each: sum(step["action"] == each for step in steps) for each in (*ACTIONS, "none")}
+    actions = {action: sum(step["action"] == action for step in steps) for action in (*ACTIONS, "none")}
     rewards = [float(np.mean([step["reward"] for step in episode])) for episode in episodes]
     return Score(name, reward, latency, cost, sum(step["moves"] for step in steps) / len(episodes), actions, rewards)
 
@@ -180,4 +180,4 @@ class RelativeReward(gymnasium.Wrapper[Floats, np.int64, Floats, np.int64]):
     @property
     def mean_steps(self) -> int:
         """The usual length of an episode."""
-        return math.ceil(np.mean([len(each) for each in self._baselines]))
+        return math.ceil(np.mean([len(baseline) for baseline in self._baselines]))

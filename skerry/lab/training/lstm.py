@@ -71,4 +71,4 @@ def train_lstm(
                 head=layer_of(head.weight, head.bias),
             )
             candidates.append((float(np.abs(changes_ahead(model, seen[split:]) - changes[split:]).mean()), model))
-    return min(candidates, key=lambda each: each[0])[1]
+    return min(candidates, key=lambda candidate: candidate[0])[1]

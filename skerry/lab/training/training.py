@@ -23,7 +23,7 @@ BINS: Final = (
     Bins(feature="trend", edges=(0.03,)),
     Bins(feature="binpack", edges=(0.5,)),
 )
-_STATES: Final = math.prod(len(each.edges) + 1 for each in BINS)
+_STATES: Final = math.prod(len(feature.edges) + 1 for feature in BINS)
 _SWEEPS: Final = 60
 
 
@@ -104,5 +104,5 @@ def _ppo(cluster: ClusterEnv, episodes: int, seed: int, say: Callable[[str], Non
     say(f"training for {episodes * env.mean_steps:,} steps")
     agent.learn(episodes * env.mean_steps)
     modules = [*agent.policy.mlp_extractor.policy_net, agent.policy.action_net]
-    linear = [each for each in modules if isinstance(each, torch.nn.Linear)]
-    return Network(layers=tuple(layer_of(each.weight, each.bias) for each in linear))
+    linear = [module for module in modules if isinstance(module, torch.nn.Linear)]
+    return Network(layers=tuple(layer_of(module.weight, module.bias) for module in linear))

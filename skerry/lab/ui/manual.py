@@ -126,7 +126,7 @@ class ManualFaults:
         """End one fault or all, and return them. One that cannot be ended stays active; its error is raised last."""
         failure: Exception | None = None
         async with self._lock:
-            faults = [each for each in self.active if id in (None, each.id)]
+            faults = [fault for fault in self.active if id in (None, fault.id)]
             for fault in faults:
                 try:
                     await self._engine.heal(fault.id)

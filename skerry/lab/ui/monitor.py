@@ -128,7 +128,7 @@ class Monitor(StatusReader):
         try:
             async with asyncio.timeout(READ_TIMEOUT_S):
                 links = await self._backend.links.active()
-                self._links = [{"from": a, "to": b, **asdict(each)} for (a, b), each in links.items()]
+                self._links = [{"from": a, "to": b, **asdict(link)} for (a, b), link in links.items()]
                 self._node_faults = await self._backend.nodes.faults()
                 self._processes, self._chaos_error = dict(await self._backend.nodes.states()), ""
         except (SkerryError, OSError) as error:
@@ -236,8 +236,12 @@ class Monitor(StatusReader):
         killed = {id for fault in faults if fault.kind in ("kill", "restart") for id in fault.allocations}
         affected = {fault.id: set(fault.allocations).union(*fault.pairs) for fault in faults}
         rank = {job: number for number, job in enumerate(jobs)}
-        found = [each for each in allocations if job_of(each.id) in rank]
-        found = [each for each in found if each.state != "exited" or each.is_backing_off or each.id in killed]
+        found = [allocation for allocation in allocations if job_of(allocation.id) in rank]
+        found = [
+            allocation
+            for allocation in found
+            if allocation.state != "exited" or allocation.is_backing_off or allocation.id in killed
+        ]
 
         def priority(allocation: Allocation) -> tuple[bool, int, int]:
             is_down = allocation.id in killed or allocation.state == "paused"

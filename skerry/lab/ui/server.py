@@ -328,7 +328,9 @@ class Dashboard(_Pages):
         path, shows_load = _stale_read("/v1/jobs", request), request.query.get("load") == "true"
         listed = await list_jobs(self._monitor.request, path, shows_load=shows_load)
         answers = await self._monitor.provisional(path)
-        rows = [job | {"replica": each["replica"]} for each in answers for job in each["jobs"] if "provisional" in job]
+        rows = [
+            job | {"replica": answer["replica"]} for answer in answers for job in answer["jobs"] if "provisional" in job
+        ]
         return listed | {
             "jobs": [with_application(job) for job in listed["jobs"] if "provisional" not in job],
             "provisional": [job for job in rows if shows_load or not is_load_job(job["job"])],
@@ -340,7 +342,7 @@ class Dashboard(_Pages):
         if job.get("consistency") != "available":
             return job
         answers = await self._monitor.provisional(_stale_read(f"/v1/jobs/{request.match_info['job']}", request))
-        return job | {"sides": [each for each in answers if each.get("provisional")]}
+        return job | {"sides": [answer for answer in answers if answer.get("provisional")]}
 
     async def _show_application(self, request: web.Request) -> Any:
         """Show the states of an application's `jobs`, and their `network`, which always includes ``?job=``."""
@@ -393,8 +395,8 @@ class Dashboard(_Pages):
                 if spec.group != "admin"
             ],
             "parameters": {
-                name: {"description": each.description, "selector": each.parse is None}
-                for name, each in PARAMETERS.items()
+                name: {"description": parameter.description, "selector": parameter.parse is None}
+                for name, parameter in PARAMETERS.items()
             },
         }
 
