@@ -135,8 +135,10 @@ class Caller(Struct, frozen=True, kw_only=True):
             return f"scope {other.scope}"
         if self.namespaces and not other.namespaces:
             return "all namespaces"
-        excess = [f"namespace {each}" for each in other.namespaces if not self.sees(each)]
-        excess += [f"the permission {each}" for each in other.permissions if each not in self.permissions]
+        excess = [f"namespace {namespace}" for namespace in other.namespaces if not self.sees(namespace)]
+        excess += [
+            f"the permission {permission}" for permission in other.permissions if permission not in self.permissions
+        ]
         return ", ".join(excess)
 
     def limit_expiry(self, expires_ms: int) -> int:

@@ -369,7 +369,9 @@ class Listener:
     @property
     def unsent(self) -> bool:
         """Whether a connection has data that the kernel has not accepted yet."""
-        return any(each.transport and each.transport.get_write_buffer_size() for each in self._web.open)
+        return any(
+            connection.transport and connection.transport.get_write_buffer_size() for connection in self._web.open
+        )
 
     def _protocol(self) -> asyncio.Protocol:
         if self.connections >= self._limits.connections_max and not self._evict_idle():

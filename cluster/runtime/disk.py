@@ -22,7 +22,7 @@ _DIRECTORY_MODE = 0o700
 def free_name(name: str, taken: Sequence[str]) -> str:
     """Return `name`, with a numeric suffix if needed to differ from all names in `taken`."""
     numbered = (name if number == 0 else f"{name}.{number}" for number in range(len(taken) + 1))
-    return next(each for each in numbered if each not in taken)
+    return next(candidate for candidate in numbered if candidate not in taken)
 
 
 class RealFile:

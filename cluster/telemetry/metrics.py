@@ -38,9 +38,11 @@ def histogram_family(
 ) -> Metric:
     """Build a histogram in seconds from (label values, durations)."""
     metric = HistogramMetricFamily(f"skerry_{name}", help_text, labels=labels)
-    for label_values, each in series:
-        bounds = [*(str(bound_ns / 1e9) for bound_ns in each.bounds_ns), "+Inf"]
-        metric.add_metric(label_values, list(zip(bounds, accumulate(each.counts), strict=True)), each.total_ns / 1e9)
+    for label_values, histogram in series:
+        bounds = [*(str(bound_ns / 1e9) for bound_ns in histogram.bounds_ns), "+Inf"]
+        metric.add_metric(
+            label_values, list(zip(bounds, accumulate(histogram.counts), strict=True)), histogram.total_ns / 1e9
+        )
     return metric
 
 

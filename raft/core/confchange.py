@@ -148,7 +148,7 @@ def promote(configuration: Configuration, replica: str) -> Configuration:
 
 def invite(configuration: Configuration, replica: str, address: str, *, observer: bool) -> Configuration:
     """Record the address of `replica`. If it has no store yet, the store it joins with will be accepted."""
-    observers = [each for each in configuration.observers if each != replica]
+    observers = [observer for observer in configuration.observers if observer != replica]
     if observer:
         observers.append(replica)
     return replace(
@@ -160,7 +160,9 @@ def invite(configuration: Configuration, replica: str, address: str, *, observer
 
 def clear_observer(configuration: Configuration, replica: str) -> Configuration:
     """Remove `replica` from the observers, so that it can be promoted."""
-    return replace(configuration, observers=tuple(each for each in configuration.observers if each != replica))
+    return replace(
+        configuration, observers=tuple(observer for observer in configuration.observers if observer != replica)
+    )
 
 
 def remove(configuration: Configuration, replica: str) -> Configuration:

@@ -114,7 +114,9 @@ class ConsistencyChecker:
             del known[min(known)]
         if len(self._reported) > 2 * len(self._state.members):
             members = [self._state.config.store_id, *self._state.members.values()]
-            self._reported = {each: reported for each, reported in self._reported.items() if each in members}
+            self._reported = {
+                reporter: reported for reporter, reported in self._reported.items() if reporter in members
+            }
 
     # -- comparing digests --
 
@@ -139,7 +141,7 @@ class ConsistencyChecker:
         return jointly_won(self._state.halves, {store: one == digest for store, one in reported.items()})
 
     def _replica_name(self, store: str) -> str:
-        return next((name for name, each in self._state.members.items() if each == store), store[:8])
+        return next((name for name, member_store in self._state.members.items() if member_store == store), store[:8])
 
     def _update_split(self, index: int, split: bool, digests: dict[str, str]) -> None:
         self._compared_index = index

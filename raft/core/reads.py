@@ -236,7 +236,7 @@ class Reads:
         """Release the reads of this request and of all earlier ones."""
         if response.term != self._state.term or response.number not in self._forwarded:
             return  # from another leader, or meant for a previous process
-        for number in [each for each in self._forwarded if each <= response.number]:
+        for number in [forwarded for forwarded in self._forwarded if forwarded <= response.number]:
             self._respond(self._forwarded.pop(number), response.index)
 
     def _forward(self, ids: tuple[int, ...]) -> None:

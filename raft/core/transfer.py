@@ -86,7 +86,7 @@ class LeadershipTransfer:
         if not self.in_progress:
             return
         if state.leader is not None and state.leader != state.id:
-            state.effects += [LeadershipTransferred(each, state.leader) for each in self._call_ids]
+            state.effects += [LeadershipTransferred(call_id, state.leader) for call_id in self._call_ids]
             self._unfit_retry_ns = 0  # only a failed attempt calls for a pause, and this replica may be elected again
             self._finish()
         elif state.now_ns >= self.deadline_ns:
@@ -130,7 +130,7 @@ class LeadershipTransfer:
         ]
 
     def _reject(self, ids: list[int], code: str) -> None:
-        self._state.effects += [TransferRefused(each, code, self._state.leader) for each in ids]
+        self._state.effects += [TransferRefused(call_id, code, self._state.leader) for call_id in ids]
 
     def _finish(self) -> None:
         self._call_ids, self._transferee = [], None

@@ -121,7 +121,7 @@ class PendingCalls:
 
     def skipped(self, index: int) -> None:
         """Fail proposals up to `index` with an unknown outcome, because a snapshot replaced those entries."""
-        for passed in sorted(each for each in self._by_index if each <= index):
+        for passed in sorted(waiting_index for waiting_index in self._by_index if waiting_index <= index):
             for call in self._by_index.pop(passed):
                 self.fail(call.id, call.timeout_error())
 

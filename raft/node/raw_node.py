@@ -245,7 +245,7 @@ class RawNode:
             if newest and newest[0].index >= index:
                 self.calls.done(call_id, newest[0])
         reached = newest[0].index if newest else -1
-        self._snapshot_calls = [each for each in self._snapshot_calls if each[0] > reached]
+        self._snapshot_calls = [call for call in self._snapshot_calls if call[0] > reached]
         return not self._snapshot_calls
 
     def peer_gone(self, peer: str) -> None:

@@ -462,7 +462,7 @@ def force_new_cluster(
     before, end = previous.configuration, previous.end
     term = max(end.term, store.hard_state.term) + 1
     base = Base(max(end.index + 1, store.last_index + 1, wall_us), term, end.prefix_hash)
-    dropped = [each for each in members(before).values() if each != store.store_id]
+    dropped = [store_id for store_id in members(before).values() if store_id != store.store_id]
     configuration = Configuration(
         before.cluster_id,
         max(before.generation + 1, wall_us // 1000),

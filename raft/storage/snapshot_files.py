@@ -216,7 +216,7 @@ class SnapshotStore:
 
     def __init__(self, disk: Disk, complete: list[Snapshot], damaged: list[str]) -> None:
         self._disk = disk
-        self._snapshots = tuple(sorted(complete, key=lambda each: (each.index, each.checksum), reverse=True))
+        self._snapshots = tuple(sorted(complete, key=lambda stored: (stored.index, stored.checksum), reverse=True))
         self._lock = threading.Lock()
         self._incoming: _Incoming | None = None
         self.damaged = damaged
@@ -381,12 +381,12 @@ class SnapshotStore:
 
     def _add(self, snapshot: Snapshot) -> None:
         with self._lock:
-            complete = [snapshot, *[each for each in self._snapshots if each.id != snapshot.id]]
-            self._snapshots = tuple(sorted(complete, key=lambda each: (each.index, each.checksum), reverse=True))
+            complete = [snapshot, *[other for other in self._snapshots if other.id != snapshot.id]]
+            self._snapshots = tuple(sorted(complete, key=lambda stored: (stored.index, stored.checksum), reverse=True))
 
     def _forget(self, snapshot: SnapshotId) -> None:
         with self._lock:
-            self._snapshots = tuple(each for each in self._snapshots if each.id != snapshot)
+            self._snapshots = tuple(stored for stored in self._snapshots if stored.id != snapshot)
 
     def close(self) -> None:
         """Close the partial file being received, if any."""

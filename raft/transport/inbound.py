@@ -192,7 +192,12 @@ class LinkAcceptor:
         if len(links) >= LINKS_PER_PEER_MAX:
             return Rejection(TOO_MANY_LINKS, f"{hello.node} has {len(links)} links open", "retry")
         now_ns = self._clock.now_ns()
-        live = tuple(link.live() for each in self._links.values() for link in each if now_ns - link.heard_ns < LIVE_NS)
+        live = tuple(
+            link.live()
+            for peer_links in self._links.values()
+            for link in peer_links
+            if now_ns - link.heard_ns < LIVE_NS
+        )
         return check_hello(hello, self._identity(), self._peers, live)
 
     def _reject(self, node: str, rejection: Rejection, request: UpgradeRequest) -> Response:

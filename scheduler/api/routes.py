@@ -403,7 +403,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         ),
         edit(
             "/v1/jobs",
-            fork.write(lambda each: JobHandlers(each).submit),
+            fork.write(lambda view: JobHandlers(view).submit),
             "Create or replace a job; acknowledged once durable on a majority, unless it is provisional.",
             reach=Reach.HANDLER,
             body=SubmitRequest,
@@ -430,16 +430,16 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
             errors=(*READ_ERRORS, JobFileError),
         ),
         listing(
-            "/v1/jobs", fork.listing(lambda each: JobHandlers(each).ls), "List jobs.", query=JobsQuery, returns=JobList
+            "/v1/jobs", fork.listing(lambda view: JobHandlers(view).ls), "List jobs.", query=JobsQuery, returns=JobList
         ),
         read_job(
             job,
-            fork.read(lambda each: JobHandlers(each).show),
+            fork.read(lambda view: JobHandlers(view).show),
             "Show a job and its allocations.",
             query=JobQuery,
             returns=JobDetail | AllocationPage,
         ),
-        edit(f"{job}/stop", fork.write(lambda each: JobHandlers(each).stop), "Stop a job.", body=StopRequest),
+        edit(f"{job}/stop", fork.write(lambda view: JobHandlers(view).stop), "Stop a job.", body=StopRequest),
         write_job(
             f"{job}/purge",
             jobs.purge,
@@ -449,7 +449,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         ),
         edit(
             f"{job}/scale",
-            acting_on_job(fork.write(lambda each: JobHandlers(each).scale), services.state),
+            acting_on_job(fork.write(lambda view: JobHandlers(view).scale), services.state),
             "Change a job's number of replicas.",
             body=ScaleRequest,
         ),
@@ -467,25 +467,25 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         submit(f"{job}/recover", jobs.recover, "Submit a provisional edit that lost in a merge.", body=RecoverRequest),
         read_fork(
             f"{job}/specification",
-            fork.read(lambda each: JobHandlers(each).specification),
+            fork.read(lambda view: JobHandlers(view).specification),
             "Get the current version of a job as a job file.",
             returns=JobSpecification,
         ),
         read_fork(
             f"{job}/history",
-            fork.read(lambda each: JobHandlers(each).history),
+            fork.read(lambda view: JobHandlers(view).history),
             "List a job's revisions and merge decisions, newest first.",
             returns=JobHistory,
         ),
         read_fork(
             "/v1/explain/{namespace}/{name}",
-            fork.read(lambda each: JobHandlers(each).explain),
+            fork.read(lambda view: JobHandlers(view).explain),
             "Explain a job's placement.",
             returns=Explanation,
         ),
         read(
             "/v1/logs/{namespace}/{name}",
-            fork.read(lambda each: LogsHandler(each).show),
+            fork.read(lambda view: LogsHandler(view).show),
             "Read a job's or allocation's logs.",
             query=LogsQuery,
             returns=LogPage,

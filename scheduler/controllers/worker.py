@@ -348,7 +348,7 @@ class PlanStats:
 
     def applied(self, store: StateStore, plan: Plan, result: PlanResult, times: PlanTimes) -> None:
         """Count an applied plan. The store may have advanced since."""
-        spare = sum(_is_on_spare(store, each, result.index) for each in plan.placements if each.spares)
+        spare = sum(_is_on_spare(store, placement, result.index) for placement in plan.placements if placement.spares)
         nominated = len(plan.placements) - len(result.placed) - len(result.refused)
         self.outcomes["placed"] += len(result.placed) - spare
         self.outcomes["spare"] += spare
@@ -357,7 +357,7 @@ class PlanStats:
         for rejection in result.refused:
             self.rejections[rejection.code] += 1
         if nominated:
-            rows = {row for each in plan.placements for row in victims_of(store, each) if row != NONE}
+            rows = {row for placement in plan.placements for row in victims_of(store, placement) if row != NONE}
             self.victims += sum(store.attempts.stop_index[row] == result.index for row in rows)
         first: dict[str, list[int]] = {}
         for name, _, ordinal in [

@@ -283,13 +283,13 @@ class ClientLeaseManager(LeaseManager):
 
     async def _expire(self, table: LeaseTable, overdue: tuple[Overdue, ...]) -> None:
         """Propose the expiry until it is applied. The sessions cannot be renewed in the meantime."""
-        for each in overdue:
-            table.begin_loss(each, self._now_ns())
-        still_open = tuple(each.node for each in overdue if each.node in self._state.store.clients)
+        for lease in overdue:
+            table.begin_loss(lease, self._now_ns())
+        still_open = tuple(lease.node for lease in overdue if lease.node in self._state.store.clients)
         if still_open:
             await self._propose_until_applied(EndSessions(still_open, "expired", self._wall_ms()))
-        for each in overdue:
-            table.remove(each.node)
+        for lease in overdue:
+            table.remove(lease.node)
 
 
 def _holder(row: SessionRow) -> LeaseHolder:

@@ -195,12 +195,14 @@ class NodeLeaseManager(LeaseManager):
 
     def duplicate_alerts(self) -> list[str]:
         """One alert per node that renewed its lease after a second agent was rejected, which shows that both run."""
-        self._duplicates = {node: each for node, each in self._duplicates.items() if self._recent_duplicate(node)}
+        self._duplicates = {
+            node: duplicate for node, duplicate in self._duplicates.items() if self._recent_duplicate(node)
+        }
         return [
-            f"duplicate agent for node {node} rejected (address {each.address!r}): "
+            f"duplicate agent for node {node} rejected (address {duplicate.address!r}): "
             "stop it, or give it its own node ID and an empty directory"
-            for node, each in self._duplicates.items()
-            if self._table is not None and self._table.last_seen_ns(node) > each.first_ns
+            for node, duplicate in self._duplicates.items()
+            if self._table is not None and self._table.last_seen_ns(node) > duplicate.first_ns
         ][:DUPLICATE_ALERTS_MAX]
 
     def _recent_duplicate(self, node: str) -> _Duplicate | None:

@@ -45,7 +45,7 @@ class ForkFeed(CatalogFeed):
             (committed := self._committed()).refresh()
             self._base = committed.catalog.copy()
             endpoints = (*self.catalog.full().endpoints, *self._base.full().endpoints)
-            self._seen = {(each.allocation, each.epoch): each for each in endpoints}
+            self._seen = {(endpoint.allocation, endpoint.epoch): endpoint for endpoint in endpoints}
         return True
 
     def updates(self, generation: int, cursor: Cursor, until: int | None = None) -> Iterator[CatalogUpdate]:
@@ -66,37 +66,39 @@ class ForkFeed(CatalogFeed):
     def _compare(self) -> CatalogUpdate:
         store, now, base = self._state.store, self.catalog, self._base
         jobs = dict.fromkeys(store.jobs.by_number[number].id for number in store.jobs.available)
-        served = {job: any(each.ready for each in now.endpoints.get(job, {}).values()) for job in jobs}
+        served = {job: any(endpoint.ready for endpoint in now.endpoints.get(job, {}).values()) for job in jobs}
 
         def overrides(endpoint: Endpoint) -> bool:
             """A node that only the fork has lost may still be reachable, which is better than no endpoint."""
             node = store.nodes.entry(endpoint.node)
             return endpoint.job in jobs and (served[endpoint.job] or (node is not None and not node.lost_index))
 
-        services = [each for each in now.services.values() if each != base.services.get(each.id)]
+        services = [service for service in now.services.values() if service != base.services.get(service.id)]
         known = {**base.services, **{job: None for job in jobs if store.jobs.by_id[job].stopped}}
-        policies = tuple(each for job, each in now.policies.items() if job in jobs and each != base.policies.get(job))
+        policies = tuple(
+            policy for job, policy in now.policies.items() if job in jobs and policy != base.policies.get(job)
+        )
         return CatalogUpdate(
             0,
             now.index,
             services=tuple(
-                replace(each, jobs=selected)
-                for each in services
-                if (selected := tuple(job for job in each.jobs if job in jobs))
+                replace(service, jobs=selected)
+                for service in services
+                if (selected := tuple(job for job in service.jobs if job in jobs))
             ),
             endpoints=tuple(
-                each
+                endpoint
                 for job in jobs
-                for key, each in now.endpoints.get(job, {}).items()
-                if overrides(each) and each != base.endpoints.get(job, {}).get(key)
+                for key, endpoint in now.endpoints.get(job, {}).items()
+                if overrides(endpoint) and endpoint != base.endpoints.get(job, {}).get(key)
             ),
             policies=policies,
-            jobs=tuple(each for job, each in now.jobs.items() if job in jobs and each != base.jobs.get(job)),
+            jobs=tuple(entry for job, entry in now.jobs.items() if job in jobs and entry != base.jobs.get(job)),
             gone_services=tuple(job for job in jobs if job in known and job not in now.services),
             gone_endpoints=tuple(
                 key
-                for key, each in self._seen.items()
-                if overrides(each) and key not in now.endpoints.get(each.job, {})
+                for key, endpoint in self._seen.items()
+                if overrides(endpoint) and key not in now.endpoints.get(endpoint.job, {})
             ),
             gone_policies=tuple(job for job in jobs if job in base.policies and job not in now.policies),
             # A job without endpoints has no entry here, but the receiver may keep endpoints of it.

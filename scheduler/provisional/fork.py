@@ -263,9 +263,10 @@ class Fork:
         return replace(
             desired,
             assignments=tuple(
-                replace(each, origin=origin) if each.epoch >= first else each for each in desired.assignments
+                replace(assignment, origin=origin) if assignment.epoch >= first else assignment
+                for assignment in desired.assignments
             ),
-            stops=tuple(each for each in desired.stops if self.is_available(each.allocation.rpartition(".")[0])),
+            stops=tuple(stop for stop in desired.stops if self.is_available(stop.allocation.rpartition(".")[0])),
             removed_volumes=(),
         )
 

@@ -196,7 +196,7 @@ class ProvisionalService:
         """
         if self.is_active:
             return
-        self._waiting = [each for each in self._waiting if not each.done()]
+        self._waiting = [waiter for waiter in self._waiting if not waiter.done()]
         if len(self._waiting) >= QUEUE_MAX:
             raise Overloaded("too many requests are waiting for a quorum", hint="retry later")
         self._waiting.append(settled := asyncio.get_running_loop().create_future())
@@ -229,14 +229,14 @@ class ProvisionalService:
                 self._release_waiting()
             except SkerryError as error:
                 self._log.info("cannot fork or merge yet", code=error.code, why=error.message)
-                self._waiting = [each for each in self._waiting if not each.done()]
+                self._waiting = [waiter for waiter in self._waiting if not waiter.done()]
                 await asyncio.sleep(PROBE_INTERVAL_S)
 
     def _release_waiting(self) -> None:
         waiting, self._waiting = self._waiting, []
-        for each in waiting:
-            if not each.done():
-                each.set_result(None)
+        for waiter in waiting:
+            if not waiter.done():
+                waiter.set_result(None)
 
     async def _has_quorum(self) -> bool:
         deadline_s = asyncio.get_running_loop().time() + QUORUM_TIMEOUT_S

@@ -255,7 +255,9 @@ def _unavailable_reason(
             return f"{why}; not reached: {', '.join(_unreachable(rows))}" if _unreachable(rows) else why
     if leader is None:
         return "no leader: an election is under way"
-    voters = min(voter_sets, key=lambda each: sum(voter in following for voter in each) - majority(len(each)))
+    voters = min(
+        voter_sets, key=lambda voter_set: sum(voter in following for voter in voter_set) - majority(len(voter_set))
+    )
     count = sum(voter in following for voter in voters)
     return (
         f"no quorum: {count} of {len(voters)} {_voter_noun(rows, voters)} follow "

@@ -79,7 +79,9 @@ def _timed(plugin: Any, log: Logger, profile: str) -> Any:
         return wrapper
 
     functions = {name: getattr(plugin, name, None) for name in plugins.PLUGIN_FUNCTIONS}
-    return SimpleNamespace(**{name: timed(name, each) for name, each in functions.items() if callable(each)})
+    return SimpleNamespace(
+        **{name: timed(name, function) for name, function in functions.items() if callable(function)}
+    )
 
 
 def _error_reporter(log: Logger, profile: str) -> plugins.ReportError:

@@ -60,7 +60,7 @@ def add_metrics(
     metrics.read(
         "state_consistency",
         "Result of the state consistency check (1 for the current status)",
-        lambda: [((each.value,), float(driver.consistency is each)) for each in ConsistencyStatus],
+        lambda: [((status.value,), float(driver.consistency is status)) for status in ConsistencyStatus],
         labels=("status",),
     )
     read("disk_full", "1 while the disk is full", lambda: driver.status().disk_full)
@@ -114,9 +114,9 @@ def add_metrics(
 def link_metrics(links: PeerTransport) -> Iterator[Metric]:
     """Yield the routes to the other replicas, and what this replica has relayed."""
     routes, router = links.routes(), links.router
-    delays = [((each.to,), each.round_trip_ms / 1000) for each in routes if each.round_trip_ms is not None]
-    hops = [((each.to,), 0 if each.round_trip_ms is None else len(each.via) + 1) for each in routes]
-    direct = [((each.to,), int(each.direct)) for each in routes]
+    delays = [((route.to,), route.round_trip_ms / 1000) for route in routes if route.round_trip_ms is not None]
+    hops = [((route.to,), 0 if route.round_trip_ms is None else len(route.via) + 1) for route in routes]
+    direct = [((route.to,), int(route.direct)) for route in routes]
     yield family("peer_round_trip_seconds", "End-to-end round trip to a replica", delays, labels=("peer",))
     yield family("peer_hops", "Links on the route to a replica; 0 if it does not respond", hops, labels=("peer",))
     yield family("peer_link_up", "1 while the direct link to a replica works", direct, labels=("peer",))
@@ -151,11 +151,11 @@ def plan_metrics(stats: PlanStats, now_s: float) -> Iterator[Metric]:
     yield family("preemption_victims", "Attempts stopped by preemption", [((), stats.victims)], counts=True)
     yield from stats.latency.families("placement_latency", "From submission to first committed placement", now_s)
     description = "Placement latency by phase: queue, plan and commit"
-    phases = [((phase,), each) for phase, each in stats.phases.items()]
+    phases = [((phase,), durations) for phase, durations in stats.phases.items()]
     yield histogram_family(
-        "placement_phase_seconds", description, [(key, each.histogram) for key, each in phases], ("phase",)
+        "placement_phase_seconds", description, [(key, durations.histogram) for key, durations in phases], ("phase",)
     )
-    longest = [(key, each.longest_s(now_s)) for key, each in phases]
+    longest = [(key, durations.longest_s(now_s)) for key, durations in phases]
     yield family("placement_phase_max_seconds", f"{description}: recent maximum", longest, labels=("phase",))
 
 
@@ -195,24 +195,30 @@ def cluster_metrics(store: StateStore) -> Iterator[Metric]:
         unusable = fragmented(fragmentation, cpu_free[ready], free[ready]) / WHOLE
         yield family("gpus_fragmented", "Idle GPUs that the typical workload cannot use", [((), unusable)])
     rows = [
-        ((resource,), each, _DIVISORS.get(resource, 1)) for resource, each in by_resource.items() if each is not None
+        ((resource,), summary, _DIVISORS.get(resource, 1))
+        for resource, summary in by_resource.items()
+        if summary is not None
     ]
     for name, description, samples in (
         (
             "offered",
             "Allocatable capacity of ready nodes",
-            [(key, each.offered / divisor) for key, each, divisor in rows],
+            [(key, summary.offered / divisor) for key, summary, divisor in rows],
         ),
         (
             "allocated",
             "Allocated capacity of ready nodes",
-            [(key, each.allocated / divisor) for key, each, divisor in rows],
+            [(key, summary.allocated / divisor) for key, summary, divisor in rows],
         ),
-        ("free_max", "Most free capacity on one node", [(key, each.free_max / divisor) for key, each, divisor in rows]),
+        (
+            "free_max",
+            "Most free capacity on one node",
+            [(key, summary.free_max / divisor) for key, summary, divisor in rows],
+        ),
         (
             "imbalance",
             "Standard deviation of the allocated fraction of ready nodes",
-            [(key, each.imbalance) for key, each, _ in rows],
+            [(key, summary.imbalance) for key, summary, _ in rows],
         ),
     ):
         yield family(f"resource_{name}", description, samples, labels=("resource",))

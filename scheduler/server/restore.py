@@ -102,7 +102,7 @@ def restore(backup: Path, directory: Path, owner: DirectoryOwner, rng: Rng, wall
     """
     snapshot, state = inspect(backup)
     if directory.exists() and (
-        not directory.is_dir() or any(each.name not in _IGNORED_FILES for each in directory.iterdir())
+        not directory.is_dir() or any(path.name not in _IGNORED_FILES for path in directory.iterdir())
     ):
         raise RestoreError(
             f"{directory} is not empty", hint="restore into a new directory; an old store is never overwritten"
@@ -300,9 +300,9 @@ def _open(
 
 def _empty(directory: Path) -> None:
     """Remove a partly written store while its lock is still held."""
-    for each in directory.iterdir():
-        if each.name not in _IGNORED_FILES:
-            each.unlink()
+    for path in directory.iterdir():
+        if path.name not in _IGNORED_FILES:
+            path.unlink()
 
 
 def _sync(directory: Path) -> None:

@@ -98,8 +98,8 @@ class DesiredStateTracker:
         return Desired(
             self._generation,
             self._index,
-            tuple([each for each in changed if isinstance(each, Assignment)]),
-            tuple([each for each in changed if isinstance(each, StopOrder)]),
+            tuple([change for change in changed if isinstance(change, Assignment)]),
+            tuple([change for change in changed if isinstance(change, StopOrder)]),
             registration,
             self._unsure,
             since=since,
@@ -137,7 +137,7 @@ class DesiredStateTracker:
             return False
         if store.attempts.stop_index[row] and row not in store.attempts.deferred_ms:
             return True
-        if sent.volumes and sent.volumes != store.volumes.assigned({each.volume: False for each in sent.volumes}):
+        if sent.volumes and sent.volumes != store.volumes.assigned({mount.volume: False for mount in sent.volumes}):
             return True
         if sent.hand_back != store.failures.wants_back(store.job_of(row), row):
             return True

@@ -201,9 +201,11 @@ class SessionRegistry:
         """
         since_s = asyncio.get_running_loop().time() - self.lease_ms() / 3000
         return {
-            node: each.last_heartbeat
-            for node, each in self._by_node.items()
-            if each.last_heartbeat is not None and each.heard_s > since_s and not (settled and each.opened_s > since_s)
+            node: session.last_heartbeat
+            for node, session in self._by_node.items()
+            if session.last_heartbeat is not None
+            and session.heard_s > since_s
+            and not (settled and session.opened_s > since_s)
         }
 
     def metrics(self) -> dict[str, NodeMetrics]:

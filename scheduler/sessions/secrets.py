@@ -46,7 +46,10 @@ def _revision_of(store: StateStore, request: ValuesRequest) -> list[int]:
     """Identify an attempt's revision in the trace: [job number, first version]."""
     row = store.find(request.allocation, request.epoch)
     job, version = store.job_of(row), store.attempts.version[row]
-    return [job.number, max((each.version for each in all_revisions(store, job) if each.version <= version), default=0)]
+    return [
+        job.number,
+        max((revision.version for revision in all_revisions(store, job) if revision.version <= version), default=0),
+    ]
 
 
 def version_to_send(

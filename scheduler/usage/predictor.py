@@ -71,7 +71,7 @@ class Predictor:
         steps = min(max(1, -((history.end_ms - until_ms) // history.step_ms)), MAX_FORECAST_STEPS)
         if source := policy.model:
             return partial(forecast_with, self.model, f"{source.name}/{source.key}", history, steps, policy.max_error)
-        seasons_ms = [each * 1000 for each in policy.season_seconds]
+        seasons_ms = [season_s * 1000 for season_s in policy.season_seconds]
         return partial(forecast, history, steps, seasons_ms=seasons_ms, max_error=policy.max_error)
 
     def expected(self, now_ms: int) -> float | None:

@@ -140,7 +140,7 @@ class ApplicationHandlers(JobHandlers):
         index, store = state.index, state.store
         if application not in store.applications.named:
             raise ApplicationNotFound(f"there is no application {application}", hint="see `skerry app ls`")
-        members = {str(each): each for each in self._members(application) if call.caller.sees(each.namespace)}
+        members = {str(member): member for member in self._members(application) if call.caller.sees(member.namespace)}
 
         def describe(key: str) -> MemberStatus:
             member = members[key]
@@ -215,12 +215,14 @@ class ApplicationHandlers(JobHandlers):
         """
         body: ApplyRequest = call.body
         services, caller = self._services, call.caller
-        for each in body.objects:
-            member = Member(each.kind, each.namespace, each.name)
+        for submitted in body.objects:
+            member = Member(submitted.kind, submitted.namespace, submitted.name)
             with _about(member):
                 await self._check_access(call, member)
-                objects = ObjectHandlers(services, each.kind)
-                rotations, write = objects.commands_to_put((each.kind, each.namespace, each.name), each)
+                objects = ObjectHandlers(services, submitted.kind)
+                rotations, write = objects.commands_to_put(
+                    (submitted.kind, submitted.namespace, submitted.name), submitted
+                )
             reencryptions += rotations
             yield write
         for policy in body.network_policies:

@@ -208,8 +208,8 @@ class RouteHandlers:
         feed, routes = self._services.catalog.feed, catalog.routes
 
         def cost(name: str) -> int:
-            found = (catalog.port_of(routes[name].namespace, each) for each in routes[name].backends)
-            return 1 + sum(len(each[0].jobs) for each in found if each) // JOBS_PER_COST
+            found = (catalog.port_of(routes[name].namespace, backend) for backend in routes[name].backends)
+            return 1 + sum(len(target[0].jobs) for target in found if target) // JOBS_PER_COST
 
         names = visible(call, routes)
         page = await read_page(call.query, "routes", names, lambda name: _describe(call, feed, routes[name]), cost)
@@ -283,7 +283,9 @@ class NetworkPolicyHandlers:
 
 def _routed(catalog: Catalog) -> Catalog:
     """Return the part of a catalog that a gateway needs. It shares its entries, so `catalog` must not change."""
-    names = (job_id(route.namespace, each.service) for route in catalog.routes.values() for each in route.backends)
+    names = (
+        job_id(route.namespace, backend.service) for route in catalog.routes.values() for backend in route.backends
+    )
     services = {name: catalog.services[name] for name in names if name in catalog.services}
     jobs = (job for service in services.values() for job in service.jobs)
     endpoints = {job: catalog.endpoints[job] for job in jobs if job in catalog.endpoints}

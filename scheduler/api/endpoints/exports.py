@@ -103,10 +103,14 @@ def _is_small(catalog: Catalog) -> bool:
 
 def _count_targets(catalog: Catalog, includes: Includes) -> int:
     """Estimate the size of an export, which repeats an endpoint for every service port and route that leads to it."""
-    services = [each for each in catalog.services.values() if includes(each.namespace)]
-    endpoints = {each.id: sum(len(catalog.endpoints.get(job, ())) or 1 for job in each.jobs) for each in services}
-    backends = (job_id(route.namespace, each.service) for route in catalog.routes.values() for each in route.backends)
-    return sum(len(each.ports) * endpoints[each.id] for each in services) + sum(
+    services = [service for service in catalog.services.values() if includes(service.namespace)]
+    endpoints = {
+        service.id: sum(len(catalog.endpoints.get(job, ())) or 1 for job in service.jobs) for service in services
+    }
+    backends = (
+        job_id(route.namespace, backend.service) for route in catalog.routes.values() for backend in route.backends
+    )
+    return sum(len(service.ports) * endpoints[service.id] for service in services) + sum(
         endpoints.get(name, 0) for name in backends
     )
 
@@ -117,9 +121,9 @@ def _encoded(value: Any) -> Iterator[bytes]:
         yield from _encoded(_top_level(value))
     elif isinstance(value, dict):
         yield b"{"
-        for number, (key, each) in enumerate(value.items()):
+        for number, (key, field_value) in enumerate(value.items()):
             yield b"," * bool(number) + msgspec.json.encode(key) + b":"
-            yield from _encoded(each)
+            yield from _encoded(field_value)
         yield b"}"
     elif isinstance(value, list | tuple | Iterator):
         items, separator = iter(value), b""
@@ -156,7 +160,7 @@ def traefik_config(catalog: Catalog, includes: Includes) -> TraefikConfig:
         services |= _route_services(catalog, route)
     # Traefik prefers the longest rule, so give each host of a route its own router with an explicit priority.
     hosts = [(route, number, host) for route in routes for number, host in enumerate(route.match.hosts or ("",))]
-    hosts.sort(key=lambda each: (*_precedence(each[0].match, each[2]), each[0].id))
+    hosts.sort(key=lambda entry: (*_precedence(entry[0].match, entry[2]), entry[0].id))
     routers = {
         f"{_name(route)}_{number}": TraefikRouter(
             rule=_rule(route.match, host), service=_name(route), priority=priority

@@ -323,7 +323,9 @@ class JobHandlers:
                     hint=f"retry with the same request id, or run `skerry job promote {key}`",
                 ) from error
         gone = pinning.deleted(state.store, spec)
-        return replace(response, warnings=tuple(f"{each} was deleted, so the current one is used" for each in gone))
+        return replace(
+            response, warnings=tuple(f"{deleted} was deleted, so the current one is used" for deleted in gone)
+        )
 
     async def recover(self, call: Call) -> JobWriteResponse:
         """Submit the specification of a provisional edit that lost, with the caller's own permissions."""
@@ -388,7 +390,9 @@ class JobHandlers:
             job = state.store.jobs.get(name)
             return 1 if job is None else 1 + job.wanted // SUMMARY_ALLOCATIONS
 
-        names = itertools.chain(state.store.jobs.by_id, (each for each in changed if not state.store.jobs.get(each)))
+        names = itertools.chain(
+            state.store.jobs.by_id, (job_name for job_name in changed if not state.store.jobs.get(job_name))
+        )
         page = await read_page(query, "jobs", visible(call, names), describe, cost)
         return JobList(index=index, jobs=page.items, next_token=page.next_token)
 

@@ -146,8 +146,8 @@ class LogsHandler:
         ordinals = np.flatnonzero(job.newest != NONE)
         is_live = IS_LIVE[state.store.attempts.states(job.newest[ordinals])]
         if job.is_system:
-            ordinals = ordinals[is_live | np.array([job.wants(each) for each in ordinals.tolist()], dtype=bool)]
-        found = [state.allocation(job.allocation(each)) for each in ordinals[:ALLOCATIONS_MAX].tolist()]
+            ordinals = ordinals[is_live | np.array([job.wants(ordinal) for ordinal in ordinals.tolist()], dtype=bool)]
+        found = [state.allocation(job.allocation(ordinal)) for ordinal in ordinals[:ALLOCATIONS_MAX].tolist()]
         if not found:
             raise AllocationNotFound(f"no allocation of {key} has been placed yet", hint=f"see `skerry explain {key}`")
         return list(filter(None, found)), count == 1, bool(len(job.pending) or is_live.any())

@@ -266,13 +266,19 @@ class MigrationHandlers:
         await self._services.read_barrier(call.query)
         state, allocation = self._services.state, job_id(call.path["namespace"], call.path["name"])
         index, retained = state.index, state.store.migrations.all()
-        found = [each for each in retained if allocation in (each.allocation, each.allocation.rpartition(".")[0])]
+        found = [
+            migration
+            for migration in retained
+            if allocation in (migration.allocation, migration.allocation.rpartition(".")[0])
+        ]
         progress = ""
         if found and found[-1].phase in (Phase.PREPARING, Phase.TRANSFERRING):
             statuses = await self._services.replica_statuses()
             moving = found[-1].allocation
             progress = next((row.progress[moving] for row in statuses if moving in row.progress), "")
-        return MigrationList(index=index, migrations=[_migration(each) for each in found[::-1]], progress=progress)
+        return MigrationList(
+            index=index, migrations=[_migration(migration) for migration in found[::-1]], progress=progress
+        )
 
 
 def _migration(migration: Migration) -> MigrationSummary:

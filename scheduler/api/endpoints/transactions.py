@@ -65,7 +65,7 @@ class TransactionHandlers(JobHandlers):
     async def _submit_all(self, call: Call) -> AtomicResponse:
         body: AtomicRequest = call.body
         services, specs = self._services, await self._admit_all(call)
-        versions = [each.expected_version for each in body.jobs]
+        versions = [edit.expected_version for edit in body.jobs]
         command = SubmitJobs(tuple(zip(specs.values(), versions, strict=True)), body.request_id, services.wall_ms())
 
         def trace(phase: str, values: Iterable[tuple[str, dict[str, Any]]], **more: Any) -> None:
@@ -86,20 +86,20 @@ class TransactionHandlers(JobHandlers):
             trace("info" if outcome == "unknown" else "fail", ((name, {}) for name in specs), code=code)
             raise
         position = {"index": result.index, "term": applied.term, "timestamp_us": result.timestamp_us}
-        trace("ok", ((each.job, {"version": each.version, **position}) for each in result.jobs))
+        trace("ok", ((job_result.job, {"version": job_result.version, **position}) for job_result in result.jobs))
         responses = []
-        for each, spec in zip(result.jobs, specs.values(), strict=True):
+        for job_result, spec in zip(result.jobs, specs.values(), strict=True):
             expected = "pending" if spec.cron == NO_CRON else "scheduled"
-            response = self._response(each.job, replace(applied, result=each), expected)
+            response = self._response(job_result.job, replace(applied, result=job_result), expected)
             responses.append(replace(response, warnings=await object_warnings(services, spec)))
         return AtomicResponse(result.index, result.timestamp_us, tuple(responses))
 
     async def _admit_all(self, call: Call) -> dict[str, ResolvedJob]:
         """Resolve the jobs in the body, and check that the caller may run every one. Return them by ID."""
         specs: dict[str, ResolvedJob] = {}
-        for position, each in enumerate(call.body.jobs):
+        for position, edit in enumerate(call.body.jobs):
             try:
-                spec = resolve_object(each.job)
+                spec = resolve_object(edit.job)
                 check_fires(spec.cron, self._services.wall_ms())
                 check_profile(spec, self._services.state.profiles)
             except JobFileError as error:

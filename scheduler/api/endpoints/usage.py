@@ -232,26 +232,26 @@ def render_node_metrics(reports: Mapping[str, NodeMetrics]) -> Iterator[str]:
             yield from repeat("", report.jobs.count)  # the caller pauses after a number of lines
     yield header(name := "node_metrics_truncated", "Nodes, and jobs on nodes, left out of this scrape; see `?shards=`")
     yield f'skerry_{name}{{kind="node"}} {len(reports) - len(nodes)}\n'
-    yield f'skerry_{name}{{kind="workload"}} {sum(each.jobs.count for each in reports.values()) - len(jobs)}\n'
+    yield f'skerry_{name}{{kind="workload"}} {sum(report.jobs.count for report in reports.values()) - len(jobs)}\n'
     for name, description, of_node in _NODE_VALUES:
         yield header(name, description)
-        yield from (f'skerry_{name}{{node="{node}"}} {of_node(each)}\n' for node, each in nodes.items())
+        yield from (f'skerry_{name}{{node="{node}"}} {of_node(metrics)}\n' for node, metrics in nodes.items())
     yield header(name := "node_certificate_expiry_timestamp_seconds", "When the node's certificate expires")
-    for node, each in nodes.items():
-        if each.certificate_expires_s:
-            yield f'skerry_{name}{{node="{node}"}} {each.certificate_expires_s}\n'
+    for node, metrics in nodes.items():
+        if metrics.certificate_expires_s:
+            yield f'skerry_{name}{{node="{node}"}} {metrics.certificate_expires_s}\n'
     yield header(name := "node_probe_failures_total", "Failed checks, by kind of probe")
-    for node, each in nodes.items():
-        for probe, count in zip(PROBES, each.probe_failures, strict=True):
+    for node, metrics in nodes.items():
+        for probe, count in zip(PROBES, metrics.probe_failures, strict=True):
             yield f'skerry_{name}{{node="{node}",probe="{probe}"}} {count}\n'
     yield header(name := "node_pressure_seconds_total", "Time in which some workload waited for a resource (PSI)")
-    for node, each in nodes.items():
-        for resource, stalled_us in zip(PRESSURES, each.stalled_us, strict=True):
+    for node, metrics in nodes.items():
+        for resource, stalled_us in zip(PRESSURES, metrics.stalled_us, strict=True):
             yield f'skerry_{name}{{node="{node}",resource="{resource}"}} {stalled_us / 1e6}\n'
     for name, description, timings_of in _NODE_TIMINGS:
         yield header(name, description, "histogram")
-        for node, each in nodes.items():
-            timings = timings_of(each)
+        for node, metrics in nodes.items():
+            timings = timings_of(metrics)
             for bound, count in zip((*BUCKETS_S, "+Inf"), accumulate(timings.counts), strict=True):
                 yield f'skerry_{name}_bucket{{node="{node}",le="{bound}"}} {count}\n'
             yield f'skerry_{name}_count{{node="{node}"}} {sum(timings.counts)}\n'

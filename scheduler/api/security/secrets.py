@@ -216,7 +216,10 @@ def _warnings(store: StateStore, spec: ResolvedJob) -> tuple[str, ...]:
     spec = submitted_spec(store, store.jobs.get(name), spec)
     return (
         *(f"{why}; allocations wait until it is put" for why in store.objects.missing(spec)),
-        *(f"{each} has changed; `skerry job restart {name}` applies that" for each in pinning.outdated(store, spec)),
+        *(
+            f"{reference} has changed; `skerry job restart {name}` applies that"
+            for reference in pinning.outdated(store, spec)
+        ),
     )
 
 

@@ -118,7 +118,7 @@ class TokenHandlers:
             name=body.name,
             scope=body.scope,
             namespaces=tuple(sorted(set(body.namespaces))),
-            permissions=tuple(sorted({each.value for each in body.permissions})),
+            permissions=tuple(sorted({permission.value for permission in body.permissions})),
             expires_ms=caller.expires_ms if body.ttl_s is None else caller.limit_expiry(now_ms + body.ttl_s * 1000),
             parent=caller.id,
         )
@@ -136,8 +136,10 @@ class TokenHandlers:
         """List the tokens that have not expired."""
         await self._services.read_barrier(call.query)
         now_ms, tokens = self._services.wall_ms(), self._services.state.store.identities.api_tokens
-        shown = [each for each in tokens if not each.has_expired(now_ms) and not call.caller.excess_of(_holder(each))]
-        return TokenList(tokens=[_describe(each) for each in sorted(shown, key=lambda each: each.name)])
+        shown = [
+            token for token in tokens if not token.has_expired(now_ms) and not call.caller.excess_of(_holder(token))
+        ]
+        return TokenList(tokens=[_describe(token) for token in sorted(shown, key=lambda token: token.name)])
 
     async def revoke(self, call: Call) -> TokenRevokedResponse:
         """Revoke a token, and the tokens that were created with it."""
