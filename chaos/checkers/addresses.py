@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from chaos.checkers.base import Finding, Verdict
 from chaos.checkers.scheduler.placement import applied_streams
-from chaos.trace.attempts import Attempt, attempts, overlap_ms
+from chaos.trace.attempts import Attempt, all_attempts, overlap_ms
 from chaos.trace.events import Event, Trace
 
 
@@ -62,7 +62,7 @@ def _holders(trace: Trace) -> dict[str, list[Attempt]]:
     for event in trace.kind("run"):
         if address := event.text("address"):
             known[event.n, event.text("allocation"), event.number("epoch")] = address
-    for attempt in (each for found in attempts(trace).values() for each in found):
+    for attempt in all_attempts(trace):
         # An attempt that resumes after a migration does not repeat its address.
         address = attempt.started.text("address") or known.get((attempt.node, attempt.allocation, attempt.epoch), "")
         if address:

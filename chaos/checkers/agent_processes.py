@@ -75,7 +75,9 @@ def at_most_one_process(trace: Trace) -> Finding:
 
 
 def _is_surplus(trace: Trace, *pair: Attempt) -> bool:
-    return any(each.replaceable and (each.allocation, each.epoch) in trace.derive(surplus_copies) for each in pair)
+    return any(
+        attempt.replaceable and (attempt.allocation, attempt.epoch) in trace.derive(surplus_copies) for attempt in pair
+    )
 
 
 def _node_changes(trace: Trace) -> dict[tuple[str, str], list[Event]]:
@@ -113,11 +115,13 @@ def surplus_copy_stops(trace: Trace) -> Finding:
         grace_s[event.text("job")] = max(event.number("grace_s"), grace_s.get(event.text("job"), 0))
     for old in (attempt for found in attempts(trace).values() for attempt in found if attempt.replaceable):
         placed = log_position(trace, old.allocation, old.epoch)
-        bind = next((each for each in binds.get(old.allocation, ()) if _bound_at(each) > placed), None)
+        bind = next((later for later in binds.get(old.allocation, ()) if _bound_at(later) > placed), None)
         if bind is None:
             continue
         registrations = trace.derive(_node_changes).get((old.node, "register"), ())
-        back = next((each for each in registrations if each.number("index") > _bound_at(bind)), None)
+        back = next(
+            (registration for registration in registrations if registration.number("index") > _bound_at(bind)), None
+        )
         if back is None or old.end_ms < back.ms:
             continue
         allowed_s = SURPLUS_STOP_S + grace_s.get(old.allocation.rpartition(".")[0], 0)
@@ -195,8 +199,10 @@ def no_unrequested_stop(trace: Trace) -> Finding:
     expired: dict[str, Event] = {}
     timed_out: set[tuple[str, str, int]] = set()
     unready: set[tuple[str, str, int]] = set()
-    ran = (each for found in attempts(trace).values() for each in found)
-    leaseless = {(each.node, each.allocation, each.epoch) for each in ran if each.keeps or each.replaceable}
+    ran = (attempt for found in attempts(trace).values() for attempt in found)
+    leaseless = {
+        (attempt.node, attempt.allocation, attempt.epoch) for attempt in ran if attempt.keeps or attempt.replaceable
+    }
     reached = max((event.number("index") for event in trace.kind("apply")), default=0)
     for event in trace.kind("run", "lease"):
         if event.k == "lease":
@@ -484,7 +490,7 @@ def no_orphan(trace: Trace) -> Finding:
     """
     verdict = Verdict("no-orphan")
     found = trace.derive(fault_intervals)
-    healed_s = max((each.until_s for each in found if each.heal is not None), default=0.0)
+    healed_s = max((fault.until_s for fault in found if fault.heal is not None), default=0.0)
     last_s = max((event.t for event in trace.kind("apply", "run", "role")), default=0.0)
     leases_ms = [event.number("lease_ms") for event in trace.kind("lease")]
     settled_s = last_s - 2 * (max(leases_ms, default=0) / 1000 or DEFAULT_LEASE_S) - SETTLE_S
@@ -492,7 +498,7 @@ def no_orphan(trace: Trace) -> Finding:
     if healed_s > settled_s and not settled:
         return verdict.finding("the trace ends too soon after the last heal")
     settled_s = last_s if settled else settled_s
-    unhealed = {node for each in found if each.heal is None for node in each.nodes}
+    unhealed = {node for fault in found if fault.heal is None for node in fault.nodes}
     terminations, running = _Terminations(), dict[AttemptId, Event]()
     begin, end = trace.derive(lifecycle_actions)
     for event in trace.kind("run", "place", "job", "merge"):

@@ -40,7 +40,7 @@ def relayed_by_members(trace: Trace) -> Finding:
             verdict.violated(f"a message from {origin} was relayed to {recv.n} twice", recv)
         elif send is None:
             processes = trace.incarnations_of(origin)
-            if not processes or not all(each.lossless and not each.gap for each in processes):
+            if not processes or not all(process.lossless and not process.gap for process in processes):
                 continue  # the send may be among the events that the origin lost
             verdict.violated(f"{recv.n} accepted a message from {origin}, which {origin} never sent", recv)
         elif [send.n, *send.sequence("via"), send.text("to")] != path:

@@ -66,7 +66,7 @@ def lease_by_quorum(trace: Trace) -> Finding:
                 voter_terms.append(event)
     for confirm, config in confirms:
         since_s = received_s(confirm)
-        active_faults = [each for each in found if each.lasts_through(since_s - TRACE_DELAY_S, confirm.t)]
+        active_faults = [fault for fault in found if fault.lasts_through(since_s - TRACE_DELAY_S, confirm.t)]
         reachable = {confirm.n}
         witnesses: list[Event] = []
         for voter in config.all_voters:
@@ -144,7 +144,7 @@ class LeaseStartsAtSend(Rule):
             if confirm is not None and confirm.hlc < trace.incarnations[event.n, event.inc].first_hlc:
                 continue  # a restarted agent reuses renewal numbers, and not every round is traced
             evidence = [event] if confirm is None else [confirm, event]
-            timing = timing_fault(trace, {each.n for each in evidence}, evidence[0].t - 1.0, event.t)
+            timing = timing_fault(trace, {cited.n for cited in evidence}, evidence[0].t - 1.0, event.t)
             if confirm is not None and timing is not None:
                 self.verdict.retract(f"{event.n} {text}, under {timing.kind}")
             else:

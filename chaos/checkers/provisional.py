@@ -28,7 +28,9 @@ def edit_decided_once(trace: Trace) -> Finding:
         if first is not event:
             text = f"{_describe(event)} was decided at index {first.number('index')}"
             verdict.violated(f"{text} and again at {event.number('index')}", first, event)
-    requests = {(each.text("job"), each.text("request_id"), each.number("edit")) for each in decided.values()}
+    requests = {
+        (decision.text("job"), decision.text("request_id"), decision.number("edit")) for decision in decided.values()
+    }
     for event in fork_events(trace, "edit"):  # traced just before the response, which not every client traces
         if (event.text("job"), event.text("request_id"), event.number("edit")) not in requests:
             _check_undecided(verdict, trace, event, event.n, event.text("request_id"))
@@ -41,13 +43,13 @@ def edit_decided_once(trace: Trace) -> Finding:
 
 def _check_undecided(verdict: Verdict, trace: Trace, response: Event, replica: str, request: str) -> None:
     """Report an acknowledged edit without a decision, if its replica has merged since or the run has converged."""
-    ends = [each for each in fork_events(trace, "merged") if each.n == replica and each.t > response.t]
+    ends = [merge for merge in fork_events(trace, "merged") if merge.n == replica and merge.t > response.t]
     has_merged = bool(ends)
-    ends += [each for each in trace.kind("note") if each.text("text") == SETTLED_NOTE]
+    ends += [note for note in trace.kind("note") if note.text("text") == SETTLED_NOTE]
     text = f"{replica} acknowledged {request} provisionally"
-    stores = [each for each in trace.kind("store") if each.n == replica]
-    before = [each.text("id") for each in stores if each.t <= response.t][-1:]
-    has_new_store = any(each.t > response.t and each.text("id") not in before for each in stores)
+    stores = [store for store in trace.kind("store") if store.n == replica]
+    before = [store.text("id") for store in stores if store.t <= response.t][-1:]
+    has_new_store = any(store.t > response.t and store.text("id") not in before for store in stores)
     # A damaged log is replaced too, but the journal beside it survives.
     rotted = any(fault.action.flip_bit and fault.touches(replica) for fault in trace.derive(fault_intervals))
     if not ends or not stores:
@@ -84,7 +86,7 @@ def _job_changes(trace: Trace) -> dict[str, list[Event]]:
     found: dict[str, dict[tuple[int, str], Event]] = {}
     for event in trace.kind("job"):
         found.setdefault(event.text("job"), {}).setdefault((event.number("index"), event.text("request_id")), event)
-    return {job: sorted(events.values(), key=lambda each: each.number("index")) for job, events in found.items()}
+    return {job: sorted(events.values(), key=lambda change: change.number("index")) for job, events in found.items()}
 
 
 def _rivals(trace: Trace) -> Iterator[tuple[Event, list[Event], list[Event]]]:
@@ -102,24 +104,30 @@ def _rivals(trace: Trace) -> Iterator[tuple[Event, list[Event], list[Event]]]:
     for event in decisions:
         job, origin, index = event.text("job"), event.text("origin"), event.number("index")
         fork = (job, origin, event.number("base"))
-        earlier = _without_forgotten([each for each in changes.get(job, ()) if each.number("index") < index])
+        earlier = _without_forgotten([change for change in changes.get(job, ()) if change.number("index") < index])
         if event.text("do") == "duplicate" and event.text("action") == "submit":
-            same = [each.number("index") for each in earlier if each.text("request_id") == event.text("request_id")]
+            same = [
+                change.number("index") for change in earlier if change.text("request_id") == event.text("request_id")
+            ]
             seen[fork] = max(seen.get(fork, 0), *same, 0)
             own.setdefault(fork, set()).add(event.text("request_id"))
         base = max(event.number("base"), seen.get(fork, 0))
         committed = [
-            each
-            for each in earlier
-            if each.number("index") > base and each.number("index") not in merges
-            if each.text("do") != "collect" and each.text("outcome") != "unchanged"
+            change
+            for change in earlier
+            if change.number("index") > base and change.number("index") not in merges
+            if change.text("do") != "collect" and change.text("outcome") != "unchanged"
         ]
-        committed += [each for each in rollbacks if each.text("job") == job and base < each.number("index") < index]
-        others = [each for each in applied.get(job, ()) if each.text("origin") != origin]
-        shared = [at for at, each in enumerate(others) if each.text("request_id") in own.get(fork, ())]
+        committed += [
+            rollback
+            for rollback in rollbacks
+            if rollback.text("job") == job and base < rollback.number("index") < index
+        ]
+        others = [edit for edit in applied.get(job, ()) if edit.text("origin") != origin]
+        shared = [at for at, edit in enumerate(others) if edit.text("request_id") in own.get(fork, ())]
         # One merge applies many edits, so the edits after a shared submission may have its index.
         unseen = others[shared[-1] + 1 :] if shared and others[shared[-1]].number("index") == base > fork[2] else None
-        others = [each for each in others if each.number("index") > base] if unseen is None else unseen
+        others = [edit for edit in others if edit.number("index") > base] if unseen is None else unseen
         yield event, committed, others
         if event.text("do") == "applied":
             applied.setdefault(job, []).append(event)
@@ -192,7 +200,7 @@ def revoked_edit_rejected(trace: Trace) -> Finding:
     verdict = Verdict("revoked-edit-rejected")
     revoked = {str(token): event for event in trace.kind("token") for token in event.sequence("revoked")}
     tokens = {
-        (each.text("origin"), each.number("edit")): each.sequence("tokens") for each in fork_events(trace, "edit")
+        (edit.text("origin"), edit.number("edit")): edit.sequence("tokens") for edit in fork_events(trace, "edit")
     }
     for decision in trace.derive(edit_decisions):
         for token in map(str, tokens.get((decision.text("origin"), decision.number("edit")), ())):
@@ -223,8 +231,8 @@ def fork_only_available(trace: Trace) -> Finding:
         else:
             continue
         verdict.checked += 1
-        known = [each for each in changes.get(job, ()) if each.number("index") <= base][-1:]
-        was_strong = any(each.text("do") != "collect" and not each.get("available") for each in known)
+        known = [change for change in changes.get(job, ()) if change.number("index") <= base][-1:]
+        was_strong = any(change.text("do") != "collect" and not change.get("available") for change in known)
         if was_strong or (event.k == "provisional" and event.get("available") is False):
             verdict.violated(
                 f"{event.text('replica') or event.n} {did} the strong job {job} without a quorum", *known, event

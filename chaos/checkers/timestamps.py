@@ -51,7 +51,9 @@ def repeatable_reads(trace: Trace) -> Finding:
         elif seen_us > at_us:
             verdict.violated(f"a read of {job} returned {_seen(read)}, which is newer than its timestamp", read)
         elif seen_us > 0 or read.t < absent_s.get(job, inf):
-            for missed in [each for each in changes.get(job, ()) if seen_us < each.number("timestamp_us") <= at_us][:1]:
+            unseen = [change for change in changes.get(job, ()) if seen_us < change.number("timestamp_us") <= at_us]
+            if unseen:
+                missed = unseen[0]
                 text = f"a read of {job} returned {_seen(read)}, but index {missed.number('index')} changed the job"
                 verdict.violated(f"{text} at or below its timestamp", read, missed)
     return verdict.finding("no job was read at a timestamp")
@@ -108,7 +110,7 @@ def _report_early(verdict: Verdict, trace: Trace, early: list[tuple[Event, float
         later = (read for read in reads.get(ack.text("key"), ()) if read.number("at_us") / 1e6 > ack.t)
         return [read for read in later if read.number("version") < _integer(ack, "value", "version")][:1]
 
-    for ack, timestamp_s in sorted(early, key=lambda each: not missed_by(each[0])):
+    for ack, timestamp_s in sorted(early, key=lambda stamped_ack: not missed_by(stamped_ack[0])):
         text = f"{ack.text('id')} was acknowledged {1000 * (timestamp_s - ack.t):.0f} ms before its timestamp"
         for read in (missed := missed_by(ack)):
             text += (
@@ -122,12 +124,12 @@ def _bound_exceeded_s(trace: Trace) -> Iterator[float]:
 
     The effect outlasts the fault, because timestamps never decrease. The kernel's estimate follows the faults.
     """
-    faults = [each for each in trace.derive(known_faults) if each.skews_clock]
+    faults = [fault for fault in trace.derive(known_faults) if fault.skews_clock]
     for replica, bound_ms in {event.n: event.number("error_ms") for event in trace.kind("clock")}.items():
-        own = [each for each in faults if each.touches(replica) and bound_ms > 0]
+        own = [fault for fault in faults if fault.touches(replica) and bound_ms > 0]
         for fault in own:
-            active = [each for each in own if each.overlaps(fault.since_s, fault.since_s)]
-            offset_ms = sum(abs(each.node_effect.clock_offset_ms) for each in active)
+            active = [other for other in own if other.overlaps(fault.since_s, fault.since_s)]
+            offset_ms = sum(abs(other.node_effect.clock_offset_ms) for other in active)
             if fault.node_effect.clock_drift_ppm or offset_ms > bound_ms:
                 yield fault.since_s
 

@@ -113,7 +113,7 @@ class KeyVerdict(Struct, frozen=True):
     anomaly: Anomaly = ""
     affected: Sequence[Call] = ()
     elements: Sequence[Hashable] = ()
-    """What the summary is about, besides the values that `calls` wrote. Abbreviated reads still show these."""
+    """The elements in the summary, besides the values that `calls` wrote. Abbreviated reads still show these."""
     cycles: Cycles = ()
 
 

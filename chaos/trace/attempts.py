@@ -40,7 +40,7 @@ class Attempt(Struct, frozen=True):
     keeps: bool
     """Whether it may keep running without a lease (`on_disconnect: keep`)."""
     replaceable: bool = False
-    """It may overlap with its replacement after its node is lost (`on_disconnect: replace`)."""
+    """Whether the attempt may overlap with its replacement after its node is lost (`on_disconnect: replace`)."""
 
     @property
     def start_ms(self) -> int:
@@ -83,6 +83,11 @@ def attempts(trace: Trace) -> dict[str, list[Attempt]]:
     }
 
 
+def all_attempts(trace: Trace) -> list[Attempt]:
+    """Return the `attempts` of all allocations in one list."""
+    return [attempt for history in attempts(trace).values() for attempt in history]
+
+
 def _attempt(trace: Trace, started: Event, ended: Event | None, policies: dict[tuple[str, int], Any]) -> Attempt:
     for fault in trace.derive(powered_off).get(started.n, ()):
         if started.hlc < fault.hlc and (ended is None or fault.hlc < ended.hlc):
@@ -104,10 +109,10 @@ def _disconnect_policies(trace: Trace) -> dict[tuple[str, int], Any]:
 def powered_off(trace: Trace) -> dict[str, list[Event]]:
     """Return the power-loss faults of each node, in order."""
     found: dict[str, list[Event]] = {}
-    for each in trace.derive(fault_intervals):
-        if each.node_effect.powered_off:
-            for node in each.nodes:
-                found.setdefault(node, []).append(each.fault)
+    for interval in trace.derive(fault_intervals):
+        if interval.node_effect.powered_off:
+            for node in interval.nodes:
+                found.setdefault(node, []).append(interval.fault)
     return found
 
 

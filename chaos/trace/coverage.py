@@ -45,7 +45,7 @@ def _leaders(trace: Trace) -> list[Event]:
 
 
 def _cuts(trace: Trace) -> list[FaultInterval]:
-    return [each for each in trace.derive(fault_intervals) if each.blocks and each.links]
+    return [fault for fault in trace.derive(fault_intervals) if fault.blocks and fault.links]
 
 
 def _leader_changes(trace: Trace) -> int:
@@ -176,7 +176,7 @@ def _stops_against_updates(trace: Trace) -> int:
     """Count the conflicts in which exactly one of the two edits was a stop."""
     conflicts = [event for event in trace.kind("merge") if event.text("do") == "conflict"]
     return sum(
-        event.text("subject").startswith("stop") != any(each in event.text("why") for each in ("stop (", "stopped"))
+        event.text("subject").startswith("stop") != any(phrase in event.text("why") for phrase in ("stop (", "stopped"))
         for event in conflicts
     )
 

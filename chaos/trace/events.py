@@ -178,7 +178,7 @@ def _marks(event: Event) -> list[tuple[int, str]]:
 
 
 class IncarnationInfo:
-    """What the trace contains for one incarnation, and where events may be missing."""
+    """The extent of one incarnation's trace, and where events may be missing."""
 
     def __init__(self, incarnation: Incarnation) -> None:
         self.incarnation = incarnation
@@ -214,7 +214,7 @@ class IncarnationInfo:
         if self.lossless:
             return False
         if self.cut_short and hlc >> 16 > (self.last_hlc >> 16) - FLUSH_MS:
-            end = min(each for each in (self.next_hlc, self.killed_hlc, 1 << 62) if each is not None)
+            end = min(bound for bound in (self.next_hlc, self.killed_hlc, 1 << 62) if bound is not None)
             return hlc >> 16 <= (end >> 16) + FLUSH_MS
         return hlc > self.last_hlc
 
@@ -337,9 +337,9 @@ def _summarise(
     by_node: dict[str, list[IncarnationInfo]] = {}
     for info in incarnations.values():
         by_node.setdefault(info.incarnation[0], []).append(info)
-    for each in by_node.values():
-        each.sort(key=lambda info: info.first_hlc)
-        for earlier, later in pairwise(each):
+    for processes in by_node.values():
+        processes.sort(key=lambda info: info.first_hlc)
+        for earlier, later in pairwise(processes):
             earlier.next_hlc = later.first_hlc
     return incarnations
 

@@ -59,7 +59,7 @@ class FaultInterval(Struct, frozen=True):
 
     @property
     def link_state(self) -> LinkEffect:
-        """Its link effect, with `cut` set if nothing gets through for any reason."""
+        """The fault's link effect, with `cut` set if nothing gets through for any reason."""
         return replace(self.link_effect, cut=self.blocks or self.link_effect.hold)
 
     @property
@@ -74,7 +74,7 @@ class FaultInterval(Struct, frozen=True):
 
     @property
     def traffic(self) -> tuple[LinkTraffic, ...]:
-        """What the backend counted on its control links. A stock Toxiproxy server counts nothing."""
+        """The traffic that the backend counted on the control links. A stock Toxiproxy server counts nothing."""
         return () if self.heal is None else self.heal.typed("traffic", tuple[LinkTraffic, ...])
 
     def touches(self, node: str) -> bool:
@@ -147,7 +147,7 @@ def observed_end(trace: Trace, fault: FaultInterval) -> Event | None:
 
 def separating_fault(trace: Trace, faults: Sequence[FaultInterval], one: str, other: str) -> FaultInterval | None:
     """Return a fault that prevents round trips between two replicas, unless relays could carry them around `faults`."""
-    direct = next((each for each in faults if each.separates(one, other)), None)
+    direct = next((fault for fault in faults if fault.separates(one, other)), None)
     relays = trace.derive(_relaying_replicas)
     if direct is None or one not in relays:
         return direct
@@ -170,21 +170,21 @@ def timing_fault(trace: Trace, nodes: Iterable[str], since_s: float, until_s: fl
     process does not, because the rest of its machine can still fence workloads.
     """
     wanted = set(nodes)
-    for each in trace.derive(known_faults):
-        breaks_timing = each.node_effect.frozen or each.node_effect.clock_drift_ppm
-        if breaks_timing and each.overlaps(since_s, until_s) and not wanted.isdisjoint(each.nodes):
-            return each
+    for fault in trace.derive(known_faults):
+        breaks_timing = fault.node_effect.frozen or fault.node_effect.clock_drift_ppm
+        if breaks_timing and fault.overlaps(since_s, until_s) and not wanted.isdisjoint(fault.nodes):
+            return fault
     return None
 
 
 def replica_clock_drifted(trace: Trace, since_s: float, until_s: float) -> bool:
     """Return whether any replica's clock drifted during the interval. A fast leader expires leases early."""
     found = [
-        each
-        for each in trace.derive(known_faults)
-        if each.node_effect.clock_drift_ppm and each.overlaps(since_s, until_s)
+        fault
+        for fault in trace.derive(known_faults)
+        if fault.node_effect.clock_drift_ppm and fault.overlaps(since_s, until_s)
     ]
-    return any(each.touches(replica) for each in found for replica in trace.voters)
+    return any(fault.touches(replica) for fault in found for replica in trace.voters)
 
 
 def _fault_interval(fault: Event, heal: Event | None) -> FaultInterval:

@@ -31,9 +31,9 @@ def http_requests(trace: Trace) -> list[HttpRequest]:
         for event in trace.kind("http")
         if isinstance(ms := event.get("latency_ms"), int | float) and 0 <= ms < 1e12
     ]
-    return sorted(found, key=lambda each: each.sent_s)
+    return sorted(found, key=lambda request: request.sent_s)
 
 
 def latency_percentile_ms(requests: Sequence[HttpRequest], percent: int) -> float:
     """Return the nearest-rank percentile of at least one request. A failed one counts with the time until it failed."""
-    return percentile((each.latency_ms for each in requests), percent) or 0
+    return percentile((request.latency_ms for request in requests), percent) or 0

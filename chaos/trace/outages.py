@@ -111,7 +111,9 @@ def outages_by_side(trace: Trace) -> dict[str, list[Outage]]:
 
 def outages_of(trace: Trace, attempts: Sequence[Write], side: str = "") -> list[Outage]:
     """Return the outages of the clients that made these attempts, in order. Each run's load is judged on its own."""
-    attempts = [each for each in attempts if each.ended is None or each.ended.text("code") not in APPLICATION_ERRORS]
+    attempts = [
+        attempt for attempt in attempts if attempt.ended is None or attempt.ended.text("code") not in APPLICATION_ERRORS
+    ]
     found: list[Outage] = []
     for run in dict.fromkeys(write.run for write in attempts):
         own = [write for write in attempts if write.run == run]
@@ -241,5 +243,5 @@ def _services(trace: Trace) -> list[_Service]:
 
 def _services_between(trace: Trace, began: Event, ended: Event) -> Sequence[_Service]:
     services = trace.derive(_services)
-    first, last = (bisect_right(services, event.hlc, key=lambda each: each.began.hlc) for event in (began, ended))
+    first, last = (bisect_right(services, event.hlc, key=lambda service: service.began.hlc) for event in (began, ended))
     return services[max(0, first - 1) : max(1, last)]

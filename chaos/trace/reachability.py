@@ -117,11 +117,11 @@ def reachability(trace: Trace) -> tuple[Phase, ...]:
     """Return consecutive phases that cover the whole trace. Call it as ``trace.derive(reachability)`` to cache it."""
     if not trace.events:
         return ()
-    intervals = {each.fault: each for each in trace.derive(fault_intervals)}
+    intervals = {interval.fault: interval for interval in trace.derive(fault_intervals)}
     heals: dict[Event, list[Event]] = {}
-    for each in intervals.values():
-        if (end := observed_end(trace, each)) is not None:
-            heals.setdefault(end, []).append(each.fault)
+    for interval in intervals.values():
+        if (end := observed_end(trace, interval)) is not None:
+            heals.setdefault(end, []).append(interval.fault)
     configurations = {note: config for note in trace.kind("note") if (config := configuration_of(note)) is not None}
     active: dict[Event, FaultInterval] = {}
     voters, index = trace.voters, -1
@@ -129,7 +129,7 @@ def reachability(trace: Trace) -> tuple[Phase, ...]:
     phases = [Phase(trace.events[0].ms, end_ms, trace.events[0], voters, {}, (), (), ())]
     route_changes = _route_changes(trace)
     routes: dict[Pair, Group] = {}
-    for event in sorted([*intervals, *heals, *configurations, *route_changes], key=lambda each: each.hlc):
+    for event in sorted([*intervals, *heals, *configurations, *route_changes], key=lambda event: event.hlc):
         for fault in heals.get(event, ()):
             active.pop(fault, None)
         if event in route_changes:
@@ -157,7 +157,7 @@ def _route_changes(trace: Trace) -> dict[Event, dict[Pair, Group]]:
     for event in trace.kind("path"):
         restarted, incarnations[event.n] = incarnations.get(event.n) != event.inc, event.inc
         pair, via = (event.n, event.text("to")), tuple(map(str, event.sequence("path")[1:-1]))
-        kept = {each: old for each, old in routes.items() if each != pair and not (restarted and each[0] == event.n)}
+        kept = {link: old for link, old in routes.items() if link != pair and not (restarted and link[0] == event.n)}
         if (after := kept | ({pair: via} if via else {})) != routes:
             routes = changes[event] = after
     return changes

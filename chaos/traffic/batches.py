@@ -46,7 +46,7 @@ class ClockOffset:
 
 
 class NodeCoverage:
-    """What one node has reported. It stores times on the node's clock, and returns them on the harness's."""
+    """The coverage that one node has reported. Times are stored on the node's clock, and returned on the harness's."""
 
     def __init__(self, name: str, failure: str = "") -> None:
         self.name = name

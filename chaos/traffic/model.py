@@ -50,7 +50,7 @@ class Address(Struct, frozen=True):
 
 
 class CaptureInfo(Struct, frozen=True):
-    """What a capture covers. Between its start and its end, everything outside the gaps was recorded."""
+    """The scope of a capture. Between its start and its end, everything outside the gaps was recorded."""
 
     since_us: int
     until_us: int

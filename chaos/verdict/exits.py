@@ -40,7 +40,7 @@ DAMAGE_NOTICED_S: Final = 10.0
 
 _UNINTENDED_SIGNALS: Final = (signal.SIGSEGV, signal.SIGILL, signal.SIGFPE)
 _CRASH_SIGNALS: Final = (signal.SIGSEGV, signal.SIGABRT, signal.SIGBUS, signal.SIGILL, signal.SIGFPE)
-"""These are a crash even during a graceful stop."""
+"""The signals that count as a crash even during a graceful stop."""
 _SIGNAL_CODE_BASE: Final = 128
 """A shell exits with this plus the number of the signal that ended its child. A JVM does so for its own signal."""
 _RUST_PANIC_CODE: Final = 101

@@ -1,4 +1,4 @@
-"""What the `command` and `apply` steps of a run mean for its verdict.
+"""Decide how the `command` and `apply` steps of a run affect its verdict.
 
 A step that failed may have left the system in any state. So what goes wrong afterwards is not held against the system.
 """

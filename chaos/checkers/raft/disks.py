@@ -16,10 +16,10 @@ _FULLNESS = {"ok": 0, "low": 1, "none": 2}
 def full_leader_hands_over(trace: Trace) -> Finding:
     """Check that a leader with a full disk soon hands over to a voter with more room, unless other faults interfere."""
     verdict = Verdict("full-leader-hands-over")
-    others = [each for each in trace.derive(fault_intervals) if each.node_effect != NodeEffect(disk_full=True)]
+    others = [other for other in trace.derive(fault_intervals) if other.node_effect != NodeEffect(disk_full=True)]
     for leader, since, until_s in _misplaced_leaderships(trace):
         due_s = since.t + HAND_OVER_S
-        if any(each.overlaps(since.t - HAND_OVER_S, due_s) for each in others):
+        if any(other.overlaps(since.t - HAND_OVER_S, due_s) for other in others):
             verdict.unknown("another fault may have delayed the transfer")
             continue
         verdict.checked += 1

@@ -155,7 +155,7 @@ class PreVoteQuorum(ConfigurationRule):
         if self._transfers.pop(incarnation, event) is not event:
             return
         supporters = {event.n, *self._granted.get((incarnation, term), ())}
-        if not any(each.has_quorum(supporters) for each in self._configs.recent(event)):
+        if not any(config.has_quorum(supporters) for config in self._configs.recent(event)):
             self._suspects.append(
                 (event, f"{event.n} began term {term} with pre-votes from only {', '.join(sorted(supporters))}")
             )
@@ -582,7 +582,7 @@ class ElectedByQuorum(ConfigurationRule):
             return
         self.verdict.checked += 1
         received = self._votes.get((event.number("term"), event.n), {})
-        if not any(each.has_quorum(received) for each in self._configs.recent(event)):
+        if not any(config.has_quorum(received) for config in self._configs.recent(event)):
             self._suspects.append((event, set(received), config.all_voters))
 
     def finish(self, trace: Trace) -> None:

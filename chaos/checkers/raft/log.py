@@ -219,12 +219,12 @@ def _check_leadership(
     `known` lists the leader's configurations in order. Reaching a quorum of any one in use at the time is enough.
     """
     pauses = [fault for fault in found if _distorts_time(fault) and fault.touches(leader.n)]
-    for each in found:
-        start_s = max(each.effective_s[0], leader.t)
-        if not each.overlaps(leader.t, end_s) or _distorts_time(each):
+    for cut in found:
+        start_s = max(cut.effective_s[0], leader.t)
+        if not cut.overlaps(leader.t, end_s) or _distorts_time(cut):
             continue
         until_s = start_s + limit_s
-        if each.effective_s[1] < until_s:
+        if cut.effective_s[1] < until_s:
             continue
         if any(f.overlaps(start_s, until_s) for f in pauses):
             continue
@@ -241,8 +241,8 @@ def _check_leadership(
             overdue = next((e for e in trace.events if e.n == leader.n and e.t > until_s), leader)
             verdict.violated(
                 f"{leader.n} still led term {leader.number('term')}, {1000 * limit_s:.0f} ms after a "
-                f"{each.kind} fault cut it off from every majority",
-                each.fault,
+                f"{cut.kind} fault cut it off from every majority",
+                cut.fault,
                 leader,
                 overdue,
             )

@@ -16,10 +16,10 @@ def no_scale_down_without_metrics(trace: Trace) -> Finding:
     inputs = [event for event in trace.kind("autoscale-input") if event.number("after") < event.number("before")]
     for events in applied_streams(trace, "gateway", "place", "autoscale").values() if inputs else ():
         first, last = events[0], events[-1]
-        own = [each for each in inputs if (each.n, each.inc) == (first.n, first.inc) and first.i < each.i < last.i]
+        own = [event for event in inputs if (event.n, event.inc) == (first.n, first.inc) and first.i < event.i < last.i]
         gateways: dict[str, Event] = {}
         live: dict[str, dict[int, Event]] = {}
-        for event in merge(events, sorted(own, key=lambda each: each.i), key=lambda each: each.i) if own else ():
+        for event in merge(events, sorted(own, key=lambda event: event.i), key=lambda event: event.i) if own else ():
             if event.k == "gateway":
                 gateways.pop(event.text("gateway"), None)
                 gateways |= {event.text("gateway"): event} if event.text("do") == "add" else {}

@@ -21,10 +21,28 @@ from scheduler.model.provisional import is_provisional
 Fields = dict[str, Any]
 
 APPLIED_KINDS = (
-    "job", "volume", "status", "place", "node", "preempt", "roll", "pool", "namespace", "address", "autoscale",
-    "gateway", "booking", "deadline", "migrate", "rebalance", "live-drain", "hold-released", "restart", "reserve",
+    "job",
+    "volume",
+    "status",
+    "place",
+    "node",
+    "preempt",
+    "roll",
+    "pool",
+    "namespace",
+    "address",
+    "autoscale",
+    "gateway",
+    "booking",
+    "deadline",
+    "migrate",
+    "rebalance",
+    "live-drain",
+    "hold-released",
+    "restart",
+    "reserve",
     "quarantine",
-)  # fmt: skip
+)
 """Event kinds that a replica traces when it applies an entry."""
 
 _QUOTAS = {"cpu_millicores": "cpu", "memory_bytes": "memory"}
@@ -221,7 +239,7 @@ def _check_ports(verdict: Verdict, node: _Node, event: Event, nodes: Iterable[_N
     for port in _ports(event):
         number = str(port).partition("/")[0]
         shared = node.address and number.isdecimal() and int(number) in DYNAMIC_PORTS
-        for holder in [each for each in nodes if each.address == node.address] if shared else [node]:
+        for holder in [other for other in nodes if other.address == node.address] if shared else [node]:
             other = holder.ports.get(port)
             if other is not None and _attempt(other) != _attempt(event):
                 verdict.violated(f"port {port} of {event.text('node')} is allocated twice", other, event)
@@ -354,10 +372,10 @@ def one_bind_per_attempt(trace: Trace) -> Finding:
                 surges = event.k == "roll" and event.number("surge") > 0 and event.text("job") in first_surge
                 if surges or (event.k == "job" and event.get("do") in ("collect", "submit")):
                     first = first_surge[event.text("job")] if surges else 0
-                    for attempt, each in tuple(bound.items()):
-                        ordinal = each.text("allocation").rpartition(".")[2]
+                    for attempt, placement in tuple(bound.items()):
+                        ordinal = placement.text("allocation").rpartition(".")[2]
                         kept = ordinal.isdecimal() and int(ordinal) < first
-                        if not kept and live.get(each.text("allocation")) is not each:
+                        if not kept and live.get(placement.text("allocation")) is not placement:
                             del bound[attempt]
                 continue
             allocation, attempt = event.text("allocation"), _attempt(event)

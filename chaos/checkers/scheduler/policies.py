@@ -199,7 +199,7 @@ def rollout_limits(trace: Trace) -> Finding:
     verdict = Verdict("rollout-limits")
     if not any(event.has("replaced") for event in trace.kind("roll")):
         return verdict.finding("nothing was replaced")
-    clocks_steady = not any(each.skews_clock for each in trace.derive(known_faults))
+    clocks_steady = not any(fault.skews_clock for fault in trace.derive(known_faults))
     began: dict[tuple[str, int], float] = {}
     for event in trace.kind("run"):
         began.setdefault((event.text("allocation"), event.number("epoch")), event.t)
@@ -275,7 +275,7 @@ class _Rollout:
         running = allocations.running.get(job, {})
         canary, replicas = self._settings["canary"], self._settings["replicas"]
         self._replaced |= dict.fromkeys(
-            f"{job}.{each}" for each in event.sequence("replaced") if each not in moved and each in range(replicas)
+            f"{job}.{index}" for index in event.sequence("replaced") if index not in moved and index in range(replicas)
         )
         if canary and not self._promoted and len(self._replaced) > canary:
             return f"{len(self._replaced)} of {job} were replaced for {canary} canaries before promotion"
@@ -355,7 +355,9 @@ def concurrency_policy(trace: Trace) -> Finding:
     Only `Allow` starts overlapping runs.
     """
     verdict = Verdict("concurrency-policy")
-    kept = {(each.allocation, each.epoch) for found in attempts(trace).values() for each in found if each.keeps}
+    kept = {
+        (attempt.allocation, attempt.epoch) for found in attempts(trace).values() for attempt in found if attempt.keeps
+    }
     for incarnation, events in applied_from_start(trace, "job", "place", "roll", "node"):
         lost = _LostNodes(kept)
         last_run: dict[str, Event] = {}
@@ -535,7 +537,7 @@ def booking_respected(trace: Trace) -> Finding:
                 bookings[name] = event
                 verdict.checked += 1
             elif event.k == "preempt":
-                nominated |= {name, *(str(each).rpartition(".")[0] for each in event.sequence("victims"))}
+                nominated |= {name, *(str(victim).rpartition(".")[0] for victim in event.sequence("victims"))}
             elif event.get("do") == "release":
                 ended_on[event.text("allocation")] = event.text("node")
             elif event.get("do") == "bind" and name in jobs:

@@ -75,8 +75,8 @@ class MinimalShardMovement(Rule):
         if not isinstance(old_owners, list | tuple) or not isinstance(new_owners, list | tuple):
             return
         left, joined = (
-            [each for each in old_owners if each not in new_owners],
-            [each for each in new_owners if each not in old_owners],
+            [owner for owner in old_owners if owner not in new_owners],
+            [owner for owner in new_owners if owner not in old_owners],
         )
         self.verdict.checked += 1
         for number, (one, other) in enumerate(zip(old, new, strict=False)):

@@ -55,13 +55,13 @@ class Model(ABC):
     optional: ClassVar[tuple[str, ...]] = ()
     """The operations that a client need not implement."""
     read_under_load: ClassVar[str | None] = None
-    """What the reading processes do during the faults."""
+    """The operation that the reading processes use during the faults."""
     result_type: ClassVar[Any]
-    """What a client returns from one of `reads`."""
+    """The type that a client returns from one of `reads`."""
     has_many_keys: ClassVar[bool] = False
     """Whether a run moves on to new keys, to keep the check fast."""
     nothing_checked: ClassVar[str]
-    """What a history lacks if it gave the model nothing to check."""
+    """The explanation to show if a history gave the model nothing to check."""
     spans_keys: ClassVar[bool] = False
     """Whether `check` receives the whole history at once, rather than the calls on each key."""
     accepted_options: ClassVar[tuple[str, ...]] = ()

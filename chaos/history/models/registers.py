@@ -31,7 +31,7 @@ KEY_STEPS_MAX = 10_000_000
 
 NEIGHBOURS_SHOWN = 5
 NOTHING = object()
-"""What a write observes, and what a read writes."""
+"""A placeholder for the observed value of a write, and for the written value of a read."""
 
 
 def _observed(call: Call) -> Any:

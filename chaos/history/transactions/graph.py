@@ -32,7 +32,7 @@ COSTS: Final[dict[Kind, int]] = {"self": 0, "ww": 1, "wr": 1, "realtime": 2, "rw
 SHORT_COST: Final = 9
 STEPS_MIN: Final = 2000
 STEPS_PER_EDGE: Final = 2
-"""These limit the search for a shorter cycle. They never affect whether a cycle is found."""
+"""The step limits of the search for a shorter cycle. They never affect whether a cycle is found."""
 
 
 class Edge(Struct, frozen=True, gc=False):

@@ -43,7 +43,7 @@ class Read(NamedTuple):
 
 
 class Key(Struct):
-    """What the history shows about one list.
+    """The appends and reads of one list.
 
     Attributes:
         appends: The elements of each transaction, in the order in which it appended them.
