@@ -15,8 +15,8 @@ import yaml
 from testbed.clusters.dev_cluster import EXAMPLES
 from testbed.clusters.isolated_cluster import isolated_cluster
 from testbed.polling import until
-from tests.e2e.runtimes.test_migration import served, submit
 from tests.integration.qemu import criu_machine
+from tests.support.clusters.counter_service import served, submit
 from tests.support.images import CACHE, stock
 
 

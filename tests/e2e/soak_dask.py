@@ -11,8 +11,8 @@ import pytest
 
 from testbed.clusters.dev_cluster import EXAMPLES
 from testbed.polling import until
-from tests.e2e.test_stack import nodes_of, succeed
 from tests.support import images
+from tests.support.clusters.commands import nodes_of, succeed
 from tests.support.clusters.image_mirror import cluster_with_images
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]

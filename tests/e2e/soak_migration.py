@@ -17,7 +17,7 @@ from skerry.lab.dev.control import DevControl
 from testbed.cgroups import find_cgroups
 from testbed.clusters.isolated_cluster import IsolatedCluster
 from testbed.polling import until
-from tests.e2e.runtimes.test_migration import cluster_with_counter, served
+from tests.support.clusters.counter_service import cluster_with_counter, served
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 

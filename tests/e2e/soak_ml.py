@@ -27,7 +27,7 @@ from skerry.lab.training.lstm import layer_of
 from skerry.lab.training.training import train
 from testbed.clusters.dev_cluster import CliCluster
 from testbed.polling import until
-from tests.unit.skerry.lab.training.test_environment import CLUSTER, services
+from tests.support.training import CLUSTER, services
 
 
 def test_exported_ppo_network_chooses_what_the_agent_chooses(monkeypatch: pytest.MonkeyPatch) -> None:

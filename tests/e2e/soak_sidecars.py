@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from testbed.polling import until
-from tests.e2e.test_clustered import addresses, output, start, wait_for_output
-from tests.e2e.test_stack import allocations, succeed
 from tests.support import images
+from tests.support.clusters.clustered_examples import addresses, output, start, wait_for_output
+from tests.support.clusters.commands import allocations, succeed
 from tests.support.clusters.image_mirror import cluster_with_images
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]

@@ -13,19 +13,17 @@ from pathlib import Path
 
 import pytest
 
-from testbed.clusters.dev_cluster import EXAMPLES
 from testbed.clusters.isolated_cluster import IsolatedCluster
 from testbed.polling import until
-from tests.e2e.test_stack import WAIT, allocations, nodes_of, succeed
 from tests.support import images
 from tests.support.budget import SOAK
+from tests.support.clusters.clustered_examples import CLUSTERED, SETTLE_S, addresses, output, start, wait_for_output
+from tests.support.clusters.commands import WAIT, allocations, nodes_of, succeed
 from tests.support.clusters.image_mirror import cluster_with_images
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 
-CLUSTERED = EXAMPLES / "clustered"
 NODES = {"a1", "a2", "a3"}
-SETTLE_S = 120
 
 
 @pytest.fixture(scope="module")
@@ -48,36 +46,11 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, certificates: Path) -> Ite
         yield running
 
 
-def start(cluster: IsolatedCluster, example: str) -> None:
-    succeed(cluster, "run", str(CLUSTERED / f"{example}.yaml"), *WAIT)
-
-
 def restart(cluster: IsolatedCluster, job: str) -> None:
     """Restart a job, and check that every allocation was replaced."""
     before = {each["pid"] for each in allocations(cluster, job)}
     succeed(cluster, "job", "restart", job, *WAIT)
     assert before.isdisjoint(each["pid"] for each in allocations(cluster, job))
-
-
-def addresses(cluster: IsolatedCluster, job: str) -> dict[str, str]:
-    """Return the allocations of a job by their addresses."""
-    return {each["address"]: each["id"] for each in allocations(cluster, job)}
-
-
-def output(cluster: IsolatedCluster, allocation: str, script: str) -> str:
-    """Return what a shell script prints in an allocation, also if it fails."""
-    return cluster.run("exec", allocation, "--", "sh", "-c", script).stdout
-
-
-def wait_for_output(cluster: IsolatedCluster, allocation: str, script: str, pattern: str) -> re.Match[str]:
-    """Repeat a script until its output contains `pattern`."""
-
-    def search() -> re.Match[str] | None:
-        print(printed := output(cluster, allocation, script))  # pytest shows it if the wait fails
-        return re.search(pattern, printed)
-
-    match: re.Match[str] = until(search, timeout_s=SETTLE_S)
-    return match
 
 
 def etcdctl(cluster: IsolatedCluster, *arguments: str) -> str:

@@ -5,7 +5,6 @@ The tests share one cluster and run in order. The last one stops it.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import json
 import os
@@ -21,19 +20,18 @@ from typing import Any
 import pytest
 
 from cluster.config.settings import LeaseSection
-from skerry.lab.dev.control import DevControl
 from testbed.clusters.dev_cluster import EXAMPLES
 from testbed.clusters.isolated_cluster import IsolatedCluster
 from testbed.polling import until
 from testbed.sandboxer.rig import alive
 from tests.support import images
+from tests.support.clusters.commands import WAIT, allocations, control, nodes_of, succeed
 from tests.support.clusters.image_mirror import cluster_with_images
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 
 STACK = EXAMPLES / "stack"
 NODES = ("a1", "a2", "a3")
-WAIT = ("--wait", "--wait-timeout=90")
 LOAD = """
 import collections, signal, time, urllib.request
 results, running = collections.Counter(), [True]
@@ -164,20 +162,6 @@ def shell(command: str) -> str:
     return subprocess.run(["sh", "-c", command], check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
-def succeed(cluster: IsolatedCluster, *arguments: str, stdin: str | None = None) -> str:
-    ran = cluster.run(*arguments, stdin=stdin)
-    assert ran.returncode == 0, ran.stdout + ran.stderr
-    return ran.stdout
-
-
-def allocations(cluster: IsolatedCluster, job: str) -> list[dict[str, Any]]:
-    return list(cluster.json("job", "show", job)["allocations"])
-
-
-def nodes_of(cluster: IsolatedCluster, job: str) -> set[str]:
-    return {each["node"] for each in allocations(cluster, job)}
-
-
 def front_door(cluster: IsolatedCluster) -> str:
     return f"http://{cluster.address_of(*nodes_of(cluster, 'nginx'))}:8080/"
 
@@ -192,11 +176,6 @@ def edited(name: str, old: str, new: str) -> str:
     text = (STACK / f"{name}.yaml").read_text()
     assert old in text
     return text.replace(old, new)
-
-
-def control(cluster: IsolatedCluster, operation: str, *names: str) -> None:
-    for name in names:
-        asyncio.run(getattr(DevControl(cluster.directory), operation)(name))
 
 
 def test_parts_start_once_and_connect_by_name(cluster: IsolatedCluster) -> None:

@@ -41,7 +41,7 @@ from scheduler.replication.proposals import BadRpc, decode_rpc
 from scheduler.state import results
 from tests.support.fuzz import example, spoiled
 from tests.support.raft.manual_cluster import ManualCluster
-from tests.support.scheduler.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 
 SECONDS = float(os.environ.get("SKERRY_FUZZ_S", "0"))
 INPUTS = 150
@@ -199,7 +199,7 @@ def test_arbitrary_entry_leaves_the_state_usable() -> None:
 def test_command_with_invalid_job_is_rejected(field: str, value: object) -> None:
     spec = job(ports=(80,), on_disconnect="stop")
     force_setattr(spec if field == "priority" else spec.workload, field, value)
-    assert World("a1").submit(spec).code == "bad-command"
+    assert SchedulerWorld("a1").submit(spec).code == "bad-command"
 
 
 def test_replica_handles_any_message_or_raises_protocol_violation() -> None:

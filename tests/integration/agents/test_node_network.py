@@ -47,57 +47,33 @@ from scheduler.model.networking.catalog import (
     Service,
     ServicePort,
 )
-from scheduler.model.networking.network import ClusterNetwork, NodeSubnet
+from scheduler.model.networking.network import NodeSubnet
 from scheduler.model.types import NetworkRule, PortMapping
 from testbed.clusters.isolated_cluster import isolated_network
 from testbed.polling import eventually
 from testbed.sandboxer.rig import CLUSTER, Rig, assignment
+from tests.support.agents.network import (
+    HERE,
+    NETWORK,
+    REMOTE_SUBNET,
+    SILENCE_S,
+    STRANGER,
+    THERE,
+    TIMEOUT_S,
+    VIP,
+    SocketNamespace,
+    shell,
+)
 from tests.support.catalogs import NODE, history
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 
-HERE, THERE, STRANGER, VIP = "198.18.0.1", "198.18.0.2", "198.18.0.3", "242.64.0.1"
 PORTS = (PortMapping("http", "TCP", 80, 61000), PortMapping("echo", "UDP", 7, 61001))
 SERVICE = Service(
     "n", "web", VIP, (ServicePort(port=80, node_port=30080), ServicePort(port=7, protocol="UDP")), ("n/web",)
 )
-NETWORK, REMOTE_SUBNET = ClusterNetwork("10.200.0.0/16"), "10.200.9.0/24"
 REMOTE = Endpoint("n/web.1", 1, "10.200.9.2", "remote", THERE, PORTS, ready=True)
 VNI = replace(NODE, cluster=CLUSTER).vni
-TIMEOUT_S, SILENCE_S = 5.0, 0.2
-
-
-class Place:
-    """A network namespace in which the test opens sockets."""
-
-    endpoint: Endpoint
-
-    def __init__(self, namespace: Namespace, cleanup: contextlib.ExitStack, address: str = "") -> None:
-        self.namespace = cleanup.enter_context(contextlib.closing(namespace))
-        self.address, self._cleanup = address, cleanup
-
-    def socket(self, kind: int = socket.SOCK_STREAM, port: int = 0, address: str = "") -> socket.socket:
-        with self.namespace.entered():
-            made = self._cleanup.enter_context(socket.socket(type=kind))
-        made.settimeout(TIMEOUT_S)
-        made.bind((address, port))
-        if port and kind == socket.SOCK_STREAM:
-            made.listen()
-        return made
-
-    def connect(self, address: str, port: int, source: str = "", timeout_s: float = TIMEOUT_S) -> str:
-        client = self.socket(address=source)
-        client.settimeout(timeout_s)
-        results = {0: "open", errno.ECONNREFUSED: "refused", errno.EAGAIN: "dropped", errno.EHOSTUNREACH: "no route"}
-        return results[client.connect_ex((address, port))]
-
-    def is_udp_refused(self, address: str, port: int, source: str = "") -> bool:
-        client = self.socket(socket.SOCK_DGRAM, address=source)
-        client.connect((address, port))
-        client.send(b"scan")
-        with pytest.raises((ConnectionRefusedError, TimeoutError)) as raised:
-            client.recv(9)
-        return raised.type is ConnectionRefusedError
 
 
 class Node:
@@ -119,13 +95,13 @@ class Node:
         await asyncio.gather(self._task, return_exceptions=True)
         await self.network.aclose()
 
-    async def run(self, allocation: str, ports: tuple[PortMapping, ...] = ()) -> Place:
+    async def run(self, allocation: str, ports: tuple[PortMapping, ...] = ()) -> SocketNamespace:
         launch = Launch.of(replace(assignment(allocation, "sleep", "100"), ports=ports))
         await self.network.addresses.prestart(launch)
         await self.network.prestart(launch)
         record = await self.rig.client.start(launch.assignment, launch=launch)
         assert record.exit is None
-        place = Place(Namespace(f"/proc/{record.pid}/ns/net"), self._cleanup, record.address)
+        place = SocketNamespace(Namespace(f"/proc/{record.pid}/ns/net"), self._cleanup, record.address)
         place.endpoint = Endpoint(allocation, 1, record.address, self.rig.node, HERE, ports, ready=True)
         return place
 
@@ -133,8 +109,8 @@ class Node:
 class World:
     def __init__(self, nodes: list[Node], cleanup: contextlib.ExitStack) -> None:
         self.nodes = nodes
-        self.machine = Place(Namespace("/proc/thread-self/ns/net"), cleanup)
-        self.outside = Place(Namespace.create(), cleanup)
+        self.machine = SocketNamespace(Namespace("/proc/thread-self/ns/net"), cleanup)
+        self.outside = SocketNamespace(Namespace.create(), cleanup)
         self._index = 0
         shell(
             f"ip link add eth0 up type veth peer name eth0 netns {self.outside.namespace.path} && "
@@ -162,10 +138,6 @@ class World:
             assert (node.network.problems == []) == healthy, node.network.problems
 
 
-def shell(command: str) -> str:
-    return subprocess.run(["sh", "-c", command], check=True, stdout=subprocess.PIPE, text=True).stdout
-
-
 @pytest.fixture
 def isolated(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(manager, "CHECK_INTERVAL_S", 0.1)
@@ -190,7 +162,7 @@ async def world(isolated: None, make_rig: Callable[..., Rig]) -> AsyncIterator[W
         assert tunnel_name(CLUSTER) not in shell("nft list ruleset; ip link; ls /run/skerry/network")
 
 
-def source_seen(caller: Place, listener: socket.socket, *destination: Any, source: str = "") -> str:
+def source_seen(caller: SocketNamespace, listener: socket.socket, *destination: Any, source: str = "") -> str:
     assert caller.connect(*destination, source) == "open", (caller.address, destination)
     connection, (seen, _) = listener.accept()
     connection.close()
@@ -568,7 +540,7 @@ async def test_nobody_can_forge_a_source_address(world: World) -> None:
         shell(f"ip route add {victim.address} via {HERE}")
         shell("iptables -t nat -A PREROUTING -p udp --dport 4789 -j REDIRECT --to-ports 4790")
 
-    def send(place: Place, source: str, data: bytes, *destination: Any) -> None:
+    def send(place: SocketNamespace, source: str, data: bytes, *destination: Any) -> None:
         place.socket(socket.SOCK_DGRAM, address=source).sendto(data, destination)
 
     send(attacker, trusted.address, b"own veth", victim.address, 9000)

@@ -42,7 +42,7 @@ from scheduler.model.networking.network import NodeSubnet
 from scheduler.model.types import NetworkRule, PortMapping
 from testbed.clusters.isolated_cluster import isolated_network
 from testbed.sandboxer.rig import CLUSTER, assignment
-from tests.integration.agents.test_node_network import HERE, NETWORK, SILENCE_S, THERE, TIMEOUT_S, VIP, Place, shell
+from tests.support.agents.network import HERE, NETWORK, SILENCE_S, THERE, TIMEOUT_S, VIP, SocketNamespace, shell
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 
@@ -129,13 +129,13 @@ class World:
             node.call(node.network._update())
             assert node.network.problems == []
 
-    def run(self, number: int, allocation: str, ports: tuple[PortMapping, ...] = ()) -> Place:
+    def run(self, number: int, allocation: str, ports: tuple[PortMapping, ...] = ()) -> SocketNamespace:
         self._epoch += 1
         node = self.nodes[number]
         launch = Launch.of(replace(assignment(allocation, "true", epoch=self._epoch), ports=ports))
         for hook in (node.network.addresses, node.network, node.faults):
             node.call(hook.prestart(launch))
-        place = Place(Namespace.create(), self.cleanup, launch.spec["address"])
+        place = SocketNamespace(Namespace.create(), self.cleanup, launch.spec["address"])
         place.endpoint = Endpoint(allocation, self._epoch, place.address, node.name, node.address, ports, ready=True)
         with node.namespace.entered():
             netlink = Netlink()
@@ -201,8 +201,8 @@ class Arrival(NamedTuple):
 
 
 def send(
-    source: Place,
-    target: Place,
+    source: SocketNamespace,
+    target: SocketNamespace,
     count: int = 5,
     *,
     via: str = "",
@@ -227,14 +227,16 @@ def send(
         return arrivals
 
 
-def delay_ms(source: Place, target: Place, count: int = 20, via: str = "") -> float:
+def delay_ms(source: SocketNamespace, target: SocketNamespace, count: int = 20, via: str = "") -> float:
     arrivals = send(source, target, count, via=via, gap_s=0.002, silence_s=TIMEOUT_S)
     assert [arrival.number for arrival in arrivals] == list(range(count))
     assert len({arrival.source for arrival in arrivals}) == 1, "NAT must not take the held packets for several flows"
     return statistics.median(arrival.delay_ms for arrival in arrivals)
 
 
-def connect(source: Place, target: Place, via: str = "", port: int = PORT) -> tuple[socket.socket, socket.socket]:
+def connect(
+    source: SocketNamespace, target: SocketNamespace, via: str = "", port: int = PORT
+) -> tuple[socket.socket, socket.socket]:
     with target.namespace.entered(), socket.create_server(("", PORT)) as listener:
         caller = source.socket()
         caller.connect((via or target.address, port))
@@ -332,7 +334,7 @@ def test_cut_of_a_node_covers_a_host_port_that_its_catalog_lacks(world: World) -
     for sender, receiver in ((caller, accepted), (accepted, caller)):
         sender.send(b"data")
         assert is_silent(receiver)
-    machine = Place(Namespace(first.namespace.path), world.cleanup)
+    machine = SocketNamespace(Namespace(first.namespace.path), world.cleanup)
     for end in (*connect(machine, unlisted, second.address, port), caller, accepted):
         end.close()
 
@@ -424,7 +426,7 @@ def test_node_means_its_workloads_but_not_its_own_addresses(world: World) -> Non
     late = world.run(1, "n/late.0")
     assert send(world.client, late, 2) == send(world.far, world.near, 3) == []
     assert len(send(world.client, world.near)) == 5
-    machine = Place(Namespace(first.namespace.path), world.cleanup)
+    machine = SocketNamespace(Namespace(first.namespace.path), world.cleanup)
     for end in connect(machine, world.far):
         end.close()
     assert world.client.connect(first.gateway, 53) == "open"

@@ -25,15 +25,15 @@ from scheduler.state.tables.applications import ApplicationRow
 from scheduler.state.tables.locks import LockRow
 from scheduler.state.tables.secrets import ObjectRow
 from scheduler.state.tables.volumes import VolumeRow
-from tests.support.scheduler.scheduler_world import World
+from tests.support.scheduler.scheduler_world import SchedulerWorld
 
 COUNT = PAGE_ITEMS_MAX + 50
 TOKEN = "t" * 32
 
 
-def large_world() -> World:
+def large_world() -> SchedulerWorld:
     """`COUNT` of each kind of object. The service ``default/web`` has that many allocations, and a route."""
-    world, names = World(), [f"x{number}" for number in range(COUNT)]
+    world, names = SchedulerWorld(), [f"x{number}" for number in range(COUNT)]
     store, task = world.state.store, {"command": ["/bin/true"], "ports": [{"containerPort": 80}]}
     for name in names:
         world.register(name, labels={SITE_LABEL: "west"})

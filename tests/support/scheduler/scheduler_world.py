@@ -71,7 +71,7 @@ def job(name: str = "web", **changes: Any) -> ResolvedJob:
     return ResolvedJob(workload=workload, **(values | changes))
 
 
-class World:
+class SchedulerWorld:
     """A scheduler state, its log index and a clock that the test advances."""
 
     def __init__(

@@ -22,7 +22,7 @@ from scheduler.model.commands import AllocationStatus
 from scheduler.model.containers.task import Task
 from scheduler.model.provisional import PROVISIONAL_BASE
 from scheduler.model.types import Capacity, PortMapping
-from tests.unit.agents.supervision.test_reconcile import exited, running, workload
+from tests.support.agents.assignments import exited, running, workload
 
 P = PROVISIONAL_BASE
 ORIGIN = "n1/store"

@@ -20,7 +20,7 @@ from scheduler.model.types import GPU_LABEL, Gpus, Taint, TaintEffect
 from scheduler.planner.planner import make_plan
 from tests.support.api_calls import as_json
 from tests.support.budget import seeds
-from tests.support.scheduler.scheduler_world import STOPPED, World, job
+from tests.support.scheduler.scheduler_world import STOPPED, SchedulerWorld, job
 from tests.support.scheduler.state_views import whole
 
 A100 = Gpus(4, "A100")
@@ -28,8 +28,8 @@ SELECTOR = ((GPU_LABEL, "A100"),)
 CONFIG = {"agent.id": "a1", "agent.data_dir": "a", "agent.replicas": "127.0.0.1:1", "security.node_token": "t" * 16}
 
 
-def cluster(**gpus: int) -> World:
-    world = World()
+def cluster(**gpus: int) -> SchedulerWorld:
+    world = SchedulerWorld()
     for node, count in gpus.items():
         world.register(node, gpus=Gpus(count, "A100"))
     return world
@@ -39,7 +39,7 @@ def asks(gpu: object) -> Any:
     return {"name": "train", "command": ["/bin/true"], "resources": {"requests": {"gpu": gpu}}}
 
 
-def held(world: World, allocation: str) -> list[int]:
+def held(world: SchedulerWorld, allocation: str) -> list[int]:
     return list(world.formatted(allocation).gpus)
 
 
@@ -127,7 +127,7 @@ def test_the_nearest_miss_is_the_node_that_lacks_least() -> None:
 
 
 def test_explanation_does_not_suggest_freeing_gpus_on_a_node_without_any() -> None:
-    world = World()
+    world = SchedulerWorld()
     world.register("plain")
     world.register("small", gpus=Gpus(2, "A100"))
     world.register("large", gpus=Gpus(4, "A100"))
@@ -154,7 +154,7 @@ def test_request_that_fits_no_node_is_reported_immediately() -> None:
     never = check_feasible(world.state, job("never", gpu_thousandths=3000))
     assert never is not None
     assert "1 fail gpu" in never.message
-    assert check_feasible(World("plain").state, job("never", gpu_thousandths=1)) is not None
+    assert check_feasible(SchedulerWorld("plain").state, job("never", gpu_thousandths=1)) is not None
 
 
 def test_node_with_fewer_gpus_keeps_its_allocations_and_gets_no_more() -> None:

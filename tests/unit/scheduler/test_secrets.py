@@ -22,7 +22,7 @@ from scheduler.model.containers.task import EnvSource, KeyReference
 from scheduler.model.secrets import SECRET
 from scheduler.sessions.secrets import ValueService
 from tests.support.limits import shrink
-from tests.support.scheduler.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 
 OLD, NEW = b"0a" * 32, b"0b" * 32
 USES_PASSWORD = {"P": EnvSource(secret_key_ref=KeyReference(name="db", key="password"))}
@@ -32,7 +32,7 @@ def keyring(*keys: bytes) -> Keyring:
     return Keyring("n1", lambda: b"\n".join(keys), SeededRng(0))
 
 
-def put(world: World, name: str = "db", namespace: str = "default", previous: int = 0, **values: bytes) -> Any:
+def put(world: SchedulerWorld, name: str = "db", namespace: str = "default", previous: int = 0, **values: bytes) -> Any:
     payload = keyring(OLD).encode(SECRET, namespace, name, values)
     return world.apply(PutObject(SECRET, namespace, name, tuple(values), payload, previous, 0))
 
@@ -64,7 +64,7 @@ def test_only_secrets_need_a_valid_key_file(tmp_path: Path) -> None:
 
 
 def test_delayed_duplicate_does_not_undo_a_later_put() -> None:
-    world = World()
+    world = SchedulerWorld()
     first = put(world, password=b"1")
     assert put(world, previous=first.index, password=b"2").version == 2
     assert put(world, previous=first.index, password=b"1").code == "version-conflict"
@@ -73,7 +73,7 @@ def test_delayed_duplicate_does_not_undo_a_later_put() -> None:
 def test_limits_count_what_is_stored_and_survive_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     shrink(monkeypatch, "object-bytes", cluster=1500)
     shrink(monkeypatch, "objects", cluster=2)
-    world = World()
+    world = SchedulerWorld()
     assert put(world, "a", k=bytes(1000)).ok
     restored = FSM()
     restored.restore(world.state.index, world.state.term, world.state.freeze().chunks())
@@ -84,7 +84,7 @@ def test_limits_count_what_is_stored_and_survive_a_snapshot(monkeypatch: pytest.
 
 
 def test_secret_of_a_live_job_is_removed_only_by_force() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     put(world, password=b"1")
     world.submit(job(env=USES_PASSWORD))
     assert "used by default/web" in world.apply(RemoveObject(SECRET, "default", "db", False, 0)).message
@@ -96,7 +96,7 @@ def test_secret_of_a_live_job_is_removed_only_by_force() -> None:
 
 
 def test_node_gets_only_the_keys_of_its_current_attempts() -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     put(world, password=b"1", root=b"2")
     put(world, "other", password=b"3")
     put(world, namespace="team", password=b"4")
@@ -117,7 +117,7 @@ def test_node_gets_only_the_keys_of_its_current_attempts() -> None:
 
 
 def test_live_job_gets_the_current_version_once_and_only_on_its_node() -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     first = put(world, password=b"1")
     fields = {"env": {"P": {"secretKeyRef": {"name": "db", "key": "password"}}}, "config_updates": "live"}
     world.submit(resolve_object({"name": "web", "command": ["x"], **fields}))
@@ -153,7 +153,7 @@ def test_invalid_variables_are_rejected_without_their_values(fields: dict[str, A
 
 
 def test_secret_is_explained_while_missing_and_protected_until_its_revision_is_replaced() -> None:
-    world, plain = World("a1"), {"name": "web", "command": ["x"]}
+    world, plain = SchedulerWorld("a1"), {"name": "web", "command": ["x"]}
     world.submit(resolve_object(plain | {"envFrom": [{"secretRef": {"name": "db"}}]}))
     world.schedule()
     assert "default/db" in explain(world.state, "default/web", world.now_ms).reason

@@ -13,7 +13,7 @@ from agents.hardware import cpus
 from scheduler.model.types import Limits
 from tests.integration.qemu import machine
 from tests.support.budget import SOAK
-from tests.support.scheduler.scheduler_world import MIB, World, job
+from tests.support.scheduler.scheduler_world import MIB, SchedulerWorld, job
 
 BOOT_S_MAX = 500
 
@@ -57,7 +57,7 @@ def test_the_scheduler_picks_the_cpus_that_the_suite_pins_from_the_machines_topo
         path = tmp_path / name.removeprefix("/sys/")
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
-    world = World()
+    world = SchedulerWorld()
     topology = cpus.discover(range(2), "", "single-numa-node", tmp_path)
     assert topology.cores == ((1, (1,)),)
     world.register("a1", cpus=topology)

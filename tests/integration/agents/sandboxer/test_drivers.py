@@ -10,64 +10,25 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator
-from typing import Any
 
 import pytest
-import pytest_asyncio
 from msgspec.structs import replace
 
-from agents.prestart.hooks import POD, Launch
+from agents.prestart.hooks import Launch
 from agents.sandboxer.protocol import split_name
 from agents.sandboxer_client import SandboxerRefused, WorkloadRecord
 from cluster.errors import SkerryError
 from scheduler.model.containers import drivers
 from scheduler.model.containers.task import Realtime
-from scheduler.model.types import Exit
 from testbed.polling import eventually
-from testbed.sandboxer.drivers import (
-    DRIVERS,
-    MEMORY_BYTES,
-    output,
-    processes,
-    request_start,
-)
+from testbed.sandboxer.drivers import DRIVERS, MEMORY_BYTES, output, processes, request_start
 from testbed.sandboxer.rig import DEADLINE_S, Rig, alive, assignment, command_name
-from tests.support.budget import sample
+from tests.support.sandboxer.pods import POD_DRIVERS, STUBBORN, exit_of, start_in, start_pod
 
-STUBBORN = "trap '' TERM; echo ready; while :; do sleep 1; done"
 LEASE_S = 1.0
 
 
-POD_DRIVERS = ("process", "oci")
-
 pytestmark = [pytest.mark.root, pytest.mark.asyncio(loop_scope="module")]
-
-
-@pytest_asyncio.fixture(scope="module", loop_scope="module", params=sample(DRIVERS, in_ci=set(DRIVERS) - {"microvm"}))
-async def node(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Rig]:
-    rig = Rig(tmp_path_factory.mktemp("drivers"), f"d{os.getpid()}", driver=request.param)
-    try:
-        await rig.connect()
-        assert rig.client.hello.drivers[rig.driver] == ""
-        yield rig
-    finally:
-        await rig.end()
-
-
-async def start_pod(node: Rig, pod: str, on_disconnect: str = "keep", **fields: object) -> WorkloadRecord:
-    assigned = assignment(pod, "-", grace_s=1, on_disconnect=on_disconnect, network="none")
-    launch = Launch.of(assigned, POD)
-    launch.spec |= {"driver": "process", "rootfs": "", **fields}
-    return await node.client.start(assigned, launch=launch)
-
-
-async def start_in(node: Rig, pod: WorkloadRecord, name: str, script: str, **options: Any) -> WorkloadRecord:
-    name = f"{pod.allocation}/{name}"
-    record = await request_start(node, name, "wait", script=script, **options)
-    if "echo ready" in script:
-        await eventually(lambda: output(record).endswith("ready\n"), "the container wrote its line")
-    return record
 
 
 async def subjects(node: Rig, job: str, on_disconnect: str = "keep") -> tuple[list[str], list[WorkloadRecord]]:
@@ -80,12 +41,6 @@ async def subjects(node: Rig, job: str, on_disconnect: str = "keep") -> tuple[li
     pod = await start_pod(node, f"d/{job}.1", on_disconnect)
     first = await start_in(node, pod, "first", STUBBORN, on_disconnect=on_disconnect)
     return [f"d/{job}.0", f"{pod.allocation}/second"], [pod, first]
-
-
-async def exit_of(node: Rig, name: str) -> Exit:
-    ended = (await node.exited(name)).exit
-    assert ended is not None
-    return ended
 
 
 async def start(node: Rig, name: str, program: str, on_disconnect: str = "keep") -> WorkloadRecord:

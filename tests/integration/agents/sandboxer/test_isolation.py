@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from agents.sandboxer_client import WorkloadRecord
 from testbed.polling import eventually
 from testbed.sandboxer.rig import Rig, assignment
+from tests.support.sandboxer.output import output_of
 
 pytestmark = pytest.mark.root
 
@@ -55,20 +55,6 @@ assert signal.sigwait([signal.SIGALRM]) == signal.SIGALRM
 assert socket.getaddrinfo("localhost", 80)
 print("ordinary", os.getpid() > 1)
 """
-
-
-def said_by(record: WorkloadRecord) -> str:
-    return "".join(Path(record.output, stream).read_text() for stream in ("stdout", "stderr"))
-
-
-async def output_of(rig: Rig, allocation: str, *command: str, network: str = "none", code: int | None = 0) -> str:
-    """Run a program to its end and return what it said."""
-    record = await rig.client.start(assignment(allocation, *command, network=network, memory=256 << 20, pids=100))
-    ended = await rig.exited(allocation)
-    said = said_by(record)
-    assert ended.exit is not None
-    assert code is None or ended.exit.code == code, (ended.exit, said)
-    return said
 
 
 @pytest.mark.parametrize("network", ["host", "none", "bridge"])

@@ -11,8 +11,8 @@ import pytest
 from agents.prestart.hooks import Launch
 from agents.sandboxer.spec import Mount
 from testbed.sandboxer.rig import Rig, assignment
-from tests.integration.agents.sandboxer.test_isolation import said_by
 from tests.support.sandboxer.marks import both_drivers
+from tests.support.sandboxer.output import read_output
 
 pytestmark = pytest.mark.root
 
@@ -25,7 +25,7 @@ async def run(rig: Rig, script: str, *mounts: Mount, epoch: int = 1, **spec: Any
     await rig.client.start(launch.assignment, launch=launch)
     record = await rig.exited("m/w.0", epoch)
     assert record.exit is not None
-    return record.exit.detail or said_by(record)
+    return record.exit.detail or read_output(record)
 
 
 async def test_process_sees_only_system_directories_and_private_temporary_ones(rig: Rig, tmp_path: Path) -> None:

@@ -16,11 +16,13 @@ from scheduler.model.types import Exit
 from testbed.polling import eventually
 from testbed.sandboxer.drivers import PROGRAMS, output
 from testbed.sandboxer.rig import Rig, alive, children, command_name
-from tests.integration.agents.sandboxer import test_drivers
-from tests.integration.agents.sandboxer.test_drivers import POD_DRIVERS, STUBBORN, exit_of, start_in, start_pod
+from tests.support.sandboxer.pods import POD_DRIVERS, STUBBORN, exit_of, start_in, start_pod
 
-node = test_drivers.node
-pytestmark = [*test_drivers.pytestmark, pytest.mark.parametrize("node", POD_DRIVERS, indirect=True)]
+pytestmark = [
+    pytest.mark.root,
+    pytest.mark.asyncio(loop_scope="module"),
+    pytest.mark.parametrize("node", POD_DRIVERS, indirect=True),
+]
 
 SUPERVISION_BYTES_MAX = 2_000_000
 

@@ -19,7 +19,7 @@ from agents.sandboxer.linux import uids
 from agents.sandboxer_client import WorkloadRecord
 from testbed.polling import eventually
 from testbed.sandboxer.rig import Rig, assignment, trees
-from tests.integration.agents.sandboxer.test_isolation import output_of, said_by
+from tests.support.sandboxer.output import output_of, read_output
 
 pytestmark = pytest.mark.root
 
@@ -98,7 +98,7 @@ async def test_working_directory_is_usable_below_a_private_directory(rig: Rig) -
         echo two > /dev/stderr; echo three >> /dev/stdout; ln -s /etc/passwd ../stdout 2>/dev/null || echo fixed"""
     record = await rig.client.start(assignment("u/w.0", "/bin/sh", "-c", script))
     await rig.exited("u/w.0")
-    assert said_by(record).splitlines() == ["/scratch", "/scratch /tmp", "one", "three", "fixed", "two"]
+    assert read_output(record).splitlines() == ["/scratch", "/scratch /tmp", "one", "three", "fixed", "two"]
     assert owner_of(record, "file")[0] == owner_of(record)[0] in uids.parse_range("")
     await rig.client.forget("u/w.0", 1)
     await eventually(lambda: not Path(record.output).exists(), "all of it is removed")

@@ -9,12 +9,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from chaos.backends.protocols import NoResponse, NotSent
-from chaos.fuzz.oracles.convergence import check_leader, check_replicas_equal
+from chaos.fuzz.oracles.convergence import check_leader
 from chaos.sim.cluster import SimApi, SimCluster
 from chaos.sim.configs import API_TOKEN, api_address
 from chaos.sim.membership import Membership
-from chaos.sim.net.links import CUT
 from chaos.sim.profile import Profile, Transport, draw_profile
 from chaos.sim.world import ProcessHost, World
 from cluster.faults.effects import LinkEffect, NodeEffect
@@ -22,10 +20,9 @@ from raft.transport.transport import PeerTransport
 from scheduler.errors import NotUpgraded
 from scheduler.model.commands import RULES, VERSION, VERSION_0_1
 from testbed.sim.settings import quiet
+from tests.support.sim.replicas import NAMES, SimReplicas
 
-NAMES = ("n1", "n2", "n3")
 LATER = ("g1", "g2", "g3")
-DEADLINE_S = 60
 
 
 @pytest.fixture(autouse=True)
@@ -40,54 +37,8 @@ def three_replicas(seed: int) -> Profile:
     return msgspec.structs.replace(profile, agents=(), nodes=())
 
 
-class Bed:
-    """One cluster, and somebody outside who calls it and breaks it."""
-
-    def __init__(self, world: World, cluster: SimCluster, api: SimApi) -> None:
-        self.world = world
-        self.cluster = cluster
-        self.api = api
-
-    async def submit(self, name: str, at: str, *, timeout_s: float = 2.0) -> int:
-        """Index of an acknowledged job; 0 when it was not acknowledged."""
-        job = {"name": name, "kind": "batch", "replicas": 0, "command": ["/bin/true"]}
-        try:
-            answer = await self.api.request(
-                at, "/v1/jobs", body={"job": job, "request_id": f"r-{name}"}, timeout_s=timeout_s
-            )
-        except (NotSent, NoResponse):
-            return 0
-        return answer.document["index"] if answer.status == 200 else 0
-
-    async def until(self, holds: Callable[[], Any]) -> Any:
-        for _ in range(DEADLINE_S * 20):
-            if found := holds():
-                return found
-            await asyncio.sleep(0.05)
-        raise AssertionError("it never held")
-
-    async def leader(self, among: tuple[str, ...] = NAMES) -> str:
-        """Whom all of these follow."""
-        await self.until(lambda: not check_leader(self.cluster.views(among), len(among)))
-        return str(self.cluster.views(among)[0].leader)
-
-    async def alike(self) -> None:
-        """All three have applied the same, to the same effect."""
-        await self.until(
-            lambda: len(self.cluster.views(NAMES)) == 3 and not check_replicas_equal(self.cluster.views(NAMES))
-        )
-
-    def has_group(self, at: str, job: str) -> bool:
-        [view] = self.cluster.views([at])
-        return view.state.store.jobs.get(f"default/{job}") is not None
-
-    def cut_off(self, name: str) -> None:
-        pairs = [pair for other in NAMES if other != name for pair in ((name, other), (other, name))]
-        self.cluster.world.network.impair("cut", pairs, CUT)
-
-
 def run(
-    seed: int, story: Callable[[Bed], Awaitable[Any]], transport: Transport = "direct", policy: Any = "random"
+    seed: int, story: Callable[[SimReplicas], Awaitable[Any]], transport: Transport = "direct", policy: Any = "random"
 ) -> Any:
     """What `story` returns, in a world of its own; nothing may have gone wrong unheard."""
     profile = three_replicas(seed)
@@ -99,7 +50,9 @@ def run(
             async with machine.network.client() as client:
                 cluster.start()
                 told = await story(
-                    Bed(world, cluster, SimApi(client, {n: api_address(n) for n in (*NAMES, *LATER)}, API_TOKEN))
+                    SimReplicas(
+                        world, cluster, SimApi(client, {n: api_address(n) for n in (*NAMES, *LATER)}, API_TOKEN)
+                    )
                 )
             assert [str(each) for each in cluster.unexpected_exits] == []
             return told
@@ -115,7 +68,7 @@ def run(
 @pytest.mark.parametrize("transport", ["direct", "http"])
 @pytest.mark.parametrize("policy", ["fifo", "random", "pct"])
 def test_three_replicas_elect_a_leader_and_commit_writes_sent_to_any_replica(transport: Transport, policy: Any) -> None:
-    async def story(bed: Bed) -> None:
+    async def story(bed: SimReplicas) -> None:
         await bed.leader()
         for name in NAMES:
             assert await bed.submit(f"at-{name}", name)
@@ -127,7 +80,7 @@ def test_three_replicas_elect_a_leader_and_commit_writes_sent_to_any_replica(tra
 
 @pytest.mark.parametrize("transport", ["direct", "http"])
 def test_killed_leader_is_replaced_and_acknowledged_writes_survive(transport: Transport) -> None:
-    async def story(bed: Bed) -> None:
+    async def story(bed: SimReplicas) -> None:
         first = await bed.leader()
         assert await bed.submit("before", first)
         bed.cluster.crash(first)
@@ -146,7 +99,7 @@ def test_killed_leader_is_replaced_and_acknowledged_writes_survive(transport: Tr
 def test_leader_rejects_commands_from_a_newer_version() -> None:
     newer = msgspec.msgpack.encode((VERSION + 1, [7, "a1", "cordoned", 1, "more"]))
 
-    async def story(bed: Bed) -> None:
+    async def story(bed: SimReplicas) -> None:
         leader = await bed.leader()
         replicas = dict(bed.cluster._running())
         known = {name: VERSION for name in NAMES if name != leader}
@@ -166,13 +119,13 @@ def test_rules_rise_only_when_every_member_is_seen_upgraded(monkeypatch: pytest.
         PeerTransport, "command_versions", lambda links: {peer: old.get(peer, VERSION) for peer in announced(links)}
     )
 
-    async def rules(bed: Bed, job: str, among: tuple[str, ...] = NAMES) -> int:
+    async def rules(bed: SimReplicas, job: str, among: tuple[str, ...] = NAMES) -> int:
         await asyncio.sleep(5)
         leader = await bed.leader(among)
         assert await bed.submit(job, leader)
         return bed.cluster.views([leader])[0].state.store.command_version
 
-    async def story(bed: Bed) -> None:
+    async def story(bed: SimReplicas) -> None:
         assert await rules(bed, "old") == VERSION_0_1
         del old["n1"], old["n2"]
         bed.cluster.crash("n3")
@@ -188,7 +141,7 @@ def test_rules_rise_only_when_every_member_is_seen_upgraded(monkeypatch: pytest.
 
 
 def test_when_all_lose_power_at_once_no_acknowledged_write_is_lost() -> None:
-    async def story(bed: Bed) -> int:
+    async def story(bed: SimReplicas) -> int:
         await bed.leader()
         async with asyncio.TaskGroup() as group:
             asked = [group.create_task(bed.submit(f"j{number}", NAMES[number % 3])) for number in range(30)]
@@ -211,7 +164,7 @@ def test_when_all_lose_power_at_once_no_acknowledged_write_is_lost() -> None:
 
 @pytest.mark.parametrize("transport", ["direct", "http"])
 def test_isolated_leader_acknowledges_nothing_and_rejoins_without_disruption(transport: Transport) -> None:
-    async def story(bed: Bed) -> None:
+    async def story(bed: SimReplicas) -> None:
         lonely = await bed.leader()
         rest = tuple(name for name in NAMES if name != lonely)
         bed.cut_off(lonely)
@@ -230,7 +183,7 @@ def test_isolated_leader_acknowledges_nothing_and_rejoins_without_disruption(tra
 
 
 def test_leader_with_a_hung_disk_steps_down_and_follows_after_recovery() -> None:
-    async def story(bed: Bed) -> None:
+    async def story(bed: SimReplicas) -> None:
         hung = await bed.leader()
         rest = tuple(name for name in NAMES if name != hung)
         bed.cluster.set_effect(hung, NodeEffect(disk_hung=True))
@@ -245,7 +198,7 @@ def test_leader_with_a_hung_disk_steps_down_and_follows_after_recovery() -> None
 
 
 def test_replica_with_a_replaced_disk_catches_up_and_votes_again() -> None:
-    async def story(bed: Bed) -> None:
+    async def story(bed: SimReplicas) -> None:
         await bed.leader()
         assert await bed.submit("first", "n1")
         bed.cluster.power_off("n3")
@@ -262,7 +215,7 @@ def test_replica_with_a_replaced_disk_catches_up_and_votes_again() -> None:
 
 
 def test_a_paused_leader_wakes_up_deposed() -> None:
-    async def story(bed: Bed) -> None:
+    async def story(bed: SimReplicas) -> None:
         paused = await bed.leader()
         rest = tuple(name for name in NAMES if name != paused)
         bed.cluster.world.hosts[paused].pause()
@@ -277,7 +230,7 @@ def test_a_paused_leader_wakes_up_deposed() -> None:
 
 
 def test_both_transports_reach_the_same_state() -> None:
-    async def story(bed: Bed) -> dict[str, int]:
+    async def story(bed: SimReplicas) -> dict[str, int]:
         await bed.leader()
         for number in range(5):
             assert await bed.submit(f"j{number}", NAMES[number % 3])
@@ -292,7 +245,7 @@ def test_an_idle_cluster_costs_little() -> None:
     """Seeds of a campaign last half a minute, and most of that is waiting."""
 
     def steps(seconds: float) -> int:
-        async def story(bed: Bed) -> World:
+        async def story(bed: SimReplicas) -> World:
             await bed.leader()
             await asyncio.sleep(seconds)
             return bed.world
@@ -305,7 +258,7 @@ def test_an_idle_cluster_costs_little() -> None:
 def test_replacing_every_member_under_faults_loses_no_acknowledged_write() -> None:
     """Six changes of the voters, and all the while links lose packets, and whoever leads is killed and comes back."""
 
-    async def story(bed: Bed) -> None:
+    async def story(bed: SimReplicas) -> None:
         cluster, asked, over = bed.cluster, [], False
         cluster.removable += NAMES
         members = Membership(bed.api, cluster)

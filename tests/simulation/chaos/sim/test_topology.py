@@ -21,12 +21,12 @@ from cluster.errors import PeerUnreachable
 from cluster.faults.effects import LinkEffect
 from scheduler.model.commands import VERSION
 from testbed.sim.settings import quiet
-from tests.simulation.chaos.sim.test_replicas import NAMES, Bed
+from tests.support.sim.replicas import NAMES, SimReplicas
 
 MESH = {"links.topology": "mesh"}
 
 
-class Mesh(Bed):
+class Mesh(SimReplicas):
     def replica(self, name: str):
         return dict(self.cluster._running())[name]
 

@@ -16,8 +16,8 @@ from scheduler.explain.placement import explain
 from scheduler.model import commands
 from scheduler.model.types import Capacity, Exit
 from scheduler.state.evaluations import due_ms
-from tests.simulation.scheduler.state.test_random_commands import ENDS, RandomCommands, jobs, nodes
 from tests.support.budget import examples
+from tests.support.scheduler.random_commands import ENDS, RandomCommands, jobs, nodes
 from tests.support.scheduler.scheduler_world import job
 from tests.support.scheduler.state_queries import unknown_attempts_on
 

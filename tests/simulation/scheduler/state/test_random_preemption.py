@@ -29,7 +29,7 @@ from scheduler.planner.preemption import JOB_LABEL
 from scheduler.state.apply.jobs import deployment
 from scheduler.state.apply.placement import reservation
 from tests.support.budget import seeds
-from tests.support.scheduler.scheduler_world import BAD, OK, STOPPED, World, job
+from tests.support.scheduler.scheduler_world import BAD, OK, STOPPED, SchedulerWorld, job
 from tests.support.scheduler.state_views import whole
 
 NODES = ("a1", "a2", "b1", "b2")
@@ -40,7 +40,7 @@ REST_MAX = 200
 """Rounds after which a cluster that is left alone has come to rest."""
 
 
-class Cluster(World):
+class Cluster(SchedulerWorld):
     """One history; a twin of the state has a long-lived planner."""
 
     def __init__(self, seed: int, *, ruled: bool = False) -> None:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from agents.storage.disk_pressure import DISK_PRESSURE_TAINT, TAINT_HOLD_S, DiskCollector, DiskPressure, is_full
 from scheduler.api.endpoints.status import survey_nodes
-from tests.support.scheduler.scheduler_world import World
+from tests.support.scheduler.scheduler_world import SchedulerWorld
 
 MIB = 1 << 20
 
@@ -53,7 +53,7 @@ def test_the_taint_stays_for_a_while_after_the_last_shortage():
 
 
 async def test_status_reports_disk_pressure():
-    world = World("a1")
+    world = SchedulerWorld("a1")
     nodes = world.state.store.nodes
     nodes.put(0, replace(nodes.entries[0], taints=(DISK_PRESSURE_TAINT,)))
     _, (problem,) = await survey_nodes(world.state, ["a1"], {})

@@ -17,9 +17,9 @@ from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.model.volumes import Entries
 from scheduler.sessions.volumes import InventoryTracker
+from tests.support.scheduler.local_volumes import REMOVE, reason, volume_job
 from tests.support.scheduler.scheduler_world import NODE_FAULT, STOPPED
-from tests.unit.chaos.checkers.test_against_fsm import Told
-from tests.unit.scheduler.state.test_local_volumes import REMOVE, reason, user
+from tests.support.scheduler.traced_world import TracedWorld
 
 DB = "default/db.0"
 REMOVE_UNKNOWN = commands.RemoveVolume("default", "data", "a1")
@@ -29,7 +29,7 @@ ADOPT = commands.AdoptVolume("default", "data", "a1", 1)
 class Node:
     """The volumes of a1, connected to a state machine."""
 
-    def __init__(self, directory: Path, world: Told) -> None:
+    def __init__(self, directory: Path, world: TracedWorld) -> None:
         self.world = world
         self.volume = directory / "volumes/local/default/data"
         self.hook = LocalVolumes("a1", VolumeDirectory(directory), Mock())
@@ -78,8 +78,8 @@ async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
     """A node on which db has written to its volume, and is about to start again."""
     monkeypatch.setattr(local_volume_inventory, "SCAN_INTERVAL_S", 0)
     monkeypatch.setattr(local_volume_inventory, "SCAN_IDLE_FACTOR", 0)
-    node = Node(tmp_path, Told("a1", "a2"))
-    node.world.submit(user("db"))
+    node = Node(tmp_path, TracedWorld("a1", "a2"))
+    node.world.submit(volume_job("db"))
     await node.start()
     (node.volume / "data/row").touch()
     return node
@@ -166,8 +166,8 @@ async def test_copy_of_a_deleted_volume_is_not_deleted_again(node: Node, tmp_pat
 
 
 async def test_volume_whose_creation_failed_is_still_new(tmp_path: Path) -> None:
-    node = Node(tmp_path, Told("a1"))
-    node.world.submit(user("db"))
+    node = Node(tmp_path, TracedWorld("a1"))
+    node.world.submit(volume_job("db"))
     node.world.schedule()
     (tmp_path / "volumes").touch()
     with pytest.raises(NodeFault, match="cannot create volume"):
@@ -184,9 +184,9 @@ async def test_volume_whose_creation_failed_is_still_new(tmp_path: Path) -> None
 async def test_unknown_volume_blocks_its_name_until_it_is_adopted_or_removed(
     node: Node, tmp_path: Path, adopts: bool
 ) -> None:
-    node = Node(tmp_path, Told("a1", "a2"))  # a backup from before the volume
+    node = Node(tmp_path, TracedWorld("a1", "a2"))  # a backup from before the volume
     await node.sync()
-    node.world.submit(user("db"))
+    node.world.submit(volume_job("db"))
     assert (node.states(), node.world.schedule().placed) == (["unknown"], ())
     assert "a1 has an unknown volume default/data" in reason(node.world, "db")
     assert node.world.apply(REMOVE).code == "no-such-volume"
@@ -203,8 +203,8 @@ async def test_unknown_volume_blocks_its_name_until_it_is_adopted_or_removed(
 async def test_job_that_is_placed_before_the_unknown_volume_is_reported_does_not_start(
     node: Node, tmp_path: Path
 ) -> None:
-    node = Node(tmp_path, world := Told("a1", "a2", "a3"))
-    world.submit(user("db"))
+    node = Node(tmp_path, world := TracedWorld("a1", "a2", "a3"))
+    world.submit(volume_job("db"))
     index = world.plan(world.at(DB, "a2")).index
     await node.sync()
     world.apply(commands.ReportVolumes("a2", "i1", (("default/data", index),), world.now_ms))

@@ -18,7 +18,7 @@ from agents.supervision.reconcile import Reconciler
 from agents.supervision.runner import STEPS_PER_ITERATION, AllocRunner
 from scheduler.model.agent_protocol import NO_CAPACITY, Key
 from scheduler.model.types import Exit
-from tests.unit.agents.supervision.test_reconcile import assignment, desired
+from tests.support.agents.assignments import assignment, desired
 
 
 async def exit_after(prestart: Any, started: list[AllocRunner] | None = None, collect: Any = None) -> Exit:

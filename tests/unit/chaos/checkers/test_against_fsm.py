@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 from random import Random
-from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
-from chaos.checkers import CHECKERS
 from chaos.checkers.base import Finding
-from chaos.trace.events import Event, Trace
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.provisional import PROVISIONAL_BASE, JobMerge, ProvisionalAttempt
@@ -19,7 +16,8 @@ from scheduler.state.apply.merge import runtime_digest
 from scheduler.state.apply.nodes import status_reports
 from scheduler.state.apply.nodes.status_reports import is_news
 from scheduler.state.pages import Table
-from tests.support.scheduler.scheduler_world import BAD, OK, World, job
+from tests.support.scheduler.scheduler_world import BAD, OK, job
+from tests.support.scheduler.traced_world import TracedWorld
 
 RULES = (
     "no-slot-leaked",
@@ -32,28 +30,9 @@ RULES = (
 )
 
 
-class Told(World):
-    """A world whose changes are kept as a replica's trace."""
-
-    def __init__(self, *nodes: str, **options: Any) -> None:
-        self.events: list[Event] = []
-        super().__init__(*nodes, **options)
-
-    def apply(self, command: commands.Command) -> Any:
-        result = super().apply(command)
-        for kind, fields in (*result.changes, *result.traced):
-            number = len(self.events) + 1
-            self.events.append(Event((1000 + number) << 16, "n1", "x", number, 1.0 + number / 1000, kind, fields))
-        return result
-
-    def finding(self, rule: str) -> Finding:
-        """What a rule says of it so far."""
-        return CHECKERS[rule](Trace(self.events))
-
-
-def lived(seed: int) -> Told:
+def lived(seed: int) -> TracedWorld:
     """Jobs come, run, end, are repeated, and are forgotten."""
-    rng, world = Random(seed), Told("a1", "a2", cpu=2000)
+    rng, world = Random(seed), TracedWorld("a1", "a2", cpu=2000)
     for turn in range(40):
         name = f"j{rng.randrange(6)}"
         if rng.random() < 0.4:
@@ -87,7 +66,7 @@ def test_node_allocated_beyond_its_overcommit_limit_is_found(monkeypatch: pytest
     """Whatever it offers in truth: nobody told the trace that it is more."""
 
     def filled(told: bool) -> Finding:
-        world = Told("a1", cpu=200)
+        world = TracedWorld("a1", cpu=200)
         if told:
             world.overcommit(cpu=150)
         else:
@@ -102,7 +81,7 @@ def test_node_allocated_beyond_its_overcommit_limit_is_found(monkeypatch: pytest
 
 
 def test_attempt_numbers_restart_after_scaling_down_and_up() -> None:
-    world = Told("a1")
+    world = TracedWorld("a1")
     world.submit(job(replicas=2))
     world.schedule()
     world.ends("default/web.1")
@@ -114,7 +93,7 @@ def test_attempt_numbers_restart_after_scaling_down_and_up() -> None:
 
 def test_stop_caused_by_a_job_update_is_not_a_preemption() -> None:
     """Whoever needs the room waits for it, and takes nothing from the disruption budget."""
-    world = Told("a1", cpu=200)
+    world = TracedWorld("a1", cpu=200)
     world.submit(job("low", replicas=2, available_min=1))
     world.schedule()
     world.runs("default/low.0")
@@ -139,7 +118,7 @@ def test_reordered_reports_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("is_ready", [False, True])
 def test_adopted_attempt_counts_in_a_rollout_only_if_it_is_ready(is_ready: bool) -> None:
     """A rollout may replace both allocations at once only if they are not ready."""
-    world, now_ms = Told("a1"), 1_000_000
+    world, now_ms = TracedWorld("a1"), 1_000_000
     file = {"name": "web", "command": ["/bin/a"], "replicas": 2, "consistency": "available"}
     world.submit(resolve_object(file))
     attempts = tuple(

@@ -17,6 +17,7 @@ from chaos.explain.summary import explain_trace
 from chaos.trace.events import Event, Trace, trace_of
 from tests.support.budget import sample
 from tests.support.traces.builder import ALL, Line, TraceBuilder
+from tests.support.traces.forgeries import FORGERIES as OLDER
 from tests.support.traces.full_run import (
     LEASE_MS,
     MS_NS,
@@ -30,7 +31,6 @@ from tests.support.traces.full_run import (
     status,
 )
 from tests.support.traces.long_run import records
-from tests.unit.chaos.checkers.test_trace_files import FORGERIES as OLDER
 
 Forge = Callable[[TraceBuilder], None]
 

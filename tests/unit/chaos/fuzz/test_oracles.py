@@ -30,7 +30,7 @@ from scheduler.model.types import (
     Toleration,
     UpdatePolicy,
 )
-from tests.support.scheduler.scheduler_world import STOPPED, World, job
+from tests.support.scheduler.scheduler_world import STOPPED, SchedulerWorld, job
 from tests.support.traces.builder import TraceBuilder
 
 
@@ -61,7 +61,7 @@ def test_states_at_the_same_index_are_the_same():
 
 
 def test_every_node_has_a_session_and_is_registered():
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     views = [View("n1", state=world.state, sessions=("a1",)), View("n2", state=world.state, sessions=("a2",))]
     assert convergence.check_sessions(views, ["a1", "a2"]) == ""
     assert convergence.check_sessions(views[:1], ["a1", "a2"]) == "no session for a2"
@@ -69,7 +69,7 @@ def test_every_node_has_a_session_and_is_registered():
 
 
 def test_missing_acknowledged_job_is_reported():
-    world = World("a1")
+    world = SchedulerWorld("a1")
     result = world.submit(job("web"), request="web.1")
     files = {"web": {"kind": "service"}, "db": {"kind": "service"}, "once": {"kind": "batch"}}
     assert convergence.check_acknowledged_writes(world.state, {"web.1": ("web", "submit", result.index)}, files) == ""
@@ -85,11 +85,11 @@ def test_service_that_is_not_always_restarted_may_be_garbage_collected():
     acknowledged = {"web.1": ("web", "submit", 3)}
     for policy, is_lost in (("Never", False), ("OnFailure", False), ("Always", True)):
         files = {"web": {"kind": "service", "restartPolicy": policy}}
-        assert bool(convergence.check_acknowledged_writes(World("a1").state, acknowledged, files)) == is_lost
+        assert bool(convergence.check_acknowledged_writes(SchedulerWorld("a1").state, acknowledged, files)) == is_lost
 
 
 def test_rollout_that_waits_for_nothing_must_end():
-    world = World("a1")
+    world = SchedulerWorld("a1")
     rules, update = PlacementRules(labels=tuple(LABELS.items())), UpdatePolicy(unavailable_max=1)
     world.submit(job(rules=rules, update=update))
     world.schedule()
@@ -107,7 +107,7 @@ def test_rollout_that_waits_for_nothing_must_end():
     ("policy", "code", "may_wait"), [("Never", 1, True), ("Never", 0, False), ("Always", 1, False)]
 )
 def test_rollout_may_wait_for_a_failed_container_that_is_never_restarted(policy, code, may_wait):
-    world = World("a1")
+    world = SchedulerWorld("a1")
     common = {"rules": PlacementRules(labels=tuple(LABELS.items())), "update": UpdatePolicy(unavailable_max=1)}
     world.submit(job(restart_policy=policy, **common))
     world.schedule()
@@ -136,7 +136,7 @@ def test_required_node_affinity_and_real_time_exclude_nodes():
 
 
 def test_finished_or_stopped_job_may_be_garbage_collected():
-    world = World("a1")
+    world = SchedulerWorld("a1")
     files = {"once": {"kind": "batch"}, "nightly": {"kind": "batch", "schedule": "@daily"}}
     assert convergence.check_acknowledged_writes(world.state, {"once.1": ("once", "submit", 3)}, files) == ""
     assert convergence.check_acknowledged_writes(world.state, {"stopped.2": ("stopped", "stop", 3)}, files) == ""
@@ -146,7 +146,7 @@ def test_finished_or_stopped_job_may_be_garbage_collected():
 
 
 def test_pending_allocation_that_fits_is_reported():
-    world = World("a1", cpu=250)
+    world = SchedulerWorld("a1", cpu=250)
     world.submit(job("web", replicas=3))
     assert "fits on" in convergence.check_placement(world.state, ["a1"], world.now_ms)
     assert convergence.check_placement(world.state, [], world.now_ms) == "", "nobody can reach it"
@@ -156,7 +156,7 @@ def test_pending_allocation_that_fits_is_reported():
 
 def test_preemptible_capacity_counts_unless_a_budget_protects_it():
     for kept, found in ((0, "fits on"), (1, "")):
-        world = World("a1", cpu=100)
+        world = SchedulerWorld("a1", cpu=100)
         world.submit(job("low", priority=-1, available_min=kept))
         world.schedule()
         world.submit(job("equal", priority=-1))
@@ -167,7 +167,7 @@ def test_preemptible_capacity_counts_unless_a_budget_protects_it():
 
 
 def test_gpu_request_may_be_pending_while_gpus_are_in_use():
-    world = World()
+    world = SchedulerWorld()
     world.register("a1", gpus=Gpus(1, "x"))
     for name, asks, found in (("half", 500, True), ("whole", 1000, False), ("rest", 500, True), ("late", 500, False)):
         world.submit(job(name, gpu_thousandths=asks))
@@ -176,13 +176,13 @@ def test_gpu_request_may_be_pending_while_gpus_are_in_use():
 
 
 def test_cordons_selectors_and_taints_justify_pending_allocations():
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.cordon("a1")
     world.submit(job("web"))
     assert convergence.check_placement(world.state, ["a1"], world.now_ms) == ""
     world.cordon("a1", "ready")
     assert convergence.check_placement(world.state, ["a1"], world.now_ms)
-    elsewhere = World("a1")
+    elsewhere = SchedulerWorld("a1")
     elsewhere.submit(job("web", node_selector=(("zone", "moon"),), tolerations=(Toleration("x", "Exists"),)))
     assert convergence.check_placement(elsewhere.state, ["a1"], elsewhere.now_ms) == ""
 
@@ -195,7 +195,7 @@ def running(world):
 
 
 def test_process_without_an_attempt_is_reported():
-    world = World("a1")
+    world = SchedulerWorld("a1")
     key = running(world)
     assert convergence.check_processes(world.state, {"a1": {key}}) == ""
     assert "no such attempt" in convergence.check_processes(world.state, {"a1": {key, ("default/web.0", key[1] + 1)}})
@@ -208,7 +208,7 @@ class Program(msgspec.Struct):
 
 
 def test_state_must_have_the_address_that_a_process_runs_with():
-    world = World("a1", network=ClusterNetwork())
+    world = SchedulerWorld("a1", network=ClusterNetwork())
     processes = {"a1": {running(world): Program(env={"SKERRY_IP": "10.192.0.2"})}}
     world.runs("default/web.0")
     assert "the state has ''" in convergence.check_addresses(world.state, processes)
@@ -217,7 +217,7 @@ def test_state_must_have_the_address_that_a_process_runs_with():
 
 
 def test_every_catalog_must_list_exactly_the_ready_processes():
-    world = World("a1", network=ClusterNetwork())
+    world = SchedulerWorld("a1", network=ClusterNetwork())
     key = running(world)
     processes = {"a1": {key: Program(env={"SKERRY_IP": "10.192.0.2"})}}
     world.runs("default/web.0")
@@ -237,7 +237,7 @@ def test_every_catalog_must_list_exactly_the_ready_processes():
 
 
 def test_catalog_may_lag_behind_a_periodic_job_but_not_keep_an_entry():
-    world, oracle = World("a1", network=ClusterNetwork()), CatalogOracle()
+    world, oracle = SchedulerWorld("a1", network=ClusterNetwork()), CatalogOracle()
 
     def problem(stale_epoch):
         catalog = Catalog()
@@ -249,7 +249,7 @@ def test_catalog_may_lag_behind_a_periodic_job_but_not_keep_an_entry():
 
 
 def test_processes_must_match_the_last_job_file():
-    world = World("a1")
+    world = SchedulerWorld("a1")
     key = running(world)
     file = {"command": ["/bin/sleep", "60"], "replicas": 1}
     assert convergence.check_job_specs(world.state, {"a1": {key: Program()}}, {"web": file}) == ""
@@ -265,7 +265,7 @@ def test_processes_must_match_the_last_job_file():
 
 
 def test_missed_periodic_run_is_reported():
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job("clock", kind="batch", cron=CronSchedule("*/3 * * * * *", "UTC", "Forbid")))
     files = {"clock": {"schedule": "*/3 * * * * *"}, "gone": {"schedule": "*/3 * * * * *"}, "web": {}}
     assert convergence.check_periodic_runs(world.state, files, world.now_ms + 4_000) == ""
@@ -275,7 +275,7 @@ def test_missed_periodic_run_is_reported():
 
 
 def test_overlapping_run_of_a_stopped_job_is_reported():
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job("clock", kind="batch", cron=CronSchedule("* * * * * *", "UTC", "Allow")))
     for due_ms in (world.now_ms + 1_000, world.now_ms + 2_000):
         world.apply(commands.StartRuns((commands.Run("default/clock", 1, due_ms),), due_ms))
@@ -285,14 +285,14 @@ def test_overlapping_run_of_a_stopped_job_is_reported():
 
 
 def test_placement_that_never_starts_is_reported():
-    world = World("a1")
+    world = SchedulerWorld("a1")
     running(world)
     assert "still placed" in convergence.check_no_transient_attempts(world.state, ["a1"])
     assert convergence.check_no_transient_attempts(world.state, ["a2"]) == ""
 
 
 def test_a_service_that_could_move_is_not_left_on_a_drained_node():
-    world = World("a1")
+    world = SchedulerWorld("a1")
     running(world)
     world.submit(job("once", kind="batch"))
     world.submit(job("held", available_min=1))
@@ -306,13 +306,13 @@ def test_a_service_that_could_move_is_not_left_on_a_drained_node():
 
 
 def test_live_drain_must_end():
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.apply(commands.SetNodeState("a1", "draining", world.now_ms, live=True))
     assert convergence.check_drains(world.state) == "the live drain of a1 has not ended"
 
 
 def test_service_with_an_allocation_on_a_lost_node_may_stay_on_a_drained_node():
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     world.submit(job("web", replicas=2, available_min=1))
     world.schedule()
     held = {node: convergence.attempts_on(world.state, node) for node in ("a1", "a2")}
@@ -326,7 +326,7 @@ def test_service_with_an_allocation_on_a_lost_node_may_stay_on_a_drained_node():
 
 
 def test_allocated_resources_equal_the_sum_of_live_attempts():
-    world = World("a1")
+    world = SchedulerWorld("a1")
     running(world)
     assert convergence.check_accounting(world.state) == ""
     world.submit(job(cpu_millicores=50))
@@ -362,7 +362,7 @@ def test_processes_must_satisfy_their_node_constraints(file, wrong):
 
 
 def test_quota_justifies_a_pending_gang():
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     world.submit(job("gang", replicas=2, gang=True))
     assert "default/gang is pending" in convergence.check_placement(world.state, ["a1", "a2"], world.now_ms)
     world.apply(commands.SetNamespace("default", {"allocations": 1}, (), 0, world.now_ms))
@@ -370,7 +370,7 @@ def test_quota_justifies_a_pending_gang():
 
 
 def test_port_conflicts_justify_pending_allocations():
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job("web", ports=(8080,)))
     world.schedule()
     world.submit(job("other", ports=(8080,)))
@@ -380,7 +380,7 @@ def test_port_conflicts_justify_pending_allocations():
 
 
 def test_node_record_must_match_agent_and_operator_requests():
-    world = World("a1")
+    world = SchedulerWorld("a1")
     assert convergence.check_node_records(world.state, {"a1": 4000}, {}) == ""
     assert "its agent has 2000" in convergence.check_node_records(world.state, {"a1": 2000}, {})
     assert "not registered" in convergence.check_node_records(world.state, {"a2": 2000}, {})
@@ -400,7 +400,7 @@ def test_node_record_must_match_agent_and_operator_requests():
 
 
 def test_closed_session_must_not_wait_for_a_lock():
-    world = World("a1")
+    world = SchedulerWorld("a1")
     first, second = (world.apply(commands.OpenSession(9_000, "me", world.now_ms)).session for _ in range(2))
     for session in (first, second):
         world.apply(commands.Once(session, 1, commands.AcquireLock("db", True, world.now_ms)))
@@ -410,7 +410,7 @@ def test_closed_session_must_not_wait_for_a_lock():
 
 
 def test_allocations_must_leave_an_out_of_service_node():
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     world.submit(job("keeps"))
     world.schedule()
     node = next(node for node in ("a1", "a2") if convergence.attempts_on(world.state, node))
@@ -428,7 +428,7 @@ def test_allocations_must_leave_an_out_of_service_node():
 
 @pytest.mark.parametrize(("policy", "is_replaced"), [("stop", True), ("replace", True), ("keep", False)])
 def test_allocations_on_a_lost_node_must_be_requeued(policy, is_replaced):
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job(on_disconnect=policy))
     world.schedule()
     world.lose("a1")
@@ -524,7 +524,7 @@ def test_missed_or_duplicated_watch_event_is_reported(tmp_path):
 
 
 def test_usage_of_limits_that_differs_from_a_recount_is_reported() -> None:
-    world = World()
+    world = SchedulerWorld()
     world.submit(job())
     assert convergence.check_limit_usage(world.state) == ""
     world.state.store.usage.add("default", {"jobs": 1})

@@ -10,14 +10,14 @@ from chaos.fuzz.oracles.restarts import check_restarts
 from scheduler.model.batch import BatchRules
 from scheduler.model.types import RestartPolicy
 from scheduler.state import evaluations, store
-from tests.support.scheduler.scheduler_world import BAD, LOST, NODE_FAULT, OK, World, job
+from tests.support.scheduler.scheduler_world import BAD, LOST, NODE_FAULT, OK, SchedulerWorld, job
 
 ONE = "default/one.0"
 
 
 def lived(seed: int) -> str:
     """What is wrong with a world in which work fails, finishes, gets lost and is changed, at any time."""
-    rng, world = Random(seed), World("a1", "a2")
+    rng, world = Random(seed), SchedulerWorld("a1", "a2")
     for _ in range(100):
         world.now_ms += rng.choice((0, 300, 1_100, 4_000, 70_000))
         name = rng.choice(("one", "two"))
@@ -83,7 +83,7 @@ def test_giving_up_too_early_is_detected(monkeypatch: pytest.MonkeyPatch) -> Non
 
 @pytest.mark.parametrize("policy", [RestartPolicy.ON_FAILURE, RestartPolicy.NEVER])
 def test_node_fault_is_repeated_elsewhere_after_a_backoff_and_uses_up_no_retry(policy: RestartPolicy) -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     world.submit(job(kind="batch", restart_policy=policy, backoff_limit=0))
     nodes = []
     for _ in range(3):

@@ -14,11 +14,11 @@ from cluster.net.tcp import BODY_STEP_BYTES, web_response
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.state.catalog import CatalogFeed
 from tests.support.clusters.large_cluster import get_json, idle_replica
-from tests.support.scheduler.scheduler_world import World
+from tests.support.scheduler.scheduler_world import SchedulerWorld
 
 
 async def test_allocations_of_a_node_come_in_pages(tmp_path: Path) -> None:
-    world, replica = World(), idle_replica(tmp_path)
+    world, replica = SchedulerWorld(), idle_replica(tmp_path)
     world.register("a1")
     world.submit(resolve_object({"name": "web", "command": ["/bin/true"], "replicas": 12}))
     names = [f"default/web.{ordinal}" for ordinal in range(12)]
@@ -32,7 +32,7 @@ async def test_allocations_of_a_node_come_in_pages(tmp_path: Path) -> None:
 
 
 def test_copy_of_the_catalog_shares_endpoints_until_they_change() -> None:
-    world = World()
+    world = SchedulerWorld()
     world.register("a1")
     world.register("a2")
     task = {"name": "web", "command": ["/bin/true"], "replicas": 2, "ports": [{"containerPort": 80}]}

@@ -18,7 +18,7 @@ from scheduler.model.commands import StopJob
 from scheduler.model.lifecycle import JobState
 from scheduler.state import views
 from tests.support.api_calls import api_call
-from tests.support.scheduler.scheduler_world import BAD, OK, World, job
+from tests.support.scheduler.scheduler_world import BAD, OK, SchedulerWorld, job
 
 PARTS = 4
 
@@ -27,7 +27,7 @@ async def _nothing(*_: object, **__: object) -> list[Any]:
     return []
 
 
-def _services(world: World) -> Any:
+def _services(world: SchedulerWorld) -> Any:
     return SimpleNamespace(
         node="n1",
         state=world.state,
@@ -60,14 +60,14 @@ def _asked(work: Callable[[], Awaitable[dict[str, Any]]], between: Callable[[int
 def test_listing_nodes_yields_to_other_tasks(ask: Callable[..., Any]) -> None:
     names = [f"a{number:04}" for number in range(PARTS * CHUNK_ITEMS)]
     turns: list[int] = []
-    services = _services(World(*names))
+    services = _services(SchedulerWorld(*names))
     answer = _asked(lambda: ask(services, api_call(query=StatusQuery(limit=1000))), turns.append)
     assert [node["id"] for node in answer["nodes"]] == names
     assert len(turns) >= PARTS
 
 
 def test_job_removed_during_a_listing_is_omitted() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     names = [f"j{number:04}" for number in range(PARTS * CHUNK_ITEMS)]
     for name in names:
         world.submit(job(name))
@@ -92,7 +92,7 @@ def test_job_removed_during_a_listing_is_omitted() -> None:
     ],
 )
 def test_job_list_can_be_filtered(query: JobsQuery, names: list[str]) -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     for name in ("b/web", "b/api", "a/web", "aa/web"):
         namespace, _, of = name.partition("/")
         world.submit(job(of, namespace=namespace))
@@ -102,7 +102,7 @@ def test_job_list_can_be_filtered(query: JobsQuery, names: list[str]) -> None:
 
 
 def test_small_and_large_jobs_count_allocations_the_same_way(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     for replicas in (1, 2, 3):
         for kind in ("batch", "service"):
             world.submit(job(f"{kind}-{replicas}", kind=kind, replicas=replicas))

@@ -12,13 +12,13 @@ from structlog import get_logger
 from scheduler.controllers.deployment import JOBS_PER_BATCH, DeploymentController
 from scheduler.model.commands import RollOut, decode
 from scheduler.model.types import UpdatePolicy
-from tests.support.scheduler.scheduler_world import STOPPED, World, job
+from tests.support.scheduler.scheduler_world import STOPPED, SchedulerWorld, job
 from tests.support.virtual_loop import run_virtually
 
 
 def test_many_rollouts_advance_in_batches_and_none_is_skipped() -> None:
     names = [f"j{number:03}" for number in range(2 * JOBS_PER_BATCH + 1)]
-    world = World("a1", cpu=1000 * len(names), memory=1 << 40, pids=100 * len(names))
+    world = SchedulerWorld("a1", cpu=1000 * len(names), memory=1 << 40, pids=100 * len(names))
 
     def submit(version: str) -> None:
         for name in names:

@@ -22,7 +22,7 @@ from scheduler.model import commands
 from scheduler.model.commands import Evict, SetNodeTaints, decode
 from scheduler.model.types import OUT_OF_SERVICE, Taint, TaintEffect, Toleration
 from scheduler.state.apply.nodes.attributes import eviction_due
-from tests.support.scheduler.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 
 GONE, BACK = Taint("gone", "", TaintEffect.NO_EXECUTE), (("gone", ""),)
 OTHER = Taint("other", "", TaintEffect.NO_EXECUTE)
@@ -32,8 +32,8 @@ def stays(seconds: Any, key: str = "gone") -> Toleration:
     return Toleration(key, "Exists", effect="NoExecute", seconds=seconds)
 
 
-def running(*tolerations: Toleration, replicas: int = 1) -> World:
-    world = World("a1", "a2")
+def running(*tolerations: Toleration, replicas: int = 1) -> SchedulerWorld:
+    world = SchedulerWorld("a1", "a2")
     world.submit(job(tolerations=tolerations, replicas=replicas))
     for ordinal in range(replicas):
         world.plan(world.at(f"default/web.{ordinal}", "a1"))
@@ -41,11 +41,11 @@ def running(*tolerations: Toleration, replicas: int = 1) -> World:
     return world
 
 
-def taint(world: World, *put: Taint, remove: Any = ()) -> None:
+def taint(world: SchedulerWorld, *put: Taint, remove: Any = ()) -> None:
     assert not world.apply(SetNodeTaints("a1", put, remove, world.now_ms)).code
 
 
-def looks(world: World, after_s: float = 0.0) -> str:
+def looks(world: SchedulerWorld, after_s: float = 0.0) -> str:
     """The leader looks `after_s` later, and has done what is due; returns the allocation's state then."""
     world.now_ms += round(1000 * after_s)
     command, _ = eviction_due(world.state.store, world.now_ms, list(world.state.store.nodes.evicting))
@@ -97,7 +97,7 @@ def test_first_matching_toleration_and_first_expiring_taint_apply() -> None:
 
 def test_new_allocations_avoid_nodes_that_would_evict_them() -> None:
     """It would be stopped there again and again, as long as there is no room elsewhere."""
-    world = World("a1")
+    world = SchedulerWorld("a1")
     taint(world, GONE)
     world.submit(job(tolerations=(stays(30), stays(UNSET))))
     world.schedule()

@@ -9,7 +9,7 @@ from raft.errors import Overloaded
 from raft.node.pending import Outcome
 from scheduler.controllers.gc import GcController
 from scheduler.model import commands
-from tests.support.scheduler.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 
 
 class Log:
@@ -28,7 +28,7 @@ class Log:
 class Direct:
     """Consensus of one, which refuses the first `refusals` proposals."""
 
-    def __init__(self, world: World, refusals: int = 0) -> None:
+    def __init__(self, world: SchedulerWorld, refusals: int = 0) -> None:
         self.world = world
         self.rejections = refusals
         self.proposed = 0
@@ -52,8 +52,8 @@ async def run_until_empty(collector: GcController, direct: Direct) -> None:
     task.cancel()
 
 
-def finished(count: int) -> World:
-    world = World("a1")
+def finished(count: int) -> SchedulerWorld:
+    world = SchedulerWorld("a1")
     for number in range(count):
         world.submit(job(f"j{number}", kind="batch", replicas=2))
         world.schedule()

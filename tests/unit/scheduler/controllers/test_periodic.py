@@ -28,7 +28,7 @@ from scheduler.model.types import CONCURRENT_RUNS_MAX, JOB_LABEL, CronSchedule
 from scheduler.planner.planner import make_plan
 from tests.support.api_calls import as_json
 from tests.support.budget import SOAK
-from tests.support.scheduler.scheduler_world import BAD, OK, World, job
+from tests.support.scheduler.scheduler_world import BAD, OK, SchedulerWorld, job
 from tests.support.scheduler.state_views import whole
 from tests.support.virtual_loop import VirtualLoop
 
@@ -90,7 +90,7 @@ def test_zone_inside_the_schedule_hints_at_the_time_zone_field() -> None:
     assert refused.value.hint == "name the zone in timeZone"
 
 
-class Clocked(World):
+class Clocked(SchedulerWorld):
     """A world in which minutes come."""
 
     def minute(self) -> list[str]:
@@ -422,7 +422,7 @@ def test_a_scheduled_job_is_never_collected_and_outlives_a_snapshot() -> None:
 
 
 async def test_only_changed_jobs_are_recomputed_and_in_batches() -> None:
-    world, count = World("a1"), 3 * JOBS_PER_BATCH
+    world, count = SchedulerWorld("a1"), 3 * JOBS_PER_BATCH
     for number in range(count):
         world.submit(job(f"j{number}", kind="batch", cron=MINUTELY))
     consensus: Any = None
@@ -490,7 +490,7 @@ def test_clock_beyond_the_calendar_has_no_next_run() -> None:
     assert next_ms(CronSchedule("0 2 * * *", "Asia/Tokyo"), 1 << 53) is None
 
 
-def lead(world: World, *steps_ms: int, ignored: bool = False) -> tuple[list[list[int]], int]:
+def lead(world: SchedulerWorld, *steps_ms: int, ignored: bool = False) -> tuple[list[list[int]], int]:
     """Run one leader for ten minutes after each clock step; return the runs per step and the number of proposals."""
     runs: list[list[int]] = []
     proposals = []
@@ -520,8 +520,8 @@ def lead(world: World, *steps_ms: int, ignored: bool = False) -> tuple[list[list
     return runs, len(proposals)
 
 
-def scheduled(schedule: str) -> World:
-    world = World("a1")
+def scheduled(schedule: str) -> SchedulerWorld:
+    world = SchedulerWorld("a1")
     world.now_ms = at("2027-10-31T00:55")  # five minutes before the repeated hour
     world.submit(job(kind="batch", cron=CronSchedule(schedule, "Europe/Zurich", "Replace")))
     return world
@@ -579,7 +579,7 @@ def test_search_gives_up_on_a_schedule_that_daylight_saving_time_always_skips(sc
 
 
 async def test_slow_schedules_end_a_batch_early() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     for number in range(8):
         world.submit(job(f"j{number}", kind="batch", cron=MINUTELY))
 

@@ -39,7 +39,7 @@ from scheduler.model.types import (
 from scheduler.state.apply.jobs import deployment
 from scheduler.state.apply.nodes import attributes
 from scheduler.state.apply.placement import reservation
-from tests.support.scheduler.scheduler_world import BAD, World, job
+from tests.support.scheduler.scheduler_world import BAD, SchedulerWorld, job
 from tests.support.scheduler.state_views import whole
 from tests.support.virtual_loop import run_virtually
 
@@ -47,12 +47,12 @@ SPREAD = PlacementRules(spread=(SpreadConstraint("skerry/node", label_selector=L
 QUARANTINE = commands.QuarantineJob("default/bad", 1, "injected", 1)
 
 
-def quarantined(world: World) -> list[str]:
+def quarantined(world: SchedulerWorld) -> list[str]:
     return [row.job for row in world.state.jobs() if row.state == "quarantined"]
 
 
 def test_quarantine_survives_a_snapshot_and_ends_on_resubmission() -> None:
-    world, spec = World("a1"), job("bad", replicas=2)
+    world, spec = SchedulerWorld("a1"), job("bad", replicas=2)
     world.submit(spec)
     world.schedule(limit=1)
     world.apply(QUARANTINE)
@@ -71,7 +71,7 @@ def test_quarantine_survives_a_snapshot_and_ends_on_resubmission() -> None:
 
 
 def test_stop_ends_quarantine() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job("bad"))
     world.apply(QUARANTINE)
     world.stop("bad")
@@ -81,7 +81,7 @@ def test_stop_ends_quarantine() -> None:
 
 @pytest.mark.parametrize("gang", [False, True])
 def test_planner_error_leaks_no_capacity(monkeypatch: pytest.MonkeyPatch, gang: bool) -> None:
-    world, book = World("a1", "a2", cpu=200), NodePicker.assume
+    world, book = SchedulerWorld("a1", "a2", cpu=200), NodePicker.assume
 
     def failing(turn: NodePicker, booking: Any) -> None:
         book(turn, booking)
@@ -108,7 +108,7 @@ def test_planner_error_leaks_no_capacity(monkeypatch: pytest.MonkeyPatch, gang: 
 
 
 def test_error_leaves_no_partial_counts_for_apply(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     world.submit(job())
     world.plan(world.at("default/web.0", "a1"))
     world.submit(job("bad", rules=SPREAD))
@@ -141,7 +141,7 @@ def rebalancer(**shared: Any) -> Rebalancer:
 def test_controller_quarantines_the_job_and_keeps_running(
     monkeypatch: pytest.MonkeyPatch, kind: Any, module: Any, function: str, changes: dict[str, Any]
 ) -> None:
-    world, failing = World(), Mock(side_effect=OverflowError("injected"))
+    world, failing = SchedulerWorld(), Mock(side_effect=OverflowError("injected"))
     monkeypatch.setattr(module, function, failing)
     world.register("a1", gpus=Gpus(1))
     world.apply(commands.SetPool("default", None, None, 1, RebalancePolicy(strategies=("defragment",))))

@@ -24,33 +24,33 @@ from scheduler.state.apply.placement.reservation import (
     WAITED_MS,
     reservation_due,
 )
-from tests.support.scheduler.scheduler_world import BAD, STOPPED, World, job
+from tests.support.scheduler.scheduler_world import BAD, STOPPED, SchedulerWorld, job
 
 AWAY_FROM_FIRST = {"topologyKey": "skerry/node", "labelSelector": {"matchLabels": {"skerry/job": "first"}}}
 
 
-def live(world: World, name: str) -> int:
+def live(world: SchedulerWorld, name: str) -> int:
     return world.state.store.jobs.by_id[f"default/{name}"].live
 
 
-def small(world: World, name: str = "small", replicas: int = 1, **changes: object) -> None:
+def small(world: SchedulerWorld, name: str = "small", replicas: int = 1, **changes: object) -> None:
     world.submit(job(name, **{"replicas": replicas, "kind": "batch", "cpu_millicores": 250, **changes}))
 
 
-def reserved(world: World, delay_ms: int = 0) -> list[str]:
+def reserved(world: SchedulerWorld, delay_ms: int = 0) -> list[str]:
     """Make a pass as the leader does, and return the nodes of a new reservation."""
     if (command := reservation_due(world.state.store, world.now_ms, delay_ms)) is None:
         return []
     return [node for kind, fields in world.apply(command).changes if kind == "reserve" for node in fields["nodes"]]
 
 
-def holder_after(world: World, wait_ms: int, delay_ms: int = 0) -> str:
+def holder_after(world: SchedulerWorld, wait_ms: int, delay_ms: int = 0) -> str:
     world.now_ms += wait_ms
     reserved(world, delay_ms)
     return " ".join(reservation.job.name for reservation in world.state.store.holds.reservations())
 
 
-def busy(world: World, *, reserves: bool, steps: int = 100) -> tuple[int | None, int]:
+def busy(world: SchedulerWorld, *, reserves: bool, steps: int = 100) -> tuple[int | None, int]:
     """Small batches come and end all the time; when the large job runs (seconds), and how many small ones ended."""
     rng, planner, ended = random.Random(1), Planner(world.state), 0
     small(world, replicas=250)
@@ -73,18 +73,18 @@ def busy(world: World, *, reserves: bool, steps: int = 100) -> tuple[int | None,
 
 
 def test_gang_does_not_starve_behind_a_stream_of_small_jobs():
-    starved, _ = busy(World("a1", "a2", "a3", "a4", cpu=1000), reserves=False)
+    starved, _ = busy(SchedulerWorld("a1", "a2", "a3", "a4", cpu=1000), reserves=False)
     assert starved is None, "else this shows nothing"
-    second, ended = busy(World("a1", "a2", "a3", "a4", cpu=1000), reserves=True)
+    second, ended = busy(SchedulerWorld("a1", "a2", "a3", "a4", cpu=1000), reserves=True)
     assert second is not None
     assert second < 60
     assert ended > 1.5 * second, "the others go on meanwhile"
 
 
 @pytest.fixture
-def held() -> World:
+def held() -> SchedulerWorld:
     """a1 is kept for `large`: two of four parts are free there, and a2 is full of services."""
-    world = World("a1", "a2", cpu=1000)
+    world = SchedulerWorld("a1", "a2", cpu=1000)
     world.submit(job("fixed", cpu_millicores=1000, node_selector=(("skerry/node", "a2"),)))
     small(world, replicas=4)
     assert len(world.schedule().placed) == 5
@@ -159,7 +159,7 @@ def test_reservation_ends_when_a_higher_priority_service_takes_the_node(held):
 @pytest.mark.parametrize("gang", [False, True])
 def test_nomination_wins_over_a_later_reservation(gang: bool) -> None:
     """The reservation counts on what is left beside it."""
-    world = World("a1", cpu=1000)
+    world = SchedulerWorld("a1", cpu=1000)
     world.submit(job("etl", kind="batch", cpu_millicores=500, priority=1))
     world.submit(job("low", cpu_millicores=400))
     world.schedule()
@@ -207,7 +207,7 @@ def test_entry_with_the_rules_of_the_first_release_still_passes_the_reservation_
 
 @pytest.mark.parametrize("is_older", [False, True])
 def test_reservation_does_not_keep_a_running_service_down(is_older: bool) -> None:
-    world = World("a1", cpu=1000)
+    world = SchedulerWorld("a1", cpu=1000)
     small(world, cpu_millicores=500)
     world.schedule()
     specs = [job("web"), job("large", kind="batch", cpu_millicores=900)]
@@ -222,7 +222,7 @@ def test_reservation_does_not_keep_a_running_service_down(is_older: bool) -> Non
     assert [name for name, _, _ in world.schedule().placed] == ["default/web.0"]
     assert holder_after(world, TURN_MS) == "large"
 
-    first_release = World().state
+    first_release = SchedulerWorld().state
     for index, entry in enumerate(world.log, 1):
         first_release.apply(index, 1, commands.encode(commands.decode_envelope(entry).command, commands.VERSION_0_1))
     assert not first_release.store.jobs.by_id["default/web"].live
@@ -269,7 +269,7 @@ def test_reservation_ends_when_its_job_exceeds_the_quota(held):
     ],
 )
 def test_only_batch_jobs_among_equals_are_delayed_and_by_their_size(nodes, changes, wait_ms):
-    world = World(*(f"a{number}" for number in range(nodes)), cpu=1000)
+    world = SchedulerWorld(*(f"a{number}" for number in range(nodes)), cpu=1000)
     small(world, replicas=nodes, cpu_millicores=600)
     world.schedule()
     small(world, "large", cpu_millicores=1000, preemption="Never", **changes)
@@ -278,7 +278,7 @@ def test_only_batch_jobs_among_equals_are_delayed_and_by_their_size(nodes, chang
 
 
 def test_hopeless_jobs_of_another_namespace_and_hopeless_nodes_do_not_hide_the_rest():
-    world = World(*(f"a{number}" for number in range(3 * NODES_MAX)), cpu=1000)
+    world = SchedulerWorld(*(f"a{number}" for number in range(3 * NODES_MAX)), cpu=1000)
     world.submit(job("fixed", replicas=3 * NODES_MAX, cpu_millicores=501))
     world.schedule()
     world.register("last", cpu=1000)
@@ -298,7 +298,7 @@ def test_hopeless_jobs_of_another_namespace_and_hopeless_nodes_do_not_hide_the_r
     ],
 )
 def test_pinned_job_or_job_with_rules_reserves_a_node_that_it_may_use(fields):
-    world = World("a1", "a2", cpu=1000)
+    world = SchedulerWorld("a1", "a2", cpu=1000)
     small(world, "first", node_selector=(("skerry/node", "a1"),))
     small(world, "second", node_selector=(("skerry/node", "a2"),), cpu_millicores=500)
     world.schedule()
@@ -312,7 +312,7 @@ def test_pinned_job_or_job_with_rules_reserves_a_node_that_it_may_use(fields):
 
 
 def test_no_reservation_behind_services_or_over_quota():
-    world = World("a1", cpu=1000)
+    world = SchedulerWorld("a1", cpu=1000)
     world.submit(job("fixed", cpu_millicores=100))
     world.schedule()
     world.submit(job("large", kind="batch", cpu_millicores=1000))
@@ -325,7 +325,7 @@ def test_no_reservation_behind_services_or_over_quota():
 
 
 def test_many_hopeless_jobs_do_not_hide_one_that_can_be_helped():
-    world = World("a1", cpu=1000)
+    world = SchedulerWorld("a1", cpu=1000)
     world.submit(job("fixed", cpu_millicores=100))
     small(world, replicas=3)
     world.schedule()
@@ -341,7 +341,7 @@ def test_many_hopeless_jobs_do_not_hide_one_that_can_be_helped():
 
 
 def test_gpus_are_reserved_too():
-    world = World()
+    world = SchedulerWorld()
     world.register("g1", gpus=Gpus(4, "h100"))
     for name in ("one", "two"):
         world.submit(job(name, kind="batch", gpu_thousandths=2000))
@@ -358,7 +358,7 @@ def test_gpus_are_reserved_too():
 
 def test_no_reservation_on_infeasible_nodes():
     """On an overcommitted node that is too small for it by itself, or in another pool than its own."""
-    world = World("a1", cpu=1000)
+    world = SchedulerWorld("a1", cpu=1000)
     world.overcommit(cpu=200)
     small(world, replicas=8)
     assert len(world.schedule().placed) == 8
@@ -373,7 +373,7 @@ def test_no_reservation_on_infeasible_nodes():
 
 def test_no_gang_reservation_on_an_overallocated_node() -> None:
     """A pool's factor was lowered while services ran by it."""
-    world = World("a1", "a2", cpu=1000)
+    world = SchedulerWorld("a1", "a2", cpu=1000)
     world.overcommit(cpu=150)
     world.submit(job("fixed", replicas=3, cpu_millicores=500, node_selector=(("skerry/node", "a1"),)))
     small(world, replicas=4, node_selector=(("skerry/node", "a2"),))
@@ -394,7 +394,7 @@ def on(node: str) -> tuple[tuple[str, str]]:
 
 
 def test_distant_estimated_end_does_not_idle_the_cluster():
-    world = World("a1", cpu=1000)
+    world = SchedulerWorld("a1", cpu=1000)
     small(world, estimate_ms=20 * LONG_RUN_MS)
     world.schedule()
     small(world, "large", cpu_millicores=1000)
@@ -442,7 +442,7 @@ def test_lower_priority_service_runs_on_reserved_capacity_if_it_can_be_preempted
 
 @pytest.mark.parametrize(("budget", "nodes"), [(0, ["a1"]), (1, [])])
 def test_reservation_counts_on_victims_without_a_budget(budget, nodes):
-    world = World("a1", cpu=1000)
+    world = SchedulerWorld("a1", cpu=1000)
     world.submit(job("low", priority=-1, available_min=budget))
     small(world, estimate_ms=600_000)
     world.schedule()
@@ -471,7 +471,7 @@ OWN_ZONE = {"topologyKey": "zone", "labelSelector": {"matchLabels": {"skerry/job
     ],
 )
 def test_gang_reserves_nodes_that_its_rules_allow_together(rules, zones, nodes):
-    world = World()
+    world = SchedulerWorld()
     for number, zone in enumerate(zones):
         world.register(f"a{number}", cpu=1000, labels={"zone": zone})
         small(world, f"on-a{number}", node_selector=on(f"a{number}"))
@@ -487,7 +487,7 @@ def test_gang_reserves_nodes_that_its_rules_allow_together(rules, zones, nodes):
 
 
 def test_hopeless_allocation_of_a_system_job_does_not_starve_the_others():
-    world = World("a1", "a2", cpu=1000)
+    world = SchedulerWorld("a1", "a2", cpu=1000)
     world.submit(job("fixed", node_selector=on("a1")))
     small(world, node_selector=on("a2"))
     world.schedule()
@@ -497,7 +497,7 @@ def test_hopeless_allocation_of_a_system_job_does_not_starve_the_others():
 
 
 def test_job_with_plugins_reserves_a_node_that_they_have_not_rejected():
-    world = World("a1", "a2", cpu=1000)
+    world = SchedulerWorld("a1", "a2", cpu=1000)
     small(world, node_selector=on("a2"))
     world.schedule()
     small(world, "large", cpu_millicores=1000, profile="custom")
@@ -506,7 +506,7 @@ def test_job_with_plugins_reserves_a_node_that_they_have_not_rejected():
 
 
 def test_choice_does_not_depend_on_which_backoffs_a_replica_has_seen_end():
-    world = World("a1", "a2", cpu=1000)
+    world = SchedulerWorld("a1", "a2", cpu=1000)
     world.submit(job("fixed", node_selector=on("a1")))
     world.schedule()
     world.submit(large_job(kind="system"))
@@ -517,14 +517,14 @@ def test_choice_does_not_depend_on_which_backoffs_a_replica_has_seen_end():
     world.now_ms += 10 * WAITED_MS
     world.schedule()
     assert reserved(world) == ["a2"]
-    follower = World().state
+    follower = SchedulerWorld().state
     for index, entry in enumerate(world.log, 1):
         follower.apply(index, 1, entry)
     assert follower.store.holds.reservations()
 
 
 def test_gang_finds_all_zones_of_a_large_cluster():
-    world, per_zone = World(), 2 * NODES_MAX + 10
+    world, per_zone = SchedulerWorld(), 2 * NODES_MAX + 10
     for number in range(3 * per_zone):
         world.register(f"a{number}", cpu=1000, labels={"zone": f"z{number // per_zone}"})
     small(world, replicas=3 * per_zone, cpu_millicores=600)
@@ -536,7 +536,7 @@ def test_gang_finds_all_zones_of_a_large_cluster():
 
 
 def test_delay_depends_on_the_share_of_the_pool():
-    world = World("a1", "a2", cpu=1000)
+    world = SchedulerWorld("a1", "a2", cpu=1000)
     world.register("b1", cpu=1000, pool="other")
     small(world, pool="other")
     world.schedule()

@@ -12,7 +12,7 @@ from scheduler.controllers.shards import DEAD_S, FIRST_ASSIGNMENT_S, STABLE_LEAD
 from scheduler.controllers.worker import SchedulingService
 from scheduler.model import commands
 from scheduler.replication.proposals import Applied
-from tests.support.scheduler.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 from tests.support.virtual_loop import run_virtually
 
 ALL = ("n1", "n2", "n3")
@@ -22,7 +22,7 @@ class Bench:
     """A keeper over one state, whose following replicas the test sets."""
 
     def __init__(self) -> None:
-        self.world = World("a1")
+        self.world = SchedulerWorld("a1")
         self.following: list[str] = []
         self.live: list[tuple[str, ...] | None] = []
         self.refuse = False

@@ -26,7 +26,7 @@ from scheduler.model.commands import VERSION, Placement, Plan, SubmitJob
 from scheduler.planner.inflight import AttemptKey
 from scheduler.replication.proposals import Applied
 from scheduler.state.results import PlanResult, RejectedPlacement
-from tests.support.scheduler.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 from tests.support.virtual_loop import run_virtually
 
 
@@ -277,7 +277,7 @@ def test_slow_planning_ends_a_plan_early_or_pauses_the_worker(places: bool) -> N
 
 
 async def test_no_job_is_planned_at_submission_until_a_burst_is_over() -> None:
-    world, commands = World("a1"), list[SubmitJob]()
+    world, commands = SchedulerWorld("a1"), list[SubmitJob]()
 
     async def propose(command: SubmitJob, timeout_s: float) -> None:
         commands.append(command)

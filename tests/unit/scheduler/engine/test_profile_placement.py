@@ -16,20 +16,20 @@ from scheduler.model import commands
 from scheduler.model.responses.allocations import Allocation
 from scheduler.model.types import Gpus
 from scheduler.state.tables.jobs import REQUEST_SIZES_MAX, GpuDemand
-from tests.support.scheduler.scheduler_world import GIB, World, job
+from tests.support.scheduler.scheduler_world import GIB, SchedulerWorld, job
 
 NODES = ("a", "b", "c", "d")
 KINDS = ((4000, 200), (4000, 300), (6000, 460), (8000, 700), (12000, 1000), (12000, 1000), (32000, 4000), (16000, 0))
 """Millicores and thousandths of a GPU, as clusters see them."""
 
 
-def world_by(profile: str, *nodes: str, namespace: str = "") -> World:
-    world = World(*nodes)
+def world_by(profile: str, *nodes: str, namespace: str = "") -> SchedulerWorld:
+    world = SchedulerWorld(*nodes)
     world.apply(commands.SetProfile(namespace, profile, 1))
     return world
 
 
-def used(world: World, name: str, namespace: str = "default") -> int:
+def used(world: SchedulerWorld, name: str, namespace: str = "default") -> int:
     """On how many nodes a job is."""
     shown = world.state.job(f"{namespace}/{name}")
     assert shown is not None
@@ -67,7 +67,7 @@ def test_binpack_leaves_nodes_empty() -> None:
     assert len({item.node for name in ("web", "api", "etl") for item in on(world, name)}) == 1
 
 
-def on(world: World, name: str) -> list[Allocation]:
+def on(world: SchedulerWorld, name: str) -> list[Allocation]:
     shown = world.state.job(f"default/{name}")
     assert shown is not None
     return list(shown.allocations)
@@ -106,7 +106,7 @@ def test_changing_the_profile_restarts_nothing() -> None:
 
 @pytest.mark.parametrize("name", ["binpakc", "BinPack", "é"])
 def test_unknown_profile_error_lists_the_available_ones(name: str) -> None:
-    services: Any = SimpleNamespace(state=World().state)
+    services: Any = SimpleNamespace(state=SchedulerWorld().state)
     call: Any = SimpleNamespace(body=msgspec.convert({"profile": name}, SetProfileRequest))
     with pytest.raises(BadRequest, match=f"there is no profile {name}") as refused:
         asyncio.run(ProfileHandlers(services).choose(call))
@@ -117,7 +117,7 @@ def test_profiles_and_typical_gpu_demand_survive_a_snapshot() -> None:
     world = world_by("fragmentation", "a", namespace="default")
     world.submit(job("web", replicas=5, gpu_thousandths=500))
     frozen = world.state.freeze()
-    again = World().state
+    again = SchedulerWorld().state
     again.restore(frozen.index, frozen.term, frozen.chunks())
     assert again.store.profiles.selected == {"default": "fragmentation"}
     assert again.cluster_view().gpu_demand == world.state.cluster_view().gpu_demand == ((100, 500, 4),)

@@ -30,7 +30,7 @@ from scheduler.server import main
 from scheduler.server.main import PLUGIN_GROUP, load_profiles
 from scheduler.state.views import request_for
 from tests.support.budget import examples
-from tests.support.scheduler.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 
 RACKS = {"a": "cold", "b": "cold", "c": "warm", "d": ""}
 
@@ -45,8 +45,8 @@ class Cool:
         return 100 * (free["memory"] - work.requests["memory"]) // nodes.capacity["memory"]
 
 
-def world_with(plugin: object, told: list[str] | None = None) -> World:
-    world = World()
+def world_with(plugin: object, told: list[str] | None = None) -> SchedulerWorld:
+    world = SchedulerWorld()
     tell = (lambda what: None) if told is None else told.append
     world.state = FSM({**BUILT_IN, "cool": plugin_profile("cool", plugin, tell)})
     for node, rack in RACKS.items():
@@ -56,7 +56,7 @@ def world_with(plugin: object, told: list[str] | None = None) -> World:
     return world
 
 
-def nodes_of(world: World, name: str) -> list[str]:
+def nodes_of(world: SchedulerWorld, name: str) -> list[str]:
     shown = world.state.job(f"default/{name}")
     assert shown is not None
     return sorted(item.node for item in shown.allocations if item.node)
@@ -253,7 +253,7 @@ def test_slow_plugin_is_logged_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(main, "entry_points", lambda group: [entry])
     monkeypatch.setattr(EntryPoint, "load", lambda _: SimpleNamespace(score=lambda nodes, free, work: free["cpu"] * 0))
     monkeypatch.setattr(main, "perf_counter", itertools.count(step=main.PLUGIN_SLOW_S * 2).__next__)
-    log, world = Log(), World()
+    log, world = Log(), SchedulerWorld()
     world.state = FSM(load_profiles(log))
     world.register("a")
     world.apply(commands.SetProfile("", "dull", 1))

@@ -13,11 +13,11 @@ from scheduler.model.responses.plan import JobPlan
 from scheduler.planner.planner import make_plan
 from scheduler.state.snapshot import FrozenState
 from tests.support.api_calls import as_json
-from tests.support.scheduler.scheduler_world import World, job
-from tests.unit.scheduler.state.test_rollouts import WEB, Cluster, deployed, web
+from tests.support.scheduler.rollouts import WEB, RolloutWorld, deployed, web
+from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 
 
-def plan(cluster: Cluster, spec: Any) -> JobPlan:
+def plan(cluster: RolloutWorld, spec: Any) -> JobPlan:
     digest = cluster.state.digest()
     told = dry_run(
         cluster.state, cluster.state.freeze(), commands.SubmitJob(spec, "plan", -1, cluster.now_ms), reveal=True
@@ -26,7 +26,7 @@ def plan(cluster: Cluster, spec: Any) -> JobPlan:
     return told
 
 
-def where(cluster: Cluster) -> dict[str, str]:
+def where(cluster: RolloutWorld) -> dict[str, str]:
     allocations = cluster.state.job(WEB).allocations
     return {each.id: each.node for each in allocations if each.state == "running"}
 
@@ -92,7 +92,7 @@ def test_dry_run_follows_a_surge_to_its_end() -> None:
 def test_dry_run_of_a_huge_job_is_bounded_and_decodes_no_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("scheduler.explain.dry_run.REPORTS_MAX", 300)
     monkeypatch.delattr(FrozenState, "chunks")
-    world = World("a1", cpu=1 << 30, memory=1 << 50, pids=1 << 30)
+    world = SchedulerWorld("a1", cpu=1 << 30, memory=1 << 50, pids=1 << 30)
     frozen, command = world.state.freeze(), commands.SubmitJob(job(replicas=100_000), "plan", -1, world.now_ms)
     bounded, late = dry_run(world.state, frozen, command), dry_run(world.state, frozen, command, is_late=lambda: True)
     assert (bounded.truncated, late.truncated) == (True, True)

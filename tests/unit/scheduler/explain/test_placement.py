@@ -14,22 +14,22 @@ from scheduler.model.commands import SetNodeTaints
 from scheduler.model.responses.explain import Explanation
 from scheduler.model.types import Exit, ExitReason, Taint, TaintEffect
 from tests.support.api_calls import as_json
-from tests.support.scheduler.scheduler_world import BAD, GIB, MIB, OK, STOPPED, World, job
+from tests.support.scheduler.scheduler_world import BAD, GIB, MIB, OK, STOPPED, SchedulerWorld, job
 
 
-def of(world: World, name: str = "web", **options: Any) -> Explanation:
+def of(world: SchedulerWorld, name: str = "web", **options: Any) -> Explanation:
     found = explain(world.state, f"default/{name}", world.now_ms, **options)
     assert found is not None
     return found
 
 
 def test_unknown_job_has_no_explanation() -> None:
-    assert explain(World("a1").state, "default/web", 0) is None
-    assert why_not_placed(World("a1").state, "default/web", 0) == ""
+    assert explain(SchedulerWorld("a1").state, "default/web", 0) is None
+    assert why_not_placed(SchedulerWorld("a1").state, "default/web", 0) == ""
 
 
 def test_a_waiting_allocation_names_the_filter_the_numbers_and_the_nearest_change() -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     world.register("a3", cpu=500)
     world.submit(job("base", replicas=2, cpu_millicores=3000))
     world.schedule()
@@ -52,7 +52,7 @@ def test_a_waiting_allocation_names_the_filter_the_numbers_and_the_nearest_chang
 
 
 def test_applying_the_suggested_change_makes_the_job_fit() -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     world.submit(job("base", replicas=2, cpu_millicores=3000))
     world.schedule()
     world.submit(job(cpu_millicores=1500))
@@ -62,7 +62,7 @@ def test_applying_the_suggested_change_makes_the_job_fit() -> None:
 
 
 def test_node_failing_one_filter_is_nearer_than_one_failing_two() -> None:
-    world = World()
+    world = SchedulerWorld()
     world.register("small", cpu=90, memory=MIB)
     world.register("nearly", cpu=80, memory=GIB)
     world.submit(job())
@@ -70,7 +70,7 @@ def test_node_failing_one_filter_is_nearer_than_one_failing_two() -> None:
 
 
 def test_relabelling_a_node_name_is_never_suggested() -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     world.submit(job("first", ports=(80,), node_selector=(("skerry/node", "a2"),)))
     world.schedule()
     world.submit(job(ports=(80,), node_selector=(("skerry/node", "a2"),)))
@@ -83,7 +83,7 @@ def test_relabelling_a_node_name_is_never_suggested() -> None:
 
 
 def test_a_shortage_of_several_things_lists_every_change() -> None:
-    world = World()
+    world = SchedulerWorld()
     world.register("small", cpu=50, memory=MIB, pids=1)
     world.submit(job())
     change = of(world).nearest.change
@@ -93,7 +93,7 @@ def test_a_shortage_of_several_things_lists_every_change() -> None:
 
 
 def test_cordoned_and_unconnected_nodes_are_named_with_what_to_do() -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     world.cordon("a1")
     world.submit(job())
     found = of(world, absent=["a2"])
@@ -107,7 +107,7 @@ def test_cordoned_and_unconnected_nodes_are_named_with_what_to_do() -> None:
 
 
 def test_a_taken_port_names_its_holder() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job("first", ports=(80, 81)))
     world.schedule()
     world.submit(job(ports=(81, 82)))
@@ -117,7 +117,7 @@ def test_a_taken_port_names_its_holder() -> None:
 
 
 def test_a_placed_job_shows_the_scores_as_if_decided_now_without_itself() -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     world.submit(job(ports=(80,)))
     world.schedule()
     world.runs("default/web.0")
@@ -134,7 +134,7 @@ def test_a_placed_job_shows_the_scores_as_if_decided_now_without_itself() -> Non
 
 
 def test_a_job_that_fits_but_was_not_placed_yet_says_so() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job())
     found = of(world)
     assert found.nearest is None
@@ -143,7 +143,7 @@ def test_a_job_that_fits_but_was_not_placed_yet_says_so() -> None:
 
 
 def test_a_back_off_is_explained_with_its_length_and_the_last_exit() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job())
     world.schedule()
     world.ends("default/web.0", BAD)
@@ -154,7 +154,7 @@ def test_a_back_off_is_explained_with_its_length_and_the_last_exit() -> None:
 
 
 def test_start_failure_is_explained() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job())
     world.schedule()
     world.ends("default/web.0", Exit(None, None, ExitReason.START_FAILED, status_known=False, detail="no such file"))
@@ -163,7 +163,7 @@ def test_start_failure_is_explained() -> None:
 
 @pytest.mark.parametrize(("end", "word"), [(OK, "1 complete"), (BAD, "failed (BackoffLimitExceeded)")])
 def test_a_finished_batch_says_how_it_ended(end: Any, word: str) -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job(kind="batch", backoff_limit=0))
     world.schedule()
     world.ends("default/web.0", end)
@@ -172,7 +172,7 @@ def test_a_finished_batch_says_how_it_ended(end: Any, word: str) -> None:
 
 
 def test_a_stopped_job_says_so() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job())
     world.schedule()
     world.stop()
@@ -182,7 +182,7 @@ def test_a_stopped_job_says_so() -> None:
 
 
 def test_a_job_without_nodes_is_explained_too() -> None:
-    world = World()
+    world = SchedulerWorld()
     world.submit(job())
     found = of(world)
     assert (found.nodes, found.nearest) == ([], None)
@@ -191,13 +191,13 @@ def test_a_job_without_nodes_is_explained_too() -> None:
 
 @pytest.mark.parametrize(("kind", "state"), [("service", "running"), ("batch", "complete")])
 def test_job_with_zero_replicas_counts_as_placed(kind: str, state: str) -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job(replicas=0, kind=kind))
     assert (of(world).placed, of(world).state) == (True, state)
 
 
 def test_job_scaled_to_zero_has_no_allocation_to_explain() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job())
     world.schedule()
     world.submit(job(replicas=0))
@@ -206,13 +206,13 @@ def test_job_scaled_to_zero_has_no_allocation_to_explain() -> None:
 
 
 def test_nodes_are_listed_by_name() -> None:
-    world = World("b2", "a1", "c3")
+    world = SchedulerWorld("b2", "a1", "c3")
     world.submit(job(cpu_millicores=10**6))
     assert [item.node for item in of(world).nodes] == ["a1", "b2", "c3"]
 
 
 def test_infeasible_job_is_reported_with_the_nearest_miss() -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     world.register("a3", memory=8 * GIB)
     misfit = check_feasible(world.state, job(memory_bytes=12 * GIB))
     assert misfit is not None
@@ -225,7 +225,7 @@ def test_infeasible_job_is_reported_with_the_nearest_miss() -> None:
 
 
 def test_job_that_fits_an_empty_node_is_feasible_even_if_all_are_full_or_cordoned() -> None:
-    world = World("a1", cpu=100)
+    world = SchedulerWorld("a1", cpu=100)
     world.submit(job(ports=(80,)))
     world.schedule()
     world.cordon("a1")
@@ -235,11 +235,11 @@ def test_job_that_fits_an_empty_node_is_feasible_even_if_all_are_full_or_cordone
 
 
 def test_no_job_is_infeasible_in_a_cluster_without_nodes() -> None:
-    assert check_feasible(World().state, job(cpu_millicores=10**9)) is None
+    assert check_feasible(SchedulerWorld().state, job(cpu_millicores=10**9)) is None
 
 
 def test_huge_requests_do_not_overflow_the_distance() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.register("a2", memory=1 << 60)
     assert check_feasible(world.state, job(memory_bytes=(1 << 60) + 1)).details["nearest"]["node"] == "a2"
 
@@ -256,7 +256,7 @@ def test_huge_requests_do_not_overflow_the_distance() -> None:
 def test_image_is_placed_only_on_a_node_with_the_driver(
     reason: str, packages: list[str], change: str, fields: str
 ) -> None:
-    world = World()
+    world = SchedulerWorld()
     world.register("a1", labels=driver_labels({"oci": reason}, {}, packages))
     world.submit(job(node_selector=load_job(f"name: web\n{fields}").node_selector))
     assert world.schedule().placed == ()

@@ -12,13 +12,13 @@ from scheduler.model.commands import SetNodeTaints
 from scheduler.model.types import AT_ONCE, UpdatePolicy, parse_taint
 from scheduler.state.apply.jobs.deployment import rollout_due
 from skerry.cli import main
-from tests.support.scheduler.scheduler_world import OOM, STOPPED, World, job
+from tests.support.scheduler.scheduler_world import OOM, STOPPED, SchedulerWorld, job
 
 WEB = "default/web.0"
 
 
-def on_a1(**changes: Any) -> World:
-    world = World("a1", cpu=1000)
+def on_a1(**changes: Any) -> SchedulerWorld:
+    world = SchedulerWorld("a1", cpu=1000)
     world.submit(job(**changes))
     world.schedule()
     world.runs(WEB)
@@ -27,23 +27,23 @@ def on_a1(**changes: Any) -> World:
     return world
 
 
-def told(world: World) -> list[tuple[str, str | None, str]]:
+def told(world: SchedulerWorld) -> list[tuple[str, str | None, str]]:
     found = explain(world.state, "default/web", world.now_ms)
     assert found is not None
     return [(row.source, row.destination, row.why) for row in found.replaced]
 
 
-def drain(world: World) -> None:
+def drain(world: SchedulerWorld) -> None:
     world.cordon("a1", "draining")
     world.apply(rollout_due(world.state.store, world.now_ms)[0])
 
 
-def preempt(world: World) -> None:
+def preempt(world: SchedulerWorld) -> None:
     world.submit(job("db", cpu_millicores=1000, priority=9))
     world.schedule()
 
 
-def taint(world: World) -> None:
+def taint(world: SchedulerWorld) -> None:
     world.apply(SetNodeTaints("a1", (parse_taint("repair:NoExecute"),), (), world.now_ms))
 
 

@@ -14,7 +14,6 @@ from scheduler.features.deadlines import forecast
 from scheduler.features.deadlines import rules as deadlines
 from scheduler.features.deadlines.feature import deadline_metrics
 from scheduler.features.deadlines.table import DeadlineTable
-from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import load_job
 from scheduler.model import commands
 from scheduler.model.responses.jobs import DeadlineForecast
@@ -25,7 +24,8 @@ from scheduler.state.apply.placement.reservation import WAITED_MS, reservation_d
 from testbed.clusters.dev_cluster import EXAMPLES
 from tests.support.budget import seeds
 from tests.support.limits import shrink
-from tests.support.scheduler.scheduler_world import STOPPED, World, job
+from tests.support.scheduler.scheduler_world import STOPPED, SchedulerWorld, job
+from tests.support.scheduler.snapshots import restored
 
 MINUTE = 60_000
 
@@ -35,21 +35,21 @@ def batch(name: str, minutes: int = 0, within: int = 0, cpu: int = 1000, **chang
     return job(name, kind="batch", cpu_millicores=cpu, **timing, **changes)
 
 
-def placed(world: World) -> list[str]:
+def placed(world: SchedulerWorld) -> list[str]:
     result = world.schedule()
     assert result.refused == ()
     return [allocation.removeprefix("default/") for allocation, _, _ in result.placed]
 
 
-def status(world: World, name: str) -> DeadlineForecast:
+def status(world: SchedulerWorld, name: str) -> DeadlineForecast:
     return world.state.job(f"default/{name}").deadline
 
 
-def why(world: World, name: str) -> str:
+def why(world: SchedulerWorld, name: str) -> str:
     return explain(world.state, f"default/{name}", world.now_ms).reason
 
 
-def tick(world: World, minutes: float = 0) -> list[tuple[str, str]]:
+def tick(world: SchedulerWorld, minutes: float = 0) -> list[tuple[str, str]]:
     """Let time pass and run the controller. Return the deadline events."""
     world.now_ms += round(minutes * MINUTE)
     command = reservation_due(world.state.store, world.now_ms)
@@ -57,22 +57,16 @@ def tick(world: World, minutes: float = 0) -> list[tuple[str, str]]:
     return [(fields["job"].removeprefix("default/"), fields["do"]) for kind, fields in changes if kind == "deadline"]
 
 
-def restored(world: World) -> FSM:
-    copy = FSM()
-    copy.restore(world.state.index, world.state.term, world.state.freeze().chunks())
-    return copy
-
-
 @pytest.fixture
-def busy() -> World:
+def busy() -> SchedulerWorld:
     """Half of the only node is in use for 30 minutes."""
-    world = World("a1", cpu=2000)
+    world = SchedulerWorld("a1", cpu=2000)
     world.submit(batch("first", 30))
     assert placed(world) == ["first.0"]
     return world
 
 
-def test_impossible_deadline_is_refused_with_a_time_that_is_feasible(busy: World):
+def test_impossible_deadline_is_refused_with_a_time_that_is_feasible(busy: SchedulerWorld):
     refused = busy.submit(spec := batch("report", 20, 45, cpu=2000))
     assert refused.code == "deadline-infeasible"
     assert "the earliest feasible deadline is " + format_time(busy.now_ms + 50 * MINUTE) in refused.message
@@ -86,7 +80,7 @@ def test_impossible_deadline_is_refused_with_a_time_that_is_feasible(busy: World
 
 
 def test_work_without_an_estimate_is_assumed_never_to_end_unless_it_can_be_preempted():
-    world = World("a1", cpu=1000)
+    world = SchedulerWorld("a1", cpu=1000)
     world.submit(batch("unknown"))
     placed(world)
     assert "without an estimate" in world.submit(batch("report", 1, 600)).message
@@ -97,7 +91,7 @@ def test_work_without_an_estimate_is_assumed_never_to_end_unless_it_can_be_preem
     assert placed(world) == ["report.0"]
 
 
-def test_earliest_deadline_goes_first_but_never_at_the_cost_of_an_admitted_job(busy: World):
+def test_earliest_deadline_goes_first_but_never_at_the_cost_of_an_admitted_job(busy: SchedulerWorld):
     busy.submit(batch("none", 10, cpu=2000))
     assert not busy.submit(batch("late", 10, 55, cpu=2000)).code
     assert not busy.submit(batch("soon", 10, 45, cpu=2000)).code
@@ -110,7 +104,7 @@ def test_earliest_deadline_goes_first_but_never_at_the_cost_of_an_admitted_job(b
     assert not len(busy.state.store.feature(DeadlineTable).bookings)
 
 
-def test_only_work_that_ends_in_time_backfills_a_booking(busy: World):
+def test_only_work_that_ends_in_time_backfills_a_booking(busy: SchedulerWorld):
     busy.submit(batch("report", 20, 60, cpu=2000))
     for spec in (batch("unknown"), batch("long", 31), job("service")):
         busy.submit(spec)
@@ -119,19 +113,19 @@ def test_only_work_that_ends_in_time_backfills_a_booking(busy: World):
     busy.submit(batch("short", 30))
     assert "for the deadline of default/report, and a run of 31m would not end by then" in why(busy, "long")
     assert f"a1 booked for it from {format_time(busy.now_ms + 30 * MINUTE)}" in why(busy, "report")
-    assert restored(busy).store.holds.on == busy.state.store.holds.on
+    assert restored(busy.state).store.holds.on == busy.state.store.holds.on
     assert placed(busy) == ["short.0"]
 
 
 @pytest.mark.parametrize("changes", [{"priority": 1}, {"namespace": "idle"}, {"consistency": "available"}])
-def test_booking_yields_to_priority_fair_share_and_available_jobs(busy: World, changes: dict):
+def test_booking_yields_to_priority_fair_share_and_available_jobs(busy: SchedulerWorld, changes: dict):
     busy.submit(batch("report", 20, 60, cpu=2000))
     busy.submit(job("web", **changes))
     assert len(placed(busy)) == 1
     assert tick(busy) == [("report", "at-risk")]
 
 
-def test_stopping_a_job_frees_its_booking(busy: World):
+def test_stopping_a_job_frees_its_booking(busy: SchedulerWorld):
     busy.submit(batch("report", 20, 60, cpu=2000))
     busy.submit(batch("unknown"))
     planner = Planner(busy.state)
@@ -141,7 +135,7 @@ def test_stopping_a_job_frees_its_booking(busy: World):
     assert tick(busy) == [("report", "abandoned")]
 
 
-def test_internal_error_in_a_forecast_stops_no_replica(busy: World, monkeypatch: pytest.MonkeyPatch):
+def test_internal_error_in_a_forecast_stops_no_replica(busy: SchedulerWorld, monkeypatch: pytest.MonkeyPatch):
     busy.submit(batch("report", 20, 60, cpu=2000))
     monkeypatch.setattr("scheduler.features.deadlines.timeline.Timeline._room", None)
     assert "internal error" in busy.submit(batch("other", 1, 60)).message
@@ -152,7 +146,7 @@ def test_internal_error_in_a_forecast_stops_no_replica(busy: World, monkeypatch:
 
 
 def test_booking_that_can_never_be_used_is_given_up():
-    world = World()
+    world = SchedulerWorld()
     world.register("a1", cpu=3000, gpus=Gpus(2, "t4"))
     assert not world.submit(batch("shares", 600, 9000, replicas=3, gang=True, gpu_thousandths=600)).code
     world.submit(job("web"))
@@ -165,7 +159,7 @@ def test_booking_that_can_never_be_used_is_given_up():
 
 
 def test_namespace_reserves_no_more_than_its_quota():
-    world = World("a1", "a2", "a3", cpu=1000)
+    world = SchedulerWorld("a1", "a2", "a3", cpu=1000)
     world.apply(commands.SetNamespace("small", {"cpu": 1000}, (), 0, world.now_ms))
     for name, replicas in (("wide", 3), ("one", 1), ("two", 1), ("three", 1)):
         assert not world.submit(batch(name, 60, 600, replicas=replicas, namespace="small")).code
@@ -174,14 +168,14 @@ def test_namespace_reserves_no_more_than_its_quota():
     assert not world.submit(batch("report", 10, 11, replicas=2)).code
 
 
-def test_deadlines_do_not_starve_a_large_job_of_a_namespace_with_a_smaller_share(busy: World):
+def test_deadlines_do_not_starve_a_large_job_of_a_namespace_with_a_smaller_share(busy: SchedulerWorld):
     busy.submit(batch("large", cpu=2000, namespace="idle"))
     tick(busy, WAITED_MS / MINUTE)
     busy.submit(batch("next", 60, 600))
     assert placed(busy) == []
 
 
-def test_one_namespace_cannot_take_all_places_for_deadlines(busy: World, monkeypatch: pytest.MonkeyPatch):
+def test_one_namespace_cannot_take_all_places_for_deadlines(busy: SchedulerWorld, monkeypatch: pytest.MonkeyPatch):
     shrink(monkeypatch, "deadline-jobs", cluster=6, share=3)
     shrink(monkeypatch, "deadline-replicas", cluster=20, share=10)
     assert [busy.submit(batch(f"j{n}", 1, 600)).code for n in range(4)] == ["", "", "", "over-limit"]
@@ -189,7 +183,7 @@ def test_one_namespace_cannot_take_all_places_for_deadlines(busy: World, monkeyp
     assert not busy.submit(batch("report", 1, 600, namespace="other")).code
 
 
-def test_jobs_that_missed_their_deadline_do_not_keep_others_from_being_booked(busy: World, monkeypatch):
+def test_jobs_that_missed_their_deadline_do_not_keep_others_from_being_booked(busy: SchedulerWorld, monkeypatch):
     monkeypatch.setattr(forecast, "REBOOKED_MAX", 1)
     busy.submit(batch("missed", 1, 31, cpu=2000))
     busy.submit(batch("report", 20, 55, cpu=2000))
@@ -199,14 +193,14 @@ def test_jobs_that_missed_their_deadline_do_not_keep_others_from_being_booked(bu
 def test_forecasts_of_one_command_are_bounded_alike_on_every_replica(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(forecast, "REBOOKING_WORK_MAX", 10_000)
     monkeypatch.setattr(deadlines, "COMMAND_WORK_MAX", 10_000)
-    world = World("a1", cpu=1000)
+    world = SchedulerWorld("a1", cpu=1000)
     for number in range(8):
         assert not world.submit(batch(f"j{number}", 1, 9000 - number, replicas=32)).code
         assert world.state.store.feature(DeadlineTable).work < 25_000
     together = tuple((batch(f"k{number}", 1, 9000, replicas=32), -1) for number in range(8))
     assert "too many to check" in world.apply(commands.SubmitJobs(together, "all", world.now_ms)).message
-    copy = World()
-    copy.state = restored(world)
+    copy = SchedulerWorld()
+    copy.state = restored(world.state)
     reservation_due(world.state.store, world.now_ms)  # only the leader does this
     for each in (world, copy):
         each.apply(commands.Reserve(world.now_ms + 1))
@@ -215,7 +209,7 @@ def test_forecasts_of_one_command_are_bounded_alike_on_every_replica(monkeypatch
 
 
 def test_gpus_are_booked():
-    world = World()
+    world = SchedulerWorld()
     world.register("a1", gpus=Gpus(2, "t4"))
     world.submit(batch("first", 30, gpu_thousandths=1000))
     placed(world)
@@ -226,7 +220,7 @@ def test_gpus_are_booked():
     assert placed(world) == ["plain.0"]
 
 
-def test_only_work_that_ends_in_time_backfills_the_reservation_of_a_starving_job(busy: World):
+def test_only_work_that_ends_in_time_backfills_the_reservation_of_a_starving_job(busy: SchedulerWorld):
     busy.submit(batch("large", cpu=2000))
     tick(busy, WAITED_MS / MINUTE)
     busy.submit(batch("long", 30))
@@ -237,7 +231,7 @@ def test_only_work_that_ends_in_time_backfills_the_reservation_of_a_starving_job
     assert placed(busy) == ["short.0"]
 
 
-def test_overrun_warns_before_the_deadline_is_missed(busy: World):
+def test_overrun_warns_before_the_deadline_is_missed(busy: SchedulerWorld):
     busy.submit(batch("report", 20, 52, cpu=2000))
     assert tick(busy, 31) == []
     assert tick(busy, 1) == [("report", "at-risk")]
@@ -258,7 +252,7 @@ def test_overrun_warns_before_the_deadline_is_missed(busy: World):
     assert reservation_due(busy.state.store, busy.now_ms) is None
 
 
-def test_replicas_run_in_waves_but_a_gang_needs_room_for_all(busy: World):
+def test_replicas_run_in_waves_but_a_gang_needs_room_for_all(busy: SchedulerWorld):
     assert busy.submit(batch("gang", 10, 35, replicas=2, gang=True)).code
     assert not busy.submit(batch("waves", 10, 40, replicas=5)).code
     assert status(busy, "waves").finish_ms == busy.now_ms + 40 * MINUTE
@@ -266,7 +260,7 @@ def test_replicas_run_in_waves_but_a_gang_needs_room_for_all(busy: World):
 
 
 def test_deadline_and_estimate_change_in_place():
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(batch("report", 20, 30))
     placed(world)
     due_ms = status(world, "report").deadline_ms
@@ -279,14 +273,14 @@ def test_deadline_and_estimate_change_in_place():
     assert (status(world, "report").state, world.state_of("default/report.0")) == ("on-track", "placed")
 
 
-def test_dependencies_count_against_a_deadline_and_hold_no_capacity(busy: World):
+def test_dependencies_count_against_a_deadline_and_hold_no_capacity(busy: SchedulerWorld):
     assert "dependencies" in busy.submit(batch("next", 10, 39, depends_on=("default/first",))).message
     assert not busy.submit(batch("next", 10, 40, depends_on=("default/first",))).code
     assert not busy.state.store.holds.on
 
 
 def test_each_periodic_run_has_its_own_deadline():
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(batch("hourly", 5, 10, cron=CronSchedule("0 * * * *")))
     for minutes, outcome in ((5, "met"), (11, "missed")):
         tick(world, 60)
@@ -299,13 +293,13 @@ def test_each_periodic_run_has_its_own_deadline():
 
 def test_infeasible_example_is_refused_on_two_nodes():
     example = load_job((EXAMPLES / "deadline-infeasible.toml").read_text())
-    result = World("a1", "a2", cpu=1000).submit(example)
+    result = SchedulerWorld("a1", "a2", cpu=1000).submit(example)
     assert result.code == "deadline-infeasible"
     assert result.message.endswith("in 50m")
 
 
 def test_job_can_be_delayed_until_its_latest_safe_start():
-    world = World("a1", cpu=1000)
+    world = SchedulerWorld("a1", cpu=1000)
     world.submit(batch("flexible", 60, 600))
     store = world.state.store
     start_ms = deadlines.delayed_starts(store, store.jobs.by_id["default/flexible"], world.now_ms)
@@ -313,7 +307,7 @@ def test_job_can_be_delayed_until_its_latest_safe_start():
     assert (start_ms(latest_ms), start_ms(latest_ms + 1)) == (latest_ms, None)
     assert world.apply(commands.DelayJob("default/flexible", 1, latest_ms + 1, "cleaner", world.now_ms)).code
     assert not world.apply(commands.DelayJob("default/flexible", 1, latest_ms, "cleaner", world.now_ms)).code
-    assert not Planner(restored(world)).plan(world.now_ms).placements
+    assert not Planner(restored(world.state)).plan(world.now_ms).placements
     assert (tick(world, 1), placed(world)) == ([], [])
     assert f"delayed until {format_time(latest_ms)}: cleaner" in why(world, "flexible")
     world.now_ms = latest_ms
@@ -321,10 +315,10 @@ def test_job_can_be_delayed_until_its_latest_safe_start():
 
 
 def test_charge_follows_scaling_survives_a_snapshot_and_ends_with_the_job():
-    world = World("a1", cpu=4000)
+    world = SchedulerWorld("a1", cpu=4000)
     world.submit(batch("report", 10, 600))
     assert not world.apply(commands.ScaleJob("default", "report", 3, "scale", world.now_ms)).code
-    for state in (world.state, restored(world)):
+    for state in (world.state, restored(world.state)):
         assert state.store.usage.by_namespace["default"]["deadline-replicas"] == 3
     store = world.state.store
     world.apply(commands.StopJob("default", "report", "stop", world.now_ms))
@@ -334,7 +328,7 @@ def test_charge_follows_scaling_survives_a_snapshot_and_ends_with_the_job():
 
 
 def test_delay_ends_when_its_booking_keeps_a_service_off_an_idle_node():
-    world = World("a1", cpu=1000)
+    world = SchedulerWorld("a1", cpu=1000)
     world.submit(batch("flexible", 10, 900))
     world.apply(commands.DelayJob("default/flexible", 1, world.now_ms + 600 * MINUTE, "cleaner", world.now_ms))
     world.submit(job("web"))
@@ -346,7 +340,7 @@ def test_delay_ends_when_its_booking_keeps_a_service_off_an_idle_node():
 
 @pytest.mark.parametrize("seed", seeds(4))
 def test_admitted_jobs_meet_their_deadlines_if_no_estimate_is_exceeded(seed: int):
-    rng, world = random.Random(seed), World("a1", "a2", "a3", cpu=2000)
+    rng, world = random.Random(seed), SchedulerWorld("a1", "a2", "a3", cpu=2000)
     planner, ends, admitted, events = Planner(world.state), dict[str, int](), list[str](), list[tuple[str, str]]()
     for minute in range(90):
         world.now_ms += MINUTE
@@ -365,7 +359,7 @@ def test_admitted_jobs_meet_their_deadlines_if_no_estimate_is_exceeded(seed: int
                 ends[allocation] = minute + world.state.store.locate(allocation)[0].spec.estimate_ms // MINUTE
     assert 10 < len(admitted) < 32
     assert sorted(events) == sorted((name, "met") for name in admitted)
-    assert restored(world).digest() == world.state.digest()
+    assert restored(world.state).digest() == world.state.digest()
 
 
 BATCH = 'name = "a"\ncommand = ["true"]\nkind = "batch"\n'

@@ -40,7 +40,7 @@ from scheduler.planner.planner import Planner, make_plan
 from scheduler.state.apply.placement.moves import STALLED_MS
 from scheduler.state.apply.placement.reservation import WAITED_MS
 from testbed.clusters.dev_cluster import EXAMPLES
-from tests.support.scheduler.scheduler_world import BAD, GIB, STOPPED, World, job
+from tests.support.scheduler.scheduler_world import BAD, GIB, STOPPED, SchedulerWorld, job
 from tests.support.scheduler.state_views import whole
 
 APART = PlacementRules(
@@ -52,7 +52,7 @@ PREFERS_A = PlacementRules(
 )
 
 
-class Cluster(World):
+class Cluster(SchedulerWorld):
     """Nodes with four cores in a pool that has opted in. `use` holds the measured millicores by job."""
 
     def __init__(self, nodes: str, strategy: Any, *, gpus: int = 0, **policy: Any) -> None:

@@ -12,7 +12,7 @@ from scheduler.jobspec.kubernetes.convert import convert
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.pins import tagged_images
 from scheduler.model.types import ResolvedJob
-from tests.unit.scheduler.jobspec.test_kubernetes import manifest
+from tests.support.jobspec.manifests import manifest
 
 HELPER = {"name": "helper", "image": "app:1"}
 SIDECAR = {"name": "proxy", "image": "app:1", "restartPolicy": "Always"}

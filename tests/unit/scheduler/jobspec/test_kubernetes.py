@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import copy
 import json
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -12,26 +10,15 @@ import pytest
 import yaml
 
 from scheduler.errors import JobFileError
-from scheduler.jobspec.kubernetes.convert import KINDS, convert
+from scheduler.jobspec.kubernetes.convert import convert
 from scheduler.jobspec.parse import parse_documents
 from scheduler.jobspec.resolve import resolve_object
 from skerry.cli.main import run
+from tests.support.jobspec.manifests import manifest, mutations, other_object
 
 EXAMPLE = Path(__file__).parents[4] / "examples" / "kubernetes.yaml"
 CLAIM = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
 ON_DELETE = {"strategy": {"type": "OnDelete", "rollingUpdate": {"maxUnavailable": 1}}}
-
-
-def manifest(kind: str, spec: Any = None, pod: Any = None, container: Any = None) -> dict[str, Any]:
-    pod = {"containers": [{"name": "main", "image": "app:1", **(container or {})}], **(pod or {})}
-    body = pod if kind == "Pod" else {"template": {"metadata": {"labels": {"app": "web"}}, "spec": pod}}
-    if kind == "CronJob":
-        body = {"schedule": "*/5 * * * *", "jobTemplate": {"spec": body}}
-    return {"apiVersion": KINDS[kind][0], "kind": kind, "metadata": {"name": "web"}, "spec": body | (spec or {})}
-
-
-def other(kind: str, **fields: Any) -> dict[str, Any]:
-    return {"apiVersion": KINDS.get(kind, ["v1"])[0], "kind": kind, "metadata": {"name": "web"}, **fields}
 
 
 def variables(*entries: str, **container: Any) -> dict[str, Any]:
@@ -45,9 +32,9 @@ AVOID_FIRST = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecuti
 BY_REVISION = FIRST | {"labelSelector": {"matchExpressions": [{"key": "pod-template-hash", "operator": "Exists"}]}}
 IGNORE_DISRUPTIONS = {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget"}]}
 SECRET = {"secret": {"name": "db"}}
-BUDGET = other("PodDisruptionBudget", spec={"minAvailable": 2, "selector": {"matchLabels": {"app": "web"}}})
-HOST_VOLUME = other("PersistentVolume", spec={"storageClassName": "disk", "hostPath": {"path": "/srv/web"}})
-HOST_CLAIM = other("PersistentVolumeClaim", spec=CLAIM | {"storageClassName": "disk"})
+BUDGET = other_object("PodDisruptionBudget", spec={"minAvailable": 2, "selector": {"matchLabels": {"app": "web"}}})
+HOST_VOLUME = other_object("PersistentVolume", spec={"storageClassName": "disk", "hostPath": {"path": "/srv/web"}})
+HOST_CLAIM = other_object("PersistentVolumeClaim", spec=CLAIM | {"storageClassName": "disk"})
 CLAIMANT = manifest("Deployment", pod={"volumes": [{"name": "d", "persistentVolumeClaim": {"claimName": "web"}}]})
 RICH = manifest(
     "StatefulSet",
@@ -144,10 +131,10 @@ def test_stateful_set_keeps_its_meaning() -> None:
 
 def test_only_a_headless_service_may_have_no_ports() -> None:
     spec = {"selector": {"app": "web"}}
-    bundle = convert([RICH, other("Service", spec=spec | {"clusterIP": "None"})])
+    bundle = convert([RICH, other_object("Service", spec=spec | {"clusterIP": "None"})])
     assert bundle.resources[0].body == spec | {"ports": [], "headless": True, "publish_not_ready": False}
     with pytest.raises(JobFileError, match="needs ports"):
-        convert([other("Service", spec=spec)])
+        convert([other_object("Service", spec=spec)])
 
 
 @pytest.mark.parametrize(
@@ -234,23 +221,23 @@ def test_each_workload_kind_becomes_a_job(document: dict[str, Any], expected: di
         (variables("A=1", "B=$(A)", "A=2"), "env[1].value"),
         (variables("A=1", "A=$(A)2"), "env[1].value"),
         (variables("B=$(A)", "A=2", envFrom=[{"secretRef": {"name": "db"}}]), "env[0].value"),
-        (other("PersistentVolume", spec={"nfs": {"path": "/"}}), "spec.nfs"),
+        (other_object("PersistentVolume", spec={"nfs": {"path": "/"}}), "spec.nfs"),
         (BUDGET, "spec.selector"),
-        (other("HTTPRoute"), "kind"),
+        (other_object("HTTPRoute"), "kind"),
         (manifest("Deployment") | {"apiVersion": "extensions/v1beta1"}, "apiVersion: not supported"),
         (manifest("Job") | {"apiVersion": "batch.volcano.sh/v1alpha1"}, "the Job of batch/v1"),
-        (other("Role", apiVersion="iam.services.k8s.aws/v1alpha1"), "apiVersion"),
+        (other_object("Role", apiVersion="iam.services.k8s.aws/v1alpha1"), "apiVersion"),
         (manifest("Pod", {"affinity": AVOID_FIRST}), "spec.affinity: Skerry does not add the label"),
         (manifest("Pod", {"topologySpreadConstraints": [BY_REVISION]}), "the label pod-template-hash"),
-        (other("ConfigMap", data={"../a": "b"}), "data.../a"),
-        (other("Service", spec={"selector": {"a": "b"}, "ports": [{"port": 0}]}), "ports[0].port"),
-        (other("Service", spec={"type": "ExternalName"}), "spec.type"),
-        (other("Service", spec={"selector": {POD_NAME: "db"}}), "no pod has these labels"),
-        (other("Service", spec={"selector": {POD_NAME: "db-0", POD_INDEX: "1"}}), "no pod has these labels"),
-        (other("Service", spec={"selector": {POD_INDEX: "1"}}), "another label"),
-        (other("Service", spec={"selector": {"controller-revision-hash": "a"}}), "controller-revision-hash"),
-        (other("Service", spec={"selector": {"a": "b"}, "sessionAffinity": "ClientIP"}), "sessionAffinity"),
-        (other("PersistentVolumeClaim", spec={"accessModes": ["ReadWriteMany"]}), "accessModes"),
+        (other_object("ConfigMap", data={"../a": "b"}), "data.../a"),
+        (other_object("Service", spec={"selector": {"a": "b"}, "ports": [{"port": 0}]}), "ports[0].port"),
+        (other_object("Service", spec={"type": "ExternalName"}), "spec.type"),
+        (other_object("Service", spec={"selector": {POD_NAME: "db"}}), "no pod has these labels"),
+        (other_object("Service", spec={"selector": {POD_NAME: "db-0", POD_INDEX: "1"}}), "no pod has these labels"),
+        (other_object("Service", spec={"selector": {POD_INDEX: "1"}}), "another label"),
+        (other_object("Service", spec={"selector": {"controller-revision-hash": "a"}}), "controller-revision-hash"),
+        (other_object("Service", spec={"selector": {"a": "b"}, "sessionAffinity": "ClientIP"}), "sessionAffinity"),
+        (other_object("PersistentVolumeClaim", spec={"accessModes": ["ReadWriteMany"]}), "accessModes"),
     ],
 )
 def test_field_that_changes_behaviour_is_refused_by_name(document: dict[str, Any], named: str) -> None:
@@ -262,7 +249,7 @@ def test_field_that_changes_behaviour_is_refused_by_name(document: dict[str, Any
 
 @pytest.mark.parametrize("selector", [{POD_NAME: "web-1"}, {"app": "web", POD_INDEX: "1"}])
 def test_service_selects_one_pod_of_a_stateful_set(selector: dict[str, str]) -> None:
-    service = other("Service", spec={"selector": selector, "ports": [{"port": 80}]})
+    service = other_object("Service", spec={"selector": selector, "ports": [{"port": 80}]})
     bundle = convert([service, manifest("StatefulSet")])
     assert bundle.resources[0].body["allocation_index"] == 1
     assert bundle.jobs[0]["ports"] == [{"containerPort": 80, "protocol": "TCP"}]
@@ -271,7 +258,9 @@ def test_service_selects_one_pod_of_a_stateful_set(selector: dict[str, str]) -> 
 
 
 def test_rbac_object_only_warns() -> None:
-    bundle = convert([other("ClusterRole", apiVersion="rbac.authorization.k8s.io/v1", rules=[{"verbs": ["get"]}])])
+    bundle = convert(
+        [other_object("ClusterRole", apiVersion="rbac.authorization.k8s.io/v1", rules=[{"verbs": ["get"]}])]
+    )
     assert bundle.warnings == ["ClusterRole/web: kind: ignored; there is no Kubernetes API to authenticate to"]
 
 
@@ -287,7 +276,9 @@ def test_storage_that_behaves_differently_warns() -> None:
     assert "also the limit" in limit
     assert (
         "ignored"
-        in convert([other("StorageClass", apiVersion="storage.k8s.io/v1", provisioner="example.com/disk")]).warnings[0]
+        in convert(
+            [other_object("StorageClass", apiVersion="storage.k8s.io/v1", provisioner="example.com/disk")]
+        ).warnings[0]
     )
 
 
@@ -326,7 +317,7 @@ def test_claim_that_is_not_in_the_input_is_named_in_a_warning() -> None:
     def warnings(*documents: dict[str, Any]) -> list[str]:
         return [text for text in convert(documents).warnings if "is not in the input" in text]
 
-    claim = other("PersistentVolumeClaim", spec=CLAIM)
+    claim = other_object("PersistentVolumeClaim", spec=CLAIM)
     [warning] = warnings(CLAIMANT, claim | {"metadata": {"name": "web", "namespace": "other"}})
     assert warning.startswith("Deployment/web: PersistentVolumeClaim web ")
     assert warnings(CLAIMANT, claim) == []
@@ -334,20 +325,20 @@ def test_claim_that_is_not_in_the_input_is_named_in_a_warning() -> None:
 
 
 def test_claim_on_host_path_volume_becomes_the_path() -> None:
-    for claim in (HOST_CLAIM, other("PersistentVolumeClaim", spec={"volumeName": "web"})):
+    for claim in (HOST_CLAIM, other_object("PersistentVolumeClaim", spec={"volumeName": "web"})):
         (job,) = convert([CLAIMANT, claim, HOST_VOLUME]).jobs
         assert job["volumes"] == [{"name": "d", "hostPath": {"path": "/srv/web"}}]
     with pytest.raises(JobFileError, match="which claim"):
-        convert([CLAIMANT, other("PersistentVolumeClaim", spec=CLAIM), HOST_VOLUME])
+        convert([CLAIMANT, other_object("PersistentVolumeClaim", spec=CLAIM), HOST_VOLUME])
     with pytest.raises(JobFileError, match="no workload uses it"):
         convert([HOST_CLAIM, HOST_VOLUME])
 
 
 def test_secret_is_decoded_and_never_quoted() -> None:
-    (secret,) = convert([other("Secret", data={"a": "/w==", "b": "eA=="}, stringData={"b": "y"})]).resources
+    (secret,) = convert([other_object("Secret", data={"a": "/w==", "b": "eA=="}, stringData={"b": "y"})]).resources
     assert secret.body == {"a": b"\xff", "b": b"y"}
     with pytest.raises(JobFileError, match=r"data\.a") as caught:
-        convert([other("Secret", data={"a": "hunter2!"})])
+        convert([other_object("Secret", data={"a": "hunter2!"})])
     assert "hunter2" not in caught.value.message
 
 
@@ -358,16 +349,6 @@ def test_service_declares_its_target_port_on_the_selected_job() -> None:
 def test_two_workloads_with_one_name_are_refused() -> None:
     with pytest.raises(JobFileError, match="defined twice"):
         convert([{"apiVersion": "v1", "kind": "List", "items": [manifest("Pod"), manifest("Job")]}])
-
-
-def mutations(value: Any) -> Iterator[Any]:
-    """Yield copies of `value` in which one part has another type."""
-    yield from (None, 7, "x", [[]], [{}], {"a": []})
-    for key in value if isinstance(value, dict) else range(len(value)) if isinstance(value, list) else ():
-        for replacement in mutations(value[key]):
-            changed = copy.copy(value)
-            changed[key] = replacement
-            yield changed
 
 
 def test_malformed_manifest_raises_only_job_file_errors() -> None:

@@ -15,7 +15,7 @@ from scheduler.errors import JobFileError
 from scheduler.jobspec.kubernetes.audit import AuditedFields, audit_table
 from scheduler.jobspec.kubernetes.convert import KINDS, convert
 from scheduler.jobspec.resolve import resolve_object
-from tests.unit.scheduler.jobspec.test_kubernetes import manifest, other
+from tests.support.jobspec.manifests import manifest, other_object
 
 BRANCHES: list[dict[str, Any]] = [
     {},
@@ -131,14 +131,17 @@ SCALER = {"scaleTargetRef": {"kind": "Deployment", "name": "web"}, "maxReplicas"
         (manifest("Pod", container={"stdin": True, "tty": True, "command": ["sh"]}), "containers[0].stdin"),
         (annotated(manifest("Pod"), {"kubernetes.io/egress-bandwidth": "1M"}), "egress-bandwidth"),
         (annotated(manifest("Pod"), {"container.apparmor.security.beta.kubernetes.io/a": "localhost/a"}), "AppArmor"),
-        (other("NetworkPolicy", spec={"ingress": [{"ports": [{"port": ""}]}]}), "ports[0].port"),
-        (other("NetworkPolicy", spec={"podSelector": []}), "spec.podSelector"),
-        (other("NetworkPolicy", spec={"podSelector": {"matchLabels": ""}}), "podSelector.matchLabels"),
+        (other_object("NetworkPolicy", spec={"ingress": [{"ports": [{"port": ""}]}]}), "ports[0].port"),
+        (other_object("NetworkPolicy", spec={"podSelector": []}), "spec.podSelector"),
+        (other_object("NetworkPolicy", spec={"podSelector": {"matchLabels": ""}}), "podSelector.matchLabels"),
         (probing("127.0.0.1"), "httpGet.host"),
         (probing("example.com", hostNetwork=True), "httpGet.host"),
-        (other("Service", spec=SERVICE | {"ports": [{"port": 80, "nodePort": 30080}]}), "ports[0].nodePort"),
-        (other("HorizontalPodAutoscaler", spec=SCALER | {"targetCPUUtilizationPercentage": 5}), "targetCPU"),
-        (other("HorizontalPodAutoscaler", apiVersion="autoscaling/v1", spec=SCALER | {"behavior": {}}), "behavior"),
+        (other_object("Service", spec=SERVICE | {"ports": [{"port": 80, "nodePort": 30080}]}), "ports[0].nodePort"),
+        (other_object("HorizontalPodAutoscaler", spec=SCALER | {"targetCPUUtilizationPercentage": 5}), "targetCPU"),
+        (
+            other_object("HorizontalPodAutoscaler", apiVersion="autoscaling/v1", spec=SCALER | {"behavior": {}}),
+            "behavior",
+        ),
     ],
 )
 def test_field_that_would_mean_something_else_is_refused(document: dict[str, Any], named: str) -> None:

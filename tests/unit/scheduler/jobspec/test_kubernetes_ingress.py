@@ -12,7 +12,7 @@ import yaml
 from scheduler.errors import JobFileError
 from scheduler.jobspec.kubernetes.convert import convert
 from skerry.cli.main import run
-from tests.unit.scheduler.jobspec.test_kubernetes import mutations
+from tests.support.jobspec.manifests import mutations
 
 BACKEND = {"service": {"name": "web", "port": {"number": 80}}}
 

@@ -10,7 +10,7 @@ from scheduler.errors import JobFileError
 from scheduler.jobspec.kubernetes.convert import convert
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.secrets import sees_secrets
-from tests.unit.scheduler.jobspec.test_kubernetes import manifest
+from tests.support.jobspec.manifests import manifest
 
 MOUNT = {"volumeMounts": [{"name": "v", "mountPath": "/v"}]}
 

@@ -28,20 +28,12 @@ from scheduler.jobspec.resolve import resolve_object
 from scheduler.jobspec.schema import job_schemas
 from scheduler.model import commands
 from scheduler.model.features.rebalancing import RebalancePolicy
-from scheduler.model.types import (
-    GANG_MAX,
-    NO_CRON,
-    UNITS_MAX,
-    Gpus,
-    ResolvedJob,
-    Taint,
-    TaintEffect,
-)
+from scheduler.model.types import GANG_MAX, NO_CRON, UNITS_MAX, Gpus, ResolvedJob, Taint, TaintEffect
 from scheduler.planner.planner import Planner
 from scheduler.state.apply.jobs import deployment
 from scheduler.state.apply.nodes import attributes
 from scheduler.state.apply.placement import reservation
-from tests.support.scheduler.scheduler_world import BAD, STOPPED, World
+from tests.support.scheduler.scheduler_world import BAD, STOPPED, SchedulerWorld
 
 EXAMPLES = int(os.environ.get("SKERRY_JOB_EXAMPLES", "150"))
 """Admitted jobs. Rejected ones come on top."""
@@ -173,9 +165,9 @@ class Generator:
         return {f"{key}{number or ''}": item for number, item in enumerate(items)}
 
 
-def cluster(rng: random.Random) -> World:
+def cluster(rng: random.Random) -> SchedulerWorld:
     """Return a cluster whose nodes, taints, pool, namespace and profile also have boundary values."""
-    world, most = World("n0"), 1 << 60
+    world, most = SchedulerWorld("n0"), 1 << 60
     world.register("n1", cpu=1, memory=1, pids=1)
     for node in ("n2", "n3"):
         world.register(node, cpu=most, memory=most, pids=most, storage=most, gpus=Gpus(64), extended={FPGA: UNITS_MAX})
@@ -194,7 +186,7 @@ def cluster(rng: random.Random) -> World:
     return world
 
 
-def exercise(world: World, planner: Planner, spec: ResolvedJob) -> bool:
+def exercise(world: SchedulerWorld, planner: Planner, spec: ResolvedJob) -> bool:
     """Submit, plan, reconcile and explain a job. Return whether any of it was placed."""
     state, store = world.state, world.state.store
     check_feasible(state, spec)  # submit it regardless: the nodes could have shrunk after admission

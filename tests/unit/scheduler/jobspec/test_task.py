@@ -13,7 +13,7 @@ from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Desired, Frame, decode_frame, encode_frame
 from scheduler.model.containers.task import Task
-from tests.support.scheduler.scheduler_world import World
+from tests.support.scheduler.scheduler_world import SchedulerWorld
 
 PLAIN: dict[str, Any] = {"name": "web", "command": ["/bin/true"]}
 EVERY_FIELD: dict[str, Any] = {
@@ -27,7 +27,7 @@ EVERY_FIELD: dict[str, Any] = {
 
 def start_request(job: dict[str, Any]) -> dict[str, Any]:
     """Pass a job through the log, a snapshot and the agent protocol."""
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(resolve_object(job))
     world.schedule()
     world.state.restore(world.state.index, world.state.term, world.state.freeze().chunks())

@@ -13,7 +13,7 @@ from scheduler.leases.clients import ClientLeaseManager
 from scheduler.leases.renewals import Grant, Renewal, RenewRequest
 from scheduler.leases.table import MS_NS, LeaseTiming
 from scheduler.model import commands
-from tests.support.scheduler.scheduler_world import World
+from tests.support.scheduler.scheduler_world import SchedulerWorld
 from tests.support.virtual_loop import run_virtually
 
 RULES = LeaseTiming(lease_ns=10_000 * MS_NS, reconnect_ns=15_000 * MS_NS, drift_ppm=1000, fence_margin_ns=500 * MS_NS)
@@ -33,7 +33,7 @@ class Leader:
     leader = "n1"
 
     def __init__(self) -> None:
-        self.world = World()
+        self.world = SchedulerWorld()
         self.term = 1
         clock = asyncio.get_running_loop().time
         self.ended: list[tuple[float, tuple[str, ...]]] = []

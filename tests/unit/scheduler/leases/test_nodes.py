@@ -21,7 +21,7 @@ from scheduler.leases.renewals import Grant, Renewal, RenewalForwarder, RenewReq
 from scheduler.leases.table import FLAP_LOSSES, FLAP_WINDOW_NS, FLAPPING, MS_NS, FlapDetector, LeaseTiming
 from scheduler.model import commands
 from scheduler.model.types import Capacity
-from tests.support.scheduler.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 from tests.support.traces.emits import validate
 from tests.support.virtual_loop import run_virtually
 
@@ -69,7 +69,7 @@ class Bench:
     """A keeper over a state whose log is the test; rounds and proposals wait while they are held."""
 
     def __init__(self, *nodes: str, timing: LeaseTiming = RULES) -> None:
-        self.world = World(*nodes)
+        self.world = SchedulerWorld(*nodes)
         self.unapplied = 0
         self.term = 1
         self.now_ns = 0

@@ -32,7 +32,7 @@ from scheduler.state.apply.nodes.status_reports import STOP_RECORDS_MAX
 from scheduler.state.results import decode_result, encode_result
 from tests.support.budget import SOAK
 from tests.support.models import always
-from tests.support.scheduler.scheduler_world import BAD, GIB, World, job
+from tests.support.scheduler.scheduler_world import BAD, GIB, SchedulerWorld, job
 
 NUMBERS = (-(1 << 63), -1, 0, 1 << 31, 1 << 47, 1 << 53, 1 << 60, (1 << 63) - 1, (1 << 64) - 1)
 TEXTS = ("", "\0/.²", "a2", "default/web.²", "default/web.99999", "default/web." + "9" * 5000)
@@ -60,9 +60,9 @@ def variants(value: Any) -> Iterator[Any]:
                 yield from (value | {key: other} for other in variants(item))
 
 
-def cluster() -> tuple[World, list[commands.Command]]:
+def cluster() -> tuple[SchedulerWorld, list[commands.Command]]:
     """A cluster with running and pending allocations, and valid commands of every type for it."""
-    world = World()
+    world = SchedulerWorld()
     for node in ("a1", "a2", "a3"):
         world.register(node, gpus=Gpus(1, "t4"))
     world.lose("a3")
@@ -168,7 +168,7 @@ SNAPSHOT = list(WORLD.state.freeze().chunks())
 
 
 def apply_and_use(data: bytes) -> None:
-    world = World()
+    world = SchedulerWorld()
     state = world.state
     state.restore(WORLD.state.index, 1, SNAPSHOT)
     result = state.apply(state.index + 1, 1, data)
@@ -207,7 +207,7 @@ def test_boundary_values_are_rejected_or_harmless(command: commands.Command) -> 
 
 
 def test_agent_cannot_create_unlimited_stop_records() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     for name in ("default/x.0", "default/y.0"):
         world.apply(commands.StopUnknown("a1", tuple((name, epoch) for epoch in range(STOP_RECORDS_MAX - 1)), 1))
     assert len(world.state.desired_for("a1")[1]) == STOP_RECORDS_MAX

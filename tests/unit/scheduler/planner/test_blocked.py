@@ -17,7 +17,7 @@ from scheduler.model.types import Gpus, LabelSelector, PlacementRules, PodAffini
 from scheduler.planner import planner as drafting
 from scheduler.planner.blocked import LONG_QUEUE_JOBS, BlockedEvals
 from scheduler.planner.planner import Planner
-from tests.support.scheduler.scheduler_world import BAD, GIB, World, job
+from tests.support.scheduler.scheduler_world import BAD, GIB, SchedulerWorld, job
 
 APART = PlacementRules(
     pod_affinity=PodAffinityRules(required_anti=(PodAffinityTerm("zone", LabelSelector({"skerry/job": "web"})),))
@@ -34,7 +34,7 @@ class Queue:
     """A world and a planner that keeps its caches."""
 
     def __init__(self, *jobs: ResolvedJob, cpu: int = 1000) -> None:
-        self.world = World("a1", cpu=cpu)
+        self.world = SchedulerWorld("a1", cpu=cpu)
         self.world.apply(commands.SetNodeLabels("a1", {"zone": "a"}, (), 1))
         for each in jobs:
             self.world.submit(each)
@@ -184,7 +184,7 @@ def test_changed_gang_is_requeued() -> None:
 
 def test_blocked_jobs_are_not_scanned_without_a_relevant_change() -> None:
     """There may be tens of thousands, each of a kind of its own, and somebody asks with every applied entry."""
-    world, looked = World(), 0
+    world, looked = SchedulerWorld(), 0
     blocked = BlockedEvals(world.state, lambda _: "now", lambda record: record.number)
 
     class Kinds(OrderedDict[Any, Any]):
@@ -205,7 +205,7 @@ def test_blocked_jobs_are_not_scanned_without_a_relevant_change() -> None:
 
 
 def test_long_queue_skips_the_ownership_check_per_entry() -> None:
-    world, none = World("a1"), cast(Any, None)
+    world, none = SchedulerWorld("a1"), cast(Any, None)
     placing = SchedulingService(
         node="n1",
         consensus=none,
@@ -226,7 +226,7 @@ def test_long_queue_skips_the_ownership_check_per_entry() -> None:
 
 
 def test_blocked_job_is_not_retried_per_placement_when_other_jobs_have_affinity() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     planner = Planner(world.state)
 
     def placed() -> list[str]:
@@ -250,7 +250,7 @@ def test_blocked_job_is_not_retried_per_placement_when_other_jobs_have_affinity(
 
 @pytest.mark.parametrize("rules", [PlacementRules(), APART], ids=["plain", "ruled"])
 def test_blocked_job_is_requeued_when_a_lower_priority_replaces_an_equal_one(rules: PlacementRules) -> None:
-    world = World("a1", cpu=100)
+    world = SchedulerWorld("a1", cpu=100)
     planner = Planner(world.state)
     world.submit(job("equal", kind="batch", priority=5))
     world.schedule()

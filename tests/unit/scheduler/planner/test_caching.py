@@ -26,7 +26,7 @@ from scheduler.model.types import (
 )
 from scheduler.planner.planner import Planner
 from tests.support.budget import examples
-from tests.support.scheduler.scheduler_world import BAD, OK, World, job
+from tests.support.scheduler.scheduler_world import BAD, OK, SchedulerWorld, job
 
 NODES = ("a1", "a2", "b1", "b2", "c1")
 JOBS = ("web", "api", "db", "etl")
@@ -111,7 +111,7 @@ class Twins:
     """Two states with one history: one keeps its planner, the other gets a new one for each plan."""
 
     def __init__(self) -> None:
-        self.worlds = [World(*NODES, cpu=2000), World(*NODES, cpu=2000)]
+        self.worlds = [SchedulerWorld(*NODES, cpu=2000), SchedulerWorld(*NODES, cpu=2000)]
         self.kept = Planner(self.worlds[0].state)
         self.in_flight: list[tuple[Placement, ...]] = []
         self.absent: list[str] = []
@@ -120,7 +120,7 @@ class Twins:
         for node in NODES:
             self.both(lambda world, node=node: world.apply(commands.SetNodeLabels(node, {"zone": node[0]}, (), 1)))
 
-    def both(self, act: Callable[[World], object]) -> None:
+    def both(self, act: Callable[[SchedulerWorld], object]) -> None:
         for world in self.worlds:
             act(world)
 
@@ -266,7 +266,7 @@ def test_gpu_caches_change_no_decision(history: list[tuple[str, Any]]) -> None:
 
 def test_node_is_rescored_when_another_device_is_assigned() -> None:
     """One allocation has ended, and another decider's has its processors and memory, but not its GPUs."""
-    world = World()
+    world = SchedulerWorld()
     world.register("a", gpus=Gpus(2, "x"))
     world.submit(job("old", gpu_thousandths=500))
     world.schedule()
@@ -346,7 +346,7 @@ def test_jobs_blocked_in_a_long_queue_are_not_lost(history: list[tuple[str, Any]
 
 
 def test_attempt_with_unknown_outcome_and_its_successor_may_both_be_in_flight() -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     world.submit(job())
     world.submit(job("other"))
     planner = Planner(world.state)
@@ -360,7 +360,7 @@ def test_attempt_with_unknown_outcome_and_its_successor_may_both_be_in_flight() 
 
 
 def test_in_flight_plan_may_name_a_garbage_collected_victim() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job("db", cpu_millicores=3000))
     world.schedule()
     world.submit(job("web", cpu_millicores=3000, priority=5, rules=RULES["apart"]))

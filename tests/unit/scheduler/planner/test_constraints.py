@@ -22,7 +22,7 @@ from scheduler.planner.planner import Planner, make_plan
 from scheduler.state.snapshot import restore_store
 from scheduler.state.views import request_for
 from tests.support.api_calls import as_json
-from tests.support.scheduler.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 
 REQUIRED, PREFERRED = (f"{word}DuringSchedulingIgnoredDuringExecution" for word in ("required", "preferred"))
 
@@ -54,8 +54,8 @@ def evenly(key: str = "zone", **fields: Any) -> dict[str, Any]:
     return {"topologyKey": key, "labelSelector": {"matchLabels": {"skerry/job": "web"}}, **fields}
 
 
-def zones(**by_node: str) -> World:
-    world = World(*by_node)
+def zones(**by_node: str) -> SchedulerWorld:
+    world = SchedulerWorld(*by_node)
     for node, zone in by_node.items():
         world.apply(commands.SetNodeLabels(node, {"zone": zone}, (), world.now_ms))
     return world
@@ -64,27 +64,27 @@ def zones(**by_node: str) -> World:
 FOUR = {"a1": "a", "a2": "a", "b1": "b", "c1": "c"}
 
 
-def homes(world: World, name: str = "web") -> list[str]:
+def homes(world: SchedulerWorld, name: str = "web") -> list[str]:
     shown = world.state.job(f"default/{name}")
     assert shown is not None
     return [row.node for row in shown.allocations if row.node]
 
 
-def per_zone(world: World, name: str = "web") -> dict[str, int]:
+def per_zone(world: SchedulerWorld, name: str = "web") -> dict[str, int]:
     return dict(collections.Counter(FOUR[node] for node in homes(world, name)))
 
 
-def explained(world: World, name: str = "web") -> Explanation:
+def explained(world: SchedulerWorld, name: str = "web") -> Explanation:
     found = explain(world.state, f"default/{name}", world.now_ms)
     assert found is not None
     return found
 
 
-def filters(world: World, name: str = "web") -> dict[str, str | None]:
+def filters(world: SchedulerWorld, name: str = "web") -> dict[str, str | None]:
     return {row.node: row.filter for row in explained(world, name).nodes}
 
 
-def refusal(world: World, allocation: str, node: str) -> str:
+def refusal(world: SchedulerWorld, allocation: str, node: str) -> str:
     refused = world.plan(world.at(allocation, node)).refused
     return refused[0].code if refused else ""
 
@@ -400,7 +400,7 @@ def test_abandoned_placement_of_a_relabelled_job_blocks_nothing() -> None:
     ],
 )
 def test_placement_with_many_domains_matches_a_full_scan(rules: dict[str, Any]) -> None:
-    world = World()
+    world = SchedulerWorld()
     for number in range(120):
         world.register(f"n{number}", cpu=4000 + 500 * (number * 7 % 11))
         labels = {"zone": f"z{number % 12}", "rack": f"r{number % 40}"}

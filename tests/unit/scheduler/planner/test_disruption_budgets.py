@@ -18,24 +18,24 @@ from scheduler.model.types import Gpus, UpdatePolicy
 from scheduler.planner.planner import Planner, make_plan
 from scheduler.state.apply.jobs.deployment import rollout_due
 from tests.support.budget import examples
-from tests.support.scheduler.scheduler_world import BAD, STOPPED, World, fits_on, job
+from tests.support.scheduler.scheduler_world import BAD, STOPPED, SchedulerWorld, fits_on, job
 
 
-def guarded(*nodes: str, replicas: int, needed: int, name: str = "low", **changes: Any) -> World:
+def guarded(*nodes: str, replicas: int, needed: int, name: str = "low", **changes: Any) -> SchedulerWorld:
     """Nodes of 1000m with two running allocations each, of which so many have to run on."""
-    world = World(*nodes, cpu=1000)
+    world = SchedulerWorld(*nodes, cpu=1000)
     world.submit(job(name, replicas=replicas, cpu_millicores=500, available_min=needed, **changes))
     act(world)
     return world
 
 
-def act(world: World) -> None:
+def act(world: SchedulerWorld) -> None:
     """Place pending allocations and let the nodes carry out their orders."""
     world.schedule()
     act_on_nodes(world)
 
 
-def act_on_nodes(world: World) -> None:
+def act_on_nodes(world: SchedulerWorld) -> None:
     """What shall stop ends, what is placed runs."""
     for node in list(world.state.store.nodes.names):
         assigned, stops = world.state.desired_for(node)
@@ -46,14 +46,14 @@ def act_on_nodes(world: World) -> None:
                 world.runs(each.allocation)
 
 
-def look(world: World) -> None:
+def look(world: SchedulerWorld) -> None:
     """Take the steps that are due, as the leader does."""
     command, _ = rollout_due(world.state.store, world.now_ms)
     if command is not None:
         world.apply(command)
 
 
-def running(world: World, name: str = "low") -> int:
+def running(world: SchedulerWorld, name: str = "low") -> int:
     return world.state.store.budgets.status(world.state.store.jobs.by_id[f"default/{name}"]).available
 
 
@@ -105,7 +105,7 @@ def test_one_plan_preempts_no_more_than_the_budget_allows() -> None:
 
 
 def test_preemptible_victims_are_found_behind_closer_protected_nodes() -> None:
-    world = World(*(f"a{number}" for number in range(12)), cpu=1000)
+    world = SchedulerWorld(*(f"a{number}" for number in range(12)), cpu=1000)
     world.submit(job("held", replicas=11, cpu_millicores=600, available_min=11))
     world.schedule()
     world.submit(job("free", cpu_millicores=1000))
@@ -116,7 +116,7 @@ def test_preemptible_victims_are_found_behind_closer_protected_nodes() -> None:
 
 
 def test_victims_sharing_a_gpu_are_chosen_regardless_of_run_time() -> None:
-    world = World()
+    world = SchedulerWorld()
     world.register("a1", gpus=Gpus(2, "A100"))
     world.submit(job("low", replicas=4, gpu_thousandths=500, available_min=2))
     act(world)
@@ -161,7 +161,7 @@ def test_blocked_job_proceeds_when_the_budget_is_lowered() -> None:
 
 
 def test_allocations_not_yet_running_do_not_count_against_the_budget() -> None:
-    world = World("a1", cpu=1000)
+    world = SchedulerWorld("a1", cpu=1000)
     world.submit(job("low", replicas=2, cpu_millicores=500, available_min=2))
     world.schedule()
     world.submit(job("high", cpu_millicores=500, priority=9))
@@ -233,7 +233,7 @@ def test_rollout_continues_while_a_drain_is_blocked_by_the_budget() -> None:
     assert world.state_of("default/low.1") == "stopping"
 
 
-class Random(World):
+class Random(SchedulerWorld):
     """A small world in which everything happens to jobs with budgets."""
 
     def keeps(self, command: Any) -> None:
@@ -278,7 +278,7 @@ jobs = st.lists(
 )
 
 
-def could_go(world: World, name: str, *, whatever_budgets_say: bool = False) -> bool:
+def could_go(world: SchedulerWorld, name: str, *, whatever_budgets_say: bool = False) -> bool:
     """Whether on some node less important work could make room for the job and keep to all budgets: every way tried."""
     store = world.state.store
     for slot, rows in enumerate(store.nodes.rows):
@@ -333,7 +333,7 @@ def test_explanations_name_the_blocking_budget() -> None:
     assert why(world, "high").endswith("default/low (2 available, 1 required)"), "one may go, and both would have to"
 
 
-def why(world: World, name: str) -> str:
+def why(world: SchedulerWorld, name: str) -> str:
     found = explain(world.state, f"default/{name}", world.now_ms)
     assert found is not None
     return str(found.reason)

@@ -17,7 +17,7 @@ from scheduler.model.types import NO_CPUS, Cpus, Gpus, Limits, ResolvedJob
 from scheduler.planner.planner import Planner, make_plan
 from tests.support.api_calls import as_json
 from tests.support.budget import seeds
-from tests.support.scheduler.scheduler_world import MIB, STOPPED, World, job
+from tests.support.scheduler.scheduler_world import MIB, STOPPED, SchedulerWorld, job
 
 POLICIES = ("none", "best-effort", "restricted", "single-numa-node")
 
@@ -28,8 +28,8 @@ def topology(policy: str, *sizes: int) -> Cpus:
     return msgspec.convert((cores, policy), Cpus)
 
 
-def cluster(policy: str, *sizes: int, **more: Any) -> World:
-    world = World()
+def cluster(policy: str, *sizes: int, **more: Any) -> SchedulerWorld:
+    world = SchedulerWorld()
     world.register("a1", cpu=1000 * sum(sizes), cpus=topology(policy, *sizes), **more)
     return world
 
@@ -38,13 +38,13 @@ def pinned(name: str, cpus: int, **changes: Any) -> ResolvedJob:
     return job(name, cpu_millicores=1000 * cpus, limits=Limits(1000 * cpus, 64 * MIB, 0), **changes)
 
 
-def run(world: World, spec: ResolvedJob) -> list[int] | None:
+def run(world: SchedulerWorld, spec: ResolvedJob) -> list[int] | None:
     world.submit(spec)
     assert not world.schedule().refused
     return list(world.formatted(f"default/{spec.workload.job}.0").cpus) or None
 
 
-def stop_victims(world: World) -> None:
+def stop_victims(world: SchedulerWorld) -> None:
     store = world.state.store
     for row in [row for rows in store.nodes.rows for row in rows if store.attempts.stop_index[row]]:
         world.report(store.allocation_of(row), "exited", STOPPED, epoch=store.attempts.epoch[row])
@@ -177,7 +177,7 @@ def test_cpus_stay_allocated_when_the_policy_is_turned_off_and_on() -> None:
 
 @pytest.mark.parametrize("seed", seeds(12, in_ci=3))
 def test_random_jobs_get_disjoint_cpus_that_the_policy_allows(seed: int) -> None:
-    rng, world = Random(seed), World()
+    rng, world = Random(seed), SchedulerWorld()
     for node in ("a1", "a2"):
         world.register(node, cpu=12_000, cpus=topology(POLICIES[seed % 4], 3, 4, 4))
     warm, store = Planner(world.state), world.state.store

@@ -17,7 +17,7 @@ from scheduler.model.responses.explain import Explanation
 from scheduler.model.types import ResolvedJob
 from scheduler.planner.planner import Planner, make_plan
 from tests.support.api_calls import as_json
-from tests.support.scheduler.scheduler_world import GIB, STOPPED, World, job
+from tests.support.scheduler.scheduler_world import GIB, STOPPED, SchedulerWorld, job
 from tests.support.scheduler.state_views import whole
 
 FPGA = "example.com/fpga"
@@ -28,7 +28,7 @@ def asks(requests: dict[str, Any], **fields: Any) -> ResolvedJob:
     return resolve_object({"name": "web", "command": ["/bin/true"], "resources": {"requests": requests}, **fields})
 
 
-def explained(world: World, name: str = "default/web") -> Explanation:
+def explained(world: SchedulerWorld, name: str = "default/web") -> Explanation:
     found = explain(world.state, name, world.now_ms)
     assert found is not None
     return found
@@ -69,7 +69,7 @@ def test_invalid_amount_is_rejected_with_its_field(requests: Any, field: str, re
 
 
 def test_only_nodes_with_enough_free_capacity_are_chosen() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.register("a2", storage=10 * GIB, extended={FPGA: 3})
     world.submit(asks({FPGA: 2, "ephemeral-storage": "4Gi"}, replicas=2))
     world.schedule()
@@ -95,7 +95,7 @@ def test_only_nodes_with_enough_free_capacity_are_chosen() -> None:
 
 
 def test_the_nearest_node_is_one_that_has_the_resource() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.register("a2", extended={FPGA: 2})
     world.submit(asks({FPGA: 2}, replicas=2))
     world.schedule()
@@ -103,7 +103,7 @@ def test_the_nearest_node_is_one_that_has_the_resource() -> None:
 
 
 def test_explanation_never_suggests_requesting_zero() -> None:
-    world = World("a1", cpu=200)
+    world = SchedulerWorld("a1", cpu=200)
     world.submit(job("full", replicas=2))
     world.schedule()
     world.submit(job(extended={FPGA: 1}))
@@ -123,7 +123,7 @@ def test_explanation_never_suggests_requesting_zero() -> None:
     ],
 )
 def test_a_stale_plan_cannot_overfill_a_node(first: dict[str, Any], code: str, reason: str) -> None:
-    world = World()
+    world = SchedulerWorld()
     world.register("a1", storage=1000, extended={FPGA: 3})
     world.submit(job(replicas=2, **first))
     refused = world.plan(world.at("default/web.0", "a1"), world.at("default/web.1", "a1")).refused
@@ -132,7 +132,7 @@ def test_a_stale_plan_cannot_overfill_a_node(first: dict[str, Any], code: str, r
 
 
 def test_tcp_and_udp_ports_with_one_number_do_not_conflict() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     for name, ports in (("dns", {"ports": (53,), "udp": (53,)}), ("late", {"udp": (53,)}), ("web", {"ports": (80,)})):
         world.submit(job(name, **ports))
     world.schedule()
@@ -153,7 +153,7 @@ def test_udp_ports_do_not_imply_a_network() -> None:
 
 
 def test_newly_advertised_resource_unblocks_its_job() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     kept = Planner(world.state)
     world.submit(job(extended={FPGA: 1}))
     assert kept.plan(world.now_ms).blocked == ("default/web",)
@@ -164,7 +164,7 @@ def test_newly_advertised_resource_unblocks_its_job() -> None:
 
 def test_unused_resource_names_free_their_slots() -> None:
     """Replicas that started at different times count them in different places, and decide and refuse alike."""
-    world = World()
+    world = SchedulerWorld()
     for number in range(NAMES_MAX // 16):
         world.register(f"a{number}", extended={f"x.io/r{number}-{each}": 1 for each in range(16)})
     refused = world.register("late", extended={FPGA: 1})
@@ -188,7 +188,7 @@ def test_unused_resource_names_free_their_slots() -> None:
 
 
 def test_returning_resource_name_keeps_its_slot() -> None:
-    world = World()
+    world = SchedulerWorld()
     for extended in ({FPGA: 1}, {}, {FPGA: 1, DONGLE: 1}):
         world.register("a1", extended=extended)
     world.submit(asks({FPGA: 1, DONGLE: 1}))
@@ -196,7 +196,7 @@ def test_returning_resource_name_keeps_its_slot() -> None:
 
 
 def test_lower_priority_is_preempted_for_an_extended_resource() -> None:
-    world = World()
+    world = SchedulerWorld()
     world.register("a1", extended={FPGA: 1})
     world.submit(job("low", extended={FPGA: 1}))
     world.schedule()
@@ -206,7 +206,7 @@ def test_lower_priority_is_preempted_for_an_extended_resource() -> None:
 
 
 def test_request_for_an_unknown_resource_is_its_own_class() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     planner = Planner(world.state)
     world.submit(job("plain"))
     assert len(planner.plan(world.now_ms).placements) == 1

@@ -8,18 +8,18 @@ from hypothesis import strategies as st
 from scheduler.model import commands
 from scheduler.planner.planner import Planner
 from tests.support.budget import examples
-from tests.support.scheduler.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 
 
-def weigh(world: World, namespace: str, weight: int) -> None:
+def weigh(world: SchedulerWorld, namespace: str, weight: int) -> None:
     world.apply(commands.SetNamespace(namespace, {}, (), weight, world.now_ms))
 
 
-def live(world: World, namespace: str) -> int:
+def live(world: SchedulerWorld, namespace: str) -> int:
     return sum(record.live for record in world.state.store.jobs if record.namespace == namespace)
 
 
-def fill(world: World, limit: int) -> None:
+def fill(world: SchedulerWorld, limit: int) -> None:
     """Draft and apply until nothing is placed any more, `limit` placements at most at a time."""
     planner = Planner(world.state)
     while placements := planner.plan(world.now_ms, limit=limit).placements:
@@ -27,7 +27,7 @@ def fill(world: World, limit: int) -> None:
 
 
 def test_ten_thousand_copies_do_not_keep_another_namespaces_job_waiting():
-    world = World("a1", "a2", cpu=1000)
+    world = SchedulerWorld("a1", "a2", cpu=1000)
     world.submit(job("swarm", namespace="big", replicas=10_000, kind="batch"))
     fill(world, 256)
     assert live(world, "big") == 20
@@ -38,7 +38,7 @@ def test_ten_thousand_copies_do_not_keep_another_namespaces_job_waiting():
 
 
 def test_idle_capacity_goes_to_any_namespace():
-    world = World("a1", cpu=1000)
+    world = SchedulerWorld("a1", cpu=1000)
     weigh(world, "rich", 1000)
     world.submit(job("all", namespace="poor", replicas=10))
     fill(world, 3)
@@ -46,7 +46,7 @@ def test_idle_capacity_goes_to_any_namespace():
 
 
 def test_contended_capacity_is_divided_by_weight():
-    world = World("a1", "a2", cpu=4000)
+    world = SchedulerWorld("a1", "a2", cpu=4000)
     weigh(world, "three", 3)
     for namespace in ("one", "three"):
         world.submit(job("all", namespace=namespace, replicas=100, kind="batch"))
@@ -62,7 +62,7 @@ def test_contended_capacity_is_divided_by_weight():
 )
 def test_namespace_with_the_lowest_weighted_share_is_served_first(weights, shapes, limit):
     """Shares are of what each has most of; while everybody finds room, the last one of each came at the smallest."""
-    world, whole = World("a1", "a2", cpu=1200, memory=1200), 2400
+    world, whole = SchedulerWorld("a1", "a2", cpu=1200, memory=1200), 2400
     each = {}
     for number, weight in enumerate(weights):
         namespace, (cpu, memory) = f"n{number}", shapes[number]

@@ -18,12 +18,12 @@ from scheduler.model.types import Gpus, ResolvedJob
 from scheduler.planner.inflight import AttemptKey
 from scheduler.planner.planner import Planner
 from scheduler.state.holds import HoldKind
-from tests.support.scheduler.scheduler_world import BAD, GIB, World, job
+from tests.support.scheduler.scheduler_world import BAD, GIB, SchedulerWorld, job
 
 ON_FIRST_NODE = (("skerry/node", node_name(0)),)
 
 
-class Cluster(World):
+class Cluster(SchedulerWorld):
     """Nodes like the scale benchmark's, and one planner."""
 
     def __init__(self, nodes: int = 12) -> None:

@@ -14,7 +14,7 @@ from scheduler.model.networking.network import ClusterNetwork
 from scheduler.model.types import ResolvedJob
 from scheduler.planner.blocked import LONG_QUEUE_JOBS
 from scheduler.planner.planner import Planner
-from tests.support.scheduler.scheduler_world import World
+from tests.support.scheduler.scheduler_world import SchedulerWorld
 
 NETWORK = ClusterNetwork("10.9.0.0/24", 29)
 PER_NODE = 5
@@ -25,21 +25,21 @@ def job(name: str = "web", **fields: Any) -> ResolvedJob:
     return resolve_object({"name": name, "command": ["/bin/true"], "resources": {"requests": requests}} | fields)
 
 
-def cycle(world: World, planner: Planner) -> Counter[str]:
+def cycle(world: SchedulerWorld, planner: Planner) -> Counter[str]:
     """Plan and apply once, and return the number of new attempts by node."""
     placements = planner.plan(world.now_ms).placements
     assert world.plan(*placements).refused == ()
     return Counter(each.node for each in placements)
 
 
-def fill(world: World, node: str, count: int = PER_NODE) -> None:
+def fill(world: SchedulerWorld, node: str, count: int = PER_NODE) -> None:
     world.submit(job(f"on-{node}", replicas=count))
     assert not world.plan(*(world.at(f"default/on-{node}.{n}", node) for n in range(count))).refused
 
 
 @pytest.mark.parametrize(("jobs", "replicas"), [(1, 40), (40, 1)])
 def test_one_cycle_fills_every_subnet_without_a_rejection(jobs: int, replicas: int) -> None:
-    world = World("a1", "a2", network=NETWORK)
+    world = SchedulerWorld("a1", "a2", network=NETWORK)
     world.register("large", cpu=400_000, memory=1 << 40, pids=100_000)
     planner = Planner(world.state)
     for number in range(jobs):
@@ -50,7 +50,7 @@ def test_one_cycle_fills_every_subnet_without_a_rejection(jobs: int, replicas: i
 
 
 def test_placements_in_flight_count() -> None:
-    world = World("a1", network=NETWORK)
+    world = SchedulerWorld("a1", network=NETWORK)
     world.submit(job(replicas=8))
     first = Planner(world.state).plan(world.now_ms, limit=3).placements
     in_flight = {(each.allocation, each.attempt): each for each in first}
@@ -58,7 +58,7 @@ def test_placements_in_flight_count() -> None:
 
 
 def test_stale_plan_is_cut_at_the_last_address_and_the_next_cycle_places_the_rest() -> None:
-    world = World("a1", "a2", network=NETWORK)
+    world = SchedulerWorld("a1", "a2", network=NETWORK)
     world.submit(job(replicas=8))
     result = world.plan(*(world.at(f"default/web.{n}", "a1") for n in range(8)))
     assert [each.code for each in result.refused] == 3 * ["no-free-address"]
@@ -67,7 +67,7 @@ def test_stale_plan_is_cut_at_the_last_address_and_the_next_cycle_places_the_res
 
 @pytest.mark.parametrize("more", [{}, {"gang": True}, {"kind": "system"}], ids=str)
 def test_job_waits_with_an_explanation_until_an_address_is_freed(more: dict[str, Any]) -> None:
-    world = World("a1", network=NETWORK)
+    world = SchedulerWorld("a1", network=NETWORK)
     planner = Planner(world.state)
     fill(world, "a1")
     world.submit(job(**more))
@@ -82,7 +82,7 @@ def test_job_waits_with_an_explanation_until_an_address_is_freed(more: dict[str,
 
 @pytest.mark.parametrize("waiting", [1, LONG_QUEUE_JOBS + 1])
 def test_job_on_the_host_network_needs_no_address(waiting: int) -> None:
-    world = World("a1", network=NETWORK)
+    world = SchedulerWorld("a1", network=NETWORK)
     planner = Planner(world.state)
     fill(world, "a1")
     for number in range(waiting):
@@ -95,7 +95,7 @@ def test_job_on_the_host_network_needs_no_address(waiting: int) -> None:
 
 
 def test_gang_larger_than_a_subnet_is_spread_or_waits_as_a_whole() -> None:
-    world = World("a1", "a2", network=NETWORK)
+    world = SchedulerWorld("a1", "a2", network=NETWORK)
     planner = Planner(world.state)
     world.submit(job(gang=True, replicas=12))
     assert not cycle(world, planner)
@@ -108,7 +108,7 @@ def test_gang_larger_than_a_subnet_is_spread_or_waits_as_a_whole() -> None:
 
 
 def test_gang_with_affinity_goes_to_a_domain_with_enough_addresses() -> None:
-    world = World("a1", network=NETWORK)
+    world = SchedulerWorld("a1", network=NETWORK)
     world.register("large", cpu=400_000, memory=1 << 40, pids=100_000)
     term = {"labelSelector": {"matchLabels": {"skerry/job": "web"}}, "topologyKey": "skerry/node"}
     affinity = {"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}
@@ -118,7 +118,7 @@ def test_gang_with_affinity_goes_to_a_domain_with_enough_addresses() -> None:
 
 
 def test_gang_member_returns_to_the_address_that_is_held_for_it() -> None:
-    world = World("a1", network=NETWORK)
+    world = SchedulerWorld("a1", network=NETWORK)
     planner = Planner(world.state)
     world.submit(job(gang=True, replicas=PER_NODE))
     cycle(world, planner)
@@ -132,7 +132,7 @@ def test_gang_member_returns_to_the_address_that_is_held_for_it() -> None:
 
 
 def test_migration_needs_an_address_at_its_destination() -> None:
-    world = World("a1", "a2", "a3", network=NETWORK)
+    world = SchedulerWorld("a1", "a2", "a3", network=NETWORK)
     fill(world, "a1", 1)
     fill(world, "a2")
     world.runs("default/on-a1.0")

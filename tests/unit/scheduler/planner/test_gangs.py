@@ -16,15 +16,15 @@ from scheduler.model.commands import SetNodeLabels
 from scheduler.model.types import Gpus, LabelSelector, PlacementRules, PodAffinityRules, PodAffinityTerm, ResolvedJob
 from scheduler.planner.planner import Planner, make_plan
 from tests.support.budget import examples
-from tests.support.scheduler.scheduler_world import BAD, OK, STOPPED, World, job
+from tests.support.scheduler.scheduler_world import BAD, OK, STOPPED, SchedulerWorld, job
 
 
-def placed(world: World, name: str) -> int:
+def placed(world: SchedulerWorld, name: str) -> int:
     return world.state.store.jobs.by_id[f"default/{name}"].live
 
 
 def test_gang_waits_until_all_members_fit() -> None:
-    world = World("a1", "a2", cpu=1000)
+    world = SchedulerWorld("a1", "a2", cpu=1000)
     world.submit(job("other", cpu_millicores=600))
     world.schedule()
     world.submit(job("gang", replicas=4, cpu_millicores=500, gang=True))
@@ -39,7 +39,7 @@ def test_gang_waits_until_all_members_fit() -> None:
 
 
 def test_gang_too_large_for_the_cluster_is_explained_even_when_nodes_are_full() -> None:
-    world = World("a1", "a2", "a3", cpu=1000)
+    world = SchedulerWorld("a1", "a2", "a3", cpu=1000)
     world.submit(job("other", replicas=3, cpu_millicores=500))
     world.schedule()
     world.submit(job("gang", replicas=4, cpu_millicores=700, gang=True))
@@ -49,7 +49,7 @@ def test_gang_too_large_for_the_cluster_is_explained_even_when_nodes_are_full() 
 
 
 def test_gang_that_fits_is_not_reported_as_too_large() -> None:
-    world = World("a1", "a2", cpu=1000)
+    world = SchedulerWorld("a1", "a2", cpu=1000)
     world.submit(job("gang", replicas=3, cpu_millicores=300, gang=True))
     found = explain(world.state, "default/gang", world.now_ms)
     assert found is not None
@@ -68,7 +68,7 @@ def test_gang_explanation_counts_ports_and_gpus(asks: dict[str, Any], rooms: int
 
 
 def test_gang_explanation_mentions_members_in_backoff() -> None:
-    world = World("a1", cpu=1000)
+    world = SchedulerWorld("a1", cpu=1000)
     world.submit(job("gang", kind="batch", gang=True))
     world.schedule()
     world.ends("default/gang.0", BAD)
@@ -80,7 +80,7 @@ def test_gang_explanation_mentions_members_in_backoff() -> None:
 
 
 def test_anti_affinity_to_others_does_not_make_a_gang_infeasible() -> None:
-    world = World("a1", "a2", cpu=1000)
+    world = SchedulerWorld("a1", "a2", cpu=1000)
     world.submit(job("low"))
     world.schedule()
     apart = PodAffinityRules(required_anti=(PodAffinityTerm("skerry/node", LabelSelector({"skerry/job": "low"})),))
@@ -92,7 +92,7 @@ def test_anti_affinity_to_others_does_not_make_a_gang_infeasible() -> None:
 
 @pytest.mark.parametrize(("needed", "is_told"), [(7, True), (3, False)])
 def test_gang_explanation_names_the_blocking_budget(needed: int, is_told: bool) -> None:
-    world = World("a1", "a2", "a3", cpu=1000)
+    world = SchedulerWorld("a1", "a2", "a3", cpu=1000)
     world.submit(job("low", kind="batch", replicas=9, cpu_millicores=300, available_min=needed))
     world.schedule()
     for ordinal in range(9):
@@ -105,7 +105,7 @@ def test_gang_explanation_names_the_blocking_budget(needed: int, is_told: bool) 
 
 
 def test_gang_requesting_an_unknown_resource_is_explained() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job("gang", replicas=2, extended={"example.com/fpga": 1}, gang=True))
     found = explain(world.state, "default/gang", world.now_ms)
     assert found is not None
@@ -113,7 +113,7 @@ def test_gang_requesting_an_unknown_resource_is_explained() -> None:
 
 
 def test_apply_rejects_a_partial_gang_without_side_effects() -> None:
-    world = World("a1", "a2", cpu=1000)
+    world = SchedulerWorld("a1", "a2", cpu=1000)
     world.submit(job("gang", replicas=3, cpu_millicores=500, gang=True))
     before = world.state.freeze().digest().split(":")[0]
     two = [world.at(f"default/gang.{number}", "a1") for number in range(2)]
@@ -127,7 +127,7 @@ def test_apply_rejects_a_partial_gang_without_side_effects() -> None:
 
 
 def test_a_gang_stays_whole_whatever_else_is_in_its_plan() -> None:
-    world = World("a1", "a2", cpu=1000)
+    world = SchedulerWorld("a1", "a2", cpu=1000)
     for name, gang in (("gang", True), ("other", False)):
         world.submit(job(name, replicas=2, cpu_millicores=600, gang=gang))
     one, two, other = (
@@ -141,9 +141,9 @@ def test_a_gang_stays_whole_whatever_else_is_in_its_plan() -> None:
     assert placed(world, "gang") == 0
 
 
-def crowded(*nodes: str) -> World:
+def crowded(*nodes: str) -> SchedulerWorld:
     """Nodes of 1000m, all but the last one filled by four allocations of priority 0."""
-    world = World(*nodes, cpu=1000)
+    world = SchedulerWorld(*nodes, cpu=1000)
     selected = [(("skerry/node", node),) for node in nodes[:-1]]
     for number, selector in enumerate(selected):
         world.submit(job(f"low{number}", replicas=4, cpu_millicores=250, node_selector=selector))
@@ -151,7 +151,7 @@ def crowded(*nodes: str) -> World:
     return world
 
 
-def leaving(world: World) -> list[str]:
+def leaving(world: SchedulerWorld) -> list[str]:
     shown = [world.state.job(name) for name in world.state.store.jobs.by_id]
     return [item.id for each in shown for item in each.allocations if item.state == "stopping"]
 
@@ -198,7 +198,7 @@ def test_gang_starts_over_after_losing_nominated_capacity_to_a_higher_priority()
 
 
 def test_gang_victims_together_respect_the_disruption_budget() -> None:
-    world = World("a1", "a2", cpu=1000)
+    world = SchedulerWorld("a1", "a2", cpu=1000)
     world.submit(job("low", replicas=2, cpu_millicores=600, available_min=1))
     world.schedule()
     for number in range(2):
@@ -213,7 +213,7 @@ def test_gang_victims_together_respect_the_disruption_budget() -> None:
 
 
 def test_exited_gang_member_is_replaced_alone() -> None:
-    world = World("a1", cpu=2000)
+    world = SchedulerWorld("a1", cpu=2000)
     world.submit(job("gang", replicas=3, cpu_millicores=500, gang=True))
     world.schedule()
     world.ends("default/gang.1", OK)
@@ -229,7 +229,7 @@ def test_exited_gang_member_is_replaced_alone() -> None:
     st.integers(1, 6),
 )
 def test_no_gang_is_ever_half_placed(gangs: list[tuple[int, int]], nodes: int, limit: int) -> None:
-    world = World(*(f"n{number}" for number in range(nodes)), cpu=1000)
+    world = SchedulerWorld(*(f"n{number}" for number in range(nodes)), cpu=1000)
     for number, (replicas, cpu) in enumerate(gangs):
         world.submit(job(f"g{number}", replicas=replicas, cpu_millicores=cpu, gang=True))
     for _ in range(3 * len(gangs)):
@@ -248,9 +248,9 @@ def test_gang_larger_than_a_plan_is_rejected() -> None:
         load_job('{"name": "g", "command": ["/bin/true"], "replicas": 257, "gang": true}', format="json")
 
 
-def in_racks(*sizes: int, cpu: int = 1000) -> World:
+def in_racks(*sizes: int, cpu: int = 1000) -> SchedulerWorld:
     """A world of so many nodes in each rack, with two GPUs each."""
-    world = World()
+    world = SchedulerWorld()
     for node in [f"r{rack}n{number}" for rack, size in enumerate(sizes) for number in range(size)]:
         world.register(node, cpu=cpu, gpus=Gpus(2, "A100"))
         world.apply(SetNodeLabels(node, {"rack": node[:2]}, (), world.now_ms))
@@ -306,7 +306,7 @@ def test_anti_affine_gang_explanation_says_how_many_fit() -> None:
 
 
 def test_single_rack_gang_waits_for_the_first_node() -> None:
-    world = World()
+    world = SchedulerWorld()
     world.submit(near_each_other("gang", 2))
     assert make_plan(world.state, world.now_ms).placements == ()
     assert explain(world.state, "default/gang", world.now_ms) is not None
@@ -321,7 +321,7 @@ def test_single_rack_gang_explanation_says_how_many_fit() -> None:
     assert found.reason.endswith("even if nothing else ran, the nodes would have room for 2 at once")
 
 
-def in_zones() -> World:
+def in_zones() -> SchedulerWorld:
     """Racks of 1 and 3 nodes in one zone, of 2, 2 and 1 in another."""
     world = in_racks(1, 3, 2, 2, 1)
     for node in world.state.store.nodes.names:
@@ -329,7 +329,7 @@ def in_zones() -> World:
     return world
 
 
-def racks_taken(world: World, name: str, replicas: int, **fields: Any) -> set[str]:
+def racks_taken(world: SchedulerWorld, name: str, replicas: int, **fields: Any) -> set[str]:
     """Where a gang goes that takes a node a member, and prefers one zone and one rack."""
     own = {"labelSelector": {"matchLabels": {"skerry/job": name}}}
     terms = [{"weight": 1, "podAffinityTerm": {"topologyKey": key, **own}} for key in ("zone", "rack")]

@@ -23,7 +23,7 @@ from scheduler.planner.new_job import ALLOCATIONS_MAX, WORKLOAD_RULES_MAX
 from scheduler.planner.planner import Planner
 from scheduler.state.results import PlannedJobResult, decode_result, encode_result
 from scheduler.state.views import traceparent_of
-from tests.support.scheduler.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 
 APART = PodAffinityTerm("zone", LabelSelector({"skerry/job": "web"}))
 
@@ -32,7 +32,7 @@ class Bench:
     """A world of nodes with 1,000 millicores, a planner and its placements in flight."""
 
     def __init__(self, *nodes: str) -> None:
-        self.world = World(*nodes, cpu=1000)
+        self.world = SchedulerWorld(*nodes, cpu=1000)
         self.planner = Planner(self.world.state)
         self.in_flight: dict[AttemptKey, Placement] = {}
 

@@ -26,7 +26,7 @@ from scheduler.state.apply.placement.reservation import reservation_due
 from scheduler.state.tables.allocations import FAILURE_TTL_MS
 from scheduler.state.views import instruction_for
 from tests.support.scheduler.scheduler_world import BAD, STOPPED, job
-from tests.unit.chaos.checkers.test_against_fsm import Told
+from tests.support.scheduler.traced_world import TracedWorld
 
 APART = PlacementRules(
     pod_affinity=PodAffinityRules(
@@ -35,7 +35,7 @@ APART = PlacementRules(
 )
 
 
-class Cluster(Told):
+class Cluster(TracedWorld):
     """One-CPU nodes with a planner, agents and the leader's periodic pass, stepped a second at a time."""
 
     def __init__(self, nodes: int, fails: Callable[[Allocation], bool] = lambda _: False) -> None:

@@ -10,25 +10,25 @@ from scheduler.engine.scores import AMOUNT_MAX, FIT_THRESHOLD, UNIT, free_of
 from scheduler.model.commands import Placement
 from scheduler.model.types import Gpus
 from scheduler.planner.planner import Planner, make_plan
-from tests.support.scheduler.scheduler_world import BAD, World, job
+from tests.support.scheduler.scheduler_world import BAD, SchedulerWorld, job
 from tests.support.scheduler.state_queries import pending
 
 
-def nodes_of(world: World, name: str = "web") -> list[str]:
+def nodes_of(world: SchedulerWorld, name: str = "web") -> list[str]:
     shown = world.state.job(f"default/{name}")
     assert shown is not None
     return [item.node for item in shown.allocations]
 
 
 def test_replicas_spread_over_equal_nodes() -> None:
-    world = World("a1", "a2", "a3", "a4")
+    world = SchedulerWorld("a1", "a2", "a3", "a4")
     world.submit(job(replicas=8))
     world.schedule()
     assert sorted(collections.Counter(nodes_of(world)).values()) == [2, 2, 2, 2]
 
 
 def test_replicas_with_tiny_requests_spread_too() -> None:
-    world = World("a1", "a2", "a3")
+    world = SchedulerWorld("a1", "a2", "a3")
     world.register("big", cpu=400_000, memory=1 << 42)
     world.submit(job(replicas=4, cpu_millicores=1, memory_bytes=1))
     world.schedule()
@@ -36,7 +36,7 @@ def test_replicas_with_tiny_requests_spread_too() -> None:
 
 
 def test_the_emptier_node_is_preferred() -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     world.submit(job("heavy", cpu_millicores=3000))
     world.schedule()
     world.submit(job("light"))
@@ -47,7 +47,7 @@ def test_the_emptier_node_is_preferred() -> None:
 def test_different_jobs_do_not_all_prefer_the_same_of_equal_nodes() -> None:
     first = set()
     for number in range(20):
-        world = World("a1", "a2", "a3")
+        world = SchedulerWorld("a1", "a2", "a3")
         world.submit(job(f"j{number}"))
         world.schedule()
         first.update(nodes_of(world, f"j{number}"))
@@ -55,7 +55,7 @@ def test_different_jobs_do_not_all_prefer_the_same_of_equal_nodes() -> None:
 
 
 def test_every_replica_makes_the_same_plan() -> None:
-    worlds = [World("a1", "a2", "a3"), World("a1", "a2", "a3")]
+    worlds = [SchedulerWorld("a1", "a2", "a3"), SchedulerWorld("a1", "a2", "a3")]
     for world in worlds:
         world.submit(job(replicas=20))
         world.submit(job("api", replicas=7, cpu_millicores=333))
@@ -65,7 +65,7 @@ def test_every_replica_makes_the_same_plan() -> None:
 
 
 def test_plan_never_exceeds_capacity() -> None:
-    world = World("a1", "a2", cpu=1000)
+    world = SchedulerWorld("a1", "a2", cpu=1000)
     world.submit(job(replicas=30))
     made = make_plan(world.state, world.now_ms)
     assert len(made.placements) == 20
@@ -74,7 +74,7 @@ def test_plan_never_exceeds_capacity() -> None:
 
 
 def test_a_large_job_does_not_keep_a_small_one_waiting() -> None:
-    world = World("a1", "a2", cpu=10**6, pids=10**6, memory=1 << 42)
+    world = SchedulerWorld("a1", "a2", cpu=10**6, pids=10**6, memory=1 << 42)
     world.submit(job("large", replicas=10_000))
     world.submit(job("small", replicas=2))
     made = make_plan(world.state, world.now_ms, limit=64)
@@ -88,7 +88,7 @@ def test_a_large_job_does_not_keep_a_small_one_waiting() -> None:
 
 
 def test_a_job_that_fits_nowhere_does_not_block_the_next() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job("huge", cpu_millicores=10**6, replicas=3))
     world.submit(job("small"))
     made = make_plan(world.state, world.now_ms)
@@ -98,7 +98,7 @@ def test_a_job_that_fits_nowhere_does_not_block_the_next() -> None:
 
 
 def test_nodes_without_a_session_get_nothing() -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     world.submit(job(replicas=3))
     made = make_plan(world.state, world.now_ms, absent=["a2", "never-heard-of"])
     assert {item.node for item in made.placements} == {"a1"}
@@ -106,7 +106,7 @@ def test_nodes_without_a_session_get_nothing() -> None:
 
 
 def test_in_flight_placements_are_not_repeated_and_hold_capacity() -> None:
-    world = World("a1", "a2", cpu=200)
+    world = SchedulerWorld("a1", "a2", cpu=200)
     world.submit(job(replicas=5, ports=()))
     first = make_plan(world.state, world.now_ms, limit=2)
     second = make_plan(world.state, world.now_ms, in_flight=first.placements)
@@ -117,7 +117,7 @@ def test_in_flight_placements_are_not_repeated_and_hold_capacity() -> None:
 
 
 def test_in_flight_placements_that_no_longer_apply_are_ignored() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job())
     first = make_plan(world.state, world.now_ms)
     world.plan(*first.placements)
@@ -126,7 +126,7 @@ def test_in_flight_placements_that_no_longer_apply_are_ignored() -> None:
 
 
 def test_skipped_attempts_are_left_out_but_not_later_attempts_of_them() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job(replicas=2))
     skip = frozenset({("default/web.0", 1)})
     assert [item.allocation for item in make_plan(world.state, world.now_ms, skip=skip).placements] == ["default/web.1"]
@@ -137,7 +137,7 @@ def test_skipped_attempts_are_left_out_but_not_later_attempts_of_them() -> None:
 
 
 def test_back_off_delays_placement() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job())
     world.schedule()
     world.ends("default/web.0", BAD)
@@ -146,7 +146,7 @@ def test_back_off_delays_placement() -> None:
 
 
 def test_without_nodes_everything_is_blocked() -> None:
-    world = World()
+    world = SchedulerWorld()
     world.submit(job())
     assert make_plan(world.state, world.now_ms).blocked == ("default/web",)
 
@@ -155,7 +155,7 @@ def test_scores_and_amounts_do_not_overflow() -> None:
     for profile in BUILT_IN.values():
         assert UNIT * (sum(profile.weights.values()) + max(profile.local_bonus, 4 * PREFERENCE_WEIGHT)) < -FIT_THRESHOLD
     assert AMOUNT_MAX * UNIT < 1 << 63
-    world = World()
+    world = SchedulerWorld()
     world.register("vast", cpu=1 << 60, memory=1 << 60)
     world.submit(job())
     world.schedule()
@@ -165,7 +165,7 @@ def test_scores_and_amounts_do_not_overflow() -> None:
 
 def test_jobs_waiting_for_the_first_node_are_evaluated_once() -> None:
     """Each draft looked at the same few again, and asked for another at once: a core spun until a node came."""
-    world = World()
+    world = SchedulerWorld()
     for number in range(40):
         world.submit(job(f"j{number}"))
     planner = Planner(world.state)
@@ -175,7 +175,7 @@ def test_jobs_waiting_for_the_first_node_are_evaluated_once() -> None:
 
 def test_failed_gang_attempt_does_not_wake_gpu_jobs() -> None:
     """Each of two had the other look again: a core spun until something else changed."""
-    world = World()
+    world = SchedulerWorld()
     for node in ("a1", "b1"):
         world.register(node, gpus=Gpus(2, "m"))
     for name in ("x", "y", "z"):
@@ -186,7 +186,7 @@ def test_failed_gang_attempt_does_not_wake_gpu_jobs() -> None:
 
 
 def test_unschedulable_jobs_are_cheap_when_nothing_can_be_preempted() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     for number in range(60):
         world.submit(job(f"j{number}", cpu_millicores=4000 + number, priority=number))
     world.submit(job("other", cpu_millicores=4000, priority=99))
@@ -197,7 +197,7 @@ def test_unschedulable_jobs_are_cheap_when_nothing_can_be_preempted() -> None:
 
 def test_abandoned_placement_wakes_jobs_that_need_its_gpu() -> None:
     """No amount of anything else changes then."""
-    world = World()
+    world = SchedulerWorld()
     world.register("a1", gpus=Gpus(1, "m"))
     world.submit(job(replicas=2, cpu_millicores=0, memory_bytes=0, pids=0, gpu_thousandths=1000))
     planner = Planner(world.state)
@@ -205,7 +205,7 @@ def test_abandoned_placement_wakes_jobs_that_need_its_gpu() -> None:
 
 
 def test_lower_priority_in_flight_is_preempted_once_it_is_placed() -> None:
-    world = World("a1", cpu=1000)
+    world = SchedulerWorld("a1", cpu=1000)
     world.submit(job("low", cpu_millicores=1000))
     planner = Planner(world.state)
     (low,) = planner.plan(world.now_ms).placements
@@ -217,7 +217,7 @@ def test_lower_priority_in_flight_is_preempted_once_it_is_placed() -> None:
 
 
 def test_preemption_may_free_a_port_that_an_in_flight_placement_needs() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     for name in ("web", "api"):
         world.submit(job(name, ports=(80,)))
     planner, web = Planner(world.state), world.at("default/web.0", "a1")
@@ -228,7 +228,7 @@ def test_preemption_may_free_a_port_that_an_in_flight_placement_needs() -> None:
 
 
 def test_in_flight_placement_that_changes_node_is_assumed_on_the_new_one() -> None:
-    world = World("a1", "a2", cpu=1000)
+    world = SchedulerWorld("a1", "a2", cpu=1000)
     world.submit(job("web", cpu_millicores=1000))
     planner = Planner(world.state)
     (web,) = planner.plan(world.now_ms).placements
@@ -243,7 +243,7 @@ def flying(placement: Placement) -> dict[tuple[str, int], Placement]:
 
 
 def test_retiring_placements_and_building_rows_use_up_the_cycle_budget() -> None:
-    world = World(*(f"n{number}" for number in range(1_100)))
+    world = SchedulerWorld(*(f"n{number}" for number in range(1_100)))
     planner = Planner(world.state)
     world.submit(job(replicas=300))
 

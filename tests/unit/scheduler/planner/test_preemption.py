@@ -24,22 +24,22 @@ from scheduler.model.types import (
 from scheduler.planner.planner import Planner, make_plan
 from scheduler.planner.preemption import JOB_LABEL
 from tests.support.budget import examples
-from tests.support.scheduler.scheduler_world import BAD, STOPPED, World, fits_on, job
+from tests.support.scheduler.scheduler_world import BAD, STOPPED, SchedulerWorld, fits_on, job
 
 
-def full(*nodes: str, **changes: Any) -> World:
+def full(*nodes: str, **changes: Any) -> SchedulerWorld:
     """Nodes of 1000m, each filled by four allocations of priority 0."""
-    world = World(*nodes, cpu=1000)
+    world = SchedulerWorld(*nodes, cpu=1000)
     world.submit(job("low", replicas=4 * len(nodes), cpu_millicores=250, **changes))
     world.schedule()
     return world
 
 
-def stopping(world: World) -> list[str]:
+def stopping(world: SchedulerWorld) -> list[str]:
     return [name for name, state in states(world, "low").items() if state == "stopping"]
 
 
-def states(world: World, name: str) -> dict[str, str]:
+def states(world: SchedulerWorld, name: str) -> dict[str, str]:
     shown = world.state.job(f"default/{name}")
     assert shown is not None
     return {item.id: item.state for item in shown.allocations}
@@ -102,7 +102,7 @@ def test_rejected_placement_loses_its_nomination() -> None:
 
 
 def test_nomination_validity_survives_a_snapshot() -> None:
-    world, copy = World("a1", cpu=1000), FSM()
+    world, copy = SchedulerWorld("a1", cpu=1000), FSM()
     for name, cpu, priority in (("first", 500, 0), ("second", 400, 0), ("high", 200, 9), ("next", 400, 0)):
         world.submit(job(name, cpu_millicores=cpu, priority=priority))
     for name in ("second", "first"):
@@ -156,7 +156,7 @@ def test_job_does_not_preempt_workloads_it_has_affinity_to(cpu: int, leave: int 
 
 def test_two_jobs_do_not_preempt_each_others_affinity_targets() -> None:
     """Each would count on who leaves for the other."""
-    world = World("a1", "a2", cpu=1000)
+    world = SchedulerWorld("a1", "a2", cpu=1000)
     for node in ("a1", "a2"):
         world.apply(SetNodeLabels(node, {"zone": "x"}, (), world.now_ms))
     world.submit(job("low", replicas=2, cpu_millicores=900))
@@ -177,7 +177,7 @@ def test_two_jobs_do_not_preempt_each_others_affinity_targets() -> None:
 @pytest.mark.parametrize("has_neighbour", [False, True])
 def test_victims_of_a_spread_constraint_return_only_after_the_preemptor(is_gang: bool, has_neighbour: bool) -> None:
     """Victims that returned earlier would fill the domain again, and be preempted in a loop."""
-    world, labels = World("a1"), (("tier", "web"),)
+    world, labels = SchedulerWorld("a1"), (("tier", "web"),)
     planner = Planner(world.state)
 
     def schedule() -> None:
@@ -222,7 +222,7 @@ def test_victim_that_exited_or_is_on_another_node_is_rejected() -> None:
 
 
 def test_job_without_spare_replicas_is_avoided_if_another_node_works() -> None:
-    world = World("a1", "a2", cpu=1000)
+    world = SchedulerWorld("a1", "a2", cpu=1000)
     for name, node in (("kept", "a1"), ("spare", "a2")):
         update = UpdatePolicy(unavailable_max=1) if name == "kept" else UpdatePolicy()
         world.submit(job(name, replicas=2, cpu_millicores=500, update=update, node_selector=(("skerry/node", node),)))
@@ -233,7 +233,7 @@ def test_job_without_spare_replicas_is_avoided_if_another_node_works() -> None:
 
 
 def test_node_with_lower_priority_victims_wins_despite_a_larger_shortfall() -> None:
-    world = World("a1", "a2", cpu=1000)
+    world = SchedulerWorld("a1", "a2", cpu=1000)
     for name, node, cpu in (("older", "a1", 250), ("newer", "a2", 1000)):
         count = 3 if name == "older" else 1
         world.submit(job(name, replicas=count, cpu_millicores=cpu, node_selector=(("skerry/node", node),)))
@@ -248,8 +248,8 @@ def test_node_with_lower_priority_victims_wins_despite_a_larger_shortfall() -> N
 WANTED = pytest.mark.parametrize("wanted", [{"ports": (80,)}, {"gpu_thousandths": 1000}], ids=["port", "gpu"])
 
 
-def with_a_gpu_each(*nodes: str) -> World:
-    world = World()
+def with_a_gpu_each(*nodes: str) -> SchedulerWorld:
+    world = SchedulerWorld()
     for node in nodes:
         world.register(node, gpus=Gpus(1, "A100"))
     return world
@@ -317,7 +317,7 @@ def test_job_that_loses_its_nominated_resource_goes_elsewhere(wanted: Any) -> No
 
 
 def test_whole_gpu_is_freed_by_preempting_all_its_shares() -> None:
-    world = World()
+    world = SchedulerWorld()
     world.register("a1", gpus=Gpus(2, "A100"))
     for name, gpu in (("first", 700), ("second", 600), ("third", 300)):
         world.submit(job(name, gpu_thousandths=gpu))
@@ -334,7 +334,7 @@ def test_whole_gpu_is_freed_by_preempting_all_its_shares() -> None:
     assert world.state_of("default/high.0") == "placed"
 
 
-def lower_could_go(world: World, name: str) -> bool:
+def lower_could_go(world: SchedulerWorld, name: str) -> bool:
     """Whether some node had room for one more of a job, were all less important work gone."""
     store = world.state.store
     priority = store.jobs.by_id[name].spec.priority
@@ -342,7 +342,7 @@ def lower_could_go(world: World, name: str) -> bool:
     return any(fits_on(world.state, name, slot, rows) for slot, rows in enumerate(lower))
 
 
-def is_needed(world: World, made: Placement, plan: Sequence[Placement]) -> bool:
+def is_needed(world: SchedulerWorld, made: Placement, plan: Sequence[Placement]) -> bool:
     """Whether without any one of the victims' stops there would be no room; of a gang, for all of it on the node."""
     store, slot, name = (
         world.state.store,
@@ -382,7 +382,7 @@ jobs = st.lists(
 def test_preemption_ends_without_needless_victims_or_inversion(
     nodes: int, wanted: list[tuple[int, int, int, tuple[int, ...], int | None, int, bool]]
 ) -> None:
-    world = World()
+    world = SchedulerWorld()
     for number in range(nodes):
         world.register(f"n{number}", cpu=1000, gpus=Gpus(number + 1, "A100"))
     for number, (replicas, cpu, priority, ports, percent, gpu, gang) in enumerate(wanted):
@@ -416,7 +416,7 @@ def keeping(name: str, other: str, key: str = "skerry/node", **changes: Any) -> 
 
 @pytest.mark.parametrize("who_minds", ["high", "low"])
 def test_lower_priority_is_preempted_for_an_affinity_conflict_alone(who_minds: str) -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     low = keeping("low", "high", replicas=4) if who_minds == "low" else job("low", replicas=4)
     high = keeping("high", "low", priority=9) if who_minds == "high" else job("high", priority=9)
     for spec in (low, job("other", replicas=4, priority=5)):
@@ -437,7 +437,7 @@ def test_lower_priority_is_preempted_for_an_affinity_conflict_alone(who_minds: s
 
 
 def test_affinity_conflict_with_equal_priority_preempts_nothing() -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     world.submit(job("low", replicas=2, priority=9))
     world.submit(job("other", replicas=2))
     world.schedule()
@@ -452,7 +452,7 @@ def test_affinity_conflict_with_equal_priority_preempts_nothing() -> None:
 )
 def test_preemptible_conflict_is_found_among_many_unpreemptible_ones(key: str, others: int, staying: Any) -> None:
     nodes = [f"a{number:02}" for number in range(21)]
-    world = World(*nodes)
+    world = SchedulerWorld(*nodes)
     for number, node in enumerate(nodes):
         world.apply(SetNodeLabels(node, {"zone": f"z{number // 2}"}, (), world.now_ms))
     for name, count, changes in (("low", 21, {}), ("other", others, staying)):
@@ -466,7 +466,7 @@ def test_preemptible_conflict_is_found_among_many_unpreemptible_ones(key: str, o
 
 
 def test_whole_gang_is_placed_where_its_victims_had_anti_affinity_to_it() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(keeping("low", "high", replicas=3))
     world.schedule()
     world.submit(job("high", replicas=3, gang=True, priority=9))
@@ -479,7 +479,7 @@ def test_whole_gang_is_placed_where_its_victims_had_anti_affinity_to_it() -> Non
 
 @pytest.mark.parametrize(("top", "cpu", "is_told"), [(0, 100, True), (0, 600, True), (2, 100, False), (2, 600, False)])
 def test_budget_is_blamed_only_if_it_protects_the_conflicting_workload(top: int, cpu: int, is_told: bool) -> None:
-    world = World("a1", "a2", cpu=1000)
+    world = SchedulerWorld("a1", "a2", cpu=1000)
     for name, count, changes in (
         ("low", 2, {"available_min": 2, "cpu_millicores": 500}),
         ("top", top, {"priority": 9}),
@@ -496,7 +496,7 @@ def test_budget_is_blamed_only_if_it_protects_the_conflicting_workload(top: int,
 
 
 def test_budget_is_not_blamed_if_it_allows_the_victims_of_one_gang_member() -> None:
-    world = World("a1", "a2", cpu=1000)
+    world = SchedulerWorld("a1", "a2", cpu=1000)
     world.submit(job("low", replicas=3, cpu_millicores=500, available_min=1))
     for number, node in enumerate(("a1", "a2", "a2")):
         world.plan(world.at(f"default/low.{number}", node))

@@ -8,7 +8,7 @@ from scheduler.model.types import LabelSelector, PlacementRules, PodAffinityRule
 from scheduler.planner.planner import make_plan
 from scheduler.planner.repack import WAITED_MS
 from tests.support.budget import SOAK
-from tests.support.scheduler.scheduler_world import GIB, World, job
+from tests.support.scheduler.scheduler_world import GIB, SchedulerWorld, job
 
 WORLDS = 1_000 if SOAK else 100
 WORTH = {0: 1, 5: 2, 10: 4}
@@ -47,7 +47,7 @@ def optimum(nodes: list[tuple[int, int]], tasks: list[Task]) -> int:
 def gap(rng: Random) -> float:
     """Share of the optimum that one random world's draft misses."""
     nodes = [(rng.choice((4, 8, 16)), rng.choice((8, 16, 32))) for _ in range(rng.randint(2, 4))]
-    tasks, world = list[Task](), World()
+    tasks, world = list[Task](), SchedulerWorld()
     for number, (cores, memory) in enumerate(nodes):
         world.register(f"a{number}", cpu=cores * 1000, memory=memory * GIB)
     for number in range(rng.randint(2, 7)):
@@ -72,7 +72,7 @@ def test_plan_places_nearly_as_much_as_the_optimum() -> None:
 
 
 def test_small_jobs_overtake_a_large_job_only_while_it_is_new() -> None:
-    world = World("a1", cpu=4000)
+    world = SchedulerWorld("a1", cpu=4000)
     world.submit(job("large", cpu_millicores=4000))
     for name in ("b", "c"):
         world.submit(job(name, cpu_millicores=2000))
@@ -85,7 +85,7 @@ def test_small_jobs_overtake_a_large_job_only_while_it_is_new() -> None:
 
 
 def test_higher_priority_is_not_traded_for_more_lower_priority() -> None:
-    world = World("a1", cpu=4000)
+    world = SchedulerWorld("a1", cpu=4000)
     world.submit(job("large", cpu_millicores=4000, priority=5))
     for name in ("b", "c"):
         world.submit(job(name, cpu_millicores=2000))
@@ -93,7 +93,7 @@ def test_higher_priority_is_not_traded_for_more_lower_priority() -> None:
 
 
 def test_placement_that_another_has_affinity_to_is_not_repacked() -> None:
-    world = World("a1", "a2", cpu=4000)
+    world = SchedulerWorld("a1", "a2", cpu=4000)
     near = PodAffinityRules(required=(PodAffinityTerm("skerry/node", LabelSelector({"skerry/job": "db"})),))
     world.submit(job("db", cpu_millicores=1500))
     world.submit(job("cache", cpu_millicores=1500))

@@ -13,74 +13,34 @@ from msgspec.structs import replace
 
 from scheduler.errors import JobFileError
 from scheduler.explain.merges import losing_spec, merge_history
-from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Desired
-from scheduler.model.commands import COMMAND_BYTES_MAX, ApiToken, Collect, CreateApiToken, RevokeApiToken, ScaleJob
+from scheduler.model.commands import ApiToken, Collect, CreateApiToken, RevokeApiToken, ScaleJob
 from scheduler.model.networking.network import ClusterNetwork
 from scheduler.model.provisional import AVAILABLE_REPLICAS_MAX, is_provisional
 from scheduler.model.types import PORTS_MAX, ResolvedJob, RestartPolicy
 from scheduler.provisional import fork as fork_module
-from scheduler.provisional.fork import Entry, next_index, start_fork
 from scheduler.state.apply.jobs.deployment import rollout_due
 from scheduler.state.tables import merges
 from tests.support.api_calls import as_json
 from tests.support.limits import set_shares, shrink
-from tests.support.scheduler.scheduler_world import STOPPED, World, job
-
-WEB, WEB_0 = "default/web", "default/web.0"
-
-
-def available(name: str = "web", **changes: Any) -> ResolvedJob:
-    return job(name, consistency="available", preemption="Never", on_disconnect="replace", **changes)
+from tests.support.scheduler.forks import WEB, WEB_0, ForkedWorld, available, decisions
+from tests.support.scheduler.scheduler_world import STOPPED, SchedulerWorld, job
 
 
-class Side(World):
-    """A replica that has forked `world` and reaches `nodes`."""
-
-    def __init__(self, world: World, replica: int, *nodes: str) -> None:
-        super().__init__()
-        self.world, self.token, self.now_ms = world, "", world.now_ms
-        self._request, self._sequence = replica * 10_000, 1_000
-        self.absent = [node for node in world.state.store.nodes.slot_of if node not in nodes]
-        self.state.restore(world.state.index, world.state.term, world.state.freeze().chunks())
-        self.fork = start_fork(self.state, f"n{replica}/s", "c", previous=0, position=replica, now_ms=self.now_ms)
-
-    def apply(self, command: commands.Command) -> Any:
-        index = next_index(self.fork.ledger.origin, self.state.index, self.now_ms)
-        return self.fork.apply(Entry(index, self.now_ms << 16, self.token, command))[0]
-
-    def start(self, *allocations: str) -> None:
-        self.schedule(absent=self.absent, is_local=self.fork.is_available)
-        for allocation in allocations:
-            self.runs(allocation)
-
-    def merge(self) -> None:
-        for command in self.fork.merge_commands(self.world.now_ms):
-            assert len(commands.encode(command)) <= COMMAND_BYTES_MAX
-            assert self.world.apply(command).ok
-        restored = FSM()
-        restored.restore(self.world.state.index, self.world.state.term, self.world.state.freeze().chunks())
-        assert restored.job(WEB) == self.world.state.job(WEB)
-
-
-def decisions(world: World, name: str = WEB) -> list[str]:
-    return [each.decision for each in reversed(merge_history(world.state.store, name))]
-
-
-def last_reason(world: World) -> str:
+def last_reason(world: SchedulerWorld) -> str:
     return str(merge_history(world.state.store, WEB)[0].reason)
 
 
-def spec_of(world: World) -> ResolvedJob | None:
+def spec_of(world: SchedulerWorld) -> ResolvedJob | None:
     record = world.state.store.jobs.get(WEB)
     return None if record is None or record.stopped else record.spec
 
 
 def test_running_allocation_is_adopted_with_its_epoch_port_and_address() -> None:
-    world = World("a1", "a2", network=ClusterNetwork())
-    side = Side(world, 1, "a2")
+    world = SchedulerWorld("a1", "a2", network=ClusterNetwork())
+    side = ForkedWorld(world, 1, "a2")
     spec = available()
     side.submit(replace(spec, workload=replace(spec.workload, ports=(("http", 0),), container_ports=(80,))))
     side.start()
@@ -100,8 +60,8 @@ def test_running_allocation_is_adopted_with_its_epoch_port_and_address() -> None
     [("10.192.2.7", "10.192.2.7", "10.192.2.7"), ("10.192.0.7", "", ""), ("10.192.9.7", "10.192.9.7", "")],
 )
 def test_fork_keeps_the_address_of_a_newer_node_unless_it_belongs_to_another(reported, in_fork, merged) -> None:
-    world = World("a1", network=ClusterNetwork())
-    side = Side(world, 1, "a2")
+    world = SchedulerWorld("a1", network=ClusterNetwork())
+    side = ForkedWorld(world, 1, "a2")
     world.register("also-new")
     world.register("a2")
     side.network = world.network
@@ -116,8 +76,8 @@ def test_fork_keeps_the_address_of_a_newer_node_unless_it_belongs_to_another(rep
 
 
 def test_reboot_ends_an_adopted_attempt_only_if_the_earlier_boot_reported_it() -> None:
-    world = World("a1")
-    side = Side(world, 1, "a1")
+    world = SchedulerWorld("a1")
+    side = ForkedWorld(world, 1, "a1")
     side.submit(available(replicas=2))
     side.start(WEB_0, "default/web.1")
     side.merge()
@@ -127,8 +87,8 @@ def test_reboot_ends_an_adopted_attempt_only_if_the_earlier_boot_reported_it() -
 
 
 def test_repeated_and_extended_merges_decide_everything_once() -> None:
-    world = World("a1")
-    side = Side(world, 1, "a1")
+    world = SchedulerWorld("a1")
+    side = ForkedWorld(world, 1, "a1")
     side.submit(available())
     side.start(WEB_0)
     (first,) = side.fork.merge_commands(world.now_ms)
@@ -144,9 +104,9 @@ def test_repeated_and_extended_merges_decide_everything_once() -> None:
 
 @pytest.mark.parametrize("collected", [False, True])
 def test_committed_stop_beats_a_provisional_update_even_after_garbage_collection(collected: bool) -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(available())
-    side = Side(world, 1, "a1")
+    side = ForkedWorld(world, 1, "a1")
     side.now_ms += 60_000
     side.submit(available(replicas=2))
     side.start(WEB_0)
@@ -161,9 +121,9 @@ def test_committed_stop_beats_a_provisional_update_even_after_garbage_collection
 
 def test_job_does_not_revive_after_its_tombstone_was_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(merges, "TOMBSTONES_MAX", 1)
-    world = World()
+    world = SchedulerWorld()
     world.submit(available())
-    side = Side(world, 1)
+    side = ForkedWorld(world, 1)
     side.submit(available(replicas=2))
     world.stop()
     world.submit(available("other"))
@@ -181,10 +141,10 @@ EDITS = st.lists(st.tuples(st.integers(0, 2), st.sampled_from(["submit", "scale"
 @given(edits=EDITS, exists=st.booleans())
 def test_last_provisional_edit_wins_in_every_merge_order(edits: list[tuple[int, str]], exists: bool) -> None:
     for order in permutations(range(3)):
-        world = World()
+        world = SchedulerWorld()
         if exists:
             world.submit(available())
-        sides = [Side(world, replica) for replica in range(3)]
+        sides = [ForkedWorld(world, replica) for replica in range(3)]
         expected, accepted = spec_of(world), 0
         for step, (replica, action) in enumerate(edits, start=2):
             side = sides[replica]
@@ -204,8 +164,8 @@ def test_last_provisional_edit_wins_in_every_merge_order(edits: list[tuple[int, 
 
 
 def test_request_that_was_also_committed_is_a_duplicate_and_blocks_no_later_edit() -> None:
-    world = World("a1")
-    side = Side(world, 1, "a1")
+    world = SchedulerWorld("a1")
+    side = ForkedWorld(world, 1, "a1")
     side.submit(available(), request="same")
     side.apply(ScaleJob("default", "web", 3, "scale", side.now_ms))
     world.submit(available(), request="same")
@@ -215,10 +175,10 @@ def test_request_that_was_also_committed_is_a_duplicate_and_blocks_no_later_edit
 
 
 def test_revoked_token_loses_its_submission_even_if_someone_else_scaled_it() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     token = ApiToken(digest="a" * 64, name="ci", scope="submit")
     world.apply(CreateApiToken(token, world.now_ms))
-    side = Side(world, 1, "a1")
+    side = ForkedWorld(world, 1, "a1")
     side.token = token.id
     side.submit(available())
     side.token = ""
@@ -231,8 +191,8 @@ def test_revoked_token_loses_its_submission_even_if_someone_else_scaled_it() -> 
 
 
 def test_committed_work_keeps_a_full_node() -> None:
-    world = World("a1", cpu=1000)
-    side = Side(world, 1, "a1")
+    world = SchedulerWorld("a1", cpu=1000)
+    side = ForkedWorld(world, 1, "a1")
     side.submit(available(cpu_millicores=600))
     side.start(WEB_0)
     world.submit(job("strong", cpu_millicores=600))
@@ -244,8 +204,8 @@ def test_committed_work_keeps_a_full_node() -> None:
 
 
 def test_quota_that_was_lowered_evicts() -> None:
-    world = World("a1")
-    side = Side(world, 1, "a1")
+    world = SchedulerWorld("a1")
+    side = ForkedWorld(world, 1, "a1")
     side.submit(available(kind="batch", replicas=2))
     side.start(WEB_0, "default/web.1")
     world.apply(commands.SetNamespace("default", {"cpu": 100}, (), 0, world.now_ms))
@@ -255,9 +215,9 @@ def test_quota_that_was_lowered_evicts() -> None:
 
 @pytest.mark.parametrize(("delay_ms", "survivor"), [(-5, "a2"), (5, "a1")])
 def test_older_of_two_copies_survives(delay_ms: int, survivor: str) -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     world.submit(available())
-    side = Side(world, 1, "a2")
+    side = ForkedWorld(world, 1, "a2")
     world.plan(world.at(WEB_0, "a1"))
     world.runs(WEB_0)
     side.now_ms += delay_ms
@@ -270,9 +230,9 @@ def test_older_of_two_copies_survives(delay_ms: int, survivor: str) -> None:
 @pytest.mark.parametrize("delay_ms", [-1_000, 1_000])
 @pytest.mark.parametrize("ready", ["a1", "a2"])
 def test_ready_copy_of_a_server_survives_whatever_its_age(delay_ms: int, ready: str) -> None:
-    world, spec = World("a1", "a2", network=ClusterNetwork()), available()
+    world, spec = SchedulerWorld("a1", "a2", network=ClusterNetwork()), available()
     world.submit(replace(spec, workload=replace(spec.workload, ports=(("http", 0),), container_ports=(80,))))
-    side = Side(world, 1, "a2")
+    side = ForkedWorld(world, 1, "a2")
     world.plan(world.at(WEB_0, "a1"))
     world.report(WEB_0, "running", ready=ready == "a1")
     side.now_ms += delay_ms
@@ -284,8 +244,8 @@ def test_ready_copy_of_a_server_survives_whatever_its_age(delay_ms: int, ready: 
 
 @pytest.mark.parametrize("ran", [True, False])
 def test_finished_batch_is_not_run_again_unless_its_node_refused_it(ran: bool) -> None:
-    world = World("a1")
-    side = Side(world, 1, "a1")
+    world = SchedulerWorld("a1")
+    side = ForkedWorld(world, 1, "a1")
     side.submit(available(kind="batch"))
     side.start()
     side.ends(WEB_0) if ran else side.ends(WEB_0, STOPPED)
@@ -294,10 +254,10 @@ def test_finished_batch_is_not_run_again_unless_its_node_refused_it(ran: bool) -
 
 
 def test_merge_waits_for_lost_nodes_and_for_exits_that_free_capacity() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(available())
     world.schedule()
-    side = Side(world, 1, "a1")
+    side = ForkedWorld(world, 1, "a1")
     side.ends(WEB_0)
     side.now_ms += 5_000
     side.start(WEB_0)
@@ -310,11 +270,11 @@ def test_merge_waits_for_lost_nodes_and_for_exits_that_free_capacity() -> None:
 
 
 def test_agents_get_no_order_about_strong_jobs() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job("strong"))
     world.submit(job("other"))
     world.schedule()
-    side = Side(world, 1, "a1")
+    side = ForkedWorld(world, 1, "a1")
     side.stop("strong")
     side.submit(available())
     side.start()
@@ -325,7 +285,7 @@ def test_agents_get_no_order_about_strong_jobs() -> None:
 
 def test_full_journal_refuses_edits_but_not_stops_or_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     shrink(monkeypatch, "provisional-edits", cluster=9, share=1)
-    side = Side(World(), 1)
+    side = ForkedWorld(SchedulerWorld(), 1)
     side.submit(available(), request="first")
     assert side.submit(available("more")).code == "journal-full"
     assert side.submit(available(), request="first").repeated
@@ -335,8 +295,8 @@ def test_full_journal_refuses_edits_but_not_stops_or_retries(monkeypatch: pytest
 
 
 def test_merge_stays_within_the_shares_of_jobs_and_of_merge_histories() -> None:
-    world = World()
-    side = Side(world, 1)
+    world = SchedulerWorld()
+    side = ForkedWorld(world, 1)
     for name in ("a", "b", "web"):
         side.submit(available(name, env={"V": "x" * 1000}))
     set_shares(world, {"jobs": 1, "merge-bytes": 2000})
@@ -346,8 +306,8 @@ def test_merge_stays_within_the_shares_of_jobs_and_of_merge_histories() -> None:
 
 
 def test_large_fork_is_merged_in_several_commands() -> None:
-    world = World("a1", cpu=1 << 20, memory=1 << 40, pids=1 << 20)
-    side = Side(world, 1, "a1")
+    world = SchedulerWorld("a1", cpu=1 << 20, memory=1 << 40, pids=1 << 20)
+    side = ForkedWorld(world, 1, "a1")
     for step in range(12):
         side.submit(available(replicas=200, env={f"V{each}": str(step % 10) * 4_000 for each in range(30)}))
     side.start()
@@ -379,7 +339,7 @@ def test_features_that_need_a_quorum_are_refused_with_the_reason(fields: dict[st
 
 
 def test_automatic_rollback_does_not_launder_the_edit_of_a_revoked_token() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     token = ApiToken(digest="d" * 64, name="ci", scope="submit")
     world.apply(CreateApiToken(token, world.now_ms))
     file = {"name": "web", "command": ["/bin/a"], "consistency": "available", "strategy": {"auto_rollback": True}}
@@ -387,7 +347,7 @@ def test_automatic_rollback_does_not_launder_the_edit_of_a_revoked_token() -> No
     world.schedule()
     world.runs(WEB_0)
     world.now_ms += 3_600_000
-    side = Side(world, 1, "a1")
+    side = ForkedWorld(world, 1, "a1")
     world.apply(RevokeApiToken(token.id))
     side.token = token.id
     side.submit(resolve_object(file | {"command": ["/bin/b"], "replicas": 30}))
@@ -402,14 +362,14 @@ def test_automatic_rollback_does_not_launder_the_edit_of_a_revoked_token() -> No
 
 
 def test_only_a_quorum_rolls_back_to_a_strong_revision() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     file = {"name": "web", "command": ["/bin/a"], "strategy": {"auto_rollback": True}}
     world.submit(resolve_object(file))
     world.schedule()
     world.runs(WEB_0)
     world.now_ms += 3_600_000
     world.submit(resolve_object(file | {"command": ["/bin/b"], "replicas": 30, "consistency": "available"}))
-    side = Side(world, 1, "a1")
+    side = ForkedWorld(world, 1, "a1")
     for each in (side, world):
         for _ in range(3):
             each.now_ms += 3_600_000
@@ -419,8 +379,8 @@ def test_only_a_quorum_rolls_back_to_a_strong_revision() -> None:
 
 
 def test_exit_text_from_an_agent_cannot_make_the_merge_too_large() -> None:
-    world = World("a1")
-    side = Side(world, 1, "a1")
+    world = SchedulerWorld("a1")
+    side = ForkedWorld(world, 1, "a1")
     side.submit(available())
     side.start(WEB_0)
     side.ends(WEB_0, replace(STOPPED, reason="\U0001f600" * 64, detail="\U0001f600" * 1_024))
@@ -430,9 +390,9 @@ def test_exit_text_from_an_agent_cannot_make_the_merge_too_large() -> None:
 
 
 def test_finished_batch_attempt_that_is_not_adopted_is_in_the_history() -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     world.submit(available(kind="batch", restart_policy=RestartPolicy.NEVER))
-    side = Side(world, 1, "a2")
+    side = ForkedWorld(world, 1, "a2")
     side.start(WEB_0)
     side.ends(WEB_0)
     world.schedule(absent=["a2"])
@@ -441,8 +401,8 @@ def test_finished_batch_attempt_that_is_not_adopted_is_in_the_history() -> None:
 
 
 def test_history_does_not_show_the_values_of_environment_variables() -> None:
-    world = World()
-    side = Side(world, 1)
+    world = SchedulerWorld()
+    side = ForkedWorld(world, 1)
     side.submit(available(env={"KEY": "hunter1"}))
     world.submit(available(env={"KEY": "hunter2"}))
     side.merge()
@@ -451,8 +411,8 @@ def test_history_does_not_show_the_values_of_environment_variables() -> None:
 
 
 def test_later_job_of_another_kind_does_not_replace_a_service_from_another_fork() -> None:
-    world = World("a1", "a2")
-    first, second = Side(world, 1, "a1"), Side(world, 2, "a2")
+    world = SchedulerWorld("a1", "a2")
+    first, second = ForkedWorld(world, 1, "a1"), ForkedWorld(world, 2, "a2")
     first.submit(available())
     second.now_ms += 1_000
     second.submit(available(kind="batch"))
@@ -462,11 +422,11 @@ def test_later_job_of_another_kind_does_not_replace_a_service_from_another_fork(
 
 
 def test_failures_that_a_node_retried_are_not_counted_again_by_a_merge() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(available(kind="batch", backoff_limit=3))
     world.schedule()
     world.crashes(WEB_0, failures=2)
-    side = Side(world, 1, "a1")
+    side = ForkedWorld(world, 1, "a1")
     side.ends(WEB_0, STOPPED)
     side.now_ms += 5_000
     side.start(WEB_0)
@@ -478,7 +438,7 @@ def test_failures_that_a_node_retried_are_not_counted_again_by_a_merge() -> None
 
 
 def test_replacement_of_a_lost_attempt_gets_only_the_remaining_retries() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(available(backoff_limit=3))
     world.schedule()
     world.crashes(WEB_0, failures=2)

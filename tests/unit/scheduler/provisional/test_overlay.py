@@ -11,20 +11,20 @@ from scheduler.model.networking.catalog import CatalogUpdate, ServicePort, Servi
 from scheduler.model.types import PlacementRules
 from scheduler.provisional.catalog import ForkFeed
 from scheduler.state.catalog import CatalogFeed, Cursor
-from tests.support.scheduler.scheduler_world import STOPPED, World, job
-from tests.unit.scheduler.provisional.test_merge import WEB, WEB_0, Side, available
+from tests.support.scheduler.forks import WEB, WEB_0, ForkedWorld, available
+from tests.support.scheduler.scheduler_world import STOPPED, SchedulerWorld, job
 
 
 class Node(NodeCatalog):
     """An agent's catalog, fed by `world` and by a fork of it."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: SchedulerWorld) -> None:
         super().__init__()
         self.world, self.feed = world, CatalogFeed(world.state)
         self.hear_quorum()
 
-    def fork(self, *nodes: str) -> Side:
-        side = Side(self.world, 1, *nodes)
+    def fork(self, *nodes: str) -> ForkedWorld:
+        side = ForkedWorld(self.world, 1, *nodes)
         self.fork_feed = ForkFeed(side.state, lambda: self.feed)
         self.fork_feed.refresh()
         return side
@@ -43,7 +43,7 @@ class Node(NodeCatalog):
         return service and [each.node for each in self.current.members(service)]
 
 
-def run_committed(world: World, spec) -> None:
+def run_committed(world: SchedulerWorld, spec) -> None:
     world.submit(spec)
     allocation = f"default/{spec.workload.job}.0"
     world.plan(world.at(allocation, "a1"))
@@ -51,7 +51,7 @@ def run_committed(world: World, spec) -> None:
 
 
 def test_name_resolves_without_a_gap_until_the_committed_catalog_takes_over() -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     selector = {"skerry/job": "web"}
     world.apply(PutService(ServiceSpec(name="front", selector=selector, ports=(ServicePort(port=80),))))
     node = Node(world)
@@ -67,7 +67,7 @@ def test_name_resolves_without_a_gap_until_the_committed_catalog_takes_over() ->
 
 
 def test_name_that_is_never_merged_disappears_with_the_overlay() -> None:
-    node = Node(World("a1"))
+    node = Node(SchedulerWorld("a1"))
     side = node.fork("a1")
     side.submit(available(ports=(80,)))
     node.hear_fork()
@@ -77,7 +77,7 @@ def test_name_that_is_never_merged_disappears_with_the_overlay() -> None:
 
 
 def test_lost_node_stays_listed_for_strong_jobs_and_until_an_available_one_is_replaced() -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     run_committed(world, job("db", ports=(81,)))
     run_committed(world, available(ports=(80,)))
     node = Node(world)
@@ -94,7 +94,7 @@ def test_lost_node_stays_listed_for_strong_jobs_and_until_an_available_one_is_re
 
 
 def test_labels_that_a_fork_removes_no_longer_select_the_job() -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     plain = available(ports=(80,))
     run_committed(world, replace(plain, rules=PlacementRules(labels=(("role", "admin"),))))
     node = Node(world)
@@ -105,7 +105,7 @@ def test_labels_that_a_fork_removes_no_longer_select_the_job() -> None:
 
 
 def test_stale_fork_overrides_only_what_it_changed() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     run_committed(world, available("old", ports=(81,)))
     world.submit(available(ports=(80,)))
     node = Node(world)
@@ -120,7 +120,7 @@ def test_stale_fork_overrides_only_what_it_changed() -> None:
 
 
 def test_overlay_never_takes_a_committed_virtual_ip() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     run_committed(world, job("db", ports=(81,)))
     node = Node(world)
     thief = replace(node.current.services["default/db"], name="web", jobs=(WEB,))

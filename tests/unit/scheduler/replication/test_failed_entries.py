@@ -12,14 +12,14 @@ from scheduler.model import commands
 from scheduler.replication.failed_entries import FailedEntry, describe_failure
 from scheduler.state.apply.jobs.job_lifecycle import set_aside
 from scheduler.state.store import StateStore
-from tests.support.scheduler.scheduler_world import BAD, OK, World, job
+from tests.support.scheduler.scheduler_world import BAD, OK, SchedulerWorld, job
 
 NODES = {"first": "a1", "bad": "a2", "last": "a3"}
 
 
 @pytest.fixture
-def world() -> World:
-    made = World(*NODES.values())
+def world() -> SchedulerWorld:
+    made = SchedulerWorld(*NODES.values())
     for name in NODES:
         made.submit(job(name, kind="batch"))
     return made
@@ -35,11 +35,11 @@ def plant(monkeypatch: pytest.MonkeyPatch, method: str, triggers: Any) -> None:
     monkeypatch.setattr(StateStore, method, planted)
 
 
-def plan_all(world: World) -> commands.Plan:
+def plan_all(world: SchedulerWorld) -> commands.Plan:
     return commands.Plan(tuple(world.at(f"default/{name}.0", node) for name, node in NODES.items()), "n1", "", 1)
 
 
-def crash_and_recover(world: World, command: commands.Command) -> FailedEntry:
+def crash_and_recover(world: SchedulerWorld, command: commands.Command) -> FailedEntry:
     before = world.state.freeze()
     with pytest.raises(AssertionError, match="planted") as raised:
         world.apply(command)
@@ -51,7 +51,7 @@ def crash_and_recover(world: World, command: commands.Command) -> FailedEntry:
 
 
 @pytest.mark.parametrize("is_stopping", [False, True])
-def test_report_in_a_batch(world: World, monkeypatch: pytest.MonkeyPatch, is_stopping: bool) -> None:
+def test_report_in_a_batch(world: SchedulerWorld, monkeypatch: pytest.MonkeyPatch, is_stopping: bool) -> None:
     world.apply(plan_all(world))
     parts = []
     for name, node in NODES.items():
@@ -74,7 +74,7 @@ def test_report_in_a_batch(world: World, monkeypatch: pytest.MonkeyPatch, is_sto
     assert (world.state.job_state("default/bad"), world.state.desired_for("a2")) == ("stopped", ((), ()))
 
 
-def test_placement_in_a_plan(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_placement_in_a_plan(world: SchedulerWorld, monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch, "place_many", lambda store, record, *_: record.name == "bad")
     plan = plan_all(world)
     assert "(Plan, job default/bad, node a2)" in crash_and_recover(world, plan).message
@@ -85,7 +85,7 @@ def test_placement_in_a_plan(world: World, monkeypatch: pytest.MonkeyPatch) -> N
     assert len(world.schedule().placed) == 1
 
 
-def test_command_that_names_no_job(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_command_that_names_no_job(world: SchedulerWorld, monkeypatch: pytest.MonkeyPatch) -> None:
     world.apply(plan_all(world))
     for name in NODES:
         world.ends(f"default/{name}.0")
@@ -99,7 +99,7 @@ def test_command_that_names_no_job(world: World, monkeypatch: pytest.MonkeyPatch
     assert world.apply(collect).jobs == ("default/first", "default/last")
 
 
-def test_request_of_a_client_needs_no_quarantine(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_request_of_a_client_needs_no_quarantine(world: SchedulerWorld, monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch, "note_finished", lambda store, record, _: record.replicas == 7)
     failure = crash_and_recover(world, commands.ScaleJob("default", "bad", 7, "scale", 1))
     assert "(ScaleJob, job default/bad)" in failure.message

@@ -17,7 +17,7 @@ from scheduler.replication.overload import (
     TENANT_ALLOWANCE,
     SubmissionLimiter,
 )
-from tests.support.scheduler.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 from tests.support.virtual_loop import run_virtually
 
 
@@ -63,7 +63,7 @@ def test_submissions_are_rejected_while_the_scheduler_stays_behind() -> None:
 
 
 def test_jobs_that_wait_for_capacity_are_not_a_backlog() -> None:
-    world = World()
+    world = SchedulerWorld()
     engine = StateEngine(
         "n1", world.state, absent=tuple, is_responsible=bool, ownership=int, fresh=lambda: True, wall_ms=int
     )

@@ -8,7 +8,7 @@ import pytest
 
 from cluster.errors import NoQuorum
 from scheduler.replication.proposals import BadRpc
-from tests.unit.scheduler.linked_replicas import LinkedReplicas
+from tests.support.scheduler.linked_replicas import LinkedReplicas
 
 
 async def greet(replica: str, request: str) -> object:

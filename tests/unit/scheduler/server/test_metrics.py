@@ -12,10 +12,10 @@ from scheduler.replication.proposals import Applied
 from scheduler.server.metrics import cluster_metrics, plan_metrics
 from scheduler.state.views import TRACED_ALLOCATIONS_MAX
 from tests.support.clusters.shard_cluster import ShardCluster
-from tests.support.scheduler.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 
 
-class Counted(World):
+class Counted(SchedulerWorld):
     def __init__(self, *nodes: str) -> None:
         super().__init__(*nodes)
         self.tally = PlanStats()
@@ -93,7 +93,7 @@ def test_fragmentation_is_the_free_capacity_where_an_average_allocation_does_not
 def test_trace_covers_a_few_first_attempts_and_stays_out_of_the_digest() -> None:
     digests, count = [], TRACED_ALLOCATIONS_MAX + 8
     for traceparent in ("", "context"):
-        world = World("a1")
+        world = SchedulerWorld("a1")
         spec = job(replicas=count, cpu_millicores=1, memory_bytes=1, pids=1)
         world.apply(SubmitJob(spec, "r1", -1, world.now_ms, traceparent=traceparent))
         world.plan(*(world.at(f"default/web.{ordinal}", "a1") for ordinal in range(count)))

@@ -15,9 +15,9 @@ from scheduler.model.networking.network import ClusterNetwork
 from scheduler.sessions import catalog as publishing
 from scheduler.sessions.catalog import DELAY_S, SESSIONS_PER_DELAY, CatalogPublisher
 from scheduler.state.catalog import CatalogFeed, Cursor
-from tests.support.scheduler.scheduler_world import World
+from tests.support.scheduler.scheduler_world import SchedulerWorld
+from tests.support.scheduler.services import job
 from tests.support.virtual_loop import run_virtually
-from tests.unit.scheduler.state.test_services import job
 
 
 def received(pages: list[CatalogUpdate]) -> list[CatalogUpdate]:
@@ -25,7 +25,7 @@ def received(pages: list[CatalogUpdate]) -> list[CatalogUpdate]:
 
 
 def test_registration_sends_nothing_for_a_node_without_a_subnet() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     feed, cursor = CatalogFeed(world.state), Cursor()
     world.submit(job())
     assert list(feed.updates(1, cursor))
@@ -34,7 +34,7 @@ def test_registration_sends_nothing_for_a_node_without_a_subnet() -> None:
 
 
 def test_many_registrations_become_one_delta_and_new_sessions_share_the_encoded_catalog() -> None:
-    world = World(*(f"a{number}" for number in range(40)), network=ClusterNetwork())
+    world = SchedulerWorld(*(f"a{number}" for number in range(40)), network=ClusterNetwork())
     feed, cursor = CatalogFeed(world.state), Cursor()
     (first,) = feed.updates(1, cursor)
     world.register("b")
@@ -50,7 +50,7 @@ def test_many_registrations_become_one_delta_and_new_sessions_share_the_encoded_
 
 
 def test_rounds_notify_a_bounded_number_of_sessions_at_a_time() -> None:
-    world, sessions = World("a1"), 10 * SESSIONS_PER_DELAY
+    world, sessions = SchedulerWorld("a1"), 10 * SESSIONS_PER_DELAY
     notified: list[int] = []
 
     def push(number: int, version: int) -> bool:
@@ -81,7 +81,7 @@ def test_rounds_notify_a_bounded_number_of_sessions_at_a_time() -> None:
 
 async def test_large_change_is_derived_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(publishing, "STEP_ENTRIES", 2)
-    world = World(*(f"a{number}" for number in range(20)))
+    world = SchedulerWorld(*(f"a{number}" for number in range(20)))
     world.submit(job(replicas=20))
     world.schedule()
     publisher = CatalogPublisher(CatalogFeed(world.state), {})
@@ -95,7 +95,7 @@ async def test_large_change_is_derived_in_steps(monkeypatch: pytest.MonkeyPatch)
 
 def test_waiting_for_a_change_ends_with_the_change_or_the_timeout() -> None:
     async def main() -> None:
-        world, loop = World("a1"), asyncio.get_running_loop()
+        world, loop = SchedulerWorld("a1"), asyncio.get_running_loop()
         publisher = CatalogPublisher(CatalogFeed(world.state), {})
         await publisher.refresh()
         version, started_s = publisher.feed.version, loop.time()

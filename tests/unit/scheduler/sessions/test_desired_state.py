@@ -11,7 +11,7 @@ from scheduler.model.containers.task import Task
 from scheduler.model.types import Limits, Workload
 from scheduler.sessions import desired_state
 from scheduler.sessions.desired_state import DesiredStateTracker, split_frames
-from tests.support.scheduler.scheduler_world import OK, World, job
+from tests.support.scheduler.scheduler_world import OK, SchedulerWorld, job
 
 WORKLOAD = Workload("web", "default", "service", Task(command=("sleep", "1")), Limits(0, 0, 0), (), "keep")
 SET = tuple(Assignment(f"default/web.{number}", number + 1, 1, WORKLOAD) for number in range(10))
@@ -40,7 +40,7 @@ def test_an_empty_set_is_one_frame():
 
 
 def test_only_changes_are_sent():
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job(replicas=3))
     world.schedule()
     told = DesiredStateTracker(world.state, "a1", 0)
@@ -75,7 +75,7 @@ def test_only_changes_are_sent():
 
 
 def test_reused_row_is_a_new_attempt():
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job(replicas=1))
     world.schedule()
     told = DesiredStateTracker(world.state, "a1", 0)

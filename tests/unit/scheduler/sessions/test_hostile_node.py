@@ -16,7 +16,7 @@ from scheduler.model.types import Exit
 from scheduler.sessions.registry import SessionRegistry
 from scheduler.sessions.session import AgentSession, SessionLost
 from scheduler.state.results import StatusResult
-from tests.support.scheduler.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 
 LARGE = "x" * (1 << 20)
 
@@ -26,7 +26,7 @@ def build(kind: Any, **given: Any) -> Any:
 
 
 def test_progress_counts_only_for_the_nodes_own_allocations() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job())
     world.schedule()
     registry = build(SessionRegistry, state=world.state, admissions_per_s=1, catalog_messages_per_s=0)
@@ -57,6 +57,6 @@ def test_a_report_is_truncated_before_it_enters_the_log() -> None:
 
 
 async def test_connection_that_closes_before_its_hello_is_not_reported_as_a_bad_frame() -> None:
-    registry = build(SessionRegistry, state=World("a1").state, admissions_per_s=1, catalog_messages_per_s=0)
+    registry = build(SessionRegistry, state=SchedulerWorld("a1").state, admissions_per_s=1, catalog_messages_per_s=0)
     with pytest.raises(SessionLost, match="before its hello"):
         await registry._hello(Mock(receive=AsyncMock(return_value=None)))

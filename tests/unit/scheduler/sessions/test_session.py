@@ -13,10 +13,9 @@ from msgspec.structs import replace
 
 from cluster.errors import NoQuorum
 from scheduler.leases.renewals import GRANTED, Grant
-from scheduler.model.agent_protocol import PROTOCOL_VERSION, AgentHello, Desired, Heartbeat, Status, StatusCommitted
+from scheduler.model.agent_protocol import Desired, Heartbeat, Status, StatusCommitted
 from scheduler.model.commands import AllocationStatus, ReportStatus
 from scheduler.model.networking.catalog import CatalogUpdate
-from scheduler.model.types import Capacity
 from scheduler.replication.proposals import Applied, Batcher
 from scheduler.sessions.catalog import CatalogPublisher
 from scheduler.sessions.fanout import PER_ITERATION, Fanout
@@ -24,34 +23,9 @@ from scheduler.sessions.reports import INTERVAL_S_MAX, NODES_MAX, REPORTS_MAX, R
 from scheduler.sessions.session import RENEWALS_MAX, STATUSES_MAX, AgentSession
 from scheduler.state.catalog import CatalogFeed
 from scheduler.state.results import StatusesResult, StatusResult
-from tests.support.scheduler.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import SchedulerWorld, job
+from tests.support.scheduler.sessions import FakeConnection, session_of
 from tests.support.virtual_loop import run_virtually
-
-HELLO = AgentHello(PROTOCOL_VERSION, "a1", "i1", "b1", "", Capacity(4000, 1 << 32, 1000), "full", "", "a1")
-
-
-class Wire:
-    """A connection on which nothing is sent while `has_room` is cleared."""
-
-    def __init__(self) -> None:
-        self.sent: list[Any] = []
-        self.inbox: asyncio.Queue[Any] = asyncio.Queue()
-        self.receive = self.inbox.get
-        self.close = AsyncMock()
-        self.has_room = asyncio.Event()
-        self.has_room.set()
-
-    def try_send(self, body: Any) -> bool:
-        if self.has_room.is_set():
-            self.sent.append(body)
-        return self.has_room.is_set()
-
-    async def send(self, body: Any) -> None:
-        await self.has_room.wait()
-        self.sent.append(body)
-
-    def assigned(self) -> list[str]:
-        return [each.allocation for told in self.sent if isinstance(told, Desired) for each in told.assignments]
 
 
 class Quorum:
@@ -70,14 +44,6 @@ class Quorum:
         return 9
 
 
-def session_of(world: World, wire: Wire, node: str = "a1", **given: Any) -> AgentSession:
-    parts: dict[str, Any] = dict.fromkeys(("proposer", "log", "renewals", "values", "reports", "catalog"), Mock())
-    parts |= {"wall_ms": int, "wait_applied": AsyncMock(), "joined_addresses": tuple, "mark_dirty": Mock()}
-    parts["subscribe"] = Mock()
-    parts |= {"connection": wire, "hello": replace(HELLO, node=node), "generation": 1, "state": world.state}
-    return AgentSession(**parts | given)
-
-
 @asynccontextmanager
 async def serving(session: AgentSession) -> AsyncIterator[asyncio.Task[str]]:
     task = asyncio.create_task(session.serve())
@@ -89,8 +55,8 @@ async def serving(session: AgentSession) -> AsyncIterator[asyncio.Task[str]]:
 class Replica:
     """A fan-out loop with one session for each of the nodes."""
 
-    def __init__(self, world: World, quorum: Quorum, nodes: list[str], **options: Any) -> None:
-        self.wires = {node: Wire() for node in nodes}
+    def __init__(self, world: SchedulerWorld, quorum: Quorum, nodes: list[str], **options: Any) -> None:
+        self.wires = {node: FakeConnection() for node in nodes}
         self.sessions: dict[str, AgentSession] = {}
         feed = CatalogFeed(world.state)
         self.fanout = Fanout(self.sessions, quorum, CatalogPublisher(feed, {}), **options)  # type: ignore[arg-type]
@@ -103,11 +69,11 @@ class Replica:
 
 
 def test_desired_state_is_sent_once_the_quorum_returns() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job())
     world.schedule()
 
-    async def serve() -> Wire:
+    async def serve() -> FakeConnection:
         wire = Replica(world, Quorum(failures=2), ["a1"]).wires["a1"]
         await asyncio.sleep(3)
         assert wire.sent == [], "no barrier has succeeded yet"
@@ -124,7 +90,7 @@ def test_sessions_share_a_barrier_and_need_no_task_while_idle() -> None:
 
     async def serve() -> None:
         quorum, before = Quorum(), len(asyncio.all_tasks())
-        replica = Replica(World(*nodes), quorum, nodes)
+        replica = Replica(SchedulerWorld(*nodes), quorum, nodes)
         await asyncio.sleep(5)
         replica.fanout.mark(nodes)  # nothing has changed
         await asyncio.sleep(5)
@@ -136,7 +102,7 @@ def test_sessions_share_a_barrier_and_need_no_task_while_idle() -> None:
 
 
 def test_agent_that_reads_slowly_delays_no_other_and_gets_its_changes_in_order() -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
 
     async def serve() -> None:
         replica = Replica(world, Quorum(), ["a1", "a2"])
@@ -157,7 +123,7 @@ def test_agent_that_reads_slowly_delays_no_other_and_gets_its_changes_in_order()
 
 def test_error_in_one_push_ends_only_that_session() -> None:
     async def serve() -> None:
-        replica = Replica(World("a1", "a2"), Quorum(), ["a1", "a2"])
+        replica = Replica(SchedulerWorld("a1", "a2"), Quorum(), ["a1", "a2"])
         replica.wires["a1"].try_send = Mock(side_effect=OverflowError)  # type: ignore[method-assign]
         await asyncio.sleep(5)
         with pytest.RaisesGroup(OverflowError):
@@ -171,7 +137,7 @@ def test_error_in_one_push_ends_only_that_session() -> None:
 def test_nothing_is_pushed_if_the_fork_ended_during_the_barrier() -> None:
     async def serve() -> None:
         check_open = Mock(side_effect=NoQuorum("the fork has ended"))
-        replica = Replica(World("a1"), Quorum(), ["a1"], check_open=check_open)
+        replica = Replica(SchedulerWorld("a1"), Quorum(), ["a1"], check_open=check_open)
         await asyncio.sleep(5)
         assert check_open.called
         assert replica.wires["a1"].sent == []
@@ -181,8 +147,8 @@ def test_nothing_is_pushed_if_the_fork_ended_during_the_barrier() -> None:
 
 def test_session_is_closed_only_if_no_frame_arrived_in_time() -> None:
     async def serve() -> None:
-        wire, clock = Wire(), asyncio.get_running_loop().time
-        session = session_of(World("a1"), wire, renewals=Mock())
+        wire, clock = FakeConnection(), asyncio.get_running_loop().time
+        session = session_of(SchedulerWorld("a1"), wire, renewals=Mock())
         async with serving(session) as task:
             await asyncio.sleep(10)
             wire.inbox.put_nowait(Heartbeat(1, {}, (0, 0)))
@@ -212,13 +178,13 @@ class Log:
 
 
 def test_report_is_acknowledged_only_after_it_is_committed() -> None:
-    wire, log = Wire(), Log()
+    wire, log = FakeConnection(), Log()
 
     async def serve() -> None:
         reports = ReportBatcher(log, int)  # type: ignore[arg-type]
         committing = asyncio.create_task(reports.run())
         status = Status(1, 0, (AllocationStatus("default/web.0", 3, 1, "running", 7, "", None),), ())
-        async with serving(session_of(World("a1"), wire, proposer=log, reports=reports)):
+        async with serving(session_of(SchedulerWorld("a1"), wire, proposer=log, reports=reports)):
             wire.inbox.put_nowait(status)
             await asyncio.sleep(5)
             assert (log.tries, wire.sent) == (1, []), "the agent has to send it again"
@@ -239,7 +205,7 @@ DEFERRED = Status(1, 0, (AllocationStatus("default/web.0", 3, 1, "running", 7, "
 
 @pytest.mark.parametrize("carrier", ["Desired", "HeartbeatConfirmed"])
 def test_deferred_acknowledgement_is_sent_once_with_the_next_message(carrier: str) -> None:
-    world, wire = World("a1"), Wire()
+    world, wire = SchedulerWorld("a1"), FakeConnection()
     reports = Mock(add=lambda _, done: done(StatusResult(index=9, node="a1")))
 
     async def serve() -> None:
@@ -271,11 +237,13 @@ def test_deferred_acknowledgement_is_sent_once_with_the_next_message(carrier: st
 
 
 def test_replica_retries_a_deferred_status_until_it_is_committed() -> None:
-    wire, error = Wire(), NoQuorum("nobody answered", hint="wait")
+    wire, error = FakeConnection(), NoQuorum("nobody answered", hint="wait")
     commit = AsyncMock(side_effect=[error, StatusResult(index=9, node="a1")])
 
     async def serve() -> None:
-        async with serving(session_of(World("a1"), wire, reports=Mock(add=lambda _, done: done(error), commit=commit))):
+        async with serving(
+            session_of(SchedulerWorld("a1"), wire, reports=Mock(add=lambda _, done: done(error), commit=commit))
+        ):
             wire.inbox.put_nowait(DEFERRED)
             await asyncio.sleep(5)
             assert wire.sent == [StatusCommitted(1, 9)]
@@ -286,10 +254,10 @@ def test_replica_retries_a_deferred_status_until_it_is_committed() -> None:
 
 
 def test_later_status_neither_waits_for_a_deferred_one_nor_is_followed_by_its_retry() -> None:
-    wire, reports = Wire(), Mock(commit=AsyncMock(return_value=StatusResult(index=9, node="a1")))
+    wire, reports = FakeConnection(), Mock(commit=AsyncMock(return_value=StatusResult(index=9, node="a1")))
 
     async def serve() -> None:
-        async with serving(session_of(World("a1"), wire, reports=reports)):
+        async with serving(session_of(SchedulerWorld("a1"), wire, reports=reports)):
             wire.inbox.put_nowait(DEFERRED)
             wire.inbox.put_nowait(replace(DEFERRED, number=2, may_defer=False))
             await asyncio.sleep(0.001)
@@ -303,10 +271,10 @@ def test_later_status_neither_waits_for_a_deferred_one_nor_is_followed_by_its_re
 
 
 def test_flood_of_deferred_statuses_has_one_entry_in_the_batcher() -> None:
-    wire, reports = Wire(), Mock(commit=AsyncMock(return_value=StatusResult(index=9, node="a1")))
+    wire, reports = FakeConnection(), Mock(commit=AsyncMock(return_value=StatusResult(index=9, node="a1")))
 
     async def serve() -> None:
-        async with serving(session_of(World("a1"), wire, reports=reports)):
+        async with serving(session_of(SchedulerWorld("a1"), wire, reports=reports)):
             for number in range(1, 1000):
                 wire.inbox.put_nowait(replace(DEFERRED, number=number))
             await asyncio.sleep(1)
@@ -318,7 +286,7 @@ def test_flood_of_deferred_statuses_has_one_entry_in_the_batcher() -> None:
 class RecordingLog:
     """Applies commands to a state, and records the time and the nodes of each."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: SchedulerWorld) -> None:
         self.world = world
         self.entries: list[tuple[float, list[str]]] = []
 
@@ -332,7 +300,7 @@ def commit_reports(
     arrivals: list[tuple[float, str, int]], nodes: int = 2, owners: int = 3
 ) -> tuple[list[tuple[float, list[str]]], list[str]]:
     """Commit (time, node, number of reports), and return the log entries and each report's error code."""
-    log, codes = RecordingLog(World("a1", "a2")), []
+    log, codes = RecordingLog(SchedulerWorld("a1", "a2")), []
 
     async def main() -> None:
         batcher = ReportBatcher(log, int, lambda: nodes, lambda: owners)  # type: ignore[arg-type]
@@ -376,13 +344,13 @@ def test_entry_is_bounded_and_a_full_batch_does_not_wait() -> None:
 
 
 def test_renewal_that_fails_in_an_election_is_retried_before_the_next_heartbeat() -> None:
-    wire, results = Wire(), [NoQuorum("no leader", hint="wait"), (9, Grant(GRANTED, 60_000, 1))]
+    wire, results = FakeConnection(), [NoQuorum("no leader", hint="wait"), (9, Grant(GRANTED, 60_000, 1))]
 
     def renew(renewal: Any, done: Any) -> None:
         done(results.pop(0))
 
     async def serve() -> None:
-        async with serving(session_of(World("a1"), wire, renewals=Mock(start_renewal=renew))):
+        async with serving(session_of(SchedulerWorld("a1"), wire, renewals=Mock(start_renewal=renew))):
             wire.inbox.put_nowait(Heartbeat(1, {}, (0, 0)))
             await asyncio.sleep(3)
 
@@ -391,11 +359,11 @@ def test_renewal_that_fails_in_an_election_is_retried_before_the_next_heartbeat(
 
 
 def test_error_in_a_confirmation_ends_its_session_and_not_the_batch_of_renewals() -> None:
-    wire, renewals = Wire(), Mock()
+    wire, renewals = FakeConnection(), Mock()
     wire.try_send = Mock(side_effect=OverflowError)  # type: ignore[method-assign]
 
     async def serve() -> None:
-        async with serving(session_of(World("a1"), wire, renewals=renewals)) as task:
+        async with serving(session_of(SchedulerWorld("a1"), wire, renewals=renewals)) as task:
             wire.inbox.put_nowait(Heartbeat(1, {}, (0, 0)))
             await asyncio.sleep(1)
             _, done = renewals.start_renewal.call_args.args
@@ -407,14 +375,14 @@ def test_error_in_a_confirmation_ends_its_session_and_not_the_batch_of_renewals(
 
 
 def test_flood_of_heartbeats_causes_few_renewals_and_the_last_is_confirmed() -> None:
-    wire, renewed = Wire(), []
+    wire, renewed = FakeConnection(), []
 
     def renew(renewal: Any, done: Any) -> None:
         renewed.append(renewal.number)
         asyncio.get_running_loop().call_later(1, done, (9, Grant(GRANTED, 60_000, 1)))
 
     async def serve() -> None:
-        async with serving(session_of(World("a1"), wire, renewals=Mock(start_renewal=renew))):
+        async with serving(session_of(SchedulerWorld("a1"), wire, renewals=Mock(start_renewal=renew))):
             for number in range(1, 1001):
                 wire.inbox.put_nowait(Heartbeat(number, {}, (0, 0)))
             await asyncio.sleep(5)
@@ -425,10 +393,10 @@ def test_flood_of_heartbeats_causes_few_renewals_and_the_last_is_confirmed() -> 
 
 
 def test_agent_that_does_not_read_has_a_bounded_number_of_unsent_confirmations() -> None:
-    wire, renewals = Wire(), Mock(start_renewal=lambda _, done: done((9, Grant(GRANTED, 60_000, 1))))
+    wire, renewals = FakeConnection(), Mock(start_renewal=lambda _, done: done((9, Grant(GRANTED, 60_000, 1))))
 
     async def serve() -> None:
-        async with serving(session_of(World("a1"), wire, renewals=renewals)):
+        async with serving(session_of(SchedulerWorld("a1"), wire, renewals=renewals)):
             wire.has_room.clear()
             for number in range(1, 101):
                 wire.inbox.put_nowait(Heartbeat(number, {}, (0, 0)))
@@ -444,7 +412,7 @@ def test_heartbeat_without_usage_keeps_the_previous_usage() -> None:
     usage, metrics = {"default/web.0": (1, 2, 3)}, Mock()
 
     async def serve() -> None:
-        session = session_of(World("a1"), Wire())
+        session = session_of(SchedulerWorld("a1"), FakeConnection())
         session._received(Heartbeat(1, {}, (0, 0), usage_omitted=True))
         session._received(Heartbeat(2, usage, (0, 0), metrics=metrics))
         for number in (3, 4):

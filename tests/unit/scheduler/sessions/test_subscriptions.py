@@ -32,10 +32,11 @@ from scheduler.sessions.fanout import Fanout
 from scheduler.sessions.session import AgentSession
 from scheduler.state import catalog as feeds
 from scheduler.state.catalog import CatalogFeed, Cursor
-from tests.support.scheduler.scheduler_world import World
+from tests.support.scheduler.scheduler_world import SchedulerWorld
+from tests.support.scheduler.services import job, put_service
+from tests.support.scheduler.sessions import HELLO, FakeConnection, session_of
+from tests.support.scheduler.snapshots import restored
 from tests.support.virtual_loop import run_virtually
-from tests.unit.scheduler.sessions.test_session import HELLO, Wire, session_of
-from tests.unit.scheduler.state.test_services import job, put, restored
 
 NODES = [f"a{number}" for number in range(10)]
 LAST = NODES[-1]
@@ -46,8 +47,8 @@ class Cluster:
     """A replica with a session for each of `NODES`."""
 
     def __init__(self, messages_per_s: int = 0, subnet_prefix: int = 24) -> None:
-        self.world = World(*NODES, network=ClusterNetwork(subnet_prefix=subnet_prefix))
-        self.wires = {node: Wire() for node in NODES}
+        self.world = SchedulerWorld(*NODES, network=ClusterNetwork(subnet_prefix=subnet_prefix))
+        self.wires = {node: FakeConnection() for node in NODES}
         sessions: dict[str, AgentSession] = {}
         self.publisher = CatalogPublisher(CatalogFeed(self.world.state), sessions, messages_per_s)
         self.fanout = Fanout(sessions, AsyncMock(), self.publisher)
@@ -122,7 +123,7 @@ def test_subscriber_catches_up_and_then_follows_its_topic(topic: str) -> None:
         cluster = Cluster()
         await cluster.wait()
         cluster.place("web", address="10.192.0.2", labels={"app": "shop"}, subdomain="peers")
-        put(cluster.world)
+        put_service(cluster.world)
         await cluster.wait()
         assert not cluster.catalog().endpoints
         cluster.wires[LAST].inbox.put_nowait(CatalogSubscription(7, (topic,)))
@@ -149,7 +150,7 @@ def test_rules_routes_and_node_ports_need_no_subscription() -> None:
             partial(cluster.world.submit, job("plain", ingress=[])),
             partial(cluster.world.submit, job("anywhere", ports=[], ingress=[], consistency="available")),
             partial(cluster.world.register, "b"),
-            partial(put, cluster.world, ports=[{"port": 80, "nodePort": 30_000}]),
+            partial(put_service, cluster.world, ports=[{"port": 80, "nodePort": 30_000}]),
             partial(cluster.place, "web", labels={"app": "shop"}),
             partial(cluster.world.runs, "default/web.0"),
         ):
@@ -184,17 +185,17 @@ def reconnect(node: NodeCatalog, feed: CatalogFeed) -> list[CatalogBatch]:
 
 
 def test_another_replica_sends_only_what_was_missed_unless_that_leaves_an_entry_behind() -> None:
-    world, node = World("a1"), NodeCatalog()
+    world, node = SchedulerWorld("a1"), NodeCatalog()
     world.submit(job("old"))
     feed = CatalogFeed(world.state)
     feed.refresh()
-    reconnect(node, CatalogFeed(restored(world)))
+    reconnect(node, CatalogFeed(restored(world.state)))
     world.submit(job("new"))
     (batch,) = reconnect(node, feed)
     assert [service.name for service in batch.unpack().services] == ["new"]
 
     world.submit(job("brief"))
-    reconnect(node, CatalogFeed(restored(world)))
+    reconnect(node, CatalogFeed(restored(world.state)))
     world.stop("brief")  # `feed` never sees its service
     with pytest.raises(CatalogGap):
         reconnect(node, feed)
@@ -205,7 +206,7 @@ def test_another_replica_sends_only_what_was_missed_unless_that_leaves_an_entry_
 def test_any_mix_of_batches_deltas_and_sessions_gives_the_catalog_at_its_index(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(feeds, "DELTAS_KEPT", 4)
     monkeypatch.setattr(feeds, "BATCH_BYTES_MAX", 150)
-    rng, world, node, cursor = Random(0), World("a1"), NodeCatalog(), Cursor()
+    rng, world, node, cursor = Random(0), SchedulerWorld("a1"), NodeCatalog(), Cursor()
     feed, services_at = CatalogFeed(world.state), {}
     for _ in range(500):
         name = rng.choice("abcde")
@@ -250,7 +251,7 @@ def test_cut_off_node_waits_once_and_its_topics_are_limited_and_expire() -> None
 
 def test_node_learns_that_a_job_is_unlisted_before_it_starts_a_namesake() -> None:
     """A node takes the labels of a listed job from the catalog, so a policy on the namesake's would not apply."""
-    world = World("a0", network=ClusterNetwork())
+    world = SchedulerWorld("a0", network=ClusterNetwork())
     world.submit(job("web"))
     world.plan(world.at("default/web.0", "a0"))
     world.report("default/web.0", "running", address="10.192.0.2")

@@ -12,44 +12,45 @@ from scheduler.model.networking.network import ClusterNetwork, NodeSubnet
 from scheduler.model.types import Capacity
 from scheduler.server.main import check_config
 from scheduler.state.catalog import CatalogFeed
-from tests.support.scheduler.scheduler_world import World
-from tests.unit.scheduler.state.test_services import Reader, job, restored
+from tests.support.scheduler.scheduler_world import SchedulerWorld
+from tests.support.scheduler.services import CatalogReader, job
+from tests.support.scheduler.snapshots import restored
 
 NETWORK = ClusterNetwork("10.9.0.0/27", 29)
 """Four subnets with five addresses each."""
 WEB_0 = "default/web.0"
 
 
-def subnets(world: World) -> dict[str, str]:
+def subnets(world: SchedulerWorld) -> dict[str, str]:
     nodes = world.state.store.nodes
     return {node: nodes.entries[slot].subnet for node, slot in nodes.slot_of.items()}
 
 
-def remove(world: World, node: str) -> None:
+def remove(world: SchedulerWorld, node: str) -> None:
     world.lose(node)
     assert world.apply(commands.RemoveNode(node, world.now_ms)).ok
 
 
-def register_without_bridge(world: World, node: str) -> None:
+def register_without_bridge(world: SchedulerWorld, node: str) -> None:
     capacity = Capacity(4000, 1 << 32, 1000)
     command = commands.RegisterNode(node, "i1", "b1", capacity, "", "", "10.0.0.7", 1, bridge=False, network=NETWORK)
     assert world.apply(command).ok
 
 
-def placed(**fields: object) -> tuple[World, Reader]:
-    world = World("a1", "a2", network=NETWORK)
+def placed(**fields: object) -> tuple[SchedulerWorld, CatalogReader]:
+    world = SchedulerWorld("a1", "a2", network=NETWORK)
     world.submit(job(ports=[], **fields))
     world.plan(world.at(WEB_0, "a1"))
-    return world, Reader(CatalogFeed(world.state))
+    return world, CatalogReader(CatalogFeed(world.state))
 
 
-def addresses(reader: Reader) -> list[str]:
+def addresses(reader: CatalogReader) -> list[str]:
     return [each.address for each in reader.read().of_job("default/web")]
 
 
 def test_node_gets_a_subnet_once_it_has_a_bridge_and_keeps_it() -> None:
-    world = World("a1", network=NETWORK)
-    reader = Reader(CatalogFeed(world.state))
+    world = SchedulerWorld("a1", network=NETWORK)
+    reader = CatalogReader(CatalogFeed(world.state))
     register_without_bridge(world, "a2")
     assert subnets(world) == {"a1": "10.9.0.0/29", "a2": ""}
     assert reader.read().nodes == {"a1": NodeSubnet("a1", "10.0.0.1", "10.9.0.0/29")}
@@ -64,10 +65,10 @@ def test_node_gets_a_subnet_once_it_has_a_bridge_and_keeps_it() -> None:
 
 @pytest.mark.parametrize("restores", [False, True])
 def test_subnet_of_a_removed_node_is_reused_last_and_subnets_run_out(restores: bool) -> None:
-    world = World("a1", "a2", network=NETWORK)
+    world = SchedulerWorld("a1", "a2", network=NETWORK)
     remove(world, "a1")
     if restores:
-        world.state.store = restored(world).store
+        world.state.store = restored(world.state).store
     for node in ("a3", "a4", "a5"):
         world.register(node)
     assert subnets(world) == {"a2": "10.9.0.8/29", "a3": "10.9.0.16/29", "a4": "10.9.0.24/29", "a5": "10.9.0.0/29"}
@@ -81,8 +82,8 @@ def test_subnet_of_a_removed_node_is_reused_last_and_subnets_run_out(restores: b
 
 
 def test_settings_can_change_only_while_no_node_has_a_subnet() -> None:
-    world = World("a1", network=NETWORK)
-    world.state.store = restored(world).store
+    world = SchedulerWorld("a1", network=NETWORK)
+    world.state.store = restored(world.state).store
     world.network = ClusterNetwork("10.8.0.0/16")
     rejected = world.register("a2")
     assert rejected.code == "network-mismatch"
@@ -100,8 +101,8 @@ def test_attempt_without_ports_is_an_endpoint_from_its_report_until_its_exit() -
     world.report(WEB_0, "running", address="10.9.0.2")
     world.report(WEB_0, "running", ready=False)
     assert addresses(reader) == [world.formatted(WEB_0).address] == ["10.9.0.2"]
-    assert Reader(CatalogFeed(restored(world))).read().endpoints == reader.catalog.endpoints
-    assert restored(world).node("a1").free_addresses == 4
+    assert CatalogReader(CatalogFeed(restored(world.state))).read().endpoints == reader.catalog.endpoints
+    assert restored(world.state).node("a1").free_addresses == 4
     world.ends(WEB_0)
     assert addresses(reader) == []
     assert world.state.node("a1").free_addresses == 5
@@ -133,7 +134,7 @@ def test_endpoint_outside_the_bridge_network(network: str, expected: list[str]) 
     world.runs(WEB_0)
     assert addresses(reader) == expected
     assert not any(each.is_bridged for each in reader.catalog.of_job("default/web"))
-    assert Reader(CatalogFeed(restored(world))).read().endpoints == reader.catalog.endpoints
+    assert CatalogReader(CatalogFeed(restored(world.state))).read().endpoints == reader.catalog.endpoints
 
 
 def test_job_entry_follows_the_labels_while_the_job_has_endpoints() -> None:

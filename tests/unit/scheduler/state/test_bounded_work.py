@@ -29,7 +29,7 @@ from scheduler.sessions.catalog import CatalogPublisher
 from scheduler.state.apply.jobs.deployment import rollout_due
 from scheduler.state.catalog import STEP_ENTRIES, CatalogFeed, Cursor
 from tests.support.api_calls import api_call
-from tests.support.scheduler.scheduler_world import World
+from tests.support.scheduler.scheduler_world import SchedulerWorld
 
 SMALL = {"requests": {"cpu": "1m", "memory": "1Mi", "pids": 1}}
 
@@ -38,7 +38,7 @@ def spec(name: str, namespace: str = "noisy", **fields: Any) -> ResolvedJob:
     return resolve_object({"name": name, "namespace": namespace, "command": ["/bin/true"], "resources": SMALL} | fields)
 
 
-def submit(world: World, name: str, namespace: str = "noisy", **fields: Any) -> None:
+def submit(world: SchedulerWorld, name: str, namespace: str = "noisy", **fields: Any) -> None:
     result = world.submit(spec(name, namespace, **fields))
     assert not result.code, result.message
 
@@ -96,7 +96,7 @@ def test_nested_lists_of_a_job_are_limited_in_total(fields: dict[str, Any], why:
 
 @pytest.mark.parametrize("key", ["", "skerry/node"], ids=["invented-keys", "real-key"])
 def test_rules_of_jobs_without_workloads_cost_another_namespace_little(key: str) -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     preferred = [{"weight": 1, "podAffinityTerm": term} for term in pod_terms(2, key)]
     for number in range(100):
         affinity = {"podAntiAffinity": {REQUIRED: pod_terms(20, key or f"t{number}"), PREFERRED: preferred}}
@@ -114,7 +114,7 @@ def test_rules_of_jobs_without_workloads_cost_another_namespace_little(key: str)
     ],
 )
 def test_rules_that_name_other_jobs_have_a_share(limit: str, fields: dict[str, Any]) -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     for number in range(LIMITS[limit].share // 32):
         submit(world, f"web{number}", **fields)
     assert limit in world.submit(spec("web", **fields)).message
@@ -122,7 +122,7 @@ def test_rules_that_name_other_jobs_have_a_share(limit: str, fields: dict[str, A
 
 
 def test_anti_affinity_holds_after_a_restore_and_ignores_idle_jobs() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     submit(world, "db")
     world.schedule()
     for number in range(300):
@@ -134,7 +134,7 @@ def test_anti_affinity_holds_after_a_restore_and_ignores_idle_jobs() -> None:
 
 
 def test_placing_a_reader_does_not_look_at_all_readers_of_its_volume() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     volumes = {"volumes": [{"name": "v", "local": {"name": "v"}}]}
     fields = volumes | {"volumeMounts": [{"name": "v", "mountPath": "/v", "readOnly": True}]}
     submit(world, "readers", replicas=200, **fields)
@@ -148,7 +148,7 @@ def test_placing_a_reader_does_not_look_at_all_readers_of_its_volume() -> None:
 
 
 def test_stalled_rollout_does_not_match_every_revision_against_every_service() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     for number in range(200):
         put_service(world, f"s{number}", app="web", tier="other")
     for version in range(11):
@@ -157,13 +157,13 @@ def test_stalled_rollout_does_not_match_every_revision_against_every_service() -
 
 
 def test_invented_label_keys_leave_nothing_in_the_topology() -> None:
-    topology = World("a1").state.store.nodes.topology()
+    topology = SchedulerWorld("a1").state.store.nodes.topology()
     assert len({id(topology.domains(f"k{number}")) for number in range(100)}) == 1
     assert len({id(topology.values(f"k{number}")) for number in range(100)}) == 1
 
 
 def test_node_affinity_is_evaluated_once_for_a_whole_plan() -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     submit(world, "web", replicas=40, affinity=node_terms(*[expressions(32, 16)] * 4))
     assert calls_in(world.schedule) < 40 * 500
     assert world.state.store.jobs.by_id["noisy/web"].live == 40
@@ -182,7 +182,7 @@ def test_tenant_cannot_keep_other_namespaces_off_a_pool(reach: dict[str, Any]) -
 
 @pytest.mark.parametrize("jobs", [100, 700], ids=["short-queue", "long-queue"])
 def test_unschedulable_jobs_of_a_high_priority_do_not_starve_another_namespace(jobs: int) -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     for number in range(jobs):
         submit(world, f"stuck{number}", priority=1000, nodeSelector={"never": f"v{number}"})
     submit(world, "web", "shop")
@@ -195,7 +195,7 @@ def test_unschedulable_jobs_of_a_high_priority_do_not_starve_another_namespace(j
 
 
 def test_report_does_not_examine_a_dependency_once_for_each_waiting_job() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     submit(world, "db", replicas=2)
     world.schedule()
     for number in range(200):
@@ -204,7 +204,7 @@ def test_report_does_not_examine_a_dependency_once_for_each_waiting_job() -> Non
     assert calls_in(lambda: world.runs("noisy/db.1")) < 200 * 12
 
 
-def put_service(world: World, name: str, ports: int = 1, **selector: str) -> str:
+def put_service(world: SchedulerWorld, name: str, ports: int = 1, **selector: str) -> str:
     listed = tuple(ServicePort(name=f"p{number}", port=number + 1, target_port=80) for number in range(ports))
     code: str = world.apply(
         commands.PutService(ServiceSpec(name=name, namespace="noisy", selector=selector, ports=listed))
@@ -214,7 +214,7 @@ def put_service(world: World, name: str, ports: int = 1, **selector: str) -> str
 
 @pytest.mark.parametrize("restored", [False, True])
 def test_few_services_can_select_one_job_whichever_comes_first(restored: bool) -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     submit(world, "web", labels={"app": "web"})
     assert not any(put_service(world, f"web{number}", app="web") for number in range(SERVICES_PER_JOB_MAX))
     assert not any(put_service(world, f"db{number}", app="db") for number in range(SERVICES_PER_JOB_MAX + 1))
@@ -229,7 +229,7 @@ def test_few_services_can_select_one_job_whichever_comes_first(restored: bool) -
 
 
 def test_catalog_is_derived_and_encoded_in_small_steps() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     for number in range(300):
         submit(world, f"web{number}", replicas=0, labels={"app": "web"}, ports=[{"containerPort": 80}])
     feed = CatalogFeed(world.state)
@@ -250,7 +250,7 @@ def test_catalog_is_derived_and_encoded_in_small_steps() -> None:
 
 
 def test_export_of_few_entries_with_many_combinations_is_not_small() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     submit(world, "web", replicas=40, labels={"app": "web"}, ports=[{"containerPort": 80}])
     world.schedule()
     feed = CatalogFeed(world.state)
@@ -263,7 +263,7 @@ def test_export_of_few_entries_with_many_combinations_is_not_small() -> None:
 
 
 async def test_tenant_cannot_export_every_combination() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     submit(world, "web", replicas=40, labels={"app": "web"}, ports=[{"containerPort": 80}])
     world.schedule()
     for number in range(8):

@@ -19,12 +19,12 @@ from scheduler.model.types import NodeState
 from scheduler.planner.planner import make_plan
 from scheduler.state.pages import Objects
 from tests.support.budget import sample
-from tests.support.scheduler.scheduler_world import BAD, OOM, World, job
+from tests.support.scheduler.scheduler_world import BAD, OOM, SchedulerWorld, job
 from tests.support.scheduler.state_queries import pending
 
 
-def busy() -> World:
-    world = World("a1", "a2")
+def busy() -> SchedulerWorld:
+    world = SchedulerWorld("a1", "a2")
     world.submit(job(replicas=4, ports=(80,)))
     world.submit(job("api", replicas=2))
     world.schedule()
@@ -36,7 +36,7 @@ def busy() -> World:
     return world
 
 
-def replayed(world: World) -> FSM:
+def replayed(world: SchedulerWorld) -> FSM:
     state = FSM()
     for index, data in enumerate(world.log, start=1):
         state.apply(index, 1, data)
@@ -63,7 +63,7 @@ def test_reading_does_not_change_the_digest() -> None:
     assert world.free("a1") == replayed_free(world)
 
 
-def replayed_free(world: World) -> tuple[int, ...]:
+def replayed_free(world: SchedulerWorld) -> tuple[int, ...]:
     node = replayed(world).node("a1")
     assert node is not None
     return tuple(node.capacity[key] - node.allocated[key] for key in ("cpu_millicores", "memory_bytes", "pids"))

@@ -9,10 +9,10 @@ from agents.supervision.reconcile import Reconciler
 from agents.supervision.restart_rules import History, should_hand_back
 from scheduler.model.types import ResolvedJob
 from scheduler.sessions.desired_state import DesiredStateTracker
-from tests.support.scheduler.scheduler_world import BAD, World, job
+from tests.support.scheduler.scheduler_world import BAD, SchedulerWorld, job
 
 
-class Cluster(World):
+class Cluster(SchedulerWorld):
     """One job on the node a1, whose agent gets deltas."""
 
     def __init__(self, spec: ResolvedJob) -> None:

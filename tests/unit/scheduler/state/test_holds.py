@@ -17,7 +17,7 @@ from scheduler.planner.planner import Planner
 from scheduler.state.holds import BookedNode, Hold, HoldKind, Reservation
 from scheduler.state.tables.jobs import JobRecord
 from tests.support.budget import sample, seeds
-from tests.support.scheduler.scheduler_world import BAD, GIB, MIB, World, job
+from tests.support.scheduler.scheduler_world import BAD, GIB, MIB, SchedulerWorld, job
 
 MINUTE_MS = 60_000
 NODES = ("a1", "a2")
@@ -32,9 +32,9 @@ CODES = {
 """The rejection for each resource."""
 
 
-def cluster(rng: Random, *nodes: str) -> World:
+def cluster(rng: Random, *nodes: str) -> SchedulerWorld:
     """Return nodes on which exclusive CPUs run out long before millicores do."""
-    world = World()
+    world = SchedulerWorld()
     for node in nodes:
         policy = rng.choice(["none", "best-effort", "restricted", "single-numa-node"])
         cpus = msgspec.convert(([(cpu // 4, (cpu,)) for cpu in range(8)], policy), Cpus)
@@ -56,12 +56,12 @@ def needing(rng: Random, name: str, resource: str, **changes: Any) -> ResolvedJo
     return job(name, **{"kind": "batch", "preemption": "Never", **requests[resource], **changes})
 
 
-def submit(world: World, spec: ResolvedJob) -> JobRecord:
+def submit(world: SchedulerWorld, spec: ResolvedJob) -> JobRecord:
     world.submit(spec)
     return world.state.store.jobs.by_id[f"default/{spec.workload.job}"]
 
 
-def hold(world: World, holder: JobRecord, kind: HoldKind, node: str, start_ms: int) -> None:
+def hold(world: SchedulerWorld, holder: JobRecord, kind: HoldKind, node: str, start_ms: int) -> None:
     store = world.state.store
     slot = store.nodes.slot_of[node]
     if kind is HoldKind.BOOKING:
@@ -78,7 +78,7 @@ def hold(world: World, holder: JobRecord, kind: HoldKind, node: str, start_ms: i
     world.plan()  # planners read nominations once per log index
 
 
-def fill(world: World, rng: Random, resource: str) -> set[str]:
+def fill(world: SchedulerWorld, rng: Random, resource: str) -> set[str]:
     """Propose more allocations than fit, as a stale planner might. Return the codes of the rejections."""
     codes = set()
     for number in range(20):
@@ -130,7 +130,7 @@ def test_release_wakes_a_job_that_the_hold_kept_pending(kind: HoldKind, resource
     assert place_other() == 1
 
 
-def random_holds(rng: Random, running_max: int, **probe: Any) -> tuple[World, JobRecord]:
+def random_holds(rng: Random, running_max: int, **probe: Any) -> tuple[SchedulerWorld, JobRecord]:
     """Return two nodes with random attempts and holds, and a pending job that competes for the same resources."""
     world, resources = cluster(rng, *NODES), rng.sample(list(CODES), 2)
 
@@ -148,7 +148,7 @@ def random_holds(rng: Random, running_max: int, **probe: Any) -> tuple[World, Jo
     return world, random_job("probe", [0, 0, MINUTE_MS, 3 * MINUTE_MS], **probe)
 
 
-def plan_for(world: World, probe: JobRecord) -> tuple[Placement, ...]:
+def plan_for(world: SchedulerWorld, probe: JobRecord) -> tuple[Placement, ...]:
     return Planner(world.state).plan(world.now_ms, is_local=lambda name: name == probe.id).placements
 
 

@@ -10,11 +10,9 @@ import pytest
 from chaos.mutations.state import no_live_copy
 from scheduler.errors import JobFileError
 from scheduler.explain.placement import explain, why_not_placed
-from scheduler.fsm import FSM
 from scheduler.jobspec.kubernetes.convert import KINDS, convert
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
-from scheduler.model.responses.allocations import Allocation
 from scheduler.model.types import Exit, ResolvedJob
 from scheduler.state.apply.jobs import system_jobs
 from scheduler.state.apply.jobs.dependencies import failed_dependency
@@ -22,49 +20,19 @@ from scheduler.state.apply.jobs.deployment import rollback_target, rollout_due
 from scheduler.state.apply.jobs.pinning import without_pins
 from scheduler.state.views import ready_for_ms
 from tests.support.api_calls import as_json
+from tests.support.jobspec.manifests import manifest
 from tests.support.scheduler import scheduler_world
-from tests.support.scheduler.scheduler_world import BAD, OK, STOPPED, World
-from tests.unit.chaos.checkers.test_against_fsm import Told
-from tests.unit.scheduler.jobspec.test_kubernetes import manifest
+from tests.support.scheduler.scheduler_world import BAD, OK, SchedulerWorld
+from tests.support.scheduler.settling import allocations, running, settle, spec
+from tests.support.scheduler.traced_world import TracedWorld
 
 
-def spec(name: str, **more: Any) -> ResolvedJob:
-    ready = {} if more.get("kind") == "batch" else {"minReadySeconds": 0}
-    return resolve_object({"name": name, "command": ["x"], **ready, **more})
-
-
-def allocations(world: Told, name: str) -> list[Allocation]:
-    return list(world.state.job(f"default/{name}").allocations)
-
-
-def settle(world: Told) -> None:
-    """Act as the nodes and controllers until nothing changes, then check that a snapshot gives the same jobs."""
-    for _ in range(8):
-        for each in [each for job in world.state.jobs() for each in allocations(world, job.job.split("/")[1])]:
-            if each.state == "stopping":
-                world.ends(each.id, STOPPED)
-            elif each.state == "placed":
-                world.runs(each.id)
-        if (command := rollout_due(world.state.store, world.now_ms)[0]) is not None:
-            world.apply(command)
-        world.schedule()
-    restored = FSM()
-    restored.restore(world.state.index, world.state.term, world.state.freeze().chunks())
-    assert list(restored.jobs()) == list(world.state.jobs())
-    assert restored.store.jobs.awaited_by == world.state.store.jobs.awaited_by
-
-
-def running(world: Told, name: str) -> dict[str, int]:
-    """Return the epoch of the running copy, by node."""
-    return {each.node: each.epoch for each in allocations(world, name) if each.state == "running"}
-
-
-def reason(world: Told, name: str) -> str:
+def reason(world: TracedWorld, name: str) -> str:
     return why_not_placed(world.state, f"default/{name}", world.now_ms)
 
 
-def with_daemon(**more: Any) -> Told:
-    world = Told("a1", "a2", "a3")
+def with_daemon(**more: Any) -> TracedWorld:
+    world = TracedWorld("a1", "a2", "a3")
     world.submit(spec("daemon", kind="system", **more))
     settle(world)
     return world
@@ -146,7 +114,7 @@ def test_system_job_refuses_fields_without_meaning(field: dict[str, Any]) -> Non
 
 
 def test_job_waits_for_dependencies_only_until_it_has_started() -> None:
-    world = Told("a1")
+    world = TracedWorld("a1")
     world.submit(spec("web", depends_on=["db", "default/migrate"]))
     assert "default/db does not exist" in reason(world, "web")
     world.submit(spec("migrate", kind="batch"))
@@ -168,7 +136,7 @@ def test_job_waits_for_dependencies_only_until_it_has_started() -> None:
 
 
 def test_job_that_waits_for_a_start_needs_no_readiness() -> None:
-    world = Told("a1")
+    world = TracedWorld("a1")
     world.submit(spec("web", depends_on_start=["db"]))
     world.submit(spec("strict", depends_on=["db"], depends_on_start=["db"]))
     world.submit(spec("db", readinessProbe={"tcpSocket": {"port": 1}}))
@@ -190,7 +158,7 @@ def test_job_that_waits_for_a_start_needs_no_readiness() -> None:
     ],
 )
 def test_failed_dependency_is_found_within_the_namespace(fields: dict[str, Any], end: Exit, failed: str | None) -> None:
-    world = Told("a1")
+    world = TracedWorld("a1")
     world.submit(spec("web", depends_on=["api"]))
     world.submit(spec("web", namespace="other", depends_on=["default/api"]))
     world.submit(spec("api", depends_on=["db"]))
@@ -203,7 +171,7 @@ def test_failed_dependency_is_found_within_the_namespace(fields: dict[str, Any],
 
 
 def test_time_of_readiness_is_that_of_the_newest_allocation() -> None:
-    world = Told("a1")
+    world = TracedWorld("a1")
     world.submit(spec("web", replicas=2))
     store, job = world.state.store, world.state.store.jobs.by_id["default/web"]
     assert ready_for_ms(store, job, world.now_ms) is None
@@ -215,14 +183,14 @@ def test_time_of_readiness_is_that_of_the_newest_allocation() -> None:
 
 
 def test_removing_a_dependency_starts_the_job() -> None:
-    world = Told("a1")
+    world = TracedWorld("a1")
     world.submit(spec("web", depends_on=["db"]))
     world.submit(spec("web"))
     assert world.schedule().placed
 
 
 def test_cycle_is_refused_by_name() -> None:
-    world = Told("a1")
+    world = TracedWorld("a1")
     world.submit(spec("a", depends_on=["b"]))
     world.submit(spec("b", depends_on=["c"]))
     refused = world.submit(spec("c", depends_on=["a"]))
@@ -231,7 +199,7 @@ def test_cycle_is_refused_by_name() -> None:
 
 
 def test_scaling_keeps_allocations_and_recomputes_percentages() -> None:
-    world, limits = Told("a1"), {"disruptionBudget": {"minAvailable": "50%"}}
+    world, limits = TracedWorld("a1"), {"disruptionBudget": {"minAvailable": "50%"}}
     world.submit(spec("web", **limits))
     settle(world)
     first, command = allocations(world, "web")[0], commands.ScaleJob("default", "web", 8, "r", world.now_ms)
@@ -257,7 +225,7 @@ def test_restart_rolls_once_and_is_skipped_by_a_rollback() -> None:
 
 
 def test_full_nodes_do_not_slow_down_a_system_job() -> None:
-    world = Told()
+    world = TracedWorld()
     for number in range(40):
         world.register(f"n{number}", cpu=50 if number < 36 else 4000)
     world.submit(spec("daemon", kind="system"))
@@ -265,7 +233,7 @@ def test_full_nodes_do_not_slow_down_a_system_job() -> None:
 
 
 def test_system_job_preempts_the_holder_of_its_port() -> None:
-    world, ports = Told("a1"), [{"hostPort": 80}]
+    world, ports = TracedWorld("a1"), [{"hostPort": 80}]
     world.submit(spec("low", ports=ports))
     settle(world)
     world.submit(spec("daemon", kind="system", priority=5, ports=ports))
@@ -276,7 +244,7 @@ def test_system_job_preempts_the_holder_of_its_port() -> None:
 
 @pytest.mark.parametrize("surge", [0, 1])
 def test_canary_can_be_promoted_after_the_progress_deadline(surge: int) -> None:
-    world = Told("a1")
+    world = TracedWorld("a1")
     strategy = {"canary": 1, "auto_rollback": True, "rollingUpdate": {"maxSurge": surge, "maxUnavailable": 1 - surge}}
     for version in "12":
         world.submit(spec("web", replicas=3, strategy=strategy, env={"V": version}))
@@ -294,7 +262,7 @@ def test_canary_can_be_promoted_after_the_progress_deadline(surge: int) -> None:
 
 
 def test_stalled_rollout_continues_once_the_node_that_held_it_up_is_cordoned() -> None:
-    world = Told("a1", "a2")
+    world = TracedWorld("a1", "a2")
     world.register("full", cpu=50)
     for version in "12":
         world.submit(spec("daemon", kind="system", env={"V": version}))
@@ -317,7 +285,7 @@ def from_manifest(kind: str) -> ResolvedJob:
 def test_another_kind_of_job_is_refused_until_the_job_is_stopped() -> None:
     kinds = map(from_manifest, ("Deployment", "StatefulSet", "DaemonSet", "Job", "CronJob", "Pod"))
     for first, second in permutations(kinds, 2):
-        world = Told("a1")
+        world = TracedWorld("a1")
         world.submit(first)
         assert world.submit(second).code == "bad-job-change"
         together = commands.SubmitJobs(((spec("other"), -1), (second, -1)), "both", world.now_ms)
@@ -332,14 +300,14 @@ def test_manifest_without_replicas_keeps_the_count_unless_it_had_them_before() -
         world.submit(resolve_object(convert([manifest("Deployment", fields)]).jobs[0]))
         return world.state.store.jobs.by_id["default/web"].replicas
 
-    world = World("a1")
+    world = SchedulerWorld("a1")
     assert count_after() == 1
     world.apply(commands.ScaleJob("default", "web", 3, "scale", 0))
     assert [count_after(), count_after(minReadySeconds=1), count_after(replicas=2), count_after()] == [3, 3, 2, 1]
 
 
 def test_finished_job_gives_up_its_name_and_is_no_target_for_an_automatic_rollback() -> None:
-    world = Told("a1")
+    world = TracedWorld("a1")
     world.submit(spec("shop", kind="batch"))
     settle(world)
     world.ends("default/shop.0")
@@ -352,7 +320,7 @@ def test_finished_job_gives_up_its_name_and_is_no_target_for_an_automatic_rollba
 
 def test_kill_by_a_fault_has_no_backoff_unlike_a_crash() -> None:
     def attempt_after(reason: str) -> int:
-        world = World("a1")
+        world = SchedulerWorld("a1")
         world.submit(scheduler_world.job("web"))
         world.schedule()
         world.runs("default/web.0")

@@ -20,7 +20,8 @@ from scheduler.state.apply.jobs.gc import COLLECTED_AT_ONCE, gc_due
 from scheduler.state.evaluations import due_ms
 from scheduler.state.pages import PAGE_ROWS, Column
 from tests.support.budget import seeds
-from tests.support.scheduler.scheduler_world import BAD, OK, World, job
+from tests.support.scheduler.scheduler_world import BAD, OK, SchedulerWorld, job
+from tests.support.scheduler.snapshots import restored
 from tests.support.scheduler.state_views import whole
 
 COPIES = 3_000
@@ -45,15 +46,9 @@ def calls(action: Callable[[], Any]) -> int:
     return count
 
 
-def restored(state: FSM) -> FSM:
-    copy = FSM()
-    copy.restore(state.index, state.term, state.freeze().chunks())
-    return copy
-
-
 def large(state: str) -> FSM:
     """Return a state whose job `web` has `COPIES` attempts that are all running, or have all completed."""
-    world = World("a1", cpu=1 << 30, memory=1 << 50, pids=1 << 30)
+    world = SchedulerWorld("a1", cpu=1 << 30, memory=1 << 50, pids=1 << 30)
     world.submit(job(replicas=COPIES, kind="service" if state == "running" else "batch"))
     for first in range(0, COPIES, 250):
         names = [f"default/web.{ordinal}" for ordinal in range(first, first + 250)]
@@ -69,8 +64,8 @@ def states() -> dict[str, FSM]:
     return {state: large(state) for state in ("running", "exited")}
 
 
-def world_of(state: FSM) -> World:
-    world = World()
+def world_of(state: FSM) -> SchedulerWorld:
+    world = SchedulerWorld()
     world.state, world._request = restored(state), 100
     world.now_ms += 60_000
     return world
@@ -93,7 +88,7 @@ def test_changing_a_large_job_is_cheap(states: dict[str, FSM], state: str, chang
 
 
 def test_stopping_a_job_does_not_check_its_nodes_for_system_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     world.submit(job("agent", kind="system"))
     world.submit(job(replicas=4))
     world.schedule()
@@ -133,7 +128,7 @@ def test_rollout_batch_ends_at_a_large_job(states: dict[str, FSM], monkeypatch: 
 @pytest.mark.parametrize("seed", seeds(12, in_ci=3))
 def test_array_code_agrees_with_the_scalar_rules(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_module, "BULK_MIN", 1)
-    rng, world = Random(seed), World("a1", "a2", "a3")
+    rng, world = Random(seed), SchedulerWorld("a1", "a2", "a3")
     spec: dict[str, Any] = {
         "kind": "batch", "restart_policy": list(RestartPolicy)[seed % 3], "replicas": 12, "estimate_ms": 1000,
         "on_disconnect": ("keep", "replace")[seed % 2],

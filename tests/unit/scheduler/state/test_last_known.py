@@ -18,12 +18,12 @@ from scheduler.state.apply.nodes.node_lifecycle import awaits_lost_nodes
 from scheduler.state.apply.placement.surplus import DEFERRAL_MS_MAX
 from scheduler.state.catalog import CatalogFeed
 from skerry.gateway.routing import Table
-from tests.support.scheduler.scheduler_world import BAD, World
+from tests.support.scheduler.scheduler_world import BAD, SchedulerWorld
 
 WEB = {"name": "web", "command": ["/bin/true"], "ports": [{"containerPort": 80}], "replicas": 2, "network": "host"}
 
 
-class Cluster(World):
+class Cluster(SchedulerWorld):
     """A route to web.0 on a1 and web.1 on a2."""
 
     def __init__(self, **fields: Any) -> None:

@@ -19,7 +19,7 @@ from scheduler.replication import events
 from scheduler.state.tables import services
 from scheduler.state.tables.jobs import REQUESTS_KEPT_MIN
 from tests.support.limits import set_shares, shrink
-from tests.support.scheduler.scheduler_world import World
+from tests.support.scheduler.scheduler_world import SchedulerWorld
 
 PORT = {"ports": [{"containerPort": 80}]}
 
@@ -69,7 +69,7 @@ ADDS = {
 """For each limit that refuses requests, a command that adds to it."""
 
 
-def restore(world: World) -> None:
+def restore(world: SchedulerWorld) -> None:
     """Continue from a snapshot, whose recount must equal the usage that was kept incrementally."""
     state = FSM()
     state.restore(world.state.index, world.state.term, world.state.freeze().chunks())
@@ -78,11 +78,11 @@ def restore(world: World) -> None:
     world.state = state
 
 
-def used(world: World, limit: str, namespace: str = "default") -> int:
+def used(world: SchedulerWorld, limit: str, namespace: str = "default") -> int:
     return world.state.store.usage.of(namespace).get(limit, 0)
 
 
-def scale(world: World, replicas: int, name: str = "web") -> Any:
+def scale(world: SchedulerWorld, replicas: int, name: str = "web") -> Any:
     return world.apply(commands.ScaleJob("default", name, replicas, f"scale-{world.state.index}", world.now_ms))
 
 
@@ -94,7 +94,7 @@ def test_default_shares_leave_most_of_each_limit_to_other_namespaces() -> None:
 
 @pytest.mark.parametrize("limit", ADDS)
 def test_namespace_at_its_share_is_refused_and_others_are_not(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    world, add = World("a1"), ADDS[limit]
+    world, add = SchedulerWorld("a1"), ADDS[limit]
     assert world.apply(add("noisy", 0)).ok
     each = used(world, limit, "noisy")
     shrink(monkeypatch, limit, cluster=4 * each, share=2 * each)
@@ -119,7 +119,7 @@ def test_namespace_at_its_share_is_refused_and_others_are_not(limit: str, monkey
 
 
 def test_namespace_above_a_lowered_share_can_shrink_but_not_grow() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job(replicas=300, **PORT))
     world.apply(config_map("default", 0))
     set_shares(world, dict.fromkeys(LIMITS, 0))
@@ -134,7 +134,7 @@ def test_namespace_above_a_lowered_share_can_shrink_but_not_grow() -> None:
 
 
 def test_autoscaler_and_transaction_stay_within_the_share() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     set_shares(world, {"replicas": 3})
     first = world.submit(job(autoscaling={"maxReplicas": 9}))
     assert world.apply(commands.AutoscaleJob("default/web", 1, first.index, 4, "busy", 1)).code == "over-limit"
@@ -144,7 +144,7 @@ def test_autoscaler_and_transaction_stay_within_the_share() -> None:
 
 
 def test_earlier_revisions_count_until_they_drop_out() -> None:
-    world = World()
+    world = SchedulerWorld()
     sizes = []
     for number in range(13):
         world.submit(job(env={"V": f"{number:04000}"}))
@@ -158,7 +158,7 @@ def test_earlier_revisions_count_until_they_drop_out() -> None:
 
 @pytest.mark.parametrize(("limit", "share"), [("jobs", 3), ("replicas", 6)])
 def test_submission_collects_the_oldest_finished_jobs_of_its_namespace_to_make_room(limit: str, share: int) -> None:
-    world = World()
+    world = SchedulerWorld()
     world.submit(job("elsewhere", "shop", replicas=0, kind="batch"))
     set_shares(world, {limit: share})
     for name in ("awaited", "old", "recent"):
@@ -173,7 +173,7 @@ def test_submission_collects_the_oldest_finished_jobs_of_its_namespace_to_make_r
 
 
 def test_finished_jobs_of_one_namespace_do_not_push_out_those_of_another() -> None:
-    world = World()
+    world = SchedulerWorld()
     world.submit(job("report", "shop", replicas=0, kind="batch"))
     for name in "abc":
         world.submit(job(name, replicas=0, kind="batch"))
@@ -181,7 +181,7 @@ def test_finished_jobs_of_one_namespace_do_not_push_out_those_of_another() -> No
 
 
 def test_request_ids_beyond_the_share_are_forgotten_sooner() -> None:
-    world = World()
+    world = SchedulerWorld()
     set_shares(world, {"request-ids": 2})
     world.submit(job())
     assert all(world.stop(request=f"stop-{number}").ok for number in range(20))
@@ -190,7 +190,7 @@ def test_request_ids_beyond_the_share_are_forgotten_sooner() -> None:
 
 
 def test_scaled_down_job_does_not_keep_memory_for_its_largest_size() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job(replicas=1000))
     world.plan(world.at("default/web.500", "a1"))
     scale(world, 0)
@@ -199,7 +199,7 @@ def test_scaled_down_job_does_not_keep_memory_for_its_largest_size() -> None:
 
 
 def test_namespace_gets_only_its_share_of_an_address_s_host_ports() -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     set_shares(world, {"host-ports": 2})
     world.submit(job(replicas=3, **PORT))
     result = world.plan(*(world.at(f"default/web.{n}", node) for n, node in enumerate(("a1", "a2", "a1"))))
@@ -216,7 +216,7 @@ def test_namespace_gets_only_its_share_of_an_address_s_host_ports() -> None:
 
 
 def test_allocation_beyond_the_share_of_volumes_stays_pending() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     set_shares(world, {"volumes": 1})
     volumes = [{"name": "data", "local": {"name": "data", "per_allocation": True}}]
     mounts = [{"name": "data", "mountPath": "/data"}]
@@ -229,7 +229,7 @@ def test_allocation_beyond_the_share_of_volumes_stays_pending() -> None:
 
 
 def test_what_operators_and_nodes_store_is_limited_in_bytes() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     assert world.apply(commands.RevokeIdentity("node", "n" * 100_000, 1)).code == "over-limit"
     assert not len(world.state.store.identities.enrolments)
     world.submit(job())

@@ -14,17 +14,17 @@ from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.networking.catalog import CatalogChanges, NetworkPolicySpec, ServiceSpec
 from scheduler.state.catalog import CatalogFeed
-from tests.support.scheduler.scheduler_world import World
+from tests.support.scheduler.scheduler_world import SchedulerWorld
 
 SERVICE = commands.PutService(ServiceSpec(name="all", selector={"app": "a"}, headless=True))
 
 
-def submit(world: World, name: str, **fields: Any) -> None:
+def submit(world: SchedulerWorld, name: str, **fields: Any) -> None:
     world.submit(resolve_object({"name": name, "command": ["/bin/true"], "network": "host"} | fields))
 
 
-def started(*jobs: tuple[str, dict[str, Any]]) -> World:
-    world = World("a1")
+def started(*jobs: tuple[str, dict[str, Any]]) -> SchedulerWorld:
+    world = SchedulerWorld("a1")
     for name, fields in jobs:
         submit(world, name, **fields)
         world.plan(world.at(f"default/{name}.0", "a1"))

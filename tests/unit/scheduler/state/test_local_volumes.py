@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from agents.sandboxer.spec import CAPABILITIES
 from scheduler.errors import JobFileError
-from scheduler.explain.placement import explain
 from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.jobspec.storage import DEFAULT_CAPABILITIES
@@ -22,35 +21,24 @@ from scheduler.state.apply.jobs.deployment import rollback_target
 from scheduler.state.apply.jobs.gc import FINISHED_KEPT_MS, gc_due
 from scheduler.state.apply.placement import plan_apply
 from scheduler.state.ties import node_of_sharers
+from tests.support.scheduler.local_volumes import REMOVE, reason, volume_job
 from tests.support.scheduler.scheduler_world import BAD, job
-from tests.unit.chaos.checkers.test_against_fsm import Told
-
-REMOVE = commands.RemoveVolume("default", "data")
+from tests.support.scheduler.traced_world import TracedWorld
 
 
-def user(name: str, *, read_only: bool = False, each: bool = False, **more: Any) -> ResolvedJob:
-    volumes = [{"name": "v", "local": {"name": "data", "per_allocation": each}}]
-    mounts = [{"name": "v", "mountPath": "/data", "readOnly": read_only}]
-    return resolve_object({"name": name, "command": ["x"], "volumes": volumes, "volumeMounts": mounts, **more})
-
-
-def bound_to_a2() -> Told:
-    world = Told("a1", "a2", "a3")
-    world.submit(user("db"))
+def bound_to_a2() -> TracedWorld:
+    world = TracedWorld("a1", "a2", "a3")
+    world.submit(volume_job("db"))
     assert world.plan(world.at("default/db.0", "a2")).placed
     world.runs("default/db.0")
     return world
 
 
-def reason(world: Told, name: str) -> str:
-    return str(explain(world.state, f"default/{name}", world.now_ms).reason)
-
-
 @pytest.mark.parametrize("long_queue_jobs", [0, 512])
 def test_planner_rests_while_one_allocation_cannot_fit_and_another_backs_off(long_queue_jobs, monkeypatch) -> None:
     monkeypatch.setattr("scheduler.planner.blocked.LONG_QUEUE_JOBS", long_queue_jobs)
-    world = Told("a1", "a2", "a3")
-    world.submit(user("db", each=True, replicas=2, ports=[{"hostPort": 80}]))
+    world = TracedWorld("a1", "a2", "a3")
+    world.submit(volume_job("db", each=True, replicas=2, ports=[{"hostPort": 80}]))
     assert world.plan(world.at("default/db.0", "a1"), world.at("default/db.1", "a2")).placed
     world.submit(job("filler", priority=-1))  # makes preemption worth a try
     world.submit(job("rival", ports=(80,), priority=1))
@@ -69,7 +57,7 @@ def test_planner_rests_while_one_allocation_cannot_fit_and_another_backs_off(lon
 
 def test_second_writer_waits_for_the_first_and_then_runs_on_its_node() -> None:
     world = bound_to_a2()
-    world.submit(user("other"))
+    world.submit(volume_job("other"))
     assert not world.schedule().placed
     assert "default/db.0 is writing to volume default/data" in reason(world, "other")
     world.stop("db")
@@ -85,14 +73,14 @@ def test_second_writer_waits_for_the_first_and_then_runs_on_its_node() -> None:
 def test_checker_finds_a_second_writer_or_node(monkeypatch: pytest.MonkeyPatch, node: str, read_only: bool) -> None:
     monkeypatch.setattr(plan_apply, "check_volumes", lambda *_: None)
     world = bound_to_a2()
-    world.submit(user("other", read_only=read_only))
+    world.submit(volume_job("other", read_only=read_only))
     world.plan(world.at("default/other.0", node))
     assert world.finding("local-volumes").ok is False
 
 
 def test_readers_join_the_writer_on_its_node() -> None:
     world = bound_to_a2()
-    world.submit(user("backup", read_only=True, replicas=2))
+    world.submit(volume_job("backup", read_only=True, replicas=2))
     assert len(world.schedule().placed) == 2
     assert {world.formatted(f"default/backup.{n}").node for n in range(2)} == {"a2"}
 
@@ -105,8 +93,8 @@ def test_allocation_is_not_replaced_elsewhere_and_keeps_its_volume_on_a_lost_nod
 
 
 def test_blocked_allocation_does_not_hold_up_the_others_of_its_job() -> None:
-    world = Told("a1", "a2")
-    world.submit(user("db", each=True, replicas=2))
+    world = TracedWorld("a1", "a2")
+    world.submit(volume_job("db", each=True, replicas=2))
     world.plan(world.at("default/db.0", "a1"), world.at("default/db.1", "a2"))
     world.cordon("a1")
     world.ends("default/db.0")
@@ -124,7 +112,7 @@ def test_pinned_allocation_preempts_only_on_its_node() -> None:
     whole = {"resources": {"requests": {"cpu": "4"}}}
     world.submit(resolve_object({"name": "low", "command": ["x"], "replicas": 3, **whole}))
     world.schedule()
-    world.submit(user("urgent", priority=10))
+    world.submit(volume_job("urgent", priority=10))
     world.schedule()
     assert [each.node for each in world.state.nominations().values()] == ["a2"]
 
@@ -176,7 +164,7 @@ MOUNT = {"name": "v", "mountPath": "/data"}
 )
 def test_invalid_storage_or_security_context_is_rejected(fields: dict[str, Any], message: str) -> None:
     with pytest.raises(JobFileError, match=message):
-        user("db", **fields)
+        volume_job("db", **fields)
 
 
 def test_validation_allows_the_capabilities_that_the_sandboxer_grants() -> None:
@@ -189,7 +177,7 @@ def test_rollback_to_a_single_writer_gets_no_surge_and_no_second_replica() -> No
     world.now_ms += 60_000
     world.submit(resolve_object({"name": "db", "command": ["x"], "strategy": strategy}))
     job = world.state.store.jobs.by_id["default/db"]
-    assert world.state.revision(job.id, None) == user("db")
+    assert world.state.revision(job.id, None) == volume_job("db")
     assert rollback_target(world.state.store, job) is not None
     world.apply(commands.ScaleJob("default", "db", 3, "scale", world.now_ms))
     assert rollback_target(world.state.store, job) is None
@@ -227,7 +215,7 @@ def service(name: str, *, shares: bool = False, **more: Any) -> ResolvedJob:
 
 
 def test_writers_with_shared_run_at_the_same_time_on_one_node() -> None:
-    world = Told("a1", "a2", "a3")
+    world = TracedWorld("a1", "a2", "a3")
     world.submit(service("web", shares=True, replicas=2))
     world.submit(service("db", shares=True))
     assert sum(len(world.schedule().placed) for _ in range(3)) == 3
@@ -235,7 +223,7 @@ def test_writers_with_shared_run_at_the_same_time_on_one_node() -> None:
 
 
 def test_new_service_binds_a_new_volume_where_its_other_user_has_its_files() -> None:
-    world = Told("a1", "a2", "a3")
+    world = TracedWorld("a1", "a2", "a3")
     world.submit(service("db"))
     world.plan(world.at("default/db.0", "a2"))
     world.runs("default/db.0")
@@ -246,12 +234,12 @@ def test_new_service_binds_a_new_volume_where_its_other_user_has_its_files() -> 
 
 
 def test_new_volume_is_bound_where_its_other_user_has_only_a_mounted_file() -> None:
-    world = Told("a1", "a2", "a3")
+    world = TracedWorld("a1", "a2", "a3")
     copy = {"name": "v", "local": {"name": "bind-conf.db", "per_allocation": True}}
-    world.submit(user("db", volumes=[copy]))
+    world.submit(volume_job("db", volumes=[copy]))
     world.plan(world.at("default/db.0", "a2"))
     world.runs("default/db.0")
-    world.submit(user("db", volumes=[copy, {"name": "data", "local": {"name": "data", "shared": True}}]))
+    world.submit(volume_job("db", volumes=[copy, {"name": "data", "local": {"name": "data", "shared": True}}]))
     world.submit(service("web", shares=True))
     store = world.state.store
     for name in ("db", "web"):
@@ -260,7 +248,7 @@ def test_new_volume_is_bound_where_its_other_user_has_only_a_mounted_file() -> N
 
 
 def test_container_volume_outlives_the_garbage_collection_of_its_job() -> None:
-    world = Told("a1")
+    world = TracedWorld("a1")
     world.submit(service("db"))
     world.schedule()
     world.stop("db")
@@ -272,11 +260,11 @@ def test_container_volume_outlives_the_garbage_collection_of_its_job() -> None:
 
 @pytest.mark.parametrize("is_used", [False, True])
 def test_container_volume_is_purged_with_its_job_unless_another_job_uses_it(is_used: bool) -> None:
-    world = Told("a1")
+    world = TracedWorld("a1")
     world.submit(service("db", shares=True))
     world.schedule()
     if is_used:
-        world.submit(user("backup", read_only=True, volumes=[{"name": "v", "local": {"name": "db.container-0"}}]))
+        world.submit(volume_job("backup", read_only=True, volumes=[{"name": "v", "local": {"name": "db.container-0"}}]))
         world.schedule()
     world.stop("db")
     world.ends("default/db.0")

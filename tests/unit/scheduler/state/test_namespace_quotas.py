@@ -14,10 +14,10 @@ from scheduler.model import commands
 from scheduler.model.responses.namespaces import NamespaceSummary
 from scheduler.state.tables.namespaces import format_amount, parse_amount
 from scheduler.state.views import cluster_capacity, namespace, namespace_names
-from tests.support.scheduler.scheduler_world import GIB, MIB, World, job
+from tests.support.scheduler.scheduler_world import GIB, MIB, SchedulerWorld, job
 
 
-def limited(world: World, namespace: str = "team", *, weight: int = 0, **quota: int) -> Any:
+def limited(world: SchedulerWorld, namespace: str = "team", *, weight: int = 0, **quota: int) -> Any:
     return world.apply(commands.SetNamespace(namespace, quota, (), weight, world.now_ms))
 
 
@@ -26,7 +26,7 @@ def team(name: str = "web", **changes: Any) -> Any:
 
 
 def test_placement_stops_at_the_quota_without_blocking_other_namespaces():
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     limited(world, cpu=450)
     world.submit(team("many", replicas=10, kind="batch"))
     world.submit(job("free", replicas=10))
@@ -39,7 +39,7 @@ def test_placement_stops_at_the_quota_without_blocking_other_namespaces():
 
 
 def test_a_plan_made_before_the_quota_was_lowered_is_refused_with_numbers():
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(team(replicas=2))
     limited(world, cpu=100)
     result = world.plan(world.at("team/web.0", "a1"), world.at("team/web.1", "a1"))
@@ -49,7 +49,7 @@ def test_a_plan_made_before_the_quota_was_lowered_is_refused_with_numbers():
 
 
 def test_a_lower_quota_stops_nothing_and_keeps_new_work_waiting():
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(team(replicas=3))
     assert len(world.schedule().placed) == 3
     limited(world, allocations=1)
@@ -60,7 +60,7 @@ def test_a_lower_quota_stops_nothing_and_keeps_new_work_waiting():
 
 def test_a_refusal_names_the_same_quota_after_a_snapshot():
     """Sessions remember answers, so replicas have to give the same one."""
-    world, copy = World("a1"), FSM()
+    world, copy = SchedulerWorld("a1"), FSM()
     limited(world, cpu=100, allocations=1)
     frozen = world.state.freeze()
     copy.restore(frozen.index, frozen.term, frozen.chunks())
@@ -71,7 +71,7 @@ def test_a_refusal_names_the_same_quota_after_a_snapshot():
 
 @pytest.mark.parametrize("gang", [False, True])
 def test_the_change_that_is_explained_is_the_smallest_that_helps(gang):
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(team("first"))
     world.submit(team("next", replicas=3, kind="batch", gang=gang))
     limited(world, cpu=399 if gang else 199, memory=GIB, pids=10)
@@ -92,7 +92,7 @@ def test_the_change_that_is_explained_is_the_smallest_that_helps(gang):
 
 
 def test_job_exceeding_the_whole_quota_is_rejected_at_submission():
-    world = World("a1")
+    world = SchedulerWorld("a1")
     limited(world, cpu=250, gpu=500)
     refused = world.submit(team(replicas=3))
     assert refused.code == "over-quota"
@@ -105,7 +105,7 @@ def test_job_exceeding_the_whole_quota_is_rejected_at_submission():
 
 
 def test_a_job_above_a_lowered_quota_may_shrink_but_not_grow():
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(team(replicas=5))
     limited(world, cpu=200)
     assert world.submit(team(replicas=6)).code == "over-quota"
@@ -113,7 +113,7 @@ def test_a_job_above_a_lowered_quota_may_shrink_but_not_grow():
 
 
 def test_a_gang_is_checked_as_a_whole():
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(team(replicas=3, gang=True))
     limited(world, allocations=2)
     assert world.schedule().placed == ()
@@ -124,7 +124,7 @@ def test_a_gang_is_checked_as_a_whole():
 
 
 def test_job_over_quota_does_not_preempt():
-    world = World("a1", cpu=200)
+    world = SchedulerWorld("a1", cpu=200)
     world.submit(job("low", replicas=2))
     world.schedule()
     world.submit(team("high", priority=9))
@@ -141,7 +141,7 @@ def test_job_over_quota_does_not_preempt():
 
 
 def test_default_settings_are_not_stored_and_invalid_ones_are_rejected():
-    world = World("a1")
+    world = SchedulerWorld("a1")
     assert limited(world, cpu=100, weight=3).outcome == "set"
     assert limited(world, cpu=100).outcome == "unchanged"
     assert [row.weight for row in world.state.store.namespaces.named] == [3]
@@ -151,7 +151,7 @@ def test_default_settings_are_not_stored_and_invalid_ones_are_rejected():
 
 
 def test_namespaces_are_listed_with_quota_use_and_share():
-    world = World("a1", cpu=1000, memory=GIB)
+    world = SchedulerWorld("a1", cpu=1000, memory=GIB)
     world.submit(team(replicas=2, memory_bytes=256 * MIB))
     limited(world, memory=GIB, weight=2)
     world.schedule()

@@ -18,10 +18,10 @@ from scheduler.model.types import NetworkRule, Requirement, ResolvedJob
 from scheduler.state.apply.merge import runtime_digest
 from scheduler.state.catalog import CatalogFeed, Cursor
 from tests.support.limits import shrink
-from tests.support.scheduler.scheduler_world import World
+from tests.support.scheduler.scheduler_world import SchedulerWorld
 
 
-def put(world: World, name: str = "web", **fields: Any) -> str:
+def put(world: SchedulerWorld, name: str = "web", **fields: Any) -> str:
     spec = resolve_network_policy(msgspec.convert({"name": name, "ingress": []} | fields, NetworkPolicySpec))
     result = world.apply(commands.PutNetworkPolicy(spec))
     return str(result.code or result.outcome)
@@ -39,7 +39,7 @@ def read(feed: CatalogFeed, cursor: Cursor) -> list[CatalogUpdate]:
 
 
 def test_a_delta_has_only_the_policy_that_changed() -> None:
-    world = World()
+    world = SchedulerWorld()
     feed, cursor = CatalogFeed(world.state), Cursor()
     world.submit(job(egress=[]))
     assert put(world, "other") == "created"
@@ -59,7 +59,7 @@ def test_a_delta_has_only_the_policy_that_changed() -> None:
 
 
 def test_policies_survive_a_snapshot() -> None:
-    world, state = World(), FSM()
+    world, state = SchedulerWorld(), FSM()
     put(world, ingress=None, egress=[{"cidr": "10.1.2.3/8", "except": ["10.9.9.9/16"]}])
     state.restore(world.state.index, world.state.term, world.state.freeze().chunks())
     assert state.store.usage.by_namespace == world.state.store.usage.by_namespace
@@ -68,7 +68,7 @@ def test_policies_survive_a_snapshot() -> None:
 
 
 def test_rejected_policy_leaves_the_previous_one_in_effect(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World()
+    world = SchedulerWorld()
     shrink(monkeypatch, "network-policies", cluster=4, share=1)
     shrink(monkeypatch, "network-policy-bytes", cluster=4000, share=1000)
     large = {"labels": {f"key{number}": "x" * 63 for number in range(64)}}
@@ -79,9 +79,9 @@ def test_rejected_policy_leaves_the_previous_one_in_effect(monkeypatch: pytest.M
 
 def test_invalid_policy_is_rejected() -> None:
     with pytest.raises(NetworkPolicyInvalid, match=r"selector.matchExpressions\[0\].operator"):
-        put(World(), selector={"matchExpressions": [{"key": "a", "operator": "Gt", "values": ["1"]}]})
+        put(SchedulerWorld(), selector={"matchExpressions": [{"key": "a", "operator": "Gt", "values": ["1"]}]})
     with pytest.raises(msgspec.ValidationError, match="needs ingress, egress or both"):
-        put(World(), ingress=None)
+        put(SchedulerWorld(), ingress=None)
 
 
 def test_changing_rules_restarts_nothing_but_changing_the_subdomain_does() -> None:

@@ -16,22 +16,22 @@ from scheduler.model.resources import RESOURCES, Overcommit, format_factor, pars
 from scheduler.model.types import Capacity, LabelSelector, PlacementRules, SpreadConstraint
 from tests.support.api_calls import as_json
 from tests.support.budget import examples
-from tests.support.scheduler.scheduler_world import MIB, World, job
+from tests.support.scheduler.scheduler_world import MIB, SchedulerWorld, job
 
 POOLS = ("default", "batch", "gpu")
 Size = tuple[int, int, int]
 """CPU in millicores, memory in MiB, pids."""
 
 
-def pooled(**nodes: str) -> World:
+def pooled(**nodes: str) -> SchedulerWorld:
     """Nodes of 1 CPU and 4 GiB in these pools."""
-    world = World()
+    world = SchedulerWorld()
     for node, pool in nodes.items():
         world.register(node, cpu=1000, pool=pool)
     return world
 
 
-def on(world: World, name: str = "web") -> list[str]:
+def on(world: SchedulerWorld, name: str = "web") -> list[str]:
     """Where the allocations of a job are."""
     shown = world.state.job(f"default/{name}")
     assert shown is not None
@@ -52,7 +52,7 @@ class Model:
     """What nodes have and what is on them, counted by the test itself."""
 
     def __init__(self, sizes: list[tuple[str, int, int, int]]) -> None:
-        self.world = World()
+        self.world = SchedulerWorld()
         self.size: dict[str, Size] = {}
         self.pool: dict[str, str] = {}
         self.factor = dict.fromkeys(POOLS, (100, 100))
@@ -242,7 +242,7 @@ def test_overallocated_node_is_reported() -> None:
 
 
 def test_pools_are_bounded_in_number() -> None:
-    world = World()
+    world = SchedulerWorld()
     for number in range(POOLS_MAX):
         assert world.overcommit(f"p{number}", memory=150).outcome == "set"
     assert world.overcommit("one-more").code == "too-many-pools"

@@ -12,7 +12,7 @@ from raft.messages import COMMAND, Entry
 from scheduler.replication.events import EventBroker
 from scheduler.replication.state_machine import RaftStateMachine
 from scheduler.sessions.desired_state import DesiredStateTracker
-from tests.support.scheduler.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 
 JOBS, REPLICAS = 100, 20
 TRACKED_PER_JOB = 8 if sys.version_info < (3, 14) else 20
@@ -32,7 +32,7 @@ def walked() -> int:
 
 
 def test_jobs_allocations_and_events_add_few_gc_tracked_objects() -> None:
-    world = World("a1", cpu=1 << 30, memory=1 << 50, pids=1 << 30)
+    world = SchedulerWorld("a1", cpu=1 << 30, memory=1 << 50, pids=1 << 30)
     for number in range(JOBS):
         world.submit(job(f"job-{number}", replicas=REPLICAS))
     while len(world.schedule().placed):

@@ -27,7 +27,7 @@ from scheduler.state.apply.jobs import dependencies, deployment
 from scheduler.state.apply.placement import reservation
 from scheduler.state.catalog import CatalogFeed
 from tests.support.budget import seeds
-from tests.support.scheduler.scheduler_world import BAD, OK, STOPPED, World
+from tests.support.scheduler.scheduler_world import BAD, OK, STOPPED, SchedulerWorld
 
 SEEDS = int(os.environ.get("SKERRY_OPERATION_SEEDS", "6"))
 NODES, JOBS = ("a1", "a2", "a3"), ("a", "b", "c")
@@ -65,7 +65,7 @@ def random_job(rng: random.Random, name: str) -> dict[str, Any]:
     return job
 
 
-class Cluster(World):
+class Cluster(SchedulerWorld):
     """Two replicas, a long-lived planner, and nodes that follow their orders when asked to."""
 
     def __init__(self, seed: int) -> None:

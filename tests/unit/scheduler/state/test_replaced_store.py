@@ -12,11 +12,11 @@ from raft.messages import NOOP, Entry
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.replication.events import EventBroker
 from scheduler.replication.state_machine import FREED_PER_BATCH, RaftStateMachine
-from tests.support.scheduler.scheduler_world import World
+from tests.support.scheduler.scheduler_world import SchedulerWorld
 
 
 def test_store_that_a_snapshot_replaces_is_freed_without_a_collection():
-    world = World()
+    world = SchedulerWorld()
     world.register("a1")
     world.submit(resolve_object({"name": "web", "command": ["/bin/true"], "ports": [{"containerPort": 80}]}))
     world.plan(world.at("default/web.0", "a1"))
@@ -34,7 +34,7 @@ def test_store_that_a_snapshot_replaces_is_freed_without_a_collection():
 
 
 def test_replaced_store_is_freed_in_steps():
-    world = World()
+    world = SchedulerWorld()
     for number in range(10 * FREED_PER_BATCH):
         world.submit(resolve_object({"name": f"web{number}", "command": ["/bin/true"], "replicas": 0}))
     state = world.state.empty()
@@ -52,7 +52,7 @@ def test_replaced_store_is_freed_in_steps():
 
 
 def test_replaced_stores_do_not_pile_up_if_no_entry_is_applied():
-    world = World()
+    world = SchedulerWorld()
     for number in range(10 * FREED_PER_BATCH):
         world.submit(resolve_object({"name": f"web{number}", "command": ["/bin/true"], "replicas": 0}))
     machine = RaftStateMachine(world.state.empty(), observer=MagicMock(), event_broker=EventBroker(), log=MagicMock())

@@ -18,20 +18,20 @@ from scheduler.state import restart_holds
 from scheduler.state.apply.jobs.deployment import rollout_due
 from scheduler.state.apply.placement.reservation import RULES_WAIT_MS, reservation_due
 from tests.support.budget import seeds
+from tests.support.scheduler.local_volumes import volume_job
 from tests.support.scheduler.scheduler_world import BAD, MIB, NODE_FAULT, STOPPED, job
-from tests.unit.chaos.checkers.test_against_fsm import Told
-from tests.unit.scheduler.state.test_large_jobs import restored
-from tests.unit.scheduler.state.test_local_volumes import user
+from tests.support.scheduler.snapshots import restored
+from tests.support.scheduler.traced_world import TracedWorld
 
 DB = "default/db.0"
 
 
 def database(cpu: int = 600, name: str = "db", **fields: Any) -> ResolvedJob:
     volumes = [{"name": "v", "local": {"name": name, "per_allocation": True}}]
-    return user(name, volumes=volumes, resources={"requests": {"cpu": f"{cpu}m"}}, **fields)
+    return volume_job(name, volumes=volumes, resources={"requests": {"cpu": f"{cpu}m"}}, **fields)
 
 
-class Cluster(Told):
+class Cluster(TracedWorld):
     """One node of 1000m, and a planner that keeps its caches."""
 
     def __init__(self, *specs: ResolvedJob, **node: Any) -> None:
@@ -198,7 +198,7 @@ def test_waiting_replica_does_not_displace_the_holder_by_anti_affinity() -> None
 
 
 def test_waiting_writer_does_not_take_the_holders_volume() -> None:
-    world = Cluster(user("db"), user("other"))
+    world = Cluster(volume_job("db"), volume_job("other"))
     world.ends(DB, BAD)
     assert world.settle() + world.settle(60_000) == ["db.0"]
 

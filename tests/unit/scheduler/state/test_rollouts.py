@@ -12,97 +12,16 @@ from chaos.mutations import apply_mutations
 from scheduler.errors import JobFileError
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
-from scheduler.model.responses.jobs import RolloutStatus
 from scheduler.model.responses.nodes import DisplacedJob
-from scheduler.model.types import (
-    AT_ONCE,
-    LabelSelector,
-    PlacementRules,
-    PodAffinityRules,
-    PodAffinityTerm,
-    ResolvedJob,
-    UpdatePolicy,
-)
+from scheduler.model.types import AT_ONCE, LabelSelector, PlacementRules, PodAffinityRules, PodAffinityTerm
 from scheduler.state.apply.jobs.deployment import REVISIONS_KEPT, rollout_due
 from scheduler.state.results import JobResult
 from tests.support.api_calls import as_json
 from tests.support.budget import seeds
 from tests.support.limits import set_shares
-from tests.support.scheduler.scheduler_world import BAD, OK, STOPPED, World, job
-from tests.support.scheduler.state_views import whole
-from tests.unit.chaos.checkers.test_against_fsm import Told
-
-ROLLING = UpdatePolicy(unavailable_max=1, ready_ms=5_000, deadline_ms=60_000)
-WEB = "default/web"
-
-
-class Cluster(World):
-    """A world whose nodes do what they are told at once, and whose leader looks after rollouts."""
-
-    def evaluate(self) -> Any:
-        """Propose what is due, as the leader does; returns the command."""
-        command, _ = rollout_due(self.state.store, self.now_ms)
-        if command is not None:
-            self.apply(command)
-            self.restart()
-        return command
-
-    def restart(self) -> None:
-        """The state is read back from a snapshot, and is the same."""
-        before = whole(self.state)
-        frozen = b"".join(self.state.freeze().chunks())
-        self.state.restore(self.state.index, self.state.term, [frozen])
-        assert whole(self.state) == before
-
-    def nodes_act(self, *, broken: str = "") -> None:
-        """Nodes end what they shall stop and start what they shall run; the program `broken` ends by itself."""
-        self.schedule()
-        for node in list(self.state.store.nodes.names):
-            assigned, stops = self.state.desired_for(node)
-            for stop in stops:
-                self.report(stop.allocation, "exited", STOPPED, node=node, epoch=stop.epoch)
-            for one in assigned:
-                if one.workload.task.env.get("V", "") == broken != "":
-                    self.report(one.allocation, "exited", BAD, node=node, epoch=one.epoch)
-                elif self.state_of(one.allocation) == "placed":
-                    self.report(one.allocation, "running", node=node, epoch=one.epoch)
-
-    def settle(self, *, broken: str = "", seconds: int = 60) -> None:
-        for _ in range(seconds):
-            self.evaluate()
-            self.nodes_act(broken=broken)
-            self.now_ms += 1_000
-
-    def versions(self) -> dict[str, str]:
-        """What runs, by allocation, as the nodes are told."""
-        told = {}
-        for node in self.state.store.nodes.names:
-            for one in self.state.desired_for(node)[0]:
-                told[one.allocation] = one.workload.task.env.get("V", "")
-        return dict(sorted(told.items()))
-
-    def running(self) -> int:
-        return sum(state.state == "running" for state in self.state.job(WEB).allocations)
-
-    def promote(self) -> JobResult:
-        result: JobResult = self.apply(commands.PromoteJob("default", "web", self.state.job_version(WEB), self.now_ms))
-        return result
-
-    def rollout(self) -> RolloutStatus:
-        return self.state.rollout(WEB, self.now_ms)
-
-
-def web(version: str, replicas: int = 4, **update: Any) -> ResolvedJob:
-    values = {name: getattr(ROLLING, name) for name in UpdatePolicy.__struct_fields__}
-    return job(env={"V": version}, replicas=replicas, update=UpdatePolicy(**(values | update)))
-
-
-def deployed(replicas: int = 4, **update: Any) -> Cluster:
-    cluster = Cluster("a1", "a2")
-    cluster.submit(web("1", replicas, **update))
-    cluster.settle(seconds=8)
-    assert cluster.running() == replicas
-    return cluster
+from tests.support.scheduler.rollouts import ROLLING, WEB, RolloutWorld, deployed, web
+from tests.support.scheduler.scheduler_world import BAD, OK, job
+from tests.support.scheduler.traced_world import TracedWorld
 
 
 def test_a_new_revision_replaces_one_at_a_time_and_waits_until_it_is_ready() -> None:
@@ -167,7 +86,7 @@ def test_automatic_rollback_waits_until_it_fits_in_the_share() -> None:
     assert cluster.state.job_version(WEB) == 3
 
 
-def release_broken(cluster: Cluster, count: int) -> None:
+def release_broken(cluster: RolloutWorld, count: int) -> None:
     for number in range(count):
         cluster.submit(job(env={"V": "bad", "N": str(number)}, replicas=4, update=replace(ROLLING, auto_rollback=True)))
         cluster.settle(broken="bad", seconds=3)
@@ -187,7 +106,7 @@ def test_auto_rollback_returns_to_the_newest_stable_revision(count: int, good: s
 
 @pytest.mark.parametrize(("first", "phase", "version"), [("1", "done", 4), ("bad", "stalled", 3)])
 def test_without_a_stable_revision_auto_rollback_needs_a_running_one(first: str, phase: str, version: int) -> None:
-    cluster = Cluster("a1")
+    cluster = RolloutWorld("a1")
     cluster.submit(web(first))
     cluster.settle(broken="bad", seconds=2)
     release_broken(cluster, 2)
@@ -204,7 +123,7 @@ def test_scaling_to_zero_does_not_make_a_revision_stable() -> None:
 
 @pytest.mark.parametrize("mutations", [(), ("rollback-to-previous",)])
 def test_checker_detects_a_rollback_to_a_broken_revision(mutations: tuple[str, ...]) -> None:
-    class Traced(Told, Cluster):
+    class Traced(TracedWorld, RolloutWorld):
         pass
 
     cluster = Traced("a1")
@@ -240,7 +159,7 @@ def test_rollback_adopts_no_allocations_of_other_revisions() -> None:
 
 
 def test_rollback_reruns_a_finished_batch() -> None:
-    cluster = Cluster("a1")
+    cluster = RolloutWorld("a1")
     for command, end in (("sum", OK), ("wrong", None), ("sum", None)):
         cluster.submit(job(kind="batch", command=(command,)))
         if end is not None:
@@ -277,7 +196,7 @@ def test_drain_moves_one_allocation_at_a_time() -> None:
 
 
 def test_affine_allocations_leave_a_drained_rack_together_or_not_at_all() -> None:
-    cluster = Cluster("a1", "b1")
+    cluster = RolloutWorld("a1", "b1")
     for node in ("a1", "b1"):
         cluster.apply(commands.SetNodeLabels(node, {"rack": node[0]}, (), cluster.now_ms))
     near = PodAffinityRules(required=(PodAffinityTerm("rack", LabelSelector({"skerry/job": "web"})),))
@@ -303,7 +222,7 @@ def test_a_leader_whose_clock_is_behind_moves_no_more_at_a_time() -> None:
 
 
 def test_drained_service_is_displaced_until_its_replacement_is_ready() -> None:
-    cluster = Cluster("a1")
+    cluster = RolloutWorld("a1")
 
     def displaced() -> Any:
         return cluster.state.node("a1", cluster.now_ms).displaced
@@ -328,7 +247,7 @@ def test_drained_service_is_displaced_until_its_replacement_is_ready() -> None:
 
 @pytest.mark.parametrize(("ready_ms", "backoff_limit"), [(5_000, -1), (0, -1), (5_000, 8)])
 def test_drained_service_stays_displaced_while_its_replacement_crashes(ready_ms: int, backoff_limit: int) -> None:
-    cluster, allocation = Cluster("a1"), f"{WEB}.0"
+    cluster, allocation = RolloutWorld("a1"), f"{WEB}.0"
 
     def displaced() -> Any:
         return cluster.state.node("a1", cluster.now_ms).displaced
@@ -352,7 +271,7 @@ def test_drained_service_stays_displaced_while_its_replacement_crashes(ready_ms:
 
 
 def test_a_batch_on_a_drained_node_may_finish() -> None:
-    cluster = Cluster("a1")
+    cluster = RolloutWorld("a1")
     cluster.submit(job("sum", kind="batch"))
     cluster.nodes_act()
     cluster.cordon("a1", "draining")
@@ -406,7 +325,7 @@ def test_batch_changed_back_to_a_service_gets_rolling_updates() -> None:
 
 
 def test_allocations_of_a_dropped_revision_are_stopped() -> None:
-    cluster = Cluster("a1", "a2")
+    cluster = RolloutWorld("a1", "a2")
     cluster.submit(web("1"))
     cluster.settle(seconds=2)  # too short to become stable
     for version in range(2, REVISIONS_KEPT + 4):
@@ -480,7 +399,7 @@ def test_max_unavailable_defaults_to_a_quarter_but_at_least_one() -> None:
 
 
 def test_restarts_count_exits_since_the_last_change_and_age_outlasts_updates() -> None:
-    cluster, allocation = Cluster("a1"), f"{WEB}.0"
+    cluster, allocation = RolloutWorld("a1"), f"{WEB}.0"
     cluster.submit(web("1", 1))
     cluster.settle(seconds=8)
     created_ms = cluster.state.job(WEB).created_ms

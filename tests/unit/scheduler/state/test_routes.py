@@ -14,13 +14,15 @@ from scheduler.model import commands
 from scheduler.model.networking.routes import Backend
 from scheduler.state.catalog import CatalogFeed, Cursor
 from tests.support.limits import shrink
-from tests.support.scheduler.scheduler_world import World
-from tests.unit.scheduler.state.test_services import job
+from tests.support.scheduler.scheduler_world import SchedulerWorld
+from tests.support.scheduler.services import job
 
 ROUTE: dict[str, Any] = {"name": "web", "backends": [{"service": "web"}]}
 
 
-def put(world: World, namespace: str, *hosts: str, operator: bool = False, path: str = "/", **fields: Any) -> str:
+def put(
+    world: SchedulerWorld, namespace: str, *hosts: str, operator: bool = False, path: str = "/", **fields: Any
+) -> str:
     spec = parse_route(ROUTE | {"namespace": namespace, "match": {"hosts": hosts, "path": path}} | fields)
     result = world.apply(commands.PutRoute(spec, () if operator else (namespace,)))
     return str(result.code or result.outcome)
@@ -68,7 +70,7 @@ def test_route_that_is_submitted_as_a_job_is_recognised() -> None:
     ],
 )
 def test_host_belongs_to_the_namespace_that_routes_it(theirs: str, ours: str, outcome: str) -> None:
-    world = World()
+    world = SchedulerWorld()
     put(world, "bank", theirs)
     assert put(world, "shop", "shop.example", ours, path="/login") == outcome
     world.apply(commands.RemoveRoute("bank", "web"))
@@ -76,7 +78,7 @@ def test_host_belongs_to_the_namespace_that_routes_it(theirs: str, ours: str, ou
 
 
 def test_operator_can_share_a_host_but_its_namespaces_cannot_extend_their_shares() -> None:
-    world = World()
+    world = SchedulerWorld()
     put(world, "bank", "a.test")
     assert put(world, "shop", "a.test", operator=True) == "host-taken"
     assert put(world, "shop", "a.test", operator=True, path="/shop") == "created"
@@ -89,7 +91,7 @@ def test_operator_can_share_a_host_but_its_namespaces_cannot_extend_their_shares
 
 def test_routes_are_limited_in_number_and_size(monkeypatch: pytest.MonkeyPatch) -> None:
     shrink(monkeypatch, "routes", cluster=2, share=1)
-    world = World()
+    world = SchedulerWorld()
     assert [put(world, "a", "a.test", name=name) for name in "xy"] == ["created", "over-limit"]
     assert [put(world, name, f"{name}.test") for name in "bc"] == ["created", "over-limit"]
     assert put(world, "b", "new.test") == "replaced"
@@ -98,7 +100,7 @@ def test_routes_are_limited_in_number_and_size(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_route_change_wakes_catalog_readers_but_sends_nothing_to_agents() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     feed = CatalogFeed(world.state)
     cursor = Cursor()
     assert list(feed.updates(1, cursor))
@@ -108,7 +110,7 @@ def test_route_change_wakes_catalog_readers_but_sends_nothing_to_agents() -> Non
 
 
 def test_only_routed_services_wake_gateways() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     feed = CatalogFeed(world.state)
     put(world, "default", "a.test")
     feed.refresh()
@@ -121,7 +123,7 @@ def test_only_routed_services_wake_gateways() -> None:
 
 @pytest.mark.parametrize("ending", ["promote", "resubmit"])
 def test_endpoints_are_canaries_until_they_are_promoted(ending: str) -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     feed = CatalogFeed(world.state)
 
     def submit(command: str) -> None:

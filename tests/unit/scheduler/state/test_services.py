@@ -5,72 +5,36 @@ from __future__ import annotations
 from random import Random
 from typing import Any
 
-import msgspec
 import pytest
 
 from scheduler.explain.placement import why_not_placed
 from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
-from scheduler.model.networking.catalog import DYNAMIC_PORTS, Catalog, CatalogGap, CatalogUpdate, Policy, ServiceSpec
+from scheduler.model.networking.catalog import DYNAMIC_PORTS, Catalog, CatalogGap, CatalogUpdate, Policy
 from scheduler.model.networking.network import ClusterNetwork, NodeSubnet
-from scheduler.model.types import Capacity, NetworkRule, ResolvedJob
+from scheduler.model.types import Capacity, NetworkRule
 from scheduler.planner.planner import Planner
 from scheduler.state import catalog, views
-from scheduler.state.catalog import CatalogFeed, Cursor, describe_endpoint
+from scheduler.state.catalog import CatalogFeed, describe_endpoint
 from scheduler.state.tables import services
 from tests.support.budget import seeds
-from tests.support.scheduler.scheduler_world import World
+from tests.support.scheduler.scheduler_world import SchedulerWorld
+from tests.support.scheduler.services import CatalogReader, job, put_service
+from tests.support.scheduler.snapshots import restored
 
 
-def job(name: str = "web", **fields: Any) -> ResolvedJob:
-    return resolve_object({"name": name, "command": ["/bin/true"], "ports": [{"containerPort": 80}]} | fields)
-
-
-def put(world: World, name: str = "front", **fields: Any) -> Any:
-    spec = {"name": name, "selector": {"app": "shop"}, "ports": [{"port": 80}]} | fields
-    return world.apply(commands.PutService(msgspec.convert(spec, ServiceSpec)))
-
-
-def collect(world: World) -> None:
+def collect(world: SchedulerWorld) -> None:
     world.apply(commands.Collect(world.now_ms + 1, 0, 1000, world.now_ms))
 
 
-def restored(world: World) -> FSM:
-    state = FSM()
-    state.restore(world.state.index, world.state.term, world.state.freeze().chunks())
-    return state
-
-
-def host_ports(world: World, node: str) -> list[int]:
+def host_ports(world: SchedulerWorld, node: str) -> list[int]:
     return [port.host_port for each in world.state.desired_for(node)[0] for port in each.ports]
 
 
-class Reader:
-    """An agent's end of a feed."""
-
-    def __init__(self, feed: CatalogFeed) -> None:
-        self.feed, self.catalog, self.sent = feed, Catalog(), Cursor()
-        self.pages: list[CatalogUpdate] = []
-
-    def read(self, *, sealed: bool = False) -> Catalog:
-        encoded = map(
-            msgspec.msgpack.encode, self.feed.updates(1, self.sent, self.feed.sealed_version if sealed else None)
-        )
-        self.pages = [msgspec.msgpack.decode(page, type=CatalogUpdate) for page in encoded]
-        for page in self.pages:
-            self.catalog.apply(page)
-        return self.catalog
-
-    def backends(self, name: str = "web") -> list[str]:
-        service = self.read().services[f"default/{name}"]
-        self.feed.seal()
-        return [each.hostname for each, _ in self.catalog.backends(service, service.ports[0])]
-
-
 def test_endpoint_is_published_while_ready_until_its_stop_or_loss() -> None:
-    world = World("a1", "a2")
-    reader = Reader(CatalogFeed(world.state))
+    world = SchedulerWorld("a1", "a2")
+    reader = CatalogReader(CatalogFeed(world.state))
     world.submit(job(replicas=3))
     world.plan(*(world.at(f"default/web.{n}", node) for n, node in enumerate(("a1", "a2", "a1"))))
     assert reader.backends() == []
@@ -86,7 +50,7 @@ def test_endpoint_is_published_while_ready_until_its_stop_or_loss() -> None:
 
 def test_dynamic_ports_are_shared_by_address_not_reused_at_once_and_run_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(services, "DYNAMIC_PORTS", DYNAMIC_PORTS[:3])
-    world = World("a1", "a2")  # both have one address
+    world = SchedulerWorld("a1", "a2")  # both have one address
     world.submit(job(replicas=4))
     world.plan(world.at("default/web.0", "a1"), world.at("default/web.1", "a2"))
     (freed,), (kept,) = host_ports(world, "a1"), host_ports(world, "a2")
@@ -100,12 +64,12 @@ def test_dynamic_ports_are_shared_by_address_not_reused_at_once_and_run_out(monk
 
 
 def test_node_without_a_bridge_publishes_the_container_port() -> None:
-    world = World()
+    world = SchedulerWorld()
     world.apply(commands.RegisterNode("a1", "i1", "b1", Capacity(4000, 1 << 32, 1000), "", "", "a1", 1, bridge=False))
     world.submit(job())
     world.schedule()
     assert host_ports(world, "a1") == [80]
-    reader = Reader(CatalogFeed(world.state))
+    reader = CatalogReader(CatalogFeed(world.state))
     (warning,) = reader.feed.warnings(reader.read().services["default/web"])
     assert "may listen on all of its addresses" in warning
     world.runs("default/web.0")
@@ -119,8 +83,8 @@ def test_node_without_a_bridge_publishes_the_container_port() -> None:
 
 def test_virtual_ip_is_stable_until_collected_and_reused_last(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(services, "ADDRESSES", 4)
-    world = World("a1")
-    reader = Reader(CatalogFeed(world.state))
+    world = SchedulerWorld("a1")
+    reader = CatalogReader(CatalogFeed(world.state))
 
     def addresses() -> dict[str, str]:
         return {each.name: each.address for each in reader.read().services.values()}
@@ -128,7 +92,7 @@ def test_virtual_ip_is_stable_until_collected_and_reused_last(monkeypatch: pytes
     world.submit(job("old"))
     world.submit(job(replicas=2))
     world.submit(job(replicas=4, env={"A": "b"}))
-    put(world, "web")
+    put_service(world, "web")
     assert addresses() == {"old": "242.64.0.1", "web": "242.64.0.2"}
     world.stop()
     world.stop("old")
@@ -139,9 +103,9 @@ def test_virtual_ip_is_stable_until_collected_and_reused_last(monkeypatch: pytes
 
 
 def test_selector_service_follows_labels_and_warns_about_missing_ports() -> None:
-    world = World("a1")
-    reader = Reader(CatalogFeed(world.state))
-    put(world, ports=[{"port": 8000, "targetPort": "http"}])
+    world = SchedulerWorld("a1")
+    reader = CatalogReader(CatalogFeed(world.state))
+    put_service(world, ports=[{"port": 8000, "targetPort": "http"}])
     world.submit(job(labels={"app": "shop"}, ports=[{"name": "http", "containerPort": 80}]))
     world.submit(job("mute", labels={"app": "shop"}, ports=[]))
     world.submit(job("stranger", labels={"app": "shop"}, namespace="other"))
@@ -156,19 +120,19 @@ def test_selector_service_follows_labels_and_warns_about_missing_ports() -> None
 
 
 def test_node_port_has_one_owner() -> None:
-    world = World()
+    world = SchedulerWorld()
     world.submit(job(ports=[{"hostPort": 30_001}]))
-    assert put(world, ports=[{"port": 80, "nodePort": 30_001}]).code == "port-taken"
-    assert put(world, ports=[{"port": 80, "nodePort": 30_002}]).outcome == "created"
-    assert put(world, "second", ports=[{"port": 80, "nodePort": 30_002}]).code == "port-taken"
+    assert put_service(world, ports=[{"port": 80, "nodePort": 30_001}]).code == "port-taken"
+    assert put_service(world, ports=[{"port": 80, "nodePort": 30_002}]).outcome == "created"
+    assert put_service(world, "second", ports=[{"port": 80, "nodePort": 30_002}]).code == "port-taken"
     assert world.submit(job(ports=[{"hostPort": 30_002}])).code == "port-taken"
     world.apply(commands.RemoveService("default", "front"))
     assert not world.submit(job(ports=[{"hostPort": 30_002}])).code
 
 
 def test_ingress_rules_change_in_place() -> None:
-    world = World("a1")
-    reader = Reader(CatalogFeed(world.state))
+    world = SchedulerWorld("a1")
+    reader = CatalogReader(CatalogFeed(world.state))
     world.submit(job(ingress=[]))
     world.schedule()
     assert reader.read().policies == {"default/web": Policy("default/web", ingress=())}
@@ -181,9 +145,9 @@ def test_ingress_rules_change_in_place() -> None:
 
 
 def test_numeric_target_port_needs_a_declaration_only_on_the_host_network() -> None:
-    world = World("a1")
-    reader = Reader(CatalogFeed(world.state))
-    put(world)
+    world = SchedulerWorld("a1")
+    reader = CatalogReader(CatalogFeed(world.state))
+    put_service(world)
     world.submit(job("bridged", labels={"app": "shop"}, ports=[]))
     world.submit(job("hosted", labels={"app": "shop"}, ports=[], network="host"))
     (warning,) = reader.feed.warnings(reader.read().services["default/front"])
@@ -207,8 +171,8 @@ def test_deltas_add_up_to_the_catalog_of_a_restored_snapshot(seed: int, monkeypa
     monkeypatch.setattr(catalog, "PAGE_BYTES_MAX", 600)
     monkeypatch.setattr(catalog, "DELTAS_KEPT", 3)
     monkeypatch.setattr(catalog, "STEP_ENTRIES", 4)
-    rng, world = Random(seed), World("a1", "a2", network=ClusterNetwork())
-    reader = Reader(CatalogFeed(world.state))
+    rng, world = Random(seed), SchedulerWorld("a1", "a2", network=ClusterNetwork())
+    reader = CatalogReader(CatalogFeed(world.state))
     for step in range(250):
         name, node, store = rng.choice(("web", "db")), rng.choice(("a1", "a2")), world.state.store
         live = [store.allocation_of(row) for rows in store.nodes.rows for row in rows]
@@ -221,7 +185,7 @@ def test_deltas_add_up_to_the_catalog_of_a_restored_snapshot(seed: int, monkeypa
                 world.stop(name)
                 collect(world)
             case 3:
-                put(world, name) if rng.random() < 0.5 else world.apply(commands.RemoveService("default", name))
+                put_service(world, name) if rng.random() < 0.5 else world.apply(commands.RemoveService("default", name))
             case 4:
                 world.lose(node) if rng.random() < 0.3 else world.register(node)
             case 5 if live:
@@ -232,15 +196,15 @@ def test_deltas_add_up_to_the_catalog_of_a_restored_snapshot(seed: int, monkeypa
                 world.now_ms += 60_000
                 world.schedule()
         if step == 100:
-            world.state.store = restored(world).store
+            world.state.store = restored(world.state).store
         reader.feed.advance(rng.choice((1, 2, 100)))
         if rng.random() < 0.4:
             reader.feed.seal()
         if rng.random() < 0.2:
             reader.read(sealed=True)
         if rng.random() < 0.2:
-            wanted = Reader(CatalogFeed(restored(world))).read()
-            for got in (reader.read(), Reader(reader.feed).read()):
+            wanted = CatalogReader(CatalogFeed(restored(world.state))).read()
+            for got in (reader.read(), CatalogReader(reader.feed).read()):
                 for part in ("services", "endpoints", "policies", "nodes", "jobs", "network"):
                     assert getattr(got, part) == getattr(wanted, part), f"{part} at step {step}"
     replayed = FSM()
@@ -254,7 +218,7 @@ def test_planner_avoids_and_explains_an_address_without_dynamic_ports(
     monkeypatch: pytest.MonkeyPatch, more: dict[str, Any]
 ) -> None:
     monkeypatch.setattr(services, "DYNAMIC_PORTS", DYNAMIC_PORTS[:2])
-    world = World("a1")
+    world = SchedulerWorld("a1")
     planner = Planner(world.state)
     world.submit(job(replicas=2))
     assert len(world.schedule().placed) == 2

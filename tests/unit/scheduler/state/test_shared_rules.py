@@ -6,11 +6,11 @@ from msgspec.structs import replace
 
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.state.apply.placement.plan_apply import check_constraints
-from tests.support.scheduler.scheduler_world import World
+from tests.support.scheduler.scheduler_world import SchedulerWorld
 
 
 def test_jobs_with_one_spread_constraint_count_their_own_eligible_nodes() -> None:
-    world, labels = World("a1", "a2"), {"tier": "db"}
+    world, labels = SchedulerWorld("a1", "a2"), {"tier": "db"}
     spread = {
         "topologyKey": "skerry/node",
         "maxSkew": 1,

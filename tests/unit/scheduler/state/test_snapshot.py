@@ -14,13 +14,13 @@ from scheduler.model import commands
 from scheduler.model.types import Gpus, Taint, TaintEffect
 from scheduler.state.pages import OBJECTS_SHIFT, Objects, unpacked
 from scheduler.state.snapshot import FORMAT, FORMAT_MIN, FrozenState
-from tests.support.scheduler.scheduler_world import GIB, OOM, World, job
+from tests.support.scheduler.scheduler_world import GIB, OOM, SchedulerWorld, job
 from tests.support.scheduler.state_views import whole
 
 
-def busy() -> World:
+def busy() -> SchedulerWorld:
     """Every section holds something."""
-    world = World("a1", "a2", "a3")
+    world = SchedulerWorld("a1", "a2", "a3")
     world.submit(job(replicas=5, ports=(80,)))
     world.submit(job("api", replicas=3, node_selector=(("disk", "ssd"),)))
     world.schedule()
@@ -73,7 +73,7 @@ def test_an_empty_state_can_be_read_back() -> None:
 def test_restored_and_original_state_stay_equal_under_later_commands() -> None:
     """Rows are numbered, and jobs served, the same from then on."""
     world = busy()
-    again = World()
+    again = SchedulerWorld()
     again.state = read_back(world.state, b"".join(world.state.freeze().chunks()))
     again.now_ms, again._request, again._sequence = world.now_ms, world._request, world._sequence
     for one in (world, again):
@@ -89,7 +89,7 @@ def test_restored_and_original_state_stay_equal_under_later_commands() -> None:
 
 def test_rows_freed_by_a_reboot_are_used_again_in_one_order_everywhere() -> None:
     """On the node the younger attempt has the lower row, which only one that lived on could tell."""
-    world = World("a1")
+    world = SchedulerWorld("a1")
     for name in ("x", "y"):
         world.submit(job(name))
         world.schedule()
@@ -99,7 +99,7 @@ def test_rows_freed_by_a_reboot_are_used_again_in_one_order_everywhere() -> None
     world.submit(job("z"))
     world.schedule()
     assert list(world.state.store.nodes.rows[0]) == [1, 0]
-    again = World()
+    again = SchedulerWorld()
     again.state = read_back(world.state, b"".join(world.state.freeze().chunks()))
     again._request = world._request
     for one in (world, again):
@@ -123,7 +123,7 @@ def test_a_frozen_state_does_not_change_while_commands_are_applied() -> None:
 
 
 def test_snapshot_can_be_written_in_a_thread_while_commands_are_applied() -> None:
-    world = World(*(f"a{number}" for number in range(20)), cpu=10**6, pids=10**6, memory=1 << 40)
+    world = SchedulerWorld(*(f"a{number}" for number in range(20)), cpu=10**6, pids=10**6, memory=1 << 40)
     world.submit(job(replicas=6_000, ports=()))
     for _ in range(12):
         world.schedule(limit=256)
@@ -148,7 +148,7 @@ def test_snapshot_can_be_written_in_a_thread_while_commands_are_applied() -> Non
 def test_damage_anywhere_is_noticed_and_changes_nothing() -> None:
     world = busy()
     data = b"".join(world.state.freeze().chunks())
-    other = World("b1")
+    other = SchedulerWorld("b1")
     before = whole(other.state)
     refused = 0
     for position in range(0, len(data), 41):
@@ -206,7 +206,7 @@ def test_oversized_or_malformed_object_is_rejected_early(start: str, monkeypatch
 
 
 def test_missing_section_reads_as_zeros() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job(replicas=2))
     world.schedule()
     state = world.state

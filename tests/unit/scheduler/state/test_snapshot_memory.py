@@ -19,7 +19,7 @@ from scheduler.model.types import ResolvedJob
 from scheduler.state.deduplication import Loader, SharedValue
 from scheduler.state.pages import Objects
 from scheduler.state.tables.merges import JobVector
-from tests.support.scheduler.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 from tests.support.scheduler.state_views import whole
 
 VALUES = [f"v{number}" for number in range(64)]
@@ -34,33 +34,33 @@ def large(**fields: Any) -> ResolvedJob:
     return resolve_object({"name": "web", "command": ["true"], "replicas": 0, **fields})
 
 
-def restarts(world: World) -> None:
+def restarts(world: SchedulerWorld) -> None:
     world.submit(large(affinity=AFFINITY))
     for number in range(30):
         world.apply(commands.RestartJob("default", "web", f"restart-{number}", world.now_ms))
 
 
-def scaling(world: World) -> None:
+def scaling(world: SchedulerWorld) -> None:
     world.submit(large(affinity=AFFINITY, nodeSelector=LABELS, env=LABELS, ingress=[{"labels": LABELS}] * 8))
     for number in range(30):
         world.apply(commands.ScaleJob("default", "web", number + 1, f"scale-{number}", world.now_ms))
 
 
-def small_jobs_restarted(world: World) -> None:
+def small_jobs_restarted(world: SchedulerWorld) -> None:
     for name in range(30):
         world.submit(job(f"web-{name}", env={"A": "b"}))
         for number in range(10):
             world.apply(commands.RestartJob("default", f"web-{name}", f"restart-{number}", world.now_ms))
 
 
-def attempts_with_extended_resources(world: World) -> None:
+def attempts_with_extended_resources(world: SchedulerWorld) -> None:
     world.register("a1", cpu=1 << 30, memory=1 << 50, pids=1 << 30, extended=dict.fromkeys(RESOURCES, 1000))
     world.submit(job(replicas=600, extended=RESOURCES))
     while world.schedule().placed:
         pass
 
 
-def attempts_with_ports(world: World) -> None:
+def attempts_with_ports(world: SchedulerWorld) -> None:
     world.register("a1", cpu=1 << 30, memory=1 << 50, pids=1 << 30)
     world.submit(large(ports=PORTS, replicas=30))
     assert world.schedule().placed
@@ -89,8 +89,8 @@ def measured(work: Callable[[], object]) -> tuple[int, int]:
 @pytest.mark.parametrize(
     "fill", [restarts, scaling, small_jobs_restarted, attempts_with_extended_resources, attempts_with_ports]
 )
-def test_restored_state_needs_no_more_memory_than_the_original(fill: Callable[[World], None]) -> None:
-    source, original, restored = World(), FSM(), FSM()
+def test_restored_state_needs_no_more_memory_than_the_original(fill: Callable[[SchedulerWorld], None]) -> None:
+    source, original, restored = SchedulerWorld(), FSM(), FSM()
     fill(source)
     chunks = list(source.state.freeze().chunks())
     FSM().restore(source.state.index, 1, chunks)  # imports modules and fills caches
@@ -107,7 +107,7 @@ def test_restored_state_needs_no_more_memory_than_the_original(fill: Callable[[W
 
 
 def test_lost_edits_share_the_parts_of_the_specification_with_their_job() -> None:
-    world, restored = World(), FSM()
+    world, restored = SchedulerWorld(), FSM()
     world.submit(spec := large(affinity=AFFINITY))
     edits = (MergeDecision(1, 1, "n1", "scale", "conflict", "", replace(spec, replicas=count)) for count in range(3))
     world.state.store.merges.vectors.put(JobVector("default/web", decisions=tuple(edits)))
@@ -118,7 +118,7 @@ def test_lost_edits_share_the_parts_of_the_specification_with_their_job() -> Non
 
 
 def test_snapshot_stores_a_specification_once() -> None:
-    once, often = World(), World()
+    once, often = SchedulerWorld(), SchedulerWorld()
     once.submit(large(affinity=AFFINITY, env={"RANDOM": "".join(map(str, range(5000)))}))
     often.submit(once.state.store.jobs.by_id["default/web"].spec)
     for number in range(30):
@@ -128,7 +128,7 @@ def test_snapshot_stores_a_specification_once() -> None:
 
 
 def test_large_rows_are_written_and_loaded_one_by_one() -> None:
-    world, row_bytes, rows = World(), 100_000, 100
+    world, row_bytes, rows = SchedulerWorld(), 100_000, 100
     for number in range(rows):
         world.state.store.attempts.cgroups[number] = f"{number:05}" * (row_bytes // 5)
     world.apply(commands.AdvanceTime())
@@ -156,7 +156,7 @@ def test_equal_encodings_of_different_types_are_not_confused() -> None:
 
 
 def test_thawed_state_shares_values_and_changes_independently() -> None:
-    world, copy = World("a1"), World()
+    world, copy = SchedulerWorld("a1"), SchedulerWorld()
     world.submit(job(replicas=3, ports=()))
     world.schedule()
     before = whole(world.state)

@@ -9,12 +9,12 @@ from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.state import deduplication
 from scheduler.state.tables.jobs import JobRow
-from tests.support.scheduler.scheduler_world import World
+from tests.support.scheduler.scheduler_world import SchedulerWorld
 
 
 def test_state_from_an_older_snapshot_can_be_saved_again(monkeypatch: pytest.MonkeyPatch) -> None:
     def world() -> FSM:
-        each = World("a1")
+        each = SchedulerWorld("a1")
         each.submit(resolve_object({"name": "web", "command": ["/bin/true"]}))
         return each.state
 

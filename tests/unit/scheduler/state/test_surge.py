@@ -11,9 +11,9 @@ from msgspec.structs import replace
 from chaos.mutations import apply_mutations
 from scheduler.model.types import ResolvedJob
 from tests.support.budget import seeds
+from tests.support.scheduler.rollouts import WEB, RolloutWorld, web
 from tests.support.scheduler.scheduler_world import STOPPED
-from tests.unit.chaos.checkers.test_against_fsm import Told
-from tests.unit.scheduler.state.test_rollouts import WEB, Cluster, web
+from tests.support.scheduler.traced_world import TracedWorld
 
 NEVER_READY = "never"
 
@@ -22,7 +22,7 @@ def surging(version: str, replicas: int = 1, **update: Any) -> ResolvedJob:
     return web(version, replicas, **{"unavailable_max": 0, "surge_max": 1, "ready_ms": 0} | update)
 
 
-class Probed(Cluster, Told):
+class Probed(RolloutWorld, TracedWorld):
     """Workloads start unready and pass their probes one round later."""
 
     def __init__(self, spec: ResolvedJob, **options: Any) -> None:

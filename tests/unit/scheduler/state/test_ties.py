@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from scheduler.model.responses.nodes import DisplacedJob, NodeResponse, TiedAllocation
-from tests.unit.chaos.checkers.test_against_fsm import Told
-from tests.unit.scheduler.state.test_job_kinds import running, settle, spec
+from tests.support.scheduler.settling import running, settle, spec
+from tests.support.scheduler.traced_world import TracedWorld
 
 VOLUME = {"volumes": [{"name": "v", "local": {"name": "data", "per_allocation": True}}]}
 BY_NAME = {"nodeSelector": {"skerry/node": "a1"}}
@@ -20,9 +20,9 @@ def affinity(field: str, key: str, *nodes: str) -> dict[str, Any]:
     return {"affinity": {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": [term]}}}}
 
 
-def drained(**jobs: dict[str, Any]) -> tuple[Told, NodeResponse]:
+def drained(**jobs: dict[str, Any]) -> tuple[TracedWorld, NodeResponse]:
     """Run the jobs on a1, add a2, drain a1 and describe it."""
-    world = Told()
+    world = TracedWorld()
     world.register("a1", labels={"disk": "ssd"})
     for name, fields in jobs.items():
         world.submit(spec(name, **fields))
@@ -56,7 +56,7 @@ def test_drain_stops_and_names_all_tied_allocations(fields: dict[str, Any], why:
 
 @pytest.mark.parametrize("forgery", [{"tied": False}, {"moved": [0]}])
 def test_rollout_limits_exempt_only_the_tied_allocations_that_a_drain_stops(forgery: dict[str, Any]) -> None:
-    world = Told("a1")
+    world = TracedWorld("a1")
     world.submit(spec("db", replicas=3, **BY_NAME))
     settle(world)
     world.submit(spec("db", replicas=3, env={"VERSION": "2"}, **BY_NAME))
@@ -93,7 +93,7 @@ def test_disruption_budget_still_blocks_the_drain_of_tied_allocations() -> None:
 
 
 def test_two_drains_do_not_take_down_two_members_with_volumes() -> None:
-    world = Told("a1", "a2", "a3")
+    world = TracedWorld("a1", "a2", "a3")
     world.submit(spec("db", replicas=3, **VOLUME))
     settle(world)
     world.cordon("a1", "draining")

@@ -9,27 +9,27 @@ import pytest
 from scheduler.fsm import FSM
 from scheduler.model import commands
 from tests.support.limits import shrink
-from tests.support.scheduler.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 
 
-def submit_all(world: World, *specs, request: str = "all", **expected: int):
+def submit_all(world: SchedulerWorld, *specs, request: str = "all", **expected: int):
     jobs = tuple((spec, expected.get(spec.workload.job, -1)) for spec in specs)
     return world.apply(commands.SubmitJobs(jobs, request, world.now_ms))
 
 
-def pages(world: World) -> dict[str, list[bytes]]:
+def pages(world: SchedulerWorld) -> dict[str, list[bytes]]:
     sections = world.state.store.sections()
     return {
         name: [page.digest() for page in each.freeze()] for name, each in sections.items() if name != "history/counters"
     }
 
 
-def collect(world: World) -> None:
+def collect(world: SchedulerWorld) -> None:
     world.apply(commands.Collect(world.now_ms + 1, 0, 100, world.now_ms))
 
 
 def test_jobs_share_one_index_and_timestamp_and_a_retry_gets_the_first_result() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job("api"))
     specs = job("api", replicas=2), job("web")
     first = submit_all(world, *specs, api=1, web=0)
@@ -43,7 +43,7 @@ def test_jobs_share_one_index_and_timestamp_and_a_retry_gets_the_first_result() 
 
 
 def test_retry_does_not_recreate_a_job_that_was_collected() -> None:
-    world, specs = World("a1"), (job("once", kind="batch", replicas=0), job("web"))
+    world, specs = SchedulerWorld("a1"), (job("once", kind="batch", replicas=0), job("web"))
     submit_all(world, *specs)
     collect(world)
     assert [each.outcome for each in submit_all(world, *specs).jobs] == ["forgotten", "created"]
@@ -63,7 +63,7 @@ def test_retry_does_not_recreate_a_job_that_was_collected() -> None:
 )
 def test_rejection_changes_nothing(code, first, last, expected, monkeypatch) -> None:
     shrink(monkeypatch, "replicas", cluster=8)
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.apply(commands.SetNamespace("default", {"cpu": 1000}, (), 0, 1))
     before = pages(world)
     result = submit_all(world, first, last, **expected)
@@ -73,13 +73,13 @@ def test_rejection_changes_nothing(code, first, last, expected, monkeypatch) -> 
 
 
 def test_one_submission_can_reverse_a_dependency() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     submit_all(world, job("a"), job("b", depends_on=("default/a",)), request="first")
     assert submit_all(world, job("a", depends_on=("default/b",)), job("b")).ok
 
 
 def test_dependency_that_is_complete_at_once_releases_its_dependent() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     submit_all(world, job("web", depends_on=("default/init",)), job("init", kind="batch", replicas=0))
     assert len(world.schedule().placed) == 1
 
@@ -87,7 +87,7 @@ def test_dependency_that_is_complete_at_once_releases_its_dependent() -> None:
 @pytest.mark.parametrize("kept", [5, 1000])
 def test_history_agrees_with_every_earlier_state_back_to_its_horizon(kept: int, monkeypatch) -> None:
     shrink(monkeypatch, "history-bytes", cluster=kept * 500)
-    world, rng, seen = World("a1"), Random(kept), {}
+    world, rng, seen = SchedulerWorld("a1"), Random(kept), {}
     for _ in range(150):
         name = rng.choice("ab")
         match rng.randrange(5):
@@ -113,11 +113,11 @@ def test_history_agrees_with_every_earlier_state_back_to_its_horizon(kept: int, 
 
 def test_namespace_drops_only_its_own_history_until_the_cluster_is_full(monkeypatch) -> None:
     shrink(monkeypatch, "history-bytes", cluster=25_000, share=10_000)
-    world, restored = World(), World()
+    world, restored = SchedulerWorld(), SchedulerWorld()
     at_us = world.submit(job()).timestamp_us
     world.stop()
 
-    def churn(one: World, namespace: str) -> None:
+    def churn(one: SchedulerWorld, namespace: str) -> None:
         for number in range(20):
             one.submit(job(namespace=namespace, env={"A": f"{number:02000}"}), request=f"r{number}")
 

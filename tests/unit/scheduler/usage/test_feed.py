@@ -9,8 +9,8 @@ import pytest
 from scheduler.features.rebalancing.meter import LoadMeter
 from scheduler.model.agent_protocol import Heartbeat
 from scheduler.usage.feed import InPools, OfJobs, Page, Selection, UsageFeed
-from tests.support.scheduler.scheduler_world import World, job
-from tests.unit.scheduler.linked_replicas import LinkedReplicas
+from tests.support.scheduler.linked_replicas import LinkedReplicas
+from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 
 NODES = ("a0", "a1", "a2", "a3")
 ALLOCATIONS = [f"default/{name}.{ordinal}" for name in ("api", "web") for ordinal in range(4)]
@@ -21,7 +21,7 @@ class Cluster:
     """Node `aN` runs the allocations with index N and uses N millicores for each, but it reports all allocations."""
 
     def __init__(self) -> None:
-        self.world, self.replicas = World(*NODES), LinkedReplicas("n1", "n2")
+        self.world, self.replicas = SchedulerWorld(*NODES), LinkedReplicas("n1", "n2")
         for name in ("api", "web"):
             self.world.submit(job(name, replicas=4))
         self.world.plan(*(self.world.at(name, f"a{name[-1]}") for name in ALLOCATIONS))

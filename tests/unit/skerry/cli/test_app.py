@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -22,10 +21,10 @@ from skerry.cli.main import run
 from skerry.errors import FAILED, NO_LEADER, NOT_PLACED, OK, USAGE, ApiError
 from skerry.lab.dev import build
 from tests.support.api_calls import fake_response
-from tests.unit.scheduler.jobspec.compose.test_convert import DATA, bind, project
-from tests.unit.skerry.cli.fake_client import FakeClient
+from tests.support.applications import TARGET, run_documents
+from tests.support.fakes.client import FakeClient
+from tests.support.jobspec.compose_projects import DATA, bind, project
 
-TARGET = ("--address", "127.0.0.1:1", "--token", "t")
 JOB = {"name": "web", "command": ["/bin/true"]}
 
 
@@ -54,11 +53,6 @@ class Cluster(FakeClient):
     async def submit(self, body: dict[str, Any], **_: Any) -> JobWriteResponse:
         self.changed.append(body["name"])
         return fake_response(JobWriteResponse, {"job": f"default/{body['name']}", "provisional": True})
-
-
-def run_documents(tmp_path: Path, documents: list[dict[str, Any]], *options: str) -> int:
-    (tmp_path / "all.yaml").write_text("\n---\n".join(map(json.dumps, documents)))
-    return run(["run", str(tmp_path / "all.yaml"), *options, *TARGET])
 
 
 @pytest.mark.parametrize(

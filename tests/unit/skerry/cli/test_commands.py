@@ -32,7 +32,7 @@ from skerry.cli.logs import _print_line, _read
 from skerry.cli.output import print_table
 from skerry.errors import ApiError, DevError, JobFailed, NotComplete, NotPlaced, Unreachable, UsageError, exit_code
 from tests.support.api_calls import fake_response
-from tests.unit.skerry.cli.fake_client import FakeClient
+from tests.support.fakes.client import FakeClient
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from skerry.cli.admin import doctor
 from skerry.cli.admin.doctor_paths import NODES_MAX, check_paths, choose_peers, judge_paths
 from testbed.clusters.isolated_cluster import isolated_network
 from tests.support.api_calls import fake_response
-from tests.unit.skerry.cli.fake_client import FakeClient
+from tests.support.fakes.client import FakeClient
 
 ADDRESSES = {"a1": "10.0.0.1", "a2": "10.0.0.2"}
 

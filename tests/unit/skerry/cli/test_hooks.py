@@ -16,14 +16,14 @@ from skerry.cli import job
 from skerry.cli.main import run
 from skerry.errors import FAILED, OK, ApiError, JobFailed
 from tests.support.api_calls import fake_response
-from tests.unit.scheduler.jobspec.test_kubernetes import manifest, other
-from tests.unit.skerry.cli.fake_client import FakeClient
-from tests.unit.skerry.cli.test_app import run_documents
+from tests.support.applications import run_documents
+from tests.support.fakes.client import FakeClient
+from tests.support.jobspec.manifests import manifest, other_object
 
 
 def hook(name: str, events: str, weight: int = 0, kind: str = "Job") -> dict[str, Any]:
     annotations = {"helm.sh/hook": events, "helm.sh/hook-weight": str(weight)}
-    document = manifest(kind) if kind == "Job" else other(kind, data={})
+    document = manifest(kind) if kind == "Job" else other_object(kind, data={})
     return document | {"metadata": {"name": name, "annotations": annotations}}
 
 

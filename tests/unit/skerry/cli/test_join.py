@@ -13,7 +13,7 @@ from scheduler.model.responses.members import MemberList
 from skerry.cli.admin import join
 from skerry.errors import Unreachable
 from tests.support.api_calls import fake_response
-from tests.unit.skerry.cli.fake_client import FakeClient
+from tests.support.fakes.client import FakeClient
 
 
 class Client(FakeClient):

@@ -19,7 +19,7 @@ from skerry.cli.monitor import format_event, isolation_problems, read_events
 from skerry.client.event_text import matches
 from skerry.errors import Unreachable, UsageError
 from tests.support.api_calls import fake_response
-from tests.unit.skerry.cli.fake_client import FakeClient
+from tests.support.fakes.client import FakeClient
 
 HOSTILE = "[bold red]x[/] :smile: \x1b]52;c;AAAA\x07\x1b[8m"
 ESCAPED = r"[bold red]x[/] :smile: \x1b]52;c;AAAA\x07\x1b[8m"

@@ -13,7 +13,7 @@ from aiohttp import web
 from skerry.client.client import Client
 from skerry.client.retry import EventCursor
 from skerry.errors import Unreachable
-from tests.unit.skerry.client.test_outcomes import Answer, hangs, refuses, replica
+from tests.support.fakes.http_api import Answer, hangs, refuses, replica
 
 
 def change(index: int, what: str) -> dict[str, Any]:

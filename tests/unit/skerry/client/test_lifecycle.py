@@ -13,7 +13,7 @@ from cluster.errors import OutcomeUnknown
 from skerry.client.client import Client
 from skerry.client.transport import CONCURRENT_CALLS_MAX
 from skerry.errors import ClientMisused
-from tests.unit.skerry.client.test_outcomes import JOB, accepts, hangs, replica
+from tests.support.fakes.http_api import JOB, accepts, hangs, replica
 
 
 @pytest.mark.parametrize(

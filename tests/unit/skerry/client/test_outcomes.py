@@ -3,46 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
 
 import pytest
 from aiohttp import web
 
 from cluster.errors import OutcomeUnknown
-from scheduler.model.responses.jobs import JobDetail, JobWriteResponse
 from skerry.client.client import Client
 from skerry.errors import ApiError, Unreachable, exit_code
-from tests.support.api_calls import as_json, fake_response
-
-JOB = {"name": "hello", "command": ["/bin/true"]}
-Answer = Callable[[web.Request], Awaitable[web.StreamResponse]]
-
-
-@asynccontextmanager
-async def replica(answer: Answer) -> AsyncIterator[str]:
-    """An API on a port of the kernel's choice that answers every call with `answer`."""
-    app = web.Application()
-    app.router.add_route("*", "/{path:.*}", answer)
-    runner = web.AppRunner(app, shutdown_timeout=0.1)
-    await runner.setup()
-    site = web.TCPSite(runner, "127.0.0.1", 0)
-    await site.start()
-    try:
-        yield f"http://127.0.0.1:{runner.addresses[0][1]}"
-    finally:
-        await runner.cleanup()
-
-
-def job_response(request: web.Request, **fields: object) -> web.Response:
-    """Respond to a read or a write of a job."""
-    kind = JobDetail if request.method == "GET" else JobWriteResponse
-    return web.json_response(as_json(fake_response(kind, fields)))
-
-
-async def hangs(_: web.Request) -> web.StreamResponse:
-    await asyncio.Event().wait()
-    raise AssertionError("never reached")
+from tests.support.fakes.http_api import JOB, Answer, accepts, hangs, job_response, refuses, replica
 
 
 async def breaks(request: web.Request) -> web.StreamResponse:
@@ -57,16 +25,6 @@ async def gateway(_: web.Request) -> web.StreamResponse:
 
 async def login(_: web.Request) -> web.StreamResponse:
     return web.Response(text="<html>who are you?</html>")
-
-
-async def accepts(request: web.Request) -> web.StreamResponse:
-    """Accept a job write, and return its request ID as the outcome."""
-    return job_response(request, outcome=(await request.json())["request_id"])
-
-
-async def refuses(_: web.Request) -> web.StreamResponse:
-    problem = {"code": "no-quorum", "detail": "no majority", "retryable": True, "outcome": "not-done"}
-    return web.json_response(problem, status=503)
 
 
 @pytest.mark.parametrize("answer", [hangs, breaks, gateway])

@@ -9,7 +9,7 @@ from aiohttp import web
 from scheduler.model.responses.jobs import JobDetail, JobWriteResponse
 from skerry.cli.common import Target, call
 from skerry.client.client import Client
-from tests.unit.skerry.client.test_outcomes import JOB, hangs, job_response, replica
+from tests.support.fakes.http_api import JOB, hangs, job_response, replica
 
 
 class Replica:

@@ -26,7 +26,7 @@ from scheduler.replication.overload import SubmissionLimiter
 from scheduler.replication.proposals import Applied
 from tests.support.api_calls import BOOTSTRAP, api_call
 from tests.support.limits import shrink
-from tests.support.scheduler.scheduler_world import OK, STOPPED, World
+from tests.support.scheduler.scheduler_world import OK, STOPPED, SchedulerWorld
 
 VOLUME = {"volumes": [{"name": "d", "local": {"name": "data"}}], "volumeMounts": [{"name": "d", "mountPath": "/d"}]}
 TENANT = Caller(name="tenant", scope=Scope.SUBMIT, namespaces=("default",))
@@ -63,8 +63,8 @@ def outcomes(response: ApplyResponse) -> dict[str, str]:
 class Replica:
     """The handlers on a state that commits at once. `before_commit` maps the number of a commit to what precedes it."""
 
-    def __init__(self, world: World | None = None) -> None:
-        self.world = world or World("a1")
+    def __init__(self, world: SchedulerWorld | None = None) -> None:
+        self.world = world or SchedulerWorld("a1")
         self.before_commit: dict[int, Callable[[], object]] = {}
         self._commits = count()
         self._requests = count()

@@ -21,10 +21,10 @@ from scheduler.replication.overload import SubmissionLimiter
 from scheduler.replication.proposals import Applied
 from scheduler.state.results import JobResult
 from tests.support.api_calls import api_call
-from tests.support.scheduler.scheduler_world import OK, STOPPED, World, job
+from tests.support.scheduler.scheduler_world import OK, STOPPED, SchedulerWorld, job
 
 
-def jobs(world: World, barrier: Callable[[], object] = lambda: None, outcome: str = "replaced") -> JobHandlers:
+def jobs(world: SchedulerWorld, barrier: Callable[[], object] = lambda: None, outcome: str = "replaced") -> JobHandlers:
     """Of a replica with this state, whose proposals are granted; `barrier` happens before a read is confirmed."""
     index = world.state.index + 1
 
@@ -52,14 +52,14 @@ def submit(to: JobHandlers, **changes: Any) -> JobWriteResponse:
 
 @pytest.mark.parametrize(("schedule", "word"), [({}, "pending"), ({"schedule": "@daily"}, "scheduled")])
 def test_submit_does_not_report_the_previous_job_state(schedule: dict[str, str], word: str) -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job())
     world.stop()
     assert submit(jobs(world), **schedule).state == word
 
 
 def test_resubmitting_a_finished_batch_unchanged_does_not_report_pending() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job(kind="batch"))
     world.schedule()
     world.ends("default/web.0", OK)
@@ -68,7 +68,7 @@ def test_resubmitting_a_finished_batch_unchanged_does_not_report_pending() -> No
 
 @pytest.mark.parametrize("pool", ["default", "batch"])
 def test_infeasible_job_is_rejected_by_a_replica_that_knows_no_nodes_yet(pool: str) -> None:
-    world = World() if pool == "default" else World("a1")
+    world = SchedulerWorld() if pool == "default" else SchedulerWorld("a1")
     world.overcommit(pool, cpu=100)
     large = {"pool": pool, "resources": {"requests": {"cpu": 1000}}}
     assert submit(jobs(world), **large).state == "pending", "there is no node yet, and one may come"
@@ -77,7 +77,7 @@ def test_infeasible_job_is_rejected_by_a_replica_that_knows_no_nodes_yet(pool: s
 
 
 def test_rollback_stops_the_canaries_of_the_abandoned_revision() -> None:
-    world, canary = World("a1"), "default/web.0"
+    world, canary = SchedulerWorld("a1"), "default/web.0"
     for version in ("1", "2"):
         world.submit(job(replicas=2, env={"V": version}, update=UpdatePolicy(unavailable_max=1, canary=1)))
         if version == "2":
@@ -104,7 +104,7 @@ def test_rollback_stops_the_canaries_of_the_abandoned_revision() -> None:
 
 
 def test_committed_rollback_is_not_reported_as_not_done_if_its_promotion_fails() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     for version in ("1", "2"):
         world.submit(job(replicas=2, env={"V": version}, update=UpdatePolicy(unavailable_max=1, canary=1)))
 
@@ -127,7 +127,7 @@ def test_committed_rollback_is_not_reported_as_not_done_if_its_promotion_fails()
 
 
 def test_a_job_that_is_being_stopped_has_no_next_run() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job(kind="batch", cron=CronSchedule("* * * * *", "UTC")))
     world.apply(StartRuns((Run("default/web", 1, world.now_ms + 60_000),), 60_000))
     world.schedule()

@@ -12,12 +12,12 @@ from scheduler.api.endpoints.logs import LogsHandler, LogsQuery
 from scheduler.model.commands import Run, StartRuns
 from scheduler.model.types import CronSchedule
 from scheduler.sessions.logs import MergedLogs
-from tests.support.scheduler.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 
 
 @pytest.mark.parametrize("name", ["web", "web.0"])
 async def test_logs_of_a_scheduled_job_end_only_when_it_is_stopped(name: str) -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job(kind="batch", cron=CronSchedule("* * * * *")))
     world.now_ms += 60_000
     world.apply(StartRuns((Run("default/web", 1, world.now_ms),), world.now_ms))

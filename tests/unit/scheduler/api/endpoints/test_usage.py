@@ -19,13 +19,13 @@ from scheduler.model.agent_protocol import Heartbeat
 from scheduler.model.node_metrics import BUCKETS_S, EncodedJobs, JobMetrics, NodeMetrics, Timings, encode_jobs
 from scheduler.sessions.registry import SessionRegistry
 from scheduler.usage.feed import UsageFeed
-from tests.support.scheduler.scheduler_world import World, job
-from tests.unit.scheduler.linked_replicas import LinkedReplicas
+from tests.support.scheduler.linked_replicas import LinkedReplicas
+from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 
 
 async def usage(beats: dict[str, dict[str, Heartbeat]], *namespaces: str, **query: Any) -> dict[str, Any]:
     """Ask n1 of three replicas. One that is not in `beats` is unreachable."""
-    world = World("a1", "a2", "a3")
+    world = SchedulerWorld("a1", "a2", "a3")
     world.submit(job(replicas=2, cpu_millicores=250))
     world.plan(world.at("default/web.0", "a1"), world.at("default/web.1", "a2"))
 
@@ -62,7 +62,7 @@ async def test_limit_keeps_the_largest() -> None:
 async def test_large_cluster_lists_the_busiest(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("scheduler.usage.feed.STEP_SAMPLES", 10)
     loads = [number * 37 % 150 for number in range(150)]
-    world = World(*(f"a{number}" for number in range(150)))
+    world = SchedulerWorld(*(f"a{number}" for number in range(150)))
     world.submit(job(replicas=150))
     world.plan(*(world.at(f"default/web.{number}", f"a{number}") for number in range(150)))
     beats = {f"a{n}": Heartbeat(1, {f"default/web.{n}": (load, 0, 1)}, (0, 0)) for n, load in enumerate(loads)}

@@ -18,18 +18,18 @@ from scheduler.model.networking.catalog import LOCAL_GATEWAY
 from scheduler.model.types import ResolvedJob
 from scheduler.state.catalog import CatalogFeed
 from scheduler.state.tables.jobs import REQUESTS_KEPT, JobRecord
-from tests.support.scheduler.scheduler_world import World
+from tests.support.scheduler.scheduler_world import SchedulerWorld
 
 
 def spec(policy: dict[str, Any] | None = None, **more: Any) -> ResolvedJob:
     return resolve_object({"name": "web", "command": ["x"], "autoscaling": {"maxReplicas": 9} | (policy or {}), **more})
 
 
-def web(world: World) -> JobRecord:
+def web(world: SchedulerWorld) -> JobRecord:
     return world.state.store.jobs.by_id["default/web"]
 
 
-def decide(world: World, replicas: int) -> commands.AutoscaleJob:
+def decide(world: SchedulerWorld, replicas: int) -> commands.AutoscaleJob:
     return commands.AutoscaleJob("default/web", web(world).version, web(world).submitted_index, replicas, "load", 1)
 
 
@@ -90,7 +90,7 @@ def test_horizontal_pod_autoscaler_becomes_the_section() -> None:
 
 
 def test_resubmission_and_rollback_keep_the_count_within_the_new_bounds() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(spec())
     world.apply(decide(world, 6))
     assert (world.submit(spec()).outcome, web(world).replicas) == ("unchanged", 6)
@@ -105,7 +105,7 @@ def test_resubmission_and_rollback_keep_the_count_within_the_new_bounds() -> Non
 
 
 def test_manual_scale_must_stay_within_the_bounds() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(spec())
     assert world.apply(commands.ScaleJob("default", "web", 10, "a", 1)).code == "bad-job-change"
     assert world.apply(commands.ScaleJob("default", "web", 9, "b", 1)).outcome == "scaled"
@@ -113,7 +113,7 @@ def test_manual_scale_must_stay_within_the_bounds() -> None:
 
 @pytest.mark.parametrize("newer", ["decision", "scale", "edit", "stop", "new job"])
 def test_delayed_decision_undoes_nothing(newer: str) -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(spec())
     late = decide(world, 5)
     if newer == "decision":
@@ -133,7 +133,7 @@ def test_delayed_decision_undoes_nothing(newer: str) -> None:
 
 
 def test_decisions_are_bounded_survive_a_snapshot_and_displace_no_request_id() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(spec(), request="first")
     world.apply(commands.AddGateway("edge"))
     for number in range(REQUESTS_KEPT + 1):
@@ -147,7 +147,7 @@ def test_decisions_are_bounded_survive_a_snapshot_and_displace_no_request_id() -
 
 
 def test_delayed_removal_keeps_a_gateway_that_has_returned() -> None:
-    world = World()
+    world = SchedulerWorld()
     removal = commands.RemoveGateway("edge", world.apply(commands.AddGateway("edge")).index)
     for command in (removal, commands.AddGateway("edge"), removal):
         world.apply(command)
@@ -155,7 +155,7 @@ def test_delayed_removal_keeps_a_gateway_that_has_returned() -> None:
 
 
 def test_catalog_follows_the_addresses_of_gateways() -> None:
-    world = World()
+    world = SchedulerWorld()
     feed = CatalogFeed(world.state)
 
     def listed_after(command: commands.Command) -> list[str]:
@@ -182,14 +182,14 @@ def test_catalog_knows_the_gateways_once_all_replicas_are_upgraded() -> None:
 
 
 def test_old_rules_store_no_address_of_a_gateway() -> None:
-    store = World().state.store
+    store = SchedulerWorld().state.store
     store.command_version = commands.VERSION_0_2 - 1
     add_gateway(store, 9, commands.AddGateway("edge", "192.0.2.1"))
     assert store.feature(ScalingTable).gateway_addresses() == []
 
 
 def test_only_active_jobs_are_autoscaled_and_a_removed_job_leaves_no_decisions() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     table = world.state.store.feature(ScalingTable)
     world.submit(spec())
     world.apply(decide(world, 3))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 
 import pytest
 from hypothesis import given
@@ -13,30 +12,18 @@ from hypothesis import strategies as st
 
 from agents.prestart.hooks import expand
 from scheduler.errors import JobFileError
-from scheduler.jobspec.compose.convert import convert_compose
-from scheduler.jobspec.compose.normalise import Compose, is_compose
+from scheduler.jobspec.compose.normalise import is_compose
 from scheduler.jobspec.manifest import Build, Bundle
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.secrets import escape_references
 from scheduler.state.tables.volumes import claims_of
+from tests.support.jobspec.compose_projects import DATA, Json, bind, project
 
-Json = dict[str, Any]
-DATA = {"type": "volume", "source": "data", "target": "/data"}
 CHECK = {"test": ["CMD", "true"]}
-
-
-def project(services: dict[str, Json], directory: Path = Path("/nowhere"), **sections: Json) -> Bundle:
-    model = {"name": "my_shop", "services": {key: {"image": "app"} | each for key, each in services.items()}} | sections
-    with patch.object(Compose, "model", return_value=model):
-        return convert_compose(Compose([directory / "compose.yaml"], {}))
 
 
 def job_of(directory: Path = Path("/nowhere"), **service: Any) -> Json:
     return project({"web": service}, directory).jobs[0]
-
-
-def bind(source: Path | str, target: str = "/app", **more: Any) -> Json:
-    return {"type": "bind", "source": str(source), "target": target, "bind": {}, **more}
 
 
 def after(other: str, condition: str) -> Json:

@@ -17,7 +17,7 @@ from scheduler.model.features.learning import MODEL_BYTES_MAX, LearnedPolicy, Po
 from scheduler.usage.forecast import History
 from scheduler.usage.lstm import forecast_with, windows
 from tests.support.models import always, seasonal_lstm
-from tests.support.scheduler.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 
 GOOD = msgspec.json.encode(always("binpack"))
 NETWORK = b'{"interval_seconds":1,"alpha":1,"beta":1,"function":{"kind":"network","layers":[%b]}}'
@@ -50,7 +50,7 @@ def test_malformed_model_is_rejected_with_its_location(data: bytes, message: str
 
 
 def test_only_an_active_policy_that_has_run_in_shadow_mode_selects_a_profile() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job())
     table, policy = world.state.store.profiles, LearnedPolicy(model=always("binpack"))
     decision = PolicyDecision(1, "active", "binpack", "it is idle", "")

@@ -16,7 +16,7 @@ from scheduler.state.apply.jobs.deployment import step_of
 from scheduler.state.apply.jobs.gc import gc_due
 from scheduler.state.apply.nodes.attributes import eviction_due
 from scheduler.state.apply.placement.reservation import reservation_due
-from tests.support.scheduler.scheduler_world import BAD, World, job
+from tests.support.scheduler.scheduler_world import BAD, SchedulerWorld, job
 
 MINUTE, HOUR, DAY = 60_000, 3_600_000, 86_400_000
 NOW = 1_800_000_000_000
@@ -24,7 +24,7 @@ AHEAD = pytest.mark.parametrize("error_ms", [HOUR + 3 * HOUR, 3000 * DAY])
 WRONG = pytest.mark.parametrize("error_ms", [20 * DAY, 3000 * DAY, -20 * DAY, -20_000 * DAY])
 
 
-class StampedWorld(World):
+class StampedWorld(SchedulerWorld):
     """A world whose entries have the leader's stamp."""
 
     def __init__(self) -> None:

@@ -12,12 +12,12 @@ from scheduler.model import commands
 from scheduler.planner.planner import make_plan
 from scheduler.state.results import OwnersResult
 from scheduler.state.tables.shards import PROBES
-from tests.support.scheduler.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 
 ALL = ("n1", "n2", "n3")
 
 
-class Sharded(World):
+class Sharded(SchedulerWorld):
     def own(self, *owners: str, epoch: int | None = None) -> OwnersResult:
         epoch = self.state.store.shards.epoch + 1 if epoch is None else epoch
         return self.apply(commands.SetOwners(epoch, owners, "n1", "a test", self.now_ms))

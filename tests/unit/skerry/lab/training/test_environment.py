@@ -3,27 +3,18 @@
 from __future__ import annotations
 
 import msgspec
-import numpy as np
 import pytest
 from gymnasium.utils.env_checker import check_env
 
 from scheduler.model.features.learning import ACTIONS, FEATURES
-from scheduler.model.resources import Overcommit
 from skerry.errors import BadReplayInput
-from skerry.lab.replay.description import Description, Node, read_description
-from skerry.lab.replay.policies import Job, Policy
+from skerry.lab.replay.description import read_description
+from skerry.lab.replay.policies import Policy
 from skerry.lab.replay.simulation import Replay
-from skerry.lab.replay.workloads import Arrival, Workload
 from skerry.lab.training.environment import SIMPLE, SLOWDOWN_MAX, ClusterEnv, chooser, evaluate
 from skerry.lab.training.training import train
 from tests.support.models import always
-
-CLUSTER = Description(nodes=(Node(4000, 1 << 34),) * 4, overcommit=Overcommit(cpu_percent=400))
-
-
-def services(*usage: float, count: int = 4) -> Workload:
-    jobs = (Job(number=number, name=f"s{number}", cpu_millicores=4000) for number in range(count))
-    return Workload([Arrival(job, 0, usage=np.array(usage, dtype=np.float32)) for job in jobs])
+from tests.support.training import CLUSTER, services
 
 
 def test_environment_passes_gymnasiums_checks() -> None:

@@ -8,29 +8,29 @@ from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.state.apply.jobs.gc import FINISHED_KEPT_MS, gc_due
 from scheduler.state.pages import GENERATION
-from tests.support.scheduler.scheduler_world import BAD, LOST, World, job
+from tests.support.scheduler.scheduler_world import BAD, LOST, SchedulerWorld, job
 
 HOUR_MS = FINISHED_KEPT_MS
 
 
-def collect(world: World, *, before_ms: int = 0, keep: int = 10**6, at_once: int = 10**6) -> tuple[str, ...]:
+def collect(world: SchedulerWorld, *, before_ms: int = 0, keep: int = 10**6, at_once: int = 10**6) -> tuple[str, ...]:
     result: Any = world.apply(commands.Collect(before_ms, keep, at_once, world.now_ms))
     return tuple(result.jobs)
 
 
-def finished(world: World, name: str, **changes: Any) -> None:
+def finished(world: SchedulerWorld, name: str, **changes: Any) -> None:
     world.submit(job(name, kind="batch", **changes))
     world.schedule()
     for ordinal in range(changes.get("replicas", 1)):
         world.ends(f"default/{name}.{ordinal}")
 
 
-def names(world: World) -> list[str]:
+def names(world: SchedulerWorld) -> list[str]:
     return [item.job.removeprefix("default/") for item in world.state.jobs()]
 
 
 def test_a_finished_job_is_kept_for_an_hour_and_then_forgotten_with_its_rows() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job("done", kind="batch", command=("/bin/first",)))
     finished(world, "done", replicas=3)
     assert gc_due(world.state.store, world.now_ms + HOUR_MS) is None
@@ -47,7 +47,7 @@ def test_a_finished_job_is_kept_for_an_hour_and_then_forgotten_with_its_rows() -
 
 
 def test_a_row_is_used_again_under_a_new_generation() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     finished(world, "done")
     collect(world, keep=0)
     generation = world.state.store.attempts.table.columns[GENERATION]
@@ -58,7 +58,7 @@ def test_a_row_is_used_again_under_a_new_generation() -> None:
 
 
 def test_live_pending_and_backing_off_jobs_are_never_collected() -> None:
-    world = World("a1", "a2", cpu=1000)
+    world = SchedulerWorld("a1", "a2", cpu=1000)
     world.submit(job("runs"))
     world.submit(job("waits", cpu_millicores=50_000, kind="batch"))
     world.submit(job("fails", kind="batch"))
@@ -79,7 +79,7 @@ def test_live_pending_and_backing_off_jobs_are_never_collected() -> None:
 
 
 def test_a_stopped_job_is_garbage_only_after_its_node_reported_the_exit_or_was_rebooted() -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     world.submit(job(replicas=2))
     world.schedule()
     world.stop()
@@ -93,7 +93,7 @@ def test_a_stopped_job_is_garbage_only_after_its_node_reported_the_exit_or_was_r
 
 
 def test_beyond_the_bound_the_longest_finished_go_first_whatever_their_age() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     for name in ("j1", "j2", "j3"):
         finished(world, name, replicas=2)
         world.now_ms += 10
@@ -103,7 +103,7 @@ def test_beyond_the_bound_the_longest_finished_go_first_whatever_their_age() -> 
 
 
 def test_one_command_collects_a_bounded_amount_but_at_least_one_job() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     for name in ("j1", "j2", "j3", "j4"):
         finished(world, name, replicas=4)
     assert collect(world, keep=0, at_once=1) == ("default/j1",)
@@ -111,7 +111,7 @@ def test_one_command_collects_a_bounded_amount_but_at_least_one_job() -> None:
 
 
 def test_resubmitted_job_is_not_collected() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     finished(world, "again")
     world.stop("again")
     world.submit(job("again", kind="batch"))
@@ -122,7 +122,7 @@ def test_resubmitted_job_is_not_collected() -> None:
 
 
 def test_a_lost_and_a_failed_job_count_as_finished_when_nothing_more_will_be_tried() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job("lost", kind="batch", restart_policy="Never"))
     world.submit(job("failed", kind="batch", backoff_limit=0))
     world.schedule()
@@ -132,13 +132,13 @@ def test_a_lost_and_a_failed_job_count_as_finished_when_nothing_more_will_be_tri
 
 
 def test_service_with_zero_replicas_is_not_collected() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job(replicas=0))
     assert collect(world, before_ms=10**12, keep=0) == ()
 
 
 def test_request_ids_are_forgotten_with_their_job() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     first = world.submit(job(), request="r-1")
     world.stop()
     collect(world, before_ms=10**12)
@@ -148,7 +148,7 @@ def test_request_ids_are_forgotten_with_their_job() -> None:
 
 
 def test_every_replica_collects_the_same_also_one_that_was_restarted() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     for name in ("j3", "j1", "j2"):
         finished(world, name)
     again = FSM()
@@ -160,7 +160,7 @@ def test_every_replica_collects_the_same_also_one_that_was_restarted() -> None:
 
 
 def test_purge_removes_only_the_named_job_and_only_once_its_allocations_have_exited() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     finished(world, "other")
     world.submit(job("web"))
     world.schedule()

@@ -16,16 +16,16 @@ from scheduler.model.features.sites import NodeFacts
 from scheduler.model.migration import MigrationReport, Step
 from scheduler.model.types import Capacity
 from scheduler.state.tables.jobs import REQUESTS_KEPT
-from tests.support.scheduler.scheduler_world import BAD, OK, World, job
+from tests.support.scheduler.scheduler_world import BAD, OK, SchedulerWorld, job
 from tests.support.scheduler.state_queries import pending
 
 
-def waiting(world: World) -> list[str]:
+def waiting(world: SchedulerWorld) -> list[str]:
     return [item.allocation for item in pending(world.state, world.now_ms)]
 
 
 def test_new_job_has_version_one_and_all_allocations_pending() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     done = world.submit(job(replicas=3, grace_s=0))
     assert (done.ok, done.job, done.version, done.outcome, done.index) == (True, "default/web", 1, "created", 2)
     assert waiting(world) == ["default/web.0", "default/web.1", "default/web.2"]
@@ -35,7 +35,7 @@ def test_new_job_has_version_one_and_all_allocations_pending() -> None:
 
 
 def test_the_same_request_id_again_gets_the_first_result_and_changes_nothing() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     first = world.submit(job(), request="once")
     world.now_ms += 5000
     again = world.submit(job(), request="once")
@@ -45,7 +45,7 @@ def test_the_same_request_id_again_gets_the_first_result_and_changes_nothing() -
 
 
 def test_the_first_result_is_kept_over_later_versions_and_a_stop() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     first = world.submit(job(), request="once")
     world.submit(job(replicas=2))
     world.stop(request="halt")
@@ -55,7 +55,7 @@ def test_the_first_result_is_kept_over_later_versions_and_a_stop() -> None:
 
 
 def test_a_request_id_with_another_body_is_refused() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job(), request="once")
     for refused in (
         world.submit(job(replicas=2), request="once"),
@@ -70,14 +70,14 @@ def test_a_request_id_with_another_body_is_refused() -> None:
 
 
 def test_a_request_id_belongs_to_its_job() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job(), request="once")
     assert world.submit(job("api"), request="once").outcome == "created"
     assert world.submit(job(namespace="other"), request="once").outcome == "created"
 
 
 def test_only_the_newest_request_ids_of_a_job_are_kept() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job(), request="old")
     for number in range(REQUESTS_KEPT):
         world.submit(job(replicas=number % 5), request=f"n{number}")
@@ -88,7 +88,7 @@ def test_only_the_newest_request_ids_of_a_job_are_kept() -> None:
 
 
 def test_compare_and_set_refuses_another_version_and_is_not_remembered() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     assert world.submit(job(), expected=1).code == "version-conflict"
     assert world.submit(job(), expected=0).version == 1
     refused = world.submit(job(replicas=2), request="cas", expected=0)
@@ -97,14 +97,14 @@ def test_compare_and_set_refuses_another_version_and_is_not_remembered() -> None
 
 
 def test_unchanged_submission_creates_no_new_version() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job())
     same = world.submit(job())
     assert (same.outcome, same.version) == ("unchanged", 1)
 
 
 def test_scaling_down_stops_the_surplus_and_frees_it_only_when_its_exit_is_reported() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job(replicas=3))
     world.schedule()
     for ordinal in range(3):
@@ -122,7 +122,7 @@ def test_scaling_down_stops_the_surplus_and_frees_it_only_when_its_exit_is_repor
 
 
 def test_scaling_down_drops_ended_surplus_allocations() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job(replicas=2))
     world.schedule()
     world.ends("default/web.1", BAD)
@@ -131,7 +131,7 @@ def test_scaling_down_drops_ended_surplus_allocations() -> None:
 
 
 def test_scaling_up_leaves_running_attempts_alone() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job())
     world.schedule()
     world.runs("default/web.0")
@@ -141,7 +141,7 @@ def test_scaling_up_leaves_running_attempts_alone() -> None:
 
 
 def test_scaling_down_and_up_replaces_the_stopped_allocation_after_its_exit() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job(replicas=2, restart_policy="Never"))
     world.schedule()
     world.submit(job(replicas=1, restart_policy="Never"))
@@ -152,7 +152,7 @@ def test_scaling_down_and_up_replaces_the_stopped_allocation_after_its_exit() ->
 
 
 def test_new_revision_stops_old_attempts_and_replaces_them_after_their_exits() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job(replicas=2))
     world.schedule()
     world.runs("default/web.0")
@@ -170,7 +170,7 @@ def test_new_revision_stops_old_attempts_and_replaces_them_after_their_exits() -
 
 
 def test_new_revision_resets_failure_counts() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job(kind="batch", backoff_limit=0))
     world.schedule()
     world.ends("default/web.0", BAD)
@@ -183,7 +183,7 @@ def test_new_revision_resets_failure_counts() -> None:
 
 
 def test_stopping_orders_every_live_attempt_to_stop_and_nothing_starts_again() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job(replicas=2))
     world.schedule()
     world.runs("default/web.0")
@@ -205,7 +205,7 @@ def test_stopping_orders_every_live_attempt_to_stop_and_nothing_starts_again() -
 
 
 def test_stopping_a_missing_job_is_rejected_and_stopping_twice_changes_nothing() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     assert world.stop("nothing").code == "no-such-job"
     world.submit(job())
     world.stop()
@@ -213,7 +213,7 @@ def test_stopping_a_missing_job_is_rejected_and_stopping_twice_changes_nothing()
 
 
 def test_a_stopped_job_submitted_again_waits_for_the_exits_of_its_old_attempts() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job(replicas=2))
     world.schedule()
     world.stop()
@@ -226,7 +226,7 @@ def test_a_stopped_job_submitted_again_waits_for_the_exits_of_its_old_attempts()
 
 
 def test_invalid_command_is_rejected_identically_on_every_replica() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     before = world.state.job_version("default/web")
     for data in (b"", b"\xff" * 10, b"\x92\x01\x93\x63\x01\x02", b"\x92\x01\xc0"):
         result = world.state.apply(world.state.index + 1, 1, data)
@@ -312,14 +312,14 @@ def test_command_for_a_deleted_object_stops_no_replica() -> None:
         commands.SetOwners,
     }
     assert {type(command) for command in late} | makes == set(get_args(commands.Command))
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job())
     for command in late:
         assert [kind for kind, fields in world.apply(command).changes if fields.get("do") != "refuse"] == []
 
 
 def test_a_command_of_a_newer_version_stops_the_replica() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     newer = msgspec.msgpack.encode((commands.VERSION + 1, [99, "x"]))
     with pytest.raises(CommandTooNew) as caught:
         world.state.apply(world.state.index + 1, 1, newer)
@@ -328,7 +328,7 @@ def test_a_command_of_a_newer_version_stops_the_replica() -> None:
 
 
 def test_an_environment_in_another_order_is_the_same_body() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     one = job(env={"A": "1", "B": "2"})
     other = replace(one, workload=replace(one.workload, task=replace(one.workload.task, env={"B": "2", "A": "1"})))
     world.submit(one, request="once")
@@ -351,5 +351,5 @@ def test_an_environment_in_another_order_is_the_same_body() -> None:
     ],
 )
 def test_out_of_range_numbers_make_a_bad_command(command: commands.Command) -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     assert world.apply(command).code == "bad-command"

@@ -22,7 +22,7 @@ from scheduler.model.proportions import scaled
 from scheduler.model.types import OUT_OF_SERVICE, ContainerStatus, Exit, Taint, TaintEffect
 from scheduler.state.apply.jobs import progress
 from scheduler.state.apply.jobs.deployment import REVISIONS_KEPT, rollout_due
-from tests.support.scheduler.scheduler_world import BAD, LOST, NODE_FAULT, OK, OOM, STOPPED, World
+from tests.support.scheduler.scheduler_world import BAD, LOST, NODE_FAULT, OK, OOM, STOPPED, SchedulerWorld
 
 JOB = "default/web"
 INDEXED = {"completionMode": "Indexed"}
@@ -40,7 +40,7 @@ def on_codes(action: str, *values: int, operator: str = "In") -> dict[str, Any]:
     return {"action": action, "onExitCodes": {"operator": operator, "values": list(values)}}
 
 
-class Cluster(World):
+class Cluster(SchedulerWorld):
     """One job on two nodes, whose changes are kept as a trace."""
 
     def __init__(self, **fields: Any) -> None:

@@ -15,10 +15,10 @@ from scheduler.model.migration import BatchState, MigrationReport, Step
 from scheduler.state.apply.nodes import live_drain
 from scheduler.state.apply.placement.moves import STALLED_MS
 from scheduler.state.moves import LIVE_DRAIN, Batch
-from tests.support.scheduler.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 
 
-class Drained(World):
+class Drained(SchedulerWorld):
     """Two allocations of one job run on a1, whose live drain has begun."""
 
     def __init__(self, driver: Any = None) -> None:

@@ -6,12 +6,12 @@ from msgspec import to_builtins
 
 from scheduler.model import commands
 from scheduler.model.responses.nodes import NodeIsolation
-from tests.support.scheduler.scheduler_world import GIB, LOST, World, job
+from tests.support.scheduler.scheduler_world import GIB, LOST, SchedulerWorld, job
 from tests.support.scheduler.state_queries import next_due_ms
 
 
-def filled() -> World:
-    world = World("a1")
+def filled() -> SchedulerWorld:
+    world = SchedulerWorld("a1")
     world.submit(job(replicas=2, ports=()))
     world.schedule()
     world.runs("default/web.0")

@@ -7,22 +7,22 @@ import pytest
 from scheduler.model import commands
 from scheduler.model.types import Exit
 from scheduler.state.tables.allocations import HISTORY_KEPT
-from tests.support.scheduler.scheduler_world import BAD, LOST, OK, OOM, STOPPED, World, job
+from tests.support.scheduler.scheduler_world import BAD, LOST, OK, OOM, STOPPED, SchedulerWorld, job
 from tests.support.scheduler.state_queries import next_due_ms, pending
 
 
-def placed(**changes: object) -> World:
-    world = World("a1", "a2")
+def placed(**changes: object) -> SchedulerWorld:
+    world = SchedulerWorld("a1", "a2")
     world.submit(job(**changes))
     world.schedule()
     return world
 
 
-def node_of(world: World) -> str:
+def node_of(world: SchedulerWorld) -> str:
     return str(world.formatted("default/web.0").node)
 
 
-def due(world: World) -> list[str]:
+def due(world: SchedulerWorld) -> list[str]:
     return [item.allocation for item in pending(world.state, world.now_ms)]
 
 
@@ -215,7 +215,7 @@ def test_the_last_attempts_are_kept_newest_first() -> None:
 
 
 def test_only_changed_nodes_are_listed_for_sync() -> None:
-    world = World(*(f"a{n}" for n in range(20)))
+    world = SchedulerWorld(*(f"a{n}" for n in range(20)))
     world.submit(job())
     before = world.state.index
     world.schedule()
@@ -231,7 +231,7 @@ def test_only_changed_nodes_are_listed_for_sync() -> None:
 
 @pytest.mark.parametrize("reporter", ["a1", "a2"])
 def test_image_report_does_not_hide_an_earlier_placement(reporter: str) -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     world.submit(job())
     before = world.state.index
     world.plan(world.at("default/web.0", "a1"))

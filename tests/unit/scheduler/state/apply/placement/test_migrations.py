@@ -10,28 +10,28 @@ from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.model.containers.task import NamedContainer
 from scheduler.model.migration import Migration, MigrationReport, Phase, Step
-from tests.support.scheduler.scheduler_world import STOPPED, World, job
+from tests.support.scheduler.scheduler_world import STOPPED, SchedulerWorld, job
 
 WEB = "default/web.0"
 
 
-def running(**changes: Any) -> World:
-    world = World("a1", "a2")
+def running(**changes: Any) -> SchedulerWorld:
+    world = SchedulerWorld("a1", "a2")
     world.submit(job(**changes))
     world.plan(world.at(WEB, "a1"))
     world.runs(WEB)
     return world
 
 
-def migrate(world: World, node: str = "a2", **more: Any) -> Any:
+def migrate(world: SchedulerWorld, node: str = "a2", **more: Any) -> Any:
     return world.apply(commands.Migrate(WEB, world.formatted(WEB).epoch, node, "test", world.now_ms, **more))
 
 
-def record(world: World) -> Migration:
+def record(world: SchedulerWorld) -> Migration:
     return world.state.store.migrations.all()[-1]
 
 
-def tell(world: World, node: str, step: Step, method: str = "") -> Phase:
+def tell(world: SchedulerWorld, node: str, step: Step, method: str = "") -> Phase:
     world.apply(commands.ReportMigration(node, (MigrationReport(record(world).id, step, method),), world.now_ms))
     copy = FSM()
     copy.restore(world.state.index, 1, world.state.freeze().chunks())
@@ -39,7 +39,7 @@ def tell(world: World, node: str, step: Step, method: str = "") -> Phase:
     return record(world).phase
 
 
-def transferring() -> World:
+def transferring() -> SchedulerWorld:
     world = running()
     migrate(world)
     tell(world, "a1", Step.OFFERED, "checkpoint")
@@ -143,7 +143,7 @@ def test_refused_migration_changes_nothing() -> None:
 
 @pytest.mark.parametrize("version", [commands.VERSION_0_2 - 1, commands.VERSION_0_2])
 def test_one_namespace_cannot_take_all_migrations_of_a_node(version: int) -> None:
-    world, codes = World("a1", "a2"), []
+    world, codes = SchedulerWorld("a1", "a2"), []
     for number, namespace in enumerate(["greedy"] * 5 + ["other"]):
         allocation = f"{namespace}/web{number}.0"
         world.submit(job(f"web{number}", namespace=namespace, cpu_millicores=1))

@@ -7,17 +7,17 @@ from msgspec.structs import replace
 
 from scheduler.model.commands import Placement
 from scheduler.planner.planner import make_plan
-from tests.support.scheduler.scheduler_world import GIB, MIB, OK, World, job
+from tests.support.scheduler.scheduler_world import GIB, MIB, OK, SchedulerWorld, job
 
 
-def refusals(world: World, *placements: Placement) -> list[str]:
+def refusals(world: SchedulerWorld, *placements: Placement) -> list[str]:
     done = world.plan(*placements)
     assert len(done.placed) + len(done.refused) == len(placements)
     return [refusal.code for refusal in done.refused]
 
 
 def test_placement_allocates_capacity_and_becomes_an_assignment() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job(ports=(80,)))
     done = world.plan(world.at("default/web.0", "a1"))
     assert done.placed == (("default/web.0", 1, done.index),)
@@ -42,7 +42,7 @@ def test_placement_allocates_capacity_and_becomes_an_assignment() -> None:
      ({"ports": (80,)}, "port-taken")],
 )  # fmt: skip
 def test_plan_is_applied_partially_if_some_placements_no_longer_fit(spec: dict[str, object], code: str) -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     world.submit(job(replicas=3, **spec))
     both = [world.at("default/web.0", "a1"), world.at("default/web.1", "a1"), world.at("default/web.2", "a2")]
     done = world.plan(*both)
@@ -53,7 +53,7 @@ def test_plan_is_applied_partially_if_some_placements_no_longer_fit(spec: dict[s
 
 
 def test_a_node_can_be_filled_to_the_last_unit() -> None:
-    world = World("a1", cpu=200, memory=128 * MIB, pids=20)
+    world = SchedulerWorld("a1", cpu=200, memory=128 * MIB, pids=20)
     world.submit(job(replicas=3))
     assert refusals(world, *(world.at(f"default/web.{n}", "a1") for n in range(3))) == ["no-cpu"]
     assert world.free("a1") == (0, 0, 0)
@@ -68,13 +68,13 @@ def test_a_node_can_be_filled_to_the_last_unit() -> None:
     ],
 )
 def test_one_unit_too_much_is_refused(spec: dict[str, object], code: str) -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job(**spec))
     assert refusals(world, world.at("default/web.0", "a1")) == [code]
 
 
 def test_placement_for_a_changed_job_or_node_is_rejected() -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     world.submit(job())
     good = world.at("default/web.0", "a1")
     assert refusals(world, world.at("default/none.0", "a1", attempt=1, job_version=1)) == ["no-such-job"]
@@ -89,7 +89,7 @@ def test_placement_for_a_changed_job_or_node_is_rejected() -> None:
 
 
 def test_cordoned_or_reregistered_node_rejects_older_plans() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job())
     made_before = world.at("default/web.0", "a1")
     world.cordon("a1")
@@ -100,7 +100,7 @@ def test_cordoned_or_reregistered_node_rejects_older_plans() -> None:
 
 
 def test_an_allocation_is_never_placed_twice() -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     world.submit(job())
     assert refusals(world, world.at("default/web.0", "a1"), world.at("default/web.0", "a2")) == ["already-placed"]
     assert refusals(world, world.at("default/web.0", "a2", attempt=2)) == ["already-placed"]
@@ -109,7 +109,7 @@ def test_an_allocation_is_never_placed_twice() -> None:
 
 
 def test_stopping_attempt_keeps_its_capacity_and_blocks_a_new_one() -> None:
-    world = World("a1", cpu=100)
+    world = SchedulerWorld("a1", cpu=100)
     world.submit(job())
     world.schedule()
     world.stop()
@@ -122,7 +122,7 @@ def test_stopping_attempt_keeps_its_capacity_and_blocks_a_new_one() -> None:
 
 
 def test_a_complete_allocation_is_not_placed_again() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job(kind="batch"))
     world.schedule()
     world.ends("default/web.0", OK)
@@ -130,7 +130,7 @@ def test_a_complete_allocation_is_not_placed_again() -> None:
 
 
 def test_the_same_port_number_is_free_on_another_node() -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     world.submit(job(replicas=3, ports=(80, 81)))
     world.submit(job("api", ports=(81,)))
     assert len(world.schedule().placed) == 2
@@ -144,7 +144,7 @@ def test_the_same_port_number_is_free_on_another_node() -> None:
 @pytest.mark.parametrize("name", ["", ".", "web.0", "default/web.", "default/web.00", "default/web.-1", "default/web.٣",
                                   "default/web.0.0", "default/web.99999999999"])  # fmt: skip
 def test_malformed_allocation_id_matches_nothing(name: str) -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job())
     assert world.state.allocation(name) is None
     placement = Placement(name, 1, 1, "a1", 1)
@@ -152,7 +152,7 @@ def test_malformed_allocation_id_matches_nothing(name: str) -> None:
 
 
 def test_placement_uses_a_fallback_node_when_its_node_is_full() -> None:
-    world = World("a1", "a2", "a3", cpu=1000)
+    world = SchedulerWorld("a1", "a2", "a3", cpu=1000)
     for name in ("web", "api", "db"):
         world.submit(job(name, cpu_millicores=1000))
     spares = tuple((node, world.state.registration(node).generation) for node in ("a2", "a3"))
@@ -162,7 +162,7 @@ def test_placement_uses_a_fallback_node_when_its_node_is_full() -> None:
 
 
 def test_fallback_node_is_checked_like_any_other() -> None:
-    world = World("a1", "a2", cpu=1000)
+    world = SchedulerWorld("a1", "a2", cpu=1000)
     for name in ("web", "api"):
         world.submit(job(name, cpu_millicores=1000))
     world.cordon("a2")
@@ -173,7 +173,7 @@ def test_fallback_node_is_checked_like_any_other() -> None:
 
 
 def test_plans_name_fallback_nodes_only_on_small_clusters() -> None:
-    few, many = World("a1", "a2", "a3"), World(*(f"a{number}" for number in range(65)))
+    few, many = SchedulerWorld("a1", "a2", "a3"), SchedulerWorld(*(f"a{number}" for number in range(65)))
     for world in (few, many):
         world.submit(job())
     (placement,) = make_plan(few.state, few.now_ms).placements

@@ -19,8 +19,8 @@ from scheduler.model.networking.routes import RouteSpec
 from scheduler.model.types import ResolvedJob
 from scheduler.state import views
 from scheduler.state.apply.jobs.deployment import rollback_target
-from tests.support.scheduler.scheduler_world import STOPPED, World
-from tests.unit.scheduler.provisional.test_merge import Side, decisions
+from tests.support.scheduler.forks import ForkedWorld, decisions
+from tests.support.scheduler.scheduler_world import STOPPED, SchedulerWorld
 
 COSTS = {"oci": (50, 100), "gvisor": (200, 34 << 10), "microvm": (200, 60 << 10)}
 WEB = "default/web.0"
@@ -31,13 +31,13 @@ def spec(runtime: str | None = "auto", **fields: Any) -> ResolvedJob:
     return resolve_object({"name": "web", "image": "nginx", "runtimeClassName": runtime, **fields})
 
 
-def world_with(*drivers: str, **costs: tuple[int, int]) -> World:
-    world = World()
+def world_with(*drivers: str, **costs: tuple[int, int]) -> SchedulerWorld:
+    world = SchedulerWorld()
     world.register("a1", labels=driver_labels(dict.fromkeys(drivers, ""), COSTS | costs, []))
     return world
 
 
-def require(world: World, minimum: Isolation) -> Any:
+def require(world: SchedulerWorld, minimum: Isolation) -> Any:
     return world.apply(commands.SetNamespace("default", {}, (), 0, world.now_ms, minimum_isolation=minimum))
 
 
@@ -109,7 +109,7 @@ def test_choice_survives_new_measurements_and_a_snapshot() -> None:
     world.submit(spec(security_weight=1))
     world.schedule()
     world.register("a1", labels=driver_labels(dict.fromkeys(COSTS, ""), COSTS, []))
-    restored = World().state
+    restored = SchedulerWorld().state
     restored.restore(world.state.index, world.state.term, world.state.freeze().chunks())
     assert assigned_driver(world.state) == assigned_driver(restored) == "oci"
 
@@ -154,7 +154,7 @@ def test_minimum_is_raised_only_after_weaker_attempts_have_exited_and_rollbacks_
 
 def test_merge_rejects_a_job_that_is_too_weak_for_a_minimum_raised_meanwhile() -> None:
     world = world_with("oci")
-    side = Side(world, 1, "a1")
+    side = ForkedWorld(world, 1, "a1")
     side.submit(spec("oci", consistency="available"))
     side.start(WEB)
     require(world, "sandbox")
@@ -164,7 +164,7 @@ def test_merge_rejects_a_job_that_is_too_weak_for_a_minimum_raised_meanwhile() -
 
 
 def test_route_filter_counts_as_a_sandbox() -> None:
-    world, fields = World(), {"name": "web", "backends": [{"service": "web"}]}
+    world, fields = SchedulerWorld(), {"name": "web", "backends": [{"service": "web"}]}
 
     def put(**more: Any) -> Any:
         return world.apply(commands.PutRoute(msgspec.convert(fields | more, RouteSpec)))

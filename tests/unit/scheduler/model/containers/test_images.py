@@ -13,7 +13,7 @@ from scheduler.jobspec.images import check_images
 from scheduler.model.commands import SetNodeImages
 from scheduler.model.containers.images import full_name
 from scheduler.model.containers.task import Task
-from tests.support.scheduler.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 
 DIGEST = "sha256:" + "a" * 64
 
@@ -50,7 +50,7 @@ def test_invalid_fields_are_rejected(fields: dict[str, Any], message: str) -> No
 
 @pytest.mark.parametrize("holder", ["a1", "a2", "a3"])
 def test_node_with_the_image_is_preferred_but_the_job_still_spreads(holder: str) -> None:
-    world = World("a1", "a2", "a3")
+    world = SchedulerWorld("a1", "a2", "a3")
     world.apply(SetNodeImages(holder, (full_name("redis:7"),)))
     spec = job(replicas=2)
     world.submit(replace(spec, workload=replace(spec.workload, task=Task(image="redis:7"))))

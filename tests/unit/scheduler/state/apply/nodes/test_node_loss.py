@@ -20,27 +20,27 @@ from scheduler.model.types import (
     TaintEffect,
 )
 from scheduler.planner.planner import Planner, make_plan
-from tests.support.scheduler.scheduler_world import BAD, OK, World, job
+from tests.support.scheduler.scheduler_world import BAD, OK, SchedulerWorld, job
 from tests.support.scheduler.state_queries import unknown_attempts_on
 
 WEB = "default/web.0"
 LEASE = Exit(code=None, signal=15, reason="lease", status_known=True)
 
 
-def world(*nodes: str, **spec: Any) -> World:
+def world(*nodes: str, **spec: Any) -> SchedulerWorld:
     """`web` runs, on one of the nodes."""
-    made = World(*(nodes or ("a1", "a2")))
+    made = SchedulerWorld(*(nodes or ("a1", "a2")))
     made.submit(job(**spec))
     made.schedule()
     made.runs(WEB)
     return made
 
 
-def strict(**spec: Any) -> World:
+def strict(**spec: Any) -> SchedulerWorld:
     return world(on_disconnect="stop", **spec)
 
 
-def node_of(made: World) -> str:
+def node_of(made: SchedulerWorld) -> str:
     return str(made.formatted(WEB).node)
 
 
@@ -93,7 +93,7 @@ def test_a_stop_allocation_is_placed_elsewhere_at_once() -> None:
 
 
 def test_nothing_is_placed_on_a_lost_node() -> None:
-    made = World("a1")
+    made = SchedulerWorld("a1")
     made.lose("a1")
     made.submit(job())
     assert made.schedule().placed == ()
@@ -238,7 +238,7 @@ def test_fewer_replicas_forget_an_unknown_attempt_only_after_it_ended() -> None:
 
 
 def test_repeatedly_lost_allocation_keeps_capacity_on_every_node() -> None:
-    made = World("a1", "a2", "a3", "a4", "a5", "a6", "a7", "a8")
+    made = SchedulerWorld("a1", "a2", "a3", "a4", "a5", "a6", "a7", "a8")
     made.submit(job(on_disconnect="stop"))
     for _ in range(7):
         made.schedule()
@@ -251,7 +251,7 @@ def test_repeatedly_lost_allocation_keeps_capacity_on_every_node() -> None:
 
 
 def test_another_directory_is_refused_until_the_node_is_lost() -> None:
-    made = World()
+    made = SchedulerWorld()
     made.register("a1", installation="first")
     refused = made.register("a1", incarnation="i2", installation="second")
     assert refused.code == "node-in-use"
@@ -347,7 +347,7 @@ def test_stopped_job_waits_for_unfenced_attempts_until_the_node_is_out_of_servic
     assert made.state.job_state("default/web") == "stopped"
 
 
-def remove(made: World, node: str) -> Any:
+def remove(made: SchedulerWorld, node: str) -> Any:
     return made.apply(commands.RemoveNode(node, made.now_ms))
 
 
@@ -396,7 +396,7 @@ def test_removed_node_returns_as_a_new_node_and_stops_its_old_workloads() -> Non
 def test_removed_node_does_not_block_topology_spread() -> None:
     """A domain in which nothing runs keeps all others from getting more than `maxSkew`."""
     even = SpreadConstraint("skerry/node", label_selector=LabelSelector({"app": "web"}))
-    made = World("a1", "a2", "a3")
+    made = SchedulerWorld("a1", "a2", "a3")
     made.lose("a3")
     made.submit(job(replicas=4, rules=PlacementRules((("app", "web"),), spread=(even,))))
     assert len(made.schedule().placed) == 2
@@ -408,7 +408,7 @@ def test_removed_node_does_not_block_topology_spread() -> None:
 @pytest.mark.parametrize("gpu", [0, 1000])
 def test_in_flight_placement_to_a_removed_node_blocks_nothing(gpu: int) -> None:
     """Of a plan whose leader is gone, nobody knows for a while whether it will be applied."""
-    made = World("a2")
+    made = SchedulerWorld("a2")
     made.register("a1", gpus=Gpus(1, "x"))
     made.submit(job(node_selector=(("skerry/node", "a1"),), gpu_thousandths=gpu))
     planner = Planner(made.state)
@@ -424,7 +424,7 @@ def test_in_flight_placement_to_a_removed_node_blocks_nothing(gpu: int) -> None:
 
 def test_removed_nodes_do_not_count_towards_cluster_size() -> None:
     """On small clusters, pending allocations are repacked so that more of them fit."""
-    made = World("a1", "a2", cpu=1000)
+    made = SchedulerWorld("a1", "a2", cpu=1000)
     for _ in range(40):
         made.register("a3")
         made.lose("a3")

@@ -12,7 +12,7 @@ from scheduler.model.types import LabelSelector, PlacementRules, SpreadConstrain
 from scheduler.planner.planner import make_plan
 from scheduler.state.apply.jobs.deployment import rollout_due
 from tests.support.budget import examples
-from tests.support.scheduler.scheduler_world import STOPPED, World, job
+from tests.support.scheduler.scheduler_world import STOPPED, SchedulerWorld, job
 
 
 @settings(max_examples=examples(60), deadline=None)
@@ -25,7 +25,7 @@ from tests.support.scheduler.scheduler_world import STOPPED, World, job
 def test_concurrent_planners_respect_max_skew_and_place_all_that_it_allows(
     nodes: list[tuple[str, int]], replicas: int, skew: int, limit: int
 ) -> None:
-    world, room = World(), Counter[str]()
+    world, room = SchedulerWorld(), Counter[str]()
     for number, (zone, size) in enumerate(nodes):
         world.register(f"{zone}{number}", cpu=100 * size)
         world.apply(SetNodeLabels(f"{zone}{number}", {"zone": zone}, (), world.now_ms))
@@ -47,7 +47,7 @@ def test_concurrent_planners_respect_max_skew_and_place_all_that_it_allows(
 def test_drain_empties_only_its_nodes_and_keeps_enough_available(
     replicas: int, away: int, drained: list[str], data: st.DataObject
 ) -> None:
-    world, needed = World("a1", "a2", "a3"), data.draw(st.integers(0, replicas - 1))
+    world, needed = SchedulerWorld("a1", "a2", "a3"), data.draw(st.integers(0, replicas - 1))
     world.submit(job(replicas=replicas, update=UpdatePolicy(unavailable_max=away), available_min=needed))
     homes = {name: world.formatted(name).node for name, _, _ in world.schedule().placed}
     for name in homes:

@@ -21,7 +21,7 @@ from scheduler.model.responses.tokens import TokenCreatedResponse
 from scheduler.replication.proposals import Applied
 from tests.support.api_calls import api_call
 from tests.support.limits import shrink
-from tests.support.scheduler.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 
 
 def stored(name: str, **fields: Any) -> CreateApiToken:
@@ -32,7 +32,7 @@ class LaggingReplica:
     """A replica that applies the commands in `unapplied` only at a read barrier."""
 
     def __init__(self) -> None:
-        self.world, self.unapplied = World(), list[Any]()
+        self.world, self.unapplied = SchedulerWorld(), list[Any]()
         self.services: Any = SimpleNamespace(
             state=self.world.state,
             proposer=self,
@@ -107,7 +107,7 @@ async def test_unknown_tokens_cannot_use_up_the_read_barriers(monkeypatch: pytes
 
 def test_tokens_are_bounded_and_survive_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     shrink(monkeypatch, "tokens", cluster=3)
-    world = World()
+    world = SchedulerWorld()
     for command in (stored("expired", expires_ms=1_000), stored("z"), stored("a", parent="z"), stored("other")):
         assert not world.apply(command).code
     assert world.apply(stored("more")).code == "over-limit"
@@ -120,7 +120,7 @@ def test_tokens_are_bounded_and_survive_a_snapshot(monkeypatch: pytest.MonkeyPat
 
 
 def test_a_job_stays_privileged_while_an_earlier_version_runs() -> None:
-    world, spec = World("a1"), job(replicas=2)
+    world, spec = SchedulerWorld("a1"), job(replicas=2)
     spec = replace(spec, update=replace(spec.update, unavailable_max=1, canary=1))
     world.submit(replace(spec, workload=replace(spec.workload, network="host")))
     world.schedule()
@@ -133,7 +133,7 @@ def test_a_job_stays_privileged_while_an_earlier_version_runs() -> None:
 
 @pytest.mark.parametrize("kind", ["Pod", ""], ids=["newest-target", "older-target"])
 def test_an_automatic_rollback_cannot_bring_back_a_privileged_revision(kind: str) -> None:
-    world, plain, caller = World("a1"), job(replicas=1), Caller(scope=Scope.SUBMIT)
+    world, plain, caller = SchedulerWorld("a1"), job(replicas=1), Caller(scope=Scope.SUBMIT)
     world.submit(replace(plain, workload=replace(plain.workload, network="host")))
     world.schedule()
     world.runs("default/web.0")
@@ -153,7 +153,7 @@ def test_an_automatic_rollback_cannot_bring_back_a_privileged_revision(kind: str
 
 
 def test_explanations_do_not_name_jobs_of_other_namespaces() -> None:
-    world = World()
+    world = SchedulerWorld()
     world.submit(job("web"))
     document = {"replaced": [{"why": "preempted by default/web.3, not skerry/pool"}], "env": {"A": "default/web"}}
     hidden = hide_others(Caller(namespaces=("shop",)), world.state.store, document)

@@ -20,8 +20,8 @@ from scheduler.state.apply.jobs import pinning
 from scheduler.state.apply.jobs.deployment import REVISIONS_KEPT, rollout_due
 from scheduler.state.tables import secrets
 from tests.support.limits import shrink
-from tests.support.scheduler.scheduler_world import BAD, STOPPED, World
-from tests.unit.scheduler.provisional.test_merge import Side, decisions
+from tests.support.scheduler.forks import ForkedWorld, decisions
+from tests.support.scheduler.scheduler_world import BAD, STOPPED, SchedulerWorld
 
 WEB, WEB_0, WEB_1 = "default/web", "default/web.0", "default/web.1"
 KEYRING = Keyring("n1", lambda: b"0a" * 32, SeededRng(0))
@@ -30,27 +30,27 @@ FROM_MAP = {"envFrom": [{"configMapRef": {"name": "app"}}]}
 ROLLS_BACK = {"replicas": 2, "strategy": {"auto_rollback": True}, "progressDeadlineSeconds": 10}
 
 
-def cluster() -> World:
-    world = World()
+def cluster() -> SchedulerWorld:
+    world = SchedulerWorld()
     world.register("a1", labels={driver_label("oci"): AVAILABLE})
     return world
 
 
-def submit(world: World, **fields: Any) -> Any:
+def submit(world: SchedulerWorld, **fields: Any) -> Any:
     return world.submit(resolve_object({"name": "web", "command": ["/bin/a"], **fields}))
 
 
-def restart(world: World, name: str = "web") -> None:
+def restart(world: SchedulerWorld, name: str = "web") -> None:
     assert world.apply(commands.RestartJob("default", name, f"restart{world.state.index}", world.now_ms)).ok
 
 
-def put(world: World, value: bytes, kind: Kind = CONFIG_MAP, key: str = "K") -> Any:
+def put(world: SchedulerWorld, value: bytes, kind: Kind = CONFIG_MAP, key: str = "K") -> Any:
     old = world.state.store.objects.get(kind, "default", "app")
     payload = KEYRING.encode(kind, "default", "app", {key: value})
     return world.apply(commands.PutObject(kind, "default", "app", (key,), payload, old.index if old else 0, 0))
 
 
-def ask(world: World, request: PinnedRequest, node: str = "a1", keyring: Keyring = KEYRING) -> ValuesReply:
+def ask(world: SchedulerWorld, request: PinnedRequest, node: str = "a1", keyring: Keyring = KEYRING) -> ValuesReply:
     """Answer a request as a session does."""
     service = ValueService(world.state, keyring, Mock())
     if command := service.pin_command(node, request):
@@ -59,43 +59,43 @@ def ask(world: World, request: PinnedRequest, node: str = "a1", keyring: Keyring
     return service.answer(node, request)
 
 
-def value(world: World, allocation: str = WEB_0, kind: Kind = CONFIG_MAP, key: str = "K") -> bytes | None:
+def value(world: SchedulerWorld, allocation: str = WEB_0, kind: Kind = CONFIG_MAP, key: str = "K") -> bytes | None:
     reply = ask(world, ValuesRequest(allocation, world.formatted(allocation).epoch, kind, "app"))
     assert not reply.error
     return (reply.values or {}).get(key)
 
 
-def digest(world: World, offered: str, allocation: str = WEB_0, node: str = "a1") -> str:
+def digest(world: SchedulerWorld, offered: str, allocation: str = WEB_0, node: str = "a1") -> str:
     return ask(world, DigestRequest(allocation, world.formatted(allocation).epoch, "app:1", offered), node).digest
 
 
-def replace_stopping(world: World) -> None:
+def replace_stopping(world: SchedulerWorld) -> None:
     for order in world.state.desired_for("a1")[1]:
         world.ends(order.allocation, STOPPED)
     world.schedule()
 
 
-def run_all(world: World) -> None:
+def run_all(world: SchedulerWorld) -> None:
     world.schedule()
     for assignment in world.state.desired_for("a1")[0]:
         world.runs(assignment.allocation)
     wait(world, 6)
 
 
-def wait(world: World, seconds: int) -> None:
+def wait(world: SchedulerWorld, seconds: int) -> None:
     world.now_ms += 1000 * seconds
     if command := rollout_due(world.state.store, world.now_ms)[0]:
         world.apply(command)
 
 
-def history(world: World) -> list[tuple[bool, list[tuple[str, ...]]]]:
+def history(world: SchedulerWorld) -> list[tuple[bool, list[tuple[str, ...]]]]:
     revisions = world.state.history(WEB) or ()
     return [
         (each.stable, [(change.field, change.before, change.after) for change in each.changes]) for each in revisions
     ]
 
 
-def reload(world: World) -> None:
+def reload(world: SchedulerWorld) -> None:
     state = FSM()
     state.restore(world.state.index, world.state.term, world.state.freeze().chunks())
     assert state.store.usage.by_namespace == world.state.store.usage.by_namespace
@@ -307,7 +307,7 @@ def test_auto_keeps_its_first_driver_on_nodes_that_have_it() -> None:
         costs = dict(measurement_label(name, Measurement(cost, 1)) for name, cost in start_ms.items())
         return costs | {driver_label(name): AVAILABLE for name in start_ms}
 
-    world = World()
+    world = SchedulerWorld()
     nodes = {"a1": labels(oci=10, gvisor=900), "a2": labels(oci=900, gvisor=10), "a3": labels(gvisor=10)}
     for name, each in nodes.items():
         world.register(name, labels=each)
@@ -321,7 +321,7 @@ def test_auto_keeps_its_first_driver_on_nodes_that_have_it() -> None:
 def test_merge_adopts_a_forks_pins_unless_their_version_is_gone(is_replaced: bool) -> None:
     world = cluster()
     put(world, b"old")
-    side = Side(world, 1, "a1")
+    side = ForkedWorld(world, 1, "a1")
     submit(side, image="app:1", consistency="available", **FROM_MAP)
     side.apply(commands.ScaleJob("default", "web", 1, "scale", side.now_ms))
     side.start(WEB_0)
@@ -336,7 +336,7 @@ def test_merge_adopts_a_forks_pins_unless_their_version_is_gone(is_replaced: boo
 
 
 def test_restart_pins_the_same_objects_after_a_restore() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     env = {name: {"configMapKeyRef": {"name": name.lower(), "key": "k"}} for name in ("DB", "API")}
     world.submit(
         resolve_object(

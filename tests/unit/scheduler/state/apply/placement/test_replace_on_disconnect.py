@@ -10,15 +10,15 @@ from scheduler.explain.placement import explain
 from scheduler.fsm import FSM
 from scheduler.model.commands import Run, StartRuns
 from scheduler.model.types import CronSchedule, Exit, RestartPolicy
-from tests.support.scheduler.scheduler_world import BAD, OK, STOPPED, World, job
-from tests.unit.chaos.checkers.test_against_fsm import Told
+from tests.support.scheduler.scheduler_world import BAD, OK, STOPPED, SchedulerWorld, job
+from tests.support.scheduler.traced_world import TracedWorld
 
 WEB = "default/web.0"
 
 
-def lost_on_a1(**spec: Any) -> tuple[Told, int]:
+def lost_on_a1(**spec: Any) -> tuple[TracedWorld, int]:
     """Run `web` on a1 and lose that node. Returns the cluster and the epoch of the old copy."""
-    world = Told("a1", "a2")
+    world = TracedWorld("a1", "a2")
     world.submit(job(**{"on_disconnect": "replace", **spec}))
     if "cron" in spec:
         next_run(world)
@@ -28,18 +28,18 @@ def lost_on_a1(**spec: Any) -> tuple[Told, int]:
     return world, world.formatted(WEB).epoch
 
 
-def next_run(world: World) -> str:
+def next_run(world: SchedulerWorld) -> str:
     world.now_ms += 60_000
     run = Run("default/web", world.state.job_version("default/web"), world.now_ms)
     [(_, fields)] = world.apply(StartRuns((run,), world.now_ms)).changes
     return str(fields["phase"])
 
 
-def reason(world: World) -> str:
+def reason(world: SchedulerWorld) -> str:
     return str(explain(world.state, "default/web", world.now_ms).reason)
 
 
-def stops_on_a1(world: World) -> list[int]:
+def stops_on_a1(world: SchedulerWorld) -> list[int]:
     return [order.epoch for order in world.state.desired_for("a1")[1]]
 
 
@@ -117,7 +117,7 @@ def test_pending_replacement_survives_a_snapshot() -> None:
 
 
 def test_surplus_copy_does_not_count_for_the_disruption_budget_checker() -> None:
-    world = Told("a1", "a2")
+    world = TracedWorld("a1", "a2")
     world.submit(job(on_disconnect="replace", replicas=2, available_min=1, cpu_millicores=2000))
     world.plan(world.at(WEB, "a1"), world.at("default/web.1", "a2"))
     old = world.formatted(WEB).epoch

@@ -18,7 +18,7 @@ from scheduler.state.apply.placement import plan_apply
 from scheduler.state.results import PlanResult
 from scheduler.state.tables.jobs import JobTable
 from scheduler.state.tables.nodes import NodeTable
-from tests.support.scheduler.scheduler_world import BAD, GIB, World, job
+from tests.support.scheduler.scheduler_world import BAD, GIB, SchedulerWorld, job
 
 NODES = [f"a{number}" for number in range(8)]
 NAMESPACES = ("default", "other")
@@ -60,7 +60,7 @@ def random_job(rng: Random, name: str) -> ResolvedJob:
     return resolve_object(fields)
 
 
-def random_placements(rng: Random, world: World) -> list[Placement]:
+def random_placements(rng: Random, world: SchedulerWorld) -> list[Placement]:
     placements = []
     for record in rng.choices(list(world.state.store.jobs), k=3):
         for ordinal in [*rng.sample(range(6), 4), rng.randrange(7)]:
@@ -71,7 +71,7 @@ def random_placements(rng: Random, world: World) -> list[Placement]:
 
 
 def random_log(seed: int) -> list[bytes]:
-    rng, world = Random(seed), World()
+    rng, world = Random(seed), SchedulerWorld()
     for number, node in enumerate(NODES):
         capacity, address = Capacity(400, 4 * GIB, 100_000), f"10.0.0.{1 + number % 5}"
         labels = {"zone": f"z{number % 3}"} if number else {}
@@ -115,7 +115,7 @@ def test_fast_and_slow_apply_agree(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_hold_that_an_earlier_placement_of_the_batch_released_is_not_in_the_way() -> None:
-    world = World("a1", "a2", cpu=100)
+    world = SchedulerWorld("a1", "a2", cpu=100)
     world.submit(job(replicas=2))
     assert not world.plan(world.at("default/web.0", "a2", victims=())).refused
     assert not world.plan(world.at("default/web.0", "a1"), world.at("default/web.1", "a2")).refused

@@ -31,7 +31,7 @@ from scheduler.model.types import (
 from scheduler.planner.planner import make_plan
 from scheduler.state.results import NodeResult
 from tests.support.api_calls import as_json
-from tests.support.scheduler.scheduler_world import World, job
+from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 from tests.support.scheduler.state_queries import pending
 
 NO, PREFER, EVICT = TaintEffect.NO_SCHEDULE, TaintEffect.PREFER_NO_SCHEDULE, TaintEffect.NO_EXECUTE
@@ -39,21 +39,21 @@ DB = Taint("dedicated", "db", NO)
 POOL = {"skerry/pool": "default"}
 
 
-def taint(world: World, node: str, *taints: Taint, remove: tuple[tuple[str, str], ...] = ()) -> NodeResult:
+def taint(world: SchedulerWorld, node: str, *taints: Taint, remove: tuple[tuple[str, str], ...] = ()) -> NodeResult:
     return world.apply(commands.SetNodeTaints(node, taints, remove, world.now_ms))
 
 
-def label(world: World, node: str, remove: tuple[str, ...] = (), **labels: str) -> NodeResult:
+def label(world: SchedulerWorld, node: str, remove: tuple[str, ...] = (), **labels: str) -> NodeResult:
     return world.apply(commands.SetNodeLabels(node, labels, remove, world.now_ms))
 
 
-def shown(world: World, node: str) -> NodeResponse:
+def shown(world: SchedulerWorld, node: str) -> NodeResponse:
     found = world.state.node(node)
     assert found is not None
     return found
 
 
-def explained(world: World, name: str = "web") -> Explanation:
+def explained(world: SchedulerWorld, name: str = "web") -> Explanation:
     found = explain(world.state, f"default/{name}", world.now_ms)
     assert found is not None
     return found
@@ -88,7 +88,7 @@ def test_a_toleration_matches_as_in_kubernetes(toleration: Toleration, mark: Tai
 
 
 def test_node_selector_requires_all_labels() -> None:
-    world = World("a1", "a2", "a3")
+    world = SchedulerWorld("a1", "a2", "a3")
     label(world, "a2", disk="ssd", zone="x")
     label(world, "a3", disk="ssd")
     world.submit(job(replicas=3, node_selector=(("disk", "ssd"), ("zone", "x"))))
@@ -96,7 +96,7 @@ def test_node_selector_requires_all_labels() -> None:
 
 
 def test_numeric_tolerations_compare_taint_values() -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     taint(world, "a1", Taint("sla", "900", NO))
     taint(world, "a2", Taint("sla", "990", NO))
     world.submit(job(replicas=2, tolerations=(Toleration("sla", "Gt", "950"),)))
@@ -110,13 +110,13 @@ def test_numeric_tolerations_compare_taint_values() -> None:
 
 
 def test_a_node_can_be_selected_by_its_own_name() -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     world.submit(job(replicas=2, node_selector=(("skerry/node", "a2"),)))
     assert {made.node for made in make_plan(world.state, world.now_ms).placements} == {"a2"}
 
 
 def test_a_taint_keeps_work_off_unless_it_is_tolerated() -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     taint(world, "a1", DB)
     world.submit(job(replicas=2))
     world.submit(job("db", replicas=1, tolerations=(Toleration("dedicated", "Equal", "db", "NoSchedule"),),
@@ -126,7 +126,7 @@ def test_a_taint_keeps_work_off_unless_it_is_tolerated() -> None:
 
 
 def test_a_preferred_taint_is_avoided_but_not_at_any_price() -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     taint(world, "a1", Taint("old", "", PREFER))
     world.submit(job())
     world.schedule()
@@ -141,7 +141,7 @@ def test_a_preferred_taint_is_avoided_but_not_at_any_price() -> None:
 
 @pytest.mark.parametrize("revisions", [0, 15])
 def test_no_execute_accepts_a_stopping_attempt_whose_revision_is_not_retained(revisions: int) -> None:
-    world, spec = World("a1"), job()
+    world, spec = SchedulerWorld("a1"), job()
     world.submit(spec)
     world.schedule()
     world.stop()
@@ -153,7 +153,7 @@ def test_no_execute_accepts_a_stopping_attempt_whose_revision_is_not_retained(re
 
 
 def test_no_execute_stops_what_does_not_tolerate_it_and_places_it_elsewhere_after_its_exit() -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     world.submit(job(node_selector=()))
     world.submit(job("stays", tolerations=(Toleration("gone", "Exists"),)))
     world.schedule()
@@ -173,7 +173,7 @@ def test_no_execute_stops_what_does_not_tolerate_it_and_places_it_elsewhere_afte
 
 
 def test_out_of_service_taint_replaces_allocations_of_a_lost_node() -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     for name, tolerations in (("web", ()), ("pinned", (Toleration(OUT_OF_SERVICE, operator="Exists"),))):
         world.submit(job(name, tolerations=tolerations))
         world.plan(world.at(f"default/{name}.0", "a1"))
@@ -194,7 +194,7 @@ def test_out_of_service_taint_replaces_allocations_of_a_lost_node() -> None:
 
 @pytest.mark.parametrize("lost_first", [True, False])
 def test_other_taints_do_not_end_attempts_on_a_lost_node(lost_first: bool) -> None:
-    world = World("a1", "a2")
+    world = SchedulerWorld("a1", "a2")
     world.submit(job())
     world.plan(world.at("default/web.0", "a1"))
     world.runs("default/web.0")
@@ -207,7 +207,7 @@ def test_other_taints_do_not_end_attempts_on_a_lost_node(lost_first: bool) -> No
 
 
 def test_label_or_taint_change_bumps_the_generation_and_rejects_old_plans() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job())
     old = make_plan(world.state, world.now_ms)
     assert taint(world, "a1", DB).generation == 2
@@ -221,7 +221,7 @@ def test_label_or_taint_change_bumps_the_generation_and_rejects_old_plans() -> N
 
 
 def test_reregistration_replaces_agent_labels_and_taints_but_keeps_operator_ones() -> None:
-    world = World()
+    world = SchedulerWorld()
 
     def register(labels: dict[str, str], *taints: Taint) -> NodeResult:
         return world.apply(
@@ -247,7 +247,7 @@ def test_reregistration_replaces_agent_labels_and_taints_but_keeps_operator_ones
 
 
 def test_a_taint_with_which_an_agent_comes_back_evicts_too() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job())
     world.schedule()
     world.apply(
@@ -259,7 +259,7 @@ def test_a_taint_with_which_an_agent_comes_back_evicts_too() -> None:
 
 
 def test_an_explanation_names_the_label_and_the_taint_that_are_in_the_way() -> None:
-    world = World("a1", "a2", "a3")
+    world = SchedulerWorld("a1", "a2", "a3")
     label(world, "a2", disk="hdd")
     taint(world, "a3", Taint("gone", "", EVICT), DB)
     world.submit(job(node_selector=(("disk", "ssd"),)))
@@ -281,7 +281,7 @@ def test_an_explanation_names_the_label_and_the_taint_that_are_in_the_way() -> N
 
 
 def test_untaint_is_suggested_only_for_operator_taints() -> None:
-    world = World()
+    world = SchedulerWorld()
     capacity = Capacity(4000, 4 << 30, 1000)
     world.apply(commands.RegisterNode("a1", "i1", "b1", capacity, "full", "", "10.0.0.1", 1, {}, (DB,)))
     taint(world, "a1", Taint("gone", "", EVICT))
@@ -294,7 +294,7 @@ def test_untaint_is_suggested_only_for_operator_taints() -> None:
 
 
 def test_automatic_taint_is_not_blamed_on_the_configuration() -> None:
-    world = World()
+    world = SchedulerWorld()
     capacity, full = Capacity(4000, 4 << 30, 1000), Taint(DISK_PRESSURE, "", NO)
     world.apply(commands.RegisterNode("a1", "i1", "b1", capacity, "full", "", "10.0.0.1", 1, {}, (full,)))
     world.submit(job())
@@ -304,7 +304,7 @@ def test_automatic_taint_is_not_blamed_on_the_configuration() -> None:
 
 
 def test_a_higher_priority_is_placed_first_and_the_explanation_says_so() -> None:
-    world = World("a1", cpu=300)
+    world = SchedulerWorld("a1", cpu=300)
     world.submit(job("low", replicas=2))
     world.submit(job("high", replicas=2, priority=10))
     world.submit(job("lowest", priority=-5))
@@ -319,14 +319,14 @@ def test_a_higher_priority_is_placed_first_and_the_explanation_says_so() -> None
 
 
 def test_a_blocked_job_of_high_priority_does_not_block_those_below() -> None:
-    world = World("a1", cpu=1000)
+    world = SchedulerWorld("a1", cpu=1000)
     world.submit(job("huge", cpu_millicores=5000, priority=100))
     world.submit(job("small"))
     assert [item.allocation for item in make_plan(world.state, world.now_ms).placements] == ["default/small.0"]
 
 
 def test_a_new_priority_alone_restarts_nothing() -> None:
-    world = World("a1")
+    world = SchedulerWorld("a1")
     world.submit(job())
     world.schedule()
     assert world.submit(job(priority=7)).outcome == "replaced"
