@@ -118,14 +118,14 @@ def run_bench(runs: int) -> dict[str, Any]:
                 rounds = [asyncio.run(measure_round(directory, url)) for _ in range(runs)]
         finally:
             _run(directory, "dev", "stop")
-    responses = sum((each for _, each in rounds), Counter[str]())
+    responses = sum((counts for _, counts in rounds), Counter[str]())
     times = {name: [figures[name] for figures, _ in rounds] for name in FIGURES}
     return {
         "runs": runs,
         "load_average": os.getloadavg()[0],
         "requests": responses.total(),
         "failed": sum(count for text, count in responses.items() if text.startswith("error")),
-        **{name: {"median": statistics.median(each), "max": max(each)} for name, each in times.items()},
+        **{name: {"median": statistics.median(samples), "max": max(samples)} for name, samples in times.items()},
     }
 
 

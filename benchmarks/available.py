@@ -52,7 +52,7 @@ async def main(jobs: int) -> None:
 
             numbers = iter(range(1, jobs + 1))
             batches = await asyncio.gather(*(submit_all(cluster, survivor, numbers) for _ in range(CLIENTS)))
-            accepted = [each for batch in batches for each in batch]
+            accepted = [submission for batch in batches for submission in batch]
             p99 = quantiles(accepted, n=100, method="inclusive")[-1]
             print(f"accepted: {len(accepted)} of {jobs}; median {median(accepted):.1f} ms, p99 {p99:.1f} ms")
 

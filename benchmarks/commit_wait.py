@@ -34,7 +34,7 @@ async def latencies_ms(error_ms: int, writes: int) -> dict[str, list[float]]:
                     began_s = time.perf_counter()
                     await cluster.submit(f"{role}-{number}", via=replica, replicas=0)
                     found[role].append(1000 * (time.perf_counter() - began_s))
-            return {role: each[WARM_UP:] for role, each in found.items()}
+            return {role: samples[WARM_UP:] for role, samples in found.items()}
 
 
 async def main(writes: int) -> None:
@@ -43,11 +43,11 @@ async def main(writes: int) -> None:
     print("| ---: | --- | ---: | ---: | ---: | --- |")
     baseline = await latencies_ms(0, writes)
     for error_ms in (0, *ERRORS_MS):
-        for role, each in (await latencies_ms(error_ms, writes) if error_ms else baseline).items():
-            added = median(each) - median(baseline[role])
+        for role, samples in (await latencies_ms(error_ms, writes) if error_ms else baseline).items():
+            added = median(samples) - median(baseline[role])
             verdict = f"{added:.1f} | {'yes' if added <= 2 * error_ms else 'NO'}" if error_ms else "|"
-            p99 = quantiles(each, n=100, method="inclusive")[-1]
-            print(f"| {error_ms or 'off'} | {role} | {median(each):.1f} | {p99:.1f} | {verdict} |", flush=True)
+            p99 = quantiles(samples, n=100, method="inclusive")[-1]
+            print(f"| {error_ms or 'off'} | {role} | {median(samples):.1f} | {p99:.1f} | {verdict} |", flush=True)
 
 
 if __name__ == "__main__":

@@ -90,17 +90,19 @@ def accuracy(load: Sequence[float], trace: Trace, forecasts: Sequence[Forecast])
     Raises:
         UsageError: The history was too short for a forecast.
     """
-    if not all(each.values for each in forecasts):
+    if not all(prediction.values for prediction in forecasts):
         raise UsageError(f"{trace.name} is too short to forecast", hint="see docs/component-benchmarks.md")
     values, rows = np.array(load), []
     for ahead in range(1, len(forecasts[0].values) + 1):
         first = trace.first + ahead - 1
         actual = values[first:]
         expected = simple_forecasts(values, first, trace.season, ahead)
-        expected["forecaster"] = np.array([each.values[ahead - 1] for each in forecasts[: len(actual)]])
-        errors = {name: 100 * float(np.quantile(np.abs(each / actual - 1), 0.95)) for name, each in expected.items()}
+        expected["forecaster"] = np.array([prediction.values[ahead - 1] for prediction in forecasts[: len(actual)]])
+        errors = {
+            name: 100 * float(np.quantile(np.abs(predicted / actual - 1), 0.95)) for name, predicted in expected.items()
+        }
         rows.append({"steps_ahead": ahead, **errors})
-    rows[-1]["own_estimate"] = 100 * float(np.median([each.error or 0.0 for each in forecasts]))
+    rows[-1]["own_estimate"] = 100 * float(np.median([prediction.error or 0.0 for prediction in forecasts]))
     return rows
 
 

@@ -51,18 +51,18 @@ async def fill(replicas: list[Replica], allocations: int) -> None:
         await propose(commands.RegisterNode(f"a{number}", "i1", "b1", capacity, "full", "", "10.0.0.1", 1))
     await asyncio.sleep(PRESENT_S)  # nodes without a session: from then on the replicas' own placers leave them alone
     await propose(commands.SetNamespace("default", largest_shares(), (), 0, 1))
-    each = allocations // JOBS
+    per_job = allocations // JOBS
     for number in range(JOBS):
         workload = Workload(
             f"j{number}", "default", "service", Task(command=("/bin/sleep",)), Limits(0, 0, 0), (), "keep"
         )
-        spec = ResolvedJob(workload, each, 100, 1 << 20, 10, RestartPolicy.ALWAYS, -1)
+        spec = ResolvedJob(workload, per_job, 100, 1 << 20, 10, RestartPolicy.ALWAYS, -1)
         await propose(commands.SubmitJob(spec, f"r{number}", -1, 1))
-        for first in range(0, each, PART):
+        for first in range(0, per_job, PART):
             node = f"a{(first // PART) % NODES}"
             entry = replicas[0].state.registration(node)
             assert entry is not None
-            names = [f"default/j{number}.{ordinal}" for ordinal in range(first, min(first + PART, each))]
+            names = [f"default/j{number}.{ordinal}" for ordinal in range(first, min(first + PART, per_job))]
             placements = tuple(commands.Placement(name, 1, 1, node, entry.generation) for name in names)
             epoch = replicas[0].state.store.shards.epoch
             placed = await propose(commands.Plan(placements, "n1", "bench", 1, epoch))

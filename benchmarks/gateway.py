@@ -84,9 +84,9 @@ def run_bench(runs: int, seconds: int, progress: Callable[[str], None]) -> dict[
         rounds = []
         for number in range(runs):
             progress(f"round {number + 1} of {runs}")
-            rounds.append({name: _load(*each, seconds) for name, each in proxies.items()})
+            rounds.append({name: _load(*proxy, seconds) for name, proxy in proxies.items()})
     medians = {
-        name: {key: statistics.median(each[name][key] for each in rounds) for key in rounds[0][name]}
+        name: {key: statistics.median(round_results[name][key] for round_results in rounds) for key in rounds[0][name]}
         for name in proxies
     }
     load = os.getloadavg()[0]
@@ -96,10 +96,10 @@ def run_bench(runs: int, seconds: int, progress: Callable[[str], None]) -> dict[
 def markdown_table(result: dict[str, Any]) -> str:
     """Format the result of `run_bench`."""
     lines = ["| Proxy | Requests/s | Relative | p99 latency | CPU per request |", "| --- | ---: | ---: | ---: | ---: |"]
-    for name, each in result["proxies"].items():
-        ratio = each["per_s"] / result["proxies"][BARE]["per_s"]
+    for name, proxy_results in result["proxies"].items():
+        ratio = proxy_results["per_s"] / result["proxies"][BARE]["per_s"]
         lines.append(
-            f"| {name} | {each['per_s']:,.0f} | {ratio:.2f} | {each['p99_ms']:.1f} ms | {each['cpu_us']:.0f} µs |"
+            f"| {name} | {proxy_results['per_s']:,.0f} | {ratio:.2f} | {proxy_results['p99_ms']:.1f} ms | {proxy_results['cpu_us']:.0f} µs |"
         )
     summary = (
         f"Medians of {result['runs']} runs at a load average of {result['load_average']:.1f}. "

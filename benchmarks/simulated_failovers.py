@@ -29,8 +29,8 @@ def elections(round_trip_ms: int, seed: int) -> int:
 
 def row(round_trip_ms: int, how: str, found: list[Failover]) -> str:
     """One line of the table."""
-    elected = [each.elected_ms for each in found]
-    acknowledged = [each.acknowledged_ms for each in found]
+    elected = [failover.elected_ms for failover in found]
+    acknowledged = [failover.acknowledged_ms for failover in found]
     late = quantiles(elected, n=20)[-1]
     return (
         f"| {round_trip_ms} ms | {how} | {median(elected):.0f} | {late:.0f} | {max(elected):.0f} "

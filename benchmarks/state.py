@@ -42,12 +42,12 @@ def build(allocations: int, nodes: int, jobs: int) -> FSM:
     for number in range(nodes):
         capacity = Capacity(1 << 30, 1 << 50, 1 << 30)
         _apply(state, commands.RegisterNode(f"n{number}", "i1", "b1", capacity, "full", "", f"10.0.0.{number}", NOW_MS))
-    each = allocations // jobs
+    per_job = allocations // jobs
     names: list[str] = []
     for number in range(jobs):
-        spec = ResolvedJob(_workload(number), each, 100, 64 << 20, 10, RestartPolicy.ALWAYS, -1)
+        spec = ResolvedJob(_workload(number), per_job, 100, 64 << 20, 10, RestartPolicy.ALWAYS, -1)
         _apply(state, commands.SubmitJob(spec, f"r{number}", -1, NOW_MS))
-        names.extend(f"default/job-{number}.{ordinal}" for ordinal in range(each))
+        names.extend(f"default/job-{number}.{ordinal}" for ordinal in range(per_job))
     for turn, first in enumerate(range(0, len(names), PLAN)):
         _run(state, names[first : first + PLAN], f"n{turn % nodes}")
     return state

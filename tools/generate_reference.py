@@ -128,7 +128,9 @@ def type_name(kind: types.Type) -> str:
         case types.Metadata():
             return type_name(kind.type)
         case types.UnionType():
-            return " or ".join(type_name(each) for each in kind.types if not isinstance(each, types.NoneType))
+            return " or ".join(
+                type_name(member_type) for member_type in kind.types if not isinstance(member_type, types.NoneType)
+            )
         case types.LiteralType():
             return codes(value or '""' for value in kind.values)
         case types.IntType() if kind.ge is not None and kind.le is not None:
@@ -180,8 +182,12 @@ def commands(group: click.Group, path: str) -> Iterator[tuple[str, click.Command
 def options(command: click.Command) -> list[tuple[str, tuple[str, str]]]:
     """Return the long name and the table row of each visible option."""
     context = click.Context(command)
-    records = [(each, each.get_help_record(context)) for each in command.params if isinstance(each, click.Option)]
-    return [(max(each.opts, key=len), (f"`{row[0]}`", prose(row[1]))) for each, row in records if row]
+    records = [
+        (parameter, parameter.get_help_record(context))
+        for parameter in command.params
+        if isinstance(parameter, click.Option)
+    ]
+    return [(max(option.opts, key=len), (f"`{row[0]}`", prose(row[1]))) for option, row in records if row]
 
 
 def cli_page() -> Iterator[str]:
@@ -200,7 +206,9 @@ def cli_page() -> Iterator[str]:
     for path, command in everything:
         yield f"{'#' * (path.count(' ') + 1)} {path}"
         context = click.Context(command)
-        if arguments := [each.make_metavar(context) for each in command.params if isinstance(each, click.Argument)]:
+        if arguments := [
+            argument.make_metavar(context) for argument in command.params if isinstance(argument, click.Argument)
+        ]:
             yield f"`{path} [OPTIONS] {' '.join(arguments)}`"
         for paragraph in inspect.cleandoc(command.help or "").split("\n\n"):
             preformatted = paragraph.lstrip(" ").startswith("\b")
@@ -221,7 +229,7 @@ def api_page() -> Iterator[str]:
     def parameters(label: str, struct: type | None) -> str:
         struct = RouteSpec if struct is RouteDocument else struct
         fields = msgspec.structs.fields(struct) if struct else ()
-        names = (f"**`{each.encode_name}`**" if each.required else f"`{each.encode_name}`" for each in fields)
+        names = (f"**`{field.encode_name}`**" if field.required else f"`{field.encode_name}`" for field in fields)
         return f" {label}: {', '.join(names)}." if fields else ""
 
     def needs(access: Access) -> str:
@@ -292,7 +300,7 @@ def configuration_page() -> Iterator[str]:
         "A key that ends in `_ms` or `_s` also takes a duration such as `150ms`. A key that contains `bytes` also\n"
         f"takes a size such as `64MiB`. The settings are defined in {source('cluster/config/settings.py')}."
     )
-    sections = {each.name: each.type for each in msgspec.structs.fields(Config)}
+    sections = {section.name: section.type for section in msgspec.structs.fields(Config)}
     for section, keys in groupby(all_keys().values(), lambda key: key.section):
         yield f"## {section}"
         yield summary(sections[section])
@@ -410,7 +418,7 @@ def limits_page() -> Iterator[str]:
     yield table(("Limit", "Cluster", "Default share", "What counts"), rows)
     yield "## Other limits"
     yield "These bound one object, a buffer that drops its oldest entries, or what only operators and nodes can add."
-    yield table(("What counts", "Limit"), ((each.counts, amount(each.value, each.unit)) for each in FIXED_LIMITS))
+    yield table(("What counts", "Limit"), ((limit.counts, amount(limit.value, limit.unit)) for limit in FIXED_LIMITS))
 
 
 def drivers_page() -> Iterator[str]:
@@ -601,10 +609,15 @@ def faults_page() -> Iterator[str]:
             rows.append((f"`{spec.name}`", prose(spec.description), synopsis, ", ".join(spec.backends), on_workloads))
         yield table(("Fault", "Effect", "Parameters", "On nodes", "On workloads"), rows)
     yield "## Parameters"
-    yield table(("Parameter", "Meaning"), ((f"`{name}`", prose(each.description)) for name, each in PARAMETERS.items()))
+    yield table(
+        ("Parameter", "Meaning"),
+        ((f"`{name}`", prose(parameter.description)) for name, parameter in PARAMETERS.items()),
+    )
     yield "## Triggers"
     yield 'A step with `on = "EVENT"` [waits for that event](../guides/fault-search.md#time-a-fault-at-an-event).'
-    triggers = ((f"`{name}`", prose(each.description), f"that {each.subject}") for name, each in TRIGGERS.items())
+    triggers = (
+        (f"`{name}`", prose(trigger.description), f"that {trigger.subject}") for name, trigger in TRIGGERS.items()
+    )
     yield table(("Event", "Meaning", "The selector `trigger`"), triggers)
 
 

@@ -84,7 +84,11 @@ def run(scenario: Scenario, runs: Path, *where: str) -> bool:
 
 def main(names: list[str]) -> int:
     """Run the named scenarios, or all live ones, and return the exit code."""
-    live = {each.name: each for each in builtin_scenarios() if each.backends != ["sim"] and each.system is None}
+    live = {
+        scenario.name: scenario
+        for scenario in builtin_scenarios()
+        if scenario.backends != ["sim"] and scenario.system is None
+    }
     if unknown := [name for name in names if name not in live]:
         print(f"no live scenario on Skerry itself is named {unknown[0]}; see `skerry chaos ls`", file=sys.stderr)
         return 2
@@ -96,7 +100,9 @@ def main(names: list[str]) -> int:
         with dev_cluster() as directory:
             batch = sharing[first : first + RUNS_PER_CLUSTER]
             different += [scenario.name for scenario in batch if not run(scenario, out, "--dir", directory)]
-    different += [each.name for each in chosen if not can_share(each) and not run(each, out, "--temporary")]
+    different += [
+        scenario.name for scenario in chosen if not can_share(scenario) and not run(scenario, out, "--temporary")
+    ]
     print(f"Unexpected verdicts: {', '.join(different) or 'none'}. Reports: {out}")
     return 1 if different else 0
 

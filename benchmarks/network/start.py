@@ -50,7 +50,7 @@ def run_bench(other: Path, pairs: int) -> list[Comparison]:
             received_s, started_s = _read_trace(Path(place, str(side), "dev", "trace"))
             for case, row in enumerate(rows):
                 for name in (f"job{case}-{pair}" for pair in range(1, pairs + 1)):  # the first pair loads code
-                    assigned_s = min(each for each in received_s if each > submitted_s[side, name])
+                    assigned_s = min(at_s for at_s in received_s if at_s > submitted_s[side, name])
                     (row.baseline, row.measured)[side].append((started_s[f"default/{name}.0"] - assigned_s) * 1000)
     return rows
 

@@ -109,14 +109,14 @@ def chart(result: Result) -> str:
     for load, figures in _loads(result).items():
         y += 28
         shapes.append(f'<text x="12" y="{y}" font-weight="bold">{COMPARISONS[load].title}</text>')
-        fastest = max(each["per_s"].high for each in figures.values())
-        for name, each in figures.items():
+        fastest = max(peer_figures["per_s"].high for peer_figures in figures.values())
+        for name, peer_figures in figures.items():
             y += 24
-            width, colour = 360 * each["per_s"] / fastest, "#1f6feb" if name == "skerry" else "#8c959f"
+            width, colour = 360 * peer_figures["per_s"] / fastest, "#1f6feb" if name == "skerry" else "#8c959f"
             shapes += (
                 f'<text x="140" y="{y}" text-anchor="end">{NAMES[name]}</text>',
                 f'<rect x="148" y="{y - 14}" width="{width:.1f}" height="18" fill="{colour}"/>',
-                f'<text x="{154 + width:.1f}" y="{y}">{_number(each["per_s"])}</text>',
+                f'<text x="{154 + width:.1f}" y="{y}">{_number(peer_figures["per_s"])}</text>',
             )
         y += 8
     return "\n".join(
@@ -143,14 +143,19 @@ def _describe(result: Result, load: str) -> Iterator[str]:
     comparison, figures = COMPARISONS[load], _loads(result)[load]
     yield f"**{comparison.title}.** {comparison.work.format_map({**result['options'], **result['versions']})}"
     rows = [["", *(NAMES[name] for name in figures)], ["---", *["---:"] * len(figures)]]
-    rows += [[label, *(_number(each[key]) for each in figures.values())] for key, label in comparison.rows.items()]
-    rows.append(["Other load on the machine", *(f"{each['others_share']:.0%}" for each in figures.values())])
+    rows += [
+        [label, *(_number(peer_figures[key]) for peer_figures in figures.values())]
+        for key, label in comparison.rows.items()
+    ]
+    rows.append(
+        ["Other load on the machine", *(f"{peer_figures['others_share']:.0%}" for peer_figures in figures.values())]
+    )
     yield "\n".join(f"| {' | '.join(row)} |" for row in rows)
     if "skerry" not in figures:
         return
-    for name, each in figures.items():
+    for name, peer_figures in figures.items():
         if name != "skerry":
-            ratio = figures["skerry"]["per_s"] / each["per_s"]
+            ratio = figures["skerry"]["per_s"] / peer_figures["per_s"]
             yield f"Against {NAMES[name]}: {ratio:.2f} times the rate."
     if len(figures) > 1:
         yield from comparison.unequal

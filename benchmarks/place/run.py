@@ -186,8 +186,12 @@ def _measure(nodes: int, allocations: int, classes: int) -> dict[str, float]:
     found["preemptions_per_s"] = _rate(_filled(nodes, crowded(nodes, min(some // 10, nodes))).watch.evictions)
     for profile, gpus in PROFILES.items():
         rates = [
-            _rate(_filled(nodes, on_gpus(some) if gpus else mixed(some, classes, WAVES // 10), each, gpus).watch.calls)
-            for each in (profile, "spread")
+            _rate(
+                _filled(
+                    nodes, on_gpus(some) if gpus else mixed(some, classes, WAVES // 10), profile_name, gpus
+                ).watch.calls
+            )
+            for profile_name in (profile, "spread")
         ]
         found[profile] = rates[0] / rates[1]
     return found

@@ -62,9 +62,12 @@ def ruled(kind: str, allocations: int, nodes: int) -> Load:
     """200 services with a rule about other workloads: ``spread``, ``affinity`` or ``anti_affinity``."""
     services = min(200, allocations)
     rules = {"spread": _evenly, "affinity": _near, "anti_affinity": _apart}[kind]
-    each = min(allocations // services, ZONES - 1, RACKS, nodes)  # all nodes of one zone are tainted
+    per_service = min(allocations // services, ZONES - 1, RACKS, nodes)  # all nodes of one zone are tainted
     yield [_job(f"anchor-{number}", 1, labels={"app": f"a{number}"}) for number in range(services)]
-    yield [_job(f"service-{number}", each, labels={"app": f"s{number}"}, **rules(number)) for number in range(services)]
+    yield [
+        _job(f"service-{number}", per_service, labels={"app": f"s{number}"}, **rules(number))
+        for number in range(services)
+    ]
 
 
 def on_gpus(allocations: int) -> Load:
@@ -83,10 +86,12 @@ def gangs(number: int) -> Load:
 
 def crowded(nodes: int, allocations: int) -> Load:
     """Jobs of ten priorities fill the cluster, then a more important one comes."""
-    sizes = [each.capacity.cpu_millicores for each in cluster(nodes) if isinstance(each, commands.RegisterNode)]
-    each = int(sum(sizes) * 0.95) // 8000 // 10
+    sizes = [
+        command.capacity.cpu_millicores for command in cluster(nodes) if isinstance(command, commands.RegisterNode)
+    ]
+    gang_size = int(sum(sizes) * 0.95) // 8000 // 10
     for priority in range(10):
-        yield [_job(f"low-{priority}", each, cpu="8", priority=priority, tolerations=[{"operator": "Exists"}])]
+        yield [_job(f"low-{priority}", gang_size, cpu="8", priority=priority, tolerations=[{"operator": "Exists"}])]
     yield [_job("important", allocations, cpu="15", priority=100)]
 
 

@@ -53,7 +53,7 @@ def _starts(description: Description, workload: Workload) -> Iterator[tuple[str,
         yield f"Simple: plain queue by {name}", plain_queue(jobs, capacities)
     for label, policy in POLICIES.items():
         outcomes = Replay(description, workload, policy).run().outcomes.values()
-        assert all(each.refusal or each.finished_ms is not None for each in outcomes), "every job fits"
+        assert all(outcome.refusal or outcome.finished_ms is not None for outcome in outcomes), "every job fits"
         yield label, [outcome.started_ms for outcome in outcomes]
 
 

@@ -48,9 +48,13 @@ def days(vms: Workload, jobs: Workload, first_day: int) -> list[Workload]:
     for number in range(DAYS):
         start_ms = (first_day + number) * DAY_MS
         batch = [
-            replace(each, submit_ms=each.submit_ms - start_ms, job=replace(each.job, name=f"batch-{each.job.number}"))
-            for each in jobs.arrivals
-            if 0 <= each.submit_ms - start_ms < DAY_MS and (each.run_ms or 0) >= RUN_MS_MIN
+            replace(
+                arrival,
+                submit_ms=arrival.submit_ms - start_ms,
+                job=replace(arrival.job, name=f"batch-{arrival.job.number}"),
+            )
+            for arrival in jobs.arrivals
+            if 0 <= arrival.submit_ms - start_ms < DAY_MS and (arrival.run_ms or 0) >= RUN_MS_MIN
         ]
         found.append(Workload([*services[number :: len(services) // VMS][:VMS], *batch]))
     return found
@@ -72,16 +76,16 @@ def policies(traces: Path, algorithms: Sequence[str], episodes: int, seed: int, 
     for name, policy in SIMPLE.items():
         scores.append(evaluate(test, name, policy))
         say(str(scores[-1]))
-    best = max(scores, key=lambda each: each.reward)
+    best = max(scores, key=lambda score: score.reward)
     lines = [
         f"| policy | reward | better than spread | latency | cost | moves a day | days better than {best.policy} |",
         "| --- | ---: | ---: | ---: | ---: | ---: | ---: |",
     ]
-    for each in (*scores, *learned):
-        wins = sum(own > other for own, other in zip(each.rewards, best.rewards, strict=True))
+    for score in (*scores, *learned):
+        wins = sum(own > other for own, other in zip(score.rewards, best.rewards, strict=True))
         lines.append(
-            f"| {each.policy} | {each.reward:.3f} | {1 - each.reward / scores[0].reward:.1%} | {each.latency:.2f} "
-            f"| {each.cost:.2f} | {each.moves:.0f} | {wins} of {len(held_out)} |"
+            f"| {score.policy} | {score.reward:.3f} | {1 - score.reward / scores[0].reward:.1%} | {score.latency:.2f} "
+            f"| {score.cost:.2f} | {score.moves:.0f} | {wins} of {len(held_out)} |"
         )
     return "\n".join(lines)
 
@@ -102,6 +106,6 @@ def forecasters(traces: Path, stride: int, seed: int, say: Callable[[str], None]
             fitted = forecast(history).values[0], forecast_with(model, "lstm", history, 1).values[0]
             rows.append(np.array([load[at - 1], load[at - trace.season], *fitted]) / load[at] - 1)
         errors = np.quantile(np.abs(rows), 0.95, axis=0)
-        lines.append(f"| {trace.name} | {len(rows):,} | {' | '.join(f'{each:.1%}' for each in errors)} |")
+        lines.append(f"| {trace.name} | {len(rows):,} | {' | '.join(f'{error:.1%}' for error in errors)} |")
         say(lines[-1])
     return "\n".join(lines)

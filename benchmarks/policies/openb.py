@@ -58,7 +58,7 @@ def run_bench(nodes: Path, tasks: Path, policy: str, seeds: int) -> dict[str, An
     listed = tuple(read_openb_nodes(nodes))
     gpus = sum(node.gpus.count for node in listed)
     options = [WorkloadOptions(fill_percent=ARRIVALS_PERCENT, seed=seed) for seed in range(seeds)]
-    runs = [_measure(Description(nodes=listed, workload=each), tasks, policy, gpus * WHOLE) for each in options]
+    runs = [_measure(Description(nodes=listed, workload=option), tasks, policy, gpus * WHOLE) for option in options]
     figures = {name: [run[name] for run in runs] for name in runs[0]}
     return {
         "policy": policy,

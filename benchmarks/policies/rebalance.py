@@ -102,7 +102,7 @@ def consolidate_day(day: str, description: Description, workload: Workload) -> I
     ):
         figures = complete_figures(day, Replay(description, workload, policy).run())
         yield Measured(label, figures["energy_kwh"] or 0, f"{figures['unserved_percent']:.2f}%")
-    packed = min(first_fit(description, workload), key=lambda each: each.energy_kwh)
+    packed = min(first_fit(description, workload), key=lambda result: result.energy_kwh)
     unserved = max(0.0, 1 - packed.cpu_served / packed.cpu_demand) if packed.cpu_demand else 0.0
     yield Measured("Simple: first fit decreasing", packed.energy_kwh, f"{unserved:.2%}")
 
@@ -210,8 +210,12 @@ def defragment(_traces: Path) -> Iterator[Cell]:
             in_time = moves = 0
             for seed in range(SEEDS):
                 replay = Replay(description, fragmented(fill, seed), policy).run()
-                large = [each for each in replay.outcomes.values() if each.arrival.job.kind == "batch"]
-                waits = [each.started_ms - each.arrival.submit_ms for each in large if each.started_ms is not None]
+                large = [outcome for outcome in replay.outcomes.values() if outcome.arrival.job.kind == "batch"]
+                waits = [
+                    outcome.started_ms - outcome.arrival.submit_ms
+                    for outcome in large
+                    if outcome.started_ms is not None
+                ]
                 in_time += sum(wait <= PERIOD_MS // 2 for wait in waits)
                 moves += sum(sample.moves for sample in replay.samples)
             share = in_time / (SEEDS * LARGE_PER_SEED)

@@ -216,8 +216,10 @@ def _cost(traces: Path) -> Iterator[Cell]:
                 weighted = _figure(day, figure, priced, workload, replace(plain, weights=Weights(**{weight: 100})))
                 results.append(Measured(f"`{profile}`", figures[figure] or 0))
                 results.append(Measured(f"`{profile}`, {weight} weight", weighted))
-        cost.append(Measured(simple, min(each.cost for each in first_fit(priced, workload, np.array(extra_per_cpu)))))
-        energy.append(Measured(simple, min(each.energy_kwh for each in first_fit(priced, workload))))
+        cost.append(
+            Measured(simple, min(result.cost for result in first_fit(priced, workload, np.array(extra_per_cpu))))
+        )
+        energy.append(Measured(simple, min(result.energy_kwh for result in first_fit(priced, workload))))
         yield from against_first("Cost", day, cost)
         yield from against_first("Energy, kWh", day, energy)
 

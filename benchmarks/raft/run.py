@@ -275,8 +275,8 @@ def spread(values: Sequence[float]) -> dict[str, float]:
 
 def ratio(above: Sequence[float], below: Sequence[float]) -> dict[str, float]:
     """Return the ratio of the medians, and the minimum and maximum over single rounds."""
-    each = [one / other for one, other in zip(above, below, strict=True)]
-    return {**spread(each), "median": round(statistics.median(above) / statistics.median(below), 4)}
+    ratios = [one / other for one, other in zip(above, below, strict=True)]
+    return {**spread(ratios), "median": round(statistics.median(above) / statistics.median(below), 4)}
 
 
 def _bucket_ms(counts: list[int], share: float, max_ms: float) -> float:

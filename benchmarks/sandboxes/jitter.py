@@ -66,7 +66,7 @@ def _measure(policy: str, noisy: bool, runs: int, seconds: float) -> list[dict[s
         settings = (f"agent.cpu_policy={policy}", f"agent.cpu={cpus}")
         options = ("--replicas", "1", "--agents", "1", "--no-ui")
         try:
-            cluster.start(*options, *(f"--set=a1:{each}" for each in settings))
+            cluster.start(*options, *(f"--set=a1:{setting}" for setting in settings))
             if noisy:
                 spin = f"for _ in $(seq {NEIGHBOURS_PER_CPU * cpus}); do while :; do :; done & done; wait"
                 requests = {"cpu": cpus - 1, "pids": NEIGHBOURS_PER_CPU * cpus + 8}
@@ -84,7 +84,7 @@ def run_bench(runs: int, seconds: float, progress: Callable[[str], None]) -> dic
     for policy, noisy in CASES:
         progress(f"CPU policy {policy}, {'beside a noisy neighbour' if noisy else 'alone'}")
         measured = _measure(policy, noisy, runs, seconds)
-        medians = {key: statistics.median(each[key] for each in measured) for key in measured[0]}
+        medians = {key: statistics.median(measurement[key] for measurement in measured) for key in measured[0]}
         rows.append({"policy": policy, "noisy": noisy, **medians, "runs": measured})
     return {"v": 1, "cases": rows, "jitter_ratio": rows[1]["jitter_ms"] / rows[2]["jitter_ms"]}
 

@@ -45,7 +45,7 @@ async def read_totals(cluster: Cluster) -> Counter[str]:
 
 def per_placement(used: Mapping[str, float], readings: Sequence[Reading], placements: int) -> dict[str, float]:
     """Return the counts per placement, and the mean latency of each stage. `used` is the change of `read_totals`."""
-    append_rounds, read_rounds = used["raft_commit_seconds_count"], sum(each.read_rounds for each in readings)
+    append_rounds, read_rounds = used["raft_commit_seconds_count"], sum(reading.read_rounds for reading in readings)
     counts = {
         "log_entries": used["commit_index"],
         "consensus_rounds": append_rounds + read_rounds,
@@ -53,7 +53,7 @@ def per_placement(used: Mapping[str, float], readings: Sequence[Reading], placem
         "read_rounds": read_rounds,
         "log_writes": used["raft_fsync_seconds_count"],
         "socket_writes": used["writes"] - len(readings),
-        "task_switches": sum(each.task_switches for each in readings),
+        "task_switches": sum(reading.task_switches for reading in readings),
     }
     found = {f"{name}_per_placement": round(count / placements, 3) for name, count in counts.items()}
     planned, queued = (used.get(f'submissions_total{{path="{path}"}}', 0) for path in ("planned", "queued"))

@@ -72,8 +72,10 @@ def _causes(cluster: Cluster, previous: RoleChange, losses: Sequence[RoleChange]
     for name in cluster.replicas:
         # A stall is recorded when it ends, which can be long after the election.
         readings = cluster.readings(name, first.at_s - LOOKBACK_S, math.inf)
-        overlapping = [each for each in readings if each.at_s - WRITE_INTERVAL_S - each.stall_ms / 1e3 < won_s]
-        worst = max(overlapping, key=lambda each: each.stall_ms, default=None)
+        overlapping = [
+            reading for reading in readings if reading.at_s - WRITE_INTERVAL_S - reading.stall_ms / 1e3 < won_s
+        ]
+        worst = max(overlapping, key=lambda reading: reading.stall_ms, default=None)
         if worst is not None and worst.stall_ms >= STALL_MS_MIN:
             used = f"{max(worst.late_ms):.0f} ms of CPU, GC {worst.gc_ms:.0f} ms"
             yield f"{name} was stalled for {worst.stall_ms:.0f} ms ({used})"

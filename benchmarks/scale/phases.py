@@ -131,9 +131,9 @@ class Recorder:
         cluster, now_s = self.cluster, time.monotonic()
         seconds, memory = now_s - began_s, cluster.memory_mib()
         spent_s = {name: total - used_s.get(name, 0) for name, total in cluster.cpu_s().items()}
-        percent = {name: round(100 * each / seconds, 1) for name, each in spent_s.items()}
+        percent = {name: round(100 * used_s / seconds, 1) for name, used_s in spent_s.items()}
         followers = [percent[name] for name in cluster.alive if name != leader]
-        readings = [each for name in cluster.replicas for each in cluster.readings(name, began_s, now_s)]
+        readings = [reading for name in cluster.replicas for reading in cluster.readings(name, began_s, now_s)]
         found |= {
             "seconds": round(seconds, 1),
             "cpu_percent": {name: percent[name] for name in cluster.replicas},
@@ -144,9 +144,9 @@ class Recorder:
             "simulator_cpu_percent": percent["nodes"],
             "others_share": round(max(0.0, busy_share - sum(spent_s.values()) / seconds / (os.cpu_count() or 1)), 2),
             "memory_mib": round(max(memory.get(name, 0) for name in cluster.replicas)),
-            "stall_ms": round(max((each.stall_ms for each in readings), default=0)),
-            "stall_cpu_ms": round(max((late for each in readings for late in each.late_ms), default=0)),
-            "gc_ms": round(max((each.gc_ms for each in readings), default=0)),
+            "stall_ms": round(max((reading.stall_ms for reading in readings), default=0)),
+            "stall_cpu_ms": round(max((late for reading in readings for late in reading.late_ms), default=0)),
+            "gc_ms": round(max((reading.gc_ms for reading in readings), default=0)),
         }
         if placed := found.get("placements"):
             found["cpu_ms_per_placement"] = round(1e3 * sum(spent_s[name] for name in cluster.replicas) / placed, 3)
@@ -158,7 +158,7 @@ class Recorder:
             cluster, used = self.cluster, await read_totals(self.cluster)
             used.subtract(before)
             now_s = time.monotonic()
-            readings = [each for name in cluster.alive for each in cluster.readings(name, began_s, now_s)]
+            readings = [reading for name in cluster.alive for reading in cluster.readings(name, began_s, now_s)]
             found |= per_placement(used, readings, placed)
 
     async def _add_latencies(self, found: Phase, began_s: float) -> None:

@@ -318,7 +318,7 @@ class Cluster:
     def cpu_s(self) -> dict[str, float]:
         """Return the CPU seconds that each process has used, including those before it was killed."""
         killed = self._killed_cpu_s
-        return killed | {name: killed.get(name, 0) + cpu_s([each.pid]) for name, each in self._processes.items()}
+        return killed | {name: killed.get(name, 0) + cpu_s([process.pid]) for name, process in self._processes.items()}
 
     def writes(self, name: str) -> int:
         """Return how many write system calls the thread of a replica's event loop has made."""
@@ -328,7 +328,9 @@ class Cluster:
 
     def memory_mib(self) -> dict[str, float]:
         """Return the resident memory of each running process."""
-        return {name: memory_mib([each.pid]) for name, each in self._processes.items() if each.returncode is None}
+        return {
+            name: memory_mib([process.pid]) for name, process in self._processes.items() if process.returncode is None
+        }
 
     def log(self, name: str) -> str:
         """Return what a process has logged."""
@@ -345,8 +347,10 @@ class Cluster:
         found = Counter[str]()
         for url in self.apis.values():
             async with self.http.get(url + "/metrics") as answer:
-                families = {each.name: each for each in text_string_to_metric_families(await answer.text())}
-            found.update({each.labels["outcome"]: int(each.value) for each in families["skerry_placements"].samples})
+                families = {family.name: family for family in text_string_to_metric_families(await answer.text())}
+            found.update(
+                {sample.labels["outcome"]: int(sample.value) for sample in families["skerry_placements"].samples}
+            )
         return found
 
     def _exited(self, name: str) -> ProcessExited:

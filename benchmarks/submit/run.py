@@ -158,18 +158,20 @@ def _conflicts(outcomes: Counter[str]) -> dict[str, float]:
 def _loop_latency(replicas: Sequence[Sequence[Reading]]) -> dict[str, float]:
     """Return the event loop latencies of the worst replica."""
     replicas = [readings for readings in replicas if readings]
-    found = _tail("timer_late", [[late for each in readings for late in each.late_ms] for readings in replicas])
-    steps_ms = [[took / 1e6 for each in readings for took in each.steps_ns] for readings in replicas]
+    found = _tail("timer_late", [[late for reading in readings for late in reading.late_ms] for readings in replicas])
+    steps_ms = [[took / 1e6 for reading in readings for took in reading.steps_ns] for readings in replicas]
     if all(steps_ms):
-        used_ms = [1e3 * sum(each.used_s for each in readings) for readings in replicas]
+        used_ms = [1e3 * sum(reading.used_s for reading in readings) for readings in replicas]
         found |= _tail("step", steps_ms)
-        found["in_steps_share"] = min(sum(each) / used for each, used in zip(steps_ms, used_ms, strict=True))
+        found["in_steps_share"] = min(
+            sum(durations_ms) / used for durations_ms, used in zip(steps_ms, used_ms, strict=True)
+        )
     return found
 
 
 def _tail(name: str, replicas_ms: Sequence[Sequence[float]]) -> dict[str, float]:
     return {
-        f"{name}_p99_ms": round(max(float(np.quantile(each, 0.99)) for each in replicas_ms), 2),
+        f"{name}_p99_ms": round(max(float(np.quantile(durations_ms, 0.99)) for durations_ms in replicas_ms), 2),
         f"{name}_max_ms": round(max(map(max, replicas_ms)), 2),
     }
 

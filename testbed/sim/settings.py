@@ -22,7 +22,7 @@ def config_of(name: str) -> Config:
             data_dir="data",
             listen_links=f"{name}:7100",
             listen_api=f"{name}:7200",
-            peers={each: f"{each}:7100" for each in REPLICAS},
+            peers={peer: f"{peer}:7100" for peer in REPLICAS},
         ),
         lease=LeaseSection(duration_ms=LEASE_MS, drift_ppm=1_000, fence_margin_ms=DELTA_MS),
         security=SecuritySection(link_token="t", api_token="t"),

@@ -98,7 +98,7 @@ def long_run(size: int, *, replicas: int = 5, agents: int = 8, seed: int = 1) ->
         if len(events) % 5000 < 12 and not alone:
             alone = leader
             rest = [name for name in names if name != alone]
-            links = on_links(" ".join(f"{alone}~{each}" for each in rest))
+            links = on_links(" ".join(f"{alone}~{peer}" for peer in rest))
             groups = {"groups": [[alone], rest + workers], **links}
             emit("client", at, "fault", id=f"p{term}", kind="partition", target=alone, **groups)
             leader, term = rest[0], term + 1

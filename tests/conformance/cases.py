@@ -401,6 +401,6 @@ PREEMPTION = [
 ]
 
 CASES = [
-    {**each, "id": f"{each['id']}/{number}"}
-    for number, each in enumerate([*NODE_RULES, *TAINT_RULES, *AMOUNT_RULES, *BETWEEN, *PREEMPTION])
+    {**case, "id": f"{case['id']}/{number}"}
+    for number, case in enumerate([*NODE_RULES, *TAINT_RULES, *AMOUNT_RULES, *BETWEEN, *PREEMPTION])
 ]

@@ -117,6 +117,6 @@ CHOICES = [
 ]
 
 CORNERS = [
-    {**each, "id": f"corner/{each['id']}/{number}"}
-    for number, each in enumerate([*AMOUNTS, *SPREADING, *NEIGHBOURS, *CHOICES])
+    {**case, "id": f"corner/{case['id']}/{number}"}
+    for number, case in enumerate([*AMOUNTS, *SPREADING, *NEIGHBOURS, *CHOICES])
 ]

@@ -114,7 +114,7 @@ def _filter(case: Case, cluster: Cluster) -> tuple[Any, Any]:
         expected.append({"node": row["node"], "feasible": row["feasible"]})
         got.append({"node": row["node"], "feasible": not failed})
         if row.get("insufficient") is not None:
-            expected[-1]["insufficient"] = sorted(each["resource"] for each in row["insufficient"])
+            expected[-1]["insufficient"] = sorted(shortage["resource"] for shortage in row["insufficient"])
             got[-1]["insufficient"] = sorted("pods" if name == "pids" else name for name in failed)
     return expected, got
 

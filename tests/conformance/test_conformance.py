@@ -162,7 +162,7 @@ def test_integer_may_be_written_as_a_float() -> None:
         "expect": [{"node": "a", "feasible": True}],
     }
     found = report([{**row, "pod": {"containers": [{"requests": {"memory": amount}}]}} for amount in (2.5e9, 2.5)])
-    assert [each["ok"] for each in found["cases"]] == [True, False]
+    assert [case["ok"] for case in found["cases"]] == [True, False]
 
 
 @pytest.mark.parametrize(

@@ -33,10 +33,10 @@ class Unsupported(Exception):
 def missing_features(case: Case) -> Iterator[str]:
     """Yield the features that a case relies on and that no job or setting can express."""
     pod, args = case.pod, case.args
-    for each in (pod, *case.existing):
-        if any(_extended(container) for container in (*each.containers[1:], *each.init_containers)):
+    for any_pod in (pod, *case.existing):
+        if any(_extended(container) for container in (*any_pod.containers[1:], *any_pod.init_containers)):
             yield "extended resources of a container other than the first"
-        if any(port.host_ip not in ("", "0.0.0.0") for box in each.containers for port in box.ports):
+        if any(port.host_ip not in ("", "0.0.0.0") for box in any_pod.containers for port in box.ports):
             yield "hostIP"
     if case.services and not pod.topology_spread:
         yield "default spread constraints from Services"
@@ -57,7 +57,7 @@ def missing_features(case: Case) -> Iterator[str]:
         if (
             case.plugin == "interpodaffinity"
             and not prefers
-            and any(each.affinity != Affinity() for each in case.existing)
+            and any(existing.affinity != Affinity() for existing in case.existing)
         ):
             yield "scoring a pod without preferences by the affinity of existing pods"
 
@@ -139,7 +139,7 @@ def job(name: str, pod: Pod) -> ResolvedJob:
         }
     )
     # Cases use toy amounts, such as no CPU or two bytes, which a job file's defaults and minimums would change.
-    total = total_amounts(spec, [_amounts(*each) for each in ({"": main} | further | inits).items()])
+    total = total_amounts(spec, [_amounts(*container) for container in ({"": main} | further | inits).items()])
     return replace(
         resolve(spec),
         cpu_millicores=total.cpu_millicores,

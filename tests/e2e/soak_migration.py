@@ -35,7 +35,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[IsolatedCluste
 def sandboxes(trees: list[Path]) -> int:
     """Count the attempts that have a gVisor kernel. A saved attempt has none, nor has one that awaits the commit."""
     found = set()
-    for procs in (each for tree in trees for each in tree.glob("default_counter*/cgroup.procs")):
+    for procs in (path for tree in trees for path in tree.glob("default_counter*/cgroup.procs")):
         with contextlib.suppress(OSError):
             for pid in procs.read_text().split():
                 with contextlib.suppress(OSError):

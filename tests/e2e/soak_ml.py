@@ -70,7 +70,9 @@ def test_ppo_policies_move_and_place_allocations_only_when_active(tmp_path: Path
 
     def per_node(name: str) -> list[int]:
         allocations = cluster.json("job", "show", name)["allocations"]
-        return sorted(Counter(each["node"] for each in allocations if each["state"] == "running").values())
+        return sorted(
+            Counter(allocation["node"] for allocation in allocations if allocation["state"] == "running").values()
+        )
 
     cluster.start("--agents", "2", "--agent-cpu", "4", "--no-ui", "--no-gateway")
     try:

@@ -41,7 +41,10 @@ def test_sentinel_sidecars_replace_a_frozen_primary(tmp_path: Path) -> None:
 
         output(cluster, "cache.0", "kill -KILL $(pidof redis-server)")
         wait_for_output(cluster, "cache.1", WRITE.format("after"), r"OK\n2\n")
-        after = until(lambda: allocations(cluster, "cache")[0], accept=lambda each: each["ready"] and each["restarts"])
+        after = until(
+            lambda: allocations(cluster, "cache")[0],
+            accept=lambda allocation: allocation["ready"] and allocation["restarts"],
+        )
         assert (after["epoch"], after["address"]) == (before["epoch"], before["address"])
         assert after["containers"][0] == before["containers"][0], "the Sentinel kept running"
         assert output(cluster, "cache.0", "redis-cli role | head -n 1; redis-cli get after") == "slave\nafter\n"

@@ -53,10 +53,10 @@ def test_application_is_updated_and_removed_as_one_thing(small: CliCluster, tmp_
         return small.json("run", str(file), *options, code=code)
 
     def members() -> dict[str, str]:
-        return {each["member"]["name"]: each["state"] for each in small.json("app", "show", "shop")["members"]}
+        return {member["member"]["name"]: member["state"] for member in small.json("app", "show", "shop")["members"]}
 
     def states() -> dict[str, str]:
-        return {each["job"]: each["state"] for each in small.json("job", "ls")["jobs"]}
+        return {job["job"]: job["state"] for job in small.json("job", "ls")["jobs"]}
 
     run([job("separate")])
     run([config_map("blue"), web("blue"), DB, job("worker")], "--app", "shop", "--wait")
@@ -70,7 +70,7 @@ def test_application_is_updated_and_removed_as_one_thing(small: CliCluster, tmp_
 
     run([config_map("green"), web("green"), DB], "--app", "shop", "--prune", "--wait")
     assert members().keys() == {"green", "web", "db", "data"}, "the old config map goes once the rollout is done"
-    assert [each["name"] for each in small.json("config-map", "ls")["items"]] == ["green"]
+    assert [config_map["name"] for config_map in small.json("config-map", "ls")["items"]] == ["green"]
 
     removed = small.run("app", "rm", "shop")
     assert (removed.returncode, "volume default/data: kept" in removed.stdout) == (0, True), removed.stderr

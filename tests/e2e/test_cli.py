@@ -64,7 +64,7 @@ def test_top_exec_and_locks(small: CliCluster, tmp_path: Path) -> None:
 
 
 def test_doctor_passes_and_notices_a_wrong_token(small: CliCluster) -> None:
-    results = {each["check"]: each["result"] for each in small.json("doctor")["cluster"]}
+    results = {finding["check"]: finding["result"] for finding in small.json("doctor")["cluster"]}
     assert [results[check] for check in ("reachability", "credentials", "certificates", "quorum")] == ["ok"] * 4
     [finding] = small.json("doctor", "--token", "wrong", code=1)["cluster"]
     assert (finding["check"], finding["result"]) == ("credentials", "failed")

@@ -48,9 +48,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, certificates: Path) -> Ite
 
 def restart(cluster: IsolatedCluster, job: str) -> None:
     """Restart a job, and check that every allocation was replaced."""
-    before = {each["pid"] for each in allocations(cluster, job)}
+    before = {allocation["pid"] for allocation in allocations(cluster, job)}
     succeed(cluster, "job", "restart", job, *WAIT)
-    assert before.isdisjoint(each["pid"] for each in allocations(cluster, job))
+    assert before.isdisjoint(allocation["pid"] for allocation in allocations(cluster, job))
 
 
 def etcdctl(cluster: IsolatedCluster, *arguments: str) -> str:

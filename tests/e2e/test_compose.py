@@ -322,7 +322,7 @@ def test_gateway_serves_a_route_with_a_token_of_its_own(cluster: ComposeCluster)
     cluster.cli("route", "apply", "/examples/gateway/route.yaml")
     address = cluster.command("docker", "port", cluster.container("gateway"), "7280").strip()
     until(lambda: cluster.command("curl", "-s", f"http://{address}", code=None).startswith("v1 on a"))
-    (token,) = (each for each in cluster.json("token", "ls")["tokens"] if each["name"] == "gateway")
+    (token,) = (token for token in cluster.json("token", "ls")["tokens"] if token["name"] == "gateway")
     assert (token["scope"], token["permissions"]) == ("read", ["traffic"])
     cluster.cli("stop", "web")
 

@@ -258,18 +258,18 @@ def test_example_runs_on_three_nodes_and_an_experiment_cuts_it_from_its_database
             return str(response.read().decode().strip())
 
     allocations = run()
-    assert {each["node"] for placed in allocations.values() for each in placed} == {"a1", "a2", "a3"}
+    assert {allocation["node"] for placed in allocations.values() for allocation in placed} == {"a1", "a2", "a3"}
     assert request("/") == "Hello from web-0, visit 1"
     assert request("/notes", b"buy milk") == "buy milk"
 
-    epochs = {name: [each["epoch"] for each in placed] for name, placed in allocations.items()}
-    assert {name: [each["epoch"] for each in placed] for name, placed in run().items()} == epochs
+    epochs = {name: [allocation["epoch"] for allocation in placed] for name, placed in allocations.items()}
+    assert {name: [allocation["epoch"] for allocation in placed] for name, placed in run().items()} == epochs
     subprocess.run(["docker", "tag", f"{repository}-web", f"{repository}:first"], check=True)  # to remove it later
     source = project / "web" / "app.py"
     source.write_text(source.read_text().replace(", visit", "; visit"))
     allocations = run()
     assert (request("/"), request("/notes")) == ("Hello from web-0; visit 2", "buy milk")
-    assert [each["epoch"] for each in allocations["db"]] == epochs["db"]
+    assert [allocation["epoch"] for allocation in allocations["db"]] == epochs["db"]
     succeed(cluster, "app", "rm", repository)  # the experiment needs its host port
 
     out, scenario = tmp_path / "run", project / "cut-database.toml"

@@ -87,12 +87,12 @@ def test_each_container_is_probed_restarted_and_stopped_on_its_own(cluster: Isol
     printed = succeed(cluster, "exec", "trio", "-c", "helper", "--", "sh", "-c", "echo $WHO $SKERRY_IP")
     assert printed.split() == ["helper", before["address"]]
     (checked,) = cluster.json("job", "show", "trio", "--limits")["allocations"]
-    kernel = {each["name"]: each.get("kernel") for each in checked["containers"]}
+    kernel = {container["name"]: container.get("kernel") for container in checked["containers"]}
     assert (kernel["helper"]["memory_bytes"], kernel["helper"]["equals_spec"]) == (48 << 20, True)
     assert kernel["main"]["equals_spec"]
 
     succeed(cluster, "exec", "trio", "--", "rm", "/tmp/healthy")
-    after = wait_for(cluster, "trio", lambda each: each["restarts"] and each["ready"])
+    after = wait_for(cluster, "trio", lambda allocation: allocation["restarts"] and allocation["ready"])
     assert [after[name] for name in ("epoch", "node", "address")] == [
         before[name] for name in ("epoch", "node", "address")
     ]
@@ -102,7 +102,7 @@ def test_each_container_is_probed_restarted_and_stopped_on_its_own(cluster: Isol
     assert succeed(cluster, "exec", "trio", "--", "sh", "-c", "cat /shared/inits; rm /shared/stopped") == "init\n"
 
     succeed(cluster, "stop", "trio")
-    wait_for(cluster, "trio", lambda each: each["state"] == "stopped")
+    wait_for(cluster, "trio", lambda allocation: allocation["state"] == "stopped")
     started, *stopped = logs(cluster, "trio", "-c", "sidecar")
     assert (started, sorted(stopped[:2]), stopped[2:]) == ("sidecar started", ["helper", "main"], ["sidecar"])
 
@@ -126,12 +126,12 @@ def test_restarted_agent_takes_over_a_pod_and_keeps_its_outcome(cluster: Isolate
         "initContainers": [shell("echo init", name="setup"), shell(slow_stop, name="slow", restartPolicy="Always")],
     }
     assert run(cluster, job) == ""
-    node = wait_for(cluster, "adopted", lambda each: each["state"] == "running")["node"]
+    node = wait_for(cluster, "adopted", lambda allocation: allocation["state"] == "running")["node"]
     until(lambda: logs(cluster, "adopted"))
     restart_agent(node, "fail")
     until(lambda: "stopping" in logs(cluster, "adopted", "-c", "slow"), timeout_s=60, pause_s=0.5)
     restart_agent(node, "end")
-    ended = wait_for(cluster, "adopted", lambda each: each["exit"])
+    ended = wait_for(cluster, "adopted", lambda allocation: allocation["exit"])
     assert (ended["state"], ended["attempt"], ended["restarts"]) == ("complete", 1, 1)
     assert logs(cluster, "adopted") == ["run", "run"]
     assert logs(cluster, "adopted", "-c", "setup") == ["init"]
@@ -226,7 +226,7 @@ def test_helm_hook_runs_on_each_upgrade_and_its_failure_keeps_the_old_version(cl
     assert release("2", "hostname") == release("3", "hostname") == 0
     assert (logs(cluster, "migrate"), allocations(cluster, "migrate")[0]["attempt"]) == (["migrate"], 2)
     assert release("4", "false") == 1
-    versions = {each["name"]: each["version"] for each in cluster.json("config-map", "ls")["items"]}
+    versions = {config_map["name"]: config_map["version"] for config_map in cluster.json("config-map", "ls")["items"]}
     assert (versions["installed"], versions["release"]) == (1, 3)
     succeed(cluster, "app", "rm", "chart")
 
@@ -245,5 +245,9 @@ def test_files_in_memory_count_against_the_limit_after_a_restart(cluster: Isolat
         "containers": others,
     }
     assert run(cluster, job) == ""
-    wait_for(cluster, job["name"], lambda each: "oom" in str(each) or "exceeded its memory limit" in str(each))
+    wait_for(
+        cluster,
+        job["name"],
+        lambda allocation: "oom" in str(allocation) or "exceeded its memory limit" in str(allocation),
+    )
     succeed(cluster, "stop", job["name"])

@@ -49,7 +49,9 @@ def run(cluster: CliCluster, *arguments: str, stdin: bytes = b"") -> subprocess.
 
 
 def attempts(cluster: CliCluster, name: str) -> list[tuple[str, int]]:
-    return [(each["state"], each["attempt"]) for each in cluster.json("job", "show", name)["allocations"]]
+    return [
+        (allocation["state"], allocation["attempt"]) for allocation in cluster.json("job", "show", name)["allocations"]
+    ]
 
 
 def test_scale_and_restart(cluster: CliCluster) -> None:

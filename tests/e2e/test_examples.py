@@ -78,7 +78,7 @@ def test_work_goes_to_the_nearer_cheaper_or_cleaner_site(cluster, tmp_path):
         text = (example / "near.toml").read_text().replace("latency =", f"{score} =").replace('"near"', f'"{score}"')
         (file := tmp_path / f"{score}.toml").write_text(text)
         cluster.json("run", str(file), "--wait", "--wait-timeout", "90")
-        assert {each["node"] for each in cluster.json("job", "show", score)["allocations"]} <= nodes
+        assert {allocation["node"] for allocation in cluster.json("job", "show", score)["allocations"]} <= nodes
         assert f"{score} 100% (" in " ".join(cluster.run("explain", score).stdout.split())
         cluster.json("stop", score)
 
@@ -122,4 +122,4 @@ def test_scenario_fails_when_the_users_of_its_service_see_errors(cluster, tmp_pa
     assert f"status 429 ({failed})" in (tmp_path / "run" / "report.html").read_text()
     assert "Users saw errors" in cluster.run("trace", "explain", result["trace"]).stdout
     assert cluster.json("route", "ls")["routes"] == []
-    assert not [each for each in cluster.json("service", "ls")["services"] if result["run"] in each["service"]]
+    assert not [service for service in cluster.json("service", "ls")["services"] if result["run"] in service["service"]]

@@ -120,7 +120,11 @@ def test_grpc_probe_asks_a_real_server(cluster: CliCluster) -> None:
     }
     submit(cluster, job)
     expected = "readiness probe failed: gRPC health check failed with NOT_FOUND"  # so the startup probe has passed
-    wait_for(cluster, "etcd", lambda job: any(each.get("probe_failure") == expected for each in job["allocations"]))
+    wait_for(
+        cluster,
+        "etcd",
+        lambda job: any(allocation.get("probe_failure") == expected for allocation in job["allocations"]),
+    )
 
 
 def test_sidecar_has_its_own_hook_and_the_allocations_names(cluster: CliCluster) -> None:

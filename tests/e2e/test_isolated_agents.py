@@ -128,7 +128,7 @@ async def test_isolated_nodes_fence_workloads_with_agent_running_paused_or_kille
 async def test_without_fencing_two_processes_run_at_once_and_the_run_fails(home):
     result = await _run(home, ALIVE, "--break", "no-fencing")
     assert result.verdict == "fail"
-    found = {each.name: each for each in result.invariants}["at-most-one-process"]
+    found = {invariant.name: invariant for invariant in result.invariants}["at-most-one-process"]
     assert found.ok is False
     assert {ref.split("/")[0] for ref in found.refs} >= {"a1"}
     assert (result.metrics["overlap_ms"] or 0) > 0

@@ -37,7 +37,7 @@ def test_trained_policy_changes_the_profile_only_after_shadow_mode(tmp_path: Pat
 
         (tmp_path / "job.json").write_text(json.dumps({"name": "web", "command": ["/bin/sleep", "600"], "replicas": 2}))
         cluster.json("run", str(tmp_path / "job.json"))
-        assert len({each["node"] for each in cluster.json("job", "show", "web")["allocations"]}) == 1
+        assert len({allocation["node"] for allocation in cluster.json("job", "show", "web")["allocations"]}) == 1
         assert "the learned policy selected binpack: 0% of the nodes" in cluster.run("explain", "web").stdout
         assert "learned policy chose binpack: selected" in cluster.run("events").stdout
     finally:

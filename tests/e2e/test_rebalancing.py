@@ -35,7 +35,9 @@ def submit(cluster: CliCluster, name: str, cpu: str, *options: str, **fields: An
 
 def running_on(cluster: CliCluster, job: str) -> list[str]:
     return sorted(
-        each["node"] for each in cluster.json("job", "show", job)["allocations"] if each["state"] == "running"
+        allocation["node"]
+        for allocation in cluster.json("job", "show", job)["allocations"]
+        if allocation["state"] == "running"
     )
 
 

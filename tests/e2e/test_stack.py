@@ -180,7 +180,7 @@ def edited(name: str, old: str, new: str) -> str:
 
 def test_parts_start_once_and_connect_by_name(cluster: IsolatedCluster) -> None:
     placed = {job: allocations(cluster, job) for job in ("postgres", "redis", "web", "nginx")}
-    assert {each["attempt"] for job in placed.values() for each in job} == {1}
+    assert {allocation["attempt"] for job in placed.values() for allocation in job} == {1}
     assert visit(cluster) | {"message": ""} == {"message": "", "visits": 2, "notes": ["it's kept"]}
     psql = ("psql", "-U", "postgres", "-Atc", "SELECT * FROM notes")
     assert succeed(cluster, "exec", "postgres", "--", *psql) == "it's kept\n"
@@ -217,7 +217,7 @@ def test_kubernetes_manifests(cluster: IsolatedCluster) -> None:
         "Hello from Skerry", "store-0 s3cr3t", *7 * ["store-1 s3cr3t"],
     ]  # fmt: skip
     second = cluster.json("service", "show", "second")
-    assert (second["total"], [each["allocation"] for each in second["endpoints"]]) == (1, ["default/store.1"])
+    assert (second["total"], [endpoint["allocation"] for endpoint in second["endpoints"]]) == (1, ["default/store.1"])
     request = urllib.request.Request(cluster.info["gateway_url"], headers={"Host": "store.example.com"})
     for _ in range(4):
         with urllib.request.urlopen(request, timeout=60) as response:
@@ -253,7 +253,9 @@ def test_probe_hook_and_storage_limit_apply_inside_an_image(cluster: IsolatedClu
     }
     succeed(cluster, "run", "-", stdin=f"{json.dumps(unhealthy)}\n---\n{json.dumps(big)}")
     ends = {
-        job: until(lambda job=job: [each["exit"] for each in allocations(cluster, job) if each.get("exit")])[0]
+        job: until(
+            lambda job=job: [allocation["exit"] for allocation in allocations(cluster, job) if allocation.get("exit")]
+        )[0]
         for job in ("unhealthy", "big")
     }
     assert ends["unhealthy"]["detail"].endswith("exited with code 3: output withheld, because the job uses secrets")

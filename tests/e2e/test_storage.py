@@ -76,7 +76,7 @@ def test_drain_names_a_tied_allocation_which_then_waits_for_its_missing_volume(
     nodes: CliCluster, tmp_path: Path
 ) -> None:
     def states() -> list[tuple[str, str]]:
-        return [(each["name"], each["state"]) for each in nodes.json("volume", "ls")["volumes"]]
+        return [(volume["name"], volume["state"]) for volume in nodes.json("volume", "ls")["volumes"]]
 
     job = {
         "name": "store", "command": ["/bin/sh", "-c", "touch /data/db; exec sleep 600"], "minReadySeconds": 0,

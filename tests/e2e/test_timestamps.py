@@ -49,6 +49,6 @@ async def test_jobs_are_submitted_together_and_read_at_their_timestamps(tmp_path
             assert 50_000 in [row.clock_error_us for row in (await client.cluster.status()).replicas]
         for replica in replicas.replicas.values():
             await replica.stop(timeout_s=30)
-    found = {each.name: each.ok for each in check_trace(read_trace(tmp_path / "trace")).invariants}
+    found = {invariant.name: invariant.ok for invariant in check_trace(read_trace(tmp_path / "trace")).invariants}
     assert [found[name] for name in ("external-consistency", "repeatable-reads", "atomic-submission")] == [True] * 3
     assert False not in found.values()

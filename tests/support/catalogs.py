@@ -47,9 +47,11 @@ def history(seed: int, steps: int) -> Iterator[tuple[CatalogUpdate, list[LocalWo
             key, entry = _random_entry(rng)
             entries[key] = entry if rng.random() < 0.75 else None
         kinds = Service, Endpoint, Policy, NodeSubnet, JobEntry
-        lists = [tuple(each for each in entries.values() if isinstance(each, kind)) for kind in kinds]
-        local = [each for each in lists[1] if each.node == NODE.name and each.address]
-        workloads = [LocalWorkload(each.allocation, each.epoch, each.address, each.ports) for each in local]
+        lists = [tuple(entry for entry in entries.values() if isinstance(entry, kind)) for kind in kinds]
+        local = [endpoint for endpoint in lists[1] if endpoint.node == NODE.name and endpoint.address]
+        workloads = [
+            LocalWorkload(endpoint.allocation, endpoint.epoch, endpoint.address, endpoint.ports) for endpoint in local
+        ]
         yield CatalogUpdate(0, index, 0, *lists, network=NODE.network), workloads
 
 
@@ -58,7 +60,7 @@ def _random_entry(rng: Random) -> tuple[object, object]:
     namespace = job.partition("/")[0]
     match rng.randrange(7):
         case 0:
-            jobs = tuple(each for each in JOBS if each.startswith(namespace) and rng.random() < 0.8)
+            jobs = tuple(job for job in JOBS if job.startswith(namespace) and rng.random() < 0.8)
             ports = rng.choice(SERVICE_PORTS)
             offset = 1 + number + 3 * (namespace == "m")
             ports += (ServicePort(port=81, node_port=30000 + offset),) * rng.randrange(2)

@@ -75,13 +75,13 @@ def today() -> str:
     """Return the description of the current formats."""
     lines = []
     for title, roots in ROOTS.items():
-        lines += [f"# {title}", *(_line(each) for each in structs_in(roots)), ""]
+        lines += [f"# {title}", *(_line(struct) for struct in structs_in(roots)), ""]
     return "\n".join(lines)
 
 
 def structs_in(roots: tuple[Any, ...]) -> list[type[Struct]]:
     """Return the structs that these types are or contain."""
-    return list(dict.fromkeys(each for root in roots for each in _structs(inspect.type_info(root))))
+    return list(dict.fromkeys(struct for root in roots for struct in _structs(inspect.type_info(root))))
 
 
 def broken(before: str, now: str) -> list[str]:
@@ -106,9 +106,9 @@ def _structs(kind: Any) -> Iterator[type[Struct]]:
         inner = [field.type for field in kind.fields]
     else:
         parts = (getattr(kind, name, ()) for name in ("types", "item_types", "item_type", "key_type", "value_type"))
-        inner = [each for part in parts for each in (part if isinstance(part, tuple) else (part,))]
-    for each in inner:
-        yield from _structs(each)
+        inner = [nested for part in parts for nested in (part if isinstance(part, tuple) else (part,))]
+    for nested in inner:
+        yield from _structs(nested)
 
 
 def _line(kind: type[Struct]) -> str:

@@ -22,14 +22,16 @@ def random_value(kind: Any, random: Random, depth: int = 0) -> Any:
     """Return a random value of a msgspec type as plain data, usually within the type's limits."""
     match kind:
         case types.IntType(ge=least, le=most):
-            fitting = [each for each in NUMBERS if (least or 0) <= each <= (most if most is not None else 1 << 62)]
+            fitting = [
+                number for number in NUMBERS if (least or 0) <= number <= (most if most is not None else 1 << 62)
+            ]
             return random.choice(fitting or [least or most or 0])
         case types.FloatType():
             return random.choice((0.0, 0.5, 1e9))
         case types.BoolType():
             return random.random() < 0.5
         case types.StrType(pattern=pattern):
-            fitting = [each for each in TEXTS if pattern is None or re.search(pattern, each)]
+            fitting = [text for text in TEXTS if pattern is None or re.search(pattern, text)]
             return random.choice(fitting or list(TEXTS))
         case types.BytesType():
             return random.randbytes(random.choice((0, 1, 30)))
@@ -47,7 +49,7 @@ def random_value(kind: Any, random: Random, depth: int = 0) -> Any:
             count = random.randrange(3) if depth < 6 else 0
             return {random_value(key, random, depth + 1): random_value(value, random, depth + 1) for _ in range(count)}
         case types.TupleType(item_types=several):
-            return [random_value(each, random, depth + 1) for each in several]
+            return [random_value(element_type, random, depth + 1) for element_type in several]
         case types.ListType(item_type=item) | types.VarTupleType(item_type=item) | types.SetType(item_type=item):
             count = max(kind.min_length or 0, random.randrange(4) if depth < 6 else 0)
             return [random_value(item, random, depth + 1) for _ in range(count)]

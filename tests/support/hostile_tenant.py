@@ -144,11 +144,11 @@ class HostileTenant:
             await asyncio.sleep(0.1)
 
     async def _submit(self, *jobs: Document) -> bool:
-        body = {"jobs": [{"job": each} for each in jobs], "request_id": uuid.uuid4().hex}
+        body = {"jobs": [{"job": job} for job in jobs], "request_id": uuid.uuid4().hex}
         if len(jobs) == 1:
             body = {"job": jobs[0], "request_id": body["request_id"]}
         is_stored = "code" not in await self._patiently("POST", "/v1/jobs" + "/atomic" * (len(jobs) > 1), body)
-        self._names += [each["name"] for each in jobs if is_stored and each["name"].startswith("x")]
+        self._names += [job["name"] for job in jobs if is_stored and job["name"].startswith("x")]
         return is_stored
 
     async def _until_refused(self, store: Callable[[int], Awaitable[bool]], at_most: int = 1 << 30) -> None:
@@ -218,7 +218,7 @@ class HostileTenant:
 
         def service(number: int, count: int, selector: dict[str, str], *, on_nodes: bool = False) -> Awaitable[bool]:
             listed = [{"name": f"p{n}", "port": n + 1, "targetPort": 1000 + n % 16} for n in range(count)]
-            listed = [each | {"nodePort": next(node_ports)} for each in listed] if on_nodes else listed
+            listed = [port | {"nodePort": next(node_ports)} for port in listed] if on_nodes else listed
             body = {"name": f"s{number}", "namespace": NAMESPACE, "selector": selector, "ports": listed}
             return self._put("PUT", f"/v1/services/{NAMESPACE}/s{number}", body | {"headless": not count})
 
@@ -258,7 +258,9 @@ class HostileTenant:
     async def _fill_jobs(self) -> None:
         stuck = {"replicas": 1, "priority": 1_000_000, "nodeSelector": {"no": "where"}}
         system = {"kind": "system", "nodeSelector": {"no": "where"}}
-        await self._jobs(lambda name, _: {key: each for key, each in job(name, **system).items() if key != "replicas"})
+        await self._jobs(
+            lambda name, _: {key: value for key, value in job(name, **system).items() if key != "replicas"}
+        )
         await self._jobs(lambda name, _: job(name, **stuck, autoscaling={"maxReplicas": 10}))
         late = {"kind": "batch", "deadline": "8000h", "estimated_run_time": "1s", "depends_on": ["web", "missing"]}
         each_late = await self._left("deadline-replicas") // await self._left("deadline-jobs")
@@ -311,7 +313,7 @@ class HostileTenant:
         many_jobs = encode({"jobs": ruled, "request_id": "many"})
 
         # Encoded once, because the attacker shares the CPUs with the replicas.
-        large = [msgspec.Raw(encode(each)) for seed in range(4) for each in largest_jobs("large0", seed)]
+        large = [msgspec.Raw(encode(large_job)) for seed in range(4) for large_job in largest_jobs("large0", seed)]
         gangs = [msgspec.Raw(encode(ruled_gang(seed))) for seed in range(4)]
         plans = [encode({"job": job("plan", replicas=REPLICAS_MAX, affinity=node_rules(1))}), encode({"job": gangs[0]})]
 

@@ -7,7 +7,7 @@ from scheduler.model.features.learning import ACTIONS, Action, Bins, Layer, Lstm
 
 def always(action: Action, interval_seconds: int = 1) -> PolicyModel:
     """Return a policy that chooses this action in every state."""
-    row = tuple(float(each == action) for each in ACTIONS)
+    row = tuple(float(candidate == action) for candidate in ACTIONS)
     table = QTable(bins=(Bins(feature="load", edges=(0.5,)),), values=(row, row))
     return PolicyModel(interval_seconds=interval_seconds, alpha=0.1, beta=1.0, function=table)
 

@@ -77,7 +77,7 @@ class Etcd:
 
     async def __aenter__(self) -> Etcd:
         if self._relays is not None:
-            self._advertised = {name: await self._relays.open(name, each) for name, each in self._peers.items()}
+            self._advertised = {name: await self._relays.open(name, address) for name, address in self._peers.items()}
         for name in NAMES:
             await self._start(name)
         return self
@@ -172,7 +172,7 @@ class Etcd:
     def _inject(self, name: str, fault: LeaderFault) -> None:
         if fault is LeaderFault.CUT:
             assert self._relays is not None, "only members with relays between them can be cut off"
-            self._relays.cut(name, *(each for each, member in self._ids.items() if member == name))
+            self._relays.cut(name, *(member_id for member_id, member in self._ids.items() if member == name))
         else:
             self._members[name].send_signal(signal.SIGKILL if fault is LeaderFault.KILL else signal.SIGTERM)
 
@@ -191,7 +191,7 @@ class Etcd:
                 "--advertise-client-urls", f"http://{self._clients[name]}",
                 "--listen-peer-urls", f"http://{self._peers[name]}",
                 "--initial-advertise-peer-urls", f"http://{self._advertised[name]}",
-                "--initial-cluster", ",".join(f"{each}=http://{at}" for each, at in self._advertised.items()),
+                "--initial-cluster", ",".join(f"{peer}=http://{at}" for peer, at in self._advertised.items()),
                 "--quota-backend-bytes", str(8 << 30), "--logger", "zap", "--log-level", "error", *(timing or []),
                 stdout=log, stderr=log,
             )  # fmt: skip

@@ -256,7 +256,7 @@ async def test_healing_one_process_fault_leaves_the_other_in_place(cluster: Isol
                     await eventually(lambda: is_frozen(cluster, FIRST))
                 assert not (await workloads.heal(healed)).lapsed
                 assert await workloads.wait_for_start([FIRST]) in ({}, {FIRST: None})
-                (held,) = (each for each in await workloads.allocations() if each.id == FIRST)
+                (held,) = (allocation for allocation in await workloads.allocations() if allocation.id == FIRST)
                 assert held.incarnation == before.incarnation
                 assert not (await workloads.heal(remaining)).lapsed
                 assert await workloads.wait_for_start([FIRST]) == {}

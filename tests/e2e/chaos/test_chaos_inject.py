@@ -35,5 +35,5 @@ def test_fault_is_healed_at_its_end_and_on_ctrl_c(tmp_path: Path) -> None:
     finally:
         cluster.run("dev", "stop")
     faults = fault_intervals(read_trace(dev.trace))
-    assert {"flap", "isolate"} <= {each.kind for each in faults}
-    assert [each for each in faults if each.heal is None] == []
+    assert {"flap", "isolate"} <= {fault.kind for fault in faults}
+    assert [fault for fault in faults if fault.heal is None] == []

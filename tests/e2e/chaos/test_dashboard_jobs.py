@@ -97,7 +97,7 @@ async def test_job_is_scaled_promoted_rolled_back_restarted_and_stopped(browser,
         await press(page, "Versions")
         for text in ("env.WORD: one", "+ env.WORD: two", "Rollout of version 3", "The canaries are ready"):
             await shows(page, text)
-        assert [each.version for each in (await client.jobs.get("web")).allocations].count(3) == 1
+        assert [allocation.version for allocation in (await client.jobs.get("web")).allocations].count(3) == 1
         await confirm(page, "Promote", "Promote canaries", "Promoted version 3")
         await wait_for_script(page, "!document.body.innerText.includes('Rollout of')")
 

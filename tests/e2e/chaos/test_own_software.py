@@ -103,7 +103,7 @@ def scenario(tmp_path) -> str:
 def assert_removed(cluster: IsolatedCluster) -> None:
     jobs = cluster.json("job", "ls")["jobs"]
     assert [job["job"] for job in jobs if not job["job"].startswith("default/")] == []
-    assert {each["namespace"] for each in cluster.json("namespace", "ls")["namespaces"]} <= {"default"}
+    assert {namespace["namespace"] for namespace in cluster.json("namespace", "ls")["namespaces"]} <= {"default"}
     assert not cluster.json("service", "ls")["services"]
     assert not cluster.json("volume", "ls")["volumes"]
 

@@ -48,7 +48,7 @@ async def page(browser: str) -> AsyncIterator[Page]:
         yield opened
         assert log.errors == []
         # from a file, and nothing else: no request leaves the page
-        assert [each for each in log.requests if not each.startswith(("file://", "data:", "about:"))] == []
+        assert [url for url in log.requests if not url.startswith(("file://", "data:", "about:"))] == []
 
 
 @pytest.fixture

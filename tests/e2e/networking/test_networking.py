@@ -100,10 +100,10 @@ def shell(command: str) -> str:
 def sockets() -> Iterator[list[socket.socket]]:
     opened: list[socket.socket] = []
     yield opened
-    for each in opened:
+    for connection in opened:
         with contextlib.suppress(OSError):
-            each.shutdown(socket.SHUT_RDWR)  # this wakes the thread that waits on it
-        each.close()
+            connection.shutdown(socket.SHUT_RDWR)  # this wakes the thread that waits on it
+        connection.close()
 
 
 def serve_internet(sockets: list[socket.socket]) -> None:

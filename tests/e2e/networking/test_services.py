@@ -33,7 +33,7 @@ def test_job_with_a_port_becomes_a_service_that_can_be_selected_and_watched(
     (tmp_path / "web.json").write_text(json.dumps(WEB))
     cluster.json("run", str(tmp_path / "web.json"), "--wait")
     shown = cluster.json("service", "show", "web")
-    published = {(each["node_address"], each["ports"][0]["hostPort"]) for each in shown["endpoints"]}
+    published = {(endpoint["node_address"], endpoint["ports"][0]["hostPort"]) for endpoint in shown["endpoints"]}
     assert (shown["ready"], len(published)) == (3, 3)
     assert "->8000/TCP" in cluster.run("job", "show", "web").stdout
     assert "web-2.web" in cluster.run("service", "show", "web").stdout
@@ -45,7 +45,7 @@ def test_job_with_a_port_becomes_a_service_that_can_be_selected_and_watched(
             watch = asyncio.create_task(client.services.catalog(before.index, wait_s=20))
             spec = {"selector": {"app": "shop"}, "ports": [{"port": 80, "targetPort": "http"}]}
             assert (await client.services.put("default", "front", spec)).outcome == "created"
-            assert sorted(each.name for each in (await watch).services) == ["front", "web"]
+            assert sorted(service.name for service in (await watch).services) == ["front", "web"]
             with pytest.raises(SkerryError, match="needs ports"):
                 await client.services.put("default", "front", {"selector": {"app": "shop"}})
 

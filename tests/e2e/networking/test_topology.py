@@ -16,7 +16,7 @@ from testbed.clusters.dev_cluster import COMMAND_S, CliCluster
 def routes(cluster: CliCluster) -> dict[tuple[str, str], list[str]]:
     """The relays on each route that works."""
     rows = cluster.json("status")["replicas"]
-    return {(row["id"], each["to"]): each["via"] for row in rows for each in row["routes"] if each["round_trip_ms"]}
+    return {(row["id"], route["to"]): route["via"] for row in rows for route in row["routes"] if route["round_trip_ms"]}
 
 
 def test_replicas_relay_around_a_cut_link(tmp_path: Path) -> None:

@@ -32,7 +32,11 @@ expect.check = "true"
 
 def paths(cluster: IsolatedCluster, *arguments: str, code: int = 0) -> list[tuple[str, str, str]]:
     findings = cluster.json("doctor", *arguments, code=code)["cluster"]
-    return [(each["result"], each["detail"], each["remedy"]) for each in findings if each["check"] == "node paths"]
+    return [
+        (finding["result"], finding["detail"], finding["remedy"])
+        for finding in findings
+        if finding["check"] == "node paths"
+    ]
 
 
 def change(cluster: IsolatedCluster, node: str, command: str) -> None:

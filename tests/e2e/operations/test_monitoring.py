@@ -38,7 +38,11 @@ class Collector(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         request = ExportTraceServiceRequest.FromString(self.rfile.read(int(self.headers["Content-Length"])))
         for batch in request.resource_spans:
-            service = next(each.value.string_value for each in batch.resource.attributes if each.key == "service.name")
+            service = next(
+                attribute.value.string_value
+                for attribute in batch.resource.attributes
+                if attribute.key == "service.name"
+            )
             self.server.spans += [(service, span) for scope in batch.scope_spans for span in scope.spans]
         self.send_response(200)
         self.end_headers()
@@ -62,7 +66,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, collector: Any) -> Iterato
     running.environment["OTEL_EXPORTER_OTLP_ENDPOINT"] = f"http://127.0.0.1:{collector.server_port}"
     running.environment["OTEL_BSP_SCHEDULE_DELAY"] = "100"
     settings = (f"images.layout_dirs={running.directory.parent}", "a1:agent.gpus=1:T4")
-    running.start("--replicas", "3", "--agents", "2", "--no-ui", *(f"--set={each}" for each in settings))
+    running.start("--replicas", "3", "--agents", "2", "--no-ui", *(f"--set={setting}" for setting in settings))
     try:
         yield running
     finally:
@@ -82,7 +86,7 @@ def query(cluster: CliCluster) -> Iterator[Callable[[str], list[float]]]:
     def values(expression: str) -> list[float]:
         try:
             with urlopen(f"http://{address}/api/v1/query?{urlencode({'query': expression})}", timeout=10) as response:
-                found = [float(each["value"][1]) for each in json.load(response)["data"]["result"]]
+                found = [float(series["value"][1]) for series in json.load(response)["data"]["result"]]
         except URLError:
             return []
         return [value for value in found if not math.isnan(value)]
@@ -152,14 +156,16 @@ def test_prometheus_and_a_collector_see_what_happens(cluster: CliCluster, query:
     panels = json.loads((DEPLOY / "grafana" / "skerry.json").read_text())["panels"]
     rules = yaml.safe_load((DEPLOY / "prometheus" / "alerts.yml").read_text())["groups"]
     words = "".join(char if char.isalnum() or char == "_" else " " for char in str(rules)).split()
-    queries = [each["expr"].replace("$__rate_interval", "5m") for panel in panels for each in panel.get("targets", ())]
+    queries = [
+        target["expr"].replace("$__rate_interval", "5m") for panel in panels for target in panel.get("targets", ())
+    ]
     # This cluster has no traffic and no autoscaled job. Those queries must only be valid and name existing metrics.
     idle = re.compile(r"skerry_((?:gateway|autoscaler)_\w+?)(?:_total|_bucket)?\b")
     reference = (EXAMPLES.parent / "docs" / "reference" / "metrics.md").read_text()
     assert [name for name in idle.findall(str(queries)) if not re.search(rf"{name}(_total)?\b", reference)] == []
     expressions = [
         *(f"sum(increase(skerry_{name}[5m])) > 0" for name in moved),
-        *(f"{each} or vector(1)" if idle.search(each) else each for each in queries),
+        *(f"{expression} or vector(1)" if idle.search(expression) else expression for expression in queries),
         *{word for word in words if word.startswith("skerry_") and "_gateway_" not in word} - RARE,
         'ALERTS{alertname="SkerryOomKill", alertstate="firing"}',
         "sum(skerry_node_oom_kills_total) == 1",
@@ -169,12 +175,14 @@ def test_prometheus_and_a_collector_see_what_happens(cluster: CliCluster, query:
         "count(skerry_node_certificate_expiry_timestamp_seconds > time()) == 2",
         "count(skerry_certificate_expiry_timestamp_seconds > time()) == 6",
     ]
-    until(lambda: [each for each in expressions if not query(each)], accept=operator.not_, pause_s=0.3)
+    until(
+        lambda: [expression for expression in expressions if not query(expression)], accept=operator.not_, pause_s=0.3
+    )
     assert query('skerry_node_memory_bytes{instance!=""}') == []
 
     def incomplete(replica: str) -> object:
         usage = api(cluster, replica, "/v1/usage?job=burn")
-        rates = [each["usage"]["cpu_millicores"] for each in usage["allocations"]]
+        rates = [allocation["usage"]["cpu_millicores"] for allocation in usage["allocations"]]
         complete = len(rates) == 2 and all(0 < rate < 200 for rate in rates) and all(n["usage"] for n in usage["nodes"])
         return None if complete else usage
 

@@ -59,6 +59,10 @@ def test_function_wakes_from_zero_behind_a_filter(dev):
     dev.json("run", str(EXAMPLES / "functions/hello.yaml"), "--wait")
     dev.json("route", "apply", str(EXAMPLES / "functions/filtered-route.yaml"))
     until(lambda: call("PUT") == (405, "Use POST.\n", None))
-    until(lambda: not any(each["state"] == "running" for each in dev.json("job", "show", "hello")["allocations"]))
+    until(
+        lambda: (
+            not any(allocation["state"] == "running" for allocation in dev.json("job", "show", "hello")["allocations"])
+        )
+    )
     assert call("POST") == (200, "Hello, Ada", "warm")
     until(lambda: "warm pool: size=1" in dev.run("logs", "hello").stdout + dev.run("logs", "hello").stderr)

@@ -27,7 +27,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CliCluster]:
     text = (EXAMPLES / "hardware/gpus.toml").read_text().replace("nvlink", 'devices = ["/dev/kmsg"]\nnvlink')
     topology.write_text(text.replace("[[gpus]]\n", '[[gpus]]\ndevices = ["/dev/full"]\n', 1))
     settings = ("cpu=2", "cpu_policy=static", "topology_policy=single-numa-node", f"gpu_topology={topology}")
-    running.start("--replicas", "1", "--agents", "1", "--no-ui", *(f"--set=a1:agent.{each}" for each in settings))
+    running.start("--replicas", "1", "--agents", "1", "--no-ui", *(f"--set=a1:agent.{setting}" for setting in settings))
     try:
         yield running
     finally:
@@ -56,7 +56,11 @@ def test_a_pinned_job_takes_its_cpu_from_a_throttled_one_and_returns_it(cluster:
     assert "static, single-numa-node" in cluster.run("node", "show", "a1").stdout
     until(lambda: re.search(r"used +(?!0\.0 )[\d.]+ s of CPU time", cluster.run("node", "show", "a1").stdout))
 
-    until(lambda: any(each["pressure_percent"]["cpu"] for each in cluster.json("top", "--job", "busy")["allocations"]))
+    until(
+        lambda: any(
+            allocation["pressure_percent"]["cpu"] for allocation in cluster.json("top", "--job", "busy")["allocations"]
+        )
+    )
     assert "CPU WAIT" in cluster.run("top", "--pressure").stdout.upper()
     cluster.json("stop", "pinned")
     until(lambda: os.sched_getaffinity(busy["pid"]) == EVERY)

@@ -47,8 +47,8 @@ def test_counter_is_reached_by_name_and_continues_after_migration(tmp_path: Path
                 timeout_s=300,
                 pause_s=1,
             )
-        for each in (job, client):
-            (tmp_path / "job.json").write_text(json.dumps(each))
+        for job_spec in (job, client):
+            (tmp_path / "job.json").write_text(json.dumps(job_spec))
             cluster.json("run", str(tmp_path / "job.json"))
         until(
             lambda: cluster.run("logs", "client").returncode == 0 and max(served(), default=0) > 2,

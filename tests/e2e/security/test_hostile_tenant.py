@@ -44,7 +44,7 @@ class Shop:
 
     async def db_epochs(self) -> list[tuple[int, str]]:
         shown = await self.api.call("GET", "/v1/jobs/shop/db")
-        return [(each["epoch"], each["state"]) for each in shown["allocations"]]
+        return [(allocation["epoch"], allocation["state"]) for allocation in shown["allocations"]]
 
     async def keep_deploying(self) -> None:
         for number in itertools.count():
@@ -105,7 +105,9 @@ async def besiege(cluster: IsolatedCluster, shares: Mapping[str, int], attack_s:
             deploying.cancel()
 
         print(f"filled in {filled_s:.0f} s: {usage}\nresponses: {tenant.api.codes}")
-        print(f"deploys: {' '.join(f'{each:.1f}' for each in shop.deploys_s)} s, the attack began at number {deployed}")
+        print(
+            f"deploys: {' '.join(f'{seconds:.1f}' for seconds in shop.deploys_s)} s, the attack began at number {deployed}"
+        )
         assert set(shop.api.codes) == {"ok"}
         assert await shop.db_epochs() == shop.epochs
         assert await terms(operator) == terms_before

@@ -228,14 +228,14 @@ async def test_replica_enrols_and_all_certificates_rotate_with_no_failed_write(
             files = {file.name for file in (tmp_path / "tls").iterdir()}
             assert files == {"ca.pem", "cert.pem", "key.pem", "token", "secrets-key"}, log.read_text()
             directories = [tmp_path / "tls", *(cluster.directory / "tls").iterdir()]
-            before = {each: (each / "cert.pem").read_text() for each in directories}
+            before = {directory: (directory / "cert.pem").read_text() for directory in directories}
             deadline = time.monotonic() + 3 * LIFETIME_S
 
             async def write() -> None:
                 for number in itertools.count():
                     async with cluster.client() as client:  # a new handshake each time
                         await client.namespaces.set("load", {}, weight=1 + number % 2)
-                    if all((each / "cert.pem").read_text() != old for each, old in before.items()):
+                    if all((directory / "cert.pem").read_text() != old for directory, old in before.items()):
                         return
                     assert time.monotonic() < deadline
 

@@ -50,7 +50,7 @@ def test_request_reaches_the_module_as_variables_and_standard_input():
     assert (status, headers["X-A"], echoed) == (201, "b", "in chunks")
     expected = "REQUEST_METHOD=PUT", "PATH_INFO=/a b", "QUERY_STRING=q=1", "CONTENT_LENGTH=9", "HTTP_X_NAME=ada"
     assert {*expected, "MODE=job", "HTTP_KEY=job"} <= {*variables}
-    assert not any("evil" in each for each in variables)
+    assert not any("evil" in variable for variable in variables)
 
 
 def test_function_can_be_limited_to_loopback():
@@ -148,7 +148,7 @@ def test_endless_start_function_fails_the_start():
 )  # fmt: skip
 def test_filter_cannot_outlast_its_timeout_with_calls_that_need_no_loop(name, arguments):
     imported = f'(import "wasi_snapshot_preview1" "{name}" (func $f (param{" i32" * len(arguments)}) (result i32)))'
-    step = f"(drop (call $f {' '.join(f'(i32.const {each})' for each in arguments)}))"
+    step = f"(drop (call $f {' '.join(f'(i32.const {argument})' for argument in arguments)}))"
     source = f'(module {imported} (memory (export "memory") 1024) (func (export "_start") {step * 500}))'
     instance = FilterEngine().compile(source.encode()).instantiate(Settings(("filter",), 64 << 20, 60, 1000))
     began_s = time.thread_time()

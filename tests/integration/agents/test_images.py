@@ -105,7 +105,7 @@ async def test_docker_manifest_zstd_layer_and_owner_outside_the_range(registry: 
         push = ("skopeo", "--insecure-policy", "copy", "--quiet", "--dest-tls-verify=false", option)
         await asyncio.to_thread(subprocess.run, [*push, f"oci:{layout}", f"docker://{image}"], check=True)
         found = {path.name: path.stat() for path in (root_of(await start(hook, image)) / "d").iterdir()}
-        owners = {name: (each.st_uid - UID_BASE, each.st_gid - UID_BASE) for name, each in found.items()}
+        owners = {name: (stat.st_uid - UID_BASE, stat.st_gid - UID_BASE) for name, stat in found.items()}
         assert owners == {"new": (65_534, 65_534), "own": (65_535, 65_535)}
 
 

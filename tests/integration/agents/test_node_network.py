@@ -359,15 +359,15 @@ async def test_policy_holds_on_every_path(world: World) -> None:
     denied = [await first.run("n/other.0"), await second.run("m/api.0")]
     remote_api, remote_other = replace(REMOTE, allocation="n/api.7"), replace(REMOTE, address="10.200.9.3", ready=False)
     await world.publish(
-        *(each.endpoint for each in (web, *allowed, *denied)), remote_api, remote_other,
+        *(workload.endpoint for workload in (web, *allowed, *denied)), remote_api, remote_other,
         policies=(Policy("n/web", (NetworkRule("n", {"role": "api"}, ports=("http",)),)),),
         jobs=tuple(JobEntry(job, (("role", "api"),)) for job in ("n/api", "m/api")),
     )  # fmt: skip
     web.socket(port=80)
     web.socket(port=81)
     for path in ((web.address, 80), (VIP, 80), (HERE, 61000), (HERE, 30080)):
-        assert [each.connect(*path) for each in (*allowed, web, world.machine)] == ["open"] * 4, path
-        assert [each.connect(*path, timeout_s=SILENCE_S) for each in denied] == ["dropped"] * 2, path
+        assert [source.connect(*path) for source in (*allowed, web, world.machine)] == ["open"] * 4, path
+        assert [source.connect(*path, timeout_s=SILENCE_S) for source in denied] == ["dropped"] * 2, path
     assert allowed[0].connect(web.address, 81, timeout_s=SILENCE_S) == "dropped", "the rule names one port"
     outside = world.outside
     assert outside.connect(web.address, 80, remote_api.address) == "open"

@@ -411,8 +411,8 @@ async def test_reports_from_old_sandboxer_are_not_sent_under_the_new_one(tmp_pat
         told = len(replica.statuses)
         replica.commits = True
         await replica.until(lambda: replica.state("default/other.0", 7) == "exited")
-    said = [each for status in replica.statuses[told:] for each in status.reports if each.epoch == 7]
-    assert {(each.sequence, each.state) for each in said} == {(1, "exited")}
+    said = [report for status in replica.statuses[told:] for report in status.reports if report.epoch == 7]
+    assert {(report.sequence, report.state) for report in said} == {(1, "exited")}
 
 
 async def test_graceful_shutdown_leaves_workloads_running_and_sends_goodbye(tmp_path, replica):
@@ -595,9 +595,11 @@ async def test_a_thousand_exits_are_all_committed_in_their_order(tmp_path, repli
             box.exit(f"default/many.{n}", 50 + n)
         await replica.until(lambda: sum(report.state == "exited" for report in replica.reports()) == 1000)
         await replica.until(lambda: len(box.forgotten) == 1000 - EXITED_RETAINED_MAX)
-    heard = {each.sequence: each for status in replica.statuses for each in status.reports}  # a slow answer: twice
+    heard = {
+        report.sequence: report for status in replica.statuses for report in status.reports
+    }  # a slow answer: twice
     for n in (0, 999):
-        states = [each.state for each in heard.values() if each.allocation == f"default/many.{n}"]
+        states = [report.state for report in heard.values() if report.allocation == f"default/many.{n}"]
         assert states == ["running", "exited"]
     assert len(heard) == 2000
 

@@ -110,14 +110,14 @@ async def test_workloads_together_cannot_exceed_the_nodes_pids_and_the_greedy_on
     program = f"exec /usr/bin/python3 -Sc 'import os, time\n{forks}print(1, flush=True); time.sleep(600)'"
     bombs = [shell(program.format(150, "time.sleep(0.05)"), allocation=f"noisy/bomb.{n}", pids=150) for n in range(3)]
     await order(replica, *bombs)
-    await replica.until(lambda: any(replica.state(each.allocation, 50) == "exited" for each in bombs))
+    await replica.until(lambda: any(replica.state(bomb.allocation, 50) == "exited" for bomb in bombs))
     [limit] = [tree / "pids.max" for tree in trees(node.cluster) if (tree / "pids.max").exists()]
     assert limit.read_text() == "200\n"
     modest = replace(shell(program.format(100, "time.sleep(0.05)")), requests=Capacity(1, 1, 110))
     await order(replica, *bombs, modest)
     await replica.until(lambda: replica.beats[-1].usage.get(ALLOCATION, (0, 0, 0))[2] > 100)
-    await replica.until(lambda: all(replica.state(each.allocation, 50) == "exited" for each in bombs))
-    assert "short of PIDs" in "".join(replica.reports(each.allocation)[-1].exit.detail for each in bombs)
+    await replica.until(lambda: all(replica.state(bomb.allocation, 50) == "exited" for bomb in bombs))
+    assert "short of PIDs" in "".join(replica.reports(bomb.allocation)[-1].exit.detail for bomb in bombs)
     assert replica.state(ALLOCATION, 50) == "running"
 
 

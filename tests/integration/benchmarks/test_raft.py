@@ -54,7 +54,7 @@ def test_ratio_uses_medians_and_reports_the_range_of_rounds() -> None:
 def test_key_value_state_survives_a_snapshot() -> None:
     values, other = Values(), Values()
     values.apply([Entry(1, 1, NOOP, b"")])
-    values.apply([Entry(1, each, COMMAND, write(b"k%d" % (each % 3), b"v%d" % each)) for each in range(9)])
+    values.apply([Entry(1, number, COMMAND, write(b"k%d" % (number % 3), b"v%d" % number)) for number in range(9)])
     other.install(other.load(8, 1, values.freeze().chunks()))
     assert other.table == values.table == {b"k0": b"v6", b"k1": b"v7", b"k2": b"v8"}
     assert other.freeze().digest() == values.freeze().digest()

@@ -85,7 +85,9 @@ async def test_mutated_agent_stops_unlisted_allocation_and_checker_reports_it(ag
     await replica.until(lambda: any(report.state == "exited" for report in replica.reports(ALLOCATION)))
     assert "DELIBERATELY BROKEN" in agent.log
     await agent.end()
-    found = {each.name: each for each in check_trace(read_trace(tmp_path / "trace")).invariants}["no-unrequested-stop"]
+    found = {invariant.name: invariant for invariant in check_trace(read_trace(tmp_path / "trace")).invariants}[
+        "no-unrequested-stop"
+    ]
     assert found.ok is False
     assert ALLOCATION in found.detail
     assert any(
@@ -98,5 +100,7 @@ async def test_unmutated_agent_keeps_unlisted_allocation_running(agent, replica,
     await _ran_into_an_empty_set(agent, replica)
     assert not any(report.state == "exited" for report in replica.reports(ALLOCATION))
     await agent.end()
-    found = {each.name: each for each in check_trace(read_trace(tmp_path / "trace")).invariants}["no-unrequested-stop"]
+    found = {invariant.name: invariant for invariant in check_trace(read_trace(tmp_path / "trace")).invariants}[
+        "no-unrequested-stop"
+    ]
     assert found.ok is not False

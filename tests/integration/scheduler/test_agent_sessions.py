@@ -318,6 +318,6 @@ async def test_lease_grows_with_the_nodes_and_admission_is_paced(tmp_path: Path,
         for agent in crowd:
             stack.push_async_callback(agent.close)
         results = await asyncio.gather(*(agent.connect(port, token) for agent in crowd), return_exceptions=True)
-        refused = [each for each in results if isinstance(each, aiohttp.WSServerHandshakeError)]
+        refused = [result for result in results if isinstance(result, aiohttp.WSServerHandshakeError)]
         assert 0 < len(refused) < len(crowd)
-        assert all(each.status == 429 and 3 <= int(each.headers["Retry-After"]) <= 10 for each in refused)
+        assert all(error.status == 429 and 3 <= int(error.headers["Retry-After"]) <= 10 for error in refused)

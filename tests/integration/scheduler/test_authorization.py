@@ -320,7 +320,7 @@ async def test_job_does_not_name_an_application_beyond_the_token(cluster: Replic
     async with client(cluster) as admin, client(cluster, limited.token) as tenant:
         await admin.applications.apply(jobs=[job], application="platform/all")
         for caller, shown in ((admin, "platform/all"), (tenant, "")):
-            listed = {each.job: each for each in (await caller.jobs.list(namespace="shop")).jobs}
+            listed = {job.job: job for job in (await caller.jobs.list(namespace="shop")).jobs}
             assert listed["shop/member"].application == (await caller.jobs.get("shop/member")).application == shown
 
 
@@ -376,7 +376,7 @@ async def test_a_namespace_cannot_take_or_see_the_routes_of_another(cluster: Rep
         created = await user.routes.put(ours | {"match": {"hosts": ["mine.test"], "path": "/api/*"}})
         assert "no service mine/web" in created.warnings[0]
         assert "not a wildcard" in created.warnings[1]
-        assert [each.route for each in (await user.routes.list()).routes] == ["mine/web"]
+        assert [route.route for route in (await user.routes.list()).routes] == ["mine/web"]
         catalog = await admin.services.catalog()
         assert list(catalog.routes) == ["default/web", "mine/web"]
         waiting = asyncio.create_task(admin.services.catalog(catalog.index, wait_s=30))
@@ -404,7 +404,7 @@ async def test_a_namespace_cannot_change_or_see_the_network_policies_of_another(
         (listed,) = (await user.network_policies.list()).policies
         assert (listed.policy, listed.spec.egress) == ("mine/own", (NetworkRule(namespace="mine"),))
         await user.network_policies.remove("mine", "own")
-        assert [each.id for each in (await admin.services.catalog()).policies] == ["default/policy:deny"]
+        assert [policy.id for policy in (await admin.services.catalog()).policies] == ["default/policy:deny"]
 
 
 async def test_the_host_network_is_not_reached_by_default_or_through_a_service(cluster: ReplicaCluster) -> None:
@@ -412,7 +412,7 @@ async def test_the_host_network_is_not_reached_by_default_or_through_a_service(c
     await agent.connect(cluster.link_ports["n1"], cluster.link_token, bridge=False)
 
     async def assigned() -> dict[str, str]:
-        found = {each.workload.job: each.workload.network for each in agent.desired.values()}
+        found = {assignment.workload.job: assignment.workload.network for assignment in agent.desired.values()}
         return found if {"theirs", "ours"} <= found.keys() else {}
 
     try:

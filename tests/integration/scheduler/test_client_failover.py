@@ -38,7 +38,7 @@ async def test_no_write_is_lost_or_duplicated_when_the_leader_dies(tmp_path: Pat
             jobs = (await client.jobs.list()).jobs
         new = await cluster.formed()
         assert new != old
-        assert {(job.job, job.version) for job in jobs} == {(f"default/j{each}", 1) for each in range(JOBS)}
+        assert {(job.job, job.version) for job in jobs} == {(f"default/j{number}", 1) for number in range(JOBS)}
         assert {answer.outcome for answer in acknowledged} == {"created"}, "nothing came twice"
 
 

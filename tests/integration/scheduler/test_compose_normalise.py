@@ -78,7 +78,7 @@ def test_compose_applies_variables_anchors_overrides_and_profiles(tmp_path: Path
     assert web["ingress"][-1]["ports"] == ["8080/TCP", "8081/TCP"]
     copied = {mount["mountPath"]: mount.get("copy_from_image") for mount in web["volumeMounts"]}
     assert copied == {"/data": False, "/etc/web.env": None, "/cache": True}
-    assert [each.name for each in bundle.resources if each.kind == "Service"] == ["debugger", "web"]
+    assert [resource.name for resource in bundle.resources if resource.kind == "Service"] == ["debugger", "web"]
     assert bundle.jobs[-1]["docker_names"]["links"] == {"gdb": "debugger"}
     assert "UNSET_VARIABLE" in bundle.warnings[0]
     assert bundle.inactive_jobs == ["shop/tracer"]
@@ -101,7 +101,11 @@ def test_schema_error_names_the_file_the_service_and_the_field(tmp_path: Path) -
 def test_scenario_deploys_a_project_in_its_own_namespace_with_its_parameters() -> None:
     system = load_scenario(str(EXAMPLES / "compose" / "cut-database.toml")).system
     bundle = system.bundle({"GREETING": "Hi"}, "run1")
-    assert {each["namespace"] for each in bundle.jobs} == {each.namespace for each in bundle.resources} == {"run1"}
+    assert (
+        {document["namespace"] for document in bundle.jobs}
+        == {document.namespace for document in bundle.resources}
+        == {"run1"}
+    )
     assert (bundle.jobs[-1]["env"], bundle.builds[0].image) == ({"GREETING": "Hi"}, "notes-web")
 
 
@@ -121,7 +125,10 @@ def test_build_argument_without_a_value_keeps_the_default_of_the_dockerfile(tmp_
         "services: {web: {extends: {file: base.yaml, service: base}, build: {context: ., args: {UNSET: , SET: }}}}"
     )
     (build,) = convert_compose(Compose([tmp_path / "compose.yaml"], {"SET": ""})).builds
-    assert sorted(each for each in build.arguments if "build-arg" in each) == ["--build-arg=BLANK=", "--build-arg=SET="]
+    assert sorted(argument for argument in build.arguments if "build-arg" in argument) == [
+        "--build-arg=BLANK=",
+        "--build-arg=SET=",
+    ]
 
 
 def test_invalid_inactive_service_only_prevents_pruning(tmp_path: Path) -> None:

@@ -53,7 +53,7 @@ async def go_wrong(cluster: ReplicaCluster, *names: str, via: str) -> None:
 
 async def write(cluster: ReplicaCluster, count: int, *, via: str, tag: str) -> None:
     for start in range(0, count, 8):
-        await asyncio.gather(*(cluster.submit(f"{tag}{start + each}", via=via) for each in range(8)))
+        await asyncio.gather(*(cluster.submit(f"{tag}{start + offset}", via=via) for offset in range(8)))
 
 
 async def metrics(cluster: ReplicaCluster, via: str) -> str:

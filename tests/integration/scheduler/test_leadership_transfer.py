@@ -35,7 +35,7 @@ async def test_writes_continue_while_the_leader_shuts_down(tmp_path: Path) -> No
         assert "transferred leadership" in cluster.replicas[old].said()
         new = await cluster.formed()
         assert new != old
-        assert set(await cluster.jobs(new)) >= {f"default/j{each + 1}" for each in range(number)}
+        assert set(await cluster.jobs(new)) >= {f"default/j{index + 1}" for index in range(number)}
 
 
 async def test_stopping_all_replicas_at_once_does_not_wait_for_a_successor(tmp_path: Path) -> None:

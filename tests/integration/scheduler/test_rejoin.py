@@ -30,7 +30,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[ReplicaCluster]:
 def events(directory: Path, node: str, kind: str) -> list[dict[str, Any]]:
     """A node's events of one kind, over all its lives, in order; a line that is being written is left out."""
     found = []
-    for path in sorted((directory / "trace").glob(f"{node}-*.jsonl"), key=lambda each: each.stat().st_mtime):
+    for path in sorted((directory / "trace").glob(f"{node}-*.jsonl"), key=lambda path: path.stat().st_mtime):
         for line in path.read_text().split("\n")[:-1]:
             event = json.loads(line)
             if event["k"] == kind:
@@ -48,7 +48,7 @@ def configurations(directory: Path, node: str) -> list[str]:
 
 async def row(cluster: ReplicaCluster, name: str, *, via: str) -> dict[str, Any]:
     status = await cluster.call("GET", "/v1/status", via=via)
-    return next(each for each in status["replicas"] if each["id"] == name) | {"available": status["available"]}
+    return next(replica for replica in status["replicas"] if replica["id"] == name) | {"available": status["available"]}
 
 
 async def has_all(cluster: ReplicaCluster, name: str, jobs: set[str]) -> bool:
@@ -58,7 +58,7 @@ async def has_all(cluster: ReplicaCluster, name: str, jobs: set[str]) -> bool:
 
 def incarnation(directory: Path, node: str) -> str:
     """Of its newest process."""
-    return max((directory / "trace").glob(f"{node}-*.jsonl"), key=lambda each: each.stat().st_mtime).stem.split("-")[1]
+    return max((directory / "trace").glob(f"{node}-*.jsonl"), key=lambda path: path.stat().st_mtime).stem.split("-")[1]
 
 
 def voted(directory: Path, node: str) -> list[int]:

@@ -305,7 +305,7 @@ class Real:
         last = self.disk[name][-1]
         left = self._step(name, Persisted(self.now[name], write.write, last.term, last.index))
         ready = [(send.to, send.message) for number, send in self.held[name] if number <= write.write]
-        self.held[name] = [each for each in self.held[name] if each[0] > write.write]
+        self.held[name] = [pending for pending in self.held[name] if pending[0] > write.write]
         return left + ready
 
 
@@ -329,10 +329,10 @@ def _walk(search: Search, random: Random, reached: Counter[str], script: tuple[s
     for number in range(120):
         moves = list(table.moves(ring, 0))
         if number < len(script):
-            moves = [each for each in moves if search.describe_move(each[0]) == script[number]]
+            moves = [move for move in moves if search.describe_move(move[0]) == script[number]]
         else:
-            moves = [each for each in moves if not _needs_young_clock(real, each[0][0], each[0][2][0])]
-        weights = [_LIKELY.get(each[0][1] or each[0][2][0], 1) for each in moves]
+            moves = [move for move in moves if not _needs_young_clock(real, move[0][0], move[0][2][0])]
+        weights = [_LIKELY.get(move[0][1] or move[0][2][0], 1) for move in moves]
         move, outcome, ring, _ = random.choices(moves, weights)[0]
         if move[1] != "lost":
             _do_the_same(table, real, move, outcome)
@@ -347,8 +347,8 @@ def _do_the_same(table: StateSpace, real: Real, move: Move, outcome: Outcome) ->
     left = real.do(
         _NAMES[who], event, _NAMES[(who + far) % 3] if far else "", messages[number] if event == "receive" else None
     )
-    told = [(_NAMES[(who + 1) % 3], messages[each]) for each in outcome.to_next]
-    told += [(_NAMES[(who + 2) % 3], messages[each]) for each in outcome.to_previous]
+    told = [(_NAMES[(who + 1) % 3], messages[message_id]) for message_id in outcome.to_next]
+    told += [(_NAMES[(who + 2) % 3], messages[message_id]) for message_id in outcome.to_previous]
     assert sorted(map(repr, told)) == sorted(map(repr, left))
 
 

@@ -109,10 +109,10 @@ def test_overwrite_that_is_repeated_after_an_unknown_outcome_is_caught(monkeypat
     plan = msgspec.json.decode(saved.read_bytes(), type=Plan)
     # The bug needs a write within a short window. Any change of a format shifts a run's timing, so try several seeds.
     steps = tuple((at_ms, "put") for at_ms in range(1_200, 13_000, 200))
-    writers = tuple(replace(each, steps=steps) for each in plan.resources if each.resource != "volume")
+    writers = tuple(replace(resource, steps=steps) for resource in plan.resources if resource.resource != "volume")
     profiles = (replace(plan.profile, seed=seed) for seed in range(83_550, 83_550 + 2 * SEEDS_MAX))
     with runner() as run:
-        results = (run(replace(plan, load=(), resources=writers, profile=each), False) for each in profiles)
+        results = (run(replace(plan, load=(), resources=writers, profile=profile), False) for profile in profiles)
         failures = next((result.failures for result in results if result.failures), ())
     assert [failure.checker for failure in failures] == ["resources-readable"]
 
@@ -175,8 +175,8 @@ def test_partial_submission_and_read_ahead_of_the_log_are_caught() -> None:
     plans = (draw_plan(seed, available=False) for seed in range(1_000))
     suitable = (
         plan.seed for plan in plans
-        if not plan.settings and sum(each.conflicts for each in plan.transactions) >= 3
-        and sum(each.read_ahead_ms > 0 and not each.conflicts for each in plan.transactions) >= 3
+        if not plan.settings and sum(transaction.conflicts for transaction in plan.transactions) >= 3
+        and sum(transaction.read_ahead_ms > 0 and not transaction.conflicts for transaction in plan.transactions) >= 3
     )  # fmt: skip
     assert {"atomic-submission", "repeatable-reads"} <= _violated(suitable, "partial-submission", "read-ahead-of-log")
 
@@ -224,7 +224,7 @@ def test_recreated_volume_is_caught_when_its_node_is_wiped() -> None:
     plan = draw_plan(5, "direct", available=False)  # its jobs share a local volume
     wipes = tuple(step_on("wipe-agent", 9_128, 1_000, (name,)) for name in plan.profile.agent_names)
     with runner(("missing-volume-recreated",)) as run:
-        assert {each.checker for each in run(replace(plan, faults=wipes), False).failures} == {"local-volumes"}
+        assert {failure.checker for failure in run(replace(plan, faults=wipes), False).failures} == {"local-volumes"}
 
 
 def _restart_keeps_pins(store: StateStore, spec: ResolvedJob, pin: Any = pinning.with_current_pins) -> ResolvedJob:

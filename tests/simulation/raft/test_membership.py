@@ -87,7 +87,10 @@ class Operated(World):
     def _missing(self) -> int:
         """While a change is under way nobody else may be lost: fewer voters survive less."""
         known = [node.core.configuration for node in self.nodes.values()]
-        if any(each is not None and (each.outgoing or each != self.invariants.configuration) for each in known):
+        if any(
+            configuration is not None and (configuration.outgoing or configuration != self.invariants.configuration)
+            for configuration in known
+        ):
             return len(self.names)
         return super()._missing()
 

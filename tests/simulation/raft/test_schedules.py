@@ -112,7 +112,7 @@ def _find(seeds: Iterable[int], names: tuple[str, ...]) -> tuple[int, Violation]
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("break_it", MUTATIONS, ids=lambda each: each.__name__)
+@pytest.mark.parametrize("break_it", MUTATIONS, ids=lambda mutation: mutation.__name__)
 def test_mutation_is_caught(break_it: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
     break_it(monkeypatch)
     first = BEGINS.get(break_it.__name__, 0)

@@ -132,7 +132,7 @@ def test_concurrency_counts_queued_requests_and_is_not_trusted_while_requests_ar
     assert (service.status()["replicas"], "most requests fail" in service.status()["reason"]) == (3, True)
     service.more = {}  # the requests are too quick for a measurable concurrency
     service.world.run_for(10)
-    assert [each["after"] for each in service.status()["decisions"]] == [1, 3]
+    assert [decision["after"] for decision in service.status()["decisions"]] == [1, 3]
 
 
 def test_open_websocket_prevents_scaling_to_zero(service: Service) -> None:
@@ -177,7 +177,7 @@ def test_only_steady_usage_counts(
     service.submit({}, metrics=metrics, predictive={"stepSeconds": 1, "seasonSeconds": [20], "leadSeconds": 1})
     service.world.run_for(18)  # these agents take a sample every 5 s
     status = service.status()
-    assert (status["decisions"], [each["missing"] for each in status["metrics"]]) == ([], ["", ""])
+    assert (status["decisions"], [metric["missing"] for metric in status["metrics"]]) == ([], ["", ""])
     assert {load for _, load in status["forecast"]["history"]} - {None} == {0}
 
 
@@ -251,7 +251,7 @@ def test_lstm_from_a_config_map_scales_out_before_a_peak(service: Service) -> No
     service.world.run_for(24)
     status = service.status()
     assert status["forecast"]["state"] == "active"
-    assert any("is forecast at" in each["reason"] for each in status["decisions"])
+    assert any("is forecast at" in decision["reason"] for decision in status["decisions"])
 
 
 def test_error_in_a_forecast_is_shown_and_does_not_stop_scaling(

@@ -31,7 +31,7 @@ def outcome_becomes(world: World, cluster: SimCluster, text: str) -> Any:
     for _ in range(30):
         world.run_for(1)
         decisions = cluster.call("GET", "/v1/scheduler")["learned"]["decisions"]
-        if any(text in each["outcome"] for each in decisions):
+        if any(text in decision["outcome"] for decision in decisions):
             return decisions
     raise AssertionError(decisions)
 

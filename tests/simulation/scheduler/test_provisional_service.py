@@ -109,7 +109,12 @@ def test_unconfirmed_token_keeps_its_limits_and_commits_nothing_once_revoked(spl
         split.run("web", good["token"], consistency="strong"),
         split.ask("/v1/jobs/default/bad/recover", {"edit": "0", "request_id": "r"}, token=good["token"]),
     ]
-    assert [each["code"] for each in refused] == ["forbidden", "unauthorized", *["forbidden"] * 3, *["no-quorum"] * 2]
+    assert [refusal["code"] for refusal in refused] == [
+        "forbidden",
+        "unauthorized",
+        *["forbidden"] * 3,
+        *["no-quorum"] * 2,
+    ]
     assert split.ask("/v1/jobs/default/private/stop", {"request_id": "s"}, token=good["token"])["provisional"]
     assert split.ask("/v1/catalog")["committed_index"] == split.live["n3"].state.index
     split.restart()

@@ -19,7 +19,7 @@ def start(cluster: IsolatedCluster, example: str) -> None:
 
 def addresses(cluster: IsolatedCluster, job: str) -> dict[str, str]:
     """Return the allocations of a job by their addresses."""
-    return {each["address"]: each["id"] for each in allocations(cluster, job)}
+    return {allocation["address"]: allocation["id"] for allocation in allocations(cluster, job)}
 
 
 def output(cluster: IsolatedCluster, allocation: str, script: str) -> str:

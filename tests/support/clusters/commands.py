@@ -22,7 +22,7 @@ def allocations(cluster: IsolatedCluster, job: str) -> list[dict[str, Any]]:
 
 
 def nodes_of(cluster: IsolatedCluster, job: str) -> set[str]:
-    return {each["node"] for each in allocations(cluster, job)}
+    return {allocation["node"] for allocation in allocations(cluster, job)}
 
 
 def control(cluster: IsolatedCluster, operation: str, *names: str) -> None:

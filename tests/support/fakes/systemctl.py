@@ -25,7 +25,7 @@ def read(unit: str) -> dict[str, str]:
 def launch(unit: str, key: str) -> subprocess.Popen[bytes]:
     settings = read(unit)
     variables = [*settings.get("Environment", "").split(), *Path(settings["EnvironmentFile"]).read_text().split()]
-    environment = dict(each.split("=", 1) for each in variables) | {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}
+    environment = dict(variable.split("=", 1) for variable in variables) | {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}
     environment.pop("SKERRY_AGENT_SANDBOX_ROOT", None)
     command, user = shlex.split(settings[key]), settings.get("User", "root")
     if "StateDirectory" in settings:

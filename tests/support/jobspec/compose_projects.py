@@ -15,7 +15,10 @@ DATA = {"type": "volume", "source": "data", "target": "/data"}
 
 
 def project(services: dict[str, Json], directory: Path = Path("/nowhere"), **sections: Json) -> Bundle:
-    model = {"name": "my_shop", "services": {key: {"image": "app"} | each for key, each in services.items()}} | sections
+    model = {
+        "name": "my_shop",
+        "services": {key: {"image": "app"} | service for key, service in services.items()},
+    } | sections
     with patch.object(Compose, "model", return_value=model):
         return convert_compose(Compose([directory / "compose.yaml"], {}))
 

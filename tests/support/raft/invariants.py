@@ -261,7 +261,7 @@ class Invariants:
         base = snapshot.header.base
         if self.committed.get(base.index) != (base.term, base.prefix_hash):
             raise Violation("snapshot-prefix", f"{node} uses {base}, not {self.committed.get(base.index)}")
-        index = max(each for each in self.configurations if each <= base.index)
+        index = max(configured_at for configured_at in self.configurations if configured_at <= base.index)
         told = (snapshot.header.configuration_index, snapshot.header.configuration)
         if told != (index, self.configurations[index]):
             raise Violation("snapshot-configuration", f"{node} uses a snapshot whose configuration is {told}")

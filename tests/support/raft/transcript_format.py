@@ -66,7 +66,7 @@ def describe_effect(name: str, effect: Effect) -> str:
         case Diverged(index=index, digest=digest, agreed=agreed, holders=holders):
             return f"{name} its state at {index} is {digest}; {' and '.join(holders)} have {agreed}: it diverged"
         case Split(index=index, digests=digests) if digests:
-            return f"{name} no majority at {index}: {', '.join(' '.join(each) for each in digests)}"
+            return f"{name} no majority at {index}: {', '.join(' '.join(digest) for digest in digests)}"
         case Split(index=index):
             return f"{name} a majority agrees at {index}"
         case TakeSnapshot(after=after):

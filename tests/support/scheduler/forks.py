@@ -49,4 +49,4 @@ class ForkedWorld(SchedulerWorld):
 
 
 def decisions(world: SchedulerWorld, name: str = WEB) -> list[str]:
-    return [each.decision for each in reversed(merge_history(world.state.store, name))]
+    return [merge.decision for merge in reversed(merge_history(world.state.store, name))]

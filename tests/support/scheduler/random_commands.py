@@ -151,7 +151,7 @@ class RandomCommands(RuleBasedStateMachine):
 
     def _taken(self) -> dict[str, int]:
         asked = [fields["requests"] for fields in self.cache.values()]
-        totals = {name: sum(each.get(key, 0) for each in asked) for name, key in REQUESTS.items()}
+        totals = {name: sum(requests.get(key, 0) for requests in asked) for name, key in REQUESTS.items()}
         return {name: total for name, total in {**totals, "allocations": len(asked)}.items() if total}
 
     def _is_within_quota(self, asked: dict[str, int]) -> None:

@@ -42,4 +42,4 @@ class CatalogReader:
     def backends(self, name: str = "web") -> list[str]:
         service = self.read().services[f"default/{name}"]
         self.feed.seal()
-        return [each.hostname for each, _ in self.catalog.backends(service, service.ports[0])]
+        return [endpoint.hostname for endpoint, _ in self.catalog.backends(service, service.ports[0])]

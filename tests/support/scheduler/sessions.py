@@ -37,7 +37,9 @@ class FakeConnection:
         self.sent.append(body)
 
     def assigned(self) -> list[str]:
-        return [each.allocation for told in self.sent if isinstance(told, Desired) for each in told.assignments]
+        return [
+            assignment.allocation for told in self.sent if isinstance(told, Desired) for assignment in told.assignments
+        ]
 
 
 def session_of(world: SchedulerWorld, wire: FakeConnection, node: str = "a1", **given: Any) -> AgentSession:

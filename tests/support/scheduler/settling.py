@@ -25,11 +25,13 @@ def allocations(world: TracedWorld, name: str) -> list[Allocation]:
 def settle(world: TracedWorld) -> None:
     """Act as the nodes and controllers until nothing changes, then check that a snapshot gives the same jobs."""
     for _ in range(8):
-        for each in [each for job in world.state.jobs() for each in allocations(world, job.job.split("/")[1])]:
-            if each.state == "stopping":
-                world.ends(each.id, STOPPED)
-            elif each.state == "placed":
-                world.runs(each.id)
+        for allocation in [
+            allocation for job in world.state.jobs() for allocation in allocations(world, job.job.split("/")[1])
+        ]:
+            if allocation.state == "stopping":
+                world.ends(allocation.id, STOPPED)
+            elif allocation.state == "placed":
+                world.runs(allocation.id)
         if (command := rollout_due(world.state.store, world.now_ms)[0]) is not None:
             world.apply(command)
         world.schedule()
@@ -41,4 +43,6 @@ def settle(world: TracedWorld) -> None:
 
 def running(world: TracedWorld, name: str) -> dict[str, int]:
     """Return the epoch of the running copy, by node."""
-    return {each.node: each.epoch for each in allocations(world, name) if each.state == "running"}
+    return {
+        allocation.node: allocation.epoch for allocation in allocations(world, name) if allocation.state == "running"
+    }

@@ -106,7 +106,7 @@ def events_of(world: World, kind: str) -> list[tuple[int, dict[str, Any]]]:
         for record in records
         if record[4] == kind
     ]
-    return [(each[0] >> 16, each[-1]) for each in sorted(found, key=lambda each: each[:4])]
+    return [(event[0] >> 16, event[-1]) for event in sorted(found, key=lambda event: event[:4])]
 
 
 def truth_spans(world: World) -> list[tuple[str, int, int, int]]:

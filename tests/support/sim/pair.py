@@ -46,7 +46,7 @@ class Side:
         return next((what for _, what in self.heard if isinstance(what, str)), None)
 
     def when(self, what: Any) -> float:
-        return next(ms for ms, each in self.heard if each == what)
+        return next(ms for ms, heard in self.heard if heard == what)
 
 
 class Pair:

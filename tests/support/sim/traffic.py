@@ -122,8 +122,8 @@ def _client(world: World, seen: list[tuple[Any, ...]]) -> Any:
         try:
             async with asyncio.timeout(0.5):
                 end = await dial(world.network, server, 80)
-                for each in range(3):
-                    end.send(f"{number}.{each}", 20)
+                for round_number in range(3):
+                    end.send(f"{number}.{round_number}", 20)
                 for _ in range(3):
                     seen.append((world.now_ns, name, server, await end.receive()))
                 end.close()
@@ -140,7 +140,7 @@ async def _crowd(ask: Any, seen: list[tuple[Any, ...]], world: World) -> None:
     """Run many tasks at once, wait for them through sets, and cancel some in set order."""
     number = 0
     while True:
-        tasks = {asyncio.ensure_future(ask(number + each)) for each in range(8)}
+        tasks = {asyncio.ensure_future(ask(number + offset)) for offset in range(8)}
         number += 8
         done, pending = await asyncio.wait(tasks, timeout=0.05)
         seen.append((world.now_ns, "done", [task.get_name() for task in done]))

@@ -53,8 +53,10 @@ def test_only_a_large_cluster_gets_usage_in_every_third_heartbeat(required_s: fl
             await session._heartbeat_loop(1.0, 0.0, MagicMock(below=lambda _: 999))
 
     run_virtually(beat())
-    assert "".join("." if each.usage_omitted else "u" for each in sent) == expected
-    assert all(bool(each.usage) == (each.metrics is not None) != each.usage_omitted for each in sent)
+    assert "".join("." if heartbeat.usage_omitted else "u" for heartbeat in sent) == expected
+    assert all(
+        bool(heartbeat.usage) == (heartbeat.metrics is not None) != heartbeat.usage_omitted for heartbeat in sent
+    )
 
 
 @pytest.mark.parametrize(("spread_s", "expected_s"), [(0.0, 2), (10.0, 7)])

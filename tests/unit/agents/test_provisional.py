@@ -122,8 +122,8 @@ def test_committed_and_provisional_attempts_share_the_addresses():
     node.addresses.set_subnet(IPv4Network("10.0.0.0/29"))
     web = [placed(f"web.{number}", number + 1, cpu=1) for number in range(6)]
     node.fork(*web)
-    assert node.started == [key(each) for each in web[:5]]
-    assert any("1 of addresses, and 0 is free" in each.exit.detail for each in node.to_fork if each.exit)
+    assert node.started == [key(assignment) for assignment in web[:5]]
+    assert any("1 of addresses, and 0 is free" in report.exit.detail for report in node.to_fork if report.exit)
     hosted = replace(committed("host.0", cpu=1), workload=replace(workload(), network="host"))
     node.quorum(20, db, hosted)
     assert node.started[5:] == [key(hosted)]
@@ -136,7 +136,7 @@ def test_committed_and_provisional_attempts_share_the_addresses():
 def test_assignment_without_origin_is_reported_lost_only_to_the_fork():
     node = Node()
     node.fork(committed("db.0"))
-    assert (node.started, node.to_quorum, [each.exit.reason for each in node.to_fork]) == ([], [], ["lost"])
+    assert (node.started, node.to_quorum, [report.exit.reason for report in node.to_fork]) == ([], [], ["lost"])
 
 
 @pytest.mark.parametrize(
@@ -194,7 +194,7 @@ def test_undecided_attempt_is_hidden_from_the_quorum_across_restarts_until_it_is
     assert (node.to_quorum, node.core.unknown(), node.stopped) == ([], (), [])
     assert node.work.undecided() == ((*key(web), ORIGIN), (*key(batch), ORIGIN))
     node.quorum(21, replace(web, origin=""), stops=[batch])
-    assert [each.state for each in node.to_quorum] == ["running", "exited"]
+    assert [report.state for report in node.to_quorum] == ["running", "exited"]
     node.restart()
     assert (node.work.undecided(), node.started) == ((), [key(web), key(batch)])
 

@@ -106,7 +106,7 @@ def test_agents_of_a_large_cluster_spread_over_time_and_over_the_other_replicas(
     assert sorted(set(targets)) == list(THREE[1:])
     assert 120 < targets.count(THREE[1]) < 180
     assert max(backoffs_s) <= 10.0 + BACKOFF_INITIAL_S
-    assert max(sum(second <= each < second + 1 for each in backoffs_s) for second in range(10)) < 50
+    assert max(sum(second <= backoff_s < second + 1 for backoff_s in backoffs_s) for second in range(10)) < 50
 
 
 def test_redirect_is_followed_at_once_and_retry_after_adds_a_random_delay():

@@ -47,10 +47,13 @@ S_NS = 10**9
 @pytest.mark.parametrize(
     ("phase", "figure"),
     [
-        *(("hold", each) for each in ("lapsed_leases", "nodes_lost", "loss_pauses", "event_gaps", "declared_lost_s")),
-        *(("overload", each) for each in ("lapsed_leases", "new_terms", "missing_jobs", "unplaced_jobs")),
+        *(
+            ("hold", counter)
+            for counter in ("lapsed_leases", "nodes_lost", "loss_pauses", "event_gaps", "declared_lost_s")
+        ),
+        *(("overload", counter) for counter in ("lapsed_leases", "new_terms", "missing_jobs", "unplaced_jobs")),
         *((f"big-job {step}", "new_terms") for step in ("submit", "update", "stop")),
-        *(("fill", each) for each in ("lapsed_leases", "nodes_lost")),
+        *(("fill", counter) for counter in ("lapsed_leases", "nodes_lost")),
         ("restart", "lapsed_leases"),
         ("mixed", "unplaced"),
         ("burst", "unplaced"),

@@ -96,9 +96,9 @@ def test_temporary_mutation_is_reverted_on_error(name):
 
 
 def test_mutations_cover_every_role_and_have_distinct_lessons():
-    assert {each.role for each in MUTATIONS.values()} == {"replica", "agent", "sandboxer"}
-    assert len({each.lesson for each in MUTATIONS.values()}) == len(MUTATIONS) >= 26
-    assert len({(each.module, each.function) for each in MUTATIONS.values()}) == len(MUTATIONS)
+    assert {mutation.role for mutation in MUTATIONS.values()} == {"replica", "agent", "sandboxer"}
+    assert len({mutation.lesson for mutation in MUTATIONS.values()}) == len(MUTATIONS) >= 26
+    assert len({(mutation.module, mutation.function) for mutation in MUTATIONS.values()}) == len(MUTATIONS)
 
 
 def test_sandboxer_mutation_is_rejected_for_live_processes():

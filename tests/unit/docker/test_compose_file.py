@@ -24,9 +24,11 @@ def test_an_agent_starts_after_the_replicas_and_is_stopped_before_them(agent: st
 
 
 def test_only_services_that_finish_are_not_restarted_and_no_volume_is_anonymous() -> None:
-    policies = {name: each["restart"] for name, each in EVERY_SERVICE.items() if each["restart"] != "unless-stopped"}
+    policies = {
+        name: service["restart"] for name, service in EVERY_SERVICE.items() if service["restart"] != "unless-stopped"
+    }
     assert policies == {"credentials": "no", "prometheus-token": "on-failure"}
-    assert all(":" in volume for each in EVERY_SERVICE.values() for volume in each.get("volumes", ()))
+    assert all(":" in volume for service in EVERY_SERVICE.values() for volume in service.get("volumes", ()))
     assert "VOLUME" not in (ROOT / "docker" / "Dockerfile").read_text()
 
 
@@ -34,7 +36,7 @@ def test_one_service_builds_the_image_before_any_other_needs_it() -> None:
     """docker-compose 1.29 ignores pull_policy and resolves images in dependency order."""
     [builder] = [name for name, service in SERVICES.items() if "build" in service]
     assert [name for name, service in SERVICES.items() if not service.get("depends_on")] == [builder]
-    assert {(each["image"], each["pull_policy"]) for each in SERVICES.values()} == {
+    assert {(service["image"], service["pull_policy"]) for service in SERVICES.values()} == {
         (SERVICES[builder]["image"], "never")
     }
 
@@ -47,12 +49,14 @@ def test_build_context_has_every_package_and_needs_no_generated_file() -> None:
 
 
 def test_process_faults_use_supervisors_and_never_the_docker_socket() -> None:
-    supervised = [name for name, each in SERVICES.items() if each.get("environment", {}).get("SUPERVISOR_LISTEN")]
+    supervised = [name for name, service in SERVICES.items() if service.get("environment", {}).get("SUPERVISOR_LISTEN")]
     expected = ",".join(f"{name}={name}:7300" for name in supervised)
-    clients = [each["environment"] for each in SERVICES.values() if "SKERRY_CHAOS_API" in each.get("environment", {})]
+    clients = [
+        service["environment"] for service in SERVICES.values() if "SKERRY_CHAOS_API" in service.get("environment", {})
+    ]
     assert {environment.get("SKERRY_SUPERVISORS") for environment in clients} == {expected}
     assert "docker.sock" not in str(SERVICES)
-    assert not any("7300" in port for each in SERVICES.values() for port in each.get("ports", ()))
+    assert not any("7300" in port for service in SERVICES.values() for port in service.get("ports", ()))
 
 
 @pytest.mark.parametrize("name", ["prometheus", "grafana", "jaeger"])
@@ -73,7 +77,7 @@ def test_each_container_gets_only_its_own_credentials(tmp_path: Path) -> None:
     secrets |= {f"key of {key.parent.name}": key.read_text() for key in tmp_path.glob("*/key.pem")}
     for name, service in SERVICES.items():
         mounted = [directories.get(volume.partition(":")[0]) for volume in service["volumes"]]
-        text = "".join(file.read_text() for each in filter(None, mounted) for file in (tmp_path / each).iterdir())
+        text = "".join(file.read_text() for mount in filter(None, mounted) for file in (tmp_path / mount).iterdir())
         if name in replicas.split(","):
             allowed = {"ca-key.pem", "token", "secrets-key", f"key of {name}"}
         elif name in agents.split(","):

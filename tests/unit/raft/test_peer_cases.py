@@ -19,7 +19,7 @@ Step = dict[str, Any]
 
 def step(line: int, cmd: str, *args: object, state: Any = None, given: str = "", **options: Any) -> Step:
     kv = {key.replace("_", "-"): value for key, value in options.items()}
-    return {"line": line, "cmd": cmd, "args": [str(each) for each in args], "kv": kv, "input": [given],
+    return {"line": line, "cmd": cmd, "args": [str(argument) for argument in args], "kv": kv, "input": [given],
             "error": [], "state": state or {}}  # fmt: skip
 
 
@@ -76,7 +76,7 @@ def test_member_removed_and_readded_in_one_change_is_probed_from_the_log_end() -
         {"line": line, "cmd": "simple", "autoleave": False, "changes": change, "expect": told}
         for line, (change, told) in enumerate(zip(changes, expect, strict=True))
     ]
-    assert [each["ok"] for each in judged([{"file": "a", "steps": steps}])[0]] == [True] * 3
+    assert [result["ok"] for result in judged([{"file": "a", "steps": steps}])[0]] == [True] * 3
 
 
 PLAYS: dict[str, tuple[list[Step], dict[str, Any]]] = {
@@ -163,7 +163,7 @@ PLAYS: dict[str, tuple[list[Step], dict[str, Any]]] = {
 def test_play_matches_the_reference_result(told: str) -> None:
     steps, state = PLAYS[told]
     results, differs = judged({"portable": {"one": [*steps[:-1], {**steps[-1], "state": state}]}})
-    assert [(each["ok"], each["got"]) for each in results] == [(True, state)]
+    assert [(result["ok"], result["got"]) for result in results] == [(True, state)]
     assert not differs
 
 
@@ -198,7 +198,7 @@ def _value(told: str) -> Any:
 @pytest.mark.parametrize(("name", "steps"), plays_told().items())
 def test_recorded_play_matches_the_reference_steps(name: str, steps: list[Step]) -> None:
     results, differs = judged({"portable": {name: steps}})
-    assert [each for each in results if not each["ok"]] == []
+    assert [result for result in results if not result["ok"]] == []
     assert not differs
     assert results
 
@@ -220,8 +220,8 @@ def test_difference_is_intended_only_if_its_cause_is_visible(among: list[int], e
     end = step(5, "stabilize", *among, state=expected)
     steps = [THREE, step(2, "campaign", 1), step(3, "stabilize"), removal, end]
     results, differs = judged({"portable": {"one": steps}})
-    assert [each["reason"] for each in differs] == ([told] if told else [])
-    assert [each["ok"] for each in results] == ([] if told else [False])
+    assert [difference["reason"] for difference in differs] == ([told] if told else [])
+    assert [result["ok"] for result in results] == ([] if told else [False])
 
 
 @pytest.mark.parametrize(
@@ -237,7 +237,7 @@ def test_difference_in_change_timing_is_intended_only_if_its_cause_is_visible(
     two = step(1, "add-nodes", 3, voters=["1", "2"], index="4")
     steps = [two, *LED, step(4, "propose-conf-change", 1, given=change, v1="true")]
     results, differs = judged({"portable": {"one": [*steps, step(5, "stabilize", *among, state=expected)]}})
-    assert ([each["reason"] for each in differs], results) == ([COUNTS_AT_ONCE], [])
+    assert ([difference["reason"] for difference in differs], results) == ([COUNTS_AT_ONCE], [])
 
 
 def test_intended_difference_does_not_excuse_a_later_mismatch() -> None:
@@ -245,8 +245,8 @@ def test_intended_difference_does_not_excuse_a_later_mismatch() -> None:
     intended = step(5, "stabilize", state={"1": {"role": "leader", "lead": 1, "commit": 6}})
     wrong = step(6, "stabilize", state={"2": {"term": 99}})
     results, differs = judged({"portable": {"one": [THREE, *LED, removal, intended, wrong]}})
-    assert [each["reason"] for each in differs] == [STEPS_DOWN]
-    assert [each["ok"] for each in results] == [False]
+    assert [difference["reason"] for difference in differs] == [STEPS_DOWN]
+    assert [result["ok"] for result in results] == [False]
 
 
 def test_unknown_input_fails_with_a_clear_message(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -269,7 +269,7 @@ def test_replicas_converge_after_any_commands(seed: int) -> None:
     random, world = Random(seed), World()
     count = random.choice((1, 2, 3, 5))
     options = {key: random.choice(("true", "false")) for key in ("prevote", "checkquorum", "async-storage-writes")}
-    world.do(step(0, "add-nodes", count, voters=[str(each + 1) for each in range(count)], index="10", **options))
+    world.do(step(0, "add-nodes", count, voters=[str(number + 1) for number in range(count)], index="10", **options))
     for line in range(1, 40):
         one, other = random.randint(1, count), random.randint(1, count)
         cmd = random.choice([*ALONE, "stabilize", "propose", "propose", "transfer-leadership"])

@@ -76,4 +76,4 @@ async def test_oom_killer_picks_by_usage_over_limit_and_priority(rig: Rig, prior
     record = await rig.event("exited", f"default/{victim}.0")
     assert record.exit is not None
     assert record.exit.reason == "oom"
-    assert [each.allocation for each in await rig.client.list() if each.oom_kills] == [f"default/{victim}.0"]
+    assert [record.allocation for record in await rig.client.list() if record.oom_kills] == [f"default/{victim}.0"]

@@ -59,7 +59,7 @@ async def start_fenced(node: Rig, job: str) -> tuple[list[str], list[int]]:
         await eventually(lambda: any(command_name(pid).startswith("qemu") for pid in processes(record)), "QEMU runs")
     else:
         records += [await start(node, name, "wait", "stop") for name in names]
-    return [split_name(name)[0] for name in names], [pid for each in records for pid in processes(each)]
+    return [split_name(name)[0] for name in names], [pid for record in records for pid in processes(record)]
 
 
 async def test_output_and_exit_status_are_reported(node: Rig) -> None:
@@ -69,7 +69,7 @@ async def test_output_and_exit_status_are_reported(node: Rig) -> None:
         ended = await exit_of(node, name)
         assert (ended.reason, ended.code) == ("exited", 3), ended
         assert (output(record), output(record, "stderr")) == ("out\n", "err\n")
-    assert all(alive(each.pid) and "out" not in output(each) for each in others)
+    assert all(alive(record.pid) and "out" not in output(record) for record in others)
 
 
 async def test_realtime_reservation_applies_to_the_main_thread_or_is_refused(node: Rig) -> None:
@@ -103,13 +103,13 @@ async def test_workload_over_its_memory_limit_is_killed(node: Rig) -> None:
         await start(node, name, "grow")
         ended = await exit_of(node, name)
         assert ended.reason == "oom", ended
-    assert all(alive(each.pid) for each in others)
+    assert all(alive(record.pid) for record in others)
 
 
 async def test_workload_is_adopted_and_then_stops_within_its_grace_period(node: Rig) -> None:
     names, records = await subjects(node, "kept")
     records += [await start(node, name, "wait") for name in names]
-    kept = [pid for each in records for pid in processes(each)]
+    kept = [pid for record in records for pid in processes(record)]
     await node.kill_sandboxer()
     await node.connect()
     for before in records:

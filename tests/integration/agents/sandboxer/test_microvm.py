@@ -138,7 +138,7 @@ async def test_source_continues_after_a_broken_transfer_and_the_destination_fail
             asyncio.to_thread(relay_the_beginning),
             return_exceptions=True,
         )
-    assert [type(each) for each in results[:2]] == [SandboxerRefused] * 2
+    assert [type(result) for result in results[:2]] == [SandboxerRefused] * 2
     assert "incomplete or corrupt" in str(results[1])
     assert not counted(await node.exited("d/broken.0"))
     await node.client.migrate("d/vm.0", 1, "resume")

@@ -50,7 +50,7 @@ def bystanders() -> Iterator[None]:
         found = [item.name for item in link.interfaces() if item.name.startswith(("lo", "eth", "en", "docker0"))]
         link.close()
         forwarding = Path("/proc/sys/net/ipv4/ip_forward").read_text()
-        return [*(each.stdout for each in shown), *found, forwarding]
+        return [*(completed.stdout for completed in shown), *found, forwarding]
 
     for number, name in enumerate(names):
         subprocess.run(["ip", "link", "add", name, "type", "bridge"], check=True)

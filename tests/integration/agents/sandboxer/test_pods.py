@@ -55,7 +55,7 @@ async def test_containers_have_their_own_limits_and_the_pod_reports_its_outcome(
     await node.client.set_health(pod.allocation, 1, Health(True, False, outcome=msgspec.to_builtins(outcome)))
     await node.client.stop(pod.allocation, 1, reason=FINISHED)
     assert await exit_of(node, pod.allocation) == outcome
-    assert not any(alive(each.pid) for each in (pod, large))
+    assert not any(alive(record.pid) for record in (pod, large))
 
 
 async def test_containers_share_the_limits_of_their_pod_also_after_adoption(node: Rig) -> None:
@@ -129,6 +129,6 @@ async def test_supervision_costs_at_most_two_megabytes_per_container(node: Rig) 
         pod = await start_pod(node, f"keep/measured.{index}")
         for name in "ab":
             await start_in(node, pod, name, PROGRAMS["wait"])
-    each = (supervision_bytes(node.client.hello.pid) - before) / (2 * pods)
-    print(f"{node.driver}: {each / 1e6:.2f} MB per container")
-    assert 0 < each <= SUPERVISION_BYTES_MAX
+    bytes_per_container = (supervision_bytes(node.client.hello.pid) - before) / (2 * pods)
+    print(f"{node.driver}: {bytes_per_container / 1e6:.2f} MB per container")
+    assert 0 < bytes_per_container <= SUPERVISION_BYTES_MAX

@@ -55,7 +55,7 @@ async def run(node: Rig, *command: str, **options: Any) -> tuple[Any, str]:
 
 
 def fork_server(node: Rig) -> int:
-    [pid] = [each for each in children(node.client.hello.pid) if command_name(each) == "skerry-wasm-srv"]
+    [pid] = [child for child in children(node.client.hello.pid) if command_name(child) == "skerry-wasm-srv"]
     return pid
 
 

@@ -274,4 +274,4 @@ async def test_faults_of_a_killed_injector_end_and_their_heals_are_traced(cluste
         while len(ended_early(trace := await asyncio.to_thread(read_trace, cluster.trace), "doomed")) < 3:  # noqa: ASYNC110
             await asyncio.sleep(0.2)
     assert all("lease expired" in reason for reason in ended_early(trace, "doomed"))
-    assert [each.kind for each in fault_intervals(trace) if each.heal is None] == []
+    assert [fault.kind for fault in fault_intervals(trace) if fault.heal is None] == []

@@ -85,7 +85,7 @@ def test_ended_connection_is_freed_by_reference_counting(tmp_path: Path, ending:
     foreign.client.load_verify_locations(cadata=own.ca_pem)
 
     async def is_freed() -> bool:
-        return not PARTS & {type(each).__name__ for each in gc.get_objects()}
+        return not PARTS & {type(instance).__name__ for instance in gc.get_objects()}
 
     async def connect() -> None:
         listener = await AiohttpNetwork().listen(

@@ -54,7 +54,9 @@ async def all_the_same(cluster: DriverCluster) -> None:
     def same() -> bool:
         states = [replica.machine.entries for replica in cluster.replicas.values()]
         standings = [replica.driver.consistency for replica in cluster.replicas.values()]
-        return all(each is ConsistencyStatus.OK for each in standings) and all(state == states[0] for state in states)
+        return all(standing is ConsistencyStatus.OK for standing in standings) and all(
+            state == states[0] for state in states
+        )
 
     await cluster.until(same, "one state everywhere")
 
@@ -82,7 +84,7 @@ async def test_diverged_follower_refetches_state_from_leader() -> None:
         await write(cluster, EVERY)
         await cluster.until(lambda: wrong.machine.restored == 1, "the state to be fetched")
         await all_the_same(cluster)
-        assert [each for each in seen if each is not ConsistencyStatus.SPLIT] == [
+        assert [standing for standing in seen if standing is not ConsistencyStatus.SPLIT] == [
             ConsistencyStatus.DIVERGED,
             ConsistencyStatus.OK,
         ]

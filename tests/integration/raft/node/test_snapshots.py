@@ -128,7 +128,7 @@ async def test_a_full_log_refuses_and_recovers_once_snapshots_can_be_written_aga
         results = await asyncio.gather(
             *[leader.driver.propose(b"x", timeout_s=15) for _ in range(500)], return_exceptions=True
         )
-        assert {type(each).__name__ for each in results} == {"Outcome", "LogFull"}
+        assert {type(result).__name__ for result in results} == {"Outcome", "LogFull"}
         leader.machine.gate.set()
         await cluster.until(lambda: len(leader.driver.core.log) < 300, "compaction")
         await leader.driver.propose(b"y", timeout_s=15)
@@ -182,7 +182,7 @@ async def test_replica_that_is_elected_while_catching_up_hands_over() -> None:
     async with DriverCluster(config=SMALL | {"election_timeout_ns": 200_000_000}) as cluster:
         leader = await cluster.leader()
         back, _ = await loading_follower(cluster, leader)
-        other = next(each for each in cluster.followers(leader) if each is not back)
+        other = next(follower for follower in cluster.followers(leader) if follower is not back)
         cluster.isolate(other.name)
         await write(leader, 1, tag="only the loading replica has this")
         await cluster.stop(leader.name)

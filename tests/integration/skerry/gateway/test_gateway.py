@@ -149,7 +149,7 @@ class Rig(AsyncExitStack):
 
     async def metric(self, name, **labels):
         text = (await self.send(GET.replace(b"/", b"/metrics", 1), "--listen-admin")).partition(b"\r\n\r\n")[2]
-        samples = [sample for each in text_string_to_metric_families(text.decode()) for sample in each.samples]
+        samples = [sample for family in text_string_to_metric_families(text.decode()) for sample in family.samples]
         return sum(
             s.value for s in samples if s.name == f"skerry_gateway_{name}" and labels.items() <= s.labels.items()
         )
@@ -158,7 +158,7 @@ class Rig(AsyncExitStack):
         self.proxy.trace_decisions()
         self.tracer.flush()
         events = map(json.loads, (self.directory / "g1-00000000.jsonl").read_text().splitlines())
-        return [each for each in events if each["k"] == kind]
+        return [event for event in events if event["k"] == kind]
 
 
 @pytest.fixture
@@ -468,7 +468,7 @@ async def test_open_breaker_rejects_at_once_and_closes_after_a_trial(rig):
     for target in rig.proxy.table.routes["default/web"].targets.values():
         target.breaker.open_until_s = 0
     assert await rig.status() == 200
-    assert [each["state"] for each in rig.trace("gateway.breaker")] == ["open", "half-open", "closed"]
+    assert [event["state"] for event in rig.trace("gateway.breaker")] == ["open", "half-open", "closed"]
 
 
 @pytest.mark.parametrize(
@@ -495,7 +495,7 @@ async def test_rate_limit_gives_429_and_an_unknown_tenant_403(rig):
         assert (response.status, (await response.json())["code"]) == (429, "rate-limited")
         assert int(response.headers["Retry-After"]) > 3000
     assert await rig.metric("errors_total", code="rate-limited") == 1
-    assert {each["decision"] for each in rig.trace("gateway.decisions")} == {"unknown-tenant", "rate-limited"}
+    assert {event["decision"] for event in rig.trace("gateway.decisions")} == {"unknown-tenant", "rate-limited"}
 
 
 async def test_leaky_bucket_delays_a_request_and_a_disconnect_frees_its_slot(rig):
@@ -516,7 +516,7 @@ async def test_overloaded_gateway_sheds_low_priority_first(bare):
     await bare.connect(GET)
     await eventually(lambda: bare.received)
     response = await bare.send(GET.replace(b"/", b"/low", 1))
-    assert all(each in response for each in (b" 503 ", b"Retry-After: 1", b"overloaded"))
+    assert all(part in response for part in (b" 503 ", b"Retry-After: 1", b"overloaded"))
     assert await bare.status() == 200
 
 
@@ -566,7 +566,7 @@ async def test_final_report_does_not_overtake_an_earlier_one(rig):
 async def test_requests_wait_in_a_bounded_queue_until_an_endpoint_is_ready(rig):
     await rig.route(queue={"size": 2})
     waiting = [asyncio.create_task(rig.status(POST + b"Content-Length: 1\r\n\r\nx")) for _ in range(2)]
-    await eventually(lambda: any(each.queued == 2 for report in rig.reports for each in report.services))
+    await eventually(lambda: any(service.queued == 2 for report in rig.reports for service in report.services))
     assert await rig.metric("queued_requests") == 2
     assert b"queue-full" in await rig.send(GET)
     await rig.route(await rig.script(OK))
@@ -574,8 +574,8 @@ async def test_requests_wait_in_a_bounded_queue_until_an_endpoint_is_ready(rig):
     await rig.route(queue={"timeout_ms": 10})
     assert b"no-endpoints" in await rig.send(GET)
     await rig.shut_down()
-    traffic = [each for report in rig.reports for each in report.services]
-    assert (sum(each.requests for each in traffic), sum(each.errors for each in traffic)) == (4, 2)
+    traffic = [service for report in rig.reports for service in report.services]
+    assert (sum(service.requests for service in traffic), sum(service.errors for service in traffic)) == (4, 2)
     assert rig.reports[-1].final
 
 
@@ -703,7 +703,7 @@ async def test_filter_changes_headers_or_answers_and_follows_its_config_map(rig,
     await becomes(405)
     assert (await rig.send(GET)).endswith(b"\r\n\r\nUse POST.\n")
     assert not rig.received
-    assert not any(each.requests for report in rig.reports for each in report.services)
+    assert not any(service.requests for report in rig.reports for service in report.services)
     assert await rig.status(POST + b"Cookie: a\r\nx-checked: no\r\nX_Checked: no\r\nContent-Length: 2\r\n\r\nhi") == 200
     assert re.findall(rb"(?i)cookie|x.checked: \w+", rig.received[0]) == [b"X-Checked: yes"]
     assert rig.received[0].endswith(b"\r\n\r\nhi")
@@ -745,5 +745,5 @@ async def test_endless_filters_do_not_block_other_requests(rig):
     requests = [asyncio.create_task(rig.status(GET.replace(b"/", b"/slow", 1))) for _ in range(8)]
     await asyncio.wait(requests, return_when=asyncio.FIRST_COMPLETED)
     assert await rig.status() == 200
-    assert not all(each.done() for each in requests)
+    assert not all(request.done() for request in requests)
     assert await asyncio.gather(*requests) == [500] * 8

@@ -32,7 +32,9 @@ def told(
     run_scenario(parse_scenario(f'{text}[load]\nrate = "15/s"\n{load}\n{"".join(steps)}', "told.toml"), out=out)
     trace = read_trace(out)
     assert damage(trace) == []
-    return "\n".join(each.text for each in explain_trace(trace)), {each.label: each.text for each in headlines(trace)}
+    return "\n".join(sentence.text for sentence in explain_trace(trace)), {
+        sentence.label: sentence.text for sentence in headlines(trace)
+    }
 
 
 def test_separate_cuts_that_form_a_ring_are_told_as_a_ring(tmp_path: Path) -> None:

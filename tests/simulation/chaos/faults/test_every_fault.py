@@ -62,7 +62,7 @@ def elections(count):
 def restarts(count=1):
     def holds(run):
         started = run.trace.incarnations_of(run.target)
-        return sum(each.first_hlc > run.faults[0].hlc for each in started) >= count
+        return sum(incarnation.first_hlc > run.faults[0].hlc for incarnation in started) >= count
 
     return holds
 
@@ -83,7 +83,7 @@ def slow_writes(ms):
 
 def cut_links(count):
     def holds(run):
-        silent = next(each for each in run.result.invariants if each.name == "link-cut-silent")
+        silent = next(invariant for invariant in run.result.invariants if invariant.name == "link-cut-silent")
         return silent.ok and len(run.faults[0].sequence("links")) == count
 
     return holds
@@ -107,7 +107,7 @@ EFFECTS = {
     "bridge": cut_links(2),
     "ring": cut_links(10),
     "isolate-agents": cut_links(6),
-    "flap": lambda run: [each.ms - run.faults[0].ms for each in run.faults] == [0, 1000, 2000],
+    "flap": lambda run: [fault.ms - run.faults[0].ms for fault in run.faults] == [0, 1000, 2000],
     "delay": slow_writes(100),
     "jitter": slow_writes(20),
     "loss": slow_writes(100),
@@ -119,7 +119,7 @@ EFFECTS = {
     "interrupt-transfer": elections(1),
     "add-member": lambda run: bool(run.trace.incarnations_of("g1")),
     "delay-across-elections": elections(1),
-    "power-mid-write": lambda run: any(each.text("kind") == "power" for each in run.faults),
+    "power-mid-write": lambda run: any(fault.text("kind") == "power" for fault in run.faults),
     "reset-mid-request": reaches("client-request-reset", "forwarded-request-reset"),
     "isolate-mid-request": reaches("isolated-after-forwarding"),
 }
@@ -136,7 +136,7 @@ def test_example_has_its_effect_and_the_cluster_recovers(name, tmp_path):
     run = Outcome(tmp_path, example, 5 if name == "ring" else 3, extra)
     assert (run.result.verdict, run.result.reasons) == ("pass", ())
     assert name not in EFFECTS or EFFECTS[name](run)
-    assert {each.text("id") for each in run.faults} == {each.text("id") for each in run.heals}
+    assert {event.text("id") for event in run.faults} == {event.text("id") for event in run.heals}
     assert f"3.5 s: healed: {run.said[1].removeprefix('1 s: ')}" in run.said
 
 
@@ -151,10 +151,10 @@ def test_steps_fire_on_time_and_on_distinct_followers_while_no_leader_answers(tm
     steps += step("1s", "3s", "kill", target="follower") * 2
     steps += step("3s", "1s", "isolate", target="follower") + step("3s", "1s", "delay", target="leader", latency="9ms")
     run = Outcome(tmp_path, steps, 5)
-    offsets = [each.ms - run.faults[0].ms for each in run.faults]
+    offsets = [fault.ms - run.faults[0].ms for fault in run.faults]
     assert offsets[:4] == [0] * 4
     assert 1990 <= offsets[4] == offsets[5] <= 2110
-    assert len({each.text("target") for each in run.faults if each.text("kind") != "delay"}) == 5
+    assert len({fault.text("target") for fault in run.faults if fault.text("kind") != "delay"}) == 5
 
 
 @pytest.mark.parametrize(

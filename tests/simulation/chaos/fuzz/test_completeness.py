@@ -41,12 +41,12 @@ def declared_fields(root: type[Struct]) -> set[str]:
     """Return ``Struct.field`` for the fields of `root` and of every struct that it can contain."""
     found, types = set[str](), [inspect.type_info(root)]
     while types:
-        each = types.pop()
-        if isinstance(each, inspect.StructType):
-            found |= {f"{each.cls.__name__}.{field.name}" for field in each.fields}
-            types += [field.type for field in each.fields]
+        current_type = types.pop()
+        if isinstance(current_type, inspect.StructType):
+            found |= {f"{current_type.cls.__name__}.{field.name}" for field in current_type.fields}
+            types += [field.type for field in current_type.fields]
         else:
-            types += [part for part in _parts(msgspec.structs.astuple(each)) if isinstance(part, inspect.Type)]
+            types += [part for part in _parts(msgspec.structs.astuple(current_type)) if isinstance(part, inspect.Type)]
     return found
 
 

@@ -41,8 +41,10 @@ def test_fault_hits_the_subject_right_after_the_event(tmp_path, name):
     result = run(tmp_path, CAUSES[name], step, top=top)
     assert result.verdict == "pass", result.reasons
     trace, trigger = read_trace(tmp_path), TRIGGERS[name]
-    event = next(each for each in trace.kind(trigger.kind) if trigger.matches(each) and each.t > result.started_s + 0.4)
-    pause, heal = (each for each in trace.kind("fault", "heal") if each.text("kind") == "pause")
+    event = next(
+        event for event in trace.kind(trigger.kind) if trigger.matches(event) and event.t > result.started_s + 0.4
+    )
+    pause, heal = (event for event in trace.kind("fault", "heal") if event.text("kind") == "pause")
     assert trigger.subject_of(event) == f"{trigger.subject}:{pause.text('target')}"
     assert 0 <= pause.t - event.t < 0.002
     assert heal.t - pause.t == pytest.approx(0.3, abs=0.002)

@@ -199,7 +199,7 @@ def test_shipped_scenarios_require_allocations_during_the_fault():
 def test_run_leaves_no_allocation_running(tmp_path):
     text = f'name = "test"\nduration = "1s"\ncluster.agents = 1\nload = {{ {SERVICE} }}'
     run_scenario(parse_scenario(text, "test.toml"), out=tmp_path)
-    assert [each.ended is not None for (each,) in attempts(read_trace(tmp_path)).values()] == [True, True]
+    assert [attempt.ended is not None for (attempt,) in attempts(read_trace(tmp_path)).values()] == [True, True]
 
 
 @pytest.mark.parametrize(("command", "detail"), [("check", "ok   election-safety"), ("explain", "  [n")])

@@ -35,8 +35,8 @@ def test_both_transports_are_deterministic_under_every_policy_and_hash_seed() ->
     names = TRAFFIC if SOAK else ["pct/direct", "random/http"]
     one, other = elsewhere("0", names), elsewhere("1", list(reversed(names)))
     assert one == other
-    assert all(each["events"] > 300 for each in one.values())
-    assert len({each["digest"] for each in one.values()}) == len(names)
+    assert all(result["events"] > 300 for result in one.values())
+    assert len({result["digest"] for result in one.values()}) == len(names)
 
 
 @pytest.mark.parametrize("transport", sample(["direct", "http"], in_ci=["direct"]))

@@ -170,7 +170,7 @@ def test_kill_keeps_unsynced_data_and_power_loss_drops_it() -> None:
     assert survivors(False, SimHost.power_off, 1) == [b"a" * 2000, b"-"]
     torn = [survivors(True, SimHost.power_off, seed)[0] for seed in range(20)]
     assert len(set(torn)) > 3
-    assert all(set(each) <= set(b"ab") and len(each) == 2000 for each in torn)
+    assert all(set(content) <= set(b"ab") and len(content) == 2000 for content in torn)
 
 
 def test_power_loss_can_interrupt_an_operation() -> None:

@@ -43,8 +43,8 @@ def test_healthy_cluster_elects_once_at_any_latency(round_trip_ms: int, minutes:
 @pytest.mark.parametrize("round_trip_ms", sample([1, 10, 100], in_ci=[10]))
 def test_killed_leader_is_replaced_quickly_and_writes_resume(round_trip_ms: int) -> None:
     found = failovers(round_trip_ms, range(3))
-    assert median([each.elected_ms for each in found]) <= ELECTED_MS + round_trip_ms
-    assert median([each.acknowledged_ms for each in found]) <= ROUND_TRIPS * max(round_trip_ms, 2)
+    assert median([failover.elected_ms for failover in found]) <= ELECTED_MS + round_trip_ms
+    assert median([failover.acknowledged_ms for failover in found]) <= ROUND_TRIPS * max(round_trip_ms, 2)
 
 
 def test_new_cluster_forms_when_latency_exceeds_the_initial_timeout() -> None:

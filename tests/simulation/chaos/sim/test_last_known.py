@@ -34,7 +34,11 @@ def served(cluster: SimCluster, client: str) -> list[str]:
     if (service := catalog.services.get("default/web")) is None:
         return []
     members = catalog.members(service) or catalog.members(service, fallback=True)
-    return [each.node for each in members if (each.allocation, each.epoch, each.node) in cluster.running()]
+    return [
+        endpoint.node
+        for endpoint in members
+        if (endpoint.allocation, endpoint.epoch, endpoint.node) in cluster.running()
+    ]
 
 
 def start(cluster: SimCluster, *command: str, delay_s: int = 0, **fields: Any) -> tuple[str, str]:

@@ -32,8 +32,8 @@ def silence() -> Iterator[None]:
 
 def copies(cluster: SimCluster) -> list[tuple[str, int]]:
     """(node, counter) of each copy that is not paused, according to the kernels."""
-    workloads = [(name, each) for name, node in cluster.nodes.items() for each in node.workloads().values()]
-    return [(name, each.counter) for name, each in workloads if not each.paused]
+    workloads = [(name, workload) for name, node in cluster.nodes.items() for workload in node.workloads().values()]
+    return [(name, workload.counter) for name, workload in workloads if not workload.paused]
 
 
 def most_copies(world: World) -> int:

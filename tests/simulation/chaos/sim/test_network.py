@@ -42,7 +42,7 @@ def test_everything_arrives_once_and_in_order_however_bad_the_links_are(kind: ty
             chosen = rng.sample(pair.pairs(), rng.randint(1, 2))
             world.network.impair(name, chosen, impairment, routes=rng.random() < 0.3)
             for side in ("a", "b"):
-                numbers = [step * 10 + each for each in range(rng.randrange(4))]
+                numbers = [step * 10 + offset for offset in range(rng.randrange(4))]
                 sent[side] += numbers
                 pair.send(side, *numbers)
             world.run_for(rng.random() * 0.3)

@@ -34,7 +34,9 @@ def silence() -> Iterator[None]:
 def placed(cluster: SimCluster, name: str, *command: str, **more: Any) -> tuple[int, str]:
     """(epoch, node) of the one allocation of a new job, once it runs."""
     cluster.submit(name, *command, **more)
-    [(_, epoch, node)] = cluster.until(lambda: [each for each in cluster.running() if each[0] == f"default/{name}.0"])
+    [(_, epoch, node)] = cluster.until(
+        lambda: [workload for workload in cluster.running() if workload[0] == f"default/{name}.0"]
+    )
     return epoch, node
 
 
@@ -82,7 +84,7 @@ def test_redirected_node_raises_an_alert_only_if_it_does_not_reconnect() -> None
         cluster.nodes[node].crash("agent")
         world.run_for(RECONNECT_S)
         status = cluster.call("GET", "/v1/status")
-        assert [each["id"] for each in status["nodes"] if not each["connected"]] == [node]
+        assert [listed_node["id"] for listed_node in status["nodes"] if not listed_node["connected"]] == [node]
         assert status["health"] == "degraded"
 
 
@@ -124,7 +126,7 @@ def test_sandboxer_crash_adopts_keep_workloads_and_replaces_stop_workloads(part:
         world.run_for(15.0)
         [(_, later, where)] = cluster.until(cluster.running)
         assert (later == epoch and where == name) if on_disconnect == "keep" else later > epoch
-        [allocation] = [each for each in cluster.allocations("web") if each["state"] == "running"]
+        [allocation] = [allocation for allocation in cluster.allocations("web") if allocation["state"] == "running"]
         assert (allocation["epoch"], allocation["node"]) == (later, where)
         assert not world.loop.failures
 
@@ -174,13 +176,13 @@ def test_an_isolated_nodes_singleton_is_fenced_before_its_replacement_starts(see
         cluster = SimCluster(world, nodes=3)
         epoch, name = placed(cluster, "one", *STUBBORN, on_disconnect="stop")
         cluster.isolate(name)
-        [(_, later, where)] = cluster.until(lambda: [each for each in cluster.running() if each[2] != name])
+        [(_, later, where)] = cluster.until(lambda: [workload for workload in cluster.running() if workload[2] != name])
         assert later > epoch
         assert where != name
         assert overlaps_ms(world) == 0
         cluster.heal()
         world.run_for(5.0)
-        assert [each[2] for each in cluster.running()] == [where]
+        assert [workload[2] for workload in cluster.running()] == [where]
         assert cluster.store.rejected == 0
 
 
@@ -202,13 +204,13 @@ def test_a_paused_machine_may_run_two_processes_but_has_no_second_effect() -> No
         cluster = SimCluster(world, nodes=3)
         epoch, name = placed(cluster, "one", *words, on_disconnect="stop")
         cluster.nodes[name].host.pause()
-        cluster.until(lambda: [each for each in cluster.running() if each[1] > epoch])
+        cluster.until(lambda: [workload for workload in cluster.running() if workload[1] > epoch])
         world.run_for(3.0)
         before = cluster.store.accepted
         cluster.nodes[name].host.resume()
         cluster.until(lambda: cluster.store.rejected)
         assert cluster.store.accepted >= before
-        cluster.until(lambda: [each[1] > epoch for each in cluster.running()] == [True])
+        cluster.until(lambda: [workload[1] > epoch for workload in cluster.running()] == [True])
         refused = [fields for fields in cluster.effects() if not fields["accepted"]]
         assert {fields["node"] for fields in refused} == {name}
 

@@ -54,7 +54,7 @@ def run(
                         world, cluster, SimApi(client, {n: api_address(n) for n in (*NAMES, *LATER)}, API_TOKEN)
                     )
                 )
-            assert [str(each) for each in cluster.unexpected_exits] == []
+            assert [str(error) for error in cluster.unexpected_exits] == []
             return told
 
         async def ended() -> Any:

@@ -45,7 +45,7 @@ def test_verdict_is_reproducible_and_holds_on_both_transports(tmp_path):
     first = run_scenario(scenario, seed=5, out=tmp_path / "a")
     again = run_scenario(scenario, seed=5, out=tmp_path / "b")
     assert (first.metrics, first.sometimes) == (again.metrics, again.sometimes)
-    files = [{path.name: path.read_bytes() for path in (tmp_path / each).iterdir()} for each in "ab"]
+    files = [{path.name: path.read_bytes() for path in (tmp_path / run_name).iterdir()} for run_name in "ab"]
     assert files[0] == files[1]
     assert run_scenario(scenario, out=tmp_path / "c", transport="http").verdict == "pass"
 

@@ -30,11 +30,11 @@ async def ended_by(delays: list[float | None], sleep_s: float) -> int | None:
     sleep=st.integers(1, 10**6),
 )
 def test_shortest_nested_timeout_fires(delays: list[int | None], sleep: int) -> None:
-    given_s = [None if each is None else each / 1000 for each in delays]
+    given_s = [None if delay_ms is None else delay_ms / 1000 for delay_ms in delays]
     with World(seed=1) as world:
         found = world.run(ended_by(given_s, (sleep + 0.5) / 1000))
         took_ns = world.now_ns
-    ends = [each for each in delays if each is not None and each <= sleep]
+    ends = [delay_ms for delay_ms in delays if delay_ms is not None and delay_ms <= sleep]
     assert found == (delays.index(min(ends)) if ends else None)
     assert took_ns == pytest.approx((min(ends) if ends else sleep + 0.5) * 1e6, abs=2)
 

@@ -33,7 +33,7 @@ class Mesh(SimReplicas):
     def via(self, source: str, target: str) -> tuple[str, ...] | None:
         """The relays between two replicas, or None if the target does not respond."""
         routes = self.replica(source).links.routes() if source in dict(self.cluster._running()) else ()
-        return next((each.via for each in routes if each.to == target and each.round_trip_ms is not None), None)
+        return next((route.via for route in routes if route.to == target and route.round_trip_ms is not None), None)
 
     async def bridge(self, impairment: LinkEffect = CUT) -> tuple[str, str, str]:
         """Impair the link between the leader and a follower. Return the leader, the relay and that follower."""

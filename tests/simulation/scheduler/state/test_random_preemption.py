@@ -93,7 +93,7 @@ class Cluster(SchedulerWorld):
         made = make_plan(self.state, self.now_ms, absent=absent).placements
         assert made == self.remembering.plan(self.now_ms, absent=absent).placements
         if made and self.rng.random() < 0.9:
-            refused = {each.code for each in self.plan(*made).refused}
+            refused = {refusal.code for refusal in self.plan(*made).refused}
             # The planner's rules count nominated allocations as placed; apply does not.
             assert self.ruled or refused <= {"gang-incomplete"}
         return bool(made)
@@ -156,7 +156,7 @@ class Cluster(SchedulerWorld):
         assert whole(copy) == whole(self.state)
         plan = commands.Plan(make_plan(copy, self.now_ms).placements, "n1", "test", self.now_ms)
         refused = copy.apply(copy.index + 1, 1, commands.encode(plan)).refused
-        assert self.ruled or {each.code for each in refused} <= {"gang-incomplete"}
+        assert self.ruled or {refusal.code for refusal in refused} <= {"gang-incomplete"}
 
     def comes_to_rest(self) -> bool:
         """Whether nothing changes any more once nobody asks for anything."""

@@ -122,7 +122,9 @@ def test_features_that_cannot_have_exclusive_cpus_stay_away_from_them() -> None:
     with pytest.raises(JobFileError, match="exclusive CPUs"):
         resolved(consistency="available", nodeSelector={"skerry/cpu-policy": "static"})
     (term,) = resolved(realtime={"runtime_us": 1000, "period_us": 10_000}).rules.node_terms or ()
-    assert [(each.key, each.operator) for each in term.match_expressions] == [("skerry/cpu-policy", "DoesNotExist")]
+    assert [(requirement.key, requirement.operator) for requirement in term.match_expressions] == [
+        ("skerry/cpu-policy", "DoesNotExist")
+    ]
 
 
 def test_the_kernels_score_follows_the_rank_whatever_the_size() -> None:

@@ -31,9 +31,9 @@ def test_allocation_keeps_its_address_and_others_get_the_one_free_for_longest() 
     first = [addresses.assign(key) for key in keys]
     for ended in (3, 2, 1):
         addresses.retain(keys[:ended])
-    for each in (pool(addresses.history()), addresses):
-        assert each.assign(("n/a.1", 2)) == first[1]
-        assert [each.assign((f"n/b.{n}", 1)) for n in range(3)] == ["10.200.0.14", first[3], first[2]]
+    for address_pool in (pool(addresses.history()), addresses):
+        assert address_pool.assign(("n/a.1", 2)) == first[1]
+        assert [address_pool.assign((f"n/b.{n}", 1)) for n in range(3)] == ["10.200.0.14", first[3], first[2]]
 
 
 def test_adopted_address_is_not_handed_out_even_if_the_history_is_lost() -> None:

@@ -109,7 +109,9 @@ def test_names_follow_deltas() -> None:
     def answers() -> list[list[str]]:
         queries = (("db-0.db", "A"), ("db", "A"), ("2.0.192.10.in-addr.arpa", "PTR"))
         responses = (zone.answer(dns.message.make_query(*query), "shop") for query in queries)
-        return [[str(record) for rrset in each.answer for record in rrset] if each else [] for each in responses]
+        return [
+            [str(record) for rrset in response.answer for record in rrset] if response else [] for response in responses
+        ]
 
     first, moved = (Endpoint("shop/db.0", n, f"10.192.{n}.2", "a", "", (), ready=True) for n in (0, 1))
     zone.update(CatalogUpdate(0, 1, endpoints=(first,), network=ClusterNetwork()))

@@ -90,7 +90,7 @@ def model_allows(catalog: Catalog, direction: str, own: Endpoint, peer: Endpoint
 
     def names_peer(rule: NetworkRule) -> bool:
         if rule.cidr:
-            inside = [IPv4Address(peer.address) in IPv4Network(each) for each in (rule.cidr, *rule.excluded)]
+            inside = [IPv4Address(peer.address) in IPv4Network(block) for block in (rule.cidr, *rule.excluded)]
             return inside[0] and not any(inside[1:])
         is_labelled = rule.labels.items() <= peer_labels.items() and matches(rule.expressions, peer_labels)
         return rule.namespace in ("*", peer.job[0]) and is_labelled
@@ -99,9 +99,9 @@ def model_allows(catalog: Catalog, direction: str, own: Endpoint, peer: Endpoint
         named = any((p.name, p.protocol, p.container_port) == (match.name, protocol.upper(), port) for p in declared)
         return protocol.upper() in match.protocols and (named or match.first <= port <= match.last)
 
-    rules = [rule for each in lists for rule in each or ()]
-    return all(each is None for each in lists) or any(
-        names_peer(rule) and (not rule.ports or any(names_port(PortMatch.parse(each)) for each in rule.ports))
+    rules = [rule for rules in lists for rule in rules or ()]
+    return all(rules is None for rules in lists) or any(
+        names_peer(rule) and (not rule.ports or any(names_port(PortMatch.parse(port_text)) for port_text in rule.ports))
         for rule in rules
     )
 
@@ -112,24 +112,29 @@ def test_rules_mean_what_the_catalog_says_after_every_change(seed: int) -> None:
     table, catalog = rules.table, rules.catalog
     for full, workloads in history(seed, 30):
         rules.update(rules.delta_to(full), workloads)
-        addressed = [each for each in full.endpoints if each.address]
+        addressed = [endpoint for endpoint in full.endpoints if endpoint.address]
         count = 0
         for service in full.services:
-            members = [each for each in addressed if each.job in service.jobs and service.publishes(each)]
+            members = [
+                endpoint for endpoint in addressed if endpoint.job in service.jobs and service.publishes(endpoint)
+            ]
             if not any(member.ready for member in members):
                 members += [lost for lost in addressed if lost.job in service.jobs and lost.last_known]
             for port in service.ports:
                 numbers = [
-                    (each.address, declared.container_port if (declared := port.target(each.ports)) else port.port)
-                    for each in members
-                    if port.target_port is None or port.target(each.ports)
+                    (
+                        endpoint.address,
+                        declared.container_port if (declared := port.target(endpoint.ports)) else port.port,
+                    )
+                    for endpoint in members
+                    if port.target_port is None or port.target(endpoint.ports)
                 ]
                 expected = sorted(f"{address} . {number}" for address, number in numbers)
                 assert backends(table, service.address, port.protocol.lower(), port.port) == expected
                 count += len(expected)
         assert len(table.elements("tcp_backends")) + len(table.elements("udp_backends")) == count
-        assert set(table.elements("nodes")) == {each.address for each in full.nodes}
-        for own in (each for each in addressed if each.node == NODE.name):
+        assert set(table.elements("nodes")) == {node.address for node in full.nodes}
+        for own in (endpoint for endpoint in addressed if endpoint.node == NODE.name):
             for peer in addressed[:6]:
                 for case in (("tcp", 80), ("udp", 53), ("tcp", 8080)):
                     for direction in ("ingress", "egress"):
@@ -162,7 +167,7 @@ def test_removed_backend_names_the_flows_that_still_go_to_it() -> None:
     rules = made(services=(WEB,), endpoints=(endpoint("n/web", 1), endpoint("n/web", 2)))
     assert rules.update(CatalogUpdate(0, 2, 1, services=(replace(WEB, publish_not_ready=True),)), []) == {}
     stale = rules.update(CatalogUpdate(0, 3, 2, gone_endpoints=(("n/web.1", 1),)), [])
-    assert [" ".join(each) for each in stale["n"]] == [
+    assert [" ".join(element) for element in stale["n"]] == [
         "-p tcp --dport 80 --dst-nat --reply-src 10.200.1.1 --reply-port-src 80 --state SYN_SENT",
         "-p udp --dport 53 --dst-nat --reply-src 10.200.1.1 --reply-port-src 53",
     ]
@@ -219,7 +224,7 @@ def test_jobs_of_unselected_namespaces_do_not_count_against_the_budget() -> None
     others = tuple(endpoint(f"other/job{number}", number) for number in range(3, 250))
     rules = made(replace(NODE, namespace_entries=256), (LOCAL,), endpoints=(*peers, *others), policies=(policy,))
     assert rules.enforcer.incomplete == []
-    assert all(allowed(rules.table, "ingress", LOCAL.address, each.address, "tcp", 80) for each in peers)
+    assert all(allowed(rules.table, "ingress", LOCAL.address, peer.address, "tcp", 80) for peer in peers)
     assert not allowed(rules.table, "ingress", LOCAL.address, others[0].address, "tcp", 80)
 
 
@@ -227,7 +232,9 @@ def test_rules_times_ports_times_workloads_stay_within_the_budget() -> None:
     many = tuple(NetworkRule(cidr=f"192.0.2.{n}/32", ports=tuple(range(1, 65))) for n in range(64))
     workloads = tuple(LocalWorkload(f"n/job{n}.0", 1, f"10.200.0.{n + 2}") for n in range(200))
     rules = Ruleset(NODE)
-    rules.update(CatalogUpdate(0, 1, policies=tuple(Policy(each.job, many, many) for each in workloads)), workloads)
+    rules.update(
+        CatalogUpdate(0, 1, policies=tuple(Policy(workload.job, many, many) for workload in workloads)), workloads
+    )
     assert rules.table.take_all().count("\n") < 10_000
     assert len(rules.table.elements("ingress")) == len(rules.table.elements("egress")) == 200
 
@@ -291,4 +298,6 @@ def test_remote_host_port_leads_to_the_attempt_that_remains(address, gone):
     for index, attempt in enumerate((attempts[gone], attempts[1 - gone]), start=2):
         attempts.remove(attempt)
         rules.update(CatalogUpdate(index, index + 1, gone_endpoints=((attempt.allocation, attempt.epoch),)), ())
-        assert list(rules.table.elements("remote_ports").values()) == [f"{each.address} . 80" for each in attempts]
+        assert list(rules.table.elements("remote_ports").values()) == [
+            f"{endpoint.address} . 80" for endpoint in attempts
+        ]

@@ -243,7 +243,7 @@ def test_pinned_volume_never_changes_and_a_sub_path_only_at_a_restart(node: Node
     [pinned] = node.start(Launch.of(Assignment("default/other.0", 7, 1, pinned_workload)))
     node.put("app", level=b"2")
     node.update()
-    assert [contents(each)["level"] for each in (whole / "conf", part, pinned)] == [b"2", b"1", b"1"]
+    assert [contents(mount)["level"] for mount in (whole / "conf", part, pinned)] == [b"2", b"1", b"1"]
     _, new_part = node.start(live_launch(source, sub_path="conf"))
     assert (contents(new_part), part.exists()) == ({"level": b"2"}, False)
 

@@ -73,7 +73,7 @@ def test_modules_follow_their_dependencies(tmp_path: Path) -> None:
     with pytest.raises(OSError, match=r"net-failover\.ko is missing"):
         guest.find_modules(kernel)
     (tree / "net-failover.ko").write_bytes(b"\0depends=\0")
-    assert [Path(each).name for each in guest.find_modules(kernel)] == ["net-failover.ko", "virtio_net.ko.xz"]
+    assert [Path(path).name for path in guest.find_modules(kernel)] == ["net-failover.ko", "virtio_net.ko.xz"]
 
 
 @pytest.mark.parametrize("limit_mib", [1, 64, 4096])

@@ -35,7 +35,7 @@ def record(code: int | None = None, streak: int = 0, **fields: Any) -> WorkloadR
 
 def members(policy: str = "Always", **records: WorkloadRecord) -> list[Member]:
     assignment = Assignment("default/web.0", 1, 1, JOB.workload, restart_policy=RestartPolicy(policy))
-    return members_of(assignment, {MAIN if name == "main" else name: each for name, each in records.items()}, 1000)
+    return members_of(assignment, {MAIN if name == "main" else name: record for name, record in records.items()}, 1000)
 
 
 @pytest.mark.parametrize(
@@ -51,7 +51,7 @@ def members(policy: str = "Always", **records: WorkloadRecord) -> list[Member]:
     ],
 )
 def test_containers_start_in_order_and_restart_with_a_backoff(records: Any, expected: list[tuple[str, int]]) -> None:
-    assert [(each.member.name, each.delay_ms) for each in starts_of(members(**records))] == expected
+    assert [(start.member.name, start.delay_ms) for start in starts_of(members(**records))] == expected
 
 
 @pytest.mark.parametrize(
@@ -106,7 +106,7 @@ def test_failed_start_ends_the_pod_only_if_it_is_the_containers_first(name: str)
 
     assert deciding_member(after_failed_start(0), -1) is not None
     assert deciding_member(after_failed_start(2), -1) is None
-    assert [(each.member.name, each.delay_ms) for each in starts_of(after_failed_start(2))] == [(name, 4000)]
+    assert [(start.member.name, start.delay_ms) for start in starts_of(after_failed_start(2))] == [(name, 4000)]
 
 
 def test_pod_is_ready_only_with_all_containers_and_sidecars() -> None:

@@ -34,7 +34,7 @@ def test_running_and_ready_instances_together_stay_within_the_limit() -> None:
         taken.append(pool.take(0))
         refill(pool, 0, 100)
         assert len(pool.ready) == 3 - running
-        assert not any(each in pool.ready for each in taken)
+        assert not any(sandbox in pool.ready for sandbox in taken)
 
 
 def test_cache_drops_the_least_recently_used_and_never_replaces_an_entry(tmp_path) -> None:

@@ -261,9 +261,9 @@ def test_summary_reports_fencing_node_loss_and_replacement():
     run.at(1700, "n1", "node", do="removed", index=9, node="a1", state="lost")
     trace = run.trace
     texts = [
-        each.sentence.text
+        sentence.sentence.text
         for tell in (workloads.lease_expiries, workloads.node_losses, workloads.replacements)
-        for each in tell(trace)
+        for sentence in tell(trace)
     ]
     assert texts == [
         "The lease of a1 expired: it fenced 1 workload to prevent a double run.",
@@ -351,7 +351,7 @@ def test_tokens_reset_only_on_a_node_with_a_new_data_directory() -> None:
 def test_an_attempt_that_ran_twice_has_two_spans() -> None:
     run = [ran(10, "start"), ran(20, "exit"), ran(40, "start"), ran(60, "exit")]
     spans = attempts(Trace(run))["default/j.0"]
-    assert [(each.start_ms, each.end_ms) for each in spans] == [(10, 20), (40, 60)]
+    assert [(span.start_ms, span.end_ms) for span in spans] == [(10, 20), (40, 60)]
     other = [ran(45, "start", "a2", 7), ran(50, "exit", "a2", 7)]
     assert at_most_one_process(Trace(run)).ok is True
     assert at_most_one_process(Trace([*run, *other])).ok is False

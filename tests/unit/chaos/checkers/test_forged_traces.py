@@ -916,7 +916,7 @@ def undecided_attempt_stopped(made: TraceBuilder) -> None:
 def adopted_attempt_stopped(made: TraceBuilder) -> None:
     attempt, origin = _start_provisionally(made), first(made, "provisional", "n2")["origin"]
     decisions = [{"do": "adopted", **attempt}, {"do": "complete", "origin": origin, "upto": attempt["epoch"]}]
-    made.append_and_commit(ALL, [("merge", each) for each in decisions])
+    made.append_and_commit(ALL, [("merge", decision) for decision in decisions])
     made.emit("a1", "run", do="stop", **attempt)
 
 
@@ -1091,8 +1091,8 @@ FORGERIES: list[tuple[Forge, str]] = [
 def test_valid_run_passes_and_exercises_every_checker(tmp_path: Path) -> None:
     for trace in (full_run().trace(tmp_path), trace_of(records(full_run()))):
         result = check_trace(trace)
-        assert [each for each in result.invariants if each.ok is not True] == []
-        assert all(each.checked > 0 for each in result.invariants)
+        assert [invariant for invariant in result.invariants if invariant.ok is not True] == []
+        assert all(invariant.checked > 0 for invariant in result.invariants)
         assert result.ok
 
 

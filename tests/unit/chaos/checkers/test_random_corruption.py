@@ -108,7 +108,7 @@ def freed_before_its_end(rng: Random, made: TraceBuilder) -> None:
     run = some(rng, made, "run", do="exit")
     gone = [line for line in made.lines("run") if line["do"] in ("exit", "ended", "emptied")]
     gone = [line for line in gone if line["epoch"] == run["epoch"] and line["allocation"] == run["allocation"]]
-    made.remove(lambda line: any(line is each for each in gone))
+    made.remove(lambda line: any(line is removed for removed in gone))
 
 
 def runs_twice(rng: Random, made: TraceBuilder) -> None:

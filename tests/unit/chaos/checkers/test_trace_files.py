@@ -28,7 +28,7 @@ def broken(made: TraceBuilder, directory: Path) -> dict[str, tuple[str, ...]]:
 
 
 def finding(made: TraceBuilder, directory: Path, name: str) -> tuple[bool | None, str]:
-    found = next(each for each in check(made, directory).invariants if each.name == name)
+    found = next(invariant for invariant in check(made, directory).invariants if invariant.name == name)
     return found.ok, found.detail
 
 
@@ -37,8 +37,8 @@ def test_valid_run_passes_every_checker_and_is_not_weak(tmp_path: Path) -> None:
     assert result.violated == ()
     assert result.ok
     assert result.weak == ()
-    assert all(each.checked > 0 for each in result.invariants if each.ok)
-    assert {each.name for each in result.invariants if each.ok} >= {name for _, name in FORGERIES}
+    assert all(invariant.checked > 0 for invariant in result.invariants if invariant.ok)
+    assert {invariant.name for invariant in result.invariants if invariant.ok} >= {name for _, name in FORGERIES}
     assert result.events == len(good_run().lines())
 
 
@@ -99,8 +99,8 @@ def upgraded(made: TraceBuilder, node: str) -> None:
         life.lines[0]["revision"] = "2" if life.node == node else "1"
     for line in made.lines("job", node):
         line["tells"] = "more"
-    for each in ALL:
-        made.emit(each, "digest", index=3, digest="b:1" if each == node else "a:2")
+    for replica_name in ALL:
+        made.emit(replica_name, "digest", index=3, digest="b:1" if replica_name == node else "a:2")
 
 
 def test_field_traced_by_only_one_version_is_ignored(tmp_path: Path) -> None:
@@ -252,7 +252,7 @@ def test_a_run_without_faults_or_operations_is_weak(tmp_path: Path) -> None:
     result = check(made, tmp_path)
     assert result.ok
     assert set(result.weak) == {"no fault was injected", "no operation succeeded"}
-    unchecked = next(each for each in result.invariants if each.name == "capacity")
+    unchecked = next(invariant for invariant in result.invariants if invariant.name == "capacity")
     assert (unchecked.ok, unchecked.checked) == (None, 0)
 
 

@@ -112,7 +112,7 @@ def test_every_fault_on_nodes_has_its_own_sentence(tmp_path: Path) -> None:
     for spec in FAULTS.values():
         if spec.group not in ("network", "leaders"):  # the latter are told by their parts
             made.fault(spec.name, spec.name)
-    texts = [each.text for each in described_faults(made.trace(tmp_path))]
+    texts = [fault.text for fault in described_faults(made.trace(tmp_path))]
     assert [text for text in texts if "The fault" in text] == []
 
 

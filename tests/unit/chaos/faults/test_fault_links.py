@@ -22,8 +22,8 @@ def test_one_way_partition_leaves_the_reverse_direction_open():
 
 def test_drop_inbound_and_drop_outbound_cut_one_direction_each():
     everybody = {*REPLICAS, *AGENTS}
-    assert links("drop-inbound", ("n1",)) == {(each, "n1") for each in everybody - {"n1"}}
-    assert links("drop-outbound", ("n1",)) == {("n1", each) for each in everybody - {"n1"}}
+    assert links("drop-inbound", ("n1",)) == {(peer, "n1") for peer in everybody - {"n1"}}
+    assert links("drop-outbound", ("n1",)) == {("n1", peer) for peer in everybody - {"n1"}}
     assert links("isolate", ("n1",)) == links("drop-inbound", ("n1",)) | links("drop-outbound", ("n1",))
 
 

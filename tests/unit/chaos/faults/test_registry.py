@@ -66,7 +66,7 @@ def test_unsupported_fault_names_the_backends_that_have_it():
 
 def test_faults_command_filters_by_backend_and_prints_an_example(capsys):
     assert run(["chaos", "faults", "--backend", "proxy", "-o", "json"]) == 0
-    names = {each["name"] for each in json.loads(capsys.readouterr().out)["faults"]}
+    names = {fault["name"] for fault in json.loads(capsys.readouterr().out)["faults"]}
     assert {"delay", "loss"} <= names  # loss only between workloads
     assert "power" in names
     assert names.isdisjoint({"power-agent", "wipe-agent", "failing-journal", "power-mid-write", "stall"})

@@ -70,7 +70,7 @@ def test_job_names_repeat_across_namespaces_and_calls_target_the_right_one(plans
 
 def test_concurrent_scaling_calls_come_in_pairs_per_expected_version(plans):
     versions = [[call.expected for call in plan.load if call.target == "scaled"] for plan in plans]
-    assert [0, 0, 1, 1, 2, 2, 3, 3] in [sorted(each) for each in versions]
+    assert [0, 0, 1, 1, 2, 2, 3, 3] in [sorted(version) for version in versions]
 
 
 def test_only_some_seeds_have_affinity_node_loss_a_watcher_or_a_backup(plans):

@@ -97,7 +97,7 @@ def test_node_fault_is_repeated_elsewhere_after_a_backoff_and_uses_up_no_retry(p
     world.runs("default/web.0")
     world.ends("default/web.0", BAD)
     assert world.state.job_state("default/web") == "failed"
-    assert [each.failures for each in world.state.jobs()] == [1]
+    assert [job.failures for job in world.state.jobs()] == [1]
 
 
 def test_node_fault_that_is_not_repeated_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:

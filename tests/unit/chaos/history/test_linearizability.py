@@ -87,4 +87,7 @@ def test_exhausted_budget_gives_unknown() -> None:
     history = linearizable_history(Random(3), "register", 200, 8)
     outcome = check_key(history, Register(0), steps_max=50)
     assert (outcome.ok, outcome.steps) == (None, 50)
-    assert [each.ok for each in check([*history, Operation(9, 1, 2, ("read",), 0)], Register(0), 50)] == [None, None]
+    assert [verdict.ok for verdict in check([*history, Operation(9, 1, 2, ("read",), 0)], Register(0), 50)] == [
+        None,
+        None,
+    ]

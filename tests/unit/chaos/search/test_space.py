@@ -36,7 +36,7 @@ def test_schedules_and_their_simplifications_are_valid_scenarios(scenario, backe
     drawn = schedules(scenario, Limits(faults_max=faults_max), backend)
     for schedule in drawn:
         assert 1 <= len(schedule) <= faults_max
-        simpler = [each for step in schedule for each in (*fewer_targets(step), *shorter(step, fine=True))]
+        simpler = [variant for step in schedule for variant in (*fewer_targets(step), *shorter(step, fine=True))]
         written = replace(scenario, at=(*schedule, *simpler))
         assert parse_scenario(format_scenario(written), "elsewhere/minimal.toml") == written
         replace(scenario, at=schedule).check_backend(backend)

@@ -54,7 +54,7 @@ def test_nothing_is_lost_and_plain_callbacks_keep_their_order(
         elif ready:
             taken.append(choose(ready))
     assert sorted(map(number_of, taken)) == list(range(len(kinds)))
-    plain = [number_of(each) for each in taken if each.task is None]
+    plain = [number_of(handle) for handle in taken if handle.task is None]
     assert plain == sorted(plain)
 
 

@@ -78,7 +78,7 @@ def test_manifests_move_to_the_namespace_and_mount_the_scripts(tmp_path):
     (tmp_path / "client.py").write_bytes(b"\xff ${size}")
     text = SCENARIO.replace('["db.yaml"]', f'["db.yaml", "{manifest}"]\nscripts = ["client.py"]')
     bundle = parse(tmp_path, text).system.bundle({"size": 1}, "c1")
-    assert {job["namespace"] for job in bundle.jobs} | {each.namespace for each in bundle.resources} == {"c1"}
+    assert {job["namespace"] for job in bundle.jobs} | {resource.namespace for resource in bundle.resources} == {"c1"}
     assert [job["volumeMounts"][-1]["mountPath"] for job in bundle.jobs] == ["/scripts"] * 3
     assert bundle.resources[-1].body == {"client.py": b"\xff ${size}"}
 

@@ -104,7 +104,9 @@ def test_tcp_agrees_with_a_model_that_tracks_every_byte(data, route, initial, ga
             assert (packet.fate, packet.received_us) == ("dropped", None)
 
     gap = Gap("b", gap_start_s * SECOND, (gap_start_s + gap_s) * SECOND, "overflow")
-    recorded = [each for each in sightings if each.is_sent or not gap.since_us <= each.at_us <= gap.until_us]
+    recorded = [
+        sighting for sighting in sightings if sighting.is_sent or not gap.since_us <= sighting.at_us <= gap.until_us
+    ]
     fates = {packet.sent_us: packet.fate for packet in packets}
     for packet in match(capture(recorded, gaps=(gap,)), delay_us_max=12 * SECOND).packets:
         assert packet.fate in ("unknown", fates[packet.sent_us])
@@ -210,7 +212,7 @@ def test_truncated_file_is_reported_and_shows_no_loss(tmp_path):
     trace = Trace([])
     assert traffic_of(trace) is None
     trace.capture = tmp_path / "traffic.pcapng"
-    write_capture(trace.capture, capture(each for at_s in (1, 5, 9) for each in passed(at_s, udp(A, B, at_s))))
+    write_capture(trace.capture, capture(sighting for at_s in (1, 5, 9) for sighting in passed(at_s, udp(A, B, at_s))))
     assert not traffic_of(trace).damage
     whole = trace.capture.read_bytes()
     for length in range(0, len(whole), 2):

@@ -134,5 +134,5 @@ def test_violations_are_ordered_by_the_event_that_completed_the_first_of_each():
     early.violated("x", b)
     early.violated("x", d)
     findings = [Finding("no evidence", False, 1), late.finding(""), Finding("held", True, 1), early.finding("")]
-    found = [(each.name, event) for each, event in violations(made.line(), findings)]
+    found = [(finding.name, event) for finding, event in violations(made.line(), findings)]
     assert found == [("early", b), ("late", c), ("no evidence", None)]

@@ -246,9 +246,9 @@ _json = st.recursive(
 def _as_page_reads(value: Any) -> Any:
     """Whole numbers beyond a double are text on the page."""
     if isinstance(value, dict):
-        return {key: _as_page_reads(each) for key, each in value.items()}
+        return {key: _as_page_reads(element) for key, element in value.items()}
     if isinstance(value, list):
-        return [_as_page_reads(each) for each in value]
+        return [_as_page_reads(element) for element in value]
     exact = isinstance(value, bool) or not isinstance(value, int) or abs(value) < 1 << 53
     return value if exact else str(value)
 
@@ -263,7 +263,7 @@ def test_column_encoding_round_trips(values):
 def test_event_table_round_trips(run):
     table = msgspec.to_builtins(page_data(run).events)
     rows = [0] * len(table["shapes"])
-    columns = [[_decoded(each) for each in shape] for shape in table["columns"]]
+    columns = [[_decoded(column) for column in shape] for shape in table["columns"]]
     numbers: dict[int, tuple[int, int]] = {}
     for at, event in enumerate(run.events):
         shape = table["shape"][at]

@@ -86,7 +86,10 @@ def test_daemons_need_a_flag_for_clear_text_beyond_loopback() -> None:
 
 
 def test_client_sends_no_token_in_clear_text_beyond_loopback(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert [Connection().url(each) for each in ("10.0.0.1:1", "[::1]:1")] == ["https://10.0.0.1:1", "http://[::1]:1"]
+    assert [Connection().url(address) for address in ("10.0.0.1:1", "[::1]:1")] == [
+        "https://10.0.0.1:1",
+        "http://[::1]:1",
+    ]
     for url in ("http://10.0.0.1:1", "HTTP://localhost.example.com", "http://localhost:1@example.com"):
         with pytest.raises(ClearText):
             Connection().url(url)

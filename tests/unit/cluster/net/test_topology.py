@@ -38,7 +38,7 @@ def test_mesh_finds_the_cheapest_path_whenever_there_is_one(links):
     }
     assert set(found) == {path[-1] for path in costs}
     for target, path in found.items():
-        assert costs[path] == min(cost for each, cost in costs.items() if each[-1] == target)
+        assert costs[path] == min(cost for path, cost in costs.items() if path[-1] == target)
 
 
 def test_on_a_fast_network_only_a_ring_relays():
@@ -71,7 +71,7 @@ def test_link_needs_both_ends_and_a_relay_must_know_the_origin():
 
 
 def test_only_large_changes_of_a_delay_are_reported():
-    assert [reported_delay_ms(*each) for each in ((None, 3), (1, 5), (1, 9), (100, 120), (100, 60))] == [
+    assert [reported_delay_ms(*delays) for delays in ((None, 3), (1, 5), (1, 9), (100, 120), (100, 60))] == [
         3,
         1,
         9,

@@ -55,25 +55,25 @@ def entry(index: int, configuration: Configuration) -> Entry:
     ],
 )
 def test_a_joint_index_is_what_both_majorities_reached(sets: Halves, reached: dict[str, int], index: int) -> None:
-    assert jointly_agreed(tuple(tuple(each) for each in sets), reached) == index
+    assert jointly_agreed(tuple(tuple(voter_set) for voter_set in sets), reached) == index
 
 
 def test_joint_quorum_matches_counting_each_half() -> None:
     voters = "abcd"
-    sets = [each for size in (1, 2, 3) for each in combinations(voters, size)]
+    sets = [subset for size in (1, 2, 3) for subset in combinations(voters, size)]
     for first, second in product(sets, repeat=2):
         both = (first, second)
         for values in product(range(3), repeat=4):
             reached = dict(zip(voters, values, strict=True))
             best = max(
                 index for index in range(3)
-                if all(sum(reached[each] >= index for each in half) * 2 > len(half) for half in both)
+                if all(sum(reached[voter] >= index for voter in half) * 2 > len(half) for half in both)
             )  # fmt: skip
             assert jointly_agreed(both, reached) == best
         for given in product((True, False, None), repeat=4):
-            votes = {each: vote for each, vote in zip(voters, given, strict=True) if vote is not None}
-            yes = [sum(votes.get(each) is True for each in half) * 2 > len(half) for half in both]
-            no = [sum(votes.get(each) is not False for each in half) * 2 <= len(half) for half in both]
+            votes = {voter: vote for voter, vote in zip(voters, given, strict=True) if vote is not None}
+            yes = [sum(votes.get(voter) is True for voter in half) * 2 > len(half) for half in both]
+            no = [sum(votes.get(voter) is not False for voter in half) * 2 <= len(half) for half in both]
             assert jointly_won(both, votes) == all(yes)
             assert jointly_lost(both, votes) == any(no)
 
@@ -141,7 +141,7 @@ def test_a_demoted_voter_votes_until_the_joint_configuration_is_left() -> None:
 def test_simple_change_keeps_majorities_overlapping() -> None:
     """Whatever `simple_change` allows, a majority before and one after share a voter (dissertation §4.1)."""
     everyone = {"n1": A, "n2": B, "n3": C, "n4": D}
-    sets = [dict(each) for size in range(1, 5) for each in combinations(everyone.items(), size)]
+    sets = [dict(subset) for size in range(1, 5) for subset in combinations(everyone.items(), size)]
     allowed = 0
     for before, after in product(sets, repeat=2):
         one = replace(THREE, voters=before)

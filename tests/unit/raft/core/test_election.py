@@ -175,16 +175,16 @@ def test_a_connected_majority_elects_although_one_of_them_still_hears_the_old_le
         return "n1" not in (sender, to) or "n2" in (sender, to)
 
     for _ in range(400):
-        name = min(table.names, key=lambda each: (table[each].next_deadline_ns(), each))
+        name = min(table.names, key=lambda candidate: (table[candidate].next_deadline_ns(), candidate))
         table.tick(name)
         for _ in range(12):
             table.sync()
             table.take(lambda sender, to, message: not connected(sender, to))
             table.deliver()
-        if any(table[each].role == "leader" for each in table.names[1:]):
+        if any(table[candidate].role == "leader" for candidate in table.names[1:]):
             break
     assert table["n1"].role != "leader"
-    assert any(table[each].role == "leader" for each in table.names[1:])
+    assert any(table[candidate].role == "leader" for candidate in table.names[1:])
 
 
 def test_a_split_vote_is_settled_in_a_later_term() -> None:

@@ -40,14 +40,14 @@ def test_voter_with_most_room_leads_and_accepts_what_a_quorum_can_append(spaces:
     assert table[leader].space == min(spaces)
     assert table[leader].term <= ManualCluster()["n1"].term + 1 + (spaces[0] - min(spaces)), "no flapping"
     table.propose(leader, b"x")
-    refusals = [each.code for each in table.seen(leader, ProposalRefused)]
+    refusals = [refusal.code for refusal in table.seen(leader, ProposalRefused)]
     assert refusals == (["disk-full"] if spaces.count(Space.NONE) > 1 else [])
 
 
 def test_operator_cannot_transfer_to_a_full_disk_until_it_has_room() -> None:
     table = led_by_n1(Space.OK, Space.LOW, Space.OK)
     table.step("n1", TransferLeadership(table.now, 1, "n2"))
-    assert [each.code for each in table.seen("n1", TransferRefused)] == ["no-successor"]
+    assert [refusal.code for refusal in table.seen("n1", TransferRefused)] == ["no-successor"]
     table.step("n2", SpaceChanged(table.now, Space.OK))
     table.beat("n1")
     table.settle()
@@ -64,7 +64,7 @@ def test_full_replica_campaigns_last_but_can_still_win() -> None:
     table.now = table["n2"].next_deadline_ns()
     table.tick("n2")
     table.settle(["n2", "n3"])
-    assert "leader" in [each.role for each in table.seen("n2", RoleChanged)]
+    assert "leader" in [change.role for change in table.seen("n2", RoleChanged)]
     assert table["n3"].role == "leader", "n2 won, and handed over"
 
 

@@ -280,7 +280,7 @@ class Drifting(ManualCluster):
         awake = [name for name in self.names if self.paused.get(name, 0) <= self.now]
         for _ in range(4):
             self.sync(*awake)
-            self.mail = [each for each in self.mail if (each[0] in self.cut) == (each[1] in self.cut)]
+            self.mail = [envelope for envelope in self.mail if (envelope[0] in self.cut) == (envelope[1] in self.cut)]
             self.deliver(lambda _sender, to, _message: to in awake)
         leaders = [name for name in awake if self[name].role is Role.LEADER]
         if leaders and self.random.random() < 0.5:
@@ -288,7 +288,7 @@ class Drifting(ManualCluster):
 
     def disturb(self) -> None:
         random, name = self.random, self.random.choice(self.names)
-        leaders = [each for each in self.names if self[each].role is Role.LEADER]
+        leaders = [name for name in self.names if self[name].role is Role.LEADER]
         name = random.choice(leaders) if leaders and random.random() < 0.7 else name
         what = random.randrange(150)
         if what == 0:

@@ -72,7 +72,7 @@ def test_runs_of_terms_are_found_by_bisection() -> None:
         assert log.first_index_of_term(index) == terms.index(term) + 1
     for term in range(8):
         for upto in range(13):
-            found = [index for index, each in enumerate(terms, 1) if each == term and index <= upto]
+            found = [index for index, entry_term in enumerate(terms, 1) if entry_term == term and index <= upto]
             assert log.last_index_of_term(term, upto) == (found[-1] if found else 0), (term, upto)
 
 

@@ -29,7 +29,9 @@ def ask(table: ManualCluster, leader: str, change: Change) -> list[MembersChange
     before = len(table.effects[leader])
 
     def answers() -> list[MembersChanged | ChangeRefused]:
-        return [each for each in table.effects[leader][before:] if isinstance(each, MembersChanged | ChangeRefused)]
+        return [
+            effect for effect in table.effects[leader][before:] if isinstance(effect, MembersChanged | ChangeRefused)
+        ]
 
     table.step(leader, ChangeMembers(table.now, 7, change))
     table.settle()
@@ -48,7 +50,7 @@ def test_one_replica_grows_to_three_and_shrinks_to_one() -> None:
     table = ManualCluster(("n1",), may_bootstrap=False)
     table.elect("n1")
     for name in ("n2", "n3"):
-        assert [type(each) for each in ask(table, "n1", AddMember(name, f"{name}:1"))] == [MembersChanged]
+        assert [type(effect) for effect in ask(table, "n1", AddMember(name, f"{name}:1"))] == [MembersChanged]
         arrive(table, name)
         pass_time(table, beats=30, until=lambda name=name: table[name].is_voter)
         table.propose("n1", name.encode())
@@ -57,8 +59,8 @@ def test_one_replica_grows_to_three_and_shrinks_to_one() -> None:
     pass_time(table)
     assert sorted(table["n1"].configuration.voters) == ["n1", "n2", "n3"]
     for name in ("n3", "n2"):
-        assert [type(each) for each in ask(table, "n1", RemoveMember(name))] == [MembersChanged]
-        table.names = tuple(each for each in table.names if each != name)
+        assert [type(effect) for effect in ask(table, "n1", RemoveMember(name))] == [MembersChanged]
+        table.names = tuple(other for other in table.names if other != name)
     assert table["n1"].configuration.voters == {"n1": store_of("n1")}
     assert table["n1"].configuration.addresses == {}
     assert table["n1"].configuration.retired == (store_of("n3"), store_of("n2"))
@@ -92,8 +94,8 @@ def test_dead_voter_can_be_removed_but_last_voter_cannot() -> None:
     table.elect("n1")
     table.names = ("n1", "n2")
     pass_time(table, beats=6)
-    assert [type(each) for each in ask(table, "n1", RemoveMember("n3"))] == [MembersChanged]
-    assert [type(each) for each in ask(table, "n1", RemoveMember("n2"))] == [MembersChanged]
+    assert [type(effect) for effect in ask(table, "n1", RemoveMember("n3"))] == [MembersChanged]
+    assert [type(effect) for effect in ask(table, "n1", RemoveMember("n2"))] == [MembersChanged]
     (refused,) = ask(table, "n1", RemoveMember("n1"))
     assert isinstance(refused, ChangeRefused)
     assert refused.code == "last-voter"
@@ -106,7 +108,7 @@ def test_an_observer_learns_and_votes_only_when_it_is_promoted() -> None:
     arrive(table, "n4")
     pass_time(table, beats=20)
     assert table["n1"].configuration.learners == {"n4": store_of("n4")}
-    assert [type(each) for each in ask(table, "n1", PromoteMember("n4"))] == [MembersChanged]
+    assert [type(effect) for effect in ask(table, "n1", PromoteMember("n4"))] == [MembersChanged]
     pass_time(table, beats=8)
     assert table["n4"].is_voter
 
@@ -126,7 +128,7 @@ def test_a_removed_leader_leads_until_the_others_have_committed_it() -> None:
     """Dissertation §4.2.2."""
     table = ManualCluster(may_bootstrap=False)
     table.elect("n1")
-    assert [type(each) for each in ask(table, "n1", RemoveMember("n1"))] == [MembersChanged]
+    assert [type(effect) for effect in ask(table, "n1", RemoveMember("n1"))] == [MembersChanged]
     assert table["n1"].role is Role.FOLLOWER
     assert not table["n1"].is_voter
     table.names = ("n2", "n3")

@@ -43,7 +43,7 @@ def entry(configuration: Configuration, index: int, term: int = 1) -> Entry:
 def formed(*later: Configuration, names: tuple[str, ...] = ("n1", "n2", "n3")) -> ManualCluster:
     """A cluster whose logs all hold entry 1 and then these configurations; n3 has store D when they name it."""
     table = ManualCluster(names)
-    log = (first_entry(names), *[entry(each, index) for index, each in enumerate(later, 2)])
+    log = (first_entry(names), *[entry(configuration, index) for index, configuration in enumerate(later, 2)])
     for name in names:
         if name == "n3" and later:
             table.wipe(name, D)
@@ -156,7 +156,7 @@ def test_one_change_at_a_time_and_none_before_the_own_term_has_committed() -> No
         table.tick("n1", table.now)
         table.sync("n1")
         table.take()
-    configurations = [each for each in history(table, "n1") if each is not None]
+    configurations = [configuration for configuration in history(table, "n1") if configuration is not None]
     assert configurations == [LEAVING], "the second step waits for the first to be committed"
 
 

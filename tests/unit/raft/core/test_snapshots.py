@@ -66,7 +66,7 @@ def behind(*, own: list[int], **config: int) -> tuple[ManualCluster, Snapshot]:
 
 
 def sends(effects: list[object], kind: type) -> list[Send]:
-    return [each for each in effects if isinstance(each, Send) and isinstance(each.message, kind)]
+    return [effect for effect in effects if isinstance(effect, Send) and isinstance(effect.message, kind)]
 
 
 def test_snapshot_compacts_the_log_except_for_its_tail() -> None:
@@ -113,17 +113,17 @@ def test_lagging_follower_is_probed_and_then_sent_chunks() -> None:
     progress = table["n1"].progress["n2"]
     assert progress.state is ProgressState.SNAPSHOT
     questions = sends(table.effects["n1"], SnapshotChunk)
-    assert [each.message for each in questions] == [SnapshotChunk(2, snapshot.id, 0, b"")]
+    assert [send.message for send in questions] == [SnapshotChunk(2, snapshot.id, 0, b"")]
     effects = table.receive("n2", "n1", SnapshotReply(2, snapshot.id, 400))
-    assert [each for each in effects if isinstance(each, SendChunk)] == [
+    assert [effect for effect in effects if isinstance(effect, SendChunk)] == [
         SendChunk("n2", 2, snapshot.id, 400, progress.chunk_bytes)
     ], "it goes on where the receiver is"
     again = table.receive("n2", "n1", SnapshotReply(2, snapshot.id, 400))
-    assert not [each for each in again if isinstance(each, SendChunk)], "one piece at a time"
+    assert not [effect for effect in again if isinstance(effect, SendChunk)], "one piece at a time"
     effects = table.receive("n2", "n1", SnapshotReply(2, snapshot.id, 900))
-    assert [each.offset for each in effects if isinstance(each, SendChunk)] == [900]
+    assert [effect.offset for effect in effects if isinstance(effect, SendChunk)] == [900]
     table.propose("n1", b"later")
-    assert not [each for each in sends(table.effects["n1"], Append) if each.to == "n2" and each.message.entries]
+    assert not [send for send in sends(table.effects["n1"], Append) if send.to == "n2" and send.message.entries]
     table.receive("n2", "n1", AppendReply(2, True, 8, 0, 0, 0))
     assert progress.state is ProgressState.REPLICATE
     assert progress.next == table["n1"].last_index + 1, "and the entries behind it follow at once"
@@ -139,7 +139,7 @@ def test_unanswered_probes_back_off() -> None:
         table.receive("n2", "n1", AppendReply(2, False, 8, 0, 3, 0))
     questions = len(sends(table.effects["n1"], SnapshotChunk))
     assert 2 <= questions <= 5
-    assert len([each for each in sends(table.effects["n1"], Append) if each.to == "n2"]) >= 40, "heartbeats go on"
+    assert len([send for send in sends(table.effects["n1"], Append) if send.to == "n2"]) >= 40, "heartbeats go on"
 
 
 def test_returning_follower_is_probed_at_once() -> None:
@@ -188,7 +188,7 @@ def test_an_installed_snapshot_replaces_log_state_and_configuration_and_is_ackno
     table, snapshot = behind(own=[1, 1])
     effects = received(table, snapshot)
     core = table["n2"]
-    persist, restore = effects[0], next(each for each in effects if isinstance(each, Restore))
+    persist, restore = effects[0], next(effect for effect in effects if isinstance(effect, Restore))
     assert isinstance(persist, Persist)
     assert (persist.base, persist.entries) == (snapshot.header.base, ())
     assert restore.snapshot == snapshot
@@ -198,13 +198,13 @@ def test_an_installed_snapshot_replaces_log_state_and_configuration_and_is_ackno
     assert core.durable_index == 0, "not before the log on disk begins behind it"
     done = table.step("n2", Persisted(table.now, persist.write, 1, 8))
     assert core.durable_index == 8
-    assert [each for each in done if isinstance(each, Installed)] == [Installed(2, snapshot.header.base)]
+    assert [effect for effect in done if isinstance(effect, Installed)] == [Installed(2, snapshot.header.base)]
 
 
 def test_a_log_that_holds_the_snapshots_last_entry_keeps_what_follows() -> None:
     table, snapshot = behind(own=[1] * 12)
     effects = received(table, snapshot)
-    assert not [each for each in effects if isinstance(each, Restore | Persist)]
+    assert not [effect for effect in effects if isinstance(effect, Restore | Persist)]
     assert table["n2"].last_index == 12, "entries behind it may be promised"
     assert table["n2"].commit_index == 8, "what it stands for is committed"
 
@@ -212,25 +212,25 @@ def test_a_log_that_holds_the_snapshots_last_entry_keeps_what_follows() -> None:
 def test_unneeded_chunk_is_acknowledged_without_being_written() -> None:
     table, snapshot = behind(own=[1] * 9)
     effects = table.receive("n1", "n2", SnapshotChunk(2, snapshot.id, 0, b""))
-    assert not [each for each in effects if isinstance(each, TakeChunk)]
-    assert [each.last for each in effects if isinstance(each, Committed)] == [8]
-    assert [each for each in effects if isinstance(each, Apply)]
+    assert not [effect for effect in effects if isinstance(effect, TakeChunk)]
+    assert [effect.last for effect in effects if isinstance(effect, Committed)] == [8]
+    assert [effect for effect in effects if isinstance(effect, Apply)]
     assert sends(effects, AppendReply)[-1].message.match_index == 8
 
 
 def test_conflicting_log_is_discarded_entirely() -> None:
     table, snapshot = behind(own=[1, 1, 1, 1, 1])
     effects = received(table, snapshot)
-    assert any(isinstance(each, Restore) for each in effects)
+    assert any(isinstance(effect, Restore) for effect in effects)
 
 
 def test_old_snapshot_rolls_nothing_back() -> None:
     table, snapshot = behind(own=[1, 1])
     effects = received(table, snapshot)
-    assert any(isinstance(each, Restore) for each in effects)
+    assert any(isinstance(effect, Restore) for effect in effects)
     header = snapshot.header
     old = Snapshot(SnapshotHeader(header.base.__class__(5, 1, 1), header.tail, 1, header.configuration), SIZE, 9)
-    assert not [each for each in table.step("n2", SnapshotReceived(table.now, old)) if isinstance(each, Restore)]
+    assert not [effect for effect in table.step("n2", SnapshotReceived(table.now, old)) if isinstance(effect, Restore)]
     assert table["n2"].commit_index == 8
 
 
@@ -238,8 +238,8 @@ def test_chunk_from_an_earlier_term_is_rejected() -> None:
     table, snapshot = behind(own=[1, 1])
     table.receive("n3", "n2", Append(5, 0, 0, 0, 1, ()))
     effects = table.receive("n1", "n2", SnapshotChunk(2, snapshot.id, 0, b"data"))
-    assert not [each for each in effects if isinstance(each, TakeChunk)]
-    assert [each.message for each in sends(effects, SnapshotReply)] == [SnapshotReply(5, snapshot.id, 0)]
+    assert not [effect for effect in effects if isinstance(effect, TakeChunk)]
+    assert [send.message for send in sends(effects, SnapshotReply)] == [SnapshotReply(5, snapshot.id, 0)]
     assert table["n2"].leader == "n3"
 
 
@@ -259,7 +259,7 @@ def test_chunk_progress_is_reported_to_the_current_leader() -> None:
     table.receive("n1", "n2", SnapshotChunk(2, snapshot.id, 0, b"data"))
     table.sync("n2")
     effects = table.step("n2", ChunkTaken(table.now, snapshot.id, 4))
-    assert [each.message for each in sends(effects, SnapshotReply)] == [SnapshotReply(2, snapshot.id, 4)]
+    assert [send.message for send in sends(effects, SnapshotReply)] == [SnapshotReply(2, snapshot.id, 4)]
 
 
 def test_an_append_from_before_the_compacted_log_is_trimmed_to_what_is_new() -> None:
@@ -298,10 +298,10 @@ def test_chunks_are_rate_limited() -> None:
     began, offsets = table.now, []
     effects = table.receive("n2", "n1", SnapshotReply(2, snapshot.id, 0))
     while not offsets or offsets[-1] < SIZE - 100:
-        for each in effects:
-            if isinstance(each, SendChunk):
-                offsets.append(each.offset)
-                reached = min(each.offset + each.bytes_max, SIZE)
+        for effect in effects:
+            if isinstance(effect, SendChunk):
+                offsets.append(effect.offset)
+                reached = min(effect.offset + effect.bytes_max, SIZE)
                 effects = table.receive("n2", "n1", SnapshotReply(2, snapshot.id, reached))
                 break
         else:

@@ -26,8 +26,8 @@ async def test_allocations_of_a_node_come_in_pages(tmp_path: Path) -> None:
     replica.state.replace_with(world.state)
     first = await get_json(replica, "/v1/nodes/a1?stale=true&limit=11")
     second = await get_json(replica, f"/v1/nodes/a1?stale=true&next_token={first['next_token']}")
-    assert [each["id"] for each in first["allocations"]] == names[:11]
-    assert [each["id"] for each in second["allocations"]] == names[11:]
+    assert [allocation["id"] for allocation in first["allocations"]] == names[:11]
+    assert [allocation["id"] for allocation in second["allocations"]] == names[11:]
     assert "next_token" not in second
 
 
@@ -44,7 +44,7 @@ def test_copy_of_the_catalog_shares_endpoints_until_they_change() -> None:
     assert copy.endpoints["default/web"] is feed.catalog.endpoints["default/web"]
     world.plan(world.at("default/web.1", "a2"))
     feed.refresh()
-    assert [len(each.endpoints["default/web"]) for each in (copy, feed.catalog)] == [1, 2]
+    assert [len(catalog.endpoints["default/web"]) for catalog in (copy, feed.catalog)] == [1, 2]
 
 
 async def test_large_body_is_written_in_steps() -> None:

@@ -78,7 +78,7 @@ def test_job_removed_during_a_listing_is_omitted() -> None:
 
     jobs = JobHandlers(_services(world))
     answer = _asked(lambda: jobs.ls(api_call(query=JobsQuery())), between)
-    assert [each["job"] for each in answer["jobs"]] == [f"default/{name}" for name in names[:-1]]
+    assert [job["job"] for job in answer["jobs"]] == [f"default/{name}" for name in names[:-1]]
 
 
 @pytest.mark.parametrize(
@@ -98,7 +98,7 @@ def test_job_list_can_be_filtered(query: JobsQuery, names: list[str]) -> None:
         world.submit(job(of, namespace=namespace))
     world.apply(StopJob("b", "web", "r", 0))
     answer = _asked(lambda: JobHandlers(_services(world)).ls(api_call(query=query)), lambda _: None)
-    assert [each["job"] for each in answer["jobs"]] == names
+    assert [job["job"] for job in answer["jobs"]] == names
 
 
 def test_small_and_large_jobs_count_allocations_the_same_way(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -116,4 +116,4 @@ def test_small_and_large_jobs_count_allocations_the_same_way(monkeypatch: pytest
     one_by_one = list(world.state.jobs())
     monkeypatch.setattr(views, "_FEW", 0)
     assert list(world.state.jobs()) == one_by_one
-    assert len({each.state for each in one_by_one}) > 3
+    assert len({job.state for job in one_by_one}) > 3

@@ -35,7 +35,7 @@ NOT_WALKED = {
     "/v1/jobs/{namespace}/{name}/version": "needs a leader",
     "/v1/secrets/{namespace}/{name}/values": "needs a key",
 }
-GETS = {each.path: each for each in all_routes() if each.method == "GET"}
+GETS = {route.path: route for route in all_routes() if route.method == "GET"}
 
 
 @pytest.fixture(scope="module")
@@ -56,8 +56,8 @@ def sizes(value: Any) -> Iterator[int]:
     """Yield the length of every array and object in a document."""
     if isinstance(value, dict | list):
         yield len(value)
-        for each in value.values() if isinstance(value, dict) else value:
-            yield from sizes(each)
+        for element in value.values() if isinstance(value, dict) else value:
+            yield from sizes(element)
 
 
 @pytest.mark.parametrize("path", [path for path in GETS if path not in NOT_WALKED])
@@ -82,7 +82,10 @@ async def test_exports_are_complete(replica: Replica) -> None:
     assert is_declared(whole, CatalogResponse)
     assert not is_declared(whole | {"extra": 1}, CatalogResponse)
     routed = await get_json(replica, "/v1/catalog?stale=true&routed=true")
-    assert ("shop" in {each["name"] for each in routed["services"]}, routed["endpoints"]) == (False, whole["endpoints"])
+    assert ("shop" in {service["name"] for service in routed["services"]}, routed["endpoints"]) == (
+        False,
+        whole["endpoints"],
+    )
     assert len(await get_json(replica, "/v1/catalog/prometheus?stale=true")) == 2 * COUNT
     assert len((await get_json(replica, "/v1/catalog/traefik?stale=true"))["http"]["routers"]) == COUNT + 1
 
@@ -125,10 +128,10 @@ async def test_client_follows_the_pages(replica: Replica, method: str, arguments
 async def test_client_limit_and_prefix(replica: Replica) -> None:
     client = DirectClient(replica)
     job = await client.jobs.get("web", limit=PAGE_ITEMS_MAX + 1)
-    assert [each.id for each in job.allocations] == [f"default/web.{n}" for n in range(PAGE_ITEMS_MAX + 1)]
+    assert [allocation.id for allocation in job.allocations] == [f"default/web.{n}" for n in range(PAGE_ITEMS_MAX + 1)]
     assert (job.replicas, "next_token" in as_json(job)) == (COUNT, True)
     assert "next_token" not in as_json(await client.jobs.get("web", limit=COUNT))
-    assert [each.id for each in (await client.nodes.list(prefix="x104", limit=3)).nodes] == [
+    assert [node.id for node in (await client.nodes.list(prefix="x104", limit=3)).nodes] == [
         "x104",
         "x1040",
         "x1041",
@@ -152,7 +155,7 @@ async def test_status_counts_the_nodes_that_it_does_not_list(replica: Replica) -
 async def test_service_and_route_count_ready_endpoints(replica: Replica) -> None:
     service = await get_json(replica, "/v1/services/default/shop?stale=true&limit=11")
     assert (service["ready"], service["total"]) == (1, COUNT)
-    assert [each["allocation"] for each in service["endpoints"]] == [f"default/web.{n}" for n in range(11)]
+    assert [endpoint["allocation"] for endpoint in service["endpoints"]] == [f"default/web.{n}" for n in range(11)]
     assert (await get_json(replica, "/v1/routes/default/web?stale=true"))["backends"][0]["ready"] == 1
 
 

@@ -40,7 +40,7 @@ def test_many_rollouts_advance_in_batches_and_none_is_skipped() -> None:
     async def propose(data: bytes, *, timeout_s: float) -> None:
         command = decode(data)
         assert isinstance(command, RollOut)
-        stepped.append([each.job for each in command.jobs])
+        stepped.append([step.job for step in command.jobs])
         world.apply(command)
 
     async def main() -> None:

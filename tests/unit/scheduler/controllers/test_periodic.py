@@ -165,7 +165,7 @@ def test_dry_run_places_one_run_of_an_existing_or_new_job(name: str) -> None:
     told = dry_run(
         world.state, world.state.freeze(), SubmitJob(job(name, kind="batch", cron=MINUTELY), "plan", -1, world.now_ms)
     )
-    assert [each.allocation for each in told.places] == [f"default/{name}.0"]
+    assert [placement.allocation for placement in told.places] == [f"default/{name}.0"]
 
 
 def test_forbid_skips_a_run_while_the_previous_is_active() -> None:
@@ -211,7 +211,10 @@ def test_allow_starts_a_run_beside_the_active_one() -> None:
     world.ends("default/web-run-2.0", BAD)
     assert world.state.job_state("default/web-run-2") == "failed"
     assert world.minute() == ["run-overlaps"]
-    assert sorted(each for each, _, _ in world.schedule().placed) == ["default/web-run-2.0", "default/web.0"]
+    assert sorted(allocation for allocation, _, _ in world.schedule().placed) == [
+        "default/web-run-2.0",
+        "default/web.0",
+    ]
     frozen, copy = world.state.freeze(), FSM()
     copy.restore(frozen.index, frozen.term, frozen.chunks())
     assert whole(copy) == whole(world.state)
@@ -234,7 +237,7 @@ def test_overlapping_runs_respect_quotas_and_shares() -> None:
     assert world.minute() == ["run-left-out"]
     assert "jobs" in world.state.job("default/web").skipped_reason
     world.ends("default/web.0", OK)
-    assert [each for each, _, _ in world.schedule().placed] == ["default/web-run-2.0"]
+    assert [allocation for allocation, _, _ in world.schedule().placed] == ["default/web-run-2.0"]
 
 
 def test_stop_ends_all_runs_but_no_other_job_with_such_a_name() -> None:
@@ -479,11 +482,11 @@ def test_schedules_match_a_ticking_clock_across_offset_changes(zone: str, day: s
         for time, now in zip(times, local, strict=True):
             passed = [now - n * tick for n in range((now - latest) // tick)] if fixed else [now]
             latest = max(latest, now)
-            if any(each.hour in hours and each.minute in minutes for each in passed):
+            if any(moment.hour in hours and moment.minute in minutes for moment in passed):
                 expected.append(time)
         for time in times[192 : -192 : 1 if SOAK else 7]:
-            assert next_ms(CronSchedule(schedule, zone), time) == min(each for each in expected if each > time)
-            assert last_ms(CronSchedule(schedule, zone), time) == max(each for each in expected if each <= time)
+            assert next_ms(CronSchedule(schedule, zone), time) == min(moment for moment in expected if moment > time)
+            assert last_ms(CronSchedule(schedule, zone), time) == max(moment for moment in expected if moment <= time)
 
 
 def test_clock_beyond_the_calendar_has_no_next_run() -> None:
@@ -530,7 +533,7 @@ def scheduled(schedule: str) -> SchedulerWorld:
 @pytest.mark.parametrize("step_ms", [0, 3_600_000, -3_600_000, 3650 * DAY_MS, -3650 * DAY_MS])
 def test_schedule_continues_after_a_clock_step_and_its_correction(step_ms: int) -> None:
     runs, proposals = lead(scheduled("* * * * *"), 0, step_ms, -step_ms)
-    assert all(len(each) in (10, 11) for each in runs)
+    assert all(len(run_name) in (10, 11) for run_name in runs)
     assert proposals <= 32
 
 

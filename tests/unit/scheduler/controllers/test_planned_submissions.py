@@ -43,7 +43,7 @@ def test_job_takes_one_entry_once_all_replicas_support_that(version: int, entrie
             await asyncio.sleep(1)
             assert len(cluster.entries) - before == entries
             assert len(cluster.events("place", do="bind")) == 3
-            assert sum(each.scheduling.stats.outcomes["placed"] for each in cluster.replicas.values()) == 3
+            assert sum(replica.scheduling.stats.outcomes["placed"] for replica in cluster.replicas.values()) == 3
             assert scheduling.in_flight == 0
 
     run_virtually(main())

@@ -143,7 +143,7 @@ def weigh(nodes: list[Node], node: Node, ask: Ask) -> tuple[int, int]:
     spread = 65536 // (1 + node.peers.get(ask.job, 0))
     disliked = sum(taint.effect == "PreferNoSchedule" and not puts_up_with(ask, taint) for taint in node.taints)
     untainted = 65536 // (1 + disliked)
-    devices_max = max(len(each.gpus) for each in nodes)
+    devices_max = max(len(node.gpus) for node in nodes)
     if ask.profile == "fragmentation" and devices_max:
         cpu, left = node.capacity[0] - node.used[0], without(node.gpus, ask.gpu)
         added = useless(cpu - ask.need[0], left, devices_max) - useless(cpu, node.gpus, devices_max)
@@ -157,7 +157,7 @@ def weigh(nodes: list[Node], node: Node, ask: Ask) -> tuple[int, int]:
         "balanced": 80 * (65536 - abs(free[0] - free[1])) + 80 * spread + 96 * untainted,
     }.get(ask.profile, 40 * sum(free) + 80 * spread + 96 * untainted)
     if ask.gpu and devices_max:
-        return total + 256 * (65536 - sum(node.gpus) * 65536 // max(1, *(sum(each.gpus) for each in nodes))), 512
+        return total + 256 * (65536 - sum(node.gpus) * 65536 // max(1, *(sum(node.gpus) for node in nodes))), 512
     return total, 256
 
 

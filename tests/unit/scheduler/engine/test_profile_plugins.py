@@ -96,7 +96,7 @@ def test_submission_planned_by_a_replica_that_has_not_seen_the_plugin_places_not
     lagging.apply(commands.SetProfile("", next(iter(BUILT_IN)), 2))
     spec = job(node_selector=(("rack", "warm"),))
     placements = Planner(lagging.state).plan_new_job(spec, lagging.now_ms).placements
-    assert [each.node for each in placements] == ["c"]
+    assert [placement.node for placement in placements] == ["c"]
     plan = commands.Plan(placements, "n1", "test", world.now_ms)
     assert world.apply(commands.SubmitJob(spec, "r", 0, world.now_ms, plan=plan)).outcome == "created"
     assert nodes_of(world, "web") == []
@@ -108,7 +108,7 @@ def test_job_rejected_by_a_plugin_blocks_no_other_in_a_long_queue() -> None:
     for name, labels in (("x", ()), ("y", ()), ("z", (("heat", "any"),))):
         world.submit(job(name, node_selector=(("skerry/node", "c"),), rules=PlacementRules(labels=labels)))
     made = Planner(world.state).plan(world.now_ms).placements
-    assert [(each.allocation, each.node) for each in made] == [("default/z.0", "c")]
+    assert [(placement.allocation, placement.node) for placement in made] == [("default/z.0", "c")]
 
 
 def test_explanation_names_the_plugin_that_rejects_all_nodes() -> None:
@@ -137,8 +137,8 @@ def test_cached_plugin_results_change_no_decision(history: list[tuple[Any, int]]
     world, twin = world_with(Cool()), world_with(Cool())
     kept = Planner(world.state)
     for spec, count in history:
-        for each in (world, twin):
-            each.submit(spec)
+        for variant in (world, twin):
+            variant.submit(spec)
         made = kept.plan(world.now_ms, limit=count).placements
         fresh = Planner(twin.state).plan(twin.now_ms, limit=count).placements
         assert made == fresh[: len(made)], "to take in what has landed since counts against the limit, too"
@@ -148,8 +148,8 @@ def test_cached_plugin_results_change_no_decision(history: list[tuple[Any, int]]
             now = world.state.cluster_view()
             assert record is not None
             assert place(now, request_for(record, now.resources, ordinal)).node == placement.node
-        for each in (world, twin):
-            each.plan(*made)
+        for variant in (world, twin):
+            variant.plan(*made)
 
 
 def broken(*_: Any) -> Any:

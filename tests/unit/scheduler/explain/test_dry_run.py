@@ -28,7 +28,7 @@ def plan(cluster: RolloutWorld, spec: Any) -> JobPlan:
 
 def where(cluster: RolloutWorld) -> dict[str, str]:
     allocations = cluster.state.job(WEB).allocations
-    return {each.id: each.node for each in allocations if each.state == "running"}
+    return {allocation.id: allocation.node for allocation in allocations if allocation.state == "running"}
 
 
 @pytest.mark.parametrize("replicas", [2, 4, 7])
@@ -37,8 +37,8 @@ def test_rollout_matches_the_dry_run(replicas: int) -> None:
     told = plan(cluster, web("2", replicas))
     cluster.submit(web("2", replicas))
     cluster.settle(seconds=80)
-    assert {each.allocation: each.node for each in told.places} == where(cluster)
-    assert [each.allocation for each in told.stops] == [f"{WEB}.{n}" for n in range(4)]
+    assert {placement.allocation: placement.node for placement in told.places} == where(cluster)
+    assert [stop.allocation for stop in told.stops] == [f"{WEB}.{n}" for n in range(4)]
     assert (told.outcome, told.version, told.waiting) == ("replaced", 2, 0)
     assert {"field": "env.V", "before": "1", "after": "2"} in as_json(told.changes)
 
@@ -46,8 +46,8 @@ def test_rollout_matches_the_dry_run(replicas: int) -> None:
 def test_scaling_lists_only_added_and_removed_allocations() -> None:
     cluster = deployed()
     more, fewer = plan(cluster, web("1", 6)), plan(cluster, web("1", 3))
-    assert ([each.allocation for each in more.places], more.stops) == ([f"{WEB}.4", f"{WEB}.5"], [])
-    assert ([each.allocation for each in fewer.stops], fewer.places) == ([f"{WEB}.3"], [])
+    assert ([placement.allocation for placement in more.places], more.stops) == ([f"{WEB}.4", f"{WEB}.5"], [])
+    assert ([stop.allocation for stop in fewer.stops], fewer.places) == ([f"{WEB}.3"], [])
 
 
 def test_preemption_victims_are_listed() -> None:
@@ -85,7 +85,7 @@ def test_dry_run_terminates_with_a_lost_node() -> None:
 
 def test_dry_run_follows_a_surge_to_its_end() -> None:
     told = plan(deployed(2), web("2", 2, unavailable_max=0, surge_max=1))
-    assert [each.allocation for each in told.places] == [f"{WEB}.0", f"{WEB}.1"]
+    assert [placement.allocation for placement in told.places] == [f"{WEB}.0", f"{WEB}.1"]
     assert told.waiting == 0
 
 

@@ -202,9 +202,9 @@ def test_forecasts_of_one_command_are_bounded_alike_on_every_replica(monkeypatch
     copy = SchedulerWorld()
     copy.state = restored(world.state)
     reservation_due(world.state.store, world.now_ms)  # only the leader does this
-    for each in (world, copy):
-        each.apply(commands.Reserve(world.now_ms + 1))
-        assert each.state.store.feature(DeadlineTable).work < 25_000
+    for variant in (world, copy):
+        variant.apply(commands.Reserve(world.now_ms + 1))
+        assert variant.state.store.feature(DeadlineTable).work < 25_000
     assert copy.state.digest() == world.state.digest()
 
 
@@ -237,9 +237,13 @@ def test_overrun_warns_before_the_deadline_is_missed(busy: SchedulerWorld):
     assert tick(busy, 1) == [("report", "at-risk")]
     assert "at risk, because" in why(busy, "report")
     (metric,) = [
-        each for each in deadline_metrics(busy.state.store, is_leader=True) if each.name.endswith("deadline_jobs")
+        family for family in deadline_metrics(busy.state.store, is_leader=True) if family.name.endswith("deadline_jobs")
     ]
-    assert {each.labels["state"]: each.value for each in metric.samples} == {"on-track": 0, "at-risk": 1, "missed": 0}
+    assert {sample.labels["state"]: sample.value for sample in metric.samples} == {
+        "on-track": 0,
+        "at-risk": 1,
+        "missed": 0,
+    }
     assert tick(busy, 21) == [("report", "missed")]
     busy.ends("default/first.0")
     assert placed(busy) == ["report.0"], "a late job still runs"

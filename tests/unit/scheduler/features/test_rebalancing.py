@@ -82,9 +82,9 @@ class Cluster(SchedulerWorld):
         return Loads(
             {node: None for node in store.nodes.slot_of if node not in self.silent},
             {
-                each.allocation(at): Load(self.use.get(each.name, 0))
-                for each in store.jobs
-                for at in range(each.replicas)
+                job_record.allocation(at): Load(self.use.get(job_record.name, 0))
+                for job_record in store.jobs
+                for at in range(job_record.replicas)
             },
         )
 
@@ -104,11 +104,11 @@ class Cluster(SchedulerWorld):
 
     def migrate(self) -> None:
         """Play the agents' part in the migrations in progress."""
-        for each in self.state.store.migrations.active:
-            for node, step in ((each.source, Step.OFFERED), (each.destination, Step.PREPARED)):
-                self.apply(commands.ReportMigration(node, (MigrationReport(each.id, step),), self.now_ms))
-            self.report(each.allocation, "exited", STOPPED, node=each.source, epoch=each.source_epoch)
-            self.report(each.allocation, "running", node=each.destination, epoch=each.id)
+        for migration in self.state.store.migrations.active:
+            for node, step in ((migration.source, Step.OFFERED), (migration.destination, Step.PREPARED)):
+                self.apply(commands.ReportMigration(node, (MigrationReport(migration.id, step),), self.now_ms))
+            self.report(migration.allocation, "exited", STOPPED, node=migration.source, epoch=migration.source_epoch)
+            self.report(migration.allocation, "running", node=migration.destination, epoch=migration.id)
 
     def place(self) -> bool:
         plan = self.plan(*self.planner.plan(self.now_ms).placements)
@@ -249,8 +249,10 @@ def test_failed_move_is_not_repeated_at_once() -> None:
     cluster = hot()
     cluster.apply(cluster.command())
     cluster.advance()
-    cluster.apply(commands.AbortMigration((each := cluster.state.store.migrations.active[0]).id, "no", cluster.now_ms))
-    cluster.report(each.allocation, "exited", STOPPED, node="b", epoch=each.id)
+    cluster.apply(
+        commands.AbortMigration((migration := cluster.state.store.migrations.active[0]).id, "no", cluster.now_ms)
+    )
+    cluster.report(migration.allocation, "exited", STOPPED, node="b", epoch=migration.id)
     assert not cluster.round()
     cluster.now_ms += RETRY_MS
     assert cluster.round()
@@ -296,7 +298,7 @@ def test_noise_alone_moves_nothing_but_a_real_gap_does() -> None:
                 tracker.observe(cluster.now_ms, node, {f"default/web.{at}": (use, 0)})
         loads = tracker.loads(cluster.now_ms)
         certain = replace(
-            loads, allocations={name: Load(each.cpu_millicores) for name, each in loads.allocations.items()}
+            loads, allocations={name: Load(load.cpu_millicores) for name, load in loads.allocations.items()}
         )
         assert cluster.planned(loads=certain).moves
         return len(cluster.planned(loads=loads).moves)
@@ -418,7 +420,7 @@ def test_each_round_of_defragmentation_places_a_pending_allocation(there: list[i
     cluster.place()
 
     def pending() -> int:
-        return sum(len(each.pending) for each in cluster.state.store.jobs)
+        return sum(len(job.pending) for job in cluster.state.store.jobs)
 
     before = pending()
     while cluster.round():

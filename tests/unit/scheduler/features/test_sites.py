@@ -92,7 +92,7 @@ def solar() -> SchedulerWorld:
 def test_each_weight_selects_the_node_that_is_best_by_it(world: SchedulerWorld, score: str, profile: str):
     placement = {"weights": {score: 100}, "clients": {"eu": 1, "unknown": 5}, "data": {"data": 1}}
     world.submit(spec(placement=placement, replicas=3, schedulerName=profile))
-    assert [each.node for each in Planner(restored(world.state)).plan(NOW_MS).placements] == [score] * 3
+    assert [placement.node for placement in Planner(restored(world.state)).plan(NOW_MS).placements] == [score] * 3
     best = next(iter(scores(world).values()))
     assert (best.node, best.parts[score], list(best.values)) == (score, best.of, [score])
 
@@ -100,7 +100,7 @@ def test_each_weight_selects_the_node_that_is_best_by_it(world: SchedulerWorld, 
 def test_the_larger_weight_wins_and_one_planner_tells_the_jobs_apart(world: SchedulerWorld):
     world.submit(spec("near", {"weights": {"latency": 100, "cost": 30}, "clients": {"eu": 1}}))
     world.submit(spec("thrifty", {"weights": {"latency": 30, "cost": 100}, "clients": {"eu": 1}}))
-    assert {each.allocation: each.node for each in Planner(world.state).plan(NOW_MS).placements} == {
+    assert {placement.allocation: placement.node for placement in Planner(world.state).plan(NOW_MS).placements} == {
         "default/near.0": "latency",
         "default/thrifty.0": "cost",
     }

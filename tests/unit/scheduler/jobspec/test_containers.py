@@ -29,7 +29,7 @@ def test_request_is_that_of_the_largest_stage(init_cpu: float, request_millicore
     inits = [limited(SIDECAR, 0.5), limited({"name": "setup", "image": "app:1"}, init_cpu)]
     job = resolve_object(limited(HELPER, 1) | {"initContainers": inits, "containers": [limited(HELPER, 2)]})
     assert (job.cpu_millicores, job.workload.limits.cpu_millicores) == (request_millicores, 3500)
-    assert [each.limits.cpu_millicores for each in job.workload.amounts] == [1000, 500, init_cpu * 1000, 2000]
+    assert [amounts.limits.cpu_millicores for amounts in job.workload.amounts] == [1000, 500, init_cpu * 1000, 2000]
 
 
 @pytest.mark.parametrize(
@@ -61,7 +61,7 @@ def test_invalid_container_is_refused_by_name(fields: dict[str, Any], message: s
 
 
 def pod_with(shared: dict[str, Any], *own: dict[str, Any], **pod: Any) -> ResolvedJob:
-    containers = [HELPER | {"name": f"c{number}", "resources": each} for number, each in enumerate(own)]
+    containers = [HELPER | {"name": f"c{number}", "resources": container} for number, container in enumerate(own)]
     (job,) = convert([manifest("Deployment", pod={"resources": shared, "containers": containers, **pod})]).jobs
     return resolve_object(job)
 
@@ -113,7 +113,7 @@ def test_invalid_pod_resources_are_refused(shared: dict[str, Any], own: list[dic
 
 @pytest.mark.parametrize(("main_cpu", "avoids"), [(1, True), (1.5, False)])
 def test_pod_avoids_the_nodes_on_which_it_would_expect_exclusive_cpus(main_cpu: float, avoids: bool) -> None:
-    main, helper = (HELPER | {"resources": {"limits": {"cpu": each, "memory": "64Mi"}}} for each in (main_cpu, 0.5))
+    main, helper = (HELPER | {"resources": {"limits": {"cpu": cpu, "memory": "64Mi"}}} for cpu in (main_cpu, 0.5))
     assert ("skerry/cpu-policy" in repr(resolve_object(main | {"containers": [helper]}))) is avoids
 
 

@@ -47,15 +47,19 @@ def translate(spec: Json) -> NetworkPolicySpec:
 
 
 def selects(selector: Json, labels: dict[str, str]) -> bool:
-    for each in selector.get("matchExpressions", ()):
-        found = labels.get(each["key"]) in each["values"] if "values" in each else each["key"] in labels
-        if found != (each["operator"] in ("In", "Exists")):
+    for expression in selector.get("matchExpressions", ()):
+        found = (
+            labels.get(expression["key"]) in expression["values"]
+            if "values" in expression
+            else expression["key"] in labels
+        )
+        if found != (expression["operator"] in ("In", "Exists")):
             return False
     return selector.get("matchLabels", {}).items() <= labels.items()
 
 
 def in_range(peer: Peer, cidr: str, excluded: Any) -> bool:
-    inside = [ip_address(peer.address) in ip_network(each, strict=False) for each in (cidr, *excluded)]
+    inside = [ip_address(peer.address) in ip_network(block, strict=False) for block in (cidr, *excluded)]
     return inside[0] and not any(inside[1:])
 
 
@@ -102,7 +106,7 @@ def skerry_allows(spec: NetworkPolicySpec, direction: str, pod: Peer, peer: Peer
     if rules is None or not matches(spec.selector.requirements(), pod.labels):
         return True
     return any(
-        has_peer(rule) and (not rule.ports or any(has_port(PortMatch.parse(each)) for each in rule.ports))
+        has_peer(rule) and (not rule.ports or any(has_port(PortMatch.parse(port_text)) for port_text in rule.ports))
         for rule in rules
     )
 

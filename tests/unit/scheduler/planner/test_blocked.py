@@ -36,8 +36,8 @@ class Queue:
     def __init__(self, *jobs: ResolvedJob, cpu: int = 1000) -> None:
         self.world = SchedulerWorld("a1", cpu=cpu)
         self.world.apply(commands.SetNodeLabels("a1", {"zone": "a"}, (), 1))
-        for each in jobs:
-            self.world.submit(each)
+        for spec in jobs:
+            self.world.submit(spec)
         self.planner = Planner(self.world.state)
 
     def rest(self, **options: Any) -> list[str]:
@@ -71,8 +71,8 @@ def test_later_job_is_retried_when_the_first_still_does_not_fit() -> None:
     queue = Queue(job("old", cpu_millicores=900))
     assert queue.rest() == ["old"]
     many = [large(f"x{number}") for number in range(20)]
-    for each in (*many, job("y", cpu_millicores=500), job("z", cpu_millicores=400)):
-        queue.world.submit(each)
+    for spec in (*many, job("y", cpu_millicores=500), job("z", cpu_millicores=400)):
+        queue.world.submit(spec)
     assert queue.rest() == []
     queue.world.stop("old")
     queue.world.ends("default/old.0")
@@ -91,8 +91,8 @@ def test_gang_does_not_represent_other_jobs() -> None:
 def test_anti_affine_job_does_not_represent_other_jobs() -> None:
     queue = Queue(job("web"))
     assert queue.rest() == ["web"]
-    for each in (job("x", rules=APART), job("y", rules=APART), job("z")):
-        queue.world.submit(each)
+    for spec in (job("x", rules=APART), job("y", rules=APART), job("z")):
+        queue.world.submit(spec)
     assert queue.rest() == ["z"]
 
 
@@ -190,9 +190,9 @@ def test_blocked_jobs_are_not_scanned_without_a_relevant_change() -> None:
     class Kinds(OrderedDict[Any, Any]):
         def items(self) -> Any:
             nonlocal looked
-            for each in super().items():
+            for pair in super().items():
                 looked += 1
-                yield each
+                yield pair
 
     blocked._by_cause["full"].parked = Kinds()
     with patch("scheduler.planner.blocked.LONG_QUEUE_JOBS", 0):
@@ -233,7 +233,7 @@ def test_blocked_job_is_not_retried_per_placement_when_other_jobs_have_affinity(
         placements = planner.plan(world.now_ms).placements
         if placements:
             world.plan(*placements)
-        return [each.allocation for each in placements]
+        return [placement.allocation for placement in placements]
 
     world.submit(job("web", cpu_millicores=3000, rules=APART))
     assert placed() == ["default/web.0"]
@@ -259,4 +259,4 @@ def test_blocked_job_is_requeued_when_a_lower_priority_replaces_an_equal_one(rul
     assert not planner.plan(world.now_ms).placements
     world.ends("default/equal.0")
     index = world.plan(world.at("default/low.0", "a1")).index  # another replica was faster
-    assert [each.victims for each in planner.plan(world.now_ms).placements] == [(("default/low.0", index),)]
+    assert [placement.victims for placement in planner.plan(world.now_ms).placements] == [(("default/low.0", index),)]

@@ -353,7 +353,7 @@ def test_attempt_with_unknown_outcome_and_its_successor_may_both_be_in_flight() 
     older, newer = (world.at("default/web.0", f"a{attempt}", attempt=attempt) for attempt in (1, 2))
     both = {("default/web.0", 1): older, ("default/web.0", 2): newer}
     for flying in (both, {("default/web.0", 2): newer}):
-        assert [each.allocation for each in planner.plan(world.now_ms, in_flight=flying).placements] == [
+        assert [placement.allocation for placement in planner.plan(world.now_ms, in_flight=flying).placements] == [
             "default/other.0"
         ]
     assert len(planner.plan(world.now_ms).placements) == 2

@@ -428,10 +428,14 @@ def test_no_preemption_for_a_replica_that_fits_once_the_nominated_one_is_placed(
     planner = Planner(world.state)
 
     def refused() -> list[str]:
-        return [each.code for _ in range(3) for each in world.plan(*planner.plan(world.now_ms).placements).refused]
+        return [
+            refusal.code for _ in range(3) for refusal in world.plan(*planner.plan(world.now_ms).placements).refused
+        ]
 
     codes = refused()
-    stopping = [each for each in ("default/low.0", "default/low.1") if world.state_of(each) == "stopping"]
+    stopping = [
+        allocation for allocation in ("default/low.0", "default/low.1") if world.state_of(allocation) == "stopping"
+    ]
     assert (len(stopping), codes) == (1, [])
     world.ends(stopping[0])
     assert not refused()

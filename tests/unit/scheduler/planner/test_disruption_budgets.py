@@ -41,9 +41,9 @@ def act_on_nodes(world: SchedulerWorld) -> None:
         assigned, stops = world.state.desired_for(node)
         for stop in stops:
             world.report(stop.allocation, "exited", STOPPED, node=node, epoch=stop.epoch)
-        for each in assigned:
-            if world.state_of(each.allocation) == "placed":
-                world.runs(each.allocation)
+        for assignment in assigned:
+            if world.state_of(assignment.allocation) == "placed":
+                world.runs(assignment.allocation)
 
 
 def look(world: SchedulerWorld) -> None:
@@ -245,7 +245,7 @@ class Random(SchedulerWorld):
 
     def standing(self) -> dict[str, Any]:
         store = self.state.store
-        return {each.id: store.budgets.status(each) for each in store.jobs}
+        return {job.id: store.budgets.status(job) for job in store.jobs}
 
     def settled(self) -> None:
         for _ in range(40):
@@ -308,12 +308,12 @@ def test_budgets_are_never_violated_and_no_placeable_job_stays_pending(
         node = f"n{rng.randrange(nodes)}"
         world.cordon(node, rng.choice(("draining", "ready")))
         world.settled()
-    for each in list(world.state.store.jobs):
-        if len(each.pending):
-            assert not could_go(world, each.id)
-            if not each.ports and not each.spec.gpu_thousandths:
-                told = "disruption budgets prevent" in why(world, each.name)
-                assert told == could_go(world, each.id, whatever_budgets_say=True)
+    for job_record in list(world.state.store.jobs):
+        if len(job_record.pending):
+            assert not could_go(world, job_record.id)
+            if not job_record.ports and not job_record.spec.gpu_thousandths:
+                told = "disruption budgets prevent" in why(world, job_record.name)
+                assert told == could_go(world, job_record.id, whatever_budgets_say=True)
 
 
 def test_explanations_name_the_blocking_budget() -> None:

@@ -71,12 +71,12 @@ def test_cpu_selection_agrees_with_brute_force(policy: str, sizes: tuple[int, ..
 
 def test_threads_come_from_as_few_cores_as_possible() -> None:
     cores = [(0, 4), (1, 5), (2, 6)]
-    for held in (each for size in range(6) for each in combinations((0, 1, 2, 4, 5, 6), size)):
+    for held in (subset for size in range(6) for subset in combinations((0, 1, 2, 4, 5, 6), size)):
         free = [cpu for core in cores for cpu in core if cpu not in held]
         for count in range(1, len(free) + 1):
             picked = pick_threads(cores, held, count)
             assert len(set(picked) & set(free)) == len(picked) == count
-            fewest = min(len({cpu % 4 for cpu in each}) for each in combinations(free, count))
+            fewest = min(len({cpu % 4 for cpu in subset}) for subset in combinations(free, count))
             assert len({cpu % 4 for cpu in picked}) == fewest
     assert pick_threads(cores, [1], 1) == [5], "whole cores stay whole"
 
@@ -137,7 +137,7 @@ def test_a_job_waits_for_a_numa_node_and_explain_says_so() -> None:
     need = "2 exclusive CPUs in 1 NUMA node (single-numa-node)"
     assert as_json(shown.nodes) == [{"node": "a1", "filter": "exclusive-cpus", "need": need, "have": "1 + 1 free"}]
     assert need in shown.nearest.change
-    assert [each.code for each in world.plan(world.at("default/c.0", "a1")).refused] == ["no-exclusive-cpus"]
+    assert [refusal.code for refusal in world.plan(world.at("default/c.0", "a1")).refused] == ["no-exclusive-cpus"]
     assert check_feasible(world.state, pinned("d", 3)) is None
     assert "1 fail exclusive-cpus" in str(check_feasible(world.state, pinned("d", 4)))
     world.stop("b")
@@ -163,7 +163,7 @@ def test_preemption_frees_one_numa_node_and_the_nomination_keeps_it() -> None:
 def test_a_gang_is_placed_only_if_every_member_gets_a_numa_node() -> None:
     world = cluster("single-numa-node", 3, 3)
     assert run(world, pinned("three", 2, replicas=3, gang=True)) is None
-    assert len(world.plan(*(world.at(f"default/three.{each}", "a1") for each in range(3))).refused) == 3
+    assert len(world.plan(*(world.at(f"default/three.{number}", "a1") for number in range(3))).refused) == 3
     assert run(world, pinned("two", 2, replicas=2, gang=True)) == [0, 1]
 
 
@@ -190,7 +190,7 @@ def test_random_jobs_get_disjoint_cpus_that_the_policy_allows(seed: int) -> None
             stop_victims(world)
         plan = warm.plan(world.now_ms).placements
         refused = world.plan(*plan).refused
-        assert not [each for each in refused if "exclusive" in f"{each.code} {each.reason}"]
+        assert not [refusal for refusal in refused if "exclusive" in f"{refusal.code} {refusal.reason}"]
         for rows, pool in zip(store.nodes.rows, store.nodes.cpus.pools.values(), strict=True):
             held = [store.attempts.cpus[row] for row in rows]
             assert len({cpu for cpus in held for cpu in cpus}) == sum(map(len, held)) == 11 - sum(pool.free)

@@ -166,13 +166,13 @@ def test_unused_resource_names_free_their_slots() -> None:
     """Replicas that started at different times count them in different places, and decide and refuse alike."""
     world = SchedulerWorld()
     for number in range(NAMES_MAX // 16):
-        world.register(f"a{number}", extended={f"x.io/r{number}-{each}": 1 for each in range(16)})
+        world.register(f"a{number}", extended={f"x.io/r{number}-{index}": 1 for index in range(16)})
     refused = world.register("late", extended={FPGA: 1})
     assert refused.code == "too-many-resources"
     assert world.state.node("late") is None
     world.submit(job(extended={"x.io/r0-0": 1}))
     world.schedule()
-    assert world.register("a0", extended={f"x.io/s{each}": 1 for each in range(15)}).outcome == "updated"
+    assert world.register("a0", extended={f"x.io/s{number}": 1 for number in range(15)}).outcome == "updated"
     again = FSM()
     again.restore(world.state.index, 1, world.state.freeze().chunks())
     assert again.store.nodes.capacities.resources != world.state.store.nodes.capacities.resources
@@ -211,4 +211,4 @@ def test_request_for_an_unknown_resource_is_its_own_class() -> None:
     world.submit(job("plain"))
     assert len(planner.plan(world.now_ms).placements) == 1
     world.submit(job("special", extended={"example.com/fpga": 1}))
-    assert [each.allocation for each in planner.plan(world.now_ms).placements] == ["default/plain.0"]
+    assert [placement.allocation for placement in planner.plan(world.now_ms).placements] == ["default/plain.0"]

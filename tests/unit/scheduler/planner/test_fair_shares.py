@@ -63,17 +63,17 @@ def test_contended_capacity_is_divided_by_weight():
 def test_namespace_with_the_lowest_weighted_share_is_served_first(weights, shapes, limit):
     """Shares are of what each has most of; while everybody finds room, the last one of each came at the smallest."""
     world, whole = SchedulerWorld("a1", "a2", cpu=1200, memory=1200), 2400
-    each = {}
+    per_namespace = {}
     for number, weight in enumerate(weights):
         namespace, (cpu, memory) = f"n{number}", shapes[number]
         weigh(world, namespace, weight)
         amounts = {"cpu_millicores": cpu * 20, "memory_bytes": memory * 20}
         world.submit(job("all", namespace=namespace, replicas=200, kind="batch", **amounts))
-        each[namespace] = max(cpu, memory) * 20 / whole / weight
+        per_namespace[namespace] = max(cpu, memory) * 20 / whole / weight
     planner = Planner(world.state)
     while not (drafted := planner.plan(world.now_ms, limit=limit)).blocked:
         assert drafted.placements
         assert world.plan(*drafted.placements).refused == ()
-        lowest = min(live(world, namespace) * by_weight for namespace, by_weight in each.items())
-        for namespace, by_weight in each.items():
+        lowest = min(live(world, namespace) * by_weight for namespace, by_weight in per_namespace.items())
+        for namespace, by_weight in per_namespace.items():
             assert (live(world, namespace) - 1) * by_weight <= lowest + 1 / 1000

@@ -29,7 +29,7 @@ def cycle(world: SchedulerWorld, planner: Planner) -> Counter[str]:
     """Plan and apply once, and return the number of new attempts by node."""
     placements = planner.plan(world.now_ms).placements
     assert world.plan(*placements).refused == ()
-    return Counter(each.node for each in placements)
+    return Counter(placement.node for placement in placements)
 
 
 def fill(world: SchedulerWorld, node: str, count: int = PER_NODE) -> None:
@@ -53,7 +53,7 @@ def test_placements_in_flight_count() -> None:
     world = SchedulerWorld("a1", network=NETWORK)
     world.submit(job(replicas=8))
     first = Planner(world.state).plan(world.now_ms, limit=3).placements
-    in_flight = {(each.allocation, each.attempt): each for each in first}
+    in_flight = {(placement.allocation, placement.attempt): placement for placement in first}
     assert len(first) + len(Planner(world.state).plan(world.now_ms, in_flight=in_flight).placements) == PER_NODE
 
 
@@ -61,7 +61,7 @@ def test_stale_plan_is_cut_at_the_last_address_and_the_next_cycle_places_the_res
     world = SchedulerWorld("a1", "a2", network=NETWORK)
     world.submit(job(replicas=8))
     result = world.plan(*(world.at(f"default/web.{n}", "a1") for n in range(8)))
-    assert [each.code for each in result.refused] == 3 * ["no-free-address"]
+    assert [refusal.code for refusal in result.refused] == 3 * ["no-free-address"]
     assert cycle(world, Planner(world.state)) == {"a2": 3}
 
 
@@ -90,7 +90,7 @@ def test_job_on_the_host_network_needs_no_address(waiting: int) -> None:
     world.submit(job(network="host"))
     while (planned := planner.plan(world.now_ms)).more and not planned.placements:
         pass
-    assert [each.allocation for each in planned.placements] == ["default/web.0"]
+    assert [placement.allocation for placement in planned.placements] == ["default/web.0"]
     assert not world.plan(*planned.placements).refused
 
 
@@ -128,7 +128,7 @@ def test_gang_member_returns_to_the_address_that_is_held_for_it() -> None:
     world.submit(job("other"))
     assert not cycle(world, planner)
     world.now_ms += 2_000
-    assert [each.allocation for each in planner.plan(world.now_ms).placements] == ["default/web.0"]
+    assert [placement.allocation for placement in planner.plan(world.now_ms).placements] == ["default/web.0"]
 
 
 def test_migration_needs_an_address_at_its_destination() -> None:

@@ -153,7 +153,7 @@ def crowded(*nodes: str) -> SchedulerWorld:
 
 def leaving(world: SchedulerWorld) -> list[str]:
     shown = [world.state.job(name) for name in world.state.store.jobs.by_id]
-    return [item.id for each in shown for item in each.allocations if item.state == "stopping"]
+    return [item.id for shown_job in shown for item in shown_job.allocations if item.state == "stopping"]
 
 
 def test_preemption_holds_capacity_for_the_whole_gang_until_all_victims_exit() -> None:

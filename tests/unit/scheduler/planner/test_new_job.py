@@ -38,7 +38,7 @@ class Bench:
 
     def plan(self, spec: ResolvedJob, **options: Any) -> tuple[Placement, ...]:
         placements = self.planner.plan_new_job(spec, self.world.now_ms, in_flight=self.in_flight, **options).placements
-        self.in_flight |= {(each.allocation, each.attempt): each for each in placements}
+        self.in_flight |= {(placement.allocation, placement.attempt): placement for placement in placements}
         return placements
 
     def command(self, spec: ResolvedJob, **options: Any) -> SubmitJob:

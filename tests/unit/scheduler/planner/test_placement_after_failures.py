@@ -46,8 +46,8 @@ class Cluster(TracedWorld):
         self.planner = Planner(self.state)
 
     def allocations(self, state: str, name: str = "") -> list[Allocation]:
-        jobs = [self.state.job(each.id) for each in self.state.store.jobs if each.name.startswith(name)]
-        return [item for each in jobs for item in each.allocations if item.state == state]
+        jobs = [self.state.job(job.id) for job in self.state.store.jobs if job.name.startswith(name)]
+        return [item for job in jobs for item in job.allocations if item.state == state]
 
     def run(self, seconds: int) -> None:
         """Jobs named short* finish within three seconds.  One stopping allocation exits per second."""
@@ -120,7 +120,7 @@ def test_broken_node_does_not_use_up_retries_and_recovers_in_time(jobs: int, rep
         retries = per_index if replicas > 1 else {"backoff_limit": 2}
         cluster.submit(job(f"short{number}", kind="batch", replicas=replicas, cpu_millicores=500, **retries))
     cluster.run(8)
-    assert any("failing on a1" in why_not_placed(cluster.state, each.id, 0) for each in cluster.state.store.jobs)
+    assert any("failing on a1" in why_not_placed(cluster.state, job.id, 0) for job in cluster.state.store.jobs)
     cluster.run(30)
     assert len(cluster.allocations("complete")) == 24
     cluster.restart()

@@ -151,7 +151,7 @@ def test_job_does_not_preempt_workloads_it_has_affinity_to(cpu: int, leave: int 
         )
     )
     made = make_plan(world.state, world.now_ms).placements
-    assert [len(each.victims or ()) for each in made] == ([] if leave is None else [leave])
+    assert [len(placement.victims or ()) for placement in made] == ([] if leave is None else [leave])
 
 
 def test_two_jobs_do_not_preempt_each_others_affinity_targets() -> None:
@@ -350,13 +350,17 @@ def is_needed(world: SchedulerWorld, made: Placement, plan: Sequence[Placement])
         made.allocation.rpartition(".")[0],
     )
     gang = store.jobs.by_id[name].spec.gang
-    together = [each for each in plan if gang and each.allocation.startswith(f"{name}.") and each.node == made.node]
-    rows = sorted({store.find(*victim) for each in together or [made] for victim in each.victims or ()})
+    together = [
+        placement
+        for placement in plan
+        if gang and placement.allocation.startswith(f"{name}.") and placement.node == made.node
+    ]
+    rows = sorted({store.find(*victim) for placement in together or [made] for victim in placement.victims or ()})
 
     def fits(without: list[int]) -> bool:
         return fits_on(world.state, name, slot, without, max(1, len(together)))
 
-    return fits(rows) and not any(fits([each for each in rows if each != row]) for row in rows)
+    return fits(rows) and not any(fits([other for other in rows if other != row]) for row in rows)
 
 
 jobs = st.lists(
@@ -391,8 +395,8 @@ def test_preemption_ends_without_needless_victims_or_inversion(
         world.submit(job(f"j{number}", priority=priority, ports=ports, gang=gang, **size))
         for _ in range(60):
             made = make_plan(world.state, world.now_ms).placements
-            for each in made[:1]:
-                assert is_needed(world, each, made)
+            for placement in made[:1]:
+                assert is_needed(world, placement, made)
             assert {refusal.code for refusal in world.plan(*made).refused} <= {"gang-incomplete"}
             shown = {name: now for other in range(number + 1) for name, now in states(world, f"j{other}").items()}
             leaving = [name for name, now in shown.items() if now == "stopping"]
@@ -525,4 +529,4 @@ def test_nomination_from_before_a_lost_node_returned_does_not_skip_the_backoff()
     world.ends("default/high.0", BAD)
     for later_ms, is_placed in ((0, False), (60_000, True)):
         planned = make_plan(world.state, world.now_ms + later_ms).placements
-        assert ("default/high.0" in [each.allocation for each in planned]) == is_placed
+        assert ("default/high.0" in [placement.allocation for placement in planned]) == is_placed

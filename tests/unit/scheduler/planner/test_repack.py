@@ -58,7 +58,9 @@ def gap(rng: Random) -> float:
         tasks += [(WORTH[priority], cores, memory)] * copies
     made = make_plan(world.state, world.now_ms)
     assert world.plan(*made.placements).refused == ()
-    placed = sum(WORTH[world.state.store.locate(each.allocation)[0].spec.priority] for each in made.placements)
+    placed = sum(
+        WORTH[world.state.store.locate(placement.allocation)[0].spec.priority] for placement in made.placements
+    )
     best = optimum(nodes, tasks)
     return 1 - placed / best if best else 0.0
 
@@ -77,10 +79,10 @@ def test_small_jobs_overtake_a_large_job_only_while_it_is_new() -> None:
     for name in ("b", "c"):
         world.submit(job(name, cpu_millicores=2000))
     fresh = make_plan(world.state, world.now_ms)
-    assert [each.allocation for each in fresh.placements] == ["default/b.0", "default/c.0"]
+    assert [placement.allocation for placement in fresh.placements] == ["default/b.0", "default/c.0"]
     assert fresh.blocked == ("default/large",)
     later = make_plan(world.state, world.now_ms + WAITED_MS)
-    assert [each.allocation for each in later.placements] == ["default/large.0"]
+    assert [placement.allocation for placement in later.placements] == ["default/large.0"]
     assert sorted(later.blocked) == ["default/b", "default/c"]
 
 
@@ -89,7 +91,9 @@ def test_higher_priority_is_not_traded_for_more_lower_priority() -> None:
     world.submit(job("large", cpu_millicores=4000, priority=5))
     for name in ("b", "c"):
         world.submit(job(name, cpu_millicores=2000))
-    assert [each.allocation for each in make_plan(world.state, world.now_ms).placements] == ["default/large.0"]
+    assert [placement.allocation for placement in make_plan(world.state, world.now_ms).placements] == [
+        "default/large.0"
+    ]
 
 
 def test_placement_that_another_has_affinity_to_is_not_repacked() -> None:

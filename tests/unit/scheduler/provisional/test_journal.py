@@ -33,7 +33,7 @@ def test_power_loss_keeps_everything_that_was_acknowledged(operations: int) -> N
             journal.append([entry(index)])
             acknowledged = index
     checkpoint, entries = astuple(Journal(disk.reopen()).load())
-    assert [each.index for each in entries] == list(range(checkpoint.index + 1, checkpoint.index + len(entries) + 1))
+    assert [entry.index for entry in entries] == list(range(checkpoint.index + 1, checkpoint.index + len(entries) + 1))
     assert checkpoint.index + len(entries) in (acknowledged, acknowledged + 1)
 
 

@@ -279,7 +279,10 @@ def test_agents_get_no_order_about_strong_jobs() -> None:
     side.submit(available())
     side.start()
     desired = side.fork.for_agent(Desired(0, 1, *side.state.desired_for("a1")))
-    assert {each.allocation: each.origin for each in desired.assignments} == {"default/other.0": "", WEB_0: "n1/s"}
+    assert {assignment.allocation: assignment.origin for assignment in desired.assignments} == {
+        "default/other.0": "",
+        WEB_0: "n1/s",
+    }
     assert not desired.stops
 
 
@@ -309,7 +312,7 @@ def test_large_fork_is_merged_in_several_commands() -> None:
     world = SchedulerWorld("a1", cpu=1 << 20, memory=1 << 40, pids=1 << 20)
     side = ForkedWorld(world, 1, "a1")
     for step in range(12):
-        side.submit(available(replicas=200, env={f"V{each}": str(step % 10) * 4_000 for each in range(30)}))
+        side.submit(available(replicas=200, env={f"V{number}": str(step % 10) * 4_000 for number in range(30)}))
     side.start()
     assert len(side.fork.merge_commands(0)) > 1
     side.merge()
@@ -370,11 +373,11 @@ def test_only_a_quorum_rolls_back_to_a_strong_revision() -> None:
     world.now_ms += 3_600_000
     world.submit(resolve_object(file | {"command": ["/bin/b"], "replicas": 30, "consistency": "available"}))
     side = ForkedWorld(world, 1, "a1")
-    for each in (side, world):
+    for variant in (side, world):
         for _ in range(3):
-            each.now_ms += 3_600_000
-            if step := rollout_due(each.state.store, each.now_ms, list(each.state.store.jobs.rolling))[0]:
-                each.apply(step)
+            variant.now_ms += 3_600_000
+            if step := rollout_due(variant.state.store, variant.now_ms, list(variant.state.store.jobs.rolling))[0]:
+                variant.apply(step)
     assert (spec_of(side).is_available, spec_of(world).is_available) == (True, False)
 
 

@@ -40,7 +40,7 @@ class Node(NodeCatalog):
 
     def resolve(self, name: str = WEB) -> list[str] | None:
         service = self.current.services.get(name)
-        return service and [each.node for each in self.current.members(service)]
+        return service and [endpoint.node for endpoint in self.current.members(service)]
 
 
 def run_committed(world: SchedulerWorld, spec) -> None:

@@ -190,9 +190,9 @@ async def test_reapplied_entries_are_not_published_again() -> None:
 async def test_cached_digest_is_dropped_when_the_state_is_replaced() -> None:
     state, wrong = FSM(), FSM()
     fingerprint = StateDigester(wrong)
-    for each, name in ((state, "ready"), (wrong, "cordoned")):
-        each.apply(1, 1, REGISTER)
-        each.apply(2, 1, encode(SetNodeState("a1", name, 2)))  # type: ignore[arg-type]
+    for fsm, name in ((state, "ready"), (wrong, "cordoned")):
+        fsm.apply(1, 1, REGISTER)
+        fsm.apply(2, 1, encode(SetNodeState("a1", name, 2)))  # type: ignore[arg-type]
     frozen = state.freeze()
     before = await fingerprint.digest()
     wrong.restore(2, 1, list(frozen.chunks()))

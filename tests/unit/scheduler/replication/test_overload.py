@@ -35,7 +35,7 @@ async def test_burst_is_spread_over_loop_iterations_and_its_excess_is_rejected()
         iteration += 1
         await asyncio.sleep(0)
     committed.set()
-    assert [type(each) for each in await burst if each] == [Overloaded] * 5
+    assert [type(result) for result in await burst if result] == [Overloaded] * 5
     assert (max(started.values()), limiter.rejected) == (PER_ITERATION, 5)
     await submit()
 

@@ -104,7 +104,7 @@ def test_any_corrupt_byte_or_truncation_is_detected(backup: Path, tmp_path: Path
             spoilt.write_bytes(changed)
             with pytest.raises((StoreCorrupt, StoreTooNew)):
                 restore(spoilt, tmp_path / "new", OWNER, SeededRng(1), WALL_US)
-    assert sorted(each.name for each in tmp_path.iterdir()) == ["replica", "spoilt"]
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["replica", "spoilt"]
 
 
 def test_non_empty_directory_is_not_overwritten(backup: Path, tmp_path: Path) -> None:
@@ -113,7 +113,7 @@ def test_non_empty_directory_is_not_overwritten(backup: Path, tmp_path: Path) ->
     for used in (tmp_path / "used", tmp_path / "used" / "file"):
         with pytest.raises(RestoreError):
             restore(backup, used, OWNER, SeededRng(1), WALL_US)
-    assert [each.name for each in (tmp_path / "used").iterdir()] == ["file"]
+    assert [path.name for path in (tmp_path / "used").iterdir()] == ["file"]
     for nothing in (tmp_path / "missing", tmp_path):
         with pytest.raises(RestoreError):
             inspect(nothing)

@@ -53,7 +53,7 @@ def test_each_entry_has_one_result_and_its_changes_are_traced_and_logged() -> No
     assert [result is None for result in results] == [True, False, False, True]
     assert [kind for kind, _ in seen.events] == ["node", "job"]
     told = [json.loads(line) for line in made.event_broker.after(0, 10)[2].splitlines()]
-    times_ms = [each.pop("time_ms") for each in told]
+    times_ms = [event.pop("time_ms") for event in told]
     assert times_ms == sorted(times_ms)
     assert told == json.loads(json.dumps([{"v": 1, "k": kind, **fields} for kind, fields in seen.events]))
     assert (made.state.index, made.event_broker.last_index, woken) == (4, 4, [4])

@@ -27,7 +27,7 @@ class Counted(SchedulerWorld):
 
     def read(self, name: str) -> dict[str, float]:
         families = [*plan_metrics(self.tally, self.now_ms / 1000), *cluster_metrics(self.state.store)]
-        samples = [sample for each in families for sample in each.samples if sample.name == f"skerry_{name}"]
+        samples = [sample for family in families for sample in family.samples if sample.name == f"skerry_{name}"]
         return {"".join(sample.labels.values()): sample.value for sample in samples}
 
 
@@ -102,7 +102,7 @@ def test_trace_covers_a_few_first_attempts_and_stays_out_of_the_digest() -> None
         world.plan(world.at("default/web.0", "a1"))
         digests.append(world.state.digest())
     assignments, _ = world.state.desired_for("a1")
-    traced = {each.allocation for each in assignments if each.traceparent}
+    traced = {assignment.allocation for assignment in assignments if assignment.traceparent}
     assert (len(assignments), digests[0]) == (count, digests[1])
     assert traced == {f"default/web.{ordinal}" for ordinal in range(1, TRACED_ALLOCATIONS_MAX)}
 
@@ -125,8 +125,8 @@ def test_utilisation_covers_ready_nodes_that_have_the_resource() -> None:
     world.propose(world.at("default/web.0", "g1"), world.at("default/web.1", "g2"))
     world.cordon("g2")
     figures = [world.read(f"resource_{name}") for name in ("offered", "allocated", "free_max", "imbalance")]
-    assert [each["cpu"] for each in figures] == [8, 2, 4, 0.25]
-    assert [each["gpu"] for each in figures] == [2, 0.7, 1.3, 0]
+    assert [figure["cpu"] for figure in figures] == [8, 2, 4, 0.25]
+    assert [figure["gpu"] for figure in figures] == [2, 0.7, 1.3, 0]
     assert world.read("gpus_fragmented") == {"": 0.3}
     assert (world.read("nodes"), world.read("nodes_ready")) == ({"": 3}, {"": 2})
 

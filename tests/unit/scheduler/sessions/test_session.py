@@ -81,7 +81,9 @@ def test_desired_state_is_sent_once_the_quorum_returns() -> None:
         return wire
 
     wire = run_virtually(serve())
-    assert [type(each) for each in wire.sent] == [CatalogUpdate, Desired], "ingress rules arrive before the workload"
+    assert [type(message) for message in wire.sent] == [CatalogUpdate, Desired], (
+        "ingress rules arrive before the workload"
+    )
     assert wire.assigned() == ["default/web.0"]
 
 
@@ -312,7 +314,7 @@ def commit_reports(
             status = AllocationStatus("default/web.0", 3, 1, "running", 7, "", None)
             return (await batcher.commit(ReportStatus(node, "i1", (status,) * count, 0))).code
 
-        codes.extend(await asyncio.gather(*(report(*each) for each in arrivals)))
+        codes.extend(await asyncio.gather(*(report(*arrival) for arrival in arrivals)))
         log.entries = [(round(at_s - began_s, 3), names) for at_s, names in log.entries]
         running.cancel()
 
@@ -355,7 +357,7 @@ def test_renewal_that_fails_in_an_election_is_retried_before_the_next_heartbeat(
             await asyncio.sleep(3)
 
     run_virtually(serve())
-    assert [(each.number, each.lease_ms) for each in wire.sent] == [(1, 60_000)]
+    assert [(message.number, message.lease_ms) for message in wire.sent] == [(1, 60_000)]
 
 
 def test_error_in_a_confirmation_ends_its_session_and_not_the_batch_of_renewals() -> None:

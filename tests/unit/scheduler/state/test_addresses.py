@@ -45,7 +45,7 @@ def placed(**fields: object) -> tuple[SchedulerWorld, CatalogReader]:
 
 
 def addresses(reader: CatalogReader) -> list[str]:
-    return [each.address for each in reader.read().of_job("default/web")]
+    return [endpoint.address for endpoint in reader.read().of_job("default/web")]
 
 
 def test_node_gets_a_subnet_once_it_has_a_bridge_and_keeps_it() -> None:
@@ -120,7 +120,9 @@ def test_starting_report_gives_only_the_address() -> None:
     world.report(WEB_0, "starting", address="10.9.0.10", node="a2")
     assert addresses(reader) == []
     world.report(WEB_0, "starting", address="10.9.0.2", sequence=99)
-    assert [(each.address, each.ready) for each in reader.read().of_job("default/web")] == [("10.9.0.2", False)]
+    assert [(endpoint.address, endpoint.ready) for endpoint in reader.read().of_job("default/web")] == [
+        ("10.9.0.2", False)
+    ]
     assert world.state_of(WEB_0) == "placed"
     assert world.ends(WEB_0).applied == 1, "it used up no sequence number"
     assert not world.report(WEB_0, "starting", address="10.9.0.2").unknown
@@ -133,7 +135,7 @@ def test_endpoint_outside_the_bridge_network(network: str, expected: list[str]) 
     world, reader = placed(network=network)
     world.runs(WEB_0)
     assert addresses(reader) == expected
-    assert not any(each.is_bridged for each in reader.catalog.of_job("default/web"))
+    assert not any(endpoint.is_bridged for endpoint in reader.catalog.of_job("default/web"))
     assert CatalogReader(CatalogFeed(restored(world.state))).read().endpoints == reader.catalog.endpoints
 
 

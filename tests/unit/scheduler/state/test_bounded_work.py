@@ -191,7 +191,7 @@ def test_unschedulable_jobs_of_a_high_priority_do_not_starve_another_namespace(j
         world.state.store.jobs.unblock_events += 1  # as after any stop or exit
         if placements := planner.plan(world.now_ms, limit=DECISIONS).placements:
             break
-    assert [each.allocation for each in placements] == ["shop/web.0"]
+    assert [placement.allocation for placement in placements] == ["shop/web.0"]
 
 
 def test_report_does_not_examine_a_dependency_once_for_each_waiting_job() -> None:

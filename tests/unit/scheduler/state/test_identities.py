@@ -62,7 +62,10 @@ def test_removing_a_node_revokes_its_certificate_and_frees_its_name(state: FSM) 
     new = apply(state, replace(ENROL, key="key-2")).enrolled_ms
     restored = FSM()
     restored.restore(state.index, state.term, state.freeze().chunks())
-    assert [restored.store.identities.is_revoked("node", "a1", each) for each in (old, new)] == [True, False]
+    assert [restored.store.identities.is_revoked("node", "a1", certificate) for certificate in (old, new)] == [
+        True,
+        False,
+    ]
 
 
 def test_revoked_node_keeps_its_name_while_it_is_registered(state: FSM) -> None:

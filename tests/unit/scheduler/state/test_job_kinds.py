@@ -49,7 +49,7 @@ def test_system_job_follows_nodes_without_disturbing_other_copies() -> None:
     world.register("a4")
     world.lose("a3")
     settle(world)
-    assert [(each.node, each.state) for each in allocations(world, "daemon")] == [
+    assert [(allocation.node, allocation.state) for allocation in allocations(world, "daemon")] == [
         ("a4", "running"), ("a2", "running"), ("a3", "unknown"),
     ]  # fmt: skip
     assert allocations(world, "daemon")[0].attempt == 2
@@ -144,7 +144,7 @@ def test_job_that_waits_for_a_start_needs_no_readiness() -> None:
     assert "waiting for dependencies: default/db" in reason(world, "web")
     world.report("default/db.0", "running", ready=False)
     world.schedule()
-    assert [each.state for each in allocations(world, "web")] == ["placed"]
+    assert [allocation.state for allocation in allocations(world, "web")] == ["placed"]
     assert "waiting for dependencies: default/db" in reason(world, "strict")
 
 
@@ -219,7 +219,7 @@ def test_restart_rolls_once_and_is_skipped_by_a_rollback() -> None:
     assert len(running(world, "daemon")) == 2
     settle(world)
     assert all(running(world, "daemon")[node] > epoch for node, epoch in before.items())
-    assert [each.restarted for each in world.state.history("default/daemon") or ()] == [True, False, False]
+    assert [revision.restarted for revision in world.state.history("default/daemon") or ()] == [True, False, False]
     assert world.state.revision("default/daemon", None) == spec("daemon", kind="system")
     assert world.apply(commands.ScaleJob("default", "daemon", 2, "s", world.now_ms)).code == "bad-job-change"
 

@@ -152,7 +152,8 @@ def test_array_code_agrees_with_the_scalar_rules(seed: int, monkeypatch: pytest.
         copy = restored(world.state)
         assert whole(copy) == whole(world.state)
         levels = [
-            [(at, usage.tolist()) for at, usage in each.nodes.by_priority.below(9, 3)] for each in (copy.store, store)
+            [(at, usage.tolist()) for at, usage in compared.nodes.by_priority.below(9, 3)]
+            for compared in (copy.store, store)
         ]
         assert levels[0] == levels[1]
 

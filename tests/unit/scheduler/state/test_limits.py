@@ -96,26 +96,28 @@ def test_default_shares_leave_most_of_each_limit_to_other_namespaces() -> None:
 def test_namespace_at_its_share_is_refused_and_others_are_not(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
     world, add = SchedulerWorld("a1"), ADDS[limit]
     assert world.apply(add("noisy", 0)).ok
-    each = used(world, limit, "noisy")
-    shrink(monkeypatch, limit, cluster=4 * each, share=2 * each)
+    per_object = used(world, limit, "noisy")
+    shrink(monkeypatch, limit, cluster=4 * per_object, share=2 * per_object)
     assert world.apply(add("noisy", 1)).ok
     restore(world)
     refused = world.apply(add("noisy", 2))
     assert refused.code == "over-limit"
-    with_usage = f"namespace noisy uses {2 * each} of its share of {2 * each} {limit}, and needs {each} more"
+    with_usage = (
+        f"namespace noisy uses {2 * per_object} of its share of {2 * per_object} {limit}, and needs {per_object} more"
+    )
     if limit in ("job-bytes", "route-bytes", "object-bytes"):  # the usage would tell the length of hidden values
-        assert refused.message == f"namespace noisy would exceed its share of {2 * each} {limit}"
-        assert refused.hint.endswith(f"skerry namespace set noisy {limit}={4 * each}")
+        assert refused.message == f"namespace noisy would exceed its share of {2 * per_object} {limit}"
+        assert refused.hint.endswith(f"skerry namespace set noisy {limit}={4 * per_object}")
         old_entry = commands.encode(add("noisy", 2), commands.VERSION_0_1)
         assert world.state.apply(world.state.index + 1, world.state.term, old_entry).message == with_usage
     else:
         assert refused.message == with_usage
-        assert refused.hint.endswith(f"skerry namespace set noisy {limit}={3 * each}")
+        assert refused.hint.endswith(f"skerry namespace set noisy {limit}={3 * per_object}")
     assert world.apply(add("shop", 0)).ok
-    set_shares(world, {limit: 4 * each}, "noisy")
+    set_shares(world, {limit: 4 * per_object}, "noisy")
     assert world.apply(add("noisy", 2)).ok
     assert world.apply(add("noisy", 3)).message.startswith("the cluster ")
-    assert world.apply(commands.SetNamespace("noisy", {limit: 5 * each}, (), 0, 1)).code == "bad-quota"
+    assert world.apply(commands.SetNamespace("noisy", {limit: 5 * per_object}, (), 0, 1)).code == "bad-quota"
 
 
 def test_namespace_above_a_lowered_share_can_shrink_but_not_grow() -> None:
@@ -203,12 +205,12 @@ def test_namespace_gets_only_its_share_of_an_address_s_host_ports() -> None:
     set_shares(world, {"host-ports": 2})
     world.submit(job(replicas=3, **PORT))
     result = world.plan(*(world.at(f"default/web.{n}", node) for n, node in enumerate(("a1", "a2", "a1"))))
-    assert [each.code for each in result.refused] == ["no-free-port"]
+    assert [refusal.code for refusal in result.refused] == ["no-free-port"]
     restore(world)
     assert "skerry namespace set default host-ports=" in why_not_placed(world.state, "default/web", world.now_ms, ())
     world.submit(job("web", "shop", **PORT))
     result = world.schedule()
-    assert ([each[0] for each in result.placed], result.refused) == (["shop/web.0"], ())
+    assert ([placement[0] for placement in result.placed], result.refused) == (["shop/web.0"], ())
     scale(world, 0)
     world.ends("default/web.0")
     world.ends("default/web.1")

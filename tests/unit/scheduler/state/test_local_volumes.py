@@ -52,7 +52,7 @@ def test_planner_rests_while_one_allocation_cannot_fit_and_another_backs_off(lon
     assert not any(plan.placements for plan in plans)
     assert not any(plan.more for plan in plans[5:]), "each cycle would try the same allocation again"
     after_backoff = planner.plan(world.now_ms + 10_000, limit=64)
-    assert [each.allocation for each in after_backoff.placements] == ["default/db.1"]
+    assert [placement.allocation for placement in after_backoff.placements] == ["default/db.1"]
 
 
 def test_second_writer_waits_for_the_first_and_then_runs_on_its_node() -> None:
@@ -61,9 +61,9 @@ def test_second_writer_waits_for_the_first_and_then_runs_on_its_node() -> None:
     assert not world.schedule().placed
     assert "default/db.0 is writing to volume default/data" in reason(world, "other")
     world.stop("db")
-    assert [each.code for each in world.plan(world.at("default/other.0", "a2")).refused] == ["volumes"]
+    assert [refusal.code for refusal in world.plan(world.at("default/other.0", "a2")).refused] == ["volumes"]
     world.ends("default/db.0")
-    assert [each.code for each in world.plan(world.at("default/other.0", "a1")).refused] == ["volumes"]
+    assert [refusal.code for refusal in world.plan(world.at("default/other.0", "a1")).refused] == ["volumes"]
     assert world.schedule().placed
     assert world.formatted("default/other.0").node == "a2"
     assert world.finding("local-volumes").ok
@@ -100,7 +100,7 @@ def test_blocked_allocation_does_not_hold_up_the_others_of_its_job() -> None:
     world.ends("default/db.0")
     world.ends("default/db.1")
     world.now_ms += 60_000
-    assert [each[0] for each in world.schedule().placed] == ["default/db.1"]
+    assert [placement[0] for placement in world.schedule().placed] == ["default/db.1"]
     assert "volume default/data-0 is on a1; uncordon a1" in reason(world, "db")
     assert world.apply(commands.RemoveVolume("default", "data-0")).code == "volume-in-use"
 
@@ -114,7 +114,7 @@ def test_pinned_allocation_preempts_only_on_its_node() -> None:
     world.schedule()
     world.submit(volume_job("urgent", priority=10))
     world.schedule()
-    assert [each.node for each in world.state.nominations().values()] == ["a2"]
+    assert [nomination.node for nomination in world.state.nominations().values()] == ["a2"]
 
 
 def test_volume_outlives_its_job_and_a_snapshot_until_it_is_removed() -> None:

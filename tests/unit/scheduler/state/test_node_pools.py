@@ -35,7 +35,7 @@ def on(world: SchedulerWorld, name: str = "web") -> list[str]:
     """Where the allocations of a job are."""
     shown = world.state.job(f"default/{name}")
     assert shown is not None
-    return [each.node for each in shown.allocations]
+    return [allocation.node for allocation in shown.allocations]
 
 
 # -- whatever pools, factors and jobs: the promises ---------------------------------------------------
@@ -72,9 +72,9 @@ class Model:
         pool, ask = self.asked[job]
         if pool not in (self.pool[node], "all"):
             return False
-        for each, (need, has) in enumerate(zip(ask, self.size[node], strict=True)):
-            times = Fraction((*self.factor[self.pool[node]], 100)[each], 100)
-            taken = sum(self.asked[other][1][each] for other in self.on[node])
+        for dimension, (need, has) in enumerate(zip(ask, self.size[node], strict=True)):
+            times = Fraction((*self.factor[self.pool[node]], 100)[dimension], 100)
+            taken = sum(self.asked[other][1][dimension] for other in self.on[node])
             if need > has or taken + need > has * times:
                 return False
         return True

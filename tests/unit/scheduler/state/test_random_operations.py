@@ -134,11 +134,15 @@ class Cluster(SchedulerWorld):
             for stop in stops:
                 if rng.random() < chance:
                     self.report(stop.allocation, "exited", STOPPED, node=node, epoch=stop.epoch)
-            for each in assignments:
+            for assignment in assignments:
                 if rng.random() < (1 - chance) / 4:
-                    self.report(each.allocation, "exited", rng.choice([OK, BAD]), node=node, epoch=each.epoch)
-                elif rng.random() < chance and not store.attempts.is_ready(store.find(each.allocation, each.epoch)):
-                    self.report(each.allocation, "running", node=node, epoch=each.epoch)
+                    self.report(
+                        assignment.allocation, "exited", rng.choice([OK, BAD]), node=node, epoch=assignment.epoch
+                    )
+                elif rng.random() < chance and not store.attempts.is_ready(
+                    store.find(assignment.allocation, assignment.epoch)
+                ):
+                    self.report(assignment.allocation, "running", node=node, epoch=assignment.epoch)
         self.now_ms += rng.choice([1000, 20_000, 400_000]) if chance < 1 else 20_000
         for due in (deployment.rollout_due(store, self.now_ms)[0], reservation.reservation_due(store, self.now_ms)):
             if due is not None and rng.random() < chance:

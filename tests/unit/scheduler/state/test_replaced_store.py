@@ -25,7 +25,7 @@ def test_store_that_a_snapshot_replaces_is_freed_without_a_collection():
     try:
         for _ in range(2):  # a store that applied the log, then a restored one
             store = state.store
-            parts = [weakref.ref(each) for each in (store, store.jobs, store.nodes, store.attempts, store.services)]
+            parts = [weakref.ref(part) for part in (store, store.jobs, store.nodes, store.attempts, store.services)]
             del store
             state.restore(state.index, state.term, list(state.freeze().chunks()))
             assert [part() for part in parts] == [None] * len(parts)

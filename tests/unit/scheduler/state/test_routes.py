@@ -133,7 +133,10 @@ def test_endpoints_are_canaries_until_they_are_promoted(ending: str) -> None:
 
     def ready(revision: Any) -> list[str]:
         feed.refresh()
-        return [each.hostname for each, _ in feed.catalog.targets("default", Backend(service="web", revision=revision))]
+        return [
+            endpoint.hostname
+            for endpoint, _ in feed.catalog.targets("default", Backend(service="web", revision=revision))
+        ]
 
     submit("v1")
     world.schedule()

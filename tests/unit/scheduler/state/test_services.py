@@ -29,7 +29,7 @@ def collect(world: SchedulerWorld) -> None:
 
 
 def host_ports(world: SchedulerWorld, node: str) -> list[int]:
-    return [port.host_port for each in world.state.desired_for(node)[0] for port in each.ports]
+    return [port.host_port for assignment in world.state.desired_for(node)[0] for port in assignment.ports]
 
 
 def test_endpoint_is_published_while_ready_until_its_stop_or_loss() -> None:
@@ -60,7 +60,7 @@ def test_dynamic_ports_are_shared_by_address_not_reused_at_once_and_run_out(monk
     assert [refusal.code for refusal in world.plan(world.at("default/web.3", "a1")).refused] == ["held-for-restart"]
     result = world.plan(world.at("default/web.0", "a1"), world.at("default/web.3", "a1"))
     assert freed in host_ports(world, "a1")
-    assert [each.code for each in result.refused] == ["no-free-port"]
+    assert [refusal.code for refusal in result.refused] == ["no-free-port"]
 
 
 def test_node_without_a_bridge_publishes_the_container_port() -> None:
@@ -87,7 +87,7 @@ def test_virtual_ip_is_stable_until_collected_and_reused_last(monkeypatch: pytes
     reader = CatalogReader(CatalogFeed(world.state))
 
     def addresses() -> dict[str, str]:
-        return {each.name: each.address for each in reader.read().services.values()}
+        return {service.name: service.address for service in reader.read().services.values()}
 
     world.submit(job("old"))
     world.submit(job(replicas=2))
@@ -226,6 +226,6 @@ def test_planner_avoids_and_explains_an_address_without_dynamic_ports(
     assert not planner.plan(world.now_ms).placements
     assert "too few dynamic host ports are free on a1" in why_not_placed(world.state, "default/late", world.now_ms)
     world.apply(commands.RegisterNode("a2", "i1", "b1", Capacity(200, 1 << 27, 100), "", "", "10.0.0.2", 1))
-    assert [each.node for each in planner.plan(world.now_ms).placements] == ["a2"]
+    assert [placement.node for placement in planner.plan(world.now_ms).placements] == ["a2"]
     world.apply(commands.RegisterNode("a1", "i1", "b1", Capacity(4000, 1 << 32, 1000), "", "", "10.0.0.3", 1))
     assert +world.state.store.nodes.dynamic_held == {"10.0.0.3": 2}

@@ -14,9 +14,9 @@ from tests.support.scheduler.scheduler_world import SchedulerWorld
 
 def test_state_from_an_older_snapshot_can_be_saved_again(monkeypatch: pytest.MonkeyPatch) -> None:
     def world() -> FSM:
-        each = SchedulerWorld("a1")
-        each.submit(resolve_object({"name": "web", "command": ["/bin/true"]}))
-        return each.state
+        fresh = SchedulerWorld("a1")
+        fresh.submit(resolve_object({"name": "web", "command": ["/bin/true"]}))
+        return fresh.state
 
     encoded = deduplication.encode
 

@@ -20,7 +20,9 @@ def submit_all(world: SchedulerWorld, *specs, request: str = "all", **expected: 
 def pages(world: SchedulerWorld) -> dict[str, list[bytes]]:
     sections = world.state.store.sections()
     return {
-        name: [page.digest() for page in each.freeze()] for name, each in sections.items() if name != "history/counters"
+        name: [page.digest() for page in section.freeze()]
+        for name, section in sections.items()
+        if name != "history/counters"
     }
 
 
@@ -33,8 +35,8 @@ def test_jobs_share_one_index_and_timestamp_and_a_retry_gets_the_first_result() 
     world.submit(job("api"))
     specs = job("api", replicas=2), job("web")
     first = submit_all(world, *specs, api=1, web=0)
-    assert [(each.version, each.outcome) for each in first.jobs] == [(2, "replaced"), (1, "created")]
-    assert {(each.index, each.timestamp_us) for each in first.jobs} == {(first.index, first.timestamp_us)}
+    assert [(job.version, job.outcome) for job in first.jobs] == [(2, "replaced"), (1, "created")]
+    assert {(job.index, job.timestamp_us) for job in first.jobs} == {(first.index, first.timestamp_us)}
     world.submit(job("api", replicas=3))
     again = submit_all(world, *specs, api=1, web=0)
     assert (again.index, again.timestamp_us, again.jobs[0].version) == (first.index, first.timestamp_us, 2)
@@ -46,7 +48,7 @@ def test_retry_does_not_recreate_a_job_that_was_collected() -> None:
     world, specs = SchedulerWorld("a1"), (job("once", kind="batch", replicas=0), job("web"))
     submit_all(world, *specs)
     collect(world)
-    assert [each.outcome for each in submit_all(world, *specs).jobs] == ["forgotten", "created"]
+    assert [job.outcome for job in submit_all(world, *specs).jobs] == ["forgotten", "created"]
     assert world.state.job_version("default/once") == 0
 
 

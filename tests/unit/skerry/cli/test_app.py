@@ -174,7 +174,7 @@ def test_services_start_to_share_a_volume_only_if_their_files_are_on_one_node(
     bundle = project({key: {"volumes": [DATA]} for key in "ab"})
     monkeypatch.setattr(job, "read_bundle", lambda files: bundle)
     assert (run(["run", "compose.yaml", *TARGET]), apply.called) == ((OK, True) if order else (FAILED, False))
-    assert not order or [each["name"] for each in bundle.jobs] == list(order)
+    assert not order or [job["name"] for job in bundle.jobs] == list(order)
 
 
 @pytest.mark.parametrize(

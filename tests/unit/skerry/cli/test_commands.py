@@ -294,7 +294,9 @@ class Logs(FakeClient):
 
     async def logs(self, name: str, *, cursor: str, lines_max: int, wait_ms: int, **_: Any) -> LogPage:
         number = int(cursor or 0)
-        lines = [{"allocation": each, "text": f"{each}{number}"} for each in "aab"] if number < 2 else []
+        lines = (
+            [{"allocation": allocation, "text": f"{allocation}{number}"} for allocation in "aab"] if number < 2 else []
+        )
         errors = {"c": "node-unreachable"}
         return fake_response(
             LogPage, {"cursor": str(number + 1), "lines": lines, "ended": number == 2, "errors": errors}

@@ -27,7 +27,7 @@ def reply(peer: str, result: str, largest: int = 0, mtu: int = 1450) -> ProbeRep
 
 def judged(first: ProbeReply, second: ProbeReply, addresses: dict[str, str] = ADDRESSES) -> list[str]:
     findings = judge_paths({"a1": first, "a2": second}, {}, addresses, 4789)
-    return [f"{each.result}: {each.detail}; {each.remedy}" for each in findings]
+    return [f"{finding.result}: {finding.detail}; {finding.remedy}" for finding in findings]
 
 
 @pytest.mark.parametrize(
@@ -87,7 +87,7 @@ async def test_untested_node_is_named_and_nothing_is_ok(third):
 @pytest.mark.parametrize(("count", "results"), [(1, ["skipped"]), (9, ["ok"]), (10, ["ok", "skipped"])])
 async def test_a_sample_is_called_a_sample(count, results):
     findings = await check_paths(Agents(), [node(f"a{number}") for number in range(count)], 4789)
-    assert [each.result for each in findings] == results
+    assert [finding.result for finding in findings] == results
     assert ("sample" in findings[-1].detail) == (count == 10)
 
 
@@ -115,5 +115,5 @@ def test_only_a_foreign_route_overlaps_the_range(interface, result):
     with isolated_network():
         script = f"link add {interface} up type bridge\naddress add 10.200.0.1/24 dev {interface}\n"
         subprocess.run(["ip", "-batch", "-"], input=script, text=True, check=True)
-        assert [each.result for each in doctor.check_range("10.192.0.0/10", "the default")] == [result]
-        assert [each.result for each in doctor.check_range("172.24.0.0/16", "the cluster's")] == ["ok"]
+        assert [finding.result for finding in doctor.check_range("10.192.0.0/10", "the default")] == [result]
+        assert [finding.result for finding in doctor.check_range("172.24.0.0/16", "the cluster's")] == ["ok"]

@@ -66,7 +66,8 @@ class Cluster(FakeClient):
 
     async def apply(self, jobs: Any, objects: Any = (), keep: Any = (), **options: Any) -> ApplyResponse:
         members = [
-            Member(each["kind"] if each in objects else "job", "default", each["name"]) for each in (*objects, *jobs)
+            Member(document["kind"] if document in objects else "job", "default", document["name"])
+            for document in (*objects, *jobs)
         ]
         changes = [MemberChange(member=m, outcome="unchanged" if m.name in self.states else "created") for m in members]
         if not options.get("dry_run"):
@@ -121,7 +122,7 @@ def test_convert_orders_an_installation_with_dependencies(tmp_path: Path, capsys
     (tmp_path / "chart.yaml").write_text("\n---\n".join(map(json.dumps, CHART)))
     assert run(["convert", str(tmp_path / "chart.yaml"), "-o", "json"]) == OK
     printed = json.loads(capsys.readouterr().out)
-    assert {each["name"]: each.get("depends_on") for each in printed["jobs"]} == {
+    assert {job["name"]: job.get("depends_on") for job in printed["jobs"]} == {
         "create": None,
         "migrate": ["default/create"],
         "web": ["default/migrate"],

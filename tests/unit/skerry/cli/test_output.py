@@ -101,7 +101,7 @@ def test_events_are_readable_even_if_unknown():
 def test_events_are_filtered_by_whole_names():
     assert matches(PLACED, "shop", "web", "a1")
     assert matches(PLACED, "shop", "", "")
-    assert not any(matches(PLACED, *each) for each in (("sho", "", ""), ("shop", "we", ""), ("", "", "a")))
+    assert not any(matches(PLACED, *filters) for filters in (("sho", "", ""), ("shop", "we", ""), ("", "", "a")))
     assert matches({"k": "preempt", "job": "x/y", "victims": ["shop/web.3"]}, "shop", "web", "")
 
 

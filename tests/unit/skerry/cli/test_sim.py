@@ -95,14 +95,14 @@ def test_a_trace_is_not_mixed_with_another_run(seeds, tmp_path, capsys):
     (tmp_path / "n1-aa.jsonl").write_text("{}")
     assert run(["sim", "--seed", "1", "--out", str(tmp_path)]) == 2
     assert "already contains a trace" in capsys.readouterr().err
-    assert (seeds.ran, [each.name for each in tmp_path.iterdir()]) == ([], ["n1-aa.jsonl"])
+    assert (seeds.ran, [path.name for path in tmp_path.iterdir()]) == ([], ["n1-aa.jsonl"])
 
 
 def test_breaks_are_listed_with_the_checker_that_catches_each(capsys):
     code, found = answer(capsys, "breaks")
     assert code == 0
     assert {"name": "no-fencing", "checker": "at-most-one-process"}.items() <= next(
-        each for each in found["breaks"] if each["name"] == "no-fencing"
+        mutation for mutation in found["breaks"] if mutation["name"] == "no-fencing"
     ).items()
 
 

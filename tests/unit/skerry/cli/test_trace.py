@@ -72,7 +72,7 @@ def test_diff_shows_the_first_divergence_and_the_results(trace: Run, tmp_path: P
     assert found["first_event"]["a"] is None
     assert found["first_event"]["b"]["text"].startswith("client fault")
     assert found["first_divergence"]["b"]["text"] == "n1 was paused with SIGSTOP"
-    assert [each["a"] is None for each in found["leaders"]] == [False, False, True]
+    assert [leader["a"] is None for leader in found["leaders"]] == [False, False, True]
     assert (found["metrics"]["verdict"], found["metrics"]["acked"]) == (["pass", "fail"], [4, 4])
     out = trace("diff", tmp_path / "a", tmp_path / "b")[1]
     assert re.search(r"^\+ +[\d.]+ s  n3 became leader$", out, re.M)
@@ -112,16 +112,16 @@ def test_shiviz_log_parses_with_its_own_expression_and_has_valid_clocks(trace: R
 
 def test_perfetto_slices_do_not_overlap_and_flows_and_spans_are_paired(trace: Run, tmp_path: Path) -> None:
     entries = json.loads(trace("export", good_run().write(tmp_path), "--format", "perfetto")[1])["traceEvents"]
-    by_phase = {phase: [each for each in entries if each["ph"] == phase] for phase in "Xsfbe"}
-    slices = sorted((each["tid"], each["ts"], each["dur"]) for each in by_phase["X"])
+    by_phase = {phase: [entry for entry in entries if entry["ph"] == phase] for phase in "Xsfbe"}
+    slices = sorted((entry["tid"], entry["ts"], entry["dur"]) for entry in by_phase["X"])
     assert all(a[0] != b[0] or a[1] + a[2] <= b[1] for a, b in pairwise(slices))
-    assert {(each["tid"], each["ts"], 1) for each in by_phase["s"] + by_phase["f"]} <= set(slices)
+    assert {(entry["tid"], entry["ts"], 1) for entry in by_phase["s"] + by_phase["f"]} <= set(slices)
     for begin, end, key in (("s", "f", "id"), ("b", "e", "id2")):
-        starts, ends = ({str(each[key]): each["ts"] for each in by_phase[phase]} for phase in (begin, end))
+        starts, ends = ({str(entry[key]): entry["ts"] for entry in by_phase[phase]} for phase in (begin, end))
         assert starts
         assert starts.keys() == ends.keys()
         assert all(starts[id] <= ends[id] for id in starts)
-    assert {"leader (term 2)", "partition n1", "kill n3", "outage"} <= {each["name"] for each in entries}
+    assert {"leader (term 2)", "partition n1", "kill n3", "outage"} <= {entry["name"] for entry in entries}
 
 
 def test_export_to_an_unwritable_path_is_a_usage_error(trace: Run, tmp_path: Path) -> None:

@@ -76,8 +76,8 @@ def test_a_client_serves_one_event_loop_at_a_time() -> None:
         async with client:
             await asyncio.to_thread(asyncio.run, elsewhere())
 
-    for each in (more_than_have_a_turn, more_than_have_a_turn, here):
-        asyncio.run(each())
+    for scenario in (more_than_have_a_turn, more_than_have_a_turn, here):
+        asyncio.run(scenario())
 
 
 async def test_write_in_flight_at_close_has_unknown_outcome() -> None:

@@ -155,9 +155,9 @@ def test_retry_budget_is_a_share_of_recent_requests_plus_a_minimum():
 
 def test_low_priority_is_shed_first_and_high_priority_last():
     shedder = Shedder(100)
-    assert [sum(shedder.admit(each) for _ in range(200)) for each in ("low", "normal", "high")] == [50, 40, 10]
+    assert [sum(shedder.admit(priority) for _ in range(200)) for priority in ("low", "normal", "high")] == [50, 40, 10]
     shedder.release()
-    assert [shedder.admit(each) for each in ("low", "normal", "high")] == [False, False, True]
+    assert [shedder.admit(priority) for priority in ("low", "normal", "high")] == [False, False, True]
 
 
 def test_many_routes_of_one_namespace_leave_capacity_for_the_others():

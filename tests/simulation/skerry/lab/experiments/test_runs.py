@@ -73,9 +73,15 @@ def test_pinned_clients_run_job_files_reads_and_locks_through_a_partition(chaos)
     binds = [event for event in trace.kind("place") if event.get("do") == "bind"]
     assert {(e.get("job"), e.get("requests")["cpu_millicores"]) for e in binds} == {(f"shop/{stored.run}-0-web", 250)}
     operations = [event.raw for event in trace.kind("op") if event.has("side")]
-    assert all(each["replica"] in stored.sides[each["side"]] for each in operations)
-    assert len({(each["id"], each["side"]) for each in operations}) == len({each["id"] for each in operations})
-    done = {(each["side"], each["op"]) for each in operations if each["ph"] == "ok" and each["latency_ms"] > 0}
+    assert all(operation["replica"] in stored.sides[operation["side"]] for operation in operations)
+    assert len({(operation["id"], operation["side"]) for operation in operations}) == len(
+        {operation["id"] for operation in operations}
+    )
+    done = {
+        (operation["side"], operation["op"])
+        for operation in operations
+        if operation["ph"] == "ok" and operation["latency_ms"] > 0
+    }
     assert done == {(side, op) for side in ("old", "new") for op in ("submit", "read", "acquire", "release")}
 
 
@@ -150,7 +156,7 @@ def test_settings_reach_replicas_and_single_agents(chaos):
     assert result["metrics"]["elect_ms"] >= 750, "the timeout runs from the last heartbeat, up to 250 ms earlier"
     assert result["metrics"]["submit_to_running_p50_ms"] is not None
     nodes = [event.raw for event in read_trace(Path(result["trace"])).kind("node")]
-    assert {each["node"]: each["capacity"]["cpu_millicores"] for each in nodes} == {"a1": 4000, "a2": 7000}
+    assert {node["node"]: node["capacity"]["cpu_millicores"] for node in nodes} == {"a1": 4000, "a2": 7000}
 
 
 def test_deliberate_bug_fails_only_the_run_that_enables_it(chaos):

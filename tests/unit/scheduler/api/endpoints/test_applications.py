@@ -57,7 +57,7 @@ def uses(name: str) -> dict[str, Any]:
 
 
 def outcomes(response: ApplyResponse) -> dict[str, str]:
-    return {f"{each.member.kind} {each.member.name}": each.outcome for each in response.changes}
+    return {f"{change.member.kind} {change.member.name}": change.outcome for change in response.changes}
 
 
 class Replica:
@@ -108,11 +108,11 @@ class Replica:
     def members(self, app: str, caller: Caller = BOOTSTRAP) -> list[str]:
         call = api_call(path={"namespace": "default", "name": app}, query=PageQuery(), caller=caller)
         shown = asyncio.run(self._handlers().show_members(call))
-        return [f"{each.member.kind} {each.member.name}" for each in shown.members]
+        return [f"{member.member.kind} {member.member.name}" for member in shown.members]
 
     def applications(self) -> list[str]:
         listed = asyncio.run(self._handlers().list_all(api_call(query=NamespaceListQuery())))
-        return [each.application for each in listed.applications]
+        return [summary.application for summary in listed.applications]
 
     def refusal(self, action: Callable[[], object]) -> SkerryError:
         """Return the error of a request that must not commit anything."""
@@ -248,7 +248,7 @@ def test_member_that_others_use_is_kept(replica: Replica, member: tuple[str, Any
     (change,) = replica.remove("shop").changes
     assert (change.outcome, change.reason[:9]) == ("kept", "in use by")
     replica.remove("other")
-    assert [each.outcome for each in replica.remove("shop").changes] == ["removed"]
+    assert [change.outcome for change in replica.remove("shop").changes] == ["removed"]
 
 
 def test_job_that_is_kept_keeps_its_policy_and_values(replica: Replica) -> None:
@@ -361,7 +361,7 @@ def test_ingress_replaces_all_its_routes_and_no_others(replica: Replica, first: 
     replica.run(route("site-rule-3"), of("blog", "blog"), of("site", "far", namespace="bank"))
     replica.run(of("site", "site"), of("site", "site-rule-2"), config("old"), **first)
     assert outcomes(replica.run(of("site", "site"), **second))["route site-rule-2"] == "removed"
-    assert sorted(each.name for each in replica.world.state.store.routes.named) == [
+    assert sorted(route.name for route in replica.world.state.store.routes.named) == [
         "blog",
         "far",
         "site",

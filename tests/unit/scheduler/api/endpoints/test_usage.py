@@ -47,7 +47,10 @@ BEATS = {
 
 async def test_each_node_counts_once_and_only_for_its_own_allocations() -> None:
     found = await usage(BEATS)
-    rows = [(each["id"], each["node"], each["usage"]["cpu_millicores"]) for each in found["allocations"]]
+    rows = [
+        (allocation["id"], allocation["node"], allocation["usage"]["cpu_millicores"])
+        for allocation in found["allocations"]
+    ]
     assert rows == [("default/web.1", "a2", 20), ("default/web.0", "a1", 10)]
     assert found["allocations"][0]["requests"]["cpu_millicores"] == 250
     assert [node["usage"] and node["usage"]["memory_bytes"] for node in found["nodes"]] == [70, 50, None]
@@ -56,7 +59,7 @@ async def test_each_node_counts_once_and_only_for_its_own_allocations() -> None:
 
 async def test_limit_keeps_the_largest() -> None:
     found = await usage(BEATS, sort="memory", limit=1)
-    assert ([each["id"] for each in found["allocations"]], found["truncated"]) == (["default/web.0"], True)
+    assert ([allocation["id"] for allocation in found["allocations"]], found["truncated"]) == (["default/web.0"], True)
 
 
 async def test_large_cluster_lists_the_busiest(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -68,8 +71,8 @@ async def test_large_cluster_lists_the_busiest(monkeypatch: pytest.MonkeyPatch) 
     beats = {f"a{n}": Heartbeat(1, {f"default/web.{n}": (load, 0, 1)}, (0, 0)) for n, load in enumerate(loads)}
     handlers = UsageHandlers(world.state, UsageFeed(LinkedReplicas("n1").by_id["n1"], world.state, beats.copy), dict)
     found = msgspec.to_builtins(await handlers.show(SimpleNamespace(query=UsageQuery(limit=3), caller=Caller())))
-    assert [each["usage"]["cpu_millicores"] for each in found["allocations"]] == [149, 148, 147]
-    assert sorted(each["usage"]["cpu_millicores"] for each in found["nodes"]) == [*range(50, 150)]
+    assert [allocation["usage"]["cpu_millicores"] for allocation in found["allocations"]] == [149, 148, 147]
+    assert sorted(node["usage"]["cpu_millicores"] for node in found["nodes"]) == [*range(50, 150)]
     assert (found["node_count"], found["truncated"]) == (150, True)
 
 
@@ -97,8 +100,8 @@ async def test_node_metrics_are_capped_and_shards_cover_them_all(monkeypatch: py
     truncated, whole = 'skerry_node_metrics_truncated{{kind="{}"}} {}'.format, await scrape()
     assert (990 < len(whole) <= 1000, whole[:2]) == (True, [truncated("node", 7), truncated("workload", 27)])
     shards = [await scrape(shards=3, shard=shard) for shard in range(3)]
-    assert all(each[:2] == [truncated("node", 0), truncated("workload", 0)] for each in shards)
-    assert len({line for each in shards for line in each[2:]}) == 30 * (42 + 9)
+    assert all(shard[:2] == [truncated("node", 0), truncated("workload", 0)] for shard in shards)
+    assert len({line for shard in shards for line in shard[2:]}) == 30 * (42 + 9)
     with pytest.raises(ValueError, match="less than shards"):
         NodeMetricsQuery(shards=3, shard=3)
 

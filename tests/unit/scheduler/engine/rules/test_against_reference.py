@@ -95,7 +95,7 @@ def domain(nodes: list[Node], node: Node, key: str) -> list[Node]:
 
 
 def spread_holds(nodes: list[Node], node: Node, job: Job) -> bool:
-    constraints = [each for each in job.rules.spread if each.when_unsatisfiable == "DoNotSchedule"]
+    constraints = [constraint for constraint in job.rules.spread if constraint.when_unsatisfiable == "DoNotSchedule"]
     for each in constraints:
         if each.topology_key not in node.labels:
             return False
@@ -128,7 +128,7 @@ def near_holds(nodes: list[Node], node: Node, job: Job) -> bool:
         return False
 
     def found(term: PodAffinityTerm, around: list[Node]) -> bool:
-        return any(all(means(each, job.new, new) for each in terms) for other in around for _, new in other.work_dir)
+        return any(all(means(term, job.new, new) for term in terms) for other in around for _, new in other.work_dir)
 
     if all(found(term, domain(nodes, node, term.topology_key)) for term in terms):
         return True
@@ -170,14 +170,14 @@ def liking(nodes: list[Node], node: Node, job: Job) -> int:
                 (1, job.rules.pod_affinity.preferred, new.rules.preferred),
                 (-1, job.rules.pod_affinity.preferred_anti, new.rules.preferred_anti),
             ):
-                for each in own:
-                    term = each.pod_affinity_term
+                for own_term in own:
+                    term = own_term.pod_affinity_term
                     if means(term, job.new, new) and other in domain(nodes, node, term.topology_key):
-                        total += sign * each.weight
-                for each in theirs:
-                    term = each.pod_affinity_term
+                        total += sign * own_term.weight
+                for their_term in theirs:
+                    term = their_term.pod_affinity_term
                     if means(term, new, job.new) and other in domain(nodes, node, term.topology_key):
-                        total += sign * each.weight
+                        total += sign * their_term.weight
             for term in new.rules.required:
                 if means(term, new, job.new) and other in domain(nodes, node, term.topology_key):
                     total += 1
@@ -358,10 +358,14 @@ def test_preferred_pod_affinity_counts_in_both_directions(situation: tuple[list[
         if asked.preferred or asked.preferred_anti:
             raw = [liking(nodes, node, job) for node, passes in zip(nodes, fits, strict=True) if passes]
             low, span = min(raw, default=0), max(raw, default=0) - min(raw, default=0)
-            scaled = [(each - low) * UNIT // span if span else 0 for each in raw]
+            scaled = [(score - low) * UNIT // span if span else 0 for score in raw]
             assert parts["neighbour-preference"][fits].tolist() == scaled
         if job.rules.node_preferences:
-            whole = sum(each.weight for each in job.rules.node_preferences)
+            whole = sum(preference.weight for preference in job.rules.node_preferences)
             for slot, node in enumerate(nodes):
-                got = sum(each.weight for each in job.rules.node_preferences if in_term(node, each.preference))
+                got = sum(
+                    preference.weight
+                    for preference in job.rules.node_preferences
+                    if in_term(node, preference.preference)
+                )
                 assert int(parts["node-preference"][slot]) == got * UNIT // whole

@@ -140,7 +140,7 @@ def test_warm_pool_covers_the_growth_during_a_cold_start_and_then_goes_away(warm
     recommender, added_s, short_s = Recommender(policy), [-100], 0
     for now_s in range(900):
         load = 1 + min(now_s, 240) / 2
-        ready = [now_s - each >= 10 for each in added_s]
+        ready = [now_s - since_s >= 10 for since_s in added_s]
         short_s += now_s > 60 and sum(ready) < load
         found = recommender.recommend(now_s, len(ready), [MetricStatus("requests", "", load, 1, "")], ready=ready)
         added_s = (added_s + [now_s] * found.replicas)[: found.replicas]

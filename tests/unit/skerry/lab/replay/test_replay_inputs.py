@@ -32,8 +32,15 @@ def test_swf_jobs_are_sorted_scaled_and_split_over_nodes(tmp_path: Path, data: s
     workload = read(tmp_path, data, NODES + "[workload]\ntime_scale = 0.5\n")
     assert workload.skipped == 1
     assert [
-        (each.job.number, each.submit_ms, each.run_ms, each.job.replicas, each.job.cpu_millicores, each.job.estimate_s)
-        for each in workload.arrivals
+        (
+            arrival.job.number,
+            arrival.submit_ms,
+            arrival.run_ms,
+            arrival.job.replicas,
+            arrival.job.cpu_millicores,
+            arrival.job.estimate_s,
+        )
+        for arrival in workload.arrivals
     ] == [(3, 20_000, 7000, 1, 1000, None), (1, 50_000, 60_000, 2, 3000, 90)]
 
 
@@ -50,7 +57,9 @@ def test_openb_task_runs_as_long_as_it_did(tmp_path: Path) -> None:
 def test_fill_draws_tasks_by_seed_until_the_share_is_requested(tmp_path: Path) -> None:
     def amounts(seed: int) -> list[int]:
         description = NODES + f"[workload]\nfill_percent = 130\nseed = {seed}\n"
-        return [each.job.gpu_thousandths for each in read(tmp_path, OPENB + "1,1,1,700,,,\n", description).arrivals]
+        return [
+            arrival.job.gpu_thousandths for arrival in read(tmp_path, OPENB + "1,1,1,700,,,\n", description).arrivals
+        ]
 
     assert sum(amounts(0)) > 1.3 * 8000 >= sum(amounts(0)[:-1])
     assert amounts(0) == amounts(0) != amounts(1)
@@ -58,7 +67,7 @@ def test_fill_draws_tasks_by_seed_until_the_share_is_requested(tmp_path: Path) -
 
 def test_rows_are_divided_among_sizes_and_client_regions(tmp_path: Path) -> None:
     description = "clients = { a = 3, b = 1 }\n" + NODES + "[workload]\nsizes = [{ cpu = 2 }, { cpu = '500m' }]\n"
-    jobs = [each.job for each in read(tmp_path, "vm,t0\n" + "x,5\n" * 100, description).arrivals]
+    jobs = [arrival.job for arrival in read(tmp_path, "vm,t0\n" + "x,5\n" * 100, description).arrivals]
     assert [job.cpu_millicores for job in jobs] == [2000] * 50 + [500] * 50
     assert abs(Counter(job.region for job in jobs)["a"] - 75) <= 1
 

@@ -48,7 +48,7 @@ def start(*arrivals: Arrival, nodes: tuple[Node, ...] = (NODE,), off: bool = Fal
 
 def test_jobs_wait_for_capacity_and_run_for_their_exact_time() -> None:
     replay = start(batch("a", 0, 100, 4), batch("gang", 10, 50, 4, replicas=2), nodes=(NODE, NODE)).run()
-    times = [(each.started_ms, each.finished_ms) for each in replay.outcomes.values()]
+    times = [(outcome.started_ms, outcome.finished_ms) for outcome in replay.outcomes.values()]
     assert times == [(0, 100_000), (100_000, 150_000)]
     figures = summarise(replay).figures
     assert figures["wait_mean_s"] == 45
@@ -204,8 +204,10 @@ def test_site_policies_follow_clients_and_yesterdays_carbon_but_never_the_future
     sites = {"far": Site("far", {"europe": 90}, carbon), "north": replace(SITE, carbon=carbon)}
     description = Description(nodes=tuple(replace(NODE, facts=NodeFacts(name)) for name in sites), sites=sites)
     arrivals = [batch(name, 0, 3600, 1) for name in "abc"]
-    arrivals = [replace(each, job=replace(each.job, estimate_s=3600, deadline_s=12 * 3600)) for each in arrivals]
+    arrivals = [
+        replace(arrival, job=replace(arrival.job, estimate_s=3600, deadline_s=12 * 3600)) for arrival in arrivals
+    ]
     policy = Policy(name="green", weights=Weights(latency=100), wait_for_cleaner_hour=True)
     replay = Replay(description, Workload(arrivals), policy).run()
-    assert [each.started_ms for each in replay.outcomes.values()] == [3 * HOUR_MS] * 3
+    assert [outcome.started_ms for outcome in replay.outcomes.values()] == [3 * HOUR_MS] * 3
     assert summarise(replay).figures["latency_ms"] == 20

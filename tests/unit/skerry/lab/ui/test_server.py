@@ -147,7 +147,7 @@ async def test_state_shows_both_sides_of_a_partition(client, cluster):
     cluster.views |= {name: cluster.view(name, "n3", 2, ["n2", "n3"], commit=12) for name in ("n2", "n3")}
     state = await call(client, "state")
     assert (state["status"]["leader"], state["status"]["answered_by"]) == ("n3", "n3")
-    assert [(each["role"], each["term"], each["lag"], each["reaches"]) for each in state["replicas"]] == [
+    assert [(replica["role"], replica["term"], replica["lag"], replica["reaches"]) for replica in state["replicas"]] == [
         ("leader", 1, 5, []), ("follower", 2, 0, ["n3"]), ("leader", 2, 0, ["n2"]),
     ]  # fmt: skip
 
@@ -163,7 +163,7 @@ async def test_slow_replicas_delay_no_fault_and_keep_their_last_view(client, clu
     cluster.processes |= dict.fromkeys(cluster.replicas, "paused")
     state = await state_when(client, lambda state: state["stale_s"])
     assert (state["status"]["leader"], state["nodes"][0]["state"]) == ("n1", "ready")
-    assert [(each["responding"], each["term"], each["age_s"] > 0) for each in state["replicas"]] == [
+    assert [(replica["responding"], replica["term"], replica["age_s"] > 0) for replica in state["replicas"]] == [
         (False, 1, True)
     ] * 3
 
@@ -176,7 +176,7 @@ async def test_state_after_an_injection_is_not_from_an_earlier_poll(client, clus
 
 
 async def test_scenarios_say_what_this_cluster_lacks(client):
-    scenarios = {each["name"]: each for each in (await call(client, "scenarios"))["scenarios"]}
+    scenarios = {scenario["name"]: scenario for scenario in (await call(client, "scenarios"))["scenarios"]}
     assert scenarios["minority-leader"]["not_live"] == scenarios["minority-leader"]["not_simulated"] == ""
     for name, reason in (
         ("etcd-stale-reads", "workloads"),
@@ -184,7 +184,9 @@ async def test_scenarios_say_what_this_cluster_lacks(client):
         ("packet-loss", "loss"),
     ):
         assert reason in scenarios[name]["not_live"]
-    assert all(bool(each["not_simulated"]) == ("sim" not in each["backends"]) for each in scenarios.values())
+    assert all(
+        bool(scenario["not_simulated"]) == ("sim" not in scenario["backends"]) for scenario in scenarios.values()
+    )
 
 
 async def test_browsers_share_one_poll(client, cluster, monkeypatch):
@@ -219,7 +221,7 @@ async def test_provisional_jobs_come_from_replicas_without_a_quorum(client, clus
 
 
 async def test_forms_come_from_the_registry(client):
-    supported = {each["name"]: each["supported"] for each in (await call(client, "faults"))["faults"]}
+    supported = {fault["name"]: fault["supported"] for fault in (await call(client, "faults"))["faults"]}
     assert list(supported) == [name for name in FAULTS if name not in ("command", "apply")]
     assert (supported["delay"], supported["wipe"]) == (True, False)
 
@@ -259,7 +261,7 @@ async def test_faults_end_on_request_on_time_and_at_exit(cluster, tmp_path):
         assert cluster.impaired == {}
         await call(client, "faults", {"fault": "pause", "target": "replica:n2"})
         await call(client, "faults", ISOLATE)
-        assert [each["process"] for each in (await call(client, "state"))["replicas"]][1] == "paused"
+        assert [replica["process"] for replica in (await call(client, "state"))["replicas"]][1] == "paused"
         await call(client, "runs", {"scenario": "minority-leader"}, 409)
     assert (cluster.impaired, cluster.processes["n2"]) == ({}, "running")
 
@@ -271,7 +273,9 @@ async def test_load_reports_failures_and_stops_its_jobs(cluster, tmp_path):
         await call(client, "load", {"rate": 1_000_000}, 400)
         await call(client, "load", {"rate": 60})
         await call(client, "load", {"rate": 60}, 409)
-        await state_when(client, lambda state: any(each["ok"] and each["failed"] for each in state["load"]["samples"]))
+        await state_when(
+            client, lambda state: any(sample["ok"] and sample["failed"] for sample in state["load"]["samples"])
+        )
     written = {body["job"]["name"] for _, path, body in cluster.requests if path == "/v1/jobs" and body}
     assert written == {path.split("/")[-2] for _, path, _ in cluster.requests if path.endswith("/stop")}
 

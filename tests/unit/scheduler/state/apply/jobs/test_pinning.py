@@ -91,7 +91,8 @@ def wait(world: SchedulerWorld, seconds: int) -> None:
 def history(world: SchedulerWorld) -> list[tuple[bool, list[tuple[str, ...]]]]:
     revisions = world.state.history(WEB) or ()
     return [
-        (each.stable, [(change.field, change.before, change.after) for change in each.changes]) for each in revisions
+        (revision.stable, [(change.field, change.before, change.after) for change in revision.changes])
+        for revision in revisions
     ]
 
 
@@ -288,7 +289,7 @@ def test_first_digest_wins_until_a_restart_and_a_rollback_returns_to_it() -> Non
     assert history(world)[0] == (False, [("image app:1", OLD[:19], NEW[:19])])
     wait(world, 11)
     replace_stopping(world)
-    assert [each.images for each in world.state.desired_for("a1")[0]] == [(("app:1", OLD),)] * 2
+    assert [assignment.images for assignment in world.state.desired_for("a1")[0]] == [(("app:1", OLD),)] * 2
 
 
 def test_submitting_the_previous_file_during_a_rollout_keeps_its_allocations() -> None:
@@ -309,8 +310,8 @@ def test_auto_keeps_its_first_driver_on_nodes_that_have_it() -> None:
 
     world = SchedulerWorld()
     nodes = {"a1": labels(oci=10, gvisor=900), "a2": labels(oci=900, gvisor=10), "a3": labels(gvisor=10)}
-    for name, each in nodes.items():
-        world.register(name, labels=each)
+    for name, node_fields in nodes.items():
+        world.register(name, labels=node_fields)
     submit(world, image="app:1", replicas=3, runtimeClassName="auto", security_weight=0)
     world.plan(*(world.at(f"{WEB}.{ordinal}", node) for ordinal, node in enumerate(nodes)))
     drivers = [world.state.desired_for(node)[0][0].workload.task.runtime_class_name for node in nodes]

@@ -61,7 +61,11 @@ class Cluster(SchedulerWorld):
         assert not self.submit(resolve_object(self.file)).code
 
     def ordinals(self, *states: str) -> list[int]:
-        return [int(each.id.rpartition(".")[2]) for each in self.state.job(JOB).allocations if each.state in states]
+        return [
+            int(allocation.id.rpartition(".")[2])
+            for allocation in self.state.job(JOB).allocations
+            if allocation.state in states
+        ]
 
     def start(self, after_ms: int = 0) -> list[int]:
         """Let time pass, start what may start, and return the running ordinals."""

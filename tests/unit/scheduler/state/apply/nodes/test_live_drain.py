@@ -141,7 +141,9 @@ def test_oci_allocation_goes_to_the_node_with_criu(destination: str) -> None:
     world = with_criu("a1", destination)
     world.advance()
     world.tell("a1", Step.OFFERED, CRIU)
-    assert [(each.destination, each.method) for each in world.state.store.migrations.active] == [(destination, CRIU)]
+    assert [(migration.destination, migration.method) for migration in world.state.store.migrations.active] == [
+        (destination, CRIU)
+    ]
 
 
 def test_drain_waits_for_a_node_with_criu_that_has_no_session() -> None:

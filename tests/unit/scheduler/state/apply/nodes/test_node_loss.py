@@ -371,7 +371,7 @@ def test_removed_node_disappears_and_its_allocations_are_placed_elsewhere() -> N
     said = explain(made.state, "default/web", made.now_ms)
     assert said is not None
     assert said.counts["nodes"] == 1
-    assert [each.node for each in said.nodes] == [other(node)]
+    assert [candidate.node for candidate in said.nodes] == [other(node)]
     again = FSM()
     again.restore(made.state.index, 1, made.state.freeze().chunks())
     assert [shown.id for shown in again.nodes()] == [other(node)]
@@ -412,8 +412,10 @@ def test_in_flight_placement_to_a_removed_node_blocks_nothing(gpu: int) -> None:
     made.register("a1", gpus=Gpus(1, "x"))
     made.submit(job(node_selector=(("skerry/node", "a1"),), gpu_thousandths=gpu))
     planner = Planner(made.state)
-    flying = {(each.allocation, each.attempt): each for each in planner.plan(made.now_ms).placements}
-    assert [each.node for each in flying.values()] == ["a1"]
+    flying = {
+        (placement.allocation, placement.attempt): placement for placement in planner.plan(made.now_ms).placements
+    }
+    assert [placement.node for placement in flying.values()] == ["a1"]
     made.lose("a1")
     remove(made, "a1")
     made.submit(job("more"))

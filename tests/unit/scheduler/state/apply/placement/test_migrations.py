@@ -66,7 +66,7 @@ def test_aborted_migration_cannot_be_committed_and_its_attempt_number_is_not_reu
     assert (world.formatted(WEB).node, len(world.state.desired_for("a2")[1])) == ("a1", 1)
     world.register("a3")
     migrate(world, "a3")
-    assert [each.attempt for each in world.formatted(WEB).previous] == [3, 2]
+    assert [attempt.attempt for attempt in world.formatted(WEB).previous] == [3, 2]
 
 
 def test_checkpoint_that_cannot_be_restored_is_reported_and_the_workload_is_replaced() -> None:
