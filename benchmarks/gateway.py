@@ -96,10 +96,10 @@ def run_bench(runs: int, seconds: int, progress: Callable[[str], None]) -> dict[
 def markdown_table(result: dict[str, Any]) -> str:
     """Format the result of `run_bench`."""
     lines = ["| Proxy | Requests/s | Relative | p99 latency | CPU per request |", "| --- | ---: | ---: | ---: | ---: |"]
-    for name, proxy_results in result["proxies"].items():
-        ratio = proxy_results["per_s"] / result["proxies"][BARE]["per_s"]
+    for name, proxy in result["proxies"].items():
+        ratio = proxy["per_s"] / result["proxies"][BARE]["per_s"]
         lines.append(
-            f"| {name} | {proxy_results['per_s']:,.0f} | {ratio:.2f} | {proxy_results['p99_ms']:.1f} ms | {proxy_results['cpu_us']:.0f} µs |"
+            f"| {name} | {proxy['per_s']:,.0f} | {ratio:.2f} | {proxy['p99_ms']:.1f} ms | {proxy['cpu_us']:.0f} µs |"
         )
     summary = (
         f"Medians of {result['runs']} runs at a load average of {result['load_average']:.1f}. "

@@ -89,9 +89,9 @@ def crowded(nodes: int, allocations: int) -> Load:
     sizes = [
         command.capacity.cpu_millicores for command in cluster(nodes) if isinstance(command, commands.RegisterNode)
     ]
-    gang_size = int(sum(sizes) * 0.95) // 8000 // 10
+    per_priority = int(sum(sizes) * 0.95) // 8000 // 10
     for priority in range(10):
-        yield [_job(f"low-{priority}", gang_size, cpu="8", priority=priority, tolerations=[{"operator": "Exists"}])]
+        yield [_job(f"low-{priority}", per_priority, cpu="8", priority=priority, tolerations=[{"operator": "Exists"}])]
     yield [_job("important", allocations, cpu="15", priority=100)]
 
 

@@ -77,9 +77,9 @@ async def harness(cluster: IsolatedCluster, lease_ms: int = 10_000) -> AsyncIter
 async def in_state(workloads: Workloads, allocation: str, state: str) -> Allocation:
     async with asyncio.timeout(30):
         while True:
-            for each in await workloads.allocations():
-                if (each.id, each.state) == (allocation, state):
-                    return each
+            for listed in await workloads.allocations():
+                if (listed.id, listed.state) == (allocation, state):
+                    return listed
             await asyncio.sleep(0.02)
 
 

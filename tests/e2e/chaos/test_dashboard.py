@@ -170,7 +170,7 @@ async def test_relayed_routes_are_drawn_for_the_leader_or_the_selection(browser,
     for name, other in (("n1", "n3"), ("n3", "n1")):
         row = next(row for row in cluster.views[name]["replicas"] if row["id"] == name)
         row |= {"topology": "mesh", "routes": [{"to": other, "via": ["n2"], "round_trip_ms": 2.5, "direct": False}]}
-    drawn = "[...document.querySelectorAll('.route')].map((each) => each.dataset.path).join()"
+    drawn = "[...document.querySelectorAll('.route')].map((route) => route.dataset.path).join()"
     async with dashboard(cluster, tmp_path) as client, tab(browser) as page:
         log = PageLog(page)
         await load(page, str(client.make_url(f"/?token={TOKEN}")))

@@ -52,7 +52,7 @@ MARKS = {
 
 # The smallest distance on the screen between a link and the edge of any replica.
 CLEARANCE = """() => {
-  const circles = [...document.querySelectorAll('.replica .body')].map((each) => each.getBoundingClientRect());
+  const circles = [...document.querySelectorAll('.replica .body')].map((shape) => shape.getBoundingClientRect());
   const distances = [...document.querySelectorAll('.link .wire')].flatMap((wire) => Array.from({ length: 51 }, (_, n) => {
     const { x, y } = wire.getPointAtLength((n / 50) * wire.getTotalLength()).matrixTransform(wire.getScreenCTM());
     return Math.min(...circles.map((box) => Math.hypot(x - box.x - box.width / 2, y - box.y - box.height / 2) - box.width / 2));
@@ -90,7 +90,7 @@ def drawn(mark: str) -> str:
     if mark.startswith("."):
         return f"document.querySelector('.topology {mark}')"
     shapes = "[...document.querySelectorAll('.topology, .nodes')]"
-    return f"{shapes}.some((each) => each.textContent.includes({json.dumps(mark)}))"
+    return f"{shapes}.some((shape) => shape.textContent.includes({json.dumps(mark)}))"
 
 
 async def test_every_live_fault_is_marked_before_the_cluster_notices(browser, tmp_path):

@@ -105,9 +105,7 @@ async def besiege(cluster: IsolatedCluster, shares: Mapping[str, int], attack_s:
             deploying.cancel()
 
         print(f"filled in {filled_s:.0f} s: {usage}\nresponses: {tenant.api.codes}")
-        print(
-            f"deploys: {' '.join(f'{seconds:.1f}' for seconds in shop.deploys_s)} s, the attack began at number {deployed}"
-        )
+        print(f"deploys: {' '.join(f'{took:.1f}' for took in shop.deploys_s)} s, the attack began at number {deployed}")
         assert set(shop.api.codes) == {"ok"}
         assert await shop.db_epochs() == shop.epochs
         assert await terms(operator) == terms_before

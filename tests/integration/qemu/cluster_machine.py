@@ -34,7 +34,7 @@ if [ ! -d /new ]; then  # pivot_root refuses to leave the initramfs itself
   mkdir /new; mount --bind / /new; cd /new; mount --move . /; exec /bin/busybox chroot . /init
 fi
 mount -t proc proc /proc; mount -t sysfs sys /sys; mount -t devtmpfs dev /dev; mount -t cgroup2 none /sys/fs/cgroup
-mkdir /dev/shm; for each in /run /tmp /data /dev/shm; do mount -t tmpfs tmpfs $each; done
+mkdir /dev/shm; for path in /run /tmp /data /dev/shm; do mount -t tmpfs tmpfs $path; done
 ip link set lo up; depmod
 modprobe ipip  # built into LinuxKit, where every network namespace therefore has a tunl0
 skerry() { %s -m skerry "$@"; }

@@ -15,7 +15,7 @@ import gc, signal
 def report(*_):
     gc.unfreeze()
     gc.collect()
-    print("garbage", [type(each).__name__ for each in gc.garbage], "end", flush=True)
+    print("garbage", [type(instance).__name__ for instance in gc.garbage], "end", flush=True)
     gc.set_debug(gc.DEBUG_SAVEALL)
 signal.signal(signal.SIGUSR1, report)
 """

@@ -13,8 +13,8 @@ from tests.support.scheduler.traced_world import TracedWorld
 REMOVE = commands.RemoveVolume("default", "data")
 
 
-def volume_job(name: str, *, read_only: bool = False, each: bool = False, **more: Any) -> ResolvedJob:
-    volumes = [{"name": "v", "local": {"name": "data", "per_allocation": each}}]
+def volume_job(name: str, *, read_only: bool = False, per_allocation: bool = False, **more: Any) -> ResolvedJob:
+    volumes = [{"name": "v", "local": {"name": "data", "per_allocation": per_allocation}}]
     mounts = [{"name": "v", "mountPath": "/data", "readOnly": read_only}]
     return resolve_object({"name": name, "command": ["x"], "volumes": volumes, "volumeMounts": mounts, **more})
 

@@ -6,6 +6,8 @@ import itertools
 
 from chaos.history.jepsen import Op
 
+OUTCOMES = ["ok"] * 4 + ["fail", "info"]
+
 
 def events(process, f, value=None, outcome="ok", result=None):
     return [(process, "invoke", f, value), (process, outcome, f, value if result is None else result)]
@@ -33,6 +35,3 @@ def can_linearize(calls, state, step, now=0):
         if call.outcome != "fail"
         for after, at in step(state, call, max(now, call.start))
     )
-
-
-OUTCOMES = ["ok"] * 4 + ["fail", "info"]

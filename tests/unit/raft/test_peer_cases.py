@@ -52,11 +52,11 @@ def test_an_election_and_a_write_end_as_expected_and_a_wrong_expectation_fails()
 def test_a_voter_that_heard_the_leader_ignores_a_candidate_only_with_check_quorum() -> None:
     def role_of_the_candidate(**options: str) -> str:
         world = World()
-        for each in (
+        for setup_step in (
             {**THREE, "kv": {**THREE["kv"], **options}},
             step(2, "campaign", 1), step(3, "stabilize"), step(4, "campaign", 2), step(5, "stabilize"),
         ):  # fmt: skip
-            world.do(each)
+            world.do(setup_step)
         return str(world.node("2").core.role)
 
     assert role_of_the_candidate() == "leader"

@@ -200,9 +200,9 @@ def test_pod_that_finished_without_an_agent_is_not_reported_as_interrupted(
         node = Driver(rebuild(nothing_runs, written, "boot-2").state)
     else:
         node.step(events.StopRequested(CALLER, *pod.key, 0, reason=events.LEASE))
-    for each in (*containers, pod):
-        node.step(events.MainExited(each.key, events.ExitStatus(None, 9), 0))
-        node.step(events.CgroupEmpty(each.key))
+    for exiting in (*containers, pod):
+        node.step(events.MainExited(exiting.key, events.ExitStatus(None, 9), 0))
+        node.step(events.CgroupEmpty(exiting.key))
     [end] = [record["exit"] for record in node.core.records() if record["is_pod"]]
     assert end is not None
     assert (end["code"], end["reason"] == "exited") == (expected, expected is not None)

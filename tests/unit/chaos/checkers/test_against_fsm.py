@@ -38,7 +38,7 @@ def lived(seed: int) -> TracedWorld:
         if rng.random() < 0.4:
             world.submit(job(name, kind="batch", replicas=rng.randint(1, 3)), request=f"{name}.{rng.randrange(4)}")
         world.schedule()
-        for item in [job for job in world.state.jobs() if job.counts.placed or turn % 3 == 0]:
+        for item in [summary for summary in world.state.jobs() if summary.counts.placed or turn % 3 == 0]:
             for ordinal in range(3):
                 shown = world.state.allocation(f"{item.job}.{ordinal}")
                 if shown is not None and shown.state in ("placed", "running") and rng.random() < 0.6:

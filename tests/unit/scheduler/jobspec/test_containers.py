@@ -71,7 +71,7 @@ def cpu(request: float = 0, limit: float = 0) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(
-    ("shared", "own", "total", "each"),
+    ("shared", "own", "total", "per_container"),
     [
         (cpu(limit=2), [{}], (2000, 2000), [(2000, 2000)]),
         (cpu(limit=0.05), [{}, {}], (50, 50), [(25, 50), (25, 50)]),
@@ -83,11 +83,13 @@ def cpu(request: float = 0, limit: float = 0) -> dict[str, Any]:
     ],
 )
 def test_pod_resources_have_the_defaults_of_kubernetes(
-    shared: dict[str, Any], own: list[dict[str, Any]], total: tuple[int, int], each: list[tuple[int, int]]
+    shared: dict[str, Any], own: list[dict[str, Any]], total: tuple[int, int], per_container: list[tuple[int, int]]
 ) -> None:
     job = pod_with(shared, *own)
     assert (job.cpu_millicores, job.workload.limits.cpu_millicores) == total
-    assert [(amounts.cpu_millicores, amounts.limits.cpu_millicores) for amounts in job.workload.amounts] == each
+    assert [
+        (amounts.cpu_millicores, amounts.limits.cpu_millicores) for amounts in job.workload.amounts
+    ] == per_container
 
 
 def test_init_container_gets_the_limit_of_its_pod_and_not_of_the_main_container() -> None:

@@ -35,8 +35,8 @@ def free_text(info: inspect.Type, field: str = "") -> Iterator[str]:
         if "redact" not in (info.extra or {}):
             yield from free_text(info.type, field)
     elif isinstance(info, inspect.StructType):
-        for each in info.fields:
-            yield from free_text(each.type, f"{info.cls.__name__}.{each.name}")
+        for struct_field in info.fields:
+            yield from free_text(struct_field.type, f"{info.cls.__name__}.{struct_field.name}")
     elif isinstance(info, inspect.DictType):
         yield from free_text(info.key_type, f"{field}.key")
         yield from free_text(info.value_type, field)

@@ -38,7 +38,7 @@ def bound_to_a2() -> TracedWorld:
 def test_planner_rests_while_one_allocation_cannot_fit_and_another_backs_off(long_queue_jobs, monkeypatch) -> None:
     monkeypatch.setattr("scheduler.planner.blocked.LONG_QUEUE_JOBS", long_queue_jobs)
     world = TracedWorld("a1", "a2", "a3")
-    world.submit(volume_job("db", each=True, replicas=2, ports=[{"hostPort": 80}]))
+    world.submit(volume_job("db", per_allocation=True, replicas=2, ports=[{"hostPort": 80}]))
     assert world.plan(world.at("default/db.0", "a1"), world.at("default/db.1", "a2")).placed
     world.submit(job("filler", priority=-1))  # makes preemption worth a try
     world.submit(job("rival", ports=(80,), priority=1))
@@ -94,7 +94,7 @@ def test_allocation_is_not_replaced_elsewhere_and_keeps_its_volume_on_a_lost_nod
 
 def test_blocked_allocation_does_not_hold_up_the_others_of_its_job() -> None:
     world = TracedWorld("a1", "a2")
-    world.submit(volume_job("db", each=True, replicas=2))
+    world.submit(volume_job("db", per_allocation=True, replicas=2))
     world.plan(world.at("default/db.0", "a1"), world.at("default/db.1", "a2"))
     world.cordon("a1")
     world.ends("default/db.0")

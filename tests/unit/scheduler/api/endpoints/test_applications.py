@@ -181,16 +181,17 @@ def test_every_kind_is_created_kept_pruned_and_removed(replica: Replica) -> None
     assert set(outcomes(replica.run(*EVERY_KIND, app="other")).values()) == {"created"}
 
 
-@pytest.mark.parametrize("each", EVERY_KIND)
+@pytest.mark.parametrize("member", EVERY_KIND)
 def test_existing_object_is_adopted_only_on_request_and_never_from_an_application(
-    replica: Replica, each: tuple[str, Any]
+    replica: Replica, member: tuple[str, Any]
 ) -> None:
-    replica.run(each)
-    assert replica.refusal(lambda: replica.run(each, app="shop")).code == "not-owned"
-    replica.run(each, app="shop", adopt=True)
+    replica.run(member)
+    assert replica.refusal(lambda: replica.run(member, app="shop")).code == "not-owned"
+    replica.run(member, app="shop", adopt=True)
     assert len(replica.members("shop")) == 1
     assert (
-        "belongs to application default/shop" in replica.refusal(lambda: replica.run(each, app="b", adopt=True)).message
+        "belongs to application default/shop"
+        in replica.refusal(lambda: replica.run(member, app="b", adopt=True)).message
     )
 
 

@@ -96,28 +96,28 @@ def domain(nodes: list[Node], node: Node, key: str) -> list[Node]:
 
 def spread_holds(nodes: list[Node], node: Node, job: Job) -> bool:
     constraints = [constraint for constraint in job.rules.spread if constraint.when_unsatisfiable == "DoNotSchedule"]
-    for each in constraints:
-        if each.topology_key not in node.labels:
+    for spread in constraints:
+        if spread.topology_key not in node.labels:
             return False
         counted = [
             other
             for other in nodes
             if all(constraint.topology_key in other.labels for constraint in constraints)
-            and (each.node_affinity_policy == "Ignore" or wanted(other, job))
-            and (each.node_taints_policy == "Ignore" or not other.tainted)
+            and (spread.node_affinity_policy == "Ignore" or wanted(other, job))
+            and (spread.node_taints_policy == "Ignore" or not other.tainted)
         ]
         sizes: dict[str, int] = {}
         for other in counted:
             alike = [
                 new
                 for _, new in other.work_dir
-                if new.namespace == job.new.namespace and selects(each.label_selector, new.labels)
+                if new.namespace == job.new.namespace and selects(spread.label_selector, new.labels)
             ]
-            value = other.labels[each.topology_key]
+            value = other.labels[spread.topology_key]
             sizes[value] = sizes.get(value, 0) + len(alike)
-        least = min(sizes.values()) if len(sizes) >= (each.min_domains or 1) else 0
-        mine = sizes.get(node.labels[each.topology_key], 0) + selects(each.label_selector, job.new.labels)
-        if mine - least > each.max_skew:
+        least = min(sizes.values()) if len(sizes) >= (spread.min_domains or 1) else 0
+        mine = sizes.get(node.labels[spread.topology_key], 0) + selects(spread.label_selector, job.new.labels)
+        if mine - least > spread.max_skew:
             return False
     return True
 

@@ -172,13 +172,15 @@ def test_a_node_that_joins_later_has_its_owner_at_once(world: Sharded) -> None:
 
 
 @pytest.mark.parametrize("owner", ALL)
-@pytest.mark.parametrize(("nodes", "each", "limit"), [(3, 2, 256), (3, 16, 16), (12, 5, 7), (100, 3, 48)])
-def test_job_spreads_evenly_over_equal_nodes_regardless_of_owner(owner: str, nodes: int, each: int, limit: int) -> None:
+@pytest.mark.parametrize(("nodes", "per_node", "limit"), [(3, 2, 256), (3, 16, 16), (12, 5, 7), (100, 3, 48)])
+def test_job_spreads_evenly_over_equal_nodes_regardless_of_owner(
+    owner: str, nodes: int, per_node: int, limit: int
+) -> None:
     world = Sharded(*(f"a{number}" for number in range(1, nodes + 1)))
     world.own(*ALL)
-    world.submit(job(replicas=nodes * each, cpu_millicores=50))
+    world.submit(job(replicas=nodes * per_node, cpu_millicores=50))
     where = Counter[str]()
     while placements := make_plan(world.state, world.now_ms, owner=owner, limit=limit).placements:
         assert not world.plan_at(1, *placements)
         where.update(placement.node for placement in placements)
-    assert list(where.values()) == [each] * nodes
+    assert list(where.values()) == [per_node] * nodes

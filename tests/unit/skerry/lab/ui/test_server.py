@@ -147,7 +147,7 @@ async def test_state_shows_both_sides_of_a_partition(client, cluster):
     cluster.views |= {name: cluster.view(name, "n3", 2, ["n2", "n3"], commit=12) for name in ("n2", "n3")}
     state = await call(client, "state")
     assert (state["status"]["leader"], state["status"]["answered_by"]) == ("n3", "n3")
-    assert [(replica["role"], replica["term"], replica["lag"], replica["reaches"]) for replica in state["replicas"]] == [
+    assert [(row["role"], row["term"], row["lag"], row["reaches"]) for row in state["replicas"]] == [
         ("leader", 1, 5, []), ("follower", 2, 0, ["n3"]), ("leader", 2, 0, ["n2"]),
     ]  # fmt: skip
 

@@ -310,8 +310,8 @@ def test_auto_keeps_its_first_driver_on_nodes_that_have_it() -> None:
 
     world = SchedulerWorld()
     nodes = {"a1": labels(oci=10, gvisor=900), "a2": labels(oci=900, gvisor=10), "a3": labels(gvisor=10)}
-    for name, node_fields in nodes.items():
-        world.register(name, labels=node_fields)
+    for name, node_labels in nodes.items():
+        world.register(name, labels=node_labels)
     submit(world, image="app:1", replicas=3, runtimeClassName="auto", security_weight=0)
     world.plan(*(world.at(f"{WEB}.{ordinal}", node) for ordinal, node in enumerate(nodes)))
     drivers = [world.state.desired_for(node)[0][0].workload.task.runtime_class_name for node in nodes]
