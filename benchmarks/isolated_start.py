@@ -29,7 +29,7 @@ from typing import Any
 from agents.sandboxer.linux import uids
 from agents.sandboxer_client import SandboxerOptions, launch
 from testbed.clusters.isolated_cluster import isolated_network
-from tests.integration.qemu.conformance import Client
+from testbed.sandboxer.blocking_client import BlockingClient
 
 NETWORKS = ("host", "none", "bridge")
 STARTS = 10
@@ -47,7 +47,7 @@ class Node:
         failed = launch(self.directory, options)
         if failed:
             raise SystemExit(failed)
-        self.client = Client(self.directory)
+        self.client = BlockingClient(self.directory)
         self._subnet = next(SUBNETS)
         self.count = 0
 

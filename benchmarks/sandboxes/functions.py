@@ -25,7 +25,7 @@ from agents.sandboxer_client import SandboxerOptions, launch
 from agents.wasm.engine import Engine
 from agents.wasm.function import FunctionServer
 from testbed import wasm
-from tests.integration.qemu.conformance import Client
+from testbed.sandboxer.blocking_client import BlockingClient
 
 INITIALISERS = {
     "minimal module": "",
@@ -37,13 +37,13 @@ PAUSE_S = 0.05
 
 
 @contextlib.contextmanager
-def _sandboxer() -> Iterator[tuple[Client, Path]]:
+def _sandboxer() -> Iterator[tuple[BlockingClient, Path]]:
     with tempfile.TemporaryDirectory(prefix="skerry-bench-") as name:
         directory = Path(name)
         options = SandboxerOptions(node=f"wasm{os.getpid()}", cluster="bench", drivers=("oci", "wasm"))
         if failed := launch(directory, options):
             raise SystemExit(failed)
-        while (client := Client(directory)).hello["drivers"]["wasm"] == TESTING:
+        while (client := BlockingClient(directory)).hello["drivers"]["wasm"] == TESTING:
             client.sock.close()
             time.sleep(0.2)
         try:

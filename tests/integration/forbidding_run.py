@@ -13,9 +13,8 @@ import traceback
 from pathlib import Path
 from typing import NoReturn
 
-from conformance import Client
-
 from agents.sandboxer.linux import syscalls
+from testbed.sandboxer.blocking_client import BlockingClient
 
 
 def main(directory: Path) -> None:
@@ -59,7 +58,7 @@ def run(directory: Path) -> dict[str, object]:
     command += ["--node", "nf", "--cluster", "rig", "--cgroups", "none"]
     with (directory / "log").open("ab") as log:
         subprocess.run(command, stdout=log, stderr=log, timeout=30, check=True)
-    client = Client(directory)
+    client = BlockingClient(directory)
     script = "id -u; echo works > here; cat here"
     record = client.start("f/w.0", "/bin/sh", "-c", script, network="none", memory_bytes=1 << 30)
     exit_ = client.exit_of("f/w.0")

@@ -11,22 +11,23 @@ import time
 from pathlib import Path
 
 import conformance
-from conformance import Client, alive, wait
+from conformance import alive
 
 from cluster.runtime import linux_fds
+from testbed.sandboxer.blocking_client import BlockingClient, wait
 
 INSIDE = """ls -d /proc/[0-9]* | wc -l; hostname; grep CapBnd /proc/self/status | cut -f2
 ls /sys/class/net >/dev/null; grep -c : /proc/net/dev; mount -t tmpfs none /tmp 2>/dev/null || echo refused"""
 
 
-def launch(directory: Path) -> Client:
+def launch(directory: Path) -> BlockingClient:
     command = [sys.executable, "-S", "-s", "-m", "agents.sandboxer", "--detach", "--dir", str(directory)]
     with (directory / "log").open("ab") as log:
         subprocess.run([*command, "--node", "np", "--cluster", "rig"], stdout=log, stderr=log, timeout=30, check=True)
-    return Client(directory)
+    return BlockingClient(directory)
 
 
-def check_pod(client: Client, memory_bytes: int) -> None:
+def check_pod(client: BlockingClient, memory_bytes: int) -> None:
     """Containers with different users share the network, IPC and /dev/shm."""
     pod = client.start("d/pod.0", "pod", is_pod=True, network="none", memory_bytes=memory_bytes)
     script = "readlink /proc/self/ns/net /proc/self/ns/ipc; touch /dev/shm/$(id -u); ls /dev/shm"

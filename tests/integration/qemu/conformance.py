@@ -1,7 +1,7 @@
 """Conformance tests for every cgroup backend, using only the standard library.
 
-``conformance.py KIND DIRECTORY [--slow FACTOR]`` runs on the host or in the virtual machine, with `agents.sandboxer` on
-the path. It prints one line per case and ends with ``CONFORMANCE {json}``.
+``conformance.py KIND DIRECTORY [--slow FACTOR]`` runs on the host or in the virtual machine, with `agents.sandboxer`
+and `testbed` on the path. It prints one line per case and ends with ``CONFORMANCE {json}``.
 """
 
 from __future__ import annotations
@@ -11,13 +11,11 @@ import json
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
 import time
 import unittest
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -25,11 +23,12 @@ from agents.sandboxer import protocol
 from agents.sandboxer.cgroups import detect
 from agents.sandboxer.linux import syscalls
 from cluster.runtime import linux_fds
+from testbed.sandboxer import blocking_client
+from testbed.sandboxer.blocking_client import BlockingClient, wait
 
 CLUSTER = "conf"
 KIND = "v2"
 DIRECTORY = Path("/tmp")
-SLOW = 1.0
 PYTHON = ("/usr/bin/python3.11", "-S", "-E", "-c")
 HOG = "x=[]\nwhile 1: x.append(bytearray(1<<20))"
 BOMB = "import os\nwhile 1:\n try: os.fork()\n except OSError: pass"
@@ -44,63 +43,6 @@ for transfer in os.pwritev, os.preadv:
         transfer(fd, [block], number << 16)
     print(time.monotonic() - began)
 """
-
-
-class Client:
-    """A blocking client of the sandboxer."""
-
-    def __init__(self, directory: Path) -> None:
-        self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self.sock.settimeout(30 * SLOW)
-        self.sock.connect(str(directory / protocol.SOCKET_NAME))
-        self.number = 0
-        self.events: list[dict[str, Any]] = []
-        self.hello = self.ask("hello", protocol=protocol.PROTOCOL_VERSION)
-
-    def ask(self, op: str, fds: Sequence[int] = (), **fields: Any) -> dict[str, Any]:
-        self.number += 1
-        protocol.send(self.sock, protocol.encode({"op": op, "id": self.number, **fields}), fds)
-        while True:
-            message = protocol.receive(self.sock)
-            assert message is not None, "the sandboxer closed the connection"
-            if message.get("re") == self.number:
-                return message
-            self.events.append(message)
-
-    def start(self, allocation: str, *command: str, grace_ms: int = 2000, **more: Any) -> dict[str, Any]:
-        spec = {
-            "allocation": allocation,
-            "epoch": 1,
-            "attempt": 1,
-            "job": allocation.split(".")[0],
-            "task": {"command": list(command), "terminationGracePeriodSeconds": grace_ms / 1000},
-            "cpu_millicores": 0,
-            "memory_bytes": 64 << 20,
-            "pids": 32,
-            "on_disconnect": "keep",
-            **more,
-        }
-        answer = self.ask("start", spec=spec)
-        assert answer["ok"], answer
-        record: dict[str, Any] = answer["record"]
-        return record
-
-    def record(self, allocation: str) -> dict[str, Any]:
-        for record in self.ask("list")["records"]:
-            if record["allocation"] == allocation:
-                return dict(record)
-        raise AssertionError(f"{allocation} is not listed")
-
-    def exit_of(self, allocation: str) -> dict[str, Any]:
-        wait(lambda: self.record(allocation)["state"] == "exited", f"{allocation} exited")
-        return dict(self.record(allocation)["exit"])
-
-
-def wait(condition: Any, what: str) -> None:
-    deadline = time.monotonic() + 20 * SLOW
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out: {what}"
-        time.sleep(0.02)
 
 
 def affinity(record: dict[str, Any]) -> set[int]:
@@ -119,7 +61,7 @@ class Conformance(unittest.TestCase):
     directory: Path
     shared: Path
     """A directory that workloads can access, unlike `directory`."""
-    client: Client
+    client: BlockingClient
 
     @classmethod
     def setUpClass(cls) -> None:
@@ -151,15 +93,15 @@ class Conformance(unittest.TestCase):
         if hasattr(cls, "client"):
             cls.client.sock.close()
         try:
-            cls.client = Client(cls.directory)
+            cls.client = BlockingClient(cls.directory)
         except OSError:
             command = [sys.executable, "-S", "-s", "-m", "agents.sandboxer", "--detach", "--dir", str(cls.directory)]
             command += ["--node", cls.node, "--cluster", CLUSTER, "--cgroups", KIND, "--drivers", drivers]
             log = cls.directory / protocol.LOG_NAME
             with log.open("ab") as file:
-                done = subprocess.run(command, stdout=file, stderr=file, timeout=60 * SLOW, check=False)
+                done = subprocess.run(command, stdout=file, stderr=file, timeout=60 * blocking_client.SLOW, check=False)
             assert done.returncode == 0, log.read_text()
-            cls.client = Client(cls.directory)
+            cls.client = BlockingClient(cls.directory)
 
     @classmethod
     def trees(cls) -> list[str]:
@@ -404,10 +346,10 @@ class Conformance(unittest.TestCase):
 
 
 def main(arguments: list[str]) -> int:
-    global KIND, DIRECTORY, SLOW
+    global KIND, DIRECTORY
     KIND, DIRECTORY = arguments[0], Path(arguments[1])
     if arguments[2:3] == ["--slow"]:
-        SLOW = float(arguments[3])
+        blocking_client.SLOW = float(arguments[3])
     began = time.monotonic()
     suite = unittest.defaultTestLoader.loadTestsFromTestCase(Conformance)
     result = unittest.TextTestRunner(stream=sys.stdout, verbosity=2).run(suite)

@@ -16,11 +16,12 @@ from pathlib import Path
 from typing import Any
 
 import conformance
-from conformance import Client
 
 from agents.sandboxer import protocol, spec
+from testbed.sandboxer import blocking_client
+from testbed.sandboxer.blocking_client import BlockingClient
 
-conformance.SLOW = 20
+blocking_client.SLOW = 20
 COUNTER = """
 echo kept >/note; echo shared >/dev/shm/note; rm /deleted
 busybox httpd -p 80 -h /volume
@@ -65,7 +66,7 @@ class Node:
 
     def _tested(self) -> bool:
         with contextlib.suppress(OSError, AssertionError):
-            self.client = Client(self.directory)
+            self.client = BlockingClient(self.directory)
             if spec.TESTING not in self.client.hello["drivers"].values():
                 return True
             self.client.sock.recv(1)  # the sandboxer disconnects when it has the result

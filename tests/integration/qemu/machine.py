@@ -46,7 +46,13 @@ LEFT_OUT = (
     *("asyncio", "concurrent", "curses", "dbm", "distutils", "email", "html", "http", "msilib", "multiprocessing"),
     *("sqlite3", "venv", "wsgiref", "xml", "xmlrpc", "mailbox.py", "pdb.py", "pydoc.py", "doctest.py"),
 )
-MODULES = ("agents/__init__.py", "agents/entrypoint.py", "cluster/faults/fault_file.py", "cluster/runtime/linux_fds.py")
+MODULES = (
+    "agents/__init__.py",
+    "agents/entrypoint.py",
+    "cluster/faults/fault_file.py",
+    "cluster/runtime/linux_fds.py",
+    "testbed/sandboxer/blocking_client.py",
+)
 CPU = "Nehalem"
 """Emulating newer features, such as AVX and five-level paging, only costs time."""
 RECIPE = 6
@@ -150,7 +156,7 @@ def libraries(files: Iterable[Path]) -> list[Path]:
 
 
 def copy_sandboxer(target: Path) -> None:
-    """Copy the sandboxer, the container's entry point and all that they import besides the standard library."""
+    """Copy the sandboxer, a client, the container's entry point and their imports outside the standard library."""
     root = Path(__file__).resolve().parents[3]
     bytecode = shutil.ignore_patterns("__pycache__")
     shutil.copytree(root / "agents/sandboxer", target / "agents/sandboxer", ignore=bytecode)
