@@ -179,7 +179,7 @@ def _after(attempts: list[int], epoch: int) -> list[int]:
     """Return the attempts that followed `epoch`, whose own output may have been deleted."""
     if epoch in attempts:
         return attempts[attempts.index(epoch) + 1 :]
-    return [each for each in attempts if each > epoch or is_provisional(epoch)]
+    return [attempt for attempt in attempts if attempt > epoch or is_provisional(epoch)]
 
 
 class LogFiles:

@@ -280,7 +280,7 @@ class ProvisionalWork:
         reconciler = self._reconciler
         holders = self._holders() | {(item.allocation, item.epoch): item for item in reconciler.waiting()}
         staying = {key: item for key, item in holders.items() if not reconciler.is_stopping(key)}
-        now, later = (self._ledger(each) for each in (holders, staying))
+        now, later = (self._ledger(assignments) for assignments in (holders, staying))
         unknown = [f"the requests of {key[0]} are unknown" for key, item in staying.items() if item is None]
         is_complete = all(holders.values())
         admitted: dict[Key, Assignment] = {}
@@ -515,7 +515,7 @@ class ProvisionalSession:
 
         addresses = sorted(self._dialer.addresses, key=lambda address: (address != self._work.origin_address, address))
         async with asyncio.TaskGroup() as tasks:
-            dials = [tasks.create_task(keep_dialing(each, at * STAGGER_S)) for at, each in enumerate(addresses)]
+            dials = [tasks.create_task(keep_dialing(address, at * STAGGER_S)) for at, address in enumerate(addresses)]
         return found[0]
 
     def _report(self, status: AllocationStatus) -> None:

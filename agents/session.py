@@ -580,7 +580,7 @@ class ReplicaRotation:
     def add_replicas(self, added: tuple[str, ...]) -> None:
         """Append the addresses of replicas that joined the cluster after the agent was configured."""
         known = len(self._configured)
-        self._replicas = (*self._configured, *(each for each in added if each not in self._configured))
+        self._replicas = (*self._configured, *(address for address in added if address not in self._configured))
         self._index_of = {replica: index for replica, index in self._index_of.items() if index < known}
         self._index %= len(self._replicas)
 

@@ -192,7 +192,7 @@ def _chaos_listen(loaded: LoadedConfig) -> str:
 def _dns_servers(loaded: LoadedConfig) -> tuple[str, ...]:
     key = "agent.dns_servers"
     try:
-        return tuple(str(ip_address(each)) for each in loaded.config.agent.dns_servers)
+        return tuple(str(ip_address(server)) for server in loaded.config.agent.dns_servers)
     except ValueError as error:
         raise loaded.invalid(key, str(error), hint="leave the port out") from None
 

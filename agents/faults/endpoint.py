@@ -224,12 +224,12 @@ class ChaosEndpoint:
                 has_probe="readiness" in decode_checks(record.checks).probes,
                 probe_timeout_s=sum(probe.timeout_seconds for _, probe in probes),
             )
-        for each in self._reconciler.running():  # the sandboxer does not know attempts that are being prepared
-            if (each.allocation, each.epoch) not in by_key:
+        for assigned in self._reconciler.running():  # the sandboxer does not know attempts that are being prepared
+            if (assigned.allocation, assigned.epoch) not in by_key:
                 # The other nodes must know the address before the first packet, or that packet escapes their faults.
-                address = self._addresses.address_of((each.allocation, each.epoch))
-                newest[each.allocation] = LocalAllocation(
-                    each.allocation, each.epoch, each.attempt, address, "starting"
+                address = self._addresses.address_of((assigned.allocation, assigned.epoch))
+                newest[assigned.allocation] = LocalAllocation(
+                    assigned.allocation, assigned.epoch, assigned.attempt, address, "starting"
                 )
         for name, listed in newest.items():
             not_started = _why_not_started(by_key.get((name, listed.epoch)), by_attempt[name, listed.epoch])

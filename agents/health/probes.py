@@ -75,7 +75,7 @@ def encode_checks(workload: Workload, container: Container, image_probe: Probe |
         return (
             msgspec.json.encode(Checks(grace_s=task.termination_grace_period_seconds)).decode() if is_pod(task) else ""
         )
-    sidecars = [each for each in reversed(task.init_containers) if not runs_to_completion(each)]
+    sidecars = [init for init in reversed(task.init_containers) if not runs_to_completion(init)]
     probes: dict[Kind, Probe | None] = {
         "startup": container.startup_probe,
         "readiness": container.readiness_probe or image_probe,
@@ -90,7 +90,7 @@ def encode_checks(workload: Workload, container: Container, image_probe: Probe |
         shutdown_delay_s=task.shutdown_delay_seconds if workload.ports else 0,
         grace_s=task.termination_grace_period_seconds,
         confidential=sees_secrets(task),
-        stop_rank=next((rank for rank, each in enumerate(sidecars, 1) if each == container), 0),
+        stop_rank=next((rank for rank, sidecar in enumerate(sidecars, 1) if sidecar == container), 0),
     )
     needed = checks.probes or checks.post_start or checks.pre_stop or checks.shutdown_delay_s or is_pod(task)
     return msgspec.json.encode(checks).decode() if needed else ""

@@ -260,7 +260,7 @@ class Puller:
             platforms = {
                 f"{m.platform.get('os')}/{m.platform.get('architecture')}": m for m in manifest.manifests[::-1]
             }
-            chosen = next((platforms[each] for each in PLATFORMS if each in platforms), None)
+            chosen = next((platforms[platform] for platform in PLATFORMS if platform in platforms), None)
             if chosen is None:
                 raise PullFailed(f"the image is for {', '.join(sorted(platforms))}, not linux/{ARCHITECTURE}")
             if self._reference.registry:
@@ -303,7 +303,7 @@ class Puller:
             await self._check_paths(layer)
         count = USER_ID_MAX + 1
         ranges = (f"0:{uid_base}:{count}", f"{count}:{count}:{UID_MAX - count}")
-        maps = [f"--{kind}-map={each}" for kind in ("uid", "gid") for each in ranges]
+        maps = [f"--{kind}-map={id_range}" for kind in ("uid", "gid") for id_range in ranges]
         await self._run("umoci", "raw", "unpack", *maps, "--image", f"{LAYOUT}:image", ROOTFS)
         find = ["find", ROOTFS, "-type", "b,c", "-delete"]  # they would open the node's devices
         for test, tool in (("-uid", "chown"), ("-gid", "chgrp")):

@@ -216,7 +216,9 @@ class ImageStore:
 
     def _find(self, reference: ImageReference, scope: str, uid_base: int) -> Image | None:
         images = [image for image in self._images.values() if image.uid_base == uid_base and image.digest_of(reference)]
-        return next((image for each in (scope, "") for image in images if (str(reference), each) in image.names), None)
+        return next(
+            (image for owner in (scope, "") for image in images if (str(reference), owner) in image.names), None
+        )
 
     async def _join(self, new: _Pull, progress: Callable[[str], None]) -> Image:
         """Wait for an equal pull, or start `new`. The last waiter to leave cancels it."""
@@ -293,8 +295,8 @@ class ImageStore:
         if image.healthcheck is None:
             image.healthcheck = await puller.healthcheck(digest, manifest)
             _save(self._cache / image.id, image)
-        for each in (reference, replace(reference, digest=source_digest)):
-            self._name(image, (str(each), pull.scope))
+        for alias in (reference, replace(reference, digest=source_digest)):
+            self._name(image, (str(alias), pull.scope))
         return image
 
     async def _build(

@@ -110,7 +110,11 @@ class Migrator:
 
     def follow(self, tasks: asyncio.TaskGroup) -> None:
         """Begin, change or end this node's steps, as `tasks`. Call this whenever the assignments have changed."""
-        current = {each.migration.id: (each, each.migration) for each in self._assigned().values() if each.migration}
+        current = {
+            assignment.migration.id: (assignment, assignment.migration)
+            for assignment in self._assigned().values()
+            if assignment.migration
+        }
         for number in [number for number in self._parts if number not in current]:
             self._enter(self._parts.pop(number), None, tasks)
         for number, (assignment, migration) in current.items():

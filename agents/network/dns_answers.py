@@ -68,11 +68,11 @@ class Zone:
         if not update.since:
             self._reset()
         catalog = self._catalog
-        for name in (*update.gone_services, *(each.id for each in update.services)):
+        for name in (*update.gone_services, *(service.id for service in update.services)):
             if (old_service := catalog.services.get(name)) is not None:
                 self._service_at.pop(old_service.address, None)
                 self._names_in[old_service.namespace] -= 1
-        for key in (*update.gone_endpoints, *((each.allocation, each.epoch) for each in update.endpoints)):
+        for key in (*update.gone_endpoints, *((endpoint.allocation, endpoint.epoch) for endpoint in update.endpoints)):
             if (old := catalog.endpoint(key)) is not None and old.address:
                 _unlist(self._of_allocation, old.allocation, old)
                 self._names_in[old.allocation.partition("/")[0]] -= 1
@@ -90,12 +90,12 @@ class Zone:
         for service in update.services:
             self._service_at[service.address] = service
             self._names_in[service.namespace] += 1
-        for each in update.endpoints:
-            if each.address:
-                self._of_allocation.setdefault(each.allocation, []).append(each)
-                self._names_in[each.allocation.partition("/")[0]] += 1
-            if each.is_bridged:
-                self._at_address.setdefault(each.address, []).append(each)
+        for endpoint in update.endpoints:
+            if endpoint.address:
+                self._of_allocation.setdefault(endpoint.allocation, []).append(endpoint)
+                self._names_in[endpoint.allocation.partition("/")[0]] += 1
+            if endpoint.is_bridged:
+                self._at_address.setdefault(endpoint.address, []).append(endpoint)
 
     def answer(
         self, query: dns.message.Message, namespace: str, caller: LocalWorkload | None = None
@@ -213,7 +213,7 @@ class Zone:
             records = self._srv(service, prefix)
             return Records(srv=records) if records else None
         members = islice(self._members(service), RECORDS_MAX)
-        addresses = [service.address] if service.address else sorted({self._address(each) for each in members})
+        addresses = [service.address] if service.address else sorted({self._address(endpoint) for endpoint in members})
         return Records(addresses, self._srv(service, None))
 
     def _member(self, host: str, service_id: str, service: Service | None) -> Records | None:
@@ -256,9 +256,9 @@ class Zone:
     def _addressed(self, jobs: Sequence[str], index: int | None = None) -> Iterator[Endpoint]:
         """Yield the endpoints that have an address, of whole jobs or of the allocation `index` in each."""
         if index is None:
-            endpoints = (each for job in jobs for each in self._catalog.endpoints.get(job, {}).values())
+            endpoints = (endpoint for job in jobs for endpoint in self._catalog.endpoints.get(job, {}).values())
         else:
-            endpoints = (each for job in jobs for each in self._of_allocation.get(f"{job}.{index}", ()))
+            endpoints = (endpoint for job in jobs for endpoint in self._of_allocation.get(f"{job}.{index}", ()))
         return (endpoint for endpoint in endpoints if endpoint.address)
 
     def _srv(self, service: Service, prefix: list[str] | None) -> list[str]:
@@ -268,12 +268,12 @@ class Zone:
         if service.address or not ports:
             return [f"0 100 {port.port} {name}" for port in ports]
         records = []
-        pairs = ((each, port) for each in self._members(service) for port in ports)
-        for each, port in islice(pairs, PORTS_SEARCHED_MAX):
-            declared = port.target(each.ports)
+        pairs = ((endpoint, port) for endpoint in self._members(service) for port in ports)
+        for endpoint, port in islice(pairs, PORTS_SEARCHED_MAX):
+            declared = port.target(endpoint.ports)
             number = declared.container_port if declared else port.target_port or port.port
             if isinstance(number, int):
-                records.append(f"0 100 {number} {each.hostname}.{name}")
+                records.append(f"0 100 {number} {endpoint.hostname}.{name}")
         return sorted(records[:RECORDS_MAX])
 
 

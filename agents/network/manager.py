@@ -97,7 +97,9 @@ class NodeNetwork:
         self._catalogs = reader.catalogs
         self._catalog_file = files.CatalogWriter(self._directory / "catalog")
         self.addresses = AddressPool(files.read_address_history(self._directory / "addresses"))
-        self._workloads = {(each.allocation, each.epoch): each for each in files.read_workloads(self._state_file)}
+        self._workloads = {
+            (workload.allocation, workload.epoch): workload for workload in files.read_workloads(self._state_file)
+        }
         self.subscription = Subscription()
         self._lookups_socket = Path(firewall.state_path(self._bridge.name, firewall.LOOKUPS))
         self._lookups: asyncio.Server | None = None
@@ -162,7 +164,7 @@ class NodeNetwork:
     @property
     def problems(self) -> list[str]:
         """Network problems and their remedies, for the node's status. The sandboxer reports its own."""
-        problems = [each for each in self._warnings.values() if each]
+        problems = [warning for warning in self._warnings.values() if warning]
         if self._bridge_error and not self._sandboxer_error:
             problems.append(f"no bridge network ({self._bridge_error}): {HOST_FALLBACK}")
         if self._bridge_error and self.catalog.policies:
@@ -650,7 +652,7 @@ class NodeNetwork:
         async with self._lock:
             if self._frozen or self._rules is None or self._tunnel is None:
                 return
-            addresses = [each.address for each in self._workloads.values() if each.address]
+            addresses = [workload.address for workload in self._workloads.values() if workload.address]
             with contextlib.suppress(OSError):  # the next check tries again
                 routes = await self._in_thread(routing.list_routes)
                 await self._in_thread(self._bridge.restore_routes, addresses, routes)

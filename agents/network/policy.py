@@ -70,7 +70,9 @@ def policies_of(catalog: Catalog, workload: LocalWorkload, selecting: Iterable[P
     is_listed = workload.job in catalog.endpoints
     labels = (catalog.job(workload.job) if is_listed else JobEntry(workload.job, workload.labels)).all_labels()
     own = [catalog.policies[workload.job]] if workload.job in catalog.policies else []
-    return own + [each for each in selecting if each.namespace == workload.namespace and matches(each.selector, labels)]
+    return own + [
+        policy for policy in selecting if policy.namespace == workload.namespace and matches(policy.selector, labels)
+    ]
 
 
 class _Selection(NamedTuple):
@@ -196,7 +198,7 @@ class Enforcer:
         for policy in delta.policies:
             if policy.selector is not None:
                 self._selecting[policy.namespace][policy.id] = policy
-        return {name.partition("/")[0] for name in (*delta.gone_policies, *(each.id for each in delta.policies))}
+        return {name.partition("/")[0] for name in (*delta.gone_policies, *(policy.id for policy in delta.policies))}
 
     def _index_labels(self, job: str) -> bool:
         """Update the indexes of a job's labels, and return whether the labels have changed."""
@@ -244,7 +246,11 @@ class Enforcer:
 
     def _candidates(self, selection: _Selection) -> list[Collection[str]]:
         """Return groups of few jobs that together include all jobs of a selection."""
-        required = [(each.key, each.values) for each in selection.requirements if each.operator == "In"]
+        required = [
+            (requirement.key, requirement.values)
+            for requirement in selection.requirements
+            if requirement.operator == "In"
+        ]
         if selection.namespace != ALL_NAMESPACES:
             required.append((NAMESPACE_NAME, (selection.namespace,)))
         choices: list[list[Collection[str]]] = [[self._labels]]
@@ -346,7 +352,7 @@ class Enforcer:
             return
         for port in map(PortMatch.parse, rule.ports):
             if not port.name:
-                yield from (f"{peer} {each.lower()} dport {port.first}-{port.last}" for each in port.protocols)
+                yield from (f"{peer} {protocol.lower()} dport {port.first}-{port.last}" for protocol in port.protocols)
             elif direction == INGRESS:
                 own = _named_port(workload.ports, port)
                 yield f"{peer} {own.protocol.lower()} dport {own.container_port}" if own else ""

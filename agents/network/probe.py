@@ -88,9 +88,9 @@ class _Pinger:
         """All pings share it, so that a stateful firewall also expects the replies to pings that bypass it."""
         self._reply_s = REPLY_S_MAX
         udp.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, TUNNEL_PRIORITY)  # or the node's rules drop its packets
-        for each in (icmp, udp):
-            each.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _IP_PMTUDISC_PROBE)
-            each.settimeout(REPLY_S_MAX)
+        for probe_socket in (icmp, udp):
+            probe_socket.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _IP_PMTUDISC_PROBE)
+            probe_socket.settimeout(REPLY_S_MAX)
 
     def measure(self, mtu: int) -> PeerPath:
         """Return what passes, within `PROBE_MS`."""

@@ -49,7 +49,7 @@ class Resolver:
             status = self._workloads_file.stat()
             if (status.st_ino, status.st_mtime_ns) != self._workloads_version:
                 self._workloads_version = status.st_ino, status.st_mtime_ns
-                self._workload_at = {each.address: each for each in read_workloads(self._workloads_file)}
+                self._workload_at = {workload.address: workload for workload in read_workloads(self._workloads_file)}
 
     def prepare(self, query: dns.message.Message, client: str) -> list[asyncio.Event]:
         """See `dns_server.Prepare`."""

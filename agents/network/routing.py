@@ -33,7 +33,11 @@ def workload_mtu(address: str, path_mtu: int) -> int:
     if not path_mtu:
         with contextlib.closing(Netlink()) as netlink:
             index = _interface_with(netlink, address)
-            mtus = [each.mtu for each in netlink.interfaces() if each.index == index and each.name != "lo"]
+            mtus = [
+                interface.mtu
+                for interface in netlink.interfaces()
+                if interface.index == index and interface.name != "lo"
+            ]
         path_mtu = mtus[0] if mtus else ETHERNET_MTU
     return max(MTU_MIN, path_mtu - VXLAN_BYTES)
 
@@ -65,7 +69,7 @@ def find_overlap(
     with contextlib.closing(Netlink()) as netlink:
         interfaces = netlink.interfaces()
     ours, network = select_ours(interfaces), IPv4Network(cluster_range)
-    names = {each.index: each.name for each in interfaces if each not in ours}
+    names = {interface.index: interface.name for interface in interfaces if interface not in ours}
     names[0] = "several interfaces"  # a multipath route names no interface of its own
     for route in routes:
         is_specific = route.destination.prefixlen >= DEFAULT_ROUTE_PREFIX and not route.is_unreachable
@@ -108,7 +112,7 @@ class Tunnel:
         index, self._is_current = self._index if self._is_current else 0, False
         with contextlib.closing(Netlink()) as netlink:
             if index:
-                for name in (*delta.gone_nodes, *(each.node for each in delta.nodes)):
+                for name in (*delta.gone_nodes, *(peer.node for peer in delta.nodes)):
                     self._remove_peer(netlink, index, name)
                 for peer in filter(self._node.is_peer, delta.nodes):
                     self._add_peer(netlink, index, peer)
@@ -127,7 +131,7 @@ class Tunnel:
 
     def _write_all(self, netlink: Netlink, peers: list[NodeSubnet]) -> int:
         self._peers, self._nodes_at = {}, Counter()
-        existing = next((each for each in netlink.interfaces() if each.name == self._name), None)
+        existing = next((interface for interface in netlink.interfaces() if interface.name == self._name), None)
         if existing is None and not peers:
             return 0
         if self._node.address.startswith("127.") and peers:

@@ -192,13 +192,16 @@ class Ruleset:
         for key in filter(self.enforcer.is_peer, delta.gone_endpoints):
             # The address's next owner could continue these flows. TCP connections end with their process.
             if endpoint := self.catalog.endpoint(key):
-                stale[key[0].partition("/")[0]] += [("-p", "udp", *each) for each in flows_of(endpoint.address)]
+                stale[key[0].partition("/")[0]] += [("-p", "udp", *flow) for flow in flows_of(endpoint.address)]
         if self.node.translates_remote_ports:
             self._update_remote_ports(delta, stale)
         self.catalog.merge(delta)
         if self.node.translates_remote_ports and (delta.policies or delta.gone_policies or delta.nodes):
             self._translate_remote_ports()
-        before, self._workloads = self._workloads, {(each.allocation, each.epoch): each for each in workloads}
+        before, self._workloads = (
+            self._workloads,
+            {(workload.allocation, workload.epoch): workload for workload in workloads},
+        )
         changed: defaultdict[str, list[Key]] = defaultdict(list)
         started_or_ended = sorted(before.keys() ^ self._workloads.keys())
         for key in (*delta.gone_endpoints, *((e.allocation, e.epoch) for e in delta.endpoints), *started_or_ended):
@@ -214,19 +217,19 @@ class Ruleset:
         return {namespace: list(dict.fromkeys(filters)) for namespace, filters in stale.items() if filters}
 
     def _update_nodes(self, delta: CatalogUpdate) -> None:
-        for name in (*delta.gone_nodes, *(each.node for each in delta.nodes)):
+        for name in (*delta.gone_nodes, *(peer.node for peer in delta.nodes)):
             if (old := self.catalog.nodes.get(name)) is not None and is_ipv4(old.address):
                 self.table.drop("remote_subnets", _first_address(old.subnet))
                 self._node_addresses[old.address] -= 1
                 if not self._node_addresses[old.address]:
                     del self._node_addresses[old.address]
                     self.table.drop("nodes", old.address)
-        for each in delta.nodes:
-            if is_ipv4(each.address):
-                self._node_addresses[each.address] += 1
-                self.table.put("nodes", each.address)
-            if self.node.is_peer(each):
-                self.table.put("remote_subnets", _first_address(each.subnet))
+        for peer in delta.nodes:
+            if is_ipv4(peer.address):
+                self._node_addresses[peer.address] += 1
+                self.table.put("nodes", peer.address)
+            if self.node.is_peer(peer):
+                self.table.put("remote_subnets", _first_address(peer.subnet))
 
     def _translate_remote_ports(self) -> None:
         """Send calls to other nodes' ports straight to the backend, unless a policy might then deny them."""
@@ -425,7 +428,7 @@ class Ruleset:
             "to_workload",
             f"ip saddr {cluster_range} ip saddr & {node.subnet.hostmask} == 0.0.0.{GATEWAY_OFFSET} accept",
             f"ip saddr @nodes {_TCP_OR_UDP} th sport >= {MASQUERADED_PORTS.stop} accept",
-            *(f"{outside} ip saddr {IPv4Network(each, strict=False)} accept" for each in node.http_gateways),
+            *(f"{outside} ip saddr {IPv4Network(gateway, strict=False)} accept" for gateway in node.http_gateways),
             f"{outside} {_TCP_OR_UDP} meta l4proto . ct original proto-dst @internal_ports jump to_internal_port",
             f"ip daddr vmap @{INGRESS}",
         )

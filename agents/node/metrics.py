@@ -107,8 +107,8 @@ class MetricsTracker:
         self._steady = {name for name in sample if name in before and self._is_steady(name, now_ns - elapsed_ns)}
         self._sampled_ns, self._counters, self._usage, self._memory_bytes = now_ns, {}, {}, 0
         self._jobs = {key: job for key, job in self._jobs.items() if now_ns - job.last_ns < RETAIN_NS}
-        for each in self._jobs.values():
-            each.metrics.memory_bytes = 0
+        for tracked in self._jobs.values():
+            tracked.metrics.memory_bytes = 0
         for allocation, (cpu_ns, memory_bytes, pids) in sorted(sample.items()):
             now = self._counters[allocation] = (cpu_ns, *throttling.get(allocation, (0, 0)))
             # An earlier agent has already counted the past of an adopted attempt.
@@ -207,7 +207,9 @@ class MetricsTracker:
             stalled_us=self._stalled_us,
             pressure=self._pressure.get("", NO_PRESSURE),
             allocation_pressure={
-                name: each for name, each in islice(self._pressure.items(), ALLOCATIONS_MAX) if name and any(each)
+                name: pressure
+                for name, pressure in islice(self._pressure.items(), ALLOCATIONS_MAX)
+                if name and any(pressure)
             },
         )
 
@@ -221,7 +223,7 @@ class MetricsTracker:
             if not (_NAME.fullmatch(namespace) and _NAME.fullmatch(name)):  # a replica would refuse the heartbeat
                 return job.metrics
             if len(self._jobs) >= JOBS_MAX:
-                oldest = min(self._jobs, key=lambda each: self._jobs[each].last_ns)
+                oldest = min(self._jobs, key=lambda tracked: self._jobs[tracked].last_ns)
                 if now_ns - self._jobs[oldest].last_ns < ZERO_FIRST_NS:
                     return job.metrics
                 del self._jobs[oldest]

@@ -132,7 +132,7 @@ class Launch:
             )
         if name is None:
             name = self.container.name if isinstance(self.container, NamedContainer) else ""
-        return next((each for each in workload.amounts if each.name == name), workload.amounts[0])
+        return next((amounts for amounts in workload.amounts if amounts.name == name), workload.amounts[0])
 
     @classmethod
     def of(cls, assignment: Assignment, container: Container | None = None) -> Launch:

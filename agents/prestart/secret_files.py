@@ -188,7 +188,7 @@ def _container_path(assignment: Assignment, container: Container) -> PurePath:
 def _mount_points(container: Container, mount: VolumeMount) -> list[PurePath]:
     """Return where the container's other mounts lie inside `mount`, as relative paths."""
     prefix = f"/{os.path.normpath(mount.mount_path).strip('/')}/"
-    targets = (f"/{os.path.normpath(each.mount_path).strip('/')}" for each in container.volume_mounts)
+    targets = (f"/{os.path.normpath(mount.mount_path).strip('/')}" for mount in container.volume_mounts)
     return [PurePath(target.removeprefix(prefix)) for target in targets if target.startswith(prefix)]
 
 
@@ -253,7 +253,9 @@ def _check_size(volume: Volume, launch: Launch, attempt: Path, directory: Path) 
             continue
         if parent == str(attempt):
             names.clear()  # only `INPUTS`
-        sizes = [each.st_size for each in (Path(parent, name).lstat() for name in names) if stat.S_ISREG(each.st_mode)]
+        sizes = [
+            status.st_size for status in (Path(parent, name).lstat() for name in names) if stat.S_ISREG(status.st_mode)
+        ]
         size_bytes += sum(sizes)
         entries += 1 + len(sizes)
     directories: set[tuple[str, ...]] = set()
@@ -271,7 +273,9 @@ def _check_size(volume: Volume, launch: Launch, attempt: Path, directory: Path) 
 
 def _fs_group(launch: Launch) -> int | None:
     contexts = (launch.container.security_context, launch.assignment.workload.task.security_context)
-    return next((each.fs_group for each in contexts if each is not None and each.fs_group is not None), None)
+    return next(
+        (context.fs_group for context in contexts if context is not None and context.fs_group is not None), None
+    )
 
 
 def _owner(launch: Launch) -> tuple[int, int]:

@@ -72,7 +72,7 @@ class SecretsHook:
             self._emit("secret", do="need", allocation=assignment.allocation, epoch=assignment.epoch, keys=wanted)
         waited = bool(needs)
         while waited:  # after a wait, the values that were fetched before it may be out of date
-            waited = any([await self._wait_for(launch, *key, each) for key, each in needs.items()])
+            waited = any([await self._wait_for(launch, *key, need) for key, need in needs.items()])
         launch.downward = partial(self._downward.value, launch)
         resolve_variables(launch, launch.downward)
         launch.registry_auth = registry_auth(launch)

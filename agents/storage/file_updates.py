@@ -82,10 +82,10 @@ class FileUpdater:
         self._earlier_replies, self._replies = self._replies, {}
         # They are listed before the first request, so no reply is older than the files that it replaces.
         volumes = [
-            each
+            volume
             for assignment in self._running()
             if assignment.workload.task.config_updates == "live"
-            for each in self._files.updatable(assignment)
+            for volume in self._files.updatable(assignment)
         ]
         problems = {}
         objects: dict[Key, dict[tuple[Kind, str], Values]] = {}

@@ -64,13 +64,17 @@ class LocalVolumes:
         """Create the new volumes that the container mounts, and wait until all its volumes are usable."""
         assignment, mounted = launch.assignment, _mounted(launch)
         # An init container does not start either while a volume that only the main process mounts is missing.
-        needed = [each for each in assignment.volumes if each.was_created or each.volume in mounted]
-        reasons = [await self._prepare(each, launch) for each in needed]
-        reasons += [f"volume {name} is not assigned" for name in mounted if all(name != each.volume for each in needed)]
+        needed = [assigned for assigned in assignment.volumes if assigned.was_created or assigned.volume in mounted]
+        reasons = [await self._prepare(assigned, launch) for assigned in needed]
+        reasons += [
+            f"volume {name} is not assigned" for name in mounted if all(name != assigned.volume for assigned in needed)
+        ]
         if reason := next(filter(None, reasons), ""):
             raise PrestartDelayed(reason, first_s=RETRY_FIRST_S, longest_s=RETRY_LONGEST_S)
-        for each in needed:
-            self._emit("mount", do="open", volume=each.volume, index=each.index, allocation=assignment.allocation)
+        for assigned in needed:
+            self._emit(
+                "mount", do="open", volume=assigned.volume, index=assigned.index, allocation=assignment.allocation
+            )
 
     async def _prepare(self, wanted: AssignedVolume, launch: Launch) -> str:
         """Create a volume if it is new. Return why it cannot be used yet, or ""."""

@@ -193,7 +193,7 @@ class Volumes:
                 f"hostPath {shown} is not allowed on this node; add it to agent.host_paths,"
                 " or start `skerry dev` with --host-path"
             )
-        root = min(roots, key=lambda each: len(each.parts))
+        root = min(roots, key=lambda path: len(path.parts))
         below = str(path.relative_to(root)) if path != root else ""
         if wanted.type.endswith("OrCreate") and not path.exists():
             _create_beneath(root if below else root.parent, below or root.name, wanted.type == "FileOrCreate", owner)
@@ -220,7 +220,7 @@ class Volumes:
                 check_room = partial(self._check_room, assignment, path)
                 await _copy_from_image(Path(launch.spec["rootfs"]), mount.mount_path, path, check_room)
         if mount.copy_from:
-            source = next(each for each in assignment.workload.task.volumes if each.name == mount.copy_from)
+            source = next(volume for volume in assignment.workload.task.volumes if volume.name == mount.copy_from)
             files = list(files_of(source, launch))
             async with self._copying.setdefault(path.parent, asyncio.Lock()):
                 await asyncio.to_thread(update_copies, path, mount.sub_path, files, _owner(launch), launch.uid_base)
@@ -347,11 +347,11 @@ class Volumes:
             return self._directory / OUTPUT_DIRECTORY / directory_name(name, assignment.epoch)
 
         main = MAIN if is_pod(task) else ""
-        on_disk = [output(main), *(output(each.name) for each in (*task.init_containers, *task.containers))]
-        for each in workload.amounts:
-            if limit := each.limits.storage_bytes or each.storage_bytes:
-                what = f"container {each.name or task.container_name} exceeded its ephemeral-storage"
-                found.append((what, limit, [output(each.name or main)]))
+        on_disk = [output(main), *(output(container.name) for container in (*task.init_containers, *task.containers))]
+        for amounts in workload.amounts:
+            if limit := amounts.limits.storage_bytes or amounts.storage_bytes:
+                what = f"container {amounts.name or task.container_name} exceeded its ephemeral-storage"
+                found.append((what, limit, [output(amounts.name or main)]))
         for volume in assignment.workload.task.volumes:
             if volume.empty_dir is not None:
                 path = self._empty_dir(assignment, volume)
@@ -362,7 +362,9 @@ class Volumes:
                     what = f"the storage in volume {volume.name} exceeded its sizeLimit"
                     found.append((what, parse_memory_bytes(volume.empty_dir.size_limit), [path]))
         in_memory = [
-            self._empty_dir(assignment, each) for each in task.volumes if each.empty_dir and each.empty_dir.medium
+            self._empty_dir(assignment, volume)
+            for volume in task.volumes
+            if volume.empty_dir and volume.empty_dir.medium
         ]
         if in_memory and workload.limits.memory_bytes:  # after a restart, the kernel no longer counts the older files
             found.append(("its volumes in memory exceeded its memory limit", workload.limits.memory_bytes, in_memory))

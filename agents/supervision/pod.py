@@ -111,7 +111,7 @@ class PodSupervisor:
 
     def _outcome(self, end: Exit, members: list[Member]) -> Exit:
         """A node fault is repeated under every policy, which must not run a container of a `Never` job twice."""
-        has_run = any(each.is_regular and each.record and each.record.pid for each in members)
+        has_run = any(member.is_regular and member.record and member.record.pid for member in members)
         if end.reason == ExitReason.NODE_FAULT and has_run and self._assignment.restart_policy is RestartPolicy.NEVER:
             return replace(end, reason=ExitReason.START_FAILED)
         return end
@@ -169,5 +169,5 @@ def turn_to_stop(key: Key, name: str, records: ContainerRecords) -> Callable[[],
 
 
 def _stop_ranks(key: Key, records: ContainerRecords) -> dict[str, int]:
-    running = [each for each in records.of(key).values() if each.state in (events.RUNNING, events.STOPPING)]
-    return {each.allocation: decode_checks(each.checks).stop_rank for each in running if each.history}
+    running = [record for record in records.of(key).values() if record.state in (events.RUNNING, events.STOPPING)]
+    return {record.allocation: decode_checks(record.checks).stop_rank for record in running if record.history}

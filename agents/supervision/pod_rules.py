@@ -90,8 +90,13 @@ class Start(Struct, frozen=True):
 def members_of(assignment: Assignment, records: Mapping[str, WorkloadRecord], now_unix_ms: int) -> list[Member]:
     """Return the containers in the order of their start. `records` has their newest records, by `record_name`."""
     task = assignment.workload.task
-    listed: list[tuple[str, str, Container]] = [(each.name, each.name, each) for each in task.init_containers]
-    listed += [(task.container_name, MAIN, task), *((each.name, each.name, each) for each in task.containers)]
+    listed: list[tuple[str, str, Container]] = [
+        (container.name, container.name, container) for container in task.init_containers
+    ]
+    listed += [
+        (task.container_name, MAIN, task),
+        *((container.name, container.name, container) for container in task.containers),
+    ]
     members = []
     for name, record_name, container in listed:
         record = records.get(record_name)
@@ -122,8 +127,8 @@ def _ran_ms(record: WorkloadRecord, now_unix_ms: int) -> int:
 
 def deciding_member(members: list[Member], retries: int) -> Member | None:
     """Return the container whose exit ends the pod, or None if the pod goes on. `retries` is -1 for no limit."""
-    regular = [each for each in members if each.is_regular]
-    is_over_limit = 0 <= retries < sum(each.history.failures for each in regular)
+    regular = [member for member in members if member.is_regular]
+    is_over_limit = 0 <= retries < sum(member.history.failures for member in regular)
     for member in members:
         if member.record is None or member.record.exit is None:
             continue
@@ -134,9 +139,9 @@ def deciding_member(members: list[Member], retries: int) -> Member | None:
             return member
         if member.is_regular and member.ended is AllocationState.FAILED and is_over_limit:
             return member
-    if all(each.is_done for each in regular):
+    if all(member.is_done for member in regular):
         by_severity = (AllocationState.FAILED, AllocationState.LOST, AllocationState.STOPPED, AllocationState.COMPLETE)
-        return next(each for state in by_severity for each in regular if each.ended is state)
+        return next(member for state in by_severity for member in regular if member.ended is state)
     return None
 
 
@@ -161,7 +166,7 @@ def starts_of(members: list[Member]) -> list[Start]:
     """Return the starts that are due. A start may be listed again until the sandboxer has announced it."""
     if any(member.record and member.record.is_stopping_for_fault for member in members):
         return []  # or a new run would lose the sidecars that are still waiting for their turn to stop
-    reached = max((position for position, each in enumerate(members) if each.record), default=0)
+    reached = max((position for position, member in enumerate(members) if member.record), default=0)
     starts = []
     for position, member in enumerate(members):
         record = member.record
@@ -189,7 +194,7 @@ def _lets_next_start(member: Member) -> bool:
 
 def waiting_for(members: list[Member]) -> str:
     """Describe the container that holds back the others, or return "" if none does."""
-    begun = [each for each in members if each.has_begun]
+    begun = [member for member in members if member.has_begun]
     if not begun or begun[-1] is members[-1] or _lets_next_start(member := begun[-1]):
         return ""
     if runs_to_completion(member.container):
@@ -203,11 +208,11 @@ def pod_health(members: list[Member], handed_back: str = "") -> events.Health:
 
     `handed_back` names the container for which the pod is handed back, if any.
     """
-    lasting = [each for each in members if not runs_to_completion(each.container)]
-    started = all(each.has_begun for each in members if each.is_regular)
-    needed = [each for each in lasting if each.ended is not AllocationState.COMPLETE or each.wants_restart]
-    ready = started and any(each.is_regular for each in needed) and all(each.is_ready for each in needed)
-    failure = next(filter(None, (_probe_failure(each) for each in lasting if not each.is_ready)), "")
+    lasting = [member for member in members if not runs_to_completion(member.container)]
+    started = all(member.has_begun for member in members if member.is_regular)
+    needed = [member for member in lasting if member.ended is not AllocationState.COMPLETE or member.wants_restart]
+    ready = started and any(member.is_regular for member in needed) and all(member.is_ready for member in needed)
+    failure = next(filter(None, (_probe_failure(member) for member in lasting if not member.is_ready)), "")
     statuses = msgspec.json.encode([_status(member, handed_back) for member in lasting]).decode()
     return events.Health(started, ready, failure, containers=statuses)
 

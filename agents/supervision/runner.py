@@ -226,7 +226,7 @@ class AllocRunner:
             log.info("workloads adopted", records=len(records), sandboxer=self._client.incarnation)
         statuses = [to_status(record) for record in records]
         self._pending = self._reconciler.adopt(statuses, self._client.hello.sequence, self._containers.running())
-        return {(split_name(each.allocation)[0], each.epoch): each.address for each in listed if each.address}
+        return {(split_name(record.allocation)[0], record.epoch): record.address for record in listed if record.address}
 
     def progress(self, others: Mapping[str, str] | None = None) -> dict[str, str]:
         """Return what the allocations that are being prepared are waiting for, and `others` as far as they fit."""
@@ -501,7 +501,7 @@ class AllocRunner:
         with suppress(NodeFault):  # the pod's start has already taken the volumes over, so this only asks
             if self._take_over(assignment):
                 task = assignment.workload.task
-                sidecars = tuple(each for each in task.init_containers if not runs_to_completion(each))
+                sidecars = tuple(container for container in task.init_containers if not runs_to_completion(container))
                 workload = replace(assignment.workload, task=replace(task, init_containers=sidecars))
                 supervised = replace(assignment, workload=workload)
         supervisor = PodSupervisor(
@@ -691,9 +691,9 @@ class AllocRunner:
         if not held:
             return
         assigned = (*self._reconciler.running(), *self._reconciler.waiting())
-        free_bytes = self._memory_bytes - sum(each.requests.memory_bytes for each in assigned)
-        for each in assigned:  # these requests cover the volumes that they are about to take over
-            held.pop((each.allocation, each.restarts_epoch), None)
+        free_bytes = self._memory_bytes - sum(assignment.requests.memory_bytes for assignment in assigned)
+        for assignment in assigned:  # these requests cover the volumes that they are about to take over
+            held.pop((assignment.allocation, assignment.restarts_epoch), None)
         for key, size_bytes in held.items():
             if size_bytes <= free_bytes:
                 free_bytes -= size_bytes
@@ -706,9 +706,10 @@ class AllocRunner:
         The kernel charges the files of earlier runs to those runs' cgroups. A pod has a parent cgroup that covers them.
         """
         limits = {
-            (each.allocation, each.epoch): each.workload.limits.memory_bytes
-            for each in assignments
-            if each.workload.limits.memory_bytes and (each.restarts_epoch or self._was_restarted(each))
+            (assignment.allocation, assignment.epoch): assignment.workload.limits.memory_bytes
+            for assignment in assignments
+            if assignment.workload.limits.memory_bytes
+            and (assignment.restarts_epoch or self._was_restarted(assignment))
         }
         exceeded = {}
         for key, files_bytes in (await volumes.in_memory(limits)).items():

@@ -182,7 +182,7 @@ class FilterEngine(Engine):
         if not _holds(caller, memory, (buffers, count * _BUFFER.size), (stored, 4)):
             return _EINVAL
         listed = _BUFFER.iter_unpack(memory.read(caller, buffers, buffers + count * _BUFFER.size))
-        start, length = next((each for each in listed if each[1]), (0, 0))
+        start, length = next((buffer for buffer in listed if buffer[1]), (0, 0))
         if not _holds(caller, memory, (start, length)):
             return _EINVAL
         length = min(length, WRITE_BYTES_MAX)
@@ -217,7 +217,7 @@ class Program:
     """A compiled module. Threads can share it."""
 
     def __init__(self, engine: Engine, module: wasmtime.Module) -> None:
-        start = next((each.type for each in module.exports if each.name == "_start"), None)
+        start = next((export.type for export in module.exports if export.name == "_start"), None)
         if not isinstance(start, wasmtime.FuncType) or start.params:
             raise InvalidModule("invalid module: it does not export the function _start; build it as a WASI command")
         self._engine = engine
@@ -323,11 +323,11 @@ def _set_limits(store: wasmtime.Store, memory_bytes: int) -> None:
 def _wasi(argv: Sequence[str], directories: Sequence[Directory]) -> wasmtime.WasiConfig:
     wasi = wasmtime.WasiConfig()
     wasi.argv = list(argv)
-    for each in directories:
+    for directory in directories:
         try:
-            wasi.preopen_dir(each.host, each.guest, each.writable)
+            wasi.preopen_dir(directory.host, directory.guest, directory.writable)
         except wasmtime.WasmtimeError:
-            raise Trapped(f"the module's user cannot open the directory {each.guest}") from None
+            raise Trapped(f"the module's user cannot open the directory {directory.guest}") from None
     return wasi
 
 

@@ -271,7 +271,7 @@ class _Handler(BaseHTTPRequestHandler):
     def _send(self, response: cgi.Response) -> None:
         bodiless = response.status in (204, 304)
         lines = [b"HTTP/1.1 %d %b" % (response.status, self.responses.get(response.status, ("",))[0].encode())]
-        lines += [b"%b: %b" % each for each in response.headers]
+        lines += [b"%b: %b" % header for header in response.headers]
         lines += [] if bodiless else [b"Content-Length: %d" % len(response.body)]
         lines += [b"Connection: close"] if self.close_connection else []
         self.wfile.write(b"\r\n".join([*lines, b"", b"" if bodiless or self.command == "HEAD" else response.body]))

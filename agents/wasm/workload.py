@@ -162,7 +162,7 @@ def _load(engine: Engine, source: bytes, cache: socket.socket, started: Callable
 def _directories(config: SpawnConfig) -> list[Directory]:
     """Return what the module may open: its image, its volumes, and its scratch and temporary directories."""
     image = [Directory(IMAGE, "/", writable=False)] if config.rootfs else []
-    volumes = [Directory(each.target, each.target, writable=not each.read_only) for each in config.mounts]
+    volumes = [Directory(mount.target, mount.target, writable=not mount.read_only) for mount in config.mounts]
     own = [Directory(".", filesystem.SCRATCH, writable=True), Directory("tmp", "/tmp", writable=True)]  # noqa: S108
-    by_target = {each.guest: each for each in (*image, *own, *volumes) if os.path.isdir(each.host)}
+    by_target = {directory.guest: directory for directory in (*image, *own, *volumes) if os.path.isdir(directory.host)}
     return list(by_target.values())

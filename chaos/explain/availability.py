@@ -52,7 +52,7 @@ def _start(trace: Trace, outage: Outage) -> Event:
 
 def _extent(outage: Outage) -> str:
     length = f"{'' if outage.resumed else 'at least '}{duration(outage.duration_ms)}"
-    ends = [each.ended for each in outage.writes if each.ended is not None and not each.acknowledged]
+    ends = [write.ended for write in outage.writes if write.ended is not None and not write.acknowledged]
     codes = Counter(ended.text("code") or "no code" for ended in ends)
     errors = f" ({', '.join(f'{code} {count}' for code, count in codes.most_common(3))})" if codes else ""
     return f"{length}, despite {pluralise(len(outage.writes), 'request')}{errors}"
@@ -98,17 +98,17 @@ def outage_causes(trace: Trace, outage: Outage) -> list[Cause]:
 
 def _early_timeouts(trace: Trace, outage: Outage) -> Cause | None:
     """Return a cause if there was a leader, but clients timed out before it could reach a majority and hear back."""
-    for each in outage.writes:
-        phase = phase_at(trace, each.sent.ms)
-        if each.ended is None or each.ended.text("code") != "timeout" or each.ended.ms >= phase.until_ms:
+    for write in outage.writes:
+        phase = phase_at(trace, write.sent.ms)
+        if write.ended is None or write.ended.text("code") != "timeout" or write.ended.ms >= phase.until_ms:
             continue
-        leader = leader_at(trace, each.ended) if any(state.latency_ms for state in phase.links.values()) else ""
-        if leader and each.ended.ms - each.sent.ms < (round_trip_ms := quorum_round_trip_ms(phase, leader)):
+        leader = leader_at(trace, write.ended) if any(state.latency_ms for state in phase.links.values()) else ""
+        if leader and write.ended.ms - write.sent.ms < (round_trip_ms := quorum_round_trip_ms(phase, leader)):
             text = (
-                f"while {leader} led, requests timed out after {elapsed(each.sent, each.ended)}, "
+                f"while {leader} led, requests timed out after {elapsed(write.sent, write.ended)}, "
                 f"less than its round trip to a majority (up to {duration(round_trip_ms)})"
             )
-            return Cause(text, (each.sent, each.ended, phase.began))
+            return Cause(text, (write.sent, write.ended, phase.began))
     return None
 
 
@@ -118,7 +118,7 @@ def _overlap_ms(period: Phase | Outage, outage: Outage) -> int:
 
 def _refusal(outage: Outage) -> Cause | None:
     """Return the error with which every write was rejected, unless it is only a symptom."""
-    failures = [each.ended for each in outage.writes if each.ended is not None and not each.acknowledged]
+    failures = [write.ended for write in outage.writes if write.ended is not None and not write.acknowledged]
     codes = {event.text("code") if event.get("ph") == "fail" else "" for event in failures}
     if len(codes) != 1 or codes <= {"", "unreachable", "not-leader"} or 2 * len(failures) < len(outage.writes):
         return None
@@ -128,16 +128,18 @@ def _refusal(outage: Outage) -> Cause | None:
 def _hung_disks(leader: str, phases: Sequence[Phase]) -> Cause | None:
     """Return a cause if the disks of a majority hung, so that nothing could be committed."""
     for phase in phases:
-        hung = [each for each in phase.faults if each.node_effect.disk_hung]
+        hung = [interval for interval in phase.faults if interval.node_effect.disk_hung]
         working = [v for v in phase.voters if phase.connected(leader, v) and not any(f.touches(v) for f in hung)]
         if hung and 2 * len(working) <= len(phase.voters):
-            return Cause("hung disks left no majority that could store a write", tuple(each.fault for each in hung))
+            return Cause(
+                "hung disks left no majority that could store a write", tuple(interval.fault for interval in hung)
+            )
     return None
 
 
 def _stale_candidates(trace: Trace, outage: Outage, phases: Sequence[Phase]) -> Cause | None:
     """Return a cause if every replica that reached a majority had too old a log to be elected (Raft §5.4.1)."""
-    phase = max(phases, key=lambda each: _overlap_ms(each, outage))
+    phase = max(phases, key=lambda phase: _overlap_ms(phase, outage))
     able = [voter for voter in phase.voters if phase.reaches_majority(voter)]
     if not able or _overlap_ms(phase, outage) < NOTABLE_MS:
         return None
@@ -156,8 +158,8 @@ def _recovery(trace: Trace, outage: Outage) -> str:
     if (end := outage.resumed) is None:
         return "The trace does not show a recovery: the last writes of the outage were not acknowledged."
     described = trace.derive(described_faults)
-    ends = [each.healed for each in described] + [
-        cut.heal for each in described if each.flaps for cut in each.intervals
+    ends = [fault.healed for fault in described] + [
+        cut.heal for fault in described if fault.flaps for cut in fault.intervals
     ]
     heals = [heal for heal in ends if heal and outage.began.hlc < heal.hlc < end.hlc]
     elected = [event for event in trace.derive(leaders) if outage.began.hlc < event.hlc < end.hlc]
@@ -175,7 +177,7 @@ def _recovery(trace: Trace, outage: Outage) -> str:
 def partial_outages(trace: Trace) -> list[Outage]:
     """Return the outages of single sides that an outage of the whole cluster does not account for."""
     found = []
-    for outage in (each for side in trace.derive(outages_by_side).values() for each in side):
+    for outage in (outage for side in trace.derive(outages_by_side).values() for outage in side):
         shared_ms = _shared_ms(trace, outage)
         delays_ms = [state.latency_ms for state in phase_at(trace, outage.until_ms).links.values()]
         if not shared_ms or outage.duration_ms - shared_ms >= NOTABLE_MS + 4 * max(delays_ms, default=0):
@@ -217,10 +219,10 @@ def _side_causes(trace: Trace, outage: Outage) -> list[Cause]:
     phases = phases_between(trace, outage.since_ms, outage.until_ms)
     least_ms = min(NOTABLE_MS, max(_overlap_ms(phase, outage) for phase in phases))
     causes = []
-    for phase in (each for each in phases if _overlap_ms(each, outage) >= least_ms):
+    for phase in (phase for phase in phases if _overlap_ms(phase, outage) >= least_ms):
         until_ms = min(phase.until_ms, outage.until_ms)
         leader = next((event.n for event in reversed(trace.derive(leaders)) if event.ms < until_ms), "")
-        for replica in sorted({each.replica for each in outage.writes if each.replica and each.sent.ms < until_ms}):
+        for replica in sorted({write.replica for write in outage.writes if write.replica and write.sent.ms < until_ms}):
             if text := _obstacle(phase, replica, leader):
                 causes.append(Cause(text, (phase.began,)))
             elif any(outage.began.hlc < info.first_hlc < outage.ended.hlc for info in trace.incarnations_of(replica)):
@@ -295,13 +297,13 @@ def split_by_faults(trace: Trace, attempts: Sequence[Write]) -> tuple[list[Write
     backlog_until_ms = 0
     healthy: list[Write] = []
     faulty: list[Write] = []
-    for each in attempts:
-        if each.acknowledged and each.ended is not None:
-            if any(phase.faults for phase in phases_between(trace, each.first.ms, each.ended.ms)):
-                faulty.append(each)
-                backlog_until_ms = max(backlog_until_ms, each.ended.ms)
-            elif each.sent.ms >= backlog_until_ms and not each.is_retry:
-                healthy.append(each)
+    for write in attempts:
+        if write.acknowledged and write.ended is not None:
+            if any(phase.faults for phase in phases_between(trace, write.first.ms, write.ended.ms)):
+                faulty.append(write)
+                backlog_until_ms = max(backlog_until_ms, write.ended.ms)
+            elif write.sent.ms >= backlog_until_ms and not write.is_retry:
+                healthy.append(write)
     return healthy, faulty
 
 
@@ -333,5 +335,5 @@ def _slow_phases(trace: Trace, attempts: Sequence[Write]) -> list[TimedSentence]
             f"{duration(median_ms)} (p99 {duration(percentile_ms(sent, 99) or 0)})"
         )
         text += "." if baseline_ms is None else f", against {duration(baseline_ms)} without faults."
-        narration.append(sentence_at(phase.began, text, [phase.began, *(each.sent for each in sent)], rank=2))
+        narration.append(sentence_at(phase.began, text, [phase.began, *(write.sent for write in sent)], rank=2))
     return narration

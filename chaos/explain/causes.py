@@ -112,9 +112,11 @@ def leader_losses(trace: Trace) -> list[LeaderLoss]:
 
 def _loss(trace: Trace, led: Event, successor: Event | None) -> LeaderLoss | None:
     later = [event for event in trace.kind("role") if event.hlc > led.hlc]
-    faults = [each for each in trace.derive(fault_intervals) if each.fault.hlc > led.hlc]
+    faults = [interval for interval in trace.derive(fault_intervals) if interval.fault.hlc > led.hlc]
     step_down = next((e for e in later if (e.n, e.inc) == (led.n, led.inc) and e.get("role") != "leader"), None)
-    kill = next((each.fault for each in faults if each.node_effect.is_down and each.touches(led.n)), None)
+    kill = next(
+        (interval.fault for interval in faults if interval.node_effect.is_down and interval.touches(led.n)), None
+    )
     candidacy = None
     if successor is not None:
         own = (e for e in later if e.n == successor.n and e.number("term") == successor.number("term"))
@@ -207,7 +209,7 @@ def leadership_trigger(trace: Trace, loss: LeaderLoss) -> Event | None:
     leader, phases = loss.elected.n, phases_between(trace, loss.elected.ms, loss.ended.ms)
     cited = [event for event in loss.cause.events if event.k == "fault"]
     if not cited:  # a replica reports the trouble with its disk itself
-        disks = [each for each in phases[-1].faults if _impairs_disk(each) and each.touches(leader)]
+        disks = [interval for interval in phases[-1].faults if _impairs_disk(interval) and interval.touches(leader)]
         return disks[-1].fault if disks else None
     # The cause cites every fault on the leader, also an older delay that did no harm.
     latest = max(cited, key=lambda event: event.hlc)
@@ -262,16 +264,16 @@ def _unreliable(phase: Phase, leader: str) -> bool:
 
 
 def _faults_on(phase: Phase, *nodes: str) -> tuple[Event, ...]:
-    touching = tuple(each.fault for each in phase.faults if any(map(each.touches, nodes)))
+    touching = tuple(interval.fault for interval in phase.faults if any(map(interval.touches, nodes)))
     return touching or (phase.began,)
 
 
 def unknown_cause(trace: Trace, since_ms: int, until_ms: int) -> str:
     """Say that the trace shows no cause, and name the faults of the period without blaming them."""
     active = [
-        each.name
-        for each in trace.derive(described_faults)
-        if each.began.ms <= until_ms and (each.healed is None or each.healed.ms >= since_ms)
+        fault.name
+        for fault in trace.derive(described_faults)
+        if fault.began.ms <= until_ms and (fault.healed is None or fault.healed.ms >= since_ms)
     ]
     names = join_some(list(dict.fromkeys(active)), 4, ", ")
     return f"The trace does not prove a cause ({f'active: {names}' if active else 'no fault was active'})."

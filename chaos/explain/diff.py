@@ -86,8 +86,12 @@ def diff_runs(a: ComparedRun, b: ComparedRun) -> TraceDiff:
             break
         common += 1
     faults, elected, down = (_align(list(items(a)), list(items(b))) for items in (_faults, _leaders, _outages))
-    different = [each for each in (*faults, *elected, *down) if not each.same]
-    first = min(different, key=lambda each: min(item.time_s for item in (each.a, each.b) if item), default=None)
+    different = [difference for difference in (*faults, *elected, *down) if not difference.same]
+    first = min(
+        different,
+        key=lambda difference: min(item.time_s for item in (difference.a, difference.b) if item),
+        default=None,
+    )
     metrics_a, metrics_b = _metrics(a), _metrics(b)
     metrics = {name: (value, metrics_b[name]) for name, value in metrics_a.items() if name in metrics_b}
     metrics = {name: pair for name, pair in metrics.items() if pair != (None, None)}
@@ -121,9 +125,11 @@ def _item(run: ComparedRun, event: Event, text: str, lasted: str = "") -> Item:
 
 
 def _faults(run: ComparedRun) -> Iterable[Item]:
-    for each in run.trace.derive(described_faults):
-        if each.began.t >= run.since_s:
-            yield _item(run, each.began, each.text, elapsed(each.began, each.healed) if each.healed else "not healed")
+    for fault in run.trace.derive(described_faults):
+        if fault.began.t >= run.since_s:
+            yield _item(
+                run, fault.began, fault.text, elapsed(fault.began, fault.healed) if fault.healed else "not healed"
+            )
 
 
 def _leaders(run: ComparedRun) -> Iterable[Item]:
@@ -134,10 +140,10 @@ def _leaders(run: ComparedRun) -> Iterable[Item]:
 
 def _outages(run: ComparedRun) -> Iterable[Item]:
     found = [*run.trace.derive(outages), *run.trace.derive(partial_outages)]
-    for each in sorted(found, key=lambda outage: outage.since_ms):
-        if each.began.t >= run.since_s:
-            clients = side_name(run.trace, each.side) if each.side else "all clients"
-            yield _item(run, each.began, f"Outage of {clients}", duration(each.duration_ms))
+    for outage in sorted(found, key=lambda outage: outage.since_ms):
+        if outage.began.t >= run.since_s:
+            clients = side_name(run.trace, outage.side) if outage.side else "all clients"
+            yield _item(run, outage.began, f"Outage of {clients}", duration(outage.duration_ms))
 
 
 def _align(a: list[Item], b: list[Item]) -> list[Difference]:
@@ -153,12 +159,12 @@ def _align(a: list[Item], b: list[Item]) -> list[Difference]:
 def _metrics(run: ComparedRun) -> dict[str, str | float | None]:
     """Return the metrics that any trace provides. A scenario's own results take precedence."""
     sent = measured_writes(run.trace, since_s=run.since_s)
-    down_ms = [each.duration_ms for each in run.trace.derive(outages) if each.began.t >= run.since_s]
+    down_ms = [outage.duration_ms for outage in run.trace.derive(outages) if outage.began.t >= run.since_s]
     p50_ms, p99_ms = (percentile_ms(sent, percent) for percent in (50, 99))
     measured: dict[str, str | float | None] = {
         "events": len(run.trace.events),
         "write_attempts": len(sent),
-        "write_attempts_acked": sum(each.acknowledged for each in sent),
+        "write_attempts_acked": sum(write.acknowledged for write in sent),
         "write_p50_ms": p50_ms and round(p50_ms, 1),
         "write_p99_ms": p99_ms and round(p99_ms, 1),
         "outage_total_ms": sum(down_ms) if sent else None,
@@ -175,7 +181,11 @@ def format_diff(diff: TraceDiff) -> list[str]:
     lines += ["", f"First different event, after {diff.common_events} equal ones", *_lines(diff.first_event)]
     for name in SECTIONS:
         differences: list[Difference] = getattr(diff, name)
-        lines += ["", name.capitalize(), *([line for each in differences for line in _lines(each)] or ["  none"])]
+        lines += [
+            "",
+            name.capitalize(),
+            *([line for difference in differences for line in _lines(difference)] or ["  none"]),
+        ]
     rows = [(name, *("-" if value is None else str(value) for value in pair)) for name, pair in diff.metrics.items()]
     width = max(len(name) for name, _, _ in rows)
     lines += ["", f"{'Metrics':<{width + 2}} {'A':>10} {'B':>10}"]

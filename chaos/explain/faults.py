@@ -60,7 +60,7 @@ class DescribedFault(Struct, frozen=True):
     @property
     def healed(self) -> Event | None:
         """The fault's last `heal` event, or None if a part of it was not healed."""
-        heals = [each.heal for each in self.intervals if each.heal is not None]
+        heals = [interval.heal for interval in self.intervals if interval.heal is not None]
         return max(heals, key=lambda heal: heal.hlc) if len(heals) == len(self.intervals) else None
 
 
@@ -69,21 +69,21 @@ def described_faults(trace: Trace) -> list[DescribedFault]:
     found = []
     bursts: list[list[FaultInterval]] = []
     flaps: dict[str, list[FaultInterval]] = {}
-    for each in trace.derive(fault_intervals):
-        if not each.on_links:
-            found.append(_machine_fault(trace, each))
-        elif _is_flap(each):
-            flaps.setdefault(each.fault.text("part_of"), []).append(each)
-        elif bursts and _added_together(bursts[-1][-1], each):
-            bursts[-1].append(each)
+    for interval in trace.derive(fault_intervals):
+        if not interval.on_links:
+            found.append(_machine_fault(trace, interval))
+        elif _is_flap(interval):
+            flaps.setdefault(interval.fault.text("part_of"), []).append(interval)
+        elif bursts and _added_together(bursts[-1][-1], interval):
+            bursts[-1].append(interval)
         else:
-            bursts.append([each])
+            bursts.append([interval])
     found += [_network_fault(trace, burst) for burst in (*bursts, *flaps.values())]
-    return sorted(found, key=lambda each: each.began.hlc)
+    return sorted(found, key=lambda fault: fault.began.hlc)
 
 
-def _is_flap(each: FaultInterval) -> bool:
-    return each.link_effect.cut and each.period_ms > 0
+def _is_flap(interval: FaultInterval) -> bool:
+    return interval.link_effect.cut and interval.period_ms > 0
 
 
 def _added_together(one: FaultInterval, other: FaultInterval) -> bool:
@@ -91,33 +91,33 @@ def _added_together(one: FaultInterval, other: FaultInterval) -> bool:
     return toxics and one.link_state == other.link_state and other.fault.ms - one.fault.ms <= TOGETHER_MS
 
 
-def _machine_fault(trace: Trace, each: FaultInterval) -> DescribedFault:
-    labels = _member_labels(members_at(trace, each.fault, each.fault.ms))
-    offset_ms, drift_ppm = each.node_effect.clock_offset_ms, each.node_effect.clock_drift_ppm
-    sentence = FAULTS[each.kind].sentence if each.kind in FAULTS else ""
-    if (each.action.flip_bit or each.action.wipe) and any("/" in node for node in each.nodes):
+def _machine_fault(trace: Trace, interval: FaultInterval) -> DescribedFault:
+    labels = _member_labels(members_at(trace, interval.fault, interval.fault.ms))
+    offset_ms, drift_ppm = interval.node_effect.clock_offset_ms, interval.node_effect.clock_drift_ppm
+    sentence = FAULTS[interval.kind].sentence if interval.kind in FAULTS else ""
+    if (interval.action.flip_bit or interval.action.wipe) and any("/" in node for node in interval.nodes):
         sentence = "{node} was killed for the {kind} fault"
-    if each.action.fail_write and any("/" in node for node in each.nodes):
+    if interval.action.fail_write and any("/" in node for node in interval.nodes):
         sentence = "The disk of {node} began to fail every sync"
-    if each.heal is not None and each.heal.has("undamaged"):
+    if interval.heal is not None and interval.heal.has("undamaged"):
         sentence = "The {kind} fault hit {node}, but found too little data to damage"
     text = (sentence or "The fault {kind} hit {node}").format(
-        kind=each.kind,
-        label=each.fault.text("label"),
-        node=_names([labels.get(node, node) for node in each.nodes], leader_at(trace, each.fault)),
-        cpu_millicores=each.action.cpu_millicores,
-        latency=duration(each.node_effect.sync_latency_ms),
+        kind=interval.kind,
+        label=interval.fault.text("label"),
+        node=_names([labels.get(node, node) for node in interval.nodes], leader_at(trace, interval.fault)),
+        cpu_millicores=interval.action.cpu_millicores,
+        latency=duration(interval.node_effect.sync_latency_ms),
         offset=f"{duration(abs(offset_ms))} {'back' if offset_ms < 0 else 'ahead'}",
         drift=f"{abs(drift_ppm) / 10_000:.3g}% {'slow' if drift_ppm < 0 else 'fast'}",
     )
-    if each.heal is not None and each.heal.text("disks"):
-        text += f": {each.heal.text('disks')}"
-    return DescribedFault(text, _fault_name(trace, each), (each,))
+    if interval.heal is not None and interval.heal.text("disks"):
+        text += f": {interval.heal.text('disks')}"
+    return DescribedFault(text, _fault_name(trace, interval), (interval,))
 
 
 def _network_fault(trace: Trace, burst: list[FaultInterval]) -> DescribedFault:
     first = burst[0]
-    links = {pair for each in burst for pair in each.links}
+    links = {pair for interval in burst for pair in interval.links}
     leader = leader_at(trace, first.fault)
     name = f"the {first.kind} toxic on {pluralise(len(links), 'link')}" if first.is_toxic else _fault_name(trace, first)
     period_ms = first.period_ms if _is_flap(first) and len(burst) > 1 else 0
@@ -155,14 +155,14 @@ def _member_labels(members: dict[str, Event]) -> dict[str, str]:
     return {allocation: member_name(allocation) + (f" ({held})" if held else "") for allocation, held in roles.items()}
 
 
-def _fault_name(trace: Trace, each: FaultInterval) -> str:
-    if label := each.fault.text("label"):
-        return f"the {each.kind} step `{label}`"
-    links = {*each.links, *each.workload_links}
+def _fault_name(trace: Trace, interval: FaultInterval) -> str:
+    if label := interval.fault.text("label"):
+        return f"the {interval.kind} step `{label}`"
+    links = {*interval.links, *interval.workload_links}
     separator = " | " if all((target, source) in links for source, target in links) else " -> "
-    sides = separator.join(", ".join(target_name(trace, node) for node in side) for side in each.sides)
-    nodes = join_names([target_name(trace, node) for node in each.nodes])
-    return f"the {each.kind} fault ({sides})" if sides else f"the {each.kind} fault on {nodes}"
+    sides = separator.join(", ".join(target_name(trace, node) for node in side) for side in interval.sides)
+    nodes = join_names([target_name(trace, node) for node in interval.nodes])
+    return f"the {interval.kind} fault ({sides})" if sides else f"the {interval.kind} fault on {nodes}"
 
 
 def _effect(state: LinkEffect) -> str:
@@ -249,37 +249,37 @@ def faults(trace: Trace) -> list[TimedSentence]:
     """Tell each fault and its heal. Faults that began and were healed together share the sentence about the heal."""
     described = trace.derive(described_faults)
     narration = []
-    for each in described:
-        unhealed = "" if each.healed is not None else " The trace does not show the end of this fault."
-        narration.append(sentence_at(each.began, f"{each.text}.{unhealed}", [part.fault for part in each.intervals]))
+    for fault in described:
+        unhealed = "" if fault.healed is not None else " The trace does not show the end of this fault."
+        narration.append(sentence_at(fault.began, f"{fault.text}.{unhealed}", [part.fault for part in fault.intervals]))
     groups: list[tuple[Event, list[DescribedFault]]] = []
-    healed = [(heal, each) for each in described if (heal := each.healed) and not each.began.has("label")]
+    healed = [(heal, fault) for fault in described if (heal := fault.healed) and not fault.began.has("label")]
     for event in trace.kind("admin"):  # these tell the end of a command or an update
         text = event.text("text")
         narration.append(sentence_at(event, f"{text[:1].upper()}{text[1:].removesuffix('.')}.", [event]))
-    for heal, each in sorted(healed, key=lambda pair: pair[0].hlc):
+    for heal, fault in sorted(healed, key=lambda pair: pair[0].hlc):
         last, group = groups[-1] if groups else (heal, [])
-        if group and heal.ms - last.ms <= TOGETHER_MS and abs(each.began.ms - group[0].began.ms) <= TOGETHER_MS:
-            groups[-1] = (heal, [*group, each])
+        if group and heal.ms - last.ms <= TOGETHER_MS and abs(fault.began.ms - group[0].began.ms) <= TOGETHER_MS:
+            groups[-1] = (heal, [*group, fault])
         else:
-            groups.append((heal, [each]))
+            groups.append((heal, [fault]))
     return narration + [_heal(heal, group) for heal, group in groups]
 
 
 def _heal(heal: Event, group: list[DescribedFault]) -> TimedSentence:
-    names = list(dict.fromkeys(each.name for each in group))
+    names = list(dict.fromkeys(fault.name for fault in group))
     subject = join_names(names) if len(names) == len(group) <= 2 else f"all {len(group)} faults"
     text = f"{subject[0].upper()}{subject[1:]} ended after {elapsed(group[0].began, heal)}"
-    cuts = [part for each in group for part in each.intervals if part.link_effect.cut]
+    cuts = [part for fault in group for part in fault.intervals if part.link_effect.cut]
     counted = [traffic for cut in cuts for traffic in cut.traffic if traffic.crossed is not None]
     if counted:
         crossed = sum(traffic.crossed or 0 for traffic in counted)
         discarded = sum(traffic.dropped_bytes or 0 for traffic in counted)
-        text += "; during the cuts" if any(each.flaps for each in group) else "; meanwhile"
+        text += "; during the cuts" if any(fault.flaps for fault in group) else "; meanwhile"
         text += f" {format_bytes(crossed) if crossed else 'no bytes'} had crossed"
-        text += " the control links" if any(each.on_agents for each in group) else ""
+        text += " the control links" if any(fault.on_agents for fault in group) else ""
         text += f" and {format_bytes(discarded)} had been discarded" if discarded else ""
-    refs = [heal, *(each.began for each in group), *(cut.heal for cut in cuts if cut.heal is not None)]
+    refs = [heal, *(fault.began for fault in group), *(cut.heal for cut in cuts if cut.heal is not None)]
     return sentence_at(heal, f"{text}.{_evidence(group)}{_node_evidence(group)}", refs, rank=-1)
 
 
@@ -300,13 +300,13 @@ def _evidence(group: list[DescribedFault]) -> str:
     """Say what healed faults did to workloads, according to the nodes' counters."""
     touched: dict[bool, int] = {}
     lapsed: set[str] = set()
-    for part in (part for each in group for part in each.intervals):
+    for part in (part for fault in group for part in fault.intervals):
         if part.heal is not None and part.heal.has("touched") and not part.heal.has("disks"):
             count = sum(part.heal.typed("touched", dict[str, int]).values())
             touched[part.on_links] = touched.get(part.on_links, 0) + count
             lapsed.update(map(str, part.heal.sequence("lapsed")))
     if not touched:
-        return " Traffic between workloads was left alone." if any(each.on_agents for each in group) else ""
+        return " Traffic between workloads was left alone." if any(fault.on_agents for fault in group) else ""
     counts = [
         pluralise(count, "packet") if on_links else pluralise(count, "process", "processes")
         for on_links, count in touched.items()
@@ -327,7 +327,7 @@ def network_states(trace: Trace) -> list[TimedSentence]:
         notable = phase.shape.kind != "connected" or not any(map(phase.reaches_majority, phase.voters))
         if state and state != told and notable:
             text = f"Now {state}. {_majorities(phase)}"
-            refs = [phase.began, *(each.fault for each in phase.faults)]
+            refs = [phase.began, *(interval.fault for interval in phase.faults)]
             narration.append(sentence_at(phase.began, text, refs, rank=1, topic=text))
         told = state
     return narration

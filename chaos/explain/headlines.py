@@ -59,7 +59,9 @@ def headlines(
         history: The verdict on the run's clients.
     """
     sent = measured_writes(trace, run, since_s)
-    requests = [each for each in trace.derive(http_requests) if each.event.t >= since_s and run in ("", each.run)]
+    requests = [
+        request for request in trace.derive(http_requests) if request.event.t >= since_s and run in ("", request.run)
+    ]
     findings = trace.derive(check_trace).invariants if findings is None else findings
     safety = _safety(findings)
     lines = {"Faults": _faults(trace, since_s), "Users": describe_requests(requests) if requests else ""}
@@ -83,8 +85,8 @@ def headlines(
 
 
 def _faults(trace: Trace, since_s: float) -> str:
-    found = [each for each in trace.derive(described_faults) if each.healed is None or each.healed.t >= since_s]
-    told = [f"{each.text} ({elapsed(each.began, each.healed) if each.healed else 'not healed'})" for each in found]
+    found = [fault for fault in trace.derive(described_faults) if fault.healed is None or fault.healed.t >= since_s]
+    told = [f"{fault.text} ({elapsed(fault.began, fault.healed) if fault.healed else 'not healed'})" for fault in found]
     text = f"{'. '.join(told)}." if found else "No fault was injected."
     if len(found) > ITEMS_MAX:  # any of them may be the decisive one, so shorten them all
         counts = Counter(fault.name for fault in found)
@@ -128,15 +130,15 @@ def _availability(trace: Trace, sent: Sequence[Write], since_s: float) -> str:
     found = list(filter(is_measured, trace.derive(outages)))
     text = "No outage of the whole cluster."
     if found:
-        longest = max(found, key=lambda each: each.duration_ms)
-        total = f"{len(found)} outages, {duration(sum(each.duration_ms for each in found))} in total. The longest"
+        longest = max(found, key=lambda outage: outage.duration_ms)
+        total = f"{len(found)} outages, {duration(sum(outage.duration_ms for outage in found))} in total. The longest"
         causes = join_some([cause.text for cause in outage_causes(trace, longest)], ITEMS_MAX)
         text = f"{total if len(found) > 1 else 'One outage, which'} lasted {duration(longest.duration_ms)}"
         text += f": {causes}." if causes else "; its cause is unknown."
         text += "" if found[-1].resumed else " Writes had not resumed when the last one was sent."
     sides: dict[str, int] = {}
-    for each in filter(is_measured, trace.derive(partial_outages)):
-        sides[each.side] = sides.get(each.side, 0) + each.duration_ms
+    for partial in filter(is_measured, trace.derive(partial_outages)):
+        sides[partial.side] = sides.get(partial.side, 0) + partial.duration_ms
     if sides:
         told = [f"{side_name(trace, side)} for {duration(ms)}" for side, ms in sorted(sides.items())]
         text += f" Unable to write: {join_some(told, ITEMS_MAX, ', ')}."
@@ -151,17 +153,17 @@ def _latency(trace: Trace, sent: Sequence[Write], since_s: float) -> str:
         if group
     ]
     text = f"The median acknowledged write took {join_names(told)}." if told else "No write was acknowledged."
-    if growths := [each for each in trace.derive(timeout_growths) if each.peak.t >= since_s]:
-        peak_ms = max(each.peak.number("timeout_ms") for each in growths)
+    if growths := [growth for growth in trace.derive(timeout_growths) if growth.peak.t >= since_s]:
+        peak_ms = max(growth.peak.number("timeout_ms") for growth in growths)
         text += f" The election timeout grew from {growths[0].base_ms} ms to {peak_ms} ms."
     return text
 
 
 def _safety(findings: Sequence[Finding]) -> str:
-    held = [each.name for each in findings if each.ok]
+    held = [finding.name for finding in findings if finding.ok]
     durable = DURABLE if "no-acknowledged-placement-lost" in held else ""
-    if violated := [each for each in findings if each.ok is False]:
-        others = f" Also violated: {join_names([each.name for each in violated[1:]])}." if violated[1:] else ""
+    if violated := [finding for finding in findings if finding.ok is False]:
+        others = f" Also violated: {join_names([finding.name for finding in violated[1:]])}." if violated[1:] else ""
         return f"Violated {violated[0].name}: {violated[0].detail}.{others}{durable}"
     if not held:
         return "No invariant could be checked."

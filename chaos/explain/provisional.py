@@ -99,9 +99,9 @@ def node_refusals(trace: Trace) -> list[TimedSentence]:
 def provisional_summary(trace: Trace, since_s: float) -> str:
     """Count the provisional acknowledgements and merge decisions since a Unix time. Return "" if there were none."""
     acks = {
-        each.sent.text("id")
-        for each in trace.derive(writes)
-        if each.ended is not None and each.sent.t >= since_s and is_provisional_ack(each.ended)
+        write.sent.text("id")
+        for write in trace.derive(writes)
+        if write.ended is not None and write.sent.t >= since_s and is_provisional_ack(write.ended)
     }
     edits = [event for event in trace.kind("provisional") if event.get("do") == "edit" and event.t >= since_s]
     acks |= {edit.text("request_id") for edit in edits}  # the requests of clients that write no trace

@@ -110,13 +110,13 @@ def explain_trace(
     entries += about_skerry(write_outcomes(trace, first.hlc))
     if system := system_run(trace, run):
         entries += traffic_story(trace, system) + affected_operations(trace, system, history)
-    entries = _fold_repeats(trace, sorted(entries, key=lambda each: (each.hlc, each.rank)))
+    entries = _fold_repeats(trace, sorted(entries, key=lambda entry: (entry.hlc, entry.rank)))
     if first.ms > trace.events[0].ms:
         text = f"The run began. The {elapsed(trace.events[0], first)} of the trace before it are left out."
         entries = about_skerry([sentence_at(first, text, [first])]) + [
-            each for each in entries if each.hlc >= first.hlc
+            entry for entry in entries if entry.hlc >= first.hlc
         ]
-    story = [_timed(each, zero.ms) for each in entries]
+    story = [_timed(entry, zero.ms) for entry in entries]
     if history is not None and history.ok is False:
         refs = tuple(operation.ended.ref for operation in numbered_operations(trace, run, history.affected[:REFS_MAX]))
         story.append(Sentence(f"VIOLATED: {history.summary}", refs))
@@ -129,19 +129,19 @@ def explain_trace(
             if claim.status == "violated" and not claim.waived
             if history is None or claim.summary != history.summary
         ]
-    return story + [each.sentence for each in about_skerry(_closing(trace, first))]
+    return story + [entry.sentence for entry in about_skerry(_closing(trace, first))]
 
 
 def _fold_repeats(trace: Trace, entries: list[TimedSentence]) -> list[TimedSentence]:
     """Tell once what recurs with the cuts of a flap. Elections and outages of the whole cluster are all kept."""
-    flaps = [each for each in trace.derive(described_faults) if each.flaps]
-    windows = [(each.began.hlc, (each.healed or trace.events[-1]).hlc) for each in flaps]
+    flaps = [fault for fault in trace.derive(described_faults) if fault.flaps]
+    windows = [(fault.began.hlc, (fault.healed or trace.events[-1]).hlc) for fault in flaps]
     repeats: dict[tuple[int, str], list[int]] = {}
-    for position, each in enumerate(entries):
-        if each.topic and (starts := [start for start, end in windows if start <= each.hlc <= end]):
-            repeats.setdefault((starts[0], each.topic), []).append(position)
+    for position, entry in enumerate(entries):
+        if entry.topic and (starts := [start for start, end in windows if start <= entry.hlc <= end]):
+            repeats.setdefault((starts[0], entry.topic), []).append(position)
     kept = dict(enumerate(entries))
-    for first, *later in (each for each in repeats.values() if len(each) >= REPEATS_MIN):
+    for first, *later in (positions for positions in repeats.values() if len(positions) >= REPEATS_MIN):
         longest_ms = max(kept.pop(position).lasted_ms for position in later)
         text = f"{entries[first].sentence.text} This happened {len(later)} more times while the links flapped"
         text += f", for up to {duration(longest_ms)}." if longest_ms else "."

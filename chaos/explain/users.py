@@ -23,12 +23,12 @@ def http_outcomes(trace: Trace) -> list[TimedSentence]:
     for requests in by_run.values():
         for burst in _bursts(requests):
             first, last = burst[0], burst[-1]
-            sent = sum(first.sent_s <= each.sent_s <= last.sent_s for each in requests)
+            sent = sum(first.sent_s <= request.sent_s <= last.sent_s for request in requests)
             faults = _faults_during(trace, first.sent_s, last.event.t)
             text = f"Users saw errors: {len(burst)} of {pluralise(sent, 'HTTP request')} failed ({_errors(burst)})"
             text += f" over {duration(1000 * (last.sent_s - first.sent_s))}." if len(burst) > 1 else "."
             text += f" Faults in effect: {join_some(list(faults), 3)}." if faults else " No fault was in effect."
-            refs = [*faults.values(), *(each.event for each in burst)]
+            refs = [*faults.values(), *(request.event for request in burst)]
             narration.append(sentence_at(first.event, text, refs, rank=2))
         ends = [requests[0].event, requests[-1].event]
         narration.append(sentence_at(ends[1], describe_requests(requests), ends, rank=2))
@@ -37,7 +37,7 @@ def http_outcomes(trace: Trace) -> list[TimedSentence]:
 
 def describe_requests(requests: Sequence[HttpRequest]) -> str:
     """Sum up at least one request in two sentences."""
-    failed, count = [each for each in requests if each.error], pluralise(len(requests), "HTTP request")
+    failed, count = [request for request in requests if request.error], pluralise(len(requests), "HTTP request")
     text = f"None of {count} through the gateway failed."
     if failed:
         text = f"{len(failed)} of {count} through the gateway failed ({_errors(failed)})."
@@ -46,21 +46,23 @@ def describe_requests(requests: Sequence[HttpRequest]) -> str:
 
 
 def _errors(failed: Sequence[HttpRequest]) -> str:
-    return ", ".join(f"{error}: {count}" for error, count in Counter(each.error for each in failed).most_common(3))
+    return ", ".join(
+        f"{error}: {count}" for error, count in Counter(request.error for request in failed).most_common(3)
+    )
 
 
 def _bursts(requests: Sequence[HttpRequest]) -> list[list[HttpRequest]]:
     bursts: list[list[HttpRequest]] = []
-    for each in (each for each in requests if each.error):
-        if not bursts or each.sent_s - bursts[-1][-1].sent_s > BURST_GAP_S:
+    for request in (request for request in requests if request.error):
+        if not bursts or request.sent_s - bursts[-1][-1].sent_s > BURST_GAP_S:
             bursts.append([])
-        bursts[-1].append(each)
+        bursts[-1].append(request)
     return bursts
 
 
 def _faults_during(trace: Trace, start_s: float, end_s: float) -> dict[str, Event]:
     return {
-        each.text: each.began
-        for each in trace.derive(described_faults)
-        if each.began.t <= end_s and (each.healed is None or each.healed.t >= start_s)
+        fault.text: fault.began
+        for fault in trace.derive(described_faults)
+        if fault.began.t <= end_s and (fault.healed is None or fault.healed.t >= start_s)
     }

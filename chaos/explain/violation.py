@@ -27,7 +27,9 @@ def affected_operations(trace: Trace, run: str, history: Verdict | None) -> list
     if history is None or not history.affected:
         return []
     groups: dict[tuple[object, ...], list[ClientOperation]] = {}
-    for operation in sorted(numbered_operations(trace, run, history.affected), key=lambda each: _moment(each).hlc):
+    for operation in sorted(
+        numbered_operations(trace, run, history.affected), key=lambda operation: _moment(operation).hlc
+    ):
         at = _moment(operation)
         member = run_members_at(trace, run, at.ms).get(operation.sent.text("node"))
         faults = tuple(fault.fault for fault in _active_faults(trace, at))

@@ -162,7 +162,9 @@ class Engine:
                     self._members.watch(selector for fault in faults for selector in fault.step.selectors)
                 # Allocations may yet start, move or change their roles, and a trigger's subject is not known yet.
                 on_nodes = [
-                    each for each in faults if not job_selectors(each.step.selectors) and not each.step.names_subject
+                    scheduled
+                    for scheduled in faults
+                    if not job_selectors(scheduled.step.selectors) and not scheduled.step.names_subject
                 ]
                 await self._check_supervised(check_resolvable(on_nodes, roles, matrix))
 
@@ -315,21 +317,21 @@ class Engine:
 
     async def _inject_together(self, faults: Sequence[ScheduledFault], on_begin: Callable[[], None]) -> list[str]:
         """Resolve all faults against the same roles, call `on_begin`, and inject them. Return their descriptions."""
-        for each in faults:
-            check_fault(each.step, each.id)
-            if each.step.on:
-                raise ScenarioInvalid(f"fault {each.id} has a trigger, which only a scenario can wait for")
+        for scheduled in faults:
+            check_fault(scheduled.step, scheduled.id)
+            if scheduled.step.on:
+                raise ScenarioInvalid(f"fault {scheduled.id} has a trigger, which only a scenario can wait for")
         self._check_supported(faults)
         if self._keep_majority:
             # A fault that is being healed still takes its members away, but not for long.
             await _all(self.heal(id) for id, active in list(self._active.items()) if active.ending.is_set())
         members = await self._current_members(faults)
-        selects_by_role = any(uses_leader(each.step) for each in faults)
+        selects_by_role = any(uses_leader(scheduled.step) for scheduled in faults)
         roles = await self._status.known_roles(refresh_leader=selects_by_role)
         if selects_by_role and not self.proofs:
             self.first_leader = roles.leader
         matrix = await self._matrix(faults)
-        if repeated := [each.id for each in faults if each.id in self._active]:
+        if repeated := [scheduled.id for scheduled in faults if scheduled.id in self._active]:
             raise ScenarioInvalid(f"fault {repeated[0]} is already active")
         current = [active.fault for active in self._active.values()]
         faulty = tuple(node for fault in current for node in (fault.disabled if fault.is_admin else fault.nodes))
@@ -353,11 +355,11 @@ class Engine:
             else:
                 started[fault.id] = _Active(fault, f"{self._run}-{fault.id}", Proof(fault, has_system))
                 descriptions.append(fault.description)
-        self.proofs |= {id: each.proof for id, each in started.items()}
+        self.proofs |= {id: active.proof for id, active in started.items()}
         self._active |= started
         self._admitted += started.values()
         await self._wait_for_heals(
-            {node for each in started.values() if each.fault.effect is None for node in each.fault.nodes}
+            {node for active in started.values() if active.fault.effect is None for node in active.fault.nodes}
         )
         on_begin()
         # Faults on workloads go first, because they need the agents that the other faults may stop. Commands
@@ -440,8 +442,8 @@ class Engine:
                 return [f"{description}: {error}"]
             return []
 
-        failures = await _all([attempt(id, each.fault.description) for id, each in self._active.items()])
-        return [failure for each in failures for failure in each]
+        failures = await _all([attempt(id, active.fault.description) for id, active in self._active.items()])
+        return [failure for of_fault in failures for failure in of_fault]
 
     async def _current_members(self, faults: Sequence[ScheduledFault]) -> tuple[Member, ...]:
         selectors = [selector for fault in faults for selector in fault.step.selectors]
@@ -451,7 +453,7 @@ class Engine:
         return self._members.members
 
     async def _matrix(self, faults: Sequence[ScheduledFault]) -> LinkMatrix:
-        steps = (each.step for each in faults if not each.step.workloads_only)
+        steps = (scheduled.step for scheduled in faults if not scheduled.step.workloads_only)
         on_links = any(FAULTS[step.fault or ""].group == "network" for step in steps)
         return await self._backend.links.matrix() if on_links else LinkMatrix(())
 
@@ -695,7 +697,7 @@ def _blaming(faults: Sequence[ScheduledFault], action: str) -> Iterator[None]:
     try:
         yield
     except SkerryError as error:
-        kinds = " and ".join(dict.fromkeys(str(each.step.fault) for each in faults))
+        kinds = " and ".join(dict.fromkeys(str(scheduled.step.fault) for scheduled in faults))
         message = f"{kinds} at {faults[0].start_s:g} s could not be {action}: {error.message}"
         raise (SelectorUnresolved if isinstance(error, SelectorUnresolved) else ChaosError)(
             message, hint=error.hint
@@ -704,7 +706,7 @@ def _blaming(faults: Sequence[ScheduledFault], action: str) -> Iterator[None]:
 
 async def _all(work: Iterable[Awaitable[T]]) -> list[T]:
     """Run concurrently. On the first error, cancel the rest and raise that error, not a group of them."""
-    tasks = [asyncio.ensure_future(each) for each in work]
+    tasks = [asyncio.ensure_future(awaitable) for awaitable in work]
     try:
         return await asyncio.gather(*tasks)
     finally:

@@ -141,7 +141,11 @@ class MemberWatcher:
         A call during a round of probes joins that round, unless `restart` asks for newer answers.
         """
         self._allocations = await self._workloads.allocations()
-        running = [each for each in self._allocations if self._is_watched(each.id) and each.state == "running"]
+        running = [
+            allocation
+            for allocation in self._allocations
+            if self._is_watched(allocation.id) and allocation.state == "running"
+        ]
         for allocation in running:
             self._first_seen_s.setdefault((allocation.id, allocation.incarnation), _now_s())
         for allocation in self._allocations:
@@ -149,7 +153,9 @@ class MemberWatcher:
                 self._roles[allocation.id] = (None, self._roles[allocation.id][1])
         probed = running if probe and self._probes else []
         # A new allocation is first traced with its roles, so that its lane does not begin with a change of role.
-        self._trace(each for each in self._allocations if each.id in self._traced or each not in probed)
+        self._trace(
+            allocation for allocation in self._allocations if allocation.id in self._traced or allocation not in probed
+        )
         if not probed:
             return
         if restart or not self._awaited():
@@ -183,7 +189,9 @@ class MemberWatcher:
             is_last_round = False
             while not is_last_round and any(self._missing(selector, every_role=True) for selector in selectors):
                 await asyncio.sleep(RETRY_S)
-                may_answer = any(each.has_role is None and each.began_s < deadline_s for each in self._latest.values())
+                may_answer = any(
+                    probe.has_role is None and probe.began_s < deadline_s for probe in self._latest.values()
+                )
                 is_last_round = _now_s() > deadline_s and not (needs_roles and may_answer)
                 await self.refresh(probe=needs_roles)
         for selector in selectors:
@@ -280,7 +288,7 @@ class MemberWatcher:
         _, before = self._roles.get(allocation.id, (None, roles))
         self._roles[allocation.id] = (probes[0].allocation.incarnation, roles)
         gained = [role for role in roles if role not in before]
-        self._trace((each for each in self._allocations if each.id == allocation.id), gained)
+        self._trace((listed for listed in self._allocations if listed.id == allocation.id), gained)
 
     async def _has_role(self, allocation: str, role: str) -> bool:
         command = ("sh", "-c", self._probes[role])

@@ -69,7 +69,7 @@ FAULTS: Final = {kind.name: kind.parse({name: values[0] for name, values in kind
 def find_fault(name: str, where: str = "") -> Fault:
     """Return the fault with this name. Raise ScenarioInvalid if there is none."""
     if name not in FAULTS:
-        guess = "".join(f"did you mean {each}? " for each in get_close_matches(name, FAULTS, 1))
+        guess = "".join(f"did you mean {similar}? " for similar in get_close_matches(name, FAULTS, 1))
         message = f"{where and where + ': '}there is no fault {name!r}"
         raise ScenarioInvalid(message, hint=f"{guess}`skerry chaos faults` lists them")
     return FAULTS[name]
@@ -79,7 +79,7 @@ def check_supported(names: Iterable[str | None], backend: str) -> None:
     """Raise FaultUnsupported unless the backend supports all of these faults. None, for a heal step, is skipped."""
     missing = [FAULTS[name] for name in dict.fromkeys(names) if name and backend not in FAULTS[name].backends]
     if missing:
-        able = [each for each in BACKENDS if all(each in spec.backends for spec in missing)]
+        able = [candidate for candidate in BACKENDS if all(candidate in spec.backends for spec in missing)]
         raise FaultUnsupported(
             f"the {backend} backend does not support {', '.join(spec.name for spec in missing)}",
             hint=f"run a scenario with --backend {' or '.join(able)}; `skerry chaos faults` shows what each supports",

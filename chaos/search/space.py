@@ -212,7 +212,7 @@ def _families(scenario: Scenario, selectors: Sequence[str]) -> list[Family]:
         family("agent", agents, ("agent:",)),
         family("allocation", [member for members in allocations.values() for member in members], ("job:", "role:")),
     ]
-    if not (families := [each for each in families if each.targets or each.roles]):
+    if not (families := [family for family in families if family.targets or family.roles]):
         raise SearchInvalid("the targets match nothing in the scenario", hint="check its [cluster] table")
     return families
 

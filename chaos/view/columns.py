@@ -52,7 +52,7 @@ def _exact(value: Any) -> Any:
     if type(value) is int and not -EXACT_MAX < value < EXACT_MAX:
         return str(value)
     if isinstance(value, dict):
-        return {key: _exact(each) for key, each in value.items()}
+        return {key: _exact(nested) for key, nested in value.items()}
     if isinstance(value, list):
-        return [_exact(each) for each in value]
+        return [_exact(nested) for nested in value]
     return value

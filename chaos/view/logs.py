@@ -56,7 +56,7 @@ def _appended(terms: Terms, event: Event, origins: dict[int, Terms]) -> Terms:
     if kept and kept[-1][1] == term:
         return kept
     origin = origins.setdefault(term, (*kept, (first, term))[-TERMS_MAX:])
-    at_first = next((each for start, each in reversed(origin) if start <= first), 0)
+    at_first = next((run_term for start, run_term in reversed(origin) if start <= first), 0)
     added = [run for run in origin if first < run[0] <= event.number("index")]
     if not kept or kept[-1][1] != at_first:
         added.insert(0, (first, at_first))

@@ -95,15 +95,15 @@ def _changes(timeline: Timeline) -> list[Period]:
 
 def periods(timeline: Timeline) -> list[Period]:
     """Return the periods in which some link was impaired, without the brief steps into and out of them."""
-    changes = [each for each in _changes(timeline) if each.links]
+    changes = [period for period in _changes(timeline) if period.links]
 
-    def is_step(each: Period, neighbours: Sequence[Period]) -> bool:
-        return each.end - each.start < TRANSITION_US and any(
-            (other.start == each.end or other.end == each.start) and len(other.links) > len(each.links)
+    def is_step(period: Period, neighbours: Sequence[Period]) -> bool:
+        return period.end - period.start < TRANSITION_US and any(
+            (other.start == period.end or other.end == period.start) and len(other.links) > len(period.links)
             for other in neighbours
         )
 
-    return [each for at, each in enumerate(changes) if not is_step(each, changes[max(0, at - 1) : at + 2])]
+    return [period for at, period in enumerate(changes) if not is_step(period, changes[max(0, at - 1) : at + 2])]
 
 
 def bands(timeline: Timeline, member_lanes: Mapping[str, int] | None = None) -> list[Band]:
@@ -122,14 +122,16 @@ def bands(timeline: Timeline, member_lanes: Mapping[str, int] | None = None) -> 
         first = timeline.at(phase.began)
         cut = bool(phase.cuts or period.members.cuts)
         found.append(Band(period.start, period.end, period.label, first, cut, sides, links))
-    for each in timeline.trace.derive(fault_intervals):
-        if not each.on_links or each.link_effect == HEALTHY:
-            start = timeline.us(each.fault)
-            end = timeline.end if each.heal is None else max(start, timeline.us(each.heal))
-            targets = " ".join(target_name(timeline.trace, target) for target in each.fault.text("target").split(","))
-            process = each.node_effect.is_down or each.suspends
-            label = ": ".join(filter(None, (f"{each.kind} {targets}".strip(), each.fault.text("label"))))
-            found.append(Band(start, end, label, timeline.at(each.fault), process=process))
+    for interval in timeline.trace.derive(fault_intervals):
+        if not interval.on_links or interval.link_effect == HEALTHY:
+            start = timeline.us(interval.fault)
+            end = timeline.end if interval.heal is None else max(start, timeline.us(interval.heal))
+            targets = " ".join(
+                target_name(timeline.trace, target) for target in interval.fault.text("target").split(",")
+            )
+            process = interval.node_effect.is_down or interval.suspends
+            label = ": ".join(filter(None, (f"{interval.kind} {targets}".strip(), interval.fault.text("label"))))
+            found.append(Band(start, end, label, timeline.at(interval.fault), process=process))
     return sorted(found, key=lambda band: band.start)
 
 
@@ -268,17 +270,17 @@ def matrix(timeline: Timeline, since_us: int = 0, *, only_workloads: bool = Fals
     shown = {name: number for number, name in enumerate(list(kinds)[:MATRIX_NODES_MAX])}
     phases = [
         MatrixPhase(
-            label=each.label,
+            label=period.label,
             links=[
                 (shown[a], shown[b], state.cut, _effects(state)[0][0], impairment(state))
-                for (a, b), state in each.links.items()
+                for (a, b), state in period.links.items()
                 if a in shown and b in shown
             ],
         )
-        for each in changes
+        for period in changes
     ]
     members = [(name, kinds[name]) for name in shown]
-    return Matrix(members, len(kinds), [each.start for each in changes], phases)
+    return Matrix(members, len(kinds), [period.start for period in changes], phases)
 
 
 def drawing(phase: Phase, leaders: Collection[str], label: str) -> Markup:

@@ -219,7 +219,7 @@ def events_table(timeline: Timeline) -> EventTable:
         t=[_past_millisecond(event) for event in trace.events],
         shape=shape_of,
         shapes=list(shapes),
-        columns=[[column(values) for values in each] for each in rows],
+        columns=[[column(values) for values in table] for table in rows],
     )
 
 
@@ -346,7 +346,7 @@ def _logs(timeline: Timeline) -> list[LogTable]:
 def _first_violation(timeline: Timeline, findings: Sequence[Finding]) -> Violation | None:
     for finding, event in violations(timeline, findings):
         if event is not None:
-            refs = [at for at, each in enumerate(timeline.trace.events) if each.ref in finding.refs]
+            refs = [at for at, cited in enumerate(timeline.trace.events) if cited.ref in finding.refs]
             return Violation(finding.name, finding.detail, timeline.at(event), refs)
     return None
 

@@ -218,10 +218,10 @@ def image(plot: Plot) -> str:
 def _draw(plot: Plot, width: int) -> tuple[Sequence[tuple[str, str, str]], Markup, Scale, float]:
     """Return (legend as (name, style, colour), SVG elements, x scale, y of the x axis)."""
     points = [(x, y) for series in plot.series for x, y in series.points if y is not None and math.isfinite(x + y)]
-    x = Scale(plot.x, [each for each, _ in points], LEFT, width - RIGHT)
+    x = Scale(plot.x, [x_value for x_value, _ in points], LEFT, width - RIGHT)
     labels, top = _span_labels(plot.spans, x)
     bottom = top + plot.height
-    y = Scale(plot.y, [each for _, each in points], bottom, top)
+    y = Scale(plot.y, [y_value for _, y_value in points], bottom, top)
     parts = [_shade(span, x, top, bottom) for span in plot.spans]
     for value, label in y.ticks(max(2, plot.height // 28)):
         parts.append(_PATH.format(style="grid", path=f"M{LEFT} {y(value)}H{width - RIGHT}"))

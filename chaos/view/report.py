@@ -108,9 +108,9 @@ class _PeriodTable(Struct, frozen=True):
 
 def violations(timeline: Timeline, findings: Iterable[Finding]) -> list[tuple[Finding, Event | None]]:
     """Return the violated invariants, earliest first, each with the event at which it was first violated."""
-    violated = [each for each in findings if each.ok is False]
+    violated = [finding for finding in findings if finding.ok is False]
     events = {event.ref: event for event in timeline.trace.events} if violated else {}
-    found = [(each, events.get(each.at or next(iter(each.refs), ""))) for each in violated]
+    found = [(finding, events.get(finding.at or next(iter(finding.refs), ""))) for finding in violated]
     return sorted(found, key=lambda pair: math.inf if pair[1] is None else pair[1].hlc)
 
 
@@ -293,10 +293,10 @@ class Report:
     def _users(self) -> Markup:
         """Plot the HTTP requests that went through the gateway."""
         by_error: dict[str, list[Point]] = {}
-        for each in self._trace.derive(http_requests):
-            if self._result is None or each.run == self._result.run:
-                sent_s = self._s(each.event) - each.latency_ms / 1000
-                by_error.setdefault(each.error, []).append((sent_s, each.latency_ms))
+        for request in self._trace.derive(http_requests):
+            if self._result is None or request.run == self._result.run:
+                sent_s = self._s(request.event) - request.latency_ms / 1000
+                by_error.setdefault(request.error, []).append((sent_s, request.latency_ms))
         if not by_error:
             return NOTHING
         series = [
@@ -318,14 +318,16 @@ class Report:
 
     def _latency(self) -> Plot:
         def points(found: Iterable[Write]) -> list[Point]:
-            return [(self._s(each.first), each.latency_ms) for each in found]
+            return [(self._s(write.first), write.latency_ms) for write in found]
 
-        acknowledged = [each for each in self._writes if each.acknowledged]
-        sides = sorted({each.side for each in acknowledged})
+        acknowledged = [write for write in self._writes if write.acknowledged]
+        sides = sorted({write.side for write in acknowledged})
         series = [Series("write", points(acknowledged), "dots")]
         if 1 < len(sides) < COLOURS and all(sides):
             series = [
-                Series(f"write via {side}", points(each for each in acknowledged if each.side == side), "dots", f"c{n}")
+                Series(
+                    f"write via {side}", points(write for write in acknowledged if write.side == side), "dots", f"c{n}"
+                )
                 for n, side in enumerate(sides)
             ]
         reads = [
@@ -338,11 +340,11 @@ class Report:
         ]
         series.append(Series("read or lock", reads, "dots", "c5"))
         for phase, name, colour in (("fail", "rejected", "soft"), ("info", "outcome unknown", "bad")):
-            found = [each for each in self._first_attempts() if each.ended and each.ended.text("ph") == phase]
+            found = [write for write in self._first_attempts() if write.ended and write.ended.text("ph") == phase]
             series.insert(0, Series(f"{name} ({len(found)})", points(found), "crosses", colour))
         note = "Each dot is one request, at the time it was first sent, and includes its retries. Log scale."
         first = [Span(self._s(at), self._s(at), "first violation", "bad") for _, at in self._violations[:1] if at]
-        least = min((ms for each in series for _, ms in each.points if ms is not None), default=1)
+        least = min((ms for line in series for _, ms in line.points if ms is not None), default=1)
         axis = Axis(log=True, unit="ms", low=0.1 if least < 0.1 else None)
         return Plot("Latency", self._axis, axis, series, [*self._faults, *self._visible(first)], note, 200)
 
@@ -354,7 +356,7 @@ class Report:
         buckets = Buckets(first_s, self.until_s, len(self._writes))
 
         def rate(acknowledged: bool) -> list[Point]:
-            ends = [each.ended for each in self._writes if each.ended and each.acknowledged == acknowledged]
+            ends = [write.ended for write in self._writes if write.ended and write.acknowledged == acknowledged]
             return buckets.rates([self._s(end) for end in ends])
 
         series = [Series("acknowledged", rate(True), "area", "good"), Series("failed", rate(False), "steps", "bad")]
@@ -371,9 +373,9 @@ class Report:
 
     def _outages(self, found: Iterable[Outage], word: str = "") -> list[Span]:
         return self._visible(
-            Span(self._s(each.began), self._s(each.ended), f"{word} {duration(each.duration_ms)}".strip(), "bad")
-            for each in found
-            if self._run in ("", each.run)
+            Span(self._s(outage.began), self._s(outage.ended), f"{word} {duration(outage.duration_ms)}".strip(), "bad")
+            for outage in found
+            if self._run in ("", outage.run)
         )
 
     def _availability(self) -> Markup:
@@ -391,7 +393,7 @@ class Report:
         sides = {"overall": self._trace.derive(outages)} if self._writes else {}
         sides |= {f"via {side}": by_side[side] for side in used[:SIDES_MAX] if len(used) > 1}
         for name, found in sides.items():
-            sent = [each for each in self._writes if name in ("overall", f"via {each.side}")]
+            sent = [write for write in self._writes if name in ("overall", f"via {write.side}")]
             if sent:
                 rows.append((name, _with_service(self._outages(found), self._s(sent[0].sent), self._s(sent[-1].sent))))
         legend = [("no outage", "good"), ("outage", "bad")] if sides else []
@@ -431,13 +433,13 @@ class Report:
         edges = {0, self.until_s, *(edge for span in self._faults for edge in (span.start, span.end))}
         inside = sorted(edge for edge in edges if 0 <= edge <= self.until_s)
         spans = [(start, end) for start, end in pairwise(inside) if end - start >= PERIOD_MIN_S]
-        sides = sorted({each.side for each in self._writes})
+        sides = sorted({write.side for write in self._writes})
         sides = sides if 1 < len(sides) < COLOURS and all(sides) else []
         rows = []
         for start, end in spans[:PERIODS_MAX] if self._writes else ():
-            ended = [each for each in self._first_attempts() if each.ended and start < self._s(each.ended) <= end]
+            ended = [write for write in self._first_attempts() if write.ended and start < self._s(write.ended) <= end]
             active = "; ".join(span.label for span in self._faults if span.start <= start and end <= span.end)
-            groups = [ended, *([each for each in ended if each.side == side] for side in sides)]
+            groups = [ended, *([write for write in ended if write.side == side] for side in sides)]
             rows.append(_PeriodRow(start, end, active, list(map(_count_writes, groups))))
         columns = ["Period", "Fault", "All clients", *(f"Via {side}" for side in sides)]
         return _PeriodTable(columns, rows, len(spans))

@@ -231,13 +231,15 @@ def _incarnation_roles(timeline: Timeline, lane: int, events: list[Event], end: 
 def absences(timeline: Timeline) -> list[Bar]:
     """Build bars for kills, pauses, replica downtime and lost nodes."""
     found = _declared_lost(timeline)
-    for each in timeline.trace.derive(fault_intervals):
-        lane = timeline.lane_of(each.fault.text("target"))
-        if (each.node_effect.is_down or each.suspends) and lane >= 0:
-            what = "kill" if each.node_effect.is_down else "pause"
-            ended = observed_end(timeline.trace, each)
+    for interval in timeline.trace.derive(fault_intervals):
+        lane = timeline.lane_of(interval.fault.text("target"))
+        if (interval.node_effect.is_down or interval.suspends) and lane >= 0:
+            what = "kill" if interval.node_effect.is_down else "pause"
+            ended = observed_end(timeline.trace, interval)
             end = timeline.us(ended) if ended is not None else timeline.end
-            found.append(Bar(lane, timeline.us(each.fault), end, what, timeline.at(each.fault), timeline.at(ended)))
+            found.append(
+                Bar(lane, timeline.us(interval.fault), end, what, timeline.at(interval.fault), timeline.at(ended))
+            )
     for number, replica in enumerate(timeline.lanes):
         if replica.kind != "replica":
             continue
@@ -346,7 +348,7 @@ def assign_rows(bars: list[Bar]) -> list[Bar]:
     busy: dict[int, list[tuple[int, int]]] = {}
     used: dict[int, int] = {}
     placed = []
-    for bar in sorted(bars, key=lambda each: (each.start, each.first)):
+    for bar in sorted(bars, key=lambda bar: (bar.start, bar.first)):
         rows, running = free.setdefault(bar.lane, []), busy.setdefault(bar.lane, [])
         while running and running[0][0] <= bar.start:
             heapq.heappush(rows, heapq.heappop(running)[1])
