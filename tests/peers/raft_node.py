@@ -274,13 +274,16 @@ class Node:
     def transfer_leadership(self, successor: str) -> None:
         """Transfer leadership to `successor`, replacing any transfer to another replica.
 
-        The peer probes the successor at once, whereas Skerry would wait for the next heartbeat.
+        The peer probes the successor at once, whereas Skerry would wait for the next heartbeat. Until the response to
+        that heartbeat, Skerry would also refuse a successor that has just received a snapshot. The peer does not.
         """
         core, transfer = self.core, self.core._transfer
         if core.configuration is None or successor not in core.configuration.voters:
             return
         if transfer.in_progress and transfer._targets != (successor,):
             self._abort_transfer()
+        if progress := core.progress.get(successor):
+            progress.catching_up = False
         self.step(TransferLeadership(self.now, 1, successor))
         if not transfer.in_progress:
             return
