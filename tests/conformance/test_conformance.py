@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib
 import json
-import os
 from pathlib import Path
 from typing import Any
 
@@ -19,8 +18,9 @@ from tests.conformance.__main__ import main
 from tests.conformance.cases import CASES
 from tests.conformance.corner_cases import CORNERS
 from tests.conformance.run import report
+from tests.support.external_data import DATA
 
-SHARED = Path(os.environ.get("SKERRY_SHARED") or Path(__file__).parents[2].parent / "shared") / "data/k8s_cases.json"
+SHARED = DATA / "k8s_cases.json"
 
 
 GEN_3 = {"key": "gen", "operator": "In", "values": ["3"]}

@@ -1,12 +1,14 @@
-"""Upgrade and downgrade between two builds as the guides describe, on the machines of `machines`.
+"""Upgrade and downgrade five machines as the guides describe.
 
-The old build is this checkout. The new one is a copy with `NEXT_RELEASE` applied.
+The build ``old`` is this checkout, and ``new`` is a copy with `NEXT_RELEASE` applied. The build ``released`` is
+`PREVIOUS_RELEASE`, from the Git history.
 """
 
 from __future__ import annotations
 
 import json
 import shutil
+import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -21,6 +23,8 @@ from tests.support.clusters.machines import ROOT, Workstation, guide_sections, m
 pytestmark = [pytest.mark.root, pytest.mark.netns, pytest.mark.soak, pytest.mark.timeout(900)]
 
 PACKAGES = ("skerry", "raft", "cluster", "scheduler", "agents", "chaos")
+PREVIOUS_RELEASE = "d93c01b8"
+"""The commit of 0.1.0."""
 NEXT_RELEASE = (
     # A new command. `skerry tls token revoke` sends it, which saves adding a route.
     ("scheduler/model/commands.py", f"\nVERSION = {VERSION}\n", f"\nVERSION = {VERSION + 1}\n"),
@@ -108,6 +112,35 @@ def switch(workstation: Workstation, build: str, machine: str) -> None:
 
 def versions(status: dict) -> list[str]:
     return [replica["program"] for replica in status["replicas"]]
+
+
+def test_previous_release_upgrades_to_this_checkout(workstation: Workstation, builds: Path) -> None:
+    archive = builds / "released.zip"
+    subprocess.run(["git", "archive", "--output", archive, PREVIOUS_RELEASE, *PACKAGES], cwd=ROOT, check=True)
+    shutil.unpack_archive(archive, builds / "released")
+    guide = guide_sections("upgrading.md")
+    workstation("export BUILD=released")
+    workstation.deploy(guide_sections(), *FREQUENT_SNAPSHOTS)
+    servers, released = workstation.web_servers(), versions(workstation.status())[0]
+
+    def check_workloads(new_job: str) -> None:
+        workstation("for i in 0 1; do until skerry exec shop/web.$i -- /bin/true; do sleep 1; done; done")
+        assert workstation.web_servers() == servers
+        (workstation.home / "job.yaml").write_text(f"name: {new_job}\nkind: batch\ncommand: [/bin/echo, hello]\n")
+        workstation("skerry run ~/job.yaml --wait")
+        assert "hello" in workstation(f"skerry logs {new_job}")
+
+    with workstation.writing():
+        workstation.wait_for_writes(40)
+        workstation(f"export BUILD=old\n{guide['Upgrade the machines']}", timeout_s=400)
+        assert released not in versions(workstation.wait_until_healthy())
+        check_workloads("under-the-released-sandboxer")
+
+        for node in ("a1", "a2"):
+            workstation.define("upgrade-sandboxer", guide["Upgrade the sandboxers"].replace("a1", node))
+            workstation(f"ssh {node} upgrade-sandboxer")
+        check_workloads("under-the-upgraded-sandboxer")
+    assert not any("diverged" in log.read_text() for log in workstation.home.glob("n?.log"))
 
 
 def test_rolling_upgrade_keeps_workloads_and_writes(workstation: Workstation) -> None:

@@ -13,6 +13,7 @@ import pytest
 from tests.peers.raft_cases import judged, main
 from tests.peers.raft_interaction import COUNTS_AT_ONCE, STEPS_DOWN
 from tests.peers.raft_world import World
+from tests.support.external_data import DATA
 
 Step = dict[str, Any]
 
@@ -284,3 +285,12 @@ def test_replicas_converge_after_any_commands(seed: int) -> None:
     logs = {(node.core.last_index, node.core.log.hash_at(node.core.last_index)) for node in world.nodes.values()}
     assert len(logs) == 1
     assert len({node.core.commit_index for node in world.nodes.values()}) == 1
+
+
+@pytest.mark.external_data
+@pytest.mark.skipif(not (DATA / "raft_cases").exists(), reason="needs etcd's cases in $SKERRY_SHARED/data/raft_cases")
+def test_etcd_cases_pass_or_differ_by_design() -> None:
+    for file in DATA.glob("raft_cases*/*.json"):
+        results, _ = judged(json.loads(file.read_text())["cases"])
+        assert results
+        assert [case for case in results if not case["ok"]] == [], file
