@@ -109,7 +109,7 @@ def node_preference_scores(nodes_meta: NodeMetadata, request: PlacementRequest, 
     if not preferred:
         return {}
     raw = selectors.preferred_node_affinity(preferred, nodes_meta.names, nodes_meta.topology)
-    return {"node-preference": raw * unit // sum(each.weight for each in preferred)}
+    return {"node-preference": raw * unit // sum(term.weight for term in preferred)}
 
 
 def workload_preference_scores(

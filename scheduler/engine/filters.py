@@ -239,7 +239,7 @@ def untolerated_taints(view: ClusterView, request: PlacementRequest, slot: int) 
 def domains_missing(view: ClusterView, request: PlacementRequest, slot: int) -> list[str]:
     """Return the topology keys of hard spread constraints and required pod affinity that the node has no label for."""
     rules, topology = request.rules, node_metadata(view).topology
-    keys = [each.topology_key for each in topology_spread.hard(rules.spread)]
+    keys = [constraint.topology_key for constraint in topology_spread.hard(rules.spread)]
     keys += [term.topology_key for term in rules.pod_affinity.required]
     return [key for key in dict.fromkeys(keys) if topology.domains(key)[slot] < 0]
 

@@ -134,7 +134,7 @@ class ScoreTable:
         return entry
 
     def _build_row(self, request: PlacementRequest, profile: Profile, static: _StaticScores) -> _ClassRow:
-        requested, skew = (each.take(self._size_of) for each in scores.requested(self._sizes, request.need))
+        requested, skew = (by_size.take(self._size_of) for by_size in scores.requested(self._sizes, request.need))
         base_total = static.base if profile.static_total is None else static.base + profile.static_total(requested)
         feasible = static.feasible & filters.large_enough(self.view, request.need)
         base = np.where(feasible, base_total, np.int32(NO_FIT))

@@ -162,7 +162,7 @@ class NodePicker:
         self._table.filter_by_capacity(self._entry)
         self._row = None
         row = self._adjusted_row().copy()
-        row[[each for each in excluded if penalties.get(each, 0) >= 0]] = NO_FIT
+        row[[slot for slot in excluded if penalties.get(slot, 0) >= 0]] = NO_FIT
         if not (fits := row > FIT_THRESHOLD).any():
             return None
         penalty = np.zeros(self._count, dtype=np.int64)

@@ -58,9 +58,9 @@ def total_capacity(resources: Sequence[str], capacity: ByResource, gpus: Int64s 
     return {**amounts, GPU: 0 if gpus is None else int(gpus.sum()), ALLOCATIONS: _ALLOCATIONS_MAX}
 
 
-def count_within_limits(limits: Amounts, used: Amounts, each: Amounts) -> int | None:
-    """Return how many more allocations of size `each` fit under the limits, or None if no limit applies."""
-    counts = [(limits[name] - used.get(name, 0)) // amount for name, amount in each.items() if name in limits]
+def count_within_limits(limits: Amounts, used: Amounts, per_allocation: Amounts) -> int | None:
+    """Return how many more allocations of size `per_allocation` fit under the limits, or None if no limit applies."""
+    counts = [(limits[name] - used.get(name, 0)) // amount for name, amount in per_allocation.items() if name in limits]
     return max(0, min(counts)) if counts else None
 
 
@@ -83,12 +83,12 @@ class Usage:
         """Return the namespaces with any usage."""
         return sorted(self._used)
 
-    def add(self, namespace: str, each: Amounts, count: int = 1) -> None:
-        """Add `count` allocations of size `each`. A negative count removes them."""
+    def add(self, namespace: str, per_allocation: Amounts, count: int = 1) -> None:
+        """Add `count` allocations of size `per_allocation`. A negative count removes them."""
         used = self._used.get(namespace)
         if used is None:
             used = self._used[namespace] = {}
-        for name, amount in each.items():
+        for name, amount in per_allocation.items():
             used[name] = used.get(name, 0) + amount * count
         if count < 0:
             self._used[namespace] = used = {name: amount for name, amount in used.items() if amount}
@@ -131,7 +131,7 @@ def stranded_shares(offered: Sequence[Int64s], allocated: Sequence[Int64s], allo
     used = np.array(allocated, dtype=float)
     free = np.maximum(np.array(offered, dtype=float) - used, 0)
     too_full = (free < used.sum(axis=1, keepdims=True) / max(allocations, 1)).any(axis=0)
-    return [float(each[too_full].sum() / max(each.sum(), 1)) for each in free]
+    return [float(per_node[too_full].sum() / max(per_node.sum(), 1)) for per_node in free]
 
 
 def fragmented(model: FragmentationModel, cpu_free: Int64s, gpus_free: Int64s) -> float:

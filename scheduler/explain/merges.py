@@ -27,19 +27,21 @@ def lost_edit(store: StateStore, job: str, *, exact: bool = True) -> MergeRecord
     if vector is None:
         return None
     since = max(vector.edited_index, vector.winner.index)
-    for each in reversed(vector.decisions):
-        if each.index >= since and each.decision in ("conflict", "rejected"):
-            is_moot = (each.spec and without_pins(each.spec)) == _running_spec(store, job) and (
-                each.spec is not None or job in store.jobs.by_id
+    for decision in reversed(vector.decisions):
+        if decision.index >= since and decision.decision in ("conflict", "rejected"):
+            is_moot = (decision.spec and without_pins(decision.spec)) == _running_spec(store, job) and (
+                decision.spec is not None or job in store.jobs.by_id
             )
-            return None if is_moot else _describe(store, job, each, exact)
+            return None if is_moot else _describe(store, job, decision, exact)
     return None
 
 
 def losing_spec(store: StateStore, job: str, edit: str) -> ResolvedJob | None:
     """Return the specification of the lost edit with this ID, without its pins, if it is still kept."""
     vector = store.merges.vectors.get(job)
-    spec = next((each.spec for each in (vector.decisions if vector else ()) if _edit_id(each) == edit), None)
+    spec = next(
+        (decision.spec for decision in (vector.decisions if vector else ()) if _edit_id(decision) == edit), None
+    )
     return spec and without_pins(spec)
 
 

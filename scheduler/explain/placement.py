@@ -589,7 +589,7 @@ def _rule_changes(view: ClusterView, request: PlacementRequest, slot: int) -> li
     if missing_keys := filters.domains_missing(view, request, slot):
         changes.append(f"label {node} with its {' and '.join(missing_keys)}")
     elif not spread_ok:
-        names = ", ".join(filters.format_spread(each) for each in topology_spread.hard(rules.spread))
+        names = ", ".join(filters.format_spread(constraint) for constraint in topology_spread.hard(rules.spread))
         changes.append(f"place matching workloads elsewhere first, or relax {names}")
     if not affinity_ok and not missing_keys:
         changes.append(f"run {'; '.join(map(filters.format_pod_term, rules.pod_affinity.required))}")

@@ -81,12 +81,12 @@ def run_preflight(state: ClusterState, intent: Intent, checkpoint: Callable[[], 
     preflight, steps = _Preflight(state, intent), []
     removals = sorted(intent.removals, key=lambda member: (_ORDER.index(member.kind), member.id))
     early = [member for member in removals if member.kind in _REMOVED_FIRST]
-    dropped = [each for each in _dropped_routes(state, intent) if member_of(each) not in early]
-    for each in (*early, *intent.puts, *dropped, *removals[len(early) :]):
+    dropped = [removal for removal in _dropped_routes(state, intent) if member_of(removal) not in early]
+    for command in (*early, *intent.puts, *dropped, *removals[len(early) :]):
         checkpoint()
-        member = each if isinstance(each, Member) else member_of(each)
+        member = command if isinstance(command, Member) else member_of(command)
         try:
-            steps.append(preflight.remove(each) if isinstance(each, Member) else preflight.put(each))
+            steps.append(preflight.remove(command) if isinstance(command, Member) else preflight.put(command))
         except SkerryError as error:
             raise naming(member, error) from None
     return steps
@@ -94,7 +94,7 @@ def run_preflight(state: ClusterState, intent: Intent, checkpoint: Callable[[], 
 
 def _dropped_routes(state: ClusterState, intent: Intent) -> list[commands.RemoveRoute]:
     """Return the removals of the routes that the Ingresses in `intent` no longer have."""
-    routes = {each.spec.id: each.spec for each in intent.puts if isinstance(each, commands.PutRoute)}
+    routes = {put.spec.id: put.spec for put in intent.puts if isinstance(put, commands.PutRoute)}
     ingresses = dict.fromkeys((route.namespace, route.ingress) for route in routes.values() if route.ingress)
     return [
         commands.RemoveRoute(route.namespace, route.name)
@@ -213,7 +213,8 @@ class _Preflight:
         return [
             Member("route", route.namespace, route.name)
             for route in self._store.routes.named
-            if route.namespace == service.namespace and any(each.service == service.name for each in route.backends)
+            if route.namespace == service.namespace
+            and any(backend.service == service.name for backend in route.backends)
         ]
 
     def _mounts(self, job: JobRecord, name: str) -> bool:

@@ -224,7 +224,7 @@ def _booking_note(store: StateStore, job: JobRecord, now_ms: int) -> str:
     holds, estimates, names, note = store.holds, store.estimates, store.nodes.names, ""
     if holds.has_bookings(job):
         own = holds.booked(job.number)
-        shown = _format_nodes(list(dict.fromkeys(names[each.slot] for each in own)))
+        shown = _format_nodes(list(dict.fromkeys(names[hold.slot] for hold in own)))
         note = f"; {shown} booked for it from {format_time(own[0].start_ms)}"
     outranks, need = holds.outranking(job), estimates.need(job)
     others = [
@@ -277,7 +277,7 @@ def _preemption_note(state: ClusterState, job: JobRecord) -> str:
     if batch is not None and batch.beneficiary == job.allocation(nominations[0].ordinal):
         moved = _format_nodes([move.allocation for move in batch.moves])
         return f"the {batch.requester} is freeing capacity on {batch.moves[0].source} by moving {moved}"
-    nodes = [names[each.slot] for each in nominations]
+    nodes = [names[hold.slot] for hold in nominations]
     shown = _format_nodes(nodes)
     return f"lower-priority allocations are being preempted for {len(nodes)} ({shown})"
 
@@ -493,5 +493,5 @@ def describe_blocking_budgets(
     if within_budgets.sum() >= wanted or ignoring_budgets.sum() < wanted:
         return ""
     jobs = [store.jobs.by_number[number] for number in held.jobs_on(np.flatnonzero(ignoring_budgets), priority - 1)]
-    descriptions = [f"{each.id} ({store.budgets.status(each)})" for each in jobs[:BUDGETS_NAMED]]
+    descriptions = [f"{job.id} ({store.budgets.status(job)})" for job in jobs[:BUDGETS_NAMED]]
     return f"disruption budgets prevent preemption: {', '.join(descriptions)}{' …' if jobs[BUDGETS_NAMED:] else ''}"

@@ -55,7 +55,7 @@ def needs_of(task: Task) -> dict[tuple[Kind, str], list[Need]]:
     mounted = [mount.copy_from or mount.name for container in containers for mount in container.volume_mounts]
     needs = [need for container in containers for need in _variable_needs(container)]
     needs += [need for volume in task.volumes if volume.name in mounted for need in volume_needs(volume)]
-    needs += [Need(SECRET, each.name, REGISTRY_AUTH_KEY, each.optional) for each in task.image_pull_secrets]
+    needs += [Need(SECRET, secret.name, REGISTRY_AUTH_KEY, secret.optional) for secret in task.image_pull_secrets]
     grouped: dict[tuple[Kind, str], list[Need]] = {}
     for need in needs:
         grouped.setdefault((need.kind, need.name), []).append(need)

@@ -450,7 +450,7 @@ class PlacementRules(Struct, frozen=True, gc=False, array_like=True):
     def pod_terms(self) -> tuple[PodAffinityTerm, ...]:
         """Return all terms of pod affinity and anti-affinity, both required and preferred."""
         rules = self.pod_affinity
-        weighted = (each.pod_affinity_term for each in (*rules.preferred, *rules.preferred_anti))
+        weighted = (term.pod_affinity_term for term in (*rules.preferred, *rules.preferred_anti))
         return (*rules.required, *rules.required_anti, *weighted)
 
     def allowed_drivers(self) -> tuple[str, ...]:
@@ -665,7 +665,9 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
     @property
     def shortest_toleration_s(self) -> int:
         """The shortest ``tolerationSeconds`` of the job, or 0 if it has none."""
-        return min((each.seconds for each in self.tolerations if each.seconds is not UNSET), default=0)
+        return min(
+            (toleration.seconds for toleration in self.tolerations if toleration.seconds is not UNSET), default=0
+        )
 
 
 NumaNode = Annotated[int, Meta(ge=0, lt=NUMA_NODES_MAX)]

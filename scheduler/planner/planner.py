@@ -186,7 +186,7 @@ class SchedulingCycle:
             # nominations.
             partial = len(members) < len(job.pending)
             if partial or (
-                all(self._victims_have_exited(job, each) for each in members)
+                all(self._victims_have_exited(job, member) for member in members)
                 and self._has_cpus(job, members)
                 and not self._waits_beside_holds(job, members)
                 and self._shares.charge_nominated(job, len(members))
@@ -673,7 +673,11 @@ class SchedulingCycle:
         for key, entry in repacker.placed.items():
             self.table.cache.assume(entry, -1)
             tracker.remove(key)
-        self.placements = [each for each in self.placements if (each.allocation, each.attempt) not in repacker.placed]
+        self.placements = [
+            placement
+            for placement in self.placements
+            if (placement.allocation, placement.attempt) not in repacker.placed
+        ]
         for key, entry in found.items():
             self.table.cache.assume(entry)
             self._add(key, entry)
@@ -1028,7 +1032,9 @@ class Planner:
 
     def _withheld(self, nominated: Iterable[AttemptKey], in_flight: Mapping[AttemptKey, Placement]) -> list[Assumption]:
         """Return the assumptions that wait for victims to exit. Only affinity and spread rules need them."""
-        keys = dict.fromkeys([*nominated, *[key for key, each in in_flight.items() if each.victims is not None]])
+        keys = dict.fromkeys(
+            [*nominated, *[key for key, placement in in_flight.items() if placement.victims is not None]]
+        )
         return [entry for key in keys if (entry := self.tracker.get(key)) is not None]
 
     def _synced_table(

@@ -76,11 +76,11 @@ class TrialNode(Protocol):
         """Return whether the incoming allocation fits now."""
         ...
 
-    def remove(self, each: int) -> None:
+    def remove(self, position: int) -> None:
         """Remove a workload."""
         ...
 
-    def restore(self, each: int) -> None:
+    def restore(self, position: int) -> None:
         """Restore a workload."""
         ...
 
@@ -103,14 +103,14 @@ def over_budget(order: Sequence[int], running: Sequence[RunningWorkload], budget
     """Return the workloads that exceed a budget when disrupted in this order."""
     left = [budget.allowed for budget in budgets]
     violating = []
-    for each in order:
+    for position in order:
         over = False
         for number, budget in enumerate(budgets):
-            if _budget_applies(budget, running[each]):
+            if _budget_applies(budget, running[position]):
                 left[number] -= 1
                 over = over or left[number] < 0
         if over:
-            violating.append(each)
+            violating.append(position)
     return violating
 
 
@@ -136,21 +136,22 @@ def select_victims(
         trial: The node's capacity. The victims stay removed from it.
     """
     lower = sorted(
-        (each for each in on_node if running[each].priority < priority), key=lambda i: importance(running[i])
+        (position for position in on_node if running[position].priority < priority),
+        key=lambda i: importance(running[i]),
     )
-    for each in lower:
-        trial.remove(each)
+    for position in lower:
+        trial.remove(position)
     if not lower or not trial.fits():
         return None
     violating = dict.fromkeys(over_budget(lower, running, budgets))
     victims = []
     violations = 0
-    for each in (*violating, *(other for other in lower if other not in violating)):
-        trial.restore(each)
+    for position in (*violating, *(other for other in lower if other not in violating)):
+        trial.restore(position)
         if not trial.fits():
-            trial.remove(each)
-            victims.append(each)
-            violations += each in violating
+            trial.remove(position)
+            victims.append(position)
+            violations += position in violating
     return Candidate(slot, tuple(victims), violations)
 
 
@@ -164,7 +165,7 @@ def best_candidate(candidates: Sequence[Candidate], running: Sequence[RunningWor
 
 
 def _harm(candidate: Candidate, running: Sequence[RunningWorkload]) -> tuple[int, int, int, int, int]:
-    victims = [running[each] for each in candidate.victims]
+    victims = [running[position] for position in candidate.victims]
     if not victims:
         return candidate.violations, PRIORITY_LOWEST - 1, 0, 0, 0
     highest = max(victim.priority for victim in victims)
@@ -203,7 +204,7 @@ class Holders:
         """By node, the highest priority that holds one of the ports."""
         for port in request.ports:
             holders = state.store.nodes.port_holders.get(port, {})
-            slots, rows = (np.array(list(each), dtype=np.int64) for each in (holders.keys(), holders.values()))
+            slots, rows = (np.array(list(column), dtype=np.int64) for column in (holders.keys(), holders.values()))
             self._highest[slots] = np.maximum(self._highest[slots], self._priorities(rows))
         if self._gpus:
             self._find_users(count)
@@ -357,21 +358,21 @@ class CapacityTrial:
         limit = limit if self._cpus is None else self._cpus.fit_count(limit)
         return limit if self._gpus is None else self._gpus.fit_count(limit)
 
-    def remove(self, each: int) -> None:
+    def remove(self, position: int) -> None:
         """Remove a workload."""
-        taken = self._taken[each]
+        taken = self._taken[position]
         self._left = list(map(add, self._left, taken.amounts))
         self._release_hardware(taken, 1)
         if self._constraints is not None:
-            self._constraints.remove(self._constraints.running[each].name)
+            self._constraints.remove(self._constraints.running[position].name)
 
-    def restore(self, each: int) -> None:
+    def restore(self, position: int) -> None:
         """Restore a workload."""
-        taken = self._taken[each]
+        taken = self._taken[position]
         self._left = list(map(sub, self._left, taken.amounts))
         self._release_hardware(taken, -1)
         if self._constraints is not None:
-            self._constraints.remove(self._constraints.running[each].name, -1)
+            self._constraints.remove(self._constraints.running[position].name, -1)
 
     def _release_hardware(self, taken: AttemptUsage, sign: int) -> None:
         if self._gpus is not None and taken.gpus is not None:
@@ -507,11 +508,11 @@ class _VictimSearch:
                 )
         trial = CapacityTrial(left, self._need, self._gpu_trial(slot), self._taken, constraints, self._cpu_trial(slot))
         if limit > 1:
-            for each in lower:
-                trial.remove(each)
+            for position in lower:
+                trial.remove(position)
             self.count = trial.count = max(1, trial.fit_count(limit))
-            for each in lower:
-                trial.restore(each)
+            for position in lower:
+                trial.restore(position)
         if trial.fits():
             return Candidate(slot, (), 0)
         free = self._preemptible(lower, trial)
@@ -540,11 +541,13 @@ class _VictimSearch:
 
     def best_of(self, candidates: Sequence[Candidate | None]) -> Candidate | None:
         """Return the least harmful candidate that affinity and spread allow."""
-        return best_candidate([each for each in candidates if each and self.is_admitted(each)], self.running)
+        return best_candidate(
+            [candidate for candidate in candidates if candidate and self.is_admitted(candidate)], self.running
+        )
 
     def leaving(self, candidate: Candidate) -> list[int]:
         """Return the rows of the attempts that must exit before the allocation fits."""
-        return self._ending[candidate.slot] + [self._rows[each] for each in candidate.victims]
+        return self._ending[candidate.slot] + [self._rows[position] for position in candidate.victims]
 
     def is_admitted(self, candidate: Candidate) -> bool:
         """Return whether affinity and spread still allow the node once all victims are gone.
@@ -568,35 +571,35 @@ class _VictimSearch:
         Of each job, the most important attempts that can stay are protected. The choice matters with shared GPUs.
         """
         budgets, jobs = self._state.store.budgets, self._state.store.jobs
-        guarded = budgets.charged_rows([self._rows[each] for each in lower])
+        guarded = budgets.charged_rows([self._rows[position] for position in lower])
         if not guarded:
             return lower
         leaving, protected = budgets.charged_rows(self._stopping), dict[int, None]()
-        for each in lower:
-            trial.remove(each)
+        for position in lower:
+            trial.remove(position)
         for number, rows in guarded.items():
             allowed = max(0, budgets.status(jobs.by_number[number]).allowed - len(leaving.get(number, ())))
             stay = len(rows) - allowed
-            ours = [each for each in lower if self._rows[each] in rows]
-            for each in sorted(ours, key=lambda each: importance(self.running[each])):
+            ours = [position for position in lower if self._rows[position] in rows]
+            for position in sorted(ours, key=lambda position: importance(self.running[position])):
                 if stay > 0:
-                    trial.restore(each)
+                    trial.restore(position)
                     if trial.fits():
-                        protected[each], stay = None, stay - 1
+                        protected[position], stay = None, stay - 1
                     else:
-                        trial.remove(each)
+                        trial.remove(position)
             if stay > 0:
                 return ()
-        free = [each for each in lower if each not in protected]
-        for each in free:
-            trial.restore(each)
+        free = [position for position in lower if position not in protected]
+        for position in free:
+            trial.restore(position)
         return free
 
     def _budgets(self, lower: Sequence[int]) -> list[Budget]:
         """Return soft budgets from the jobs' `maxUnavailable`, for those jobs whose candidates could exceed it."""
         budgets, counts = list[Budget](), dict[str, int]()
-        for each in lower:
-            name = self.running[each].name
+        for position in lower:
+            name = self.running[position].name
             counts[name] = counts.get(name, 0) + 1
         for name, count in counts.items():
             job = self._state.store.jobs.by_id[name]

@@ -96,7 +96,7 @@ class _Packing:
         """Return whether the total free capacity covers the items."""
         return all(
             sum(free[resource] for free in self._capacity.values())
-            >= sum(self._items[each].need[resource] for each in wanted)
+            >= sum(self._items[position].need[resource] for position in wanted)
             for resource in range(len(self._largest))
         )
 

@@ -103,7 +103,7 @@ class _Delta:
     def __init__(self, since: int, version: int, update: CatalogUpdate) -> None:
         self.since, self.version, self.index = since, version, update.index
         self.size = sum(len(getattr(update, name)) for name in LISTS)
-        self.size += sum(_extra_size(each) for name in _UNEVEN for each in getattr(update, name))
+        self.size += sum(_extra_size(entry) for name in _UNEVEN for entry in getattr(update, name))
         self.parts = [_Part(update)] if self.size <= STEP_ENTRIES else list(map(_Part, _split(update)))
 
 
@@ -121,7 +121,7 @@ def _split(update: CatalogUpdate) -> Iterator[CatalogUpdate]:
         entries = getattr(update, name)
         starts: Sequence[int] = range(0, len(entries), STEP_ENTRIES)
         if entries and name in _UNEVEN:
-            sizes = list(accumulate((1 + _extra_size(each) for each in entries[:-1]), initial=0))
+            sizes = list(accumulate((1 + _extra_size(entry) for entry in entries[:-1]), initial=0))
             starts = list(dict.fromkeys(bisect_left(sizes, size) for size in range(0, sizes[-1] + 1, STEP_ENTRIES)))
         for first, end in pairwise((*starts, len(entries))):
             yield CatalogUpdate(0, update.index, network=update.network, **{name: entries[first:end]})
@@ -270,7 +270,7 @@ class CatalogFeed:
         """Return an earlier full catalog and the deltas since, as long as the deltas are small in comparison."""
         if self._full is not None and self._reaches(self._full.version):
             later = self._after(self._full.version)
-            if sum(each.size for each in later) <= self._full.size // 8:
+            if sum(delta.size for delta in later) <= self._full.size // 8:
                 return [self._full, *later]
         self._full = _Delta(0, self.version, self.catalog.full())
         return [self._full]
@@ -514,7 +514,7 @@ class CatalogFeed:
 
     def _kinds_of(self, service: Service) -> list[tuple[Endpoint, int]]:
         if (ordinal := service.allocation_index) is None:
-            return [each for job in service.jobs for each in self._kinds.get(job, {}).items()]
+            return [kind_and_count for job in service.jobs for kind_and_count in self._kinds.get(job, {}).items()]
         store = self._state.store
         keys = [
             (job.allocation(ordinal), store.attempts.epoch[row])
@@ -530,9 +530,9 @@ class CatalogFeed:
         service, port = found
         return sum(
             count
-            for each, count in self._kinds_of(service)
-            if service.publishes(each) and port.target(each.ports)
-            if backend.revision in (None, "canary" if each.canary else "stable")
+            for kind, count in self._kinds_of(service)
+            if service.publishes(kind) and port.target(kind.ports)
+            if backend.revision in (None, "canary" if kind.canary else "stable")
         )
 
     def job_without_port(self, service: Service, port: ServicePort) -> str | None:

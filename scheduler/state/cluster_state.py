@@ -157,7 +157,7 @@ class ClusterState(ABC):
             elif isinstance(command, commands.MergeProvisional):
                 changed += [part.job for part in command.jobs]
             elif isinstance(result, AtomicResult):
-                changed += [each.job for each in result.jobs]
+                changed += [submitted.job for submitted in result.jobs]
             elif isinstance(result, StatusResult | StatusesResult):
                 parts = result.parts if isinstance(result, StatusesResult) else (result,)
                 changed += [report[0].rpartition(".")[0] for part in parts for report in part.taken]

@@ -628,7 +628,7 @@ class StateStore:
             return
         handed_back_streak = attempts.handed_back_streak(row)
         # The failure that ended the attempt is among those of its containers.
-        if in_place := sum(each.failures for each in attempts.containers.get(row, ())):
+        if in_place := sum(container.failures for container in attempts.containers.get(row, ())):
             self._count_for_job(row, in_place - self._retried_in_place(row))
             attempts.failures[row] = attempts.failures[row] + in_place
         elif ended is AllocationState.FAILED and not is_node_fault(end) and not handed_back_streak:
@@ -667,7 +667,7 @@ class StateStore:
 
     def _retried_in_place(self, row: int) -> int:
         """Count the failures of an attempt's containers, up to the one for which its node ends the attempt."""
-        failures = sum(each.failures for each in self.attempts.containers.get(row, ()))
+        failures = sum(container.failures for container in self.attempts.containers.get(row, ()))
         limit = self.job_of(row).spec.backoff_limit
         return failures if limit < 0 else min(failures, max(0, limit - self.attempts.failures[row]))
 

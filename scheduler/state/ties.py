@@ -56,9 +56,9 @@ def node_of_sharers(store: StateStore, job: JobRecord) -> str:
 
 
 def _names_only(term: NodeTerm, node: str) -> bool:
-    named = [each for each in term.match_expressions if each.key == NODE_LABEL]
-    named += [each for each in term.match_fields if each.key == NODE_NAME]
-    return any(each.operator == "In" and each.values == (node,) for each in named)
+    named = [requirement for requirement in term.match_expressions if requirement.key == NODE_LABEL]
+    named += [requirement for requirement in term.match_fields if requirement.key == NODE_NAME]
+    return any(requirement.operator == "In" and requirement.values == (node,) for requirement in named)
 
 
 def tie_through_affinity(job: JobRecord, tied: Iterable[JobRecord]) -> str:

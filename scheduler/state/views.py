@@ -99,7 +99,7 @@ def displaced(store: StateStore, slot: int, now_ms: int) -> tuple[list[Displaced
     Returns:
         The allocations that can run elsewhere, counted by job, and the allocations that can only wait for the node.
     """
-    left = sorted(_not_replaced(store, slot, now_ms), key=lambda each: (each[0].id, each[1]))
+    left = sorted(_not_replaced(store, slot, now_ms), key=lambda allocation: (allocation[0].id, allocation[1]))
     node = store.nodes.names[slot]
     reasons = [tie(store, job, ordinal, node) if ordinal in job.pending else "" for job, ordinal in left]
     anchors = {job.id: job for (job, _), why in zip(left, reasons, strict=True) if why and not job.live}
@@ -206,12 +206,12 @@ class AllocationListing:
         kept = np.flatnonzero((job.newest != NONE) | (np.arange(len(job.newest)) < job.wanted))
         ordinals: Iterator[int] = map(int, kept[kept >= first])
         if job.is_system:
-            ordinals = (each for each in ordinals if job.wants(each) or store.is_live(job.newest_row(each)))
+            ordinals = (ordinal for ordinal in ordinals if job.wants(ordinal) or store.is_live(job.newest_row(ordinal)))
         listed = list(islice(ordinals, limit))
         self.cut_after = None if next(ordinals, None) is None else listed[-1]
         self._ordinals = np.array(listed, dtype=np.int64)
         self._rows = job.newest[self._ordinals]
-        self._waiting = np.array([each in job.pending for each in listed], dtype=bool)
+        self._waiting = np.array([ordinal in job.pending for ordinal in listed], dtype=bool)
 
     def freeze(self) -> None:
         """Take a snapshot of the attempts."""
@@ -548,7 +548,7 @@ def job_head(store: StateStore, job: JobRecord, *, reveal: bool = False) -> JobD
         requests["gpu_thousandths"] = spec.gpu_thousandths
     has_rules, is_periodic = spec.rules != NO_RULES, spec.cron != NO_CRON
     main = workload.task.container_name
-    container_limits = {each.name or main: _shown_limits(each.limits) for each in workload.amounts}
+    container_limits = {container.name or main: _shown_limits(container.limits) for container in workload.amounts}
     return JobDetail(
         **asdict(job_summary(store, job)),
         **asdict(shown_task(workload.task, reveal=reveal)),
@@ -662,7 +662,7 @@ def namespace_names(store: StateStore) -> list[str]:
     storing = {  # histories never expire, and must not keep a namespace listed
         name: None
         for name, used in store.usage.by_namespace.items()
-        if name and any(LIMITS[each].remedy for each in used)
+        if name and any(LIMITS[limit].remedy for limit in used)
     }
     return list(storing | store.namespaces.named.number_of)
 
@@ -701,7 +701,7 @@ def pool(store: StateStore, name: str) -> PoolSummary:
     nodes = store.nodes
     slots = np.array(sorted(nodes.slots_in_pool(name)), dtype=np.int64)
     offered, taken = (
-        np.array([column.gather(slots) for column in each]) for each in (nodes.allocatable, nodes.allocated)
+        np.array([column.gather(slots) for column in columns]) for columns in (nodes.allocatable, nodes.allocated)
     )
     return PoolSummary(
         pool=name,
@@ -742,7 +742,7 @@ def node_head(store: StateStore, slot: int, now_ms: int) -> NodeResponse:
     summary, rows = node(store, slot), _rows_on(store, slot)
     ordered = np.sort(rows[store.attempts.stop_index.gather(rows) != 0])[:NODE_STOPS_MAX]
     orders = [*(instruction_for(store, row) for row in ordered.tolist()), *recorded_stops(store, slot)]
-    stops = [each for each in orders if isinstance(each, StopOrder)][:NODE_STOPS_MAX]
+    stops = [order for order in orders if isinstance(order, StopOrder)][:NODE_STOPS_MAX]
     ports = sorted(port for port, holders in store.nodes.port_holders.items() if slot in holders)
     displaced_jobs, tied = displaced(store, slot, now_ms) if slot in store.nodes.draining else (None, None)
     return NodeResponse(
@@ -789,8 +789,8 @@ def _attempt(store: StateStore, row: int) -> Attempt:
 def desired(store: StateStore, slot: int) -> tuple[tuple[Assignment, ...], tuple[StopOrder, ...]]:
     """Return the node's assignments, and its stop orders whose exits are not reported yet."""
     instructions = [instruction_for(store, row) for row in sorted(store.nodes.rows[slot])]
-    assignments = tuple(each for each in instructions if isinstance(each, Assignment))
-    stops = tuple(each for each in instructions if isinstance(each, StopOrder))
+    assignments = tuple(instruction for instruction in instructions if isinstance(instruction, Assignment))
+    stops = tuple(instruction for instruction in instructions if isinstance(instruction, StopOrder))
     return assignments, (*stops, *recorded_stops(store, slot))
 
 

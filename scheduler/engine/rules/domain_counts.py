@@ -108,8 +108,8 @@ class WorkloadGroup(Struct, frozen=True, gc=False):
 
 def preferred_terms(rules: PodAffinityRules) -> Iterator[tuple[int, PodAffinityTerm]]:
     """Yield the preferred terms with signed weights."""
-    yield from ((each.weight, each.pod_affinity_term) for each in rules.preferred)
-    yield from ((-each.weight, each.pod_affinity_term) for each in rules.preferred_anti)
+    yield from ((weighted.weight, weighted.pod_affinity_term) for weighted in rules.preferred)
+    yield from ((-weighted.weight, weighted.pod_affinity_term) for weighted in rules.preferred_anti)
 
 
 def required_labels(selector: LabelSelector | None) -> list[tuple[str, str]]:

@@ -122,7 +122,7 @@ def best_connected(gpus: Gpus, idle: Sequence[int], count: int, near: Collection
             added = np.where(chosen, -1, gain).argmax(axis=1)
             chosen[np.arange(len(idle)), added] = 1
             gain += weights[added]
-    inside, rest = (sum_devices((each @ weights) * each) for each in (chosen, 1 - chosen))
+    inside, rest = (sum_devices((subset @ weights) * subset) for subset in (chosen, 1 - chosen))
     nearby = chosen @ np.array([gpus.places[device][0] in near for device in idle], dtype=np.int64)
     best = chosen[np.lexsort((-rest, -nearby, -inside))[0]]
     return tuple(idle[position] for position in np.flatnonzero(best).tolist())

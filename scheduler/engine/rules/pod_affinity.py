@@ -88,7 +88,7 @@ def colocation_domains(new: IncomingWorkload, context: AffinityContext) -> list[
 def preferred_colocation_domains(new: IncomingWorkload, context: AffinityContext) -> list[Int64s]:
     """Like `colocation_domains`, for preferred affinity. The topology with the smallest domains comes first."""
     found = []
-    for number, term in enumerate(each.pod_affinity_term for each in new.rules.preferred):
+    for number, term in enumerate(weighted.pod_affinity_term for weighted in new.rules.preferred):
         if term_matches(term, new.namespace, new.namespace, new.labels, context.namespaces):
             query = CountQuery(
                 ("rather", id(new), number), new, _weigh_matches(term, new, context.namespaces), _index_keys(term, new)

@@ -48,12 +48,12 @@ class SpreadNodes:
 
 def hard(constraints: Sequence[SpreadConstraint]) -> tuple[SpreadConstraint, ...]:
     """Return the DoNotSchedule constraints."""
-    return tuple(each for each in constraints if each.when_unsatisfiable == "DoNotSchedule")
+    return tuple(constraint for constraint in constraints if constraint.when_unsatisfiable == "DoNotSchedule")
 
 
 def soft(constraints: Sequence[SpreadConstraint]) -> tuple[SpreadConstraint, ...]:
     """Return the ScheduleAnyway constraints."""
-    return tuple(each for each in constraints if each.when_unsatisfiable == "ScheduleAnyway")
+    return tuple(constraint for constraint in constraints if constraint.when_unsatisfiable == "ScheduleAnyway")
 
 
 def spread_filters(
@@ -65,18 +65,18 @@ def spread_filters(
 ) -> list[DomainFilter]:
     """Return one filter per hard constraint, for the domains within `maxSkew`. Nodes without a domain fail."""
     constraints = hard(constraints)
-    topologies = [nodes.topology.domains(each.topology_key) for each in constraints]
+    topologies = [nodes.topology.domains(constraint.topology_key) for constraint in constraints]
     found = []
-    for each, domain_of in zip(constraints, topologies, strict=True):
+    for constraint, domain_of in zip(constraints, topologies, strict=True):
 
-        def counted(constraint: SpreadConstraint = each) -> Mask:
+        def counted(constraint: SpreadConstraint = constraint) -> Mask:
             return _eligible(constraint, nodes) & _in_all_topologies(topologies, len(nodes.topology))
 
-        counter = workloads.cached_counter(_query_name("hard", each, namespace, nodes), domain_of)
+        counter = workloads.cached_counter(_query_name("hard", constraint, namespace, nodes), domain_of)
         if counter is None:
-            counter = workloads.get_counter(_query("hard", each, namespace, nodes), domain_of, counted)
+            counter = workloads.get_counter(_query("hard", constraint, namespace, nodes), domain_of, counted)
         sums = workloads.sums(counter)
-        limit_for = partial(_limit, each, counter.present, int(selects(each, labels)))
+        limit_for = partial(_limit, constraint, counter.present, int(selects(constraint, labels)))
         limit = limit_for(sums)
         passes = sums <= limit
         passes[-1] = False
@@ -103,26 +103,26 @@ def spread_score(
         candidates: The feasible nodes.
     """
     constraints = soft(constraints)
-    topologies = [nodes.topology.domains(each.topology_key) for each in constraints]
+    topologies = [nodes.topology.domains(constraint.topology_key) for constraint in constraints]
     inside = _in_all_topologies(topologies, len(nodes.topology))
     scored = candidates & inside
     total = np.zeros(len(nodes.topology), dtype=np.int64)
-    for each, domain_of in zip(constraints, topologies, strict=True):
-        if each.topology_key == HOSTNAME:
+    for constraint, domain_of in zip(constraints, topologies, strict=True):
+        if constraint.topology_key == HOSTNAME:
             matches_in_domain = workloads.sums(
-                workloads.get_counter(_query("hosts", each, namespace, nodes), nodes.topology.per_node())
+                workloads.get_counter(_query("hosts", constraint, namespace, nodes), nodes.topology.per_node())
             )[:-1]
             size = int(scored.sum())
         else:
 
-            def counted(constraint: SpreadConstraint = each) -> Mask:
+            def counted(constraint: SpreadConstraint = constraint) -> Mask:
                 return _eligible(constraint, nodes) & inside
 
             matches_in_domain = workloads.sums(
-                workloads.get_counter(_query("soft", each, namespace, nodes), domain_of, counted)
+                workloads.get_counter(_query("soft", constraint, namespace, nodes), domain_of, counted)
             )[domain_of]
             size = int(np.count_nonzero(np.bincount(domain_of[scored] + 1)))
-        total += np.where(domain_of >= 0, matches_in_domain * _weight(size) + (each.max_skew - 1) * _FIXED, 0)
+        total += np.where(domain_of >= 0, matches_in_domain * _weight(size) + (constraint.max_skew - 1) * _FIXED, 0)
     return total // _FIXED, scored
 
 

@@ -67,7 +67,7 @@ class Measurements:
     def add_report(self, now_s: float, gateway: str, interval_s: float, services: Iterable[ServiceTraffic]) -> None:
         """Record a gateway's report. A duplicate counts its interval twice too, so it does not inflate a rate."""
         reports = self._reports.setdefault(gateway, deque(maxlen=REPORTS_KEPT))
-        reports.append((now_s, interval_s, {each.service: each for each in services}))
+        reports.append((now_s, interval_s, {traffic.service: traffic for traffic in services}))
 
     def add_sample(self, now_s: float, attempt: Attempt, cpu_millicores: int, memory_bytes: int) -> None:
         """Record an attempt's usage."""
@@ -75,8 +75,8 @@ class Measurements:
 
     def expire(self, now_s: float) -> None:
         """Drop samples outside the window, and the sources that are no longer fresh. Call this before reading."""
-        self._reports = {name: each for name, each in self._reports.items() if each[-1][0] > now_s - FRESH_S}
-        self._samples = {name: each for name, each in self._samples.items() if each[-1][0] > now_s - FRESH_S}
+        self._reports = {name: reports for name, reports in self._reports.items() if reports[-1][0] > now_s - FRESH_S}
+        self._samples = {name: samples for name, samples in self._samples.items() if samples[-1][0] > now_s - FRESH_S}
         sources: list[deque[Any]] = [*self._reports.values(), *self._samples.values()]
         for rows in sources:
             while rows[0][0] <= now_s - WINDOW_S:
@@ -99,10 +99,10 @@ class Measurements:
             covered_s = max(1.0, sum(interval_s for _, interval_s, _ in reports))
             for service, share in shares.items():
                 for _, interval_s, services in reports:
-                    if (each := services.get(service)) is not None:
-                        requests += share * each.requests / covered_s
-                        errors += share * each.errors / covered_s
-                        concurrency += share * each.concurrency * interval_s / covered_s
+                    if (traffic := services.get(service)) is not None:
+                        requests += share * traffic.requests / covered_s
+                        errors += share * traffic.errors / covered_s
+                        concurrency += share * traffic.concurrency * interval_s / covered_s
                 if (latest := reports[-1][2].get(service)) is not None:
                     queued += latest.queued
         return Traffic(requests, errors, concurrency, queued)

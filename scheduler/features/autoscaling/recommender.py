@@ -145,14 +145,14 @@ class Recommender:
         self._note_count(now_s, replicas)
         wanted, reason = self._wanted(replicas, metrics, forecast, in_use)
         if self._spares is not None:
-            needed = max(ceil(each.total / each.target - _EPSILON) for each in metrics) if wanted else 0
+            needed = max(ceil(metric.total / metric.target - _EPSILON) for metric in metrics) if wanted else 0
             self._spares.observe(now_s, needed, ready)
             sizer = self._spares.sizer
             if wanted and (spare := sizer.size(now_s)):
                 wanted = max(wanted, needed + spare)
                 measured = f"growth of {sizer.rate(now_s):.2g} replicas/s, cold start of {sizer.cold_s:.1f} s"
                 reason += f"; warm pool of {spare} ({measured})"
-        hold = next((f"{each.name} is incomplete: {each.missing}" for each in metrics if each.missing), hold)
+        hold = next((f"{metric.name} is incomplete: {metric.missing}" for metric in metrics if metric.missing), hold)
         if hold and wanted < replicas:
             wanted, reason = replicas, f"not scaling down, because {hold}"
         count, limit = self._limited(now_s, replicas, wanted)
@@ -175,11 +175,11 @@ class Recommender:
         self, replicas: int, metrics: Sequence[MetricStatus], forecast: float | None, in_use: bool
     ) -> tuple[int, str]:
         """Return the count that the load needs, before any limit."""
-        counts = [self._count_for(replicas, each) for each in metrics]
+        counts = [self._count_for(replicas, metric) for metric in metrics]
         wanted = max(counts)
         metric = metrics[counts.index(wanted)]
         reason = f"{metric.name} at {_load(metric, metric.total)} needs {_replicas(wanted)}"
-        traffic = [each.total for each in metrics if each.name in TRAFFIC_METRICS]
+        traffic = [metric.total for metric in metrics if metric.name in TRAFFIC_METRICS]
         if wanted <= 1 and traffic and not any(traffic):  # an idle process still uses some CPU and memory
             wanted, reason = 0, "there is no traffic"
         if in_use and not wanted:

@@ -60,8 +60,10 @@ class Observer:
 def state_number(bins: Sequence[Bins], features: Floats) -> int:
     """Return the row of a Q-table for an observation."""
     number = 0
-    for each in bins:
-        number = number * (len(each.edges) + 1) + bisect_left(each.edges, features[FEATURES.index(each.feature)])
+    for binning in bins:
+        number = number * (len(binning.edges) + 1) + bisect_left(
+            binning.edges, features[FEATURES.index(binning.feature)]
+        )
     return number
 
 

@@ -92,14 +92,14 @@ class _RecentLoads(Mapping[str, Load]):
         self._averages, self._rises, self._now_ms, self._warm_ms = averages, rises, now_ms, warm_ms
 
     def __getitem__(self, name: str) -> Load:
-        each = self._averages[name]
-        if not each.is_usable(self._now_ms, self._warm_ms):
+        average = self._averages[name]
+        if not average.is_usable(self._now_ms, self._warm_ms):
             raise KeyError(name)
         rise = self._rises.get(_job_of(name), 0.0) if self._rises else 0.0
-        return Load(each.mean + rise, each.memory_bytes, each.variance * each.squared_weights)
+        return Load(average.mean + rise, average.memory_bytes, average.variance * average.squared_weights)
 
     def __iter__(self) -> Iterator[str]:
-        return (name for name, each in self._averages.items() if each.is_usable(self._now_ms, self._warm_ms))
+        return (name for name, average in self._averages.items() if average.is_usable(self._now_ms, self._warm_ms))
 
     def __len__(self) -> int:
         return sum(1 for _ in self)
@@ -137,18 +137,18 @@ class LoadTracker:
         samples: dict[str, list[int]] = {}
         means: dict[str, list[float]] = {}
         for count, name in enumerate(list(self._averages), start=1):
-            each = self._averages[name]
-            if abs(now_ms - each.last_ms) > kept_ms:
+            average = self._averages[name]
+            if abs(now_ms - average.last_ms) > kept_ms:
                 del self._averages[name]
             elif policy is not None:
-                samples.setdefault(job := _job_of(name), []).extend([each.latest] * (each.last_ms == now_ms))
-                if each.is_usable(now_ms, 500 * self.policy.window_seconds):
-                    means.setdefault(job, []).append(each.mean)
+                samples.setdefault(job := _job_of(name), []).extend([average.latest] * (average.last_ms == now_ms))
+                if average.is_usable(now_ms, 500 * self.policy.window_seconds):
+                    means.setdefault(job, []).append(average.mean)
             if count % STEP_ALLOCATIONS == 0:
                 yield
         if policy is None:
             return
-        self._predictors = {job: each for job, each in self._predictors.items() if job in samples}
+        self._predictors = {job: predictor for job, predictor in self._predictors.items() if job in samples}
         others = (job for job in samples if job not in self._predictors)
         for job in heapq.nlargest(FORECAST_JOBS_MAX - len(self._predictors), others, key=lambda job: sum(samples[job])):
             self._predictors[job] = Predictor(policy)

@@ -86,7 +86,7 @@ def plan_round(
     """
     nodes = _Pool(state, pool, policy, loads, now_ms, absent)
     plan = RoundPlan(pool=pool, before=nodes.summary(), after=nodes.summary())
-    strategies = [each for each in STRATEGIES if each in ((only,) if only else policy.strategies)]
+    strategies = [strategy for strategy in STRATEGIES if strategy in ((only,) if only else policy.strategies)]
     if "consolidate" in strategies and not nodes.pause_reason():
         idle = np.flatnonzero(nodes.measured & (nodes.counts == 0)).tolist()
         plan = replace(plan, idle_nodes=tuple(sorted(nodes.view.names[slot] for slot in idle)))
@@ -98,7 +98,7 @@ def plan_round(
             note = nodes.pause_reason() or (_balance(nodes) if strategy == "balance" else _consolidate(nodes))
         if nodes.steps:
             moves = tuple(nodes.move_of(step) for step in nodes.steps)
-            targets = {each.target: None for each in moves}
+            targets = {move.target: None for move in moves}
             return replace(
                 plan,
                 strategy=strategy,
@@ -177,11 +177,11 @@ def sum_loads(store: StateStore, slot: int, policy: RebalancePolicy, loads: Load
     running, started_ms = _running_on(store, slot, loads), store.attempts.started_ms
     since_ms = now_ms - 1000 * policy.window_seconds - STALE_MS
     return NodeLoad(
-        not any(0 < started_ms[each.row] < since_ms for each in running if not each.measured),
-        sum(each.load.cpu_millicores for each in running),
-        sum(each.load.variance for each in running),
-        sum(each.load.memory_bytes for each in running),
-        sum(not each.job.is_system for each in running),
+        not any(0 < started_ms[attempt.row] < since_ms for attempt in running if not attempt.measured),
+        sum(attempt.load.cpu_millicores for attempt in running),
+        sum(attempt.load.variance for attempt in running),
+        sum(attempt.load.memory_bytes for attempt in running),
+        sum(not attempt.job.is_system for attempt in running),
     )
 
 
@@ -245,7 +245,7 @@ class _Pool:
         if not len(percent := 100 * self.shares()[self.measured]):
             return None
         in_use = int(np.count_nonzero(self.counts[self.measured]))
-        mean, deviation, highest = (round(float(each), 1) for each in (percent.mean(), percent.std(), percent.max()))
+        mean, deviation, highest = (round(float(value), 1) for value in (percent.mean(), percent.std(), percent.max()))
         return PoolLoad(mean, deviation, highest, in_use)
 
     def pause_reason(self) -> str:
@@ -262,7 +262,7 @@ class _Pool:
     def is_full(self) -> bool:
         """Whether the round can take no further move."""
         return len(self.steps) >= self.policy.max_moves or any(
-            self._moves_alone(each.running.job) for each in self.steps
+            self._moves_alone(step.running.job) for step in self.steps
         )
 
     def _moves_alone(self, job: JobRecord) -> bool:
@@ -271,18 +271,20 @@ class _Pool:
 
     def movable(self, slot: int, *, by_load: bool) -> list[_Running]:
         """Return a node's attempts that may move. Moves `by_load` need a measured attempt of the minimum age."""
-        attempts, planned = self.store.attempts, {each.running.row: None for each in self.steps}
+        attempts, planned = self.store.attempts, {step.running.row: None for step in self.steps}
         before_ms = self.now_ms - 1000 * self.policy.min_age_seconds
         found = []
-        for each in self.running(slot):
-            if each.row in planned or (by_load and not (each.measured and attempts.placed_ms[each.row] <= before_ms)):
+        for attempt in self.running(slot):
+            if attempt.row in planned or (
+                by_load and not (attempt.measured and attempts.placed_ms[attempt.row] <= before_ms)
+            ):
                 continue
-            if each.row not in self._sources:
-                self.work += 40 + each.job.replicas // 4
-                with self.store.jobs.guard(each.job, "rebalancing"):
-                    self._sources[each.row] = rebalancing.check_source(self.store, each.row, self.now_ms) is None
-            if self._sources[each.row]:
-                found.append(each)
+            if attempt.row not in self._sources:
+                self.work += 40 + attempt.job.replicas // 4
+                with self.store.jobs.guard(attempt.job, "rebalancing"):
+                    self._sources[attempt.row] = rebalancing.check_source(self.store, attempt.row, self.now_ms) is None
+            if self._sources[attempt.row]:
+                found.append(attempt)
         return found
 
     def why_stuck(self, slot: int) -> str:
@@ -290,7 +292,7 @@ class _Pool:
         start = f"{self.view.names[slot]} is at {self.shares()[slot]:.0%} CPU, but"
         if self.movable(slot, by_load=True) or not self.running(slot):
             return f"{start} no other node is a better place for one of its allocations"
-        heaviest = max(self.running(slot), key=lambda each: each.load.cpu_millicores)
+        heaviest = max(self.running(slot), key=lambda attempt: attempt.load.cpu_millicores)
         if (found := rebalancing.check_source(self.store, heaviest.row, self.now_ms)) is not None:
             return f"{start} nothing on it may move: {found[1]}"
         why = f"is younger than {self.policy.min_age_seconds} s" if heaviest.measured else "is still being measured"
@@ -344,7 +346,7 @@ class _Pool:
         if by_load:
             found &= self.measured & (preference >= preference[running.slot])
         found[running.slot] = False
-        found[[each.target for each in self.steps if any(port in job.ports for port in each.running.job.ports)]] = False
+        found[[step.target for step in self.steps if any(port in job.ports for port in step.running.job.ports)]] = False
         return found
 
     def has_room(self, job: JobRecord) -> Mask:
@@ -390,9 +392,9 @@ class _Pool:
         self.left[:, target] -= sign * np.array(self.store.nodes.vector(job.need))
         if job.spec.gpu_thousandths and self.devices is not None and self.view.gpus is not None:
             free = self.view.gpus[target]
-            for each in self.steps:
-                if each.target == target and each.running.job.spec.gpu_thousandths:
-                    free = gpus.left_after(free, each.running.job.spec.gpu_thousandths)
+            for planned in self.steps:
+                if planned.target == target and planned.running.job.spec.gpu_thousandths:
+                    free = gpus.left_after(free, planned.running.job.spec.gpu_thousandths)
             self.devices[target] = free
 
     def move_of(self, step: _Step) -> Move:
@@ -462,18 +464,18 @@ def _balance_note(nodes: _Pool, source: int, gaps: Floats, thresholds: Floats) -
 def _narrow_gap(nodes: _Pool, source: int, gaps: Floats, thresholds: Floats) -> bool:
     """Plan the move from one node that lowers the sum of load² / capacity most. Return whether there is one."""
     options = []
-    heaviest = sorted(nodes.movable(source, by_load=True), key=lambda each: -each.load.cpu_millicores)
-    for each in filter(nodes.can_join, nodes.page(heaviest, NODES_MAX)):
+    heaviest = sorted(nodes.movable(source, by_load=True), key=lambda attempt: -attempt.load.cpu_millicores)
+    for attempt in filter(nodes.can_join, nodes.page(heaviest, NODES_MAX)):
         nodes.work += 30 + len(gaps) // 50
-        after = gaps - each.load.cpu_millicores * (1 / nodes.size[source] + 1 / nodes.size)
+        after = gaps - attempt.load.cpu_millicores * (1 / nodes.size[source] + 1 / nodes.size)
         worthwhile = (gaps > thresholds) & (gaps - np.abs(after) >= thresholds / 4)
-        if worthwhile.any() and (targets := worthwhile & nodes.targets(each, by_load=True)).any():
-            options.append((each, targets, -each.load.cpu_millicores * (gaps + after)))
-    for each, targets, cost in sorted(options, key=lambda option: option[2][option[1]].min()):
-        if (target := nodes.choose(each, targets, cost)) is not None:
+        if worthwhile.any() and (targets := worthwhile & nodes.targets(attempt, by_load=True)).any():
+            options.append((attempt, targets, -attempt.load.cpu_millicores * (gaps + after)))
+    for attempt, targets, cost in sorted(options, key=lambda option: option[2][option[1]].min()):
+        if (target := nodes.choose(attempt, targets, cost)) is not None:
             shares, names = nodes.shares(), nodes.view.names
             reason = f"{names[source]} was at {shares[source]:.0%} CPU and {names[target]} at {shares[target]:.0%}"
-            nodes.add(each, target, f"to balance load: {reason}")
+            nodes.add(attempt, target, f"to balance load: {reason}")
             return True
     return False
 
@@ -490,7 +492,7 @@ def _consolidate(nodes: _Pool) -> str:
     light = np.flatnonzero(nodes.measured & (nodes.counts > 0) & (100 * nodes.shares() < policy.target_percent))
     order = np.lexsort((nodes.cpu[light], nodes.size[light], nodes.counts[light]))
     for source in nodes.within_limit(nodes.page(light[order].tolist(), 4 * NODES_MAX)):
-        if not nodes.is_full and not any(source in (each.target, each.running.slot) for each in nodes.steps):
+        if not nodes.is_full and not any(source in (step.target, step.running.slot) for step in nodes.steps):
             _empty(nodes, source)
     if overloaded:
         advice = "" if (nodes.measured & (nodes.counts == 0)).any() else "; no idle node is powered on"
@@ -506,16 +508,18 @@ def _relieve(nodes: _Pool, source: int) -> None:
     """Bring a node down to the target. An idle node is used only if no node in use has room."""
     before = nodes.shares()[source]
     reason = f"to relieve {nodes.view.names[source]}, which was at {before:.0%} CPU"
-    for each in sorted(nodes.movable(source, by_load=True), key=lambda each: -each.load.cpu_millicores)[:NODES_MAX]:
-        share, cpu = nodes.shares()[source], each.load.cpu_millicores
+    for attempt in sorted(nodes.movable(source, by_load=True), key=lambda attempt: -attempt.load.cpu_millicores)[
+        :NODES_MAX
+    ]:
+        share, cpu = nodes.shares()[source], attempt.load.cpu_millicores
         if 100 * share <= nodes.policy.target_percent or cpu < GAP_MIN / 4 * nodes.size[source]:
             return
-        if nodes.can_join(each):
+        if nodes.can_join(attempt):
             is_idle = nodes.counts == 0
-            helps = _below_target(nodes, each) | (is_idle & ((nodes.cpu + cpu) / nodes.size < share - GAP_MIN))
+            helps = _below_target(nodes, attempt) | (is_idle & ((nodes.cpu + cpu) / nodes.size < share - GAP_MIN))
             cost = np.where(is_idle, 2 + cpu / nodes.size, nodes.shares())
-            if (target := nodes.choose(each, helps & nodes.targets(each, by_load=True), cost)) is not None:
-                nodes.add(each, target, reason)
+            if (target := nodes.choose(attempt, helps & nodes.targets(attempt, by_load=True), cost)) is not None:
+                nodes.add(attempt, target, reason)
 
 
 def _empty(nodes: _Pool, source: int) -> None:
@@ -523,19 +527,21 @@ def _empty(nodes: _Pool, source: int) -> None:
     fuller = nodes.counts >= nodes.counts[source]
     fuller[source] = False
     nodes.work += 30 + len(fuller) // 50
-    jobs = (each.job for each in nodes.running(source) if not each.job.is_system)
+    jobs = (attempt.job for attempt in nodes.running(source) if not attempt.job.is_system)
     if not all((fuller & nodes.has_room(job)).any() for job in jobs):  # the usual case in a packed pool, and cheap
         return
     movable, first = nodes.movable(source, by_load=True), len(nodes.steps)
     if len(movable) < nodes.counts[source]:
         return
     reason = f"to empty {nodes.view.names[source]}, which was at {nodes.shares()[source]:.0%} CPU"
-    for each in sorted(movable, key=lambda each: (-each.job.need.memory_bytes, -each.job.need.cpu_millicores)):
-        targets = fuller & _below_target(nodes, each) & nodes.targets(each, by_load=True)
-        if (target := nodes.choose(each, targets, nodes.room())) is None:
+    for attempt in sorted(
+        movable, key=lambda attempt: (-attempt.job.need.memory_bytes, -attempt.job.need.cpu_millicores)
+    ):
+        targets = fuller & _below_target(nodes, attempt) & nodes.targets(attempt, by_load=True)
+        if (target := nodes.choose(attempt, targets, nodes.room())) is None:
             nodes.keep(first)
             return
-        nodes.add(each, target, reason)
+        nodes.add(attempt, target, reason)
     steps = nodes.steps[first:]
     nodes.keep(first)
     for step in steps:
@@ -589,48 +595,53 @@ def _nearest_nodes(nodes: _Pool, job: JobRecord) -> list[int]:
 def _make_room(nodes: _Pool, source: int, job: JobRecord, ordinal: int) -> bool:
     """Plan moves from a node until the job fits there. Each is the one that lowers the shortfall most."""
     reason = f"to make room for {job.allocation(ordinal)}"
-    candidates = [each for each in nodes.movable(source, by_load=False) if each.job.spec.priority <= job.spec.priority]
-    candidates = nodes.page([each for each in candidates if each.job is not job], NODES_MAX)
+    candidates = [
+        attempt for attempt in nodes.movable(source, by_load=False) if attempt.job.spec.priority <= job.spec.priority
+    ]
+    candidates = nodes.page([attempt for attempt in candidates if attempt.job is not job], NODES_MAX)
     while _shortfall(nodes, source, job) > 0:
         if nodes.is_full:
             return False
-        for each in _helpful(nodes, source, job, candidates):
-            candidates.remove(each)
-            if (target := nodes.choose(each, nodes.targets(each, by_load=False), nodes.room())) is not None:
-                nodes.add(each, target, reason)
+        for attempt in _helpful(nodes, source, job, candidates):
+            candidates.remove(attempt)
+            if (target := nodes.choose(attempt, nodes.targets(attempt, by_load=False), nodes.room())) is not None:
+                nodes.add(attempt, target, reason)
                 break
         else:
             return False
-    rows = [each.running.row for each in nodes.steps]
+    rows = [step.running.row for step in nodes.steps]
     return bool(rows) and rebalancing.check_beneficiary(nodes.store, job, ordinal, source, rows) is None
 
 
 def _helpful(nodes: _Pool, source: int, job: JobRecord, candidates: list[_Running]) -> Iterator[_Running]:
     """Yield the attempts whose move lowers the shortfall. Among equals: lower priority, replicated, smaller."""
     now = _shortfall(nodes, source, job)
-    ranked = [(_shortfall(nodes, source, job, each), each) for each in candidates if nodes.can_join(each)]
+    ranked = [(_shortfall(nodes, source, job, attempt), attempt) for attempt in candidates if nodes.can_join(attempt)]
 
     def disruption(other: JobRecord) -> tuple[int, ...]:
         spec = other.spec
         return spec.priority, other.replicas == 1, spec.gpu_thousandths, spec.cpu_millicores, spec.memory_bytes
 
     ranked.sort(key=lambda pair: (pair[0], disruption(pair[1].job)))
-    return (each for after, each in ranked if after < now)
+    return (attempt for after, attempt in ranked if after < now)
 
 
 def _shortfall(nodes: _Pool, source: int, job: JobRecord, *also: _Running) -> float:
     """Return the sum of the shares of the job's requests that a node lacks once the planned moves and `also` left."""
-    store, gone = nodes.store, [*(each.running for each in nodes.steps), *also]
+    store, gone = nodes.store, [*(step.running for step in nodes.steps), *also]
     nodes.work += 10 + 5 * len(gone)
-    amounts = (nodes.left[:, source].tolist(), *(store.nodes.vector(store.attempts.need(each.row)) for each in gone))
+    amounts = (
+        nodes.left[:, source].tolist(),
+        *(store.nodes.vector(store.attempts.need(attempt.row)) for attempt in gone),
+    )
     free = map(sum, zip(*amounts, strict=True))
     total = sum(
         max(0, need - left) / need for need, left in zip(store.nodes.vector(job.need), free, strict=True) if need
     )
     if wanted := job.spec.gpu_thousandths:
         devices = np.array(store.nodes.gpus.free_of(source))
-        for each in gone:
-            if (held := store.attempts.gpus.get(each.row)) is not None:
+        for attempt in gone:
+            if (held := store.attempts.gpus.get(attempt.row)) is not None:
                 devices[list(held.devices)] += held.thousandths
         count, share = gpus.split_request(wanted)
         total += int(np.maximum(share - np.sort(devices)[-count:], 0).sum()) / wanted

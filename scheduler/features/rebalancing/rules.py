@@ -85,9 +85,9 @@ def _check_round(store: StateStore, command: Rebalance) -> Rejection | None:
         return None
     (job, ordinal), rows = (
         store.locate(command.beneficiary),
-        [store.find(each.allocation, each.epoch) for each in moves],
+        [store.find(move.allocation, move.epoch) for move in moves],
     )
-    if job is None or not may_benefit(job, command.pool) or any(each.source != moves[0].source for each in moves):
+    if job is None or not may_benefit(job, command.pool) or any(move.source != moves[0].source for move in moves):
         return "may-not-move", f"nothing is moved for {command.beneficiary}"
     return check_beneficiary(store, job, ordinal, store.nodes.slot_of[moves[0].source], rows)
 
@@ -164,9 +164,9 @@ def check_source(store: StateStore, row: int, time_ms: int) -> Rejection | None:
     ready_ms = job.spec.update.ready_ms
     if ready_ms and attempts.ready_since_ms(job.replica_rows).max() + ready_ms > time_ms:
         return _BUSY, f"not all of {job.id} has been ready for minReadySeconds"
-    for each in store.migrations.all():
-        is_same = each.source_epoch == epoch and each.allocation == allocation
-        if is_same and each.phase is Phase.FAILED and abs(time_ms - each.began_ms) < RETRY_MS:
+    for migration in store.migrations.all():
+        is_same = migration.source_epoch == epoch and migration.allocation == allocation
+        if is_same and migration.phase is Phase.FAILED and abs(time_ms - migration.began_ms) < RETRY_MS:
             return "failed-lately", f"the last migration of {allocation} failed"
     return None
 

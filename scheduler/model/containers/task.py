@@ -812,14 +812,14 @@ class Task(Container, frozen=True, kw_only=True, omit_defaults=True):
 def containers_of(task: Task) -> dict[str, Container]:
     """Return all containers, the main one first, by the prefix of their fields, such as ``containers[0].``."""
     found: dict[str, Container] = {"": task}
-    found |= {f"initContainers[{number}].": each for number, each in enumerate(task.init_containers)}
-    found |= {f"containers[{number}].": each for number, each in enumerate(task.containers)}
+    found |= {f"initContainers[{number}].": container for number, container in enumerate(task.init_containers)}
+    found |= {f"containers[{number}].": container for number, container in enumerate(task.containers)}
     return found
 
 
 def images_of(task: Task) -> list[str]:
     """Return the images of all containers and volumes, without duplicates."""
-    names = [each.image for each in containers_of(task).values() if each.image]
+    names = [container.image for container in containers_of(task).values() if container.image]
     names += [volume.image.reference for volume in task.volumes if volume.image]
     return list(dict.fromkeys(names))
 
@@ -831,7 +831,9 @@ def runs_to_completion(container: Container) -> bool:
 
 def is_pod(task: Task) -> bool:
     """Return whether several of the task's containers run at the same time, or may share resources."""
-    return bool(task.containers or task.pod_resources) or any(each.restart_policy for each in task.init_containers)
+    return bool(task.containers or task.pod_resources) or any(
+        container.restart_policy for container in task.init_containers
+    )
 
 
 def task_fields(task: Task) -> list[str]:
@@ -859,7 +861,9 @@ def writes_volume(task: Task, name: str) -> bool:
     if name == task.container_volume:
         return True
     containers = containers_of(task).values()
-    return any(mount.name == name and not mount.read_only for each in containers for mount in each.volume_mounts)
+    return any(
+        mount.name == name and not mount.read_only for container in containers for mount in container.volume_mounts
+    )
 
 
 def is_sole_writer(task: Task, volume: Volume) -> bool:

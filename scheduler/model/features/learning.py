@@ -69,7 +69,7 @@ class QTable(_Fields, frozen=True, kw_only=True, tag_field="kind", tag="q-table"
     """In the order of `ACTIONS`. None marks an action that training did not try often enough in that state."""
 
     def __post_init__(self) -> None:
-        _check_length("values", self.values, math.prod(len(each.edges) + 1 for each in self.bins))
+        _check_length("values", self.values, math.prod(len(binning.edges) + 1 for binning in self.bins))
 
 
 class Network(_Fields, frozen=True, kw_only=True, tag_field="kind", tag="network"):

@@ -152,10 +152,10 @@ class Site(Struct, frozen=True, forbid_unknown_fields=True):
 
     def intensity(self, now_ms: int) -> float | None:
         """Return the current g CO2/kWh: the newer of the measured and the forecast value. None if both are stale."""
-        known = [each for each in (self.carbon, self.forecast) if each.times_ms and each.at(now_ms) is not None]
+        known = [series for series in (self.carbon, self.forecast) if series.times_ms and series.at(now_ms) is not None]
         if not known:
             return None
-        return max(known, key=lambda each: each.times_ms[bisect_right(each.times_ms, now_ms) - 1]).at(now_ms)
+        return max(known, key=lambda series: series.times_ms[bisect_right(series.times_ms, now_ms) - 1]).at(now_ms)
 
     def expected(self, now_ms: int, until_ms: int) -> CarbonSeries:
         """Forecast each hour from the current one to `until_ms`, from what is known at `now_ms`.

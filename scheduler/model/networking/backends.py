@@ -59,8 +59,10 @@ class PortIndex:
             if listening := self._by_port[members].get(wanted):
                 key = members, wanted, service.publish_not_ready, canary, fallback
                 if key not in self._published:
-                    published = ((each, to) for each, to in listening if service.publishes(each, fallback=fallback))
-                    chosen = [(each, to) for each, to in published if canary in (None, each.canary)]
+                    published = (
+                        (endpoint, to) for endpoint, to in listening if service.publishes(endpoint, fallback=fallback)
+                    )
+                    chosen = [(endpoint, to) for endpoint, to in published if canary in (None, endpoint.canary)]
                     self._published[key] = Published(chosen)
                 lists.append(self._published[key])
         return lists

@@ -362,13 +362,13 @@ class Catalog(Struct, eq=False):
             self._writable(job).pop(key, None)
             if not self.endpoints[job]:
                 del self.endpoints[job]
-        self.services.update((each.id, each) for each in update.services)
-        self.policies.update((each.id, each) for each in update.policies)
-        self.nodes.update((each.node, each) for each in update.nodes)
-        self.jobs.update((each.id, each) for each in update.jobs)
+        self.services.update((service.id, service) for service in update.services)
+        self.policies.update((policy.id, policy) for policy in update.policies)
+        self.nodes.update((node.node, node) for node in update.nodes)
+        self.jobs.update((job.id, job) for job in update.jobs)
         self.gateways.update(dict.fromkeys(update.gateways))
-        for each in update.endpoints:
-            self._writable(each.job)[each.allocation, each.epoch] = each
+        for endpoint in update.endpoints:
+            self._writable(endpoint.job)[endpoint.allocation, endpoint.epoch] = endpoint
 
     def _writable(self, job: str) -> dict[tuple[str, int], Endpoint]:
         if job in self._shared:
@@ -419,14 +419,14 @@ class Catalog(Struct, eq=False):
 
         A selector service only gains jobs. A virtual IP that has an owner here is never given to another.
         """
-        owners = {each.address: each.id for each in self.services.values() if each.address}
+        owners = {service.address: service.id for service in self.services.values() if service.address}
         services = []
-        for each in overlay.services:
-            known = self.services.get(each.id)
+        for service in overlay.services:
+            known = self.services.get(service.id)
             if known is not None and not known.is_own:
-                services.append(replace(known, jobs=tuple(sorted(dict.fromkeys(known.jobs + each.jobs)))))
-            elif owners.get(each.address, each.id) == each.id:
-                services.append(each)
+                services.append(replace(known, jobs=tuple(sorted(dict.fromkeys(known.jobs + service.jobs)))))
+            elif owners.get(service.address, service.id) == service.id:
+                services.append(service)
         gone = tuple(name for name in overlay.gone_services if name in self.services and self.services[name].is_own)
         result = self.copy()
         result.merge(replace(overlay, services=tuple(services), gone_services=gone))
@@ -435,7 +435,7 @@ class Catalog(Struct, eq=False):
 
     def full(self) -> CatalogUpdate:
         """Return the whole catalog as one update, for example to save it."""
-        endpoints = tuple(each for of_job in self.endpoints.values() for each in of_job.values())
+        endpoints = tuple(endpoint for of_job in self.endpoints.values() for endpoint in of_job.values())
         return CatalogUpdate(
             self.generation,
             self.index,
@@ -451,7 +451,12 @@ class Catalog(Struct, eq=False):
 
     def members(self, service: Service, *, fallback: bool = False) -> list[Endpoint]:
         """Return the endpoints that a service publishes. A headless service resolves to their addresses."""
-        return [each for job in service.jobs for each in self.of_job(job) if service.publishes(each, fallback=fallback)]
+        return [
+            endpoint
+            for job in service.jobs
+            for endpoint in self.of_job(job)
+            if service.publishes(endpoint, fallback=fallback)
+        ]
 
     def of_job(self, job: str) -> Iterator[Endpoint]:
         """Yield a job's endpoints by (allocation, epoch). They are sorted in runs, because a sort holds the GIL."""
@@ -481,7 +486,9 @@ class Catalog(Struct, eq=False):
         """Return the endpoints that receive the requests of a route's backend, each with its port."""
         found, canary = self.port_of(namespace, backend), backend.revision == "canary"
         backends = self.backends(*found, fallback=fallback) if found else []
-        return [(each, port) for each, port in backends if backend.revision is None or each.canary == canary]
+        return [
+            (endpoint, port) for endpoint, port in backends if backend.revision is None or endpoint.canary == canary
+        ]
 
 
 _KINDS: Final = ("services", "endpoints", "policies", "nodes", "jobs", "gateways")
@@ -505,11 +512,11 @@ class CatalogChanges(Struct):
 
     def add(self, delta: CatalogUpdate) -> None:
         """Add the next update."""
-        self.services |= dict.fromkeys(delta.gone_services) | {each.id: each for each in delta.services}
+        self.services |= dict.fromkeys(delta.gone_services) | {service.id: service for service in delta.services}
         self.endpoints |= dict.fromkeys(delta.gone_endpoints) | {(e.allocation, e.epoch): e for e in delta.endpoints}
-        self.policies |= dict.fromkeys(delta.gone_policies) | {each.id: each for each in delta.policies}
-        self.nodes |= dict.fromkeys(delta.gone_nodes) | {each.node: each for each in delta.nodes}
-        self.jobs |= dict.fromkeys(delta.gone_jobs) | {each.id: each for each in delta.jobs}
+        self.policies |= dict.fromkeys(delta.gone_policies) | {policy.id: policy for policy in delta.policies}
+        self.nodes |= dict.fromkeys(delta.gone_nodes) | {node.node: node for node in delta.nodes}
+        self.jobs |= dict.fromkeys(delta.gone_jobs) | {job.id: job for job in delta.jobs}
         self.gateways |= dict.fromkeys(delta.gone_gateways) | {address: address for address in delta.gateways}
         self.network = delta.network or self.network
 
@@ -537,8 +544,8 @@ class CatalogChanges(Struct):
         lists: dict[str, Any] = {}
         for kind in _KINDS:
             entries = getattr(self, kind)
-            lists[kind] = tuple(each for each in entries.values() if each is not None)
-            lists[f"gone_{kind}"] = tuple(key for key, each in entries.items() if each is None)
+            lists[kind] = tuple(entry for entry in entries.values() if entry is not None)
+            lists[f"gone_{kind}"] = tuple(key for key, entry in entries.items() if entry is None)
         return CatalogUpdate(generation, index, since, network=self.network, **lists)
 
 

@@ -425,7 +425,7 @@ class AttemptTable:
 
     def exit_codes(self, row: int) -> list[int]:
         """Return the nonzero exit codes of an ended attempt and of the containers that failed. A signal adds 128."""
-        own = (each.last_exit for each in self.containers.get(row, ()))
+        own = (container.last_exit for container in self.containers.get(row, ()))
         ends = (self.exits.get(row), *(end for end in own if end and end.reason != ExitReason.STOPPED))
         codes = (128 + end.signal if end.signal else end.code for end in ends if end)
         return [code for code in codes if code]
@@ -505,7 +505,7 @@ class Failures:
 
     def of(self, job: JobRecord) -> list[NodeFailures]:
         """Return the records of the job's current revision."""
-        return [each for each in self._rows.get(job.number, ()) if each.revision == job.revision_start]
+        return [record for record in self._rows.get(job.number, ()) if record.revision == job.revision_start]
 
     def record(self, job: JobRecord, row: int) -> None:
         """Count an attempt that just ended. A success clears the job's failures on that node."""
@@ -523,7 +523,7 @@ class Failures:
         attempts, slot = self._attempts, self._attempts.node[row]
         if attempts.version[row] < job.revision_start:
             return
-        records = {each.slot: each for each in self.of(job)}
+        records = {record.slot: record for record in self.of(job)}
         old = records.pop(slot, NodeFailures(slot, job.revision_start))
         if failed:
             ordinals = tuple(dict.fromkeys((*old.ordinals, attempts.ordinal[row])))[:SUSPECT_ALLOCATIONS]
@@ -537,7 +537,7 @@ class Failures:
 
     def repeated(self, job: JobRecord) -> list[int]:
         """Return the nodes on which the job failed repeatedly. On a suspect node one failure is enough."""
-        return [each.slot for each in self.of(job) if each.is_repeated or each.slot in self.suspects]
+        return [record.slot for record in self.of(job) if record.is_repeated or record.slot in self.suspects]
 
     def wants_back(self, job: JobRecord, row: int) -> bool:
         """Return whether a node should hand an attempt back. The node itself sees only that attempt's failures."""
@@ -588,7 +588,7 @@ class Failures:
             return None
         slot = attempts.node[row]
         in_a_row = takewhile(
-            lambda each: attempts.node[each] == slot and attempts.state(each) is AllocationState.FAILED,
+            lambda row: attempts.node[row] == slot and attempts.state(row) is AllocationState.FAILED,
             attempts.chain(row),
         )
         crashes = min(len(list(in_a_row)), attempts.streak[row])
@@ -599,13 +599,13 @@ class Failures:
 
     def is_outdated(self, now_ms: int) -> bool:
         """Return whether `refresh` would change anything."""
-        expired = any(_is_expired(each, now_ms) for _, records in self._rows.items() for each in records)
+        expired = any(_is_expired(record, now_ms) for _, records in self._rows.items() for record in records)
         return expired or self._find_suspects(now_ms) != [slot for slot, _ in self.suspects.items()]
 
     def refresh(self, now_ms: int) -> None:
         """Expire old records and recompute the suspect nodes."""
         for number, records in list(self._rows.items()):
-            if (kept := tuple(each for each in records if not _is_expired(each, now_ms))) != records:
+            if (kept := tuple(record for record in records if not _is_expired(record, now_ms))) != records:
                 self._put(number, kept)
                 self._jobs.unblock_events += 1
         suspects = dict.fromkeys(self._find_suspects(now_ms))
@@ -628,8 +628,8 @@ class Failures:
     def _find_suspects(self, now_ms: int) -> list[int]:
         blamed = Counter[int]()
         for number, _ in self._rows.items():
-            for each in self._node_faults(self._jobs.by_number[number], now_ms):
-                blamed[each.slot] += len(each.ordinals)
+            for record in self._node_faults(self._jobs.by_number[number], now_ms):
+                blamed[record.slot] += len(record.ordinals)
         return sorted(slot for slot, count in blamed.items() if count >= SUSPECT_ALLOCATIONS)
 
     def _node_faults(self, job: JobRecord, now_ms: int) -> list[NodeFailures]:
@@ -639,14 +639,14 @@ class Failures:
         if not records or not len(rows):
             return []
         states = attempts.states(rows)
-        started_by_ms = max(0, now_ms - WORKING_AFTER_MS - 2 * max(each.longest_run_ms for each in records))
+        started_by_ms = max(0, now_ms - WORKING_AFTER_MS - 2 * max(record.longest_run_ms for record in records))
         works = (states == RUNNING_CODE) & (attempts.started_ms.gather(rows) <= started_by_ms)
         running_on = attempts.node.gather(rows)[works]
         works |= states == STATE_CODE[AllocationState.COMPLETE]
         works &= attempts.version.gather(rows) >= job.revision_start
-        if np.isin(attempts.node.gather(rows)[works], [each.slot for each in records]).all():
+        if np.isin(attempts.node.gather(rows)[works], [record.slot for record in records]).all():
             return []
-        return [each for each in records if each.slot not in running_on]
+        return [record for record in records if record.slot not in running_on]
 
 
 def _is_expired(record: NodeFailures, now_ms: int) -> bool:

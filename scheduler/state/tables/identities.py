@@ -108,7 +108,7 @@ def create_api_token(table: IdentityTable, index: int, command: CreateApiToken) 
     """
     tokens, token = table.api_tokens, command.token
     if tokens.excess(token):
-        for expired in [each for each in tokens if each.has_expired(command.time_ms)]:
+        for expired in [token for token in tokens if token.has_expired(command.time_ms)]:
             tokens.remove(expired.id)
     if (stored := tokens.get(token.id)) is not None:
         return Result(index=stored.index)

@@ -91,7 +91,7 @@ class GpuDemand:
         if self._is_stale:
             self._is_stale = False
             rounded = [(*size, 1 << count.bit_length() - 1) for size, count in self._counts.items()]
-            now = tuple(sorted(rounded, key=lambda each: (-each[2], each))[:REQUEST_SIZES_MAX])
+            now = tuple(sorted(rounded, key=lambda size: (-size[2], size))[:REQUEST_SIZES_MAX])
             self._cached = self._cached if now == self._cached else now
         return self._cached
 
@@ -719,8 +719,8 @@ class JobTable:
         first, last = (record.revision_start, record.version) if version >= record.revision_start else (version,) * 2
         if revisions := self.revisions.get(record.number):
             self.revisions[record.number] = tuple(
-                _with_pins(each, pins) if each.version <= last and first <= each.last_version else each
-                for each in revisions
+                _with_pins(revision, pins) if revision.version <= last and first <= revision.last_version else revision
+                for revision in revisions
             )
         if version >= record.revision_start:
             record.spec = replace(record.spec, pins=pins)
@@ -788,7 +788,7 @@ class JobTable:
         if version >= record.revision_start:
             return record.spec
         revisions = self.revisions.get(record.number) or ()
-        return next((each.spec for each in revisions if version <= each.last_version), record.spec)
+        return next((revision.spec for revision in revisions if version <= revision.last_version), record.spec)
 
     def load_record(self, number: int, row: JobRow) -> JobRecord:
         """Rebuild a record from a loaded row. Its attempts are counted later."""

@@ -58,13 +58,13 @@ class JobVector(Struct, frozen=True, gc=False, array_like=True):
 
     def progress(self, origin: str) -> Progress:
         """Return how far an origin's edits and attempts have been decided."""
-        return next((each for each in self.origins if each.origin == origin), Progress(origin))
+        return next((progress for progress in self.origins if progress.origin == origin), Progress(origin))
 
     def updated(self, progress: Progress, decisions: Sequence[MergeDecision]) -> JobVector:
         """Return the vector with an origin's new progress and more decisions, within the limits."""
-        origins = (*(each for each in self.origins if each.origin != progress.origin), progress)
+        origins = (*(other for other in self.origins if other.origin != progress.origin), progress)
         kept = [*self.decisions, *decisions][-DECISIONS_KEPT:]
-        for position in [position for position, each in enumerate(kept) if each.spec is not None][:-SPECS_KEPT]:
+        for position in [position for position, decision in enumerate(kept) if decision.spec is not None][:-SPECS_KEPT]:
             kept[position] = replace(kept[position], spec=None)
         return replace(self, origins=origins[-ORIGINS_KEPT:], decisions=tuple(kept))
 

@@ -28,16 +28,16 @@ class MigrationTable:
 
     def get(self, number: int) -> Migration | None:
         """Return the migration with this ID, if it is in progress."""
-        return next((each for each in self.active if each.id == number), None)
+        return next((migration for migration in self.active if migration.id == number), None)
 
     def of(self, allocation: str, epoch: int) -> Migration | None:
         """Return the migration in progress whose source or destination is this attempt."""
-        found = (each for each in self.active if each.allocation == allocation)
-        return next((each for each in found if epoch in (each.id, each.source_epoch)), None)
+        found = (migration for migration in self.active if migration.allocation == allocation)
+        return next((migration for migration in found if epoch in (migration.id, migration.source_epoch)), None)
 
     def put(self, migration: Migration) -> None:
         """Add or replace a record."""
-        active = {each.id: each for each in self.active} | {migration.id: migration}
+        active = {other.id: other for other in self.active} | {migration.id: migration}
         if migration.phase in (Phase.SUCCEEDED, Phase.FAILED):
             self._rows[_ENDED] = (*self._rows.get(_ENDED, ()), active.pop(migration.id))[-ENDED_KEPT:]
         self._rows[_ACTIVE] = tuple(active.values())

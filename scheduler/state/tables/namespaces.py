@@ -124,18 +124,20 @@ class NamespaceTable:
         row, default = self.named.get(namespace), LIMITS[limit].share
         return default if row is None else row.shares.get(limit, default)
 
-    def quota_left(self, namespace: str, each: Amounts, used: Callable[[str], Amounts] | None = None) -> int | None:
+    def quota_left(
+        self, namespace: str, per_allocation: Amounts, used: Callable[[str], Amounts] | None = None
+    ) -> int | None:
         """Return how many more allocations the quota allows, or None if no quota applies.
 
         Args:
             namespace: The namespace.
-            each: The usage of one allocation.
+            per_allocation: The usage of one allocation.
             used: Returns a namespace's usage. Defaults to the usage of its live attempts.
         """
         row = self.named.get(namespace)
         if row is None or not row.quota:
             return None
-        return count_within_limits(row.quota, (used or self.usage.of)(namespace), each)
+        return count_within_limits(row.quota, (used or self.usage.of)(namespace), per_allocation)
 
     def has_quota(self, namespace: str) -> bool:
         """Return whether `shortfalls` can find any."""
@@ -143,7 +145,13 @@ class NamespaceTable:
         return row is not None and bool(row.quota)
 
     def shortfalls(
-        self, namespace: str, each: Amounts, count: int = 1, *, empty: bool = False, held: Amounts | None = None
+        self,
+        namespace: str,
+        per_allocation: Amounts,
+        count: int = 1,
+        *,
+        empty: bool = False,
+        held: Amounts | None = None,
     ) -> list[QuotaShortfall]:
         """Return the quotas that `count` more allocations would exceed.
 
@@ -153,9 +161,9 @@ class NamespaceTable:
             return []
         taken = {} if empty else self.usage.of(namespace)
         candidates = [
-            QuotaShortfall(name, limit, taken.get(name, 0) + (held or {}).get(name, 0), each[name] * count)
+            QuotaShortfall(name, limit, taken.get(name, 0) + (held or {}).get(name, 0), per_allocation[name] * count)
             for name, limit in in_order(self.get(namespace).quota).items()
-            if name in each
+            if name in per_allocation
         ]
         return [shortfall for shortfall in candidates if shortfall.taken + shortfall.need > shortfall.quota]
 
@@ -165,10 +173,10 @@ class NamespaceTable:
 
 
 def over_quota(
-    table: NamespaceTable, namespace: str, each: Amounts, count: int = 1, held: Amounts | None = None
+    table: NamespaceTable, namespace: str, per_allocation: Amounts, count: int = 1, held: Amounts | None = None
 ) -> BlockingQuota | None:
     """Describe the quotas that block `count` more allocations, and the smallest change that would help."""
-    shortfalls = table.shortfalls(namespace, each, count, held=held)
+    shortfalls = table.shortfalls(namespace, per_allocation, count, held=held)
     if not shortfalls:
         return None
     raised = " ".join(
@@ -283,7 +291,7 @@ def set_profile(table: ProfileTable, index: int, command: SetProfile, reason: st
     namespace, profile = command.namespace, command.profile
     if table.selected.get(namespace, "") == profile:
         return NamespaceResult(index=index, namespace=namespace, outcome="unchanged")
-    others = {name: each for name, each in table.selected.items() if name != namespace}
+    others = {name: profile for name, profile in table.selected.items() if name != namespace}
     if profile and len(others) >= NAMESPACES_MAX:
         return NamespaceResult(
             index=index,

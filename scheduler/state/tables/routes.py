@@ -40,7 +40,7 @@ def put_route(table: RouteTable, index: int, command: PutRoute) -> ServiceResult
     before = table.named.get(spec.id)
     if before == spec:
         return ServiceResult(index=index, outcome="unchanged")
-    others = [each for each in table.named if each.id != spec.id]
+    others = [route for route in table.named if route.id != spec.id]
     rejection = _over_limit(table, spec)
     if before is None or before.match != spec.match:  # a namespace may edit a route that an operator granted it
         rejection = rejection or _conflict(spec, others, command.token_namespaces)

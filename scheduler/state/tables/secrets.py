@@ -149,7 +149,7 @@ def users(
         if namespace in ("", job.namespace) and not job.stopped and job.number not in jobs.finished:
             specs = jobs.active_specs(job)  # their pins name each object once, however many of its keys they use
             needs = [(pin.kind, pin.name) for spec in specs for pin in spec.pins.objects]
-            needs += [(SECRET, each.name) for spec in specs for each in spec.workload.task.image_pull_secrets]
+            needs += [(SECRET, secret.name) for spec in specs for secret in spec.workload.task.image_pull_secrets]
             for kind, name in dict.fromkeys(needs):
                 found.setdefault((kind, job.namespace, name), []).append(job.id)
     return {key: sorted(ids) for key, ids in found.items()}
@@ -179,10 +179,10 @@ def _retire(table: ObjectTable, jobs: JobTable, row: ObjectRow) -> Excess | None
     """
     excess = table.old.excess(row)
     growth, evicted = _old_bytes(row), []
-    for each in table.old_in(row.namespace) if excess else ():
-        if each.index not in jobs.needed:
-            evicted.append(each.index)
-            growth -= _old_bytes(each)
+    for old_version in table.old_in(row.namespace) if excess else ():
+        if old_version.index not in jobs.needed:
+            evicted.append(old_version.index)
+            growth -= _old_bytes(old_version)
             if (excess := table.old.usage.excess(row.namespace, {OLD_BYTES: growth})) is None:
                 break
     if excess:
@@ -226,7 +226,7 @@ def remove(table: ObjectTable, jobs: JobTable, index: int, command: RemoveObject
             hint="stop or change these jobs first, or pass --force; their next attempts would then wait for it",
         )
     table.named.remove(_id(*key))
-    table.drop_old([each.index for each in table.old_of(*key)])
+    table.drop_old([old_version.index for old_version in table.old_of(*key)])
     return _changed(index, row, "removed")
 
 

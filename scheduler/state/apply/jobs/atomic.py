@@ -36,32 +36,34 @@ def submit_all(store: StateStore, index: int, command: SubmitJobs) -> AtomicResu
         name: job_lifecycle.repeated_result(store.jobs.get(name), name, command.request_id, digest, index)
         for name in submissions
     }
-    if remembered := [each for each in earlier.values() if each is not None]:
-        if reused := next((each for each in remembered if each.code), None):
+    if remembered := [result for result in earlier.values() if result is not None]:
+        if reused := next((result for result in remembered if result.code), None):
             return _rejected(reused)
         first = remembered[0]
-        jobs = tuple(each or replace(first, job=name, version=0, outcome="forgotten") for name, each in earlier.items())
+        jobs = tuple(
+            result or replace(first, job=name, version=0, outcome="forgotten") for name, result in earlier.items()
+        )
         return AtomicResult(index=first.index, jobs=jobs, timestamp_us=first.timestamp_us)
     submissions = {
-        name: replace(each, job=job_lifecycle.submitted_spec(store, store.jobs.get(name), each.job))
-        for name, each in submissions.items()
+        name: replace(submission, job=job_lifecycle.submitted_spec(store, store.jobs.get(name), submission.job))
+        for name, submission in submissions.items()
     }
     if rejection := first_rejection(store, index, submissions):
         return _rejected(rejection)
-    garbage = admission.find_room(store, index, [each.job for each in submissions.values()])
+    garbage = admission.find_room(store, index, [submission.job for submission in submissions.values()])
     if isinstance(garbage, JobResult):
         return _rejected(garbage)
     results = [
-        job_lifecycle.put_checked(store, store.jobs.get(name), index, each, digest)
-        for name, each in submissions.items()
+        job_lifecycle.put_checked(store, store.jobs.get(name), index, submission, digest)
+        for name, submission in submissions.items()
     ]
     results = [job_lifecycle.notify_accepted(store, index, result, command.time_ms) for result in results]
     collected = gc.remove_jobs(store, index, garbage)
     return AtomicResult(
         index=index,
-        jobs=tuple(replace(each, changes=()) for each in results),
+        jobs=tuple(replace(result, changes=()) for result in results),
         timestamp_us=store.jobs.history.now_us,
-        changes=(*collected, *(change for each in results for change in each.changes)),
+        changes=(*collected, *(change for result in results for change in result.changes)),
     )
 
 

@@ -36,7 +36,7 @@ def check_cycle(
     while queue and name not in needed_by:
         job = store.jobs.get(other := queue.popleft())
         if found := (together or {}).get(other) or (job and not job.stopped and job.spec):
-            new = [each for each in found.depends_on if each not in needed_by]
+            new = [dependency for dependency in found.depends_on if dependency not in needed_by]
             needed_by |= dict.fromkeys(new, other)
             queue += new
     if name not in needed_by:
@@ -141,8 +141,10 @@ def failed_dependency(store: StateStore, job: JobRecord) -> str | None:
         if state == "failed" or is_down:
             return name
         if other.namespace == job.namespace:
-            further = [each for each in other.status.awaited if each.startswith(f"{job.namespace}/")]
-            awaited += [each for each in further if each not in awaited][: max(0, SEARCHED_MAX - len(awaited))]
+            further = [dependency for dependency in other.status.awaited if dependency.startswith(f"{job.namespace}/")]
+            awaited += [dependency for dependency in further if dependency not in awaited][
+                : max(0, SEARCHED_MAX - len(awaited))
+            ]
     return None
 
 

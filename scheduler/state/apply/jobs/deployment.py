@@ -99,7 +99,7 @@ def canary_versions(store: StateStore, job: JobRecord) -> range | None:
     """
     if not (job.rollout.is_active and job.spec.update.canary) or job.rollout.promoted:
         return None
-    stable = [each.spec for each in store.jobs.revisions.get(job.number) or () if each.stable]
+    stable = [revision.spec for revision in store.jobs.revisions.get(job.number) or () if revision.stable]
     if stable and not job.status.restarted and stable[-1].runtime_spec() == job.spec.runtime_spec():
         return range(job.revision_start)
     return range(job.revision_start, job.version + 1)
@@ -162,7 +162,7 @@ def _archived(
     pinned = kept[0].stable and not any(revision.stable for revision in kept[1:])
     dropped = kept[1 if pinned else 0]
     if job.spec.update.on_delete:  # its attempts may run for any number of revisions
-        unused = (each for each in kept[1 if pinned else 0 : -1] if not _is_in_use(store, job, each))
+        unused = (revision for revision in kept[1 if pinned else 0 : -1] if not _is_in_use(store, job, revision))
         dropped = next(unused, dropped)
     kept.remove(dropped)
     return tuple(kept), dropped
@@ -247,7 +247,9 @@ def step_of(store: StateStore, job: JobRecord, now_ms: int) -> Step:
             needed=job.spec.available_min,
         )
     if descends:  # as in a StatefulSet, the highest ordinal is replaced first
-        stop, moved = (tuple(job.replicas - 1 - place for place in reversed(each)) for each in (step.stop, step.moved))
+        stop, moved = (
+            tuple(job.replicas - 1 - place for place in reversed(places)) for places in (step.stop, step.moved)
+        )
         return replace(step, stop=stop, moved=moved)
     if job.is_system and step.stop:  # its fleet leaves out the vacant ordinals
         ordinals = list(job.ordinal_on.values())
@@ -528,18 +530,20 @@ def rollback_target(store: StateStore, job: JobRecord) -> Revision | None:
     whose host ports are taken, whose isolation is too weak or that would exceed a limit.
     """
     revisions = [
-        each for each in store.jobs.revisions.get(job.number) or () if each.spec.full_kind == job.spec.full_kind
+        revision
+        for revision in store.jobs.revisions.get(job.number) or ()
+        if revision.spec.full_kind == job.spec.full_kind
     ]
     # The checks are expensive, and are repeated for as long as a rollout is stalled. So they come last.
-    usable = [each for each in revisions if each.stable and _could_run(store, job, each)] or [
-        each
-        for each in revisions
-        if each.spec.workload.kind != "batch"
-        and store.attempts.ready_since_ms(_rows_of(store, job, each)).any()
-        and _could_run(store, job, each)
+    usable = [revision for revision in revisions if revision.stable and _could_run(store, job, revision)] or [
+        revision
+        for revision in revisions
+        if revision.spec.workload.kind != "batch"
+        and store.attempts.ready_since_ms(_rows_of(store, job, revision)).any()
+        and _could_run(store, job, revision)
     ]
     if not job.status.restarted:
-        usable = [each for each in usable if each.spec.runtime_spec() != job.spec.runtime_spec()]
+        usable = [revision for revision in usable if revision.spec.runtime_spec() != job.spec.runtime_spec()]
     if store.is_fork and usable and not usable[-1].spec.is_available:
         return None  # changing a job's consistency needs a quorum, which rolls back after the merge
     return usable[-1] if usable else None

@@ -82,7 +82,7 @@ def _with_all_victims(placements: list[Placement]) -> Placement:
     if placements[0].victims is None:
         return placements[0]
     return replace(
-        placements[0], victims=tuple(dict.fromkeys(one for each in placements for one in each.victims or ()))
+        placements[0], victims=tuple(dict.fromkeys(victim for member in placements for victim in member.victims or ()))
     )
 
 

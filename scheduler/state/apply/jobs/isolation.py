@@ -49,7 +49,10 @@ def check_job(store: StateStore, spec: ResolvedJob, index: int) -> JobResult | N
     minimum = store.namespaces.get(namespace).minimum_isolation
     if not (driver := weak_driver(spec, minimum)):
         return None
-    name, strong = job_id(namespace, spec.workload.job), [each for each in DRIVERS if not is_weaker(each, minimum)]
+    name, strong = (
+        job_id(namespace, spec.workload.job),
+        [driver for driver in DRIVERS if not is_weaker(driver, minimum)],
+    )
     return JobResult(
         index=index,
         job=name,
@@ -79,8 +82,8 @@ def check_minimum(store: StateStore, index: int, command: SetNamespace) -> Names
         return None
     weak = sorted(job.id for job in store.jobs if job.namespace == namespace and _is_weak(store, job, minimum))
     if is_weaker(WASM, minimum):
-        filtered = (each for each in store.routes.named if each.namespace == namespace and each.filter is not None)
-        weak += sorted(f"the filter of route {each.id}" for each in filtered)
+        filtered = (route for route in store.routes.named if route.namespace == namespace and route.filter is not None)
+        weak += sorted(f"the filter of route {route.id}" for route in filtered)
     if not weak:
         return None
     more = f" and {len(weak) - JOBS_NAMED} more" if len(weak) > JOBS_NAMED else ""

@@ -482,8 +482,8 @@ def _over_quota(store: StateStore, job: JobRecord | None, spec: ResolvedJob, ind
         return None
     name = job_id(namespace, spec.workload.job)
     together = spec.replicas if spec.gang or spec.workload.kind == "service" else min(spec.replicas, 1)
-    each = allocation_usage(requests_of(spec), spec.gpu_thousandths)
-    for shortfall in store.namespaces.shortfalls(namespace, each, together, empty=True):
+    per_allocation = allocation_usage(requests_of(spec), spec.gpu_thousandths)
+    for shortfall in store.namespaces.shortfalls(namespace, per_allocation, together, empty=True):
         if job is None or shortfall.need > job.usage.get(shortfall.resource, 0) * job.replicas:
             need, limit = (
                 format_amount(shortfall.resource, shortfall.need),

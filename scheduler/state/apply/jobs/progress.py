@@ -163,7 +163,9 @@ def _finished(store: StateStore, job: JobRecord) -> tuple[Flags, Flags]:
     ended &= (attempts.version.gather(rows) >= job.revision_start) & (
         attempts.epoch.gather(rows) > job.runs.start_index
     )
-    is_complete, is_failed = (states == STATE_CODE[each] for each in (AllocationState.COMPLETE, AllocationState.FAILED))
+    is_complete, is_failed = (
+        states == STATE_CODE[state] for state in (AllocationState.COMPLETE, AllocationState.FAILED)
+    )
     succeeded[tried] = ended & is_complete
     if job.policy is RestartPolicy.NEVER:  # a node fault is failed too, but is not counted, and is repeated
         failed[tried] = ended & ~is_complete & (~is_failed | (failures > 0))
@@ -189,7 +191,7 @@ def _is_met(rule: SuccessRule, below: NDArray[np.int64]) -> bool:
     """`below[n]` is the number of successes among the indexes below n. The job may have been scaled down."""
     replicas = len(below) - 1
     ranges = rule.ranges(replicas)
-    count = sum(int(below[min(each.stop, replicas)] - below[min(each.start, replicas)]) for each in ranges)
+    count = sum(int(below[min(span.stop, replicas)] - below[min(span.start, replicas)]) for span in ranges)
     return count >= (rule.succeeded_count or sum(map(len, ranges)))
 
 

@@ -46,8 +46,8 @@ def follow_nodes(store: StateStore, job: JobRecord, slots: Iterable[int], index:
     nodes, terms, pins = store.nodes, job.spec.rules.node_terms, list(job.system_slots)
     topology = nodes.topology()
     affinity = topology.cached_mask(terms, lambda: selectors.required_node_affinity(terms, nodes.names, topology))
-    vacant = (each for each, slot in enumerate(job.system_slots) if slot == NONE)
-    unused = (each for each in vacant if not store.is_live(job.newest_row(each)))
+    vacant = (ordinal for ordinal, slot in enumerate(job.system_slots) if slot == NONE)
+    unused = (ordinal for ordinal in vacant if not store.is_live(job.newest_row(ordinal)))
     changed = []
     for slot in slots:
         wanted = bool(affinity[slot]) and _belongs_on(store, job, slot)
@@ -91,7 +91,7 @@ def _belongs_on(store: StateStore, job: JobRecord, slot: int) -> bool:
     if not store.is_live(row) or store.attempts.stop_index[row]:
         return False
     # Log shippers and similar jobs serve the other workloads, so a drain stops them last.
-    return slot not in store.nodes.draining or any(not store.job_of(each).is_system for each in store.nodes.rows[slot])
+    return slot not in store.nodes.draining or any(not store.job_of(row).is_system for row in store.nodes.rows[slot])
 
 
 def _ordinal_of_live_copy(store: StateStore, job: JobRecord, slot: int) -> int:

@@ -86,7 +86,9 @@ def report(store: StateStore, index: int, command: ReportStatus) -> StatusResult
 def report_all(store: StateStore, index: int, command: ReportStatuses) -> StatusesResult:
     """Apply the reports of several nodes in order."""
     parts = tuple([report(store, index, part) for part in command.parts])
-    return StatusesResult(index=index, parts=parts, changes=tuple([each for part in parts for each in part.changes]))
+    return StatusesResult(
+        index=index, parts=parts, changes=tuple([change for part in parts for change in part.changes])
+    )
 
 
 def is_news(attempts: AttemptTable, row: int, status: AllocationStatus) -> bool:
@@ -188,7 +190,9 @@ def _is_restarting(attempts: AttemptTable, row: int, status: AllocationStatus) -
     if status.ready or not status.containers or not (was_restarting or attempts.ready_ms[row]):
         return False
     down = [container for container in status.containers if not container.ready and container.state != EXITED]
-    if not down or any(each.last_exit is None or each.last_exit.reason == ExitReason.UNHEALTHY for each in down):
+    if not down or any(
+        container.last_exit is None or container.last_exit.reason == ExitReason.UNHEALTHY for container in down
+    ):
         return False
     if all(container.awaits_restart for container in down):
         # A run keeps its last failure even after it has recovered, so only a new one counts.

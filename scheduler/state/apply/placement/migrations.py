@@ -92,7 +92,7 @@ def check_source(store: StateStore, allocation: str, epoch: int) -> Rejection | 
         return "cannot-migrate", f"{allocation} cannot be migrated: it runs an earlier revision (OnDelete)"
     if job.rollout.is_active or ordinal >= job.replicas or not job.is_current(attempts.version[row], epoch):
         return "migration-busy", f"{job.id} is being updated"
-    if any(each.allocation.rpartition(".")[0] == job.id for each in store.migrations.active):
+    if any(migration.allocation.rpartition(".")[0] == job.id for migration in store.migrations.active):
         return "migration-busy", f"an allocation of {job.id} is being migrated"
     if not _has_room(store, job, store.migrations.active, ACTIVE_MAX):
         return "migration-busy", f"{len(store.migrations.active)} migrations are in progress"
@@ -148,9 +148,9 @@ def _placement(store: StateStore, job: JobRecord, ordinal: int, node: str) -> Pl
 def report(store: StateStore, index: int, command: ReportMigration) -> Result:
     """Advance migrations by a node's reports."""
     changes = []
-    for each in command.reports:
-        before = store.migrations.get(each.id)
-        if before is not None and (after := _reported(store, before, command.node, each, index, command.time_ms)):
+    for reported in command.reports:
+        before = store.migrations.get(reported.id)
+        if before is not None and (after := _reported(store, before, command.node, reported, index, command.time_ms)):
             changes.append(_save(store, after, index, command.time_ms))
     return Result(index=index, changes=tuple(changes))
 
@@ -260,7 +260,7 @@ def can_abort(migration: Migration) -> bool:
 
 def follow(store: StateStore, index: int, time_ms: int) -> list[Change]:
     """Advance or abort the migrations whose job, attempts or nodes the command at `index` has changed."""
-    followed = ((each, _followed(store, each, index, time_ms)) for each in store.migrations.active)
+    followed = ((migration, _followed(store, migration, index, time_ms)) for migration in store.migrations.active)
     return [_save(store, after, index, time_ms) for before, after in followed if after is not before]
 
 

@@ -62,7 +62,9 @@ def check_victims(store: StateStore, job: JobRecord, placement: Placement) -> Re
 
 def check_budgets(store: StateStore, *placements: Placement) -> Rejection | None:
     """Check disruption budgets, which other plans may have used up in the meantime."""
-    violation = store.budgets.violation(dict.fromkeys(row for each in placements for row in victims_of(store, each)))
+    violation = store.budgets.violation(
+        dict.fromkeys(row for placement in placements for row in victims_of(store, placement))
+    )
     return ("budget-used-up", violation) if violation else None
 
 
