@@ -49,9 +49,10 @@ def stand_in(store: StateStore, spec: ResolvedJob) -> JobRecord | None:
 
 
 def nodes_to_avoid(store: StateStore, job: JobRecord) -> list[int]:
-    """Return all nodes with restart holds if the job can stay off them instead of evaluating the holds, or else none.
+    """Return the nodes that a new job skips, so that the planner need not evaluate their restart holds.
 
-    One failing job would otherwise slow down every submission. What does not fit elsewhere goes through the queue.
+    One failing job with holds on many nodes would otherwise slow down every submission. Allocations that fit nowhere
+    else go through the queue. No node is skipped if the holds are few, or cover more than half of the cluster.
     """
     slots = store.holds.slots((HoldKind.RESTART,))
     if not EVALUATED_NODES_MAX < len(slots) <= len(store.nodes.slot_of) // 2:
@@ -62,6 +63,7 @@ def nodes_to_avoid(store: StateStore, job: JobRecord) -> list[int]:
 
 
 def _is_plain(spec: ResolvedJob) -> bool:
+    """Return whether a job is small, is due at once, and can be planned from its specification alone."""
     may_wait = spec.cron != NO_CRON or spec.depends_on or spec.has_deadline or spec.rules.placement is not None
     # GPU scores count the job's own demand. Preferences may refer to a job that this replica has not applied yet, and
     # apply would not notice: it checks only hard rules.

@@ -1,10 +1,27 @@
 """Turn pending allocations into a plan.
 
-`Planner` lives as long as its replica and holds the caches. Each call of `Planner.plan` runs one `SchedulingCycle`
-against the applied state. The caller proposes the result, and apply checks it again. A stale plan is therefore safe,
-but a planner that sees more capacity than apply does would propose the same rejected plan for ever.
+Scheduling is optimistic, as in Nomad. Every replica plans its share of the jobs against its own copy of the state,
+without locks. The caller proposes the plan to Raft, and *apply* (`scheduler.state.apply.placement.plan_apply`) checks
+each placement again. A stale plan is therefore safe. But on the same state, the planner must never see more capacity
+than apply does, or it would propose the same rejected plan forever.
 
-To *assume* an allocation is to subtract it from the cached free capacity, so that the next decision sees it. A cycle:
+`Planner` lives as long as its replica. It caches the free capacity and scores of the nodes, its uncommitted placements
+and the jobs that are known not to fit. Each call of `Planner.plan` runs one `SchedulingCycle`, which makes the
+decisions. Neither class does I/O.
+
+The code uses these terms:
+
+    slot       a node's index in the arrays
+    ordinal    an allocation's index in its job
+    ready      of a pending allocation: not in backoff
+    in flight  of a placement: planned, but not yet applied
+    hold       capacity that the state sets aside for a pending allocation (`scheduler.state.holds` lists the kinds)
+    nominated  of an allocation: it has a hold on a node, and waits for the victims of its preemption to exit
+    assume     subtract a placement or a hold from the cached free capacity, so that the next decision sees it
+    lift       take an assumption back for a while, to lend held capacity to a job that may use it
+    withheld   of an assumption: it takes capacity, but nothing will run there yet, so it satisfies no pod affinity
+
+A cycle:
 
 1. Syncs the cache with the state, and assumes the nominations and the placements that are still in flight.
 2. Places the nominated allocations whose victims have exited.
@@ -14,6 +31,13 @@ To *assume* an allocation is to subtract it from the cached free capacity, so th
    allocation, it picks a node, or else victims (`preemption`), and assumes the result. If there are neither, the job is
    skipped until the cluster changes (`blocked`). It does not hold up the jobs behind it.
 5. On a small cluster, rearranges its own placements if that makes more of them fit (`repack`).
+
+Step 4 starts in `_schedule_job`, and has four variants. Read `_place_allocations` first: it is the ordinary one.
+`_place_gang` places all members or none. `_place_pinned` is for allocations that are bound to a node, for example by a
+local volume. `_place_holders` is for allocations whose capacity is held while they restart.
+
+Preemption takes two plans. The first names the victims, and apply stops them and nominates the allocation. Step 2 of a
+later cycle proposes the actual placement.
 
 A cycle runs on the replica's event loop, so it has a budget of decisions. When that is spent, the plan says `more`, and
 the next cycle continues the rotation.
@@ -101,6 +125,7 @@ class SchedulingCycle:
         self,
         planner: Planner,
         table: ScoreTable,
+        *,
         skip: Collection[AttemptKey],
         limit: int,
         stopping: dict[int, None],
@@ -120,6 +145,7 @@ class SchedulingCycle:
         self._state = planner.state
         self._skip = skip
         self._stopping = stopping
+        """The rows of the attempts that this cycle or a plan in flight has already chosen as victims."""
         self._scope = UndoScope(table.cache, {id(assumption): assumption for assumption in withheld})
         """Ends with the cycle. Each cycle reads the holds from the state again."""
         self._withheld = self._scope.withheld.values()
@@ -154,7 +180,11 @@ class SchedulingCycle:
             self._repack_if_needed()
 
     def _place_nominated(self, nominated: Sequence[Placement], is_local: Callable[[str], bool] | None) -> None:
-        """Place nominated allocations whose victims have exited. A gang is placed as a whole."""
+        """Place the nominated allocations whose nodes are now clear. A gang is placed as a whole.
+
+        Their nodes are already chosen and assumed, so this only decides whether to propose them yet. Proposing one too
+        early would cost it its nomination, because apply releases the nomination of a rejected placement.
+        """
         gangs: dict[int, list[Placement]] = {}
         for placement in nominated:
             job, ordinal = self._state.store.locate(placement.allocation)
@@ -165,18 +195,15 @@ class SchedulingCycle:
                 continue
             gang_holds = self._state.store.holds.of(job.number, HoldKind.GANG)
             if any(hold.ordinal == ordinal for hold in gang_holds):
+                # A member with a gang hold may go to another node, so `_place_gang` decides where it runs.
                 if (entry := self._planner.tracker.get(key)) is not None:
                     self._gang_holds.setdefault(job.id, {})[key] = entry
                 continue
             if job.spec.gang:
                 gangs.setdefault(job.number, []).append(placement)
-            elif (
-                job.pending.is_ready(ordinal)  # its lost node may have returned, and the attempt there may have failed
-                and self._victims_have_exited(job, placement)
-                and self._has_cpus(job, [placement])
-                and not self._waits_beside_holds(job, [placement])
-                and self._shares.charge_nominated(job, 1)
-            ):
+                continue
+            # The allocation may be in backoff again: its lost node may have returned and reported a failure.
+            if job.pending.is_ready(ordinal) and self._admit_nominated(job, [placement]):
                 self.placements.append(placement)
         for number, members in gangs.items():
             job = self._state.store.jobs.by_number[number]
@@ -184,15 +211,19 @@ class SchedulingCycle:
                 continue
             # If a higher priority took one member's node, propose the rest: apply rejects them and drops their
             # nominations.
-            partial = len(members) < len(job.pending)
-            if partial or (
-                all(self._victims_have_exited(job, member) for member in members)
-                and self._has_cpus(job, members)
-                and not self._waits_beside_holds(job, members)
-                and self._shares.charge_nominated(job, len(members))
-            ):
+            is_incomplete = len(members) < len(job.pending)
+            if is_incomplete or self._admit_nominated(job, members):
                 self.placements += members
         self.budget -= len(self.placements)
+
+    def _admit_nominated(self, job: JobRecord, nominated: Sequence[Placement]) -> bool:
+        """Return whether a nominated allocation or gang can be placed now. If so, charge its namespace for it."""
+        return (
+            all(self._victims_have_exited(job, placement) for placement in nominated)
+            and self._has_cpus(job, nominated)
+            and not self._waits_beside_holds(job, nominated)
+            and self._shares.charge_nominated(job, len(nominated))
+        )
 
     def _victims_have_exited(self, job: JobRecord, placement: Placement) -> bool:
         """Return whether a nominated placement fits now that its victims may have exited."""
@@ -209,8 +240,9 @@ class SchedulingCycle:
             return True
         members = Counter(placement.node for placement in nominated)
         for placement in nominated:
-            # A holder may be waiting for the CPUs that this nomination withholds, so only victims are worth waiting
-            # for. `_waits_beside_holds` does that. After it, apply rejects the placement and drops the nomination.
+            # On a node with restart holds, waiting for CPUs could deadlock: the restarting allocation may be waiting
+            # for the CPUs of this nomination. There, `_waits_beside_holds` waits only for the victims. If the CPUs
+            # still do not suffice, apply rejects the placement and drops the nomination.
             if store.nodes.slot_of[placement.node] in self._planner.restart_holds():
                 continue
             free = available_for(store, job, store.locate(placement.allocation)[1], placement)
@@ -219,7 +251,10 @@ class SchedulingCycle:
         return True
 
     def _waits_beside_holds(self, job: JobRecord, nominated: Sequence[Placement]) -> bool:
-        """Return whether restart holds, which are not assumed yet, leave too little until more victims have exited."""
+        """Return whether a nomination must wait for more victims to exit because its node also has restart holds.
+
+        The cycle has not assumed the restart holds yet, so this asks the state instead of the cache.
+        """
         store, members = self._state.store, Counter(placement.node for placement in nominated)
         for placement in nominated:
             slot = store.nodes.slot_of[placement.node]
@@ -247,7 +282,8 @@ class SchedulingCycle:
         jobs, shares = self._state.store.jobs, self._shares
         self.restarts.reach(priority)
         counts = {name: count for name, count in jobs.queue.counts(priority).items() if name not in left_out}
-        longest = self.budget if sum(counts.values()) == 1 else FAIR_SHARE
+        is_only_job = sum(counts.values()) == 1
+        turn_limit = self.budget if is_only_job else FAIR_SHARE
         # Repacking knows neither the shares of namespaces nor parked jobs.
         movable = len(counts) == 1 and not self._planner.blocked_evals.is_parking
         for namespace, share_limit in namespace_turns(counts, shares, self.placements):
@@ -261,7 +297,7 @@ class SchedulingCycle:
                 if is_local is not None and not is_local(name):
                     self._block(job, "foreign")
                 elif not self._skip_if_blocked(job):
-                    self._schedule_job(job, longest, share_limit, movable=movable)
+                    self._schedule_job(job, turn_limit, share_limit, movable=movable)
 
     def schedule_new_job(
         self, job: JobRecord, reservations: Sequence[Reservation], is_local: Callable[[str], bool] | None
@@ -280,7 +316,7 @@ class SchedulingCycle:
             in_its_pool = [reservation for reservation in reservations if reservation.concerns(job.spec.pool)]
             self._reach_reservations(in_its_pool, job.spec.priority, is_local=lambda _: False)  # places no other job
             self.restarts.reach(job.spec.priority)
-            self._schedule_job(job, job.replicas, None, movable=False)
+            self._schedule_job(job, limit=job.replicas, share_limit=None, movable=False)
 
     def _awaits_turn(self, job: JobRecord) -> bool:
         """Return whether a queued job has allocations that the next cycle would try to place."""
@@ -292,7 +328,7 @@ class SchedulingCycle:
     def _reach_reservations(
         self, reservations: Sequence[Reservation], priority: int, is_local: Callable[[str], bool] | None
     ) -> list[Reservation]:
-        """Hold the reservations that bind a priority, and return the others."""
+        """Assume the reservations that jobs of this priority must respect, and return those of lower priorities."""
         unreached = []
         for reservation in sorted(reservations, key=lambda reservation: -reservation.job.spec.priority):
             if reservation.job.spec.priority < priority:
@@ -307,9 +343,9 @@ class SchedulingCycle:
         job = reservation.job
         self.restarts.reach(job.spec.priority)
         if self._planner.tracker.of(job.id):
-            return
+            return  # its placements are in flight, so their capacity is assumed already
         if (is_local is None or is_local(job.id)) and not self._skip_if_blocked(job):
-            self._schedule_job(job, 1, None, movable=False)
+            self._schedule_job(job, limit=1, share_limit=None, movable=False)
             if self._planner.tracker.of(job.id):
                 return
         request = self._request_for(job)
@@ -324,10 +360,18 @@ class SchedulingCycle:
         return [assumption for assumption in reserved if id(assumption) in self._scope.withheld]
 
     def _schedule_job(self, job: JobRecord, limit: int, share_limit: int | None, *, movable: bool) -> None:
-        """Place up to `limit` allocations of a job, within its quota and fair share. A gang is placed as a whole."""
+        """Give a job one turn, within its namespace's quota and fair share.
+
+        Args:
+            job: The job.
+            limit: The most allocations to place. A gang is placed as a whole regardless.
+            share_limit: The dominant share at which the namespace's turn ends, or None for no limit.
+            movable: Whether the placements may be repacked at the end of the cycle.
+        """
         if self.restarts.of(job) and self._place_holders(job, limit):
             return
-        quota_left, before = self._shares.quota_left(job, self.restarts.quota_held_against(job)), len(self.placements)
+        quota_left = self._shares.quota_left(job, self.restarts.quota_held_against(job))
+        placed_before = len(self.placements)
         held = len(self._gang_holds.get(job.id, ()))  # these already count against the quota
         if quota_left is not None and quota_left + held < (job.pending.ready_count() if job.spec.gang else 1):
             self._block(job, "held")
@@ -335,12 +379,13 @@ class SchedulingCycle:
         if not job.spec.gang:
             limit = min(limit, self.budget if share_limit is None else self._shares.count_until(share_limit, job))
             limit = min(limit, self.budget if quota_left is None else min(quota_left, self.budget))
+        # Whether booked or reserved capacity is free depends on the job. Repacking would not take that into account.
         if self._booked_slots or (self._reserved and job.spec.estimate_ms) or self._planner.admitting(job):
             with self._backfilling(job):
                 self._place(job, limit, movable=False)
         else:
             self._place(job, limit, movable=movable and quota_left is None)
-        self._shares.charge(job, max(0, len(self.placements) - before - held))
+        self._shares.charge(job, max(0, len(self.placements) - placed_before - held))
 
     def _place_holders(self, job: JobRecord, limit: int) -> bool:
         """Place up to `limit` ready allocations that have a restart hold. Return whether any was placed."""
@@ -359,13 +404,18 @@ class SchedulingCycle:
         return len(self.placements) > before
 
     def _place_holder(self, key: AttemptKey, hold: RestartHold) -> bool:
-        """Place an allocation, for which its held capacity is free. Return whether it fitted."""
+        """Place an allocation that has a restart hold, and return whether it fitted.
+
+        The held capacity is lent to it for this decision. It may still choose another node, unless it is tied to the
+        held one.
+        """
         job, request, victims = hold.job, self._request_for(hold.job), None
         # A reservation for a higher priority takes over the capacity, unless the holder can run nowhere else.
         rivals = (reservation.job for reservation, _ in self._reserved if reservation.concerns(job.spec.pool))
         is_outranked = any(rival.spec.priority > job.spec.priority for rival in rivals)
-        yields = is_outranked and not job.is_pinned
-        usable = np.full(len(self.table.view), not (hold.is_tied or job.is_system))
+        yields_to_reservation = is_outranked and not job.is_pinned
+        may_change_node = not (hold.is_tied or job.is_system)
+        usable = np.full(len(self.table.view), may_change_node)
         if usable.any():
             usable[self.restarts.closed_to(job)] = False
         usable[hold.slot] = True
@@ -373,7 +423,7 @@ class SchedulingCycle:
         within, excluded = [gang.only(self.table, usable)], self._state.excluded_nodes(job)
         with self._backfilling(job, hold.slot), self._scope.nested() as scope:
             self.restarts.lend(hold, scope)
-            if not yields:
+            if not yields_to_reservation:
                 scope.lift(assumption for assumption in self._still_reserved() if assumption.slot == hold.slot)
             picker = NodePicker(self.table, job.id, request, within, self._withheld)
             slot = picker.least_penalized(key[0], self._penalties(job, hold.ordinal), excluded)
@@ -400,7 +450,11 @@ class SchedulingCycle:
             self._place_allocations(job, limit, movable=movable)
 
     def _backfilling(self, job: JobRecord, held_slot: int | None = None) -> UndoScope:
-        """Withhold from a job the booked capacity that it would use for too long, and lend it what is reserved."""
+        """Return a scope in which the cache shows the free capacity as it is for this job.
+
+        The job loses the booked capacity that it would still be using when the booking starts. It gains the reserved
+        capacity that it may backfill. Bookings on `held_slot`, where the job has a restart hold, do not count.
+        """
         scope = self._scope.nested()
         scope.assume(assumption for assumption in self._booked_against(job) if assumption.slot != held_slot)
         for reservation, assumptions in self._reserved:
@@ -416,19 +470,21 @@ class SchedulingCycle:
             return []
         may_preempt = job.spec.preemption != "Never" and store.nodes.by_priority.any_below(job.spec.priority)
         if not (may_preempt or self._reserved or job.id in self._gang_holds):
+            # Nothing can free more capacity during this turn, so only the nodes that have room now matter.
             room = gang.fit_counts(self._request_for(job), self.table.cache.left, self.table.cache.gpus(), {})
             if room.sum() < (job.pending.ready_count() if job.spec.gang else 1):
                 return []
             slots = [slot for slot in slots if room.item(slot)]
         outranks = holds.outranking(job)
 
-        def counts(number: int) -> bool:  # a job that is wholly in flight is assumed already
+        def must_respect(number: int) -> bool:
             holder = store.jobs.by_number[number]
+            # A holder whose pending allocations are all in flight is assumed already, and must not count twice.
             return outranks(number) and not 0 < len(holder.pending) <= len(tracker.of(holder.id))
 
         assumptions = []
         for slot in slots:
-            for claim in holds.booked_against(job, slot, self._now_ms, counts):
+            for claim in holds.booked_against(job, slot, self._now_ms, must_respect):
                 request = PlacementRequest(
                     "",
                     claim.amounts,
@@ -442,10 +498,8 @@ class SchedulingCycle:
     def _place_allocations(self, job: JobRecord, limit: int, *, movable: bool) -> None:
         """Place up to `limit` ready allocations of a job. If `movable`, they may be repacked later in the cycle."""
         request, picker = self._request_for(job), None
-        movable, is_small_cluster = (
-            movable and self._repacker.can_repack(request),
-            self.table.view.node_count <= _SMALL_CLUSTER_NODES,
-        )
+        movable = movable and self._repacker.can_repack(request)
+        is_small_cluster = self.table.view.node_count <= _SMALL_CLUSTER_NODES
         excluded, open_nodes = self._state.excluded_nodes(job), self._open_nodes(job)
         movable = movable and not open_nodes and not self.restarts.of(job)
         for key, ordinal in self._unplaced(job):
@@ -465,6 +519,7 @@ class SchedulingCycle:
                         self._repacker.unschedulable.append(job)
                     return
                 slot, victims = preempted.slot, self._victim_ids(preempted)
+            # Apply falls back to a spare node if another planner has taken the chosen one.
             spares = picker.spares(slot) if is_small_cluster and victims is None else ()
             if penalties:
                 spares = [spare for spare in spares if spare not in penalties]
@@ -474,6 +529,7 @@ class SchedulingCycle:
                 self._repacker.placed[key] = entry
             self._add(key, entry, victims, spares)
             if self._addresses.is_exhausted(job, slot):
+                # The node has no address left, so the next allocation needs a picker that excludes it.
                 picker, open_nodes, movable = None, self._open_nodes(job), False
             limit -= 1
             if limit == 0 or self.budget <= 0:
@@ -506,8 +562,14 @@ class SchedulingCycle:
         return self._state.store.dynamic_ports.exhausted(job.namespace, job.free_ports_needed)
 
     def _place_pinned(self, job: JobRecord, limit: int) -> None:
-        """Like `_place_allocations`, where each allocation may be pinned to another node and none holds up the rest."""
-        store, request, placed, failed = self._state.store, self._request_for(job), 0, dict[str, None]()
+        """Place up to `limit` allocations of a system job, or of a job whose volumes may bind them to nodes.
+
+        Each allocation may need a different node. So unlike `_place_allocations`, this goes on after one does not fit.
+        """
+        store, request = self._state.store, self._request_for(job)
+        placed = 0
+        any_skipped = False
+        failed_nodes: dict[str, None] = {}  # the empty name stands for allocations that may use any node
         # Ruling out nodes in one step keeps those that are full from using up the budget of every cycle.
         priority = PRIORITY_LOWEST if job.spec.preemption == "Never" else job.spec.priority
         usable = within_reach(self._state, self.table, priority, request).copy()
@@ -516,7 +578,7 @@ class SchedulingCycle:
         shared_node = node_of_sharers(store, job)
         for key, ordinal in self._unplaced(job):
             if not any_usable or (job.is_system and not usable[job.system_slots[ordinal]]):
-                failed["*"] = None
+                any_skipped = True
                 if any_usable:
                     continue
                 break
@@ -525,11 +587,12 @@ class SchedulingCycle:
                 rule = replace(rule, node=store.nodes.names[job.system_slots[ordinal]])
             elif not rule.node:
                 rule = replace(rule, node=shared_node)
-            if rule.conflict or rule.node in failed:
-                failed["*"] = None
+            if rule.conflict or rule.node in failed_nodes:
+                any_skipped = True
                 continue
-            if not (allowed := usable & filters.volumes_mask(self.table.view, rule)).any():
-                failed[rule.node] = None
+            allowed = usable & filters.volumes_mask(self.table.view, rule)
+            if not allowed.any():
+                failed_nodes[rule.node] = None
                 continue
             within = [gang.only(self.table, allowed)]
             picker = NodePicker(self.table, job.id, request, within, self._withheld)
@@ -537,7 +600,7 @@ class SchedulingCycle:
             self.budget -= picker.setup_cost + picker.cost
             if slot is None:
                 if (preempted := self._preempt(job, request, within=within)) is None:
-                    failed[rule.node] = None
+                    failed_nodes[rule.node] = None
                     continue
                 slot, victims = preempted.slot, self._victim_ids(preempted)
             entry = InFlightPlacement(job.id, request, slot, job, ordinal, job.version)
@@ -547,7 +610,7 @@ class SchedulingCycle:
             placed += 1
             if placed >= limit or self.budget <= 0:
                 return
-        if failed:
+        if any_skipped or failed_nodes:
             self._mark_unschedulable(job, request)
 
     def _place_gang(self, job: JobRecord) -> None:
@@ -561,7 +624,8 @@ class SchedulingCycle:
             for ordinal in job.pending.ready()
         }
         holds = list(self._gang_holds.get(job.id, {}).values())
-        if sum(tracker.of(job.id).values()) > len(holds) or any(key in self._skip for key in keys.values()):
+        is_in_flight = sum(tracker.of(job.id).values()) > len(holds)  # the tracker also lists the gang holds
+        if is_in_flight or any(key in self._skip for key in keys.values()):
             return
         if job.pending.backing_off() or self._state.store.has_stopping_member(job):
             return
@@ -605,12 +669,22 @@ class SchedulingCycle:
         *,
         preempts: bool = False,
     ) -> bool:
-        """Place these allocations on nodes that pass `within`. Place none and return False unless all fit."""
+        """Place all members of a gang and return True, or place none and return False.
+
+        Args:
+            job: The gang.
+            request: The needs of one member.
+            keys: The members to place, by ordinal.
+            addresses: For each node, how many members its free addresses allow.
+            within: Filters that the nodes must pass.
+            preempts: Whether a member that does not fit may preempt.
+        """
         addresses = addresses.copy()
         addresses[[*self._without_ports(job), *self._held_for_spread(job), *self.restarts.closed_to(job)]] = 0
         domains, picker = within, None
         found, victims = list[InFlightPlacement](), list[Victims]()
-        stopping, slot, freed_for = dict(self._stopping), None, 0
+        stopping_before = dict(self._stopping)
+        slot, freed_for = None, 0
         with self._scope.nested() as members:
             for ordinal, key in keys.items():
                 if picker is None:
@@ -625,7 +699,7 @@ class SchedulingCycle:
                 if slot is None:
                     preempted = self._preempt(job, request, len(keys) - len(found), within) if preempts else None
                     if preempted is None:
-                        self._stopping = stopping
+                        self._stopping = stopping_before  # the victims of the earlier members are spared
                         return False
                     slot, leaving, freed_for = preempted.slot, self._victim_ids(preempted), preempted.count - 1
                 found.append(InFlightPlacement(job.id, request, slot, job, ordinal, job.version))
@@ -639,6 +713,7 @@ class SchedulingCycle:
         for key in self._gang_holds.pop(job.id, ()):
             self._planner.tracker.withdraw(key)
         for entry, key, leaving in zip(found, keys.values(), victims, strict=True):
+            # An empty tuple of victims nominates a member, so that it waits for the members that do preempt.
             self._add(key, entry, leaving if any(victims) else None)
         return True
 
@@ -867,9 +942,16 @@ class Planner:
         changes = self.tracker.changes
         table = self._synced_table(absent, owner, {**nominated, **in_flight} if nominated else in_flight, now_ms)
         reserved = self._reservations()
+        # Syncing the cache has already used some of this turn of the event loop.
         limit = max(1, limit - (self.tracker.changes - changes) // _RETIRED_PER_DECISION)
         cycle = SchedulingCycle(
-            self, table, skip, limit, self._stopping_rows(in_flight), self._withheld(nominated, in_flight), now_ms
+            self,
+            table,
+            skip=skip,
+            limit=limit,
+            stopping=self._stopping_rows(in_flight),
+            withheld=self._withheld(nominated, in_flight),
+            now_ms=now_ms,
         )
         self.blocked_evals.unpark()
         if len(self.state.store.holds.due_ms):
@@ -901,14 +983,23 @@ class Planner:
         """
         store = self.state.store
         job = new_job.stand_in(store, spec)
-        if job is None or any((job.allocation(n), 1) in in_flight for n in range(job.replicas)):
+        if job is None or any((job.allocation(ordinal), 1) in in_flight for ordinal in range(job.replicas)):
             return ProposedPlan((), (), more=False)
         store.jobs.promote(now_ms)
         nominated = self._nominations()
         table = self._synced_table(absent, owner, {**nominated, **in_flight} if nominated else in_flight, now_ms)
         reserved = self._reservations()
         withheld, avoided = self._withheld(nominated, in_flight), new_job.nodes_to_avoid(store, job)
-        cycle = SchedulingCycle(self, table, (), new_job.DECISIONS_MAX, {}, withheld, now_ms, avoided)
+        cycle = SchedulingCycle(
+            self,
+            table,
+            skip=(),
+            limit=new_job.DECISIONS_MAX,
+            stopping={},
+            withheld=withheld,
+            now_ms=now_ms,
+            avoided=avoided,
+        )
         cycle.schedule_new_job(job, reserved, is_local)
         if cycle.placements:
             self.tracker.new_jobs[job.id] = job
@@ -1002,7 +1093,7 @@ class Planner:
         return reservations
 
     def admitting(self, job: JobRecord) -> tuple[int, ...]:
-        """Return the numbers of the jobs whose reservations admit this one by `Holds.admits_service`."""
+        """Return the numbers of the jobs whose reserved capacity this job may use. See `Holds.admits_service`."""
         holders = (reservation.job for reservation in self._reserved if reservation.concerns(job.spec.pool))
         return tuple(holder.number for holder in holders if self.state.store.holds.admits_service(job, holder))
 
@@ -1032,9 +1123,8 @@ class Planner:
 
     def _withheld(self, nominated: Iterable[AttemptKey], in_flight: Mapping[AttemptKey, Placement]) -> list[Assumption]:
         """Return the assumptions that wait for victims to exit. Only affinity and spread rules need them."""
-        keys = dict.fromkeys(
-            [*nominated, *[key for key, placement in in_flight.items() if placement.victims is not None]]
-        )
+        preempting = [key for key, placement in in_flight.items() if placement.victims is not None]
+        keys = dict.fromkeys([*nominated, *preempting])
         return [entry for key in keys if (entry := self.tracker.get(key)) is not None]
 
     def _synced_table(
@@ -1070,7 +1160,7 @@ class Planner:
     def _sync(self, table: ScoreTable, owner: str, in_flight: Mapping[AttemptKey, Placement]) -> bool:
         """Update the table incrementally. Return False if it must be rebuilt."""
         store, view = self.state.store, table.view
-        same = (
+        has_same_inputs = (
             store.nodes.topology() is view.topology
             and store.jobs.workloads is view.workloads
             and (store.shards.owned_by(owner, store.nodes.names) if owner else None) is view.local
@@ -1082,10 +1172,13 @@ class Planner:
         untracked = self.tracker.untracked(in_flight) if has_devices else []
         if any(job.spec.gpu_thousandths or (job.exclusive_cpus and view.cpus) for _, _, job, _ in untracked):
             return False  # the free devices depend on the order of the assumptions
-        return same and table.cache.sync(nodes.capacities, self._present[1], nodes.gpus.free(len(nodes)), retired)
+        return has_same_inputs and table.cache.sync(
+            nodes.capacities, self._present[1], nodes.gpus.free(len(nodes)), retired
+        )
 
 
 def _summary(by_slot: Mapping[int, list[RestartHold]]) -> list[tuple[int, ...]]:
+    """Reduce restart holds to the fields whose change is a reason to retry blocked jobs."""
     holds = (hold for holds in by_slot.values() for hold in holds)
     return [(hold.job.number, hold.version, hold.ordinal, hold.fits, hold.sized_as is hold.job) for hold in holds]
 

@@ -47,7 +47,7 @@ _ABOVE_ALL: Final = PRIORITY_MAX + 1
 CANDIDATE_NODES: Final = 4
 """The number of nodes on which victims are computed."""
 CONSTRAINT_CANDIDATE_NODES: Final = 16
-"""The same for affinity and spread conflicts, where nodes cannot be ranked beforehand."""
+"""`CANDIDATE_NODES` for affinity and spread conflicts, where nodes cannot be ranked beforehand."""
 
 
 class RunningWorkload(Struct, frozen=True):

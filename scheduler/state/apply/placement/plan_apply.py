@@ -161,6 +161,7 @@ class _Run:
         return meets_constraints
 
     def _begin(self, job: JobRecord | None) -> None:
+        """Commit the current run, and start one for `job` if its placements can be batched."""
         self.commit()
         store = self._store
         self._job, self._is_batched, self._constraints = job, False, None
@@ -200,7 +201,9 @@ class _Run:
         """Commit the placements that were added, and complete their trace events with their dynamic ports."""
         if not self._slots:
             return
-        job = self._job  # a failure is attributed to the innermost local job, and the callers hold the next one
+        # An exception is blamed on the job in the innermost frame's local variables. Without this variable, that
+        # would be the caller's job, which is already the next one.
+        job = self._job
         assert job is not None, "a checked placement names a job"
         rows = self._store.place_many(job, self._slots, index=self._index, time_ms=self._plan.time_ms)
         if job.dynamic_ports:
@@ -286,25 +289,32 @@ def _checked_placements(
                 rejection = _check_placement(
                     store, job, ordinal, placement, plan.ring_epoch, meets_constraints=meets_constraints
                 )
-            spare = None
             if rejection is not None:
                 run.commit()  # a fallback may be one of the run's nodes
-                spare = find_fallback(store, job, ordinal, placement, plan.ring_epoch)
-            yield (job, ordinal, placement, rejection) if spare is None else (job, ordinal, spare, None)
+                fallback = find_fallback(store, job, ordinal, placement, plan.ring_epoch)
+                if fallback is not None:
+                    yield job, ordinal, fallback, None
+                    continue
+            yield job, ordinal, placement, rejection
         elif members := gangs[job.id]:
-
-            def check_member(
-                ordinal: int, placement: Placement, others: int | None, gang: JobRecord = job
-            ) -> Rejection | None:
-                return _check_placement(store, gang, ordinal, placement, plan.ring_epoch, others)
-
-            with ignoring_attempts(store, [row for _, member in members for row in victims_of(store, member)]):
-                rejection = check_gang(store, job, members, check_member)
-            # A stale plan must not cost a member the capacity that is held for it.
+            rejection = _check_members(store, job, members, plan.ring_epoch)
+            # A stale plan must not cost a member the capacity that is held for it, so gang holds survive a rejection.
             store.holds.release(job, NOMINATED if rejection is None else (HoldKind.NOMINATION,))
             for member in members:
                 yield job, *member, rejection
-            members.clear()
+            members.clear()  # so that the loop skips the gang's other placements
+
+
+def _check_members(
+    store: StateStore, job: JobRecord, members: Sequence[tuple[int, Placement]], ring_epoch: int
+) -> Rejection | None:
+    """Check the (ordinal, placement) pairs of a gang together, as if all their victims had exited."""
+
+    def check_member(ordinal: int, placement: Placement, others: int | None) -> Rejection | None:
+        return _check_placement(store, job, ordinal, placement, ring_epoch, others)
+
+    with ignoring_attempts(store, [row for _, member in members for row in victims_of(store, member)]):
+        return check_gang(store, job, members, check_member)
 
 
 def _gangs(located: Sequence[tuple[JobRecord | None, int, Placement]]) -> dict[str, list[tuple[int, Placement]]]:

@@ -10,6 +10,13 @@ Reserved capacity is idle, so three rules limit the cost:
 - A reservation does not wait for services, or for batch work that will not end soon (`ReservationPass._may_end`).
 - A reservation expires if the work that it waited for has ended and the job still is not placed (`UNUSED_MS`).
 
+The leader calls `reservation_due` periodically, and proposes a Reserve command if it would change something. The
+command carries no decision. Every replica makes the decision again in `reserve`, from the state and the command's time.
+Entries that a replica of release 0.1.0 may apply too are decided by that release's rules (`_choose_as_in_0_1`).
+
+The *holder* is the job that has a reservation. A *pass* is one search for a decision. A pass runs on the event loop, so
+it examines only some of the jobs and nodes, and moves on to others with every *turn* of `TURN_MS`.
+
 The same periodic command expires failure records, releases incomplete gangs and lets features update their holds.
 """
 
@@ -73,13 +80,15 @@ RULES_WAIT_MS: Final = 300_000
 RESERVATIONS_MAX: Final = 16
 """How many pools can have a reservation at once. Every pass and every scheduling cycle examines them all."""
 JOBS_MAX: Final = 256
+"""Pending jobs examined per pass."""
 CLASSES_MAX: Final = 4
-"""Equivalence classes examined per pass. The next ones get their turn `TURN_MS` later."""
+"""The page size for classes of equivalent jobs. See `ReservationPass._pages`."""
 DOMAINS_MAX: Final = 2
-"""The same for the topology domains of a gang with pod affinity."""
+"""The page size for the topology domains of a gang with pod affinity."""
 TURN_MS: Final = 5_000
+"""How often passes move on to other pages of jobs, domains and nodes."""
 NODES_MAX: Final = 64
-"""Nodes examined for one reservation, plus one per allocation."""
+"""The page size for nodes. A page has one more node for each allocation that needs a hold."""
 
 
 def reserve(store: StateStore, index: int, command: Reserve) -> Result:
@@ -124,7 +133,7 @@ def reservation_due(store: StateStore, now_ms: int, delay_ms: int = 0) -> Reserv
 
 
 class Decision(NamedTuple):
-    """What to do about the reservations. The defaults change nothing.
+    """The change that one pass makes to the reservations. The defaults change nothing.
 
     Attributes:
         replacement: The new reservation of a pool. One without holds ends the current one.
@@ -141,7 +150,7 @@ class Decision(NamedTuple):
 class ReservationPass:
     """One pass of the reservation controller. It only reads the state.
 
-    Time affects the choice of a reservation only through `_has_come` and `_pages`. They record when the same state
+    Time affects the choice of a reservation only through `_is_reached` and `_pages`. They record when the same state
     could give another choice, so that a replay can skip the passes in between.
 
     Attributes:
@@ -167,7 +176,14 @@ class ReservationPass:
         return Reserve(now_ms, self._delay_max_ms) if _useless_restart_holds(store, now_ms) or is_due else None
 
     def decide(self) -> Decision:
-        """Make, replace or end one reservation. Further changes are left to the next pass."""
+        """Decide on at most one change to the reservations. Further changes are left to the next pass.
+
+        In order of precedence:
+
+        1. End a reservation that has expired or can no longer be met. Another job may get one in the same step.
+        2. Make a reservation for a starving job, which may replace the reservation of its pool.
+        3. Set the expiry time of a reservation whose nodes are clear, in case its job never uses them.
+        """
         store = self._store
         if _has_rules_of_0_1(store):
             return Decision(_choose_as_in_0_1(store, self._now_ms))
@@ -177,7 +193,7 @@ class ReservationPass:
             expiry_ms = store.holds.expiry_ms.get(holder.number, 0)
             is_expiring = expiry_ms > first_hold.since_ms  # otherwise the time is that of an earlier reservation
             with store.jobs.guard(holder, "reserving capacity"):
-                gives_up = (is_expiring and self._has_come(expiry_ms)) or not self._can_be_met(current)
+                gives_up = (is_expiring and self._is_reached(expiry_ms)) or not self._can_be_met(current)
                 is_drained = _is_drained(store, current)
             if gives_up:
                 others = [other for other in reservations if other is not current]
@@ -188,6 +204,7 @@ class ReservationPass:
         return decision if successor is None else Decision(successor)
 
     def _can_be_met(self, reservation: Reservation) -> bool:
+        """Return whether the holder can still use its reservation, and the reserved nodes will have room for it."""
         store, job = self._store, reservation.job
         ordinals = [hold.ordinal for hold in reservation.holds]
         if store.holds.has_bookings(job) or not _may_be_placed(store, job, ordinals):
@@ -197,24 +214,28 @@ class ReservationPass:
         return _will_fit(store, reservation, partial(self._may_end, _waiting_since_ms(store, job, ordinals)))
 
     def _may_end(self, waiting_since_ms: int, row: int) -> bool:
-        """Return whether a job should wait for a batch attempt to end.
+        """Return whether the batch attempt in `row` is expected to end soon enough for a starving job to wait for it.
 
-        Without a limit, an attempt that never ends would idle the rest of its node forever. With a fixed limit, a
-        stream of longer attempts would starve the job. So an attempt gets as long as the job had already waited when
-        the attempt overtook it. Sooner or later, that exceeds any run time.
+        Waiting needs a limit, or an attempt that never ends would idle the rest of its node forever. A fixed limit
+        would let a stream of longer attempts starve the job. So the limit is the time that the job had already waited
+        when the attempt was placed, and at least `LONG_RUN_MS`. It grows until it exceeds any run time.
 
-        The limit counts from the attempt's start, because estimates are often far too long, and both ways from its
-        estimated end. An estimate of a year thus neither idles the nodes for a year nor prevents a reservation.
+        The job waits while the attempt is younger than the limit, whatever its estimate, because estimates are often
+        far too long. It also waits while the attempt's estimated end is within the limit of the current time. An
+        estimate of a year thus neither idles the nodes for a year nor prevents a reservation.
         """
         placed_ms, estimate_ms = self._store.attempts.placed_ms[row], self._store.job_of(row).spec.estimate_ms
         end_ms, limit_ms = placed_ms + estimate_ms, max(LONG_RUN_MS, placed_ms - waiting_since_ms)
-        is_young = not self._has_come(placed_ms + limit_ms)
-        return is_young or (self._has_come(end_ms - limit_ms) and not self._has_come(end_ms + limit_ms))
+        is_young = not self._is_reached(placed_ms + limit_ms)
+        return is_young or (self._is_reached(end_ms - limit_ms) and not self._is_reached(end_ms + limit_ms))
 
     def _choose(self, current: Sequence[Reservation]) -> Reservation | None:
-        """Return a reservation for the first starving job that can be helped, and may replace that of its pool."""
+        """Return a reservation for the first starving job for which nodes can be found, or None.
+
+        If the job's pool already has one of the `current` reservations, the job must be entitled to take it over.
+        """
         store = self._store
-        jobs, turns = self._pages(self._pending_jobs(current), JOBS_MAX // 2, 1)
+        jobs, turns = self._pages(self._pending_jobs(current), size=JOBS_MAX // 2, outer_turns=1)
         classes, turns = self._pages(self._starving_classes(jobs), CLASSES_MAX, turns)
         for job, ordinals in classes:
             replaced = [reservation for reservation in current if reservation.concerns(job.spec.pool)]
@@ -230,16 +251,20 @@ class ReservationPass:
         return None
 
     def _find_holds(self, job: JobRecord, ordinals: list[int], turns: int) -> tuple[Hold, ...] | None:
-        """Return holds for the job's next allocations, if this pass's nodes will have room for them."""
+        """Return holds for the job's next allocations, or None if the examined nodes will not have room for them.
+
+        `turns` is the length of the caller's rotation. See `_pages`.
+        """
         store = self._store
         if job.spec.gang and _uses_plugins(store, job):
             return None  # nothing tells which nodes a plugin's filter accepts
         if _members_constrain_each_other(job):
             return self._find_holds_within_rules(job, ordinals, turns)
         choices = [ordinals]
-        if job.is_pinned and not job.spec.gang:  # each has its own node, and the first one's may be hopeless
-            others, turns = self._pages(sorted(_pending_ordinals(job))[1:], 1, turns)
-            choices += [[other] for other in others if self._has_come(due_ms(job, store.attempts, other) or 0)]
+        if job.is_pinned and not job.spec.gang:
+            # Each allocation needs its own node. The first one's node may never have room, so try others too.
+            others, turns = self._pages(sorted(_pending_ordinals(job))[1:], size=1, outer_turns=turns)
+            choices += [[other] for other in others if self._is_reached(due_ms(job, store.attempts, other) or 0)]
         for choice in choices:
             slots, _ = self._pages(_usable_nodes(store, job, choice[0]), NODES_MAX + len(choice), turns)
             if _uses_plugins(store, job):
@@ -263,25 +288,33 @@ class ReservationPass:
         return None
 
     def _pending_jobs(self, current: Sequence[Reservation]) -> list[JobRecord]:
-        """Return the jobs that may be starving, by priority and age. There may be tens of thousands."""
+        """Return the pending jobs that are old enough to be starving, highest priority first and then oldest first.
+
+        Jobs that rank behind the holder of their pool's reservation are left out. There may be tens of thousands of
+        pending jobs, so the expensive checks are left to `_starving_classes`.
+        """
         rivals = [self._store.jobs.by_id[name] for name in self._store.jobs.pending]
         for held in current:
             rivals = [job for job in rivals if not held.concerns(job.spec.pool) or _precedes(job, held.job)]
-        waiting = (job for job in rivals if self._has_come(_began_ms(job) + WAITED_MS))
+        waiting = (job for job in rivals if self._is_reached(_began_ms(job) + WAITED_MS))
         return sorted(waiting, key=lambda job: (-job.spec.priority, _began_ms(job), job.number))
 
     def _starving_classes(self, jobs: Sequence[JobRecord]) -> list[tuple[JobRecord, list[int]]]:
-        """Return (job, ordinals) by priority and wait. Of equivalent jobs, only the first is listed."""
+        """Return each starving job with the ordinals to reserve for, highest priority and longest wait first.
+
+        Jobs that fit on the same nodes form a class. Only the first job of a class is listed, so that many copies of a
+        job that fits nowhere do not use up the pass.
+        """
         store, overdue = self._store, []
         nominated = dict.fromkeys(job.number for job, _ in store.holds.nominations())
         for job in jobs:
             with store.jobs.guard(job, "reserving capacity"):
                 if job.number in nominated or store.holds.has_bookings(job):
-                    continue
+                    continue  # capacity is already set aside for it
                 ordinals = _next_ordinals(job)
                 since_ms = _waiting_since_ms(store, job, ordinals)
                 delay_ms = max(WAITED_MS, self._delay_ms(job, len(ordinals)))
-                if self._has_come(since_ms + delay_ms) and _may_be_placed(store, job, ordinals):
+                if self._is_reached(since_ms + delay_ms) and _may_be_placed(store, job, ordinals):
                     overdue.append((-job.spec.priority, since_ms, job.number, ordinals))
         classes: dict[Hashable, tuple[JobRecord, list[int]]] = {}
         for _, _, number, ordinals in sorted(overdue):
@@ -294,14 +327,20 @@ class ReservationPass:
         return list(classes.values())
 
     def _delay_ms(self, job: JobRecord, count: int) -> int:
-        """Return how long `count` allocations must try to find room without a reservation."""
+        """Return how long `count` allocations must try to find room before they may get a reservation.
+
+        The delay grows with the share of the pool that they need, because a larger reservation idles more capacity.
+        See `FULL_DELAY_PERCENT` and `MAJORITY_DELAY_DIVISOR`.
+        """
         store, spec = self._store, job.spec
         if spec.workload.kind != "batch" or store.nodes.by_priority.any_below(spec.priority):
             return 0
-        # The next run would restart the wait, an incomplete gang is soon requeued, and bookings leave no gaps to find.
+        # Waiting is pointless in three cases. A periodic job's next run would restart its wait. A gang that runs in
+        # part is soon requeued. And while there are bookings, they leave no gaps to find.
         if spec.cron != NO_CRON or (spec.gang and job.live) or store.holds.has_bookings():
             return 0
         total, longest_ms = self._capacity_of(spec.pool), self._delay_max_ms
+        # The share of each resource of the pool, scaled so that the whole pool is `longest_ms`.
         shares_ms = [
             longest_ms * count * amount // total[name] for name, amount in job.usage.items() if total.get(name)
         ]
@@ -310,21 +349,31 @@ class ReservationPass:
             return longest_ms // MAJORITY_DELAY_DIVISOR
         return min(longest_ms, share_ms * 100 // FULL_DELAY_PERCENT)
 
-    def _has_come(self, time_ms: int) -> bool:
+    def _is_reached(self, time_ms: int) -> bool:
+        """Return whether a Unix time has been reached. If not, record in `next_ms` when the answer will change."""
         if time_ms > self._now_ms:
             self.next_ms = min(self.next_ms, time_ms)
         return time_ms <= self._now_ms
 
     def _pages(self, items: list[T], size: int, outer_turns: int) -> tuple[list[T], int]:
-        """Return the first page of `items` with one of the others, and the turns that a full rotation takes.
+        """Select the items that this pass examines: the first page of `size` items, and one other page.
 
-        This bounds the work of a pass, while hopeless jobs or nodes at the front cannot hide the rest. The second page
-        changes every `outer_turns`, so that nested rotations reach every combination.
+        Paging bounds the work of a pass. The other page rotates with time, so that jobs or nodes at the front that
+        never fit cannot hide the rest. With pages A to D, successive turns examine AB, AC, AD, AB and so on.
+
+        Rotations nest like the digits of a counter: jobs, then their classes, then nodes. This one advances only when
+        the enclosing ones have gone round, which takes `outer_turns`. Every combination is thus examined eventually.
+
+        Returns:
+            The selected items, and the turns that a full rotation takes: the `outer_turns` of a nested rotation.
         """
         other_pages = max(1, (len(items) - 1) // size)
-        start = size * (1 + self._now_ms // TURN_MS // outer_turns % other_pages)
-        self.turns = max(self.turns, outer_turns * other_pages)
-        return items[:size] + items[start : start + size], outer_turns * other_pages
+        turn = self._now_ms // TURN_MS
+        page = 1 + (turn // outer_turns) % other_pages
+        start = page * size
+        rotation_turns = outer_turns * other_pages
+        self.turns = max(self.turns, rotation_turns)
+        return items[:size] + items[start : start + size], rotation_turns
 
 
 def _precedes(job: JobRecord, holder: JobRecord) -> bool:
@@ -333,7 +382,11 @@ def _precedes(job: JobRecord, holder: JobRecord) -> bool:
 
 
 def _may_take_over(store: StateStore, rival: Reservation, current: Reservation) -> bool:
-    """Return whether a preceding job has a higher priority, or has waited longer and not just for the reservation."""
+    """Return whether the reservation of a job that `_precedes` the holder may replace the current one.
+
+    A higher priority always may. At the same priority, the rival must have waited at least as long as the holder. It
+    must also have running work in its way. Otherwise it would merely take the capacity that was cleared for the holder.
+    """
     if rival.job.spec.priority > current.job.spec.priority:
         return True
     rival_ms = _waiting_since_ms(store, rival.job, _next_ordinals(rival.job))
@@ -342,17 +395,21 @@ def _may_take_over(store: StateStore, rival: Reservation, current: Reservation) 
 
 
 def _is_drained(store: StateStore, reservation: Reservation) -> bool:
-    """Return whether no batch work from before the reservation is in its way.
+    """Return whether the batch work that a reservation was waiting for has ended.
 
-    Later work, such as a higher priority or a retry, was allowed to ignore it and may keep coming. The margin is for
-    the clocks of the replicas that placed the work.
+    Attempts that were placed after the reservation do not count. They were allowed to ignore it, for example because of
+    a higher priority, and more may keep coming. `STEP_MS` is a margin for the clocks of the replicas that placed them.
     """
     later_ms = reservation.holds[0].since_ms + STEP_MS
-    return _will_fit(store, reservation, lambda row: store.attempts.placed_ms[row] > later_ms)
+    return _will_fit(store, reservation, may_end=lambda row: store.attempts.placed_ms[row] > later_ms)
 
 
 def _waiting_since_ms(store: StateStore, job: JobRecord, ordinals: Sequence[int]) -> int:
-    """Return since when these allocations have been due, without any placement of their job."""
+    """Return the Unix time from which these allocations count as waiting.
+
+    The wait starts again when any allocation of the job is placed, and when an attempt or a backoff of these
+    allocations ends. If the job has let a reservation expire, the wait starts again after `PAUSE_MS`.
+    """
     times_ms = [_began_ms(job), _last_progress_ms(store, job, ordinals)]
     times_ms += [store.attempts.ended_ms[row] for row in map(job.newest_row, ordinals) if row != NONE]
     if expiry_ms := store.holds.expiry_ms.get(job.number, 0):
@@ -367,7 +424,10 @@ def _members_constrain_each_other(job: JobRecord) -> bool:
 
 
 def _colocation_domains(store: StateStore, job: JobRecord) -> list[list[int]]:
-    """Split the `_nearest_nodes` into the domains that a gang's affinity keeps it within. Without any, there is one."""
+    """Group the `_nearest_nodes` by the topology domain that pod affinity makes a gang's members share.
+
+    Without such affinity, all nodes form one group.
+    """
     view = cluster_view(store, ())
     request = request_for(job, view.resources)
     topologies = colocation_domains(filters.node_metadata(view), request, store.jobs.workloads)
@@ -379,7 +439,10 @@ def _colocation_domains(store: StateStore, job: JobRecord) -> list[list[int]]:
 
 
 def _interleaved(store: StateStore, job: JobRecord, slots: list[int]) -> list[int]:
-    """Let the domains that a gang must spread over take turns, so that one page of nodes has many of them."""
+    """Order nodes round-robin by the domains that a gang must spread over.
+
+    Otherwise all nodes of a page might be in one zone, where the gang's rules allow only some of its members.
+    """
     keys = [term.topology_key for term in job.spec.rules.pod_affinity.required_anti]
     keys += [constraint.topology_key for constraint in hard(job.spec.rules.spread)]
     rank_in_domain = dict.fromkeys(slots, 0)
@@ -415,6 +478,7 @@ def _holds_within_rules(
             room_left[first] -= 1
             slot = int(slots[first])
             holds.append(Hold(HoldKind.RESERVATION, slot, ordinal, job.version, store.nodes.entries[slot].generation))
+            # Count the member as running there until this function returns, so that the next member's rules see it.
             workloads.add(job.id, slot)
             undo.callback(workloads.add, job.id, slot, -1)
     return tuple(holds)
@@ -433,7 +497,10 @@ def _usable_nodes(store: StateStore, job: JobRecord, ordinal: int) -> list[int]:
 
 
 def _useless_restart_holds(store: StateStore, now_ms: int) -> list[tuple[JobRecord, list[int]]]:
-    """Return, by job, the ordinals whose holds are obsolete or fail a rule too costly to check on each read."""
+    """Return the restart holds to release, as (job, ordinals).
+
+    Most rules for a hold are checked whenever it is read. The expensive ones are checked only here.
+    """
     useless = []
     for job, _ in store.holds.restarting():
         with store.jobs.guard(job, "checking its holds"):
@@ -446,12 +513,13 @@ def _useless_restart_holds(store: StateStore, now_ms: int) -> list[tuple[JobReco
 
 
 def _is_useless(store: StateStore, job: JobRecord, hold: Hold, excluded: list[int], now_ms: int) -> bool:
+    """Return whether a restart hold keeps capacity on a node to which its allocation will not return."""
     if not store.restart_holds.is_awaited(job, hold.ordinal, hold.slot):
         return True
     if (due_ms(job, store.attempts, hold.ordinal) or 0) > now_ms:
-        return False
+        return False  # the node may become usable before the backoff ends
     if hold.slot in excluded and store.failures.penalties(job, hold.ordinal).get(hold.slot, 0) >= 0:
-        return True
+        return True  # the job keeps failing there, and waits for another node
     may_roll_back = job.rollout.is_active and job.spec.update.auto_rollback
     if may_roll_back or now_ms - store.attempts.ended_ms[job.newest_row(hold.ordinal)] < RULES_WAIT_MS:
         return False
@@ -470,18 +538,19 @@ def bookings_in_the_way(store: StateStore, now_ms: int, select: Callable[[JobRec
 def _booked_ahead_of(
     store: StateStore, reservation: Reservation, now_ms: int, select: Callable[[JobRecord], bool]
 ) -> Iterator[int]:
+    """Yield the numbers of the selected jobs with bookings on a reserved node where only bookings are in the way."""
     holds, job = store.holds, reservation.job
     outranks = holds.outranking(job)
 
-    def counts(number: int) -> bool:
+    def is_selected(number: int) -> bool:
         return select(store.jobs.by_number[number]) and outranks(number)
 
     for slot, count in Counter(hold.slot for hold in reservation.holds).items():
         free = FreeCapacity(store.nodes, store.attempts, slot)
         if free.check(job, count) is None:
-            free.take(holds.booked_against(job, slot, now_ms, counts))
+            free.take(holds.booked_against(job, slot, now_ms, is_selected))
             if free.check(job, count) is not None:
-                yield from (holder.number for holder, _ in holds.bookings_on(slot, NEVER, counts))
+                yield from (holder.number for holder, _ in holds.bookings_on(slot, NEVER, is_selected))
 
 
 def _gang_actions(store: StateStore, now_ms: int) -> Iterator[tuple[JobRecord, gang_lifecycle.GangAction]]:
@@ -495,6 +564,7 @@ def _gang_actions(store: StateStore, now_ms: int) -> Iterator[tuple[JobRecord, g
 
 
 def _may_fit(store: StateStore, job: JobRecord, ordinals: list[int]) -> bool:
+    """Return whether a gang's missing members can expect capacity, through preemption or when batch work ends."""
     may_preempt = job.spec.preemption != "Never" and store.nodes.by_priority.any_below(job.spec.priority)
     return may_preempt or _choose_nodes(store, job, ordinals) is not None
 
@@ -513,7 +583,10 @@ def excluded_nodes(store: StateStore, job: JobRecord) -> list[int]:
 
 
 def _choose_as_in_0_1(store: StateStore, time_ms: int) -> Reservation | None:
-    """Return `Decision.replacement` for an entry that a replica of release 0.1.0 may apply too."""
+    """Return `Decision.replacement` by the rules of release 0.1.0, which has one reservation for the whole cluster.
+
+    Do not improve these rules. During an upgrade, old and new replicas apply the same entries and must agree.
+    """
     current = next(iter(store.holds.reservations()), None)
     holder, priority, fallback = None, None, None
     if current is not None:
@@ -521,7 +594,7 @@ def _choose_as_in_0_1(store: StateStore, time_ms: int) -> Reservation | None:
         if store.holds.has_bookings(holder) or not _will_fit(store, current):
             fallback = Reservation(holder, ())
         elif time_ms - current.holds[0].since_ms < TAKEOVER_0_1_MS:
-            priority = holder.spec.priority
+            priority = holder.spec.priority  # only a higher priority may take over a recent reservation
     classes: dict[Hashable, tuple[JobRecord, list[int]]] = {}
     for job, ordinals in starving(store, time_ms):
         if job is not holder and (priority is None or job.spec.priority > priority):
@@ -570,7 +643,11 @@ def _will_fit(store: StateStore, reservation: Reservation, may_end: Callable[[in
 def starving(
     store: StateStore, time_ms: int, only: Callable[[JobRecord], bool] | None = None
 ) -> Iterator[tuple[JobRecord, list[int]]]:
-    """Yield starving jobs without pins or workload rules, by priority and age, and the ordinals to place together."""
+    """Yield each starving job with the ordinals to place together, highest priority first and then oldest first.
+
+    This is a simpler test than that of `ReservationPass`. It leaves out pinned jobs, jobs with pod affinity or spread,
+    and the jobs that `only` rejects.
+    """
     since_ms = time_ms - WAITED_MS
     jobs, overdue = store.jobs, list[tuple[int, int, int]]()
     for name in jobs.pending:  # there may be tens of thousands
@@ -600,7 +677,10 @@ def _uses_plugins(store: StateStore, job: JobRecord) -> bool:
 
 
 def _pending_ordinals(job: JobRecord) -> Iterator[int]:
-    """Yield all pending allocations. Replicas differ in their order, and in which of them are ready."""
+    """Yield the ordinals of all pending allocations, whether they are ready or in backoff.
+
+    Neither their order nor which of them are ready is replicated, so a decision must not depend on either.
+    """
     return chain(job.pending.ready(), job.pending.in_backoff())
 
 
@@ -638,7 +718,7 @@ def _choose_nodes(
 
 
 def _nearest_nodes(store: StateStore, job: JobRecord, excluded: Sequence[int] = ()) -> Int64s:
-    """Return the nodes on which the job would fit if they were empty, by how much they lack now."""
+    """Return the nodes on which the job would fit if they were empty. The node that lacks the least comes first."""
     nodes = cluster_view(store, ())
     request = request_for(job, nodes.resources)
     if request.needs_unknown_resource(nodes):
@@ -650,6 +730,7 @@ def _nearest_nodes(store: StateStore, job: JobRecord, excluded: Sequence[int] = 
     for total, used, need in zip(nodes.capacity, nodes.used, request.need, strict=True):
         if need:
             fits &= total >= need
+            # Scale a large request to about 1024 units, so that bytes of memory do not outweigh millicores.
             shortfall += np.clip(need - (total - used), 0, need) // max(1, need >> 10)
     return np.flatnonzero(fits)[np.argsort(shortfall[fits], kind="stable")]
 
@@ -676,14 +757,16 @@ def _holds_on(
 def _eventual_fit_count(
     store: StateStore, job: JobRecord, slot: int, limit: int, may_end: Callable[[int], bool] | None
 ) -> int:
-    """Return how many of the job's allocations fit on a node once its batch and stopping attempts have ended.
+    """Return how many of the job's allocations, up to `limit`, fit on a node once its temporary work has ended.
 
-    If `may_end` is given, only the batch attempts whose rows it accepts will end, and the job's victims will too.
+    Stopping attempts always count as ending. Without `may_end`, so do all batch attempts. With it, only the batch
+    attempts whose rows it accepts do, and also the attempts that the job may preempt.
     """
     leaving = []
     for row in store.nodes.rows[slot]:
         owner = store.job_of(row)
-        ends = owner.spec.workload.kind == "batch" and not (owner is job and job.spec.gang)  # members wait for the rest
+        # The gang's own running members will not end, because they wait for the missing ones.
+        ends = owner.spec.workload.kind == "batch" and not (owner is job and job.spec.gang)
         if may_end is not None:
             ends = _is_victim(store, job, row) or (ends and may_end(row))
         if ends or store.attempts.stop_index[row]:
