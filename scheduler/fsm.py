@@ -21,8 +21,7 @@ from scheduler.state.apply.nodes.volumes import adopt_volume, remove_volume, rep
 from scheduler.state.apply.placement import migrations, moves, plan_apply, reservation
 from scheduler.state.results import Result
 from scheduler.state.store import StateStore
-from scheduler.state.tables import identities, namespaces, secrets, shards
-from scheduler.state.tables import locks
+from scheduler.state.tables import identities, locks, namespaces, secrets, shards
 from scheduler.state.tables.network_policies import put_network_policy, remove_network_policy
 from scheduler.state.tables.nodes import remove_pool, set_pool
 from scheduler.state.tables.routes import put_route, remove_route
@@ -30,9 +29,16 @@ from scheduler.state.tables.usage import OVER_LIMIT, encoded_bytes
 
 _NODE_COMMANDS: Final = (commands.RegisterNode, commands.SetNodeImages, commands.SetNodeLabels, commands.SetNodeTaints)
 _SETTING_COMMANDS: Final = (
-    commands.SetNamespace, commands.SetPool, commands.SetProfile, commands.CreateApiToken, commands.CreateJoinToken,
-    commands.Enrol, commands.RevokeIdentity, commands.AddGateway, commands.OpenSession,
-)  # fmt: skip
+    commands.SetNamespace,
+    commands.SetPool,
+    commands.SetProfile,
+    commands.CreateApiToken,
+    commands.CreateJoinToken,
+    commands.Enrol,
+    commands.RevokeIdentity,
+    commands.AddGateway,
+    commands.OpenSession,
+)
 _BYTES_MAX: Final = dict.fromkeys(_NODE_COMMANDS, NODE_BYTES_MAX) | dict.fromkeys(_SETTING_COMMANDS, SETTING_BYTES_MAX)
 """The size limits of the commands that store their content, and that no namespace is charged for."""
 
@@ -45,6 +51,11 @@ class FSM(ClusterState):
         return StateStore([feature.create_state for feature in FEATURES])
 
     def _apply(self, index: int, command: Command) -> Result:
+        """Apply the command at a log index by calling its rule.
+
+        Every replica runs this for every entry, so a rule may depend only on the state and the command. A rule rejects
+        a command by returning a result with an error code. The cases are tried in order, so frequent ones come first.
+        """
         store = self.store
         if (bytes_max := _BYTES_MAX.get(type(command))) and (size := encoded_bytes(command)) > bytes_max:
             message = f"{type(command).__name__} has {size} bytes, but the limit is {bytes_max}"
@@ -122,7 +133,7 @@ class FSM(ClusterState):
             case commands.PromoteJob():
                 return deployment.promote(store, index, command)
             case commands.SetNamespace():
-                store.jobs.unblock_events += 1
+                store.jobs.unblock_events += 1  # a higher quota may let blocked jobs run
                 rejected = isolation.check_minimum(store, index, command)
                 return rejected or namespaces.set_namespace(store.namespaces, index, command)
             case commands.PutObject():

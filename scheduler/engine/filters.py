@@ -182,7 +182,10 @@ def passes_workload_filters(view: ClusterView, request: PlacementRequest, slot: 
 
 
 def need_and_have(view: ClusterView, request: PlacementRequest, slot: int, verdict: int) -> tuple[int | str, int | str]:
-    """Return a failed filter's requirement and the node's value: numbers for resources, text otherwise."""
+    """Explain why a node failed a filter, as (what the request needs, what the node has).
+
+    `verdict` is the filter's position in `filter_names`. Both values are numbers for a resource, and text otherwise.
+    """
     name = filter_names(request)[verdict]
     if name in RESOURCES or name in request.extended:
         _, free = available_amounts(view, view.used, name)
@@ -199,16 +202,17 @@ def need_and_have(view: ClusterView, request: PlacementRequest, slot: int, verdi
         terms = request.rules.node_terms or ()
         keys = [row.key for term in terms for row in term.match_expressions]
         return f"one of: {'; '.join(map(format_node_term, terms))}", _labels_with(view, keys, slot)
+    # A node without the topology label is in no domain, and fails these filters whatever runs on it.
     if name in ("topology-spread", "affinity") and (missing_keys := domains_missing(view, request, slot)):
         return f"a label {', '.join(missing_keys)}", "none"
     if name == "topology-spread":
-        return "; ".join(
-            map(format_spread, topology_spread.hard(request.rules.spread))
-        ), "too many matching workloads in its domain"
+        spread = "; ".join(map(format_spread, topology_spread.hard(request.rules.spread)))
+        return spread, "too many matching workloads in its domain"
     if name == "affinity":
         return f"near {'; '.join(map(format_pod_term, request.rules.pod_affinity.required))}", "no match in its domain"
     if name == "anti-affinity":
         rules = "; ".join(map(format_pod_term, request.rules.pod_affinity.required_anti))
+        # Anti-affinity is symmetric, so a job without such terms can fail because of those of a running workload.
         return f"apart from {rules}" if rules else "no workload with anti-affinity to it", "a conflicting workload"
     if name == "gpu":
         left = "none" if view.gpus is None else gpus.format_free(view.gpus[slot].tolist())
@@ -222,6 +226,7 @@ def need_and_have(view: ClusterView, request: PlacementRequest, slot: int, verdi
         return "its local volumes", request.volumes.objection(view.names[slot])
     if name == "profile":
         return f"the filter of profile {profiles.profile_of(view, request).name}", "rejected by the filter"
+    # The only filter left is that for host ports.
     taken = [port for port in request.ports if slot in view.ports.get(port, ())]
     return f"ports {_format_ports(request.ports)}", f"taken: {_format_ports(taken)}"
 

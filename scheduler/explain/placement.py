@@ -479,6 +479,7 @@ def _gpus_enough(state: ClusterState, view: ClusterView, request: PlacementReque
 
 
 def _distance(view: ClusterView, request: PlacementRequest) -> Int64s:
+    """Return for each node how far it is from fitting the request: the sum of a cost for each filter that fails."""
     total = np.zeros(len(view), dtype=np.int64)
     total += np.where(view.ready, 0, _COSTS["node-ready"])
     total += np.where(view.present, 0, _COSTS["node-connected"])
@@ -513,10 +514,21 @@ def _distance(view: ClusterView, request: PlacementRequest) -> Int64s:
 def _changes(
     state: ClusterState, view: ClusterView, request: PlacementRequest, slot: int, *, if_empty: bool
 ) -> list[str]:
-    node = view.names[slot]
+    """List what a user could change so that the request fits on one node: a remedy for each filter that fails.
+
+    With `if_empty`, the question is whether it fits on the empty node, so freeing CPU or memory is no remedy.
+    """
+    return [
+        *_eligibility_changes(state, view, request, slot),
+        *_capacity_changes(state, view, request, slot, if_empty=if_empty),
+    ]
+
+
+def _eligibility_changes(state: ClusterState, view: ClusterView, request: PlacementRequest, slot: int) -> list[str]:
+    """List the remedies for a node's state, pool, labels and taints, and for the job's placement rules."""
+    node, entry = view.names[slot], state.store.nodes.entries[slot]
     changes = []
     if not view.ready[slot]:
-        entry = state.store.nodes.entries[slot]
         if entry.lost_index:
             changes.append(f"bring {node} back, it is lost")
         elif not entry.settled:
@@ -528,27 +540,37 @@ def _changes(
     if not taints.in_pool(request.pool, view.labels, len(view))[slot]:
         pool = filters.pool_of(view, slot)
         changes.append(f"add a node to pool {request.pool}, or move the job to pool {pool}, which contains {node}")
-    for label in filters.labels_missing(view, request, slot):
-        if label[0].startswith(drivers.LABEL_PREFIX):
-            value = state.store.nodes.entries[slot].all_labels().get(label[0], "")
-            changes.append(_enable_driver(node, label[0].removeprefix(drivers.LABEL_PREFIX), value))
-            continue
-        text = filters.format_labels([label])
-        own = label[0].startswith(RESERVED_PREFIX)
-        changes.append(f"remove the selector {text}, which cannot be set on {node}" if own else f"label {node} {text}")
+    labels = entry.all_labels()
+    for key, value in filters.labels_missing(view, request, slot):
+        selector = filters.format_labels([(key, value)])
+        if key.startswith(drivers.LABEL_PREFIX):
+            changes.append(_enable_driver(node, key.removeprefix(drivers.LABEL_PREFIX), labels.get(key, "")))
+        elif key.startswith(RESERVED_PREFIX):
+            changes.append(f"remove the selector {selector}, which cannot be set on {node}")
+        else:
+            changes.append(f"label {node} {selector}")
     for taint in filters.untolerated_taints(view, request, slot):
-        if taint in state.store.nodes.entries[slot].given_taints:
+        if taint in entry.given_taints:  # `untaint` removes only an operator's taints, not the agent's
             fix = f"untaint {node} {format_taint(taint)}"
         else:
             fix = TAINT_REMEDIES.get(taint.key, f"remove {format_taint(taint)} from agent.taints of {{}}").format(node)
         changes.append(f"{fix}, or tolerate it")
     if not profiles.profile_mask(view, request)[slot]:
         changes.append(f"choose a profile other than {profiles.profile_of(view, request).name}, which excludes {node}")
-    labels, allowed = state.store.nodes.entries[slot].all_labels(), request.rules.allowed_drivers()
+    allowed = request.rules.allowed_drivers()
     if allowed and not any(name in drivers.node_drivers(labels) for name in allowed):
         changes.append(_enable_driver(node, allowed[0], labels.get(drivers.driver_label(allowed[0]), "")))
     else:
         changes += _rule_changes(view, request, slot)
+    return changes
+
+
+def _capacity_changes(
+    state: ClusterState, view: ClusterView, request: PlacementRequest, slot: int, *, if_empty: bool
+) -> list[str]:
+    """List the remedies for the resources, GPUs, exclusive CPUs and host ports that a node lacks."""
+    node = view.names[slot]
+    changes = []
     for name in (*RESOURCES, *sorted(request.extended)):
         allocatable, free = (int(amounts[slot]) for amounts in filters.available_amounts(view, view.used, name))
         need = filters.requested_amount(view, request, name)

@@ -29,7 +29,10 @@ from scheduler.state.tables.jobs import JobRecord
 USERS_NAMED: Final = 3
 _ORDER: Final = get_args(MemberKind)
 _REMOVED_FIRST: Final = ("route", "job", "service")
-"""Their replacements may need their node ports and shares. The other kinds are in use until the new jobs are there."""
+"""The kinds that are removed before anything is created, because new objects may need their node ports and shares.
+
+The other kinds are in use until the new jobs are there.
+"""
 
 
 class Intent(Struct, frozen=True, kw_only=True):
@@ -82,11 +85,11 @@ def run_preflight(state: ClusterState, intent: Intent, checkpoint: Callable[[], 
     removals = sorted(intent.removals, key=lambda member: (_ORDER.index(member.kind), member.id))
     early = [member for member in removals if member.kind in _REMOVED_FIRST]
     dropped = [removal for removal in _dropped_routes(state, intent) if member_of(removal) not in early]
-    for command in (*early, *intent.puts, *dropped, *removals[len(early) :]):
+    for change in (*early, *intent.puts, *dropped, *removals[len(early) :]):
         checkpoint()
-        member = command if isinstance(command, Member) else member_of(command)
+        member = change if isinstance(change, Member) else member_of(change)
         try:
-            steps.append(preflight.remove(command) if isinstance(command, Member) else preflight.put(command))
+            steps.append(preflight.remove(change) if isinstance(change, Member) else preflight.put(change))
         except SkerryError as error:
             raise naming(member, error) from None
     return steps
@@ -175,7 +178,11 @@ class _Preflight:
                 return commands.RemoveVolume(*names)
 
     def _users(self, member: Member) -> list[Member]:
-        """Return the objects for which a member must be kept."""
+        """Return the objects that still use a member which the application wants to remove. If any do, it is kept.
+
+        Secrets, config maps and volumes are kept for any job that uses them. Jobs, services and network policies are
+        kept mainly for objects outside the application, because the application decides about its own.
+        """
         store = self._store
         match member.kind:
             case "route":
@@ -187,7 +194,9 @@ class _Preflight:
                 return [_job(job.id) for job in self._live_jobs(member.namespace) if self._mounts(job, member.name)]
             case "job":
                 found = [_job(name) for name in store.jobs.awaited_by.get(member.id, ())]
-                found += [] if member.id in store.services.specs else self._routes_to(member)
+                # A route names a service. That means the job's implicit service, unless a declared one has the name.
+                if member.id not in store.services.specs:
+                    found += self._routes_to(member)
                 return [user for user in found if self._is_foreign(user)]
             case "service":
                 selected = store.jobs.selections.jobs_of[member.id]
@@ -199,7 +208,8 @@ class _Preflight:
                 selector = policy.selector.requirements()
                 jobs = (job for job in self._live_jobs(member.namespace) if matches(selector, _labels(job)))
                 found = [_job(job.id) for job in jobs]
-        # The application may take a service or policy from its own jobs, but not from one that is kept for others.
+        # One of the application's own objects counts only if it was to be removed too. It is still here because it is
+        # kept for others, so it needs its service or policy.
         return [user for user in found if self._is_foreign(user) or user in self._leaving]
 
     def _is_foreign(self, member: Member) -> bool:

@@ -15,6 +15,7 @@ from scheduler.engine.filters import FITS, Verdicts
 from scheduler.engine.inputs import ClusterView, PlacementRequest
 from scheduler.model.lifecycle import Phase, backoff_ms
 from scheduler.model.resources import RESOURCES
+from scheduler.model.responses.allocations import AllocationCounts
 from scheduler.model.responses.explain import BlockingQuota, NearestNode, Replacement
 from scheduler.model.types import (
     DISK_PRESSURE,
@@ -67,6 +68,9 @@ def reason(
 ) -> str:
     """Summarise a job's scheduling state in one line.
 
+    The first case that applies is reported: the job has ended, nothing is pending, the pending allocations are not due
+    yet, or they wait for a node.
+
     Args:
         state: The applied state.
         job: The job to describe.
@@ -82,12 +86,12 @@ def reason(
     surplus = _surplus(state, job) + _deferred_stops(store, job)
     whys = describe_drain(store, job), describe_evictions(store, job, now_ms), _describe_rollout(store, job, now_ms)
     eviction_note = "".join(f"; {why}" for why in (*whys, progress.describe(store, job)) if why) + surplus
-    notes = f"; {lost}{eviction_note}" if (lost := describe_unknown(state, job)) else eviction_note
+    lost = describe_unknown(state, job)
+    notes = f"; {lost}{eviction_note}" if lost else eviction_note
     if job.stopped:
         left = count_unfinished(store, job)
-        return (
-            f"the job was stopped; {left} attempts have not exited yet" if left else "the job was stopped"
-        ) + surplus
+        exiting = f"; {left} attempts have not exited yet" if left else ""
+        return f"the job was stopped{exiting}{surplus}"
     if job.progress.outcome:
         return f"{_schedule_note(state, job)}{progress.describe(store, job)}{_last_exit(state, row)}"
     if job.gang_failed:
@@ -95,21 +99,8 @@ def reason(
     if job.is_system and not job.desired:
         return f"no node is eligible: {describe_failures(nodes)}"
     if not len(job.pending):
-        attempts = "1 attempt is" if job.live == 1 else f"{job.live} attempts are"
-        placed = "" if job.live == counts.running else f", {attempts} placed"
-        running = counts.running - sum(len(store.attempts.containers[at]) == 1 for at in _restarting(store, job))
-        unready = f", {counts.ready} ready" if counts.ready < running else ""
-        failure = _probe_failure(store, job) if job.live > counts.ready else ""
-        live = f"{running} of {job.desired} allocations run{unready}{placed}{failure}{notes}"
-        endings = {"complete": counts.complete, "failed": counts.failed, "lost": counts.lost, "stopped": counts.stopped}
-        ended = ", ".join(f"{count} {name}" for name, count in endings.items() if count)
-        stopping = "; stopping allocations are placed again once their exit is reported" if counts.stopping else ""
-        past = f"; ended: {ended}" if ended else ""
-        missing = store.objects.missing(job.spec) if counts.placed else ()
-        live += "".join(f"; {why}" for why in missing)
-        if restarting := describe_restarting(store, job):
-            live += f"; {restarting}"
-        return f"{_schedule_note(state, job)}{live}{past}{stopping}{_last_exit(state, row)}"
+        placed = _describe_placed(store, job, counts, notes)
+        return f"{_schedule_note(state, job)}{placed}{_last_exit(state, row)}"
     wanted = job.desired + job.rollout.surge
     if job.delay.until_ms > now_ms:
         until = f"{format_time(job.delay.until_ms)}: {job.delay.reason}"
@@ -120,55 +111,96 @@ def reason(
         backoff_note = f"{counts.backing_off} of {wanted} allocations back off, the next for {wait_s:.1f} s more"
         removed = f"; {nearest.change}" if nearest and nearest.node not in store.nodes.slot_of else ""
         return f"{backoff_note}{_last_exit(state, row)}{removed}"
-    fitting = nodes["fit"]
     reserved = _reservation_note(state, job, now_ms) + _booking_note(store, job, now_ms)
     others = f"{_priority_note(state, job)}{reserved}{_held_for_restart(state, job)}{eviction_note}"
     waiting = f"{job.pending.ready_count() or len(job.pending)} of {wanted} allocations wait{others}"
-    held = f"; {blocking_budgets}" if blocking_budgets else ""
     if leaving := _preemption_note(state, job):
         return f"{waiting}; {leaving}"
     if reached := blocking_quota(state, job):
         return f"{waiting}; {reached.reason}; {reached.change}"
+    # The filters behind `nearest` know neither addresses nor dynamic ports, so those are reported separately.
     if full := _without_addresses(store, job):
-        waiting += f"; the subnet has too few free addresses on {_format_nodes([store.nodes.names[at] for at in full])}"
+        names = _format_nodes([store.nodes.names[slot] for slot in full])
+        waiting += f"; the subnet has too few free addresses on {names}"
         if not nearest:
             return f"{waiting}: add nodes, or stop other allocations there"
-    if exhausted := store.dynamic_ports.exhausted(job.namespace, job.free_ports_needed):
-        names = _format_nodes([store.nodes.names[slot] for slot in exhausted])
-        waiting += f"; too few dynamic host ports are free on {names}"
-        share = store.dynamic_ports.share(job.namespace)
-        if max(store.dynamic_ports.held_by(job.namespace).values(), default=0) + job.free_ports_needed > share:
-            waiting += f" within the share of {share} (skerry namespace set {job.namespace} host-ports=N raises it)"
+    if ports_note := _dynamic_ports_note(store, job):
+        waiting += ports_note
         if not nearest:
             return f"{waiting}: add nodes with other addresses, or declare fewer ports"
+    return waiting + _fit_note(state, job, nodes, nearest, now_ms, blocking_budgets, gang_capacity)
+
+
+def _describe_placed(store: StateStore, job: JobRecord, counts: AllocationCounts, notes: str) -> str:
+    """Describe a job without pending allocations: how many run, why others do not, and how many have ended."""
+    attempts = "1 attempt is" if job.live == 1 else f"{job.live} attempts are"
+    placed = "" if job.live == counts.running else f", {attempts} placed"
+    # An attempt whose only container awaits its restart has the state "running", but runs nothing.
+    running = counts.running - sum(len(store.attempts.containers[row]) == 1 for row in _restarting(store, job))
+    unready = f", {counts.ready} ready" if counts.ready < running else ""
+    failure = _probe_failure(store, job) if job.live > counts.ready else ""
+    live = f"{running} of {job.desired} allocations run{unready}{placed}{failure}{notes}"
+    endings = {"complete": counts.complete, "failed": counts.failed, "lost": counts.lost, "stopped": counts.stopped}
+    ended = ", ".join(f"{count} {name}" for name, count in endings.items() if count)
+    stopping = "; stopping allocations are placed again once their exit is reported" if counts.stopping else ""
+    past = f"; ended: {ended}" if ended else ""
+    missing = store.objects.missing(job.spec) if counts.placed else ()
+    live += "".join(f"; {why}" for why in missing)
+    if restarting := describe_restarting(store, job):
+        live += f"; {restarting}"
+    return f"{live}{past}{stopping}"
+
+
+def _dynamic_ports_note(store: StateStore, job: JobRecord) -> str:
+    """Name the nodes that have too few dynamic host ports for the job, or return ""."""
+    exhausted = store.dynamic_ports.exhausted(job.namespace, job.free_ports_needed)
+    if not exhausted:
+        return ""
+    names = _format_nodes([store.nodes.names[slot] for slot in exhausted])
+    note = f"; too few dynamic host ports are free on {names}"
+    share = store.dynamic_ports.share(job.namespace)
+    most_held = max(store.dynamic_ports.held_by(job.namespace).values(), default=0)
+    if most_held + job.free_ports_needed > share:
+        note += f" within the share of {share} (skerry namespace set {job.namespace} host-ports=N raises it)"
+    return note
+
+
+def _fit_note(
+    state: ClusterState,
+    job: JobRecord,
+    nodes: dict[str, int],
+    nearest: NearestNode | None,
+    now_ms: int,
+    blocking_budgets: str,
+    gang_capacity: tuple[int, int],
+) -> str:
+    """Say whether the pending allocations fit on the nodes, and if not, why. The arguments are those of `reason`."""
+    store, fitting = state.store, nodes["fit"]
+    members_now, members_if_empty = gang_capacity
+    budgets = f"; {blocking_budgets}" if blocking_budgets else ""
     if job.is_system:
         first = f"the first needs {nearest.node}: {nearest.change}" if nearest else "the next plan places one"
-        return f"{waiting}; {first}{held}"
+        return f"; {first}{budgets}"
     if job.spec.gang and store.has_stopping_member(job):
-        return f"{waiting}, all or none; they are placed together with the members that are still stopping"
+        return ", all or none; they are placed together with the members that are still stopping"
     if excluded := state.excluded_nodes(job):
         names = ", ".join(store.nodes.names[slot] for slot in excluded[:NODES_NAMED])
-        return f"{waiting}; the job keeps failing on {names}, so it waits for capacity on another node"
-    if 0 < gang_capacity[1] < job.pending.ready_count():
-        return (
-            f"{waiting}, all or none; even if nothing else ran, the nodes would "
-            f"have room for {gang_capacity[1]} at once"
-        )
+        return f"; the job keeps failing on {names}, so it waits for capacity on another node"
+    if 0 < members_if_empty < job.pending.ready_count():
+        return f", all or none; even if nothing else ran, the nodes would have room for {members_if_empty} at once"
     if fitting and job.spec.gang:
-        one = f"{waiting}, all or none; {fitting} of {nodes['nodes']} nodes have room for one"
-        if gang_capacity[0] < job.pending.ready_count():
-            return f"{one}, and together for {gang_capacity[0]}{held}"
+        room = f", all or none; {fitting} of {nodes['nodes']} nodes have room for one"
+        if members_now < job.pending.ready_count():
+            return f"{room}, and together for {members_now}{budgets}"
         if has_workload_rules(job.spec.rules):
-            return f"{one}, and together for all, unless its rules allow fewer at once{held}"
+            return f"{room}, and together for all, unless its rules allow fewer at once{budgets}"
         then = "once no member is in backoff" if job.pending.backing_off() else "so the next plan places them"
-        return f"{one}, and together for all, {then}"
+        return f"{room}, and together for all, {then}"
     if fitting:
-        return f"{waiting}; {fitting} of {nodes['nodes']} nodes fit, so the next plan places one"
+        return f"; {fitting} of {nodes['nodes']} nodes fit, so the next plan places one"
     near = f"; nearest is {nearest.node}: {nearest.change}" if nearest else ""
-    return (
-        f"{waiting}; 0 of {nodes['nodes']} nodes fit: "
-        f"{describe_failures(nodes)}{near}{held}{_no_fit_notes(state, job, now_ms)}"
-    )
+    failures = describe_failures(nodes)
+    return f"; 0 of {nodes['nodes']} nodes fit: {failures}{near}{budgets}{_no_fit_notes(state, job, now_ms)}"
 
 
 def blocking_quota(state: ClusterState, job: JobRecord) -> BlockingQuota | None:

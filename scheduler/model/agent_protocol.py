@@ -41,7 +41,7 @@ from scheduler.model.volumes import AssignedVolume, InventoryUpdate
 
 SESSION_PATH = "/v1/agents"
 PROVISIONAL_PATH = "/v1/agents/provisional"
-"""The same protocol, with the fork of a replica that has no quorum. See ``scheduler/provisional/DESIGN.md``."""
+"""The path for sessions with the fork of a replica that has no quorum. See ``scheduler/provisional/DESIGN.md``."""
 PROVISIONAL_REFUSAL = "provisional"
 """The code with which such a replica refuses a session at `SESSION_PATH`."""
 UNDECIDED_MAX = 1024

@@ -312,7 +312,7 @@ class AllocationStatus(Struct, frozen=True, gc=False, array_like=True):
     address: Ipv4Address = ""
     """The attempt's address in the node's subnet, if it has one."""
     containers: Annotated[tuple[ContainerStatus, ...], Meta(max_length=INIT_CONTAINERS_MAX + 1 + CONTAINERS_MAX)] = ()
-    """Its containers other than the init containers that run to completion. See `ContainerStatus`."""
+    """The attempt's containers, except the init containers that run to completion. See `ContainerStatus`."""
 
 
 class ReportStatus(Struct, frozen=True, gc=False, array_like=True, tag=5):

@@ -29,7 +29,7 @@ Stalled = tuple[Count, Count, Count]
 """Microseconds in which some process waited for each of `PRESSURES` (the kernel's pressure stall information)."""
 Permille = Annotated[int, Meta(ge=0, le=1000)]
 Pressure = tuple[Permille, Permille, Permille]
-"""The same as thousandths of the time between the last two samples."""
+"""The wait for each of `PRESSURES`, in thousandths of the time between the last two samples."""
 NO_PRESSURE: Final = (0, 0, 0)
 
 

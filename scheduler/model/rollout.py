@@ -73,7 +73,7 @@ NO_STEP: Final = Step((), (), Phase.DONE, 0, 0, None)
 def next_step(
     update: UpdatePolicy, fleet: Fleet, *, began_ms: int, promoted: bool, now_ms: int, needed: int = 0
 ) -> Step:
-    """Compute the next step of a rollout.
+    """Compute the next step of a rollout or drain: its phase, the allocations to stop, and the surge allocations.
 
     Args:
         update: The job's update policy.
@@ -87,16 +87,20 @@ def next_step(
     replica = np.arange(len(fleet.old)) < count
     ready_at = fleet.since_ms + np.where(fleet.old, 0, update.ready_ms)
     passes = fleet.since_ms > 0
-    # `now_ms` may lag: a slow clock or a delayed command
+    # `now_ms` may lag, through a slow clock or a delayed command. It is therefore used only for new allocations with a
+    # `ready_ms`. Otherwise running allocations could look unready, and would all be replaced at once.
     ready = passes & (fleet.old | (ready_at <= now_ms)) if update.ready_ms else passes
     old = fleet.old & replica
     updated, ready_count = count - _count(old), _count(ready[:count])
+
+    # Find the phase, and when time alone will change the result.
     draining, resumes = bool(_count(fleet.leaving)), False
     if began_ms == 0 or updated == ready_count == count:
         phase, deadline_ms = Phase.ROLLING if draining else Phase.DONE, None
     elif update.canary and not promoted and updated < count and _count((ready & ~old)[:count]) >= update.canary:
         phase, deadline_ms = Phase.CANARY, None
-    elif ready.all():  # whatever held it up is gone, and no allocation is left whose readiness could end a stall
+    elif ready.all():
+        # Only an allocation that becomes ready moves the deadline. None is left to do so, so the deadline restarts.
         phase, deadline_ms, resumes = Phase.ROLLING, None, True
     else:
         phase, deadline_ms = _progress(update, ready_at[ready & ~fleet.old], began_ms, now_ms)
@@ -106,26 +110,45 @@ def next_step(
         due.append(deadline_ms)
     due_ms = min(due, default=None)
     if updated == count and not draining and not fleet.surge:  # the common case: waiting for replacements
-        return Step((), (), phase, updated, ready_count, due_ms)
+        return Step(stop=(), moved=(), phase=phase, updated=updated, ready=ready_count, due_ms=due_ms)
+
+    # Choose the allocations that the update replaces (`rolled`). Stopping one that is not ready costs no budget.
     outdated = _replaceable(update, old, updated, promoted) & (began_ms > 0 and phase is not Phase.CANARY)
-    rolled = (outdated | (fleet.old & ~replica & ~ready)) & (began_ms > 0 and phase is Phase.ROLLING)
+    useless_surge = fleet.old & ~replica & ~ready
+    rolled = (outdated | useless_surge) & (began_ms > 0 and phase is Phase.ROLLING)
     if fleet.held is not None:
         rolled &= ~fleet.held
     budget = update.unavailable_max - (count - _count(ready)) if update.is_rolling else count
     rolled = _within_budget(rolled, ready, budget)
+
+    # Choose the allocations that leave draining nodes (`moved`), with the budget that the update has left.
     moved = _within_budget(fleet.leaving & ~rolled, ready, budget - _count(rolled & ready))
     tied = False
     if fleet.tied is not None and update.is_rolling:
+        # Tied allocations get no replacement to wait for. They stop together, once the rest of the job can bear it.
         unavailable_elsewhere = _count(((~ready | rolled) & ~fleet.tied)[:count])
         tied = unavailable_elsewhere < max(1, update.unavailable_max)
         moved = (fleet.leaving & ~rolled & (fleet.tied | ~ready)) if tied else moved
-    if needed:
+    if needed:  # the disruption budget
         moved = _within_budget(moved, passes, _count(passes & ~rolled) - needed)
+
+    # Ask for surge allocations for the healthy replicas that must go, but could not be stopped in this step.
     stays = ~(rolled | moved)
     waiting = _count(((outdated | fleet.leaving) & passes & stays)[:count])
     surge = _surge(update, count, waiting, passes & stays, ready & stays)
     stop, moves = (tuple(flags.nonzero()[0].tolist()) for flags in (~stays, moved))
-    return Step(stop, moves, phase, updated, ready_count, due_ms, surge, _count(ready[count:]), resumes, tied)
+    return Step(
+        stop=stop,
+        moved=moves,
+        phase=phase,
+        updated=updated,
+        ready=ready_count,
+        due_ms=due_ms,
+        surge=surge,
+        surge_ready=_count(ready[count:]),
+        resumes=resumes,
+        tied=tied,
+    )
 
 
 def _surge(update: UpdatePolicy, count: int, waiting: int, passes: NDArray[np.bool_], ready: NDArray[np.bool_]) -> int:

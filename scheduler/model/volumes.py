@@ -33,10 +33,10 @@ class VolumeState(StrEnum):
     """What the cluster knows about the files of a volume."""
 
     NEW = "new"
-    """They have not been created yet, so no workload has used them."""
+    """The files have not been created yet, so no workload has used them."""
     READY = "ready"
     MISSING = "missing"
-    """They existed, but the node no longer has them."""
+    """The files existed, but the node no longer has them."""
     UNKNOWN = "unknown"
     """The node has them, but the cluster has no record of the volume, as after a restore."""
 

@@ -58,7 +58,7 @@ STEP_ENTRIES: Final = 500
 _ITEMS_PER_ENTRY: Final = 16
 """This many jobs, ports or labels inside an entry are as much work as another entry."""
 _BYTES_PER_ENTRY: Final = 256
-"""The same for the encoded rules of a policy."""
+"""This many bytes of a policy's encoded rules are as much work as another entry."""
 _UNEVEN: Final = ("services", "policies", "jobs")
 """The lists whose entries differ much in size."""
 
@@ -89,7 +89,7 @@ class _Part:
 
     @cached_property
     def packed(self) -> list[tuple[bytes, int]]:
-        """The same pages for `CatalogBatch.parts`, each with its size before compression."""
+        """The compressed pages for `CatalogBatch.parts`, each with its size before compression."""
         encoded = map(msgspec.msgpack.encode, paginate(self._update, PAGE_BYTES_MAX))
         return [(pack(page), len(page)) for page in encoded]
 
@@ -140,7 +140,7 @@ class CatalogFeed:
     def __init__(self, state: ClusterState, *, name_all_jobs: bool = True) -> None:
         self._listing = None if name_all_jobs else Listing()
         self.catalog = Catalog()
-        """It is consistent only while the feed is not stale."""
+        """The catalog is consistent only while the feed is not stale."""
         self.version = 0
         """Counts the changes of `catalog`. Unlike an index, it has a meaning only for this feed."""
         self.sealed_version = 0
@@ -410,34 +410,25 @@ class CatalogFeed:
         return slots
 
     def _delta(self, store: StateStore, slots: Mapping[int, Collection[int]], names: Iterable[str]) -> CatalogUpdate:
+        """Derive some entries from the state again, and return how they differ from the catalog.
+
+        Args:
+            store: The state.
+            slots: By node, the rows of the attempts that may have changed. `REGISTRATION` stands for the node itself.
+            names: The jobs, services and network policies that may have changed.
+        """
         now = self.catalog
         services, gone_services = _compare(now.services, {name: self._service(store, name) for name in names})
         policies, gone_policies = _compare(now.policies, {name: _policy(store, name) for name in names})
-        endpoints: dict[tuple[str, int], Endpoint] = {}
-        gone_endpoints: list[tuple[str, int]] = []
-        for slot, rows in slots.items():
-            listed, live = self._on_node.setdefault(slot, {}), store.nodes.with_endpoints.get(slot, ())
-            for row in rows:
-                old, new = listed.get(row), self._endpoint(store, slot, row) if row in live else None
-                if old == new:
-                    continue
-                if new is not None:
-                    listed[row] = endpoints[new.allocation, new.epoch] = new
-                    self._count(new, 1)
-                else:
-                    del listed[row]
-                if old is not None:
-                    self._count(old, -1)
-                    if (old.allocation, old.epoch) not in endpoints:  # `new` may be another attempt in a reused row
-                        gone_endpoints.append((old.allocation, old.epoch))
-                    self.reuse_guard.on_replaced(store, slot, old, new)
-            self._audience.is_everyone |= self.reuse_guard.is_reuse_near(store, slot, rows)
-        on_slots = [store.nodes.names[slot] for slot, rows in slots.items() if REGISTRATION in rows]
-        nodes, gone_nodes = _compare(now.nodes, {name: _node(store, name) for name in on_slots})
-        touched = {key[0].rpartition(".")[0]: None for key in (*endpoints, *gone_endpoints)}
+        endpoints, gone_endpoints = self._update_endpoints(store, slots)
+        changed_nodes = [store.nodes.names[slot] for slot, rows in slots.items() if REGISTRATION in rows]
+        nodes, gone_nodes = _compare(now.nodes, {name: _node(store, name) for name in changed_nodes})
+        # A job has an entry only while it has endpoints, so a change of its endpoints may add or remove the entry.
+        touched = {allocation.rpartition(".")[0]: None for allocation, _ in (*endpoints, *gone_endpoints)}
         jobs, gone_jobs = _compare(now.jobs, {name: self._job(store, name) for name in (*names, *touched)})
         gateways = {address: None for feature in store.features for address in feature.gateway_addresses()}
         if store.log_version:
+            # All replicas record gateways by now. This entry tells readers that the list is complete.
             gateways[LOCAL_GATEWAY] = None
         return CatalogUpdate(
             0,
@@ -456,6 +447,36 @@ class CatalogFeed:
             gateways=tuple(address for address in gateways if address not in now.gateways),
             gone_gateways=tuple(address for address in now.gateways if address not in gateways),
         )
+
+    def _update_endpoints(
+        self, store: StateStore, slots: Mapping[int, Collection[int]]
+    ) -> tuple[dict[tuple[str, int], Endpoint], list[tuple[str, int]]]:
+        """Derive the endpoints of these rows again, and update the feed's indexes of endpoints.
+
+        Returns:
+            The new or changed endpoints by (allocation, epoch), and the keys of the endpoints that are gone.
+        """
+        endpoints: dict[tuple[str, int], Endpoint] = {}
+        gone_endpoints: list[tuple[str, int]] = []
+        for slot, rows in slots.items():
+            listed, live = self._on_node.setdefault(slot, {}), store.nodes.with_endpoints.get(slot, ())
+            for row in rows:
+                old = listed.get(row)
+                new = self._endpoint(store, slot, row) if row in live else None
+                if old == new:
+                    continue
+                if new is not None:
+                    listed[row] = endpoints[new.allocation, new.epoch] = new
+                    self._count(new, 1)
+                else:
+                    del listed[row]
+                if old is not None:
+                    self._count(old, -1)
+                    if (old.allocation, old.epoch) not in endpoints:  # `new` may be another attempt in a reused row
+                        gone_endpoints.append((old.allocation, old.epoch))
+                    self.reuse_guard.on_replaced(store, slot, old, new)
+            self._audience.is_everyone |= self.reuse_guard.is_reuse_near(store, slot, rows)
+        return endpoints, gone_endpoints
 
     def _endpoint(self, store: StateStore, slot: int, row: int) -> Endpoint | None:
         """Return the endpoint of a live attempt, or None if it is not to be listed."""

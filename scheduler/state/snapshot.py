@@ -227,7 +227,8 @@ class FrozenState:
         self.term = term
         sections = store.sections()
         if not store.log_version:
-            # Release 0.1.0 rejects a snapshot with these sections. That is right only once it cannot follow the log.
+            # Only commands newer than release 0.1.0 fill these sections, and none has been applied. Leaving them out
+            # does not let 0.1.0 read the snapshot: the head always has the current `FORMAT`, which it rejects.
             for name in SECTIONS_SINCE_0_2:
                 del sections[name]
         self._sections: Sections = tuple((name, section.freeze()) for name, section in sections.items())

@@ -253,7 +253,14 @@ class StateStore:
         adopted: ProvisionalAttempt | None = None,
         behind: bool = False,
     ) -> list[int]:
-        """Add an attempt for each (ordinal, slot), allocate its amounts and ports, and return the rows."""
+        """Add an attempt for each (ordinal, slot), allocate its amounts and ports, and return the rows.
+
+        The attempts of an allocation form a chain, from `job.newest` back through `previous`. A new attempt becomes
+        the head. With `behind`, as for the target of a migration, it is linked in behind the head instead. See `place`
+        for `adopted`.
+
+        Every placement passes through here, so work that concerns the whole job is done once, after the loop.
+        """
         attempts, nodes = self.attempts, self.nodes
         epoch = index if adopted is None else adopted.epoch
         backing_off = job.pending.backing_off()
@@ -287,8 +294,10 @@ class StateStore:
                 attempts.drivers[row] = driver
             if job.spec.workload.on_disconnect == "replace":
                 attempts.replaceable[row] = 1
+            # `_inherit_from` skips attempts that were ordered to stop, but a limit per index must outlast a preemption
+            # or a migration.
             if not is_first and job.spec.batch.backoff_limit_per_index is not None and self._is_current(job, before):
-                attempts.failures[row] = attempts.failures[before]  # also after a preemption or a migration
+                attempts.failures[row] = attempts.failures[before]
             if behind:
                 attempts.link(before, row)
             else:

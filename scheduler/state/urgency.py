@@ -150,7 +150,7 @@ class ReuseGuard:
         self._unbatched: dict[int, _Released] = {}
         """By slot, what was released since the last batch began."""
         self._in_batch: dict[int, _Released] = {}
-        """The same for the batch that is being sent."""
+        """By slot, the releases in the batch that is being sent."""
 
     def on_replaced(self, store: StateStore, slot: int, endpoint: Endpoint, new: Endpoint | None) -> None:
         """Record that an endpoint has changed or ended, which may have released its address."""

@@ -376,26 +376,34 @@ def _count_ready(store: StateStore, job: JobRecord) -> int:
 
 
 def state_of(store: StateStore, job: JobRecord, state_counts: AllocationCounts) -> JobState:
-    """Return the job's state. `state_counts` is the result of `counts`."""
+    """Return the state that users see for a job. `state_counts` is the result of `counts`.
+
+    Conditions of the job as a whole come first. If none applies, `job_state` decides from the counts of allocations.
+    """
     if job.quarantine:
         return JobState.QUARANTINED
-    if job.status.awaited:
+    if job.status.awaited:  # it waits for its dependencies
         return JobState.PENDING
+    # A rule may have ended the run early. A periodic job shows that only until the attempts have stopped, because
+    # another run follows.
     if not job.stopped and (job.spec.cron == NO_CRON or state_counts.stopping):
-        if (outcome := job.progress.outcome) and not outcome.is_success:
+        outcome = job.progress.outcome
+        if outcome and not outcome.is_success:
             return JobState.FAILED
         if outcome:
             return JobState.STOPPING if state_counts.stopping else JobState.COMPLETE
+    # A work queue starts nothing after its first success, but runs until the other allocations have ended.
     if job.progress.closed and job.live and not job.stopped:
         return JobState.RUNNING
+    # Overlapping runs are jobs of their own. An idle periodic job shows their state.
     if not job.live and not state_counts.waiting and (runs := store.jobs.overlapping_runs(job)):
         return JobState.RUNNING if any(run.live for run in runs) else JobState.PENDING
     complete, broken = _count_finished(store, job)
     if job.gang_failed and not state_counts.stopping:
-        broken = job.replicas - complete
+        broken = job.replicas - complete  # no member of a failed gang is retried
     return job_state(
         stopped=job.stopped,
-        replicas=job.admitted or job.desired if job.spec.batch.parallelism else job.desired,
+        replicas=(job.admitted or job.desired) if job.spec.batch.parallelism else job.desired,
         live=count_unfinished(store, job),
         running=state_counts.running,
         waiting=state_counts.waiting,

@@ -246,26 +246,29 @@ class Autoscaler(Controller):
         return max(1, job.desired) / max(1, total)
 
     def _evaluate(self, job: JobRecord, services: Sequence[str]) -> AutoscaleJob | None:
-        """Read a job's metrics, and return the command for the count that it should have, if that is another."""
+        """Read a job's metrics, and return the command that scales it, or None if its replica count should stay.
+
+        This also records the readings and the reason for `status`. `services` are the services that select the job.
+        """
         store, policy, now_s, now_ms = self._state.store, job.spec.autoscaling, self._now_s(), self._wall_ms()
         assert policy is not None, "the job is in the index of autoscaled jobs"
-        tracked = self._tracked.get(job.number) or self._tracked.setdefault(job.number, _Tracked(policy))
-        if tracked.recommender.policy != policy or now_s > tracked.evaluated_s + FRESH_S:
-            tracked.recommender = Recommender(policy)  # the load during a pause of this process is unknown too
-        tracked.evaluated_s = now_s
+        tracked = self._track(job, policy, now_s)
 
         # One attempt per allocation: a migration or a lost node may leave a second copy running, which is no demand.
         rows = [job.newest_row(ordinal) for ordinal in range(job.wanted)]
         live = {
-            (job.allocation(at), store.attempts.epoch[row]): row for at, row in enumerate(rows) if store.is_live(row)
+            (job.allocation(ordinal), store.attempts.epoch[row]): row
+            for ordinal, row in enumerate(rows)
+            if store.is_live(row)
         }
         ready = [attempt for attempt, row in live.items() if store.attempts.is_ready(row)]
-        unready = [attempt[0] for attempt, row in live.items() if not store.attempts.is_ready(row)]
+        unready = [allocation for (allocation, _), row in live.items() if not store.attempts.is_ready(row)]
         traffic = self._measurements.traffic({service: self._share(job, service) for service in services})
         demand = self._measurements.demand(ready, unready, job.replicas, tracked.cores_per_replica)
         if ready and not demand.missing and not job.rollout.surge:
             tracked.cores_per_replica = demand.cores / len(ready)
         tracked.metrics = tuple(self._read(job, metric, traffic, demand) for metric in policy.metrics)
+        # Forecasts are made for the policy's first metric.
         load = None if tracked.metrics[0].missing else tracked.metrics[0].total
         if (predictor := self._histories.predictor(job)) is not None:
             predictor.observe(now_ms, load)
@@ -281,16 +284,17 @@ class Autoscaler(Controller):
             ready=is_ready,
         )
         recommended = self._feasible(job, recommended, is_ready)
-        until_s, refused, message = tracked.rejected
-        if recommended.replicas == refused and now_s < until_s:
-            recommended = Recommendation(
-                job.replicas, f"{recommended.reason}; {refused} replicas were rejected: {message}"
-            )
+        # Apply would probably reject the same count again, and every try costs a log entry.
+        retry_at_s, rejected_count, message = tracked.rejected
+        if recommended.replicas == rejected_count and now_s < retry_at_s:
+            reason = f"{recommended.reason}; {rejected_count} replicas were rejected: {message}"
+            recommended = Recommendation(job.replicas, reason)
         tracked.reason = recommended.reason
         if now_s >= tracked.point_s + POINT_INTERVAL_S:
             tracked.point_s = now_s
             forecast = predictor.forecast.at(now_ms) if predictor and predictor.forecast else None
             tracked.series.append(Point(now_ms, job.replicas, len(ready), load, forecast, *self._shown(traffic)))
+
         if recommended.replicas == job.replicas:
             return None
         self._trace.emit(
@@ -307,10 +311,23 @@ class Autoscaler(Controller):
             job.id, job.version, job.submitted_index, recommended.replicas, recommended.reason[:REASON_MAX], now_ms
         )
 
+    def _track(self, job: JobRecord, policy: Autoscaling, now_s: float) -> _Tracked:
+        """Return the leader's record of a job that is evaluated now.
+
+        The recommender starts afresh if the policy has changed. It does so too after a gap in the evaluations, such as
+        a pause of this process, because the load during the gap is unknown.
+        """
+        tracked = self._tracked.get(job.number) or self._tracked.setdefault(job.number, _Tracked(policy))
+        if tracked.recommender.policy != policy or now_s > tracked.evaluated_s + FRESH_S:
+            tracked.recommender = Recommender(policy)
+        tracked.evaluated_s = now_s
+        return tracked
+
     def _missing_gateways(self) -> str:
         return self._measurements.missing_gateways(sorted(self._table.gateways.number_of))
 
     def _shown(self, traffic: Traffic) -> tuple[float | None, float | None, float | None, int | None]:
+        """Return the traffic fields of a `Point`. They are unknown while a gateway's report is missing."""
         if self._missing_gateways():
             return None, None, None, None
         return traffic.requests_per_s, traffic.errors_per_s, traffic.concurrency, traffic.queued

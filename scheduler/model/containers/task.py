@@ -430,7 +430,7 @@ class HostAlias(_Fields, frozen=True):
     ip: IpAddress
     """The address."""
     hostnames: Annotated[tuple[DomainName, ...], Meta(max_length=32)] = ()
-    """Its names."""
+    """The host names for the address."""
 
 
 class DnsOption(_Fields, frozen=True):
@@ -439,7 +439,7 @@ class DnsOption(_Fields, frozen=True):
     name: Annotated[str, Meta(pattern=r"^[-_a-zA-Z0-9]+$(?!\n)", max_length=64)]
     """The option, such as `ndots`."""
     value: Annotated[str, Meta(pattern=r"^[-._a-zA-Z0-9]*$(?!\n)", max_length=64)] | None = None
-    """Its value as text, such as `"2"`."""
+    """The option's value as text, such as `"2"`."""
 
 
 class DnsConfig(_Fields, frozen=True):
@@ -733,7 +733,7 @@ class NamedContainer(Container, frozen=True, kw_only=True, omit_defaults=True, f
     name: Name
     """A name that is unique within the job."""
     resources: ContainerResources | None = None
-    """Its own requests and limits. An init container without them has the main container's, unless it is a sidecar."""
+    """Requests and limits. An init container without them has the main container's, unless it is a sidecar."""
 
 
 class InitContainer(NamedContainer, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):

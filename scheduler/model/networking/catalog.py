@@ -184,16 +184,17 @@ class Endpoint(Struct, frozen=True, gc=False):
     ports: tuple[PortMapping, ...]
     ready: bool
     terminating: bool = False
-    """It has a stop order, or its node is lost. Even `publish_not_ready` excludes it."""
+    """The attempt has a stop order, or its node is lost. Even `publish_not_ready` excludes it."""
     canary: bool = False
-    """It is a canary of a rollout that has not been promoted."""
+    """The attempt is a canary of a rollout that has not been promoted."""
     last_known: bool = False
-    """It was ready or restarting when contact was lost, and may still run. It gets traffic only while none is ready.
+    """The attempt was ready or restarting when contact was lost, and may still run.
 
+    It gets traffic only while no endpoint is ready.
     This overrides `terminating`, which stays set for the agents and gateways that do not know this field.
     """
     restarting: bool = False
-    """It was ready until a container exited, and its node is restarting that. See `Catalog.restarting_delta`."""
+    """The attempt was ready until a container exited, which is now restarting. See `Catalog.restarting_delta`."""
 
     @property
     def job(self) -> str:

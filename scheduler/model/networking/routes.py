@@ -23,10 +23,23 @@ WEIGHT_MAX: Final = 1_000_000
 DURATION_MS_MAX: Final = 86_400_000
 
 REWRITTEN_HEADERS: Final = (
-    "connection", "content-length", "expect", "host", "keep-alive", "proxy", "proxy-authenticate",
-    "proxy-authorization", "proxy-connection", "te", "trailer", "transfer-encoding", "upgrade", "x-forwarded-for",
-    "x-forwarded-host", "x-forwarded-proto",
-)  # fmt: skip
+    "connection",
+    "content-length",
+    "expect",
+    "host",
+    "keep-alive",
+    "proxy",
+    "proxy-authenticate",
+    "proxy-authorization",
+    "proxy-connection",
+    "te",
+    "trailer",
+    "transfer-encoding",
+    "upgrade",
+    "x-forwarded-for",
+    "x-forwarded-host",
+    "x-forwarded-proto",
+)
 """The gateway removes or replaces these before it looks at a route."""
 
 _LABEL: Final = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"

@@ -39,11 +39,11 @@ class Attempt(Struct, frozen=True, gc=False, omit_defaults=True):
     cpus: tuple[int, ...] = ()
     """The exclusive CPUs."""
     containers: tuple[ContainerStatus, ...] = ()
-    """Its containers and sidecars, if it has several, once all of them have been started."""
+    """The attempt's containers and sidecars, if it has several, once all of them have been started."""
     version: int = 0
     """The version of the job that it runs. An attempt that a rollback keeps gets the rollback's version."""
     on_all_addresses: bool = False
-    """Its node has no bridge network, and so cannot limit `ports` to the node's address."""
+    """The attempt's node has no bridge network, and so cannot limit `ports` to the node's address."""
 
 
 class Allocation(Attempt, frozen=True, gc=False, kw_only=True):

@@ -81,12 +81,15 @@ class Budgets:
         rows, allowed = self._budgeted_rows()
         below = self._attempts.priority.gather(rows) < priority
         rows, allowed = rows[below], allowed[below]
-        place = self._attempts.job.gather(rows) << 32
+        # The attempts that share a budget form a group: those of one job, or of one job on one node.
+        group_key = self._attempts.job.gather(rows) << 32
         if not anywhere:
-            place |= self._attempts.node.gather(rows)
-        order = np.lexsort((self._attempts.priority.gather(rows), place))  # lowest priority first within each group
-        _, first, group = np.unique(place[order], return_index=True, return_inverse=True)
-        return self._protected(rows[order][np.arange(len(rows)) - first[group] >= allowed[order]])
+            group_key |= self._attempts.node.gather(rows)
+        order = np.lexsort((self._attempts.priority.gather(rows), group_key))  # lowest priority first in each group
+        _, group_start, group = np.unique(group_key[order], return_index=True, return_inverse=True)
+        rank_in_group = np.arange(len(rows)) - group_start[group]
+        exceeds_budget = rank_in_group >= allowed[order]
+        return self._protected(rows[order][exceeds_budget])
 
     def _budgeted_rows(self) -> tuple[Int64s, Int64s]:
         """Return the ready attempts of jobs with a budget, and for each how many stops its job allows."""

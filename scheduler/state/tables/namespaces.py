@@ -201,7 +201,11 @@ def over_quota(
 
 
 def set_namespace(table: NamespaceTable, index: int, command: SetNamespace) -> NamespaceResult:
-    """Change a namespace's quotas, shares, weight and minimum isolation."""
+    """Change a namespace's quotas, shares, weight and minimum isolation. Settings that the command omits are kept.
+
+    The command lists quotas and shares together. A name in `LIMITS` sets the namespace's share of a cluster-wide limit,
+    such as stored bytes. Any other name sets a quota on what its allocations request, such as CPU.
+    """
     namespace, before = command.namespace, table.get(command.namespace)
     basis = NamespaceRow(namespace, {}) if command.reset else before
     unknown = [name for name in (*command.put, *command.remove) if not is_dimension(name) and name not in LIMITS]
@@ -242,7 +246,7 @@ def set_namespace(table: NamespaceTable, index: int, command: SetNamespace) -> N
     row = NamespaceRow(namespace, in_order(quota), command.weight or basis.weight, minimum, shares)
     if row == before:
         return NamespaceResult(index=index, namespace=namespace, outcome="unchanged")
-    if row == NamespaceRow(namespace, {}):
+    if row == NamespaceRow(namespace, {}):  # a namespace with only defaults must not count towards `NAMESPACES_MAX`
         table.named.remove(namespace)
     else:
         table.named.put(row)

@@ -380,9 +380,9 @@ class NodeTable:
         self.dynamic_held = Counter[str]()
         """How many dynamic host ports are held, by node address."""
         self.dynamic_held_by: dict[str, Counter[str]] = {}
-        """The same for each namespace that holds any."""
+        """`dynamic_held` for each namespace that holds any."""
         self._dynamic_held_on: dict[int, Counter[str]] = {}
-        """The same by slot and namespace."""
+        """How many dynamic host ports are held, by slot and namespace."""
         self.endpoints_changed: dict[int, dict[int, None]] = {}
         """Slots whose registration or endpoints changed since the last catalog update, with the rows that may have."""
         self.draining: dict[int, None] = {}

@@ -27,7 +27,7 @@ class RouteTable:
         self.changed = False
         """Whether a route changed since the catalog was last updated."""
         self.gateways_changed = False
-        """The same for the addresses of the gateways, which a feature stores."""
+        """Whether the gateways' addresses, which a feature stores, changed since the catalog was last updated."""
 
     def sections(self) -> dict[str, Section]:
         """Return the replicated sections by name."""

@@ -23,7 +23,10 @@ T = TypeVar("T")
 OVER_LIMIT: Final = "over-limit"
 NO_CHARGE: Final[Amounts] = {}
 _SENSITIVE: Final = ("job-bytes", "route-bytes", "object-bytes", "old-object-bytes")
-"""Their usage tells the length of hidden values, and read tokens see rejections in plans, merges and skipped runs."""
+"""Limits whose usage reveals the length of hidden values.
+
+Read tokens can see rejections, in plans, merges and skipped runs.
+"""
 
 
 def encoded_bytes(value: object) -> int:

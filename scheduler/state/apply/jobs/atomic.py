@@ -6,7 +6,7 @@ Every check runs before the first change. The limits that jobs share are checked
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from msgspec.structs import replace
 
@@ -32,27 +32,19 @@ def submit_all(store: StateStore, index: int, command: SubmitJobs) -> AtomicResu
     if len(submissions) < len(command.jobs):
         return AtomicResult(index=index, code="bad-job", message="a job is named twice", hint="name each job once")
     digest = job_lifecycle.request_digest("submit-all", [command.jobs])
-    earlier = {
-        name: job_lifecycle.repeated_result(store.jobs.get(name), name, command.request_id, digest, index)
-        for name in submissions
-    }
-    if remembered := [result for result in earlier.values() if result is not None]:
-        if reused := next((result for result in remembered if result.code), None):
-            return _rejected(reused)
-        first = remembered[0]
-        jobs = tuple(
-            result or replace(first, job=name, version=0, outcome="forgotten") for name, result in earlier.items()
-        )
-        return AtomicResult(index=first.index, jobs=jobs, timestamp_us=first.timestamp_us)
+    if repeated := _repeated_result(store, index, submissions, command.request_id, digest):
+        return repeated
     submissions = {
         name: replace(submission, job=job_lifecycle.submitted_spec(store, store.jobs.get(name), submission.job))
         for name, submission in submissions.items()
     }
     if rejection := first_rejection(store, index, submissions):
         return _rejected(rejection)
+    # Finished jobs may have to be collected to keep the namespaces within their limits.
     garbage = admission.find_room(store, index, [submission.job for submission in submissions.values()])
     if isinstance(garbage, JobResult):
         return _rejected(garbage)
+    # Every check has passed. The state changes only from here on, so nothing ever needs to be undone.
     results = [
         job_lifecycle.put_checked(store, store.jobs.get(name), index, submission, digest)
         for name, submission in submissions.items()
@@ -65,6 +57,27 @@ def submit_all(store: StateStore, index: int, command: SubmitJobs) -> AtomicResu
         timestamp_us=store.jobs.history.now_us,
         changes=(*collected, *(change for result in results for change in result.changes)),
     )
+
+
+def _repeated_result(
+    store: StateStore, index: int, names: Iterable[str], request_id: str, digest: bytes
+) -> AtomicResult | None:
+    """Return the response to a retry of an applied request, or None if no job remembers the request ID.
+
+    The request was atomic, so one job that remembers it proves that it was applied to all.
+    """
+    earlier = {
+        name: job_lifecycle.repeated_result(store.jobs.get(name), name, request_id, digest, index) for name in names
+    }
+    remembered = [result for result in earlier.values() if result is not None]
+    if not remembered:
+        return None
+    for result in remembered:
+        if result.code:  # the ID was used for a different request
+            return _rejected(result)
+    first = remembered[0]
+    jobs = tuple(result or replace(first, job=name, version=0, outcome="forgotten") for name, result in earlier.items())
+    return AtomicResult(index=first.index, jobs=jobs, timestamp_us=first.timestamp_us)
 
 
 def first_rejection(store: StateStore, index: int, submissions: Mapping[str, SubmitJob]) -> JobResult | None:

@@ -356,18 +356,27 @@ def reconcile(
     is_periodic = job.spec.cron != NO_CRON or (before is not None and before.cron != NO_CRON)
     if job.is_system:
         follow_nodes(store, job, range(len(store.nodes)), index)
-    if job.rollout.surge > (surge_max := min(job.spec.update.surge_max, job.replicas)):
+
+    # Stop the allocations that the new version does not want.
+    surge_max = min(job.spec.update.surge_max, job.replicas)
+    if job.rollout.surge > surge_max:
         _set_surge(store, job, surge_max, index)
     if not job.spec.ordered:  # otherwise `progress` stops them one at a time
         store.order_stops(job, job.wanted, index)
     if before is not None and before.priority != job.spec.priority:
         store.update_priority(job)
+
+    # Replace outdated attempts: step by step in a rollout, and otherwise all at once. A periodic job changes with its
+    # next run instead, and `OnDelete` leaves running attempts alone.
     if not in_place:
         if job.rollout.is_active:
             changes = advance(store, job, index, time_ms)
         elif before is not None and job.spec.cron == NO_CRON and not job.spec.update.on_delete:
-            store.order_stops(job, 0, index)  # a periodic job changes with its next run instead
+            store.order_stops(job, first=0, index=index)
     store.forget_surplus(job)
+
+    # Queue the missing allocations. Two common cases need not examine every allocation: a job that starts from nothing
+    # needs all of them, and a change in place can only have added some at the end.
     if old_replicas == 0 and job.live == 0 and not (job.awaits_first_run or job.is_system or job.status.awaited):
         job.pending.clear()
         job.pending.add_ready(range(job.admitted))
@@ -400,8 +409,11 @@ def revise(
     """Make `spec` the job's next version and current revision. The caller saves and reconciles the job.
 
     The previous revision is archived, unless a stopped job returns with the same specification. With `restarts`,
-    running attempts are replaced even if they match `spec`.
+    running attempts are replaced even if they match `spec`. An automatic rollback passes the version that it replaces
+    as `rolled_back_from`.
     """
+    # With a rolling strategy, the old attempts outlive this change, and a rollout replaces them. `OnDelete` has no
+    # rollout, except for a restart or a rollback: its old attempts go on counting as current, from `kept_from` on.
     keeps_running = job.version > 0 and not job.stopped and spec.update.is_rolling and not job.status.awaited
     rolling_out = keeps_running and (restarts or rolled_back_from > 0 or not spec.update.on_delete)
     kept_from = job.current_from if keeps_running and not rolling_out else 0
@@ -410,13 +422,14 @@ def revise(
     if is_new:
         archive_revision(store, job, index)
     if spec.ordered and keeps_running:
+        # Ordinals that have started before need not wait for their predecessors again.
         job.progress = Progress(started=max(job.progress.started, job.admitted))
     elif spec.cron != NO_CRON and job.progress.since_ms and not job.stopped:  # the active run goes on, with its timeout
         job.progress = replace(initial_progress(spec), since_ms=job.progress.since_ms)
     else:
         job.progress = initial_progress(spec)
     job.version += 1
-    store.holds.release(job, NOMINATED)
+    store.holds.release(job, NOMINATED)  # their nodes were chosen for the old specification
     job.put(spec)
     job.revision_start = job.version
     job.status = JobStatus(
@@ -433,6 +446,7 @@ def revise(
         promoted=rolled_back_from > 0,  # nobody is there to promote the canaries of an automatic rollback
         surge=0 if job.is_system else job.rollout.surge,
     )
+    # Scheduled times before this revision do not count as missed runs.
     cursor_ms = 0 if spec.cron == NO_CRON else max(job.runs.cursor_ms, time_ms)
     runs = replace(job.runs, start_index=0, cursor_ms=cursor_ms)
     # Most jobs use none of these structs, and share the defaults to save memory.

@@ -95,7 +95,15 @@ def _count_member(store: StateStore, job: JobRecord, slot: int, sign: int) -> No
 def next_gang_action(
     store: StateStore, job: JobRecord, now_ms: int, may_fit: Callable[[list[int]], bool]
 ) -> GangAction | None:
-    """Decide what to do about a gang that may be incomplete.
+    """Decide what to do about a gang that may be incomplete. None means nothing.
+
+    A gang is incomplete if some members take up capacity while others cannot be placed. That capacity does no useful
+    work, and two such gangs could wait for each other forever. The actions are:
+
+    - start-timer, clear-timer: record that the gang has become incomplete, or no longer is.
+    - requeue: the timer has run out, so stop all members and place the gang again as a whole.
+    - release-holds: instead of a requeue if members must not be stopped, free only the capacity held for missing ones.
+    - fail: a member will never be retried, so stop the others.
 
     Args:
         store: The state.
@@ -104,30 +112,41 @@ def next_gang_action(
         may_fit: Whether capacity is expected for these ordinals without stopping other members.
     """
     since_ms = job.gang_status.incomplete_ms
-    idle: GangAction | None = "clear-timer" if since_ms else None
+    reset_timer: GangAction | None = "clear-timer" if since_ms else None
     if job.stopped or job.quarantine or job.gang_failed or job.progress.outcome or not (job.live or len(job.pending)):
-        return idle
+        return reset_timer
     rows = [row for row in job.newest[: job.replicas].tolist() if row != NONE]
     # A rollout and a budget promise to keep members available. They do not protect capacity that no member uses.
     is_protected = job.rollout.is_active or bool(store.budgets.violation(rows))
     if is_protected and not store.holds.has(job, (HoldKind.GANG,)):
-        return idle
+        return reset_timer
     if not is_protected and any(_failed_permanently(store, job, row) for row in rows):
         return "fail"
     pending = sorted([*job.pending.ready(), *job.pending.in_backoff()])
-    if not pending or not (job.live or store.holds.has(job, NOMINATED)) or store.has_stopping_member(job):
-        return idle
-    nominations = [hold for holder, hold in store.holds.nominations() if holder is job]
-    if not nominations and not any(map(store.is_holding, rows)):
-        return idle
-    preempts = any(hold.kind is HoldKind.NOMINATION for hold in nominations)
-    if preempts or any((due_ms(job, store.attempts, ordinal) or 0) > now_ms for ordinal in pending):
-        return idle  # bounded by the victims' grace period, or by the backoff
-    if not since_ms or since_ms > now_ms:
+    if not _is_incomplete(store, job, rows, pending, now_ms):
+        return reset_timer
+    if not since_ms or since_ms > now_ms:  # a start in the future comes from a clock that was ahead
         return "start-timer"
-    if now_ms - since_ms < (INCOMPLETE_MS_MAX if may_fit(pending) else INCOMPLETE_MS_MIN):
+    timeout_ms = INCOMPLETE_MS_MAX if may_fit(pending) else INCOMPLETE_MS_MIN
+    if now_ms - since_ms < timeout_ms:
         return None
     return "release-holds" if is_protected else "requeue"
+
+
+def _is_incomplete(store: StateStore, job: JobRecord, rows: list[int], pending: list[int], now_ms: int) -> bool:
+    """Return whether a gang takes up capacity while its `pending` ordinals wait with no end in sight.
+
+    `rows` are the newest attempts of its members.
+    """
+    if not pending or not (job.live or store.holds.has(job, NOMINATED)) or store.has_stopping_member(job):
+        return False
+    valid_holds = [hold for holder, hold in store.holds.nominations() if holder is job]
+    if not valid_holds and not any(map(store.is_holding, rows)):
+        return False  # it takes up nothing
+    # A wait for victims or for a backoff ends by itself.
+    if any(hold.kind is HoldKind.NOMINATION for hold in valid_holds):
+        return False
+    return all((due_ms(job, store.attempts, ordinal) or 0) <= now_ms for ordinal in pending)
 
 
 def _failed_permanently(store: StateStore, job: JobRecord, row: int) -> bool:

@@ -328,34 +328,28 @@ def can_quarantine(store: StateStore, job: JobRecord) -> bool:
 def _put_version(
     store: StateStore, job: JobRecord, command: SubmitJob, index: int, *, created: bool, restarts: bool
 ) -> list[Change]:
-    """Make the specification the job's next version, and return the trace events of its first rollout step."""
+    """Make the specification the job's next version, and return the trace events of its first rollout step.
+
+    A change is made *in place* if running attempts are unaffected, as with a new replica count. Any other change makes
+    a new revision, whose attempts replace the old ones. `restarts` forces that.
+    """
     spec, before = command.job, None if created else job.spec
     in_place = not created and not job.stopped and job.spec.runtime_spec() == spec.runtime_spec()
     in_place = in_place and not restarts and not job.gang_failed  # any change restarts a failed gang as a whole
-    run_is_pending = before is not None and before.cron != NO_CRON and len(job.pending) == job.admitted > 0
-    if run_is_pending and job.admitted < job.replicas:  # the first allocations may be waiting for their retries
-        run_is_pending = not job.progress.failures
+    run_is_pending = not created and _has_unstarted_run(job)
     was_waiting = bool(job.status.awaited)  # then all allocations need queueing, as for a new revision
     toggles_suspend = in_place and job.spec.cron.suspend != spec.cron.suspend
     if toggles_suspend and replace(job.spec, cron=replace(job.spec.cron, suspend=spec.cron.suspend)) == spec:
-        run_is_pending = False  # the active run goes on; a newer `submitted_index` would end its placements
+        # Only `suspend` changes, so the active run goes on. A newer `submitted_index` would make the job wait for its
+        # next run (`JobRecord.awaits_first_run`), and the rest of this one would never be placed.
+        run_is_pending = False
     else:
         job.submitted_index, job.submitted_ms, job.traceparent = index, command.time_ms, command.traceparent
     if in_place:
-        if job.spec.cron != spec.cron:
-            deployment.archive_revision(store, job, index)
-            if (job.spec.cron.schedule, job.spec.cron.zone) != (spec.cron.schedule, spec.cron.zone):
-                cursor_ms = max(job.runs.cursor_ms, command.time_ms)  # earlier times of a new schedule were not missed
-                job.runs = replace(job.runs, cursor_ms=cursor_ms)
-            job.status = replace(job.status, time_ms=command.time_ms)
-        if job.status.awaited:
-            job.status = replace(job.status, awaited=deployment.still_awaited(job, spec))
-        job.version += 1
-        job.put(spec)
-        deployment.change_strategy(store, job, before or spec, command.time_ms)
+        _change_in_place(store, job, spec, index, command.time_ms)
     else:
         deployment.revise(store, job, spec, index, command.time_ms, restarts=restarts)
-    # the pending run may need this very change, so restart it with the new specification
+    # A run that could not be placed may need this very change, so it starts again with the new specification.
     starts_run = run_is_pending and spec.cron != NO_CRON
     if starts_run:
         job.runs = replace(job.runs, start_index=index)
@@ -367,6 +361,30 @@ def _put_version(
     )
 
 
+def _has_unstarted_run(job: JobRecord) -> bool:
+    """Return whether a periodic job's run is due, and all its admitted allocations are pending."""
+    if job.spec.cron == NO_CRON or not len(job.pending) == job.admitted > 0:
+        return False
+    # With limited parallelism, the first allocations may have run already and be waiting for their retries.
+    return job.admitted >= job.replicas or not job.progress.failures
+
+
+def _change_in_place(store: StateStore, job: JobRecord, spec: ResolvedJob, index: int, time_ms: int) -> None:
+    """Make `spec` the job's next version without replacing its attempts."""
+    before = job.spec
+    if job.spec.cron != spec.cron:
+        deployment.archive_revision(store, job, index)
+        if (job.spec.cron.schedule, job.spec.cron.zone) != (spec.cron.schedule, spec.cron.zone):
+            cursor_ms = max(job.runs.cursor_ms, time_ms)  # earlier times of a new schedule were not missed
+            job.runs = replace(job.runs, cursor_ms=cursor_ms)
+        job.status = replace(job.status, time_ms=time_ms)
+    if job.status.awaited:
+        job.status = replace(job.status, awaited=deployment.still_awaited(job, spec))
+    job.version += 1
+    job.put(spec)
+    deployment.change_strategy(store, job, before, time_ms)
+
+
 def _accept(
     store: StateStore,
     job: JobRecord,
@@ -376,14 +394,18 @@ def _accept(
     outcome: str,
     rollout_events: Sequence[Change] = (),
 ) -> JobResult:
+    """Finish a successful submission or stop: save the job, remember the request for retries, and build the result.
+
+    `digest` identifies the request's content. The autoscaler passes an empty one, so that its frequent decisions
+    neither displace the request IDs of users nor win against a user's provisional edit in a merge.
+    """
     now_us = store.jobs.history.now_us
-    if digest:  # the autoscaler has none, so that its decisions do not displace the request IDs of users
+    if digest:
         store.jobs.remember(job, command.request_id, AcceptedRequest(digest, index, job.version, outcome, now_us))
     store.jobs.save(job)
-    if digest and outcome != "unchanged":  # nor do its decisions beat a user's provisional edit
+    if digest and outcome != "unchanged":
         store.merges.note_edit(job.id, index, available=job.spec.is_available)
     store.note_finished(job, command.time_ms)
-    policy = job.spec.restart_policy
     change: Change = (
         "job",
         {
@@ -395,20 +417,7 @@ def _accept(
             "outcome": outcome,
             "timestamp_us": now_us,
             "replicas": job.spec.replicas,
-            **({"needed": job.spec.available_min} if job.spec.available_min and not job.stopped else {}),
-            **({"together": job.replicas} if job.spec.gang and not job.stopped else {}),
-            **({"stays_s": job.spec.shortest_toleration_s} if job.spec.shortest_toleration_s else {}),
-            **({"grace_s": grace_s} if (grace_s := job.spec.workload.task.termination_grace_period_seconds) else {}),
-            **({"overlap": job.spec.cron.overlap} if job.spec.cron != NO_CRON else {}),
-            **({"rolls": deployment.rollout_limits(job)} if job.rollout.is_active and not job.is_system else {}),
-            **({"available": True} if job.spec.is_available else {}),
-            **({"priority": job.spec.priority} if job.spec.priority else {}),
-            **({"estimate_ms": job.spec.estimate_ms} if job.spec.estimate_ms else {}),
-            **({"rules": rules} if (rules := _traced_rules(job)) and not job.stopped else {}),
-            **({"restart_policy": policy.value} if policy is not RestartPolicy.ALWAYS else {}),
-            **({"backoff_limit": job.spec.backoff_limit} if job.spec.backoff_limit >= 0 else {}),
-            **({"system": True} if job.is_system else {}),
-            **({"surge": deployment.rollout_limits(job)} if job.spec.update.surge_max else {}),
+            **_traced_settings(job),
         },
     )
     return JobResult(
@@ -419,6 +428,28 @@ def _accept(
         changes=(change, *rollout_events),
         timestamp_us=now_us,
     )
+
+
+def _traced_settings(job: JobRecord) -> dict[str, object]:
+    """Return the job's settings that the trace checkers need. A setting that does not apply is left out."""
+    spec, rules = job.spec, _traced_rules(job)
+    policy, grace_s = spec.restart_policy, spec.workload.task.termination_grace_period_seconds
+    return {
+        **({"needed": spec.available_min} if spec.available_min and not job.stopped else {}),
+        **({"together": job.replicas} if spec.gang and not job.stopped else {}),
+        **({"stays_s": spec.shortest_toleration_s} if spec.shortest_toleration_s else {}),
+        **({"grace_s": grace_s} if grace_s else {}),
+        **({"overlap": spec.cron.overlap} if spec.cron != NO_CRON else {}),
+        **({"rolls": deployment.rollout_limits(job)} if job.rollout.is_active and not job.is_system else {}),
+        **({"available": True} if spec.is_available else {}),
+        **({"priority": spec.priority} if spec.priority else {}),
+        **({"estimate_ms": spec.estimate_ms} if spec.estimate_ms else {}),
+        **({"rules": rules} if rules and not job.stopped else {}),
+        **({"restart_policy": policy.value} if policy is not RestartPolicy.ALWAYS else {}),
+        **({"backoff_limit": spec.backoff_limit} if spec.backoff_limit >= 0 else {}),
+        **({"system": True} if job.is_system else {}),
+        **({"surge": deployment.rollout_limits(job)} if spec.update.surge_max else {}),
+    }
 
 
 def _traced_rules(job: JobRecord) -> dict[str, int]:

@@ -200,17 +200,19 @@ def set_taints(store: StateStore, index: int, command: SetNodeTaints) -> NodeRes
     if entry is None:
         return no_such_node(index, command.node)
     given = {(taint.key, taint.effect.value): taint for taint in entry.given_taints}
-    own = [(taint.key, taint.effect.value) for taint in entry.taints]
+    from_agent = [(taint.key, taint.effect.value) for taint in entry.taints]
     for key, effect in command.remove:
         names = [name for name in given if _matches(name, key, effect)]
-        if not names and any(_matches(name, key, effect) for name in own):
+        if not names and any(_matches(name, key, effect) for name in from_agent):
             return _rejected(index, command.node, f"taint {key} comes from the agent's configuration", "agent.taints")
         for name in names:
             del given[name]
-    off = [taint for taint in command.put if taint.key == OUT_OF_SERVICE]
-    if any(taint.effect is not TaintEffect.NO_EXECUTE for taint in off):
+    # This taint asserts that the machine is powered off, so that its work may start elsewhere. On a node that is still
+    # in contact, that is evidently false, and the work could run twice.
+    out_of_service = [taint for taint in command.put if taint.key == OUT_OF_SERVICE]
+    if any(taint.effect is not TaintEffect.NO_EXECUTE for taint in out_of_service):
         return _rejected(index, command.node, f"{OUT_OF_SERVICE} evicts nothing with that effect", "NoExecute")
-    if off and not entry.lost_index:
+    if out_of_service and not entry.lost_index:
         return NodeResult(
             index=index,
             node=entry.node,

@@ -156,12 +156,14 @@ def _handle_ended(
 def _apply(
     store: StateStore, row: int, status: AllocationStatus, index: int, time_ms: int, changes: list[Change]
 ) -> None:
+    """Store a new report about the live attempt in `row`, and append its trace events to `changes`."""
     attempts = store.attempts
     attempts.sequence[row] = status.sequence
     if status.pid > 0:
         attempts.pid[row] = status.pid
     if status.cgroup:
         attempts.cgroups[row] = _cut(status.cgroup)
+    # A replica of 0.1.0 may apply an older command too, so such a command must store only what that release does.
     if store.command_version >= VERSION_0_2 and _is_restarting(attempts, row, status):
         attempts.restarting[row] = True
     else:
@@ -179,6 +181,7 @@ def _apply(
         changes.append(store.end(row, _bounded_exit(status.exit), index=index, time_ms=time_ms))
         return
     if status.ready != (attempts.ready_ms[row] > 0):
+        # Only a change is recorded, because rollouts need to know since when it is ready. 0 means not ready.
         attempts.ready_ms[row] = max(1, time_ms) if status.ready else 0
     store.note_started(row, time_ms)
     store.note_address(row, status.address)
@@ -190,18 +193,18 @@ def _is_restarting(attempts: AttemptTable, row: int, status: AllocationStatus) -
     if status.ready or not status.containers or not (was_restarting or attempts.ready_ms[row]):
         return False
     down = [container for container in status.containers if not container.ready and container.state != EXITED]
-    if not down or any(
-        container.last_exit is None or container.last_exit.reason == ExitReason.UNHEALTHY for container in down
-    ):
-        return False
+    exits = [container.last_exit for container in down]
+    if not down or any(end is None or end.reason == ExitReason.UNHEALTHY for end in exits):
+        return False  # the cause is not that a container exited by itself
     if all(container.awaits_restart for container in down):
-        # A run keeps its last failure even after it has recovered, so only a new one counts.
+        # Reports repeat the last probe failure even after a recovery, so only a new failure counts.
         return _cut(status.probe_failure) in ("", attempts.probe_failures.get(row))
     has_restarted = restarts_of(status.containers) > restarts_of(attempts.containers.get(row, ()))
     return (was_restarting or has_restarted) and not status.probe_failure
 
 
 def _apply_containers(store: StateStore, row: int, status: AllocationStatus, index: int, time_ms: int) -> None:
+    """Store the statuses of an attempt's containers, and account for their restarts and crashes."""
     attempts = store.attempts
     before = attempts.containers.get(row, ())
     if not before and not status.containers:
