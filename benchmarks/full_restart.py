@@ -42,7 +42,7 @@ async def fill(replicas: list[Replica], allocations: int) -> None:
     """Nodes, jobs, placements and reports, as commands of the first replica."""
 
     async def propose(command: commands.Command) -> Any:
-        applied = await replicas[0].proposals.propose(command, timeout_s=30)
+        applied = await replicas[0].replication.proposals.propose(command, timeout_s=30)
         assert not applied.result.code, applied.result
         return applied
 
@@ -80,10 +80,10 @@ async def make(cluster: ReplicaCluster, allocations: int) -> None:
     running = [asyncio.create_task(replica.run()) for replica in replicas]
 
     async def led() -> bool:
-        return all(replica.driver.leader is not None for replica in replicas)
+        return all(replica.replication.driver.leader is not None for replica in replicas)
 
     async def level() -> bool:
-        return min(replica.state.index for replica in replicas) >= replicas[0].driver.status().commit_index
+        return min(replica.state.index for replica in replicas) >= replicas[0].replication.driver.status().commit_index
 
     await cluster.until(led, 30)
     await fill(replicas, allocations)

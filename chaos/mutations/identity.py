@@ -9,7 +9,7 @@ from cluster.identity.principal import Gate, Principal, Role
 from cluster.net.interfaces import UpgradeRequest
 from raft.transport.framing import Identity, LiveLink, Relayed
 from scheduler.model.agent_protocol import AgentHello
-from scheduler.server.server import Replica
+from scheduler.server.parts.roster import Roster
 
 _admit = Gate.admit
 
@@ -37,11 +37,11 @@ def admit_any_role(self: Gate, request: UpgradeRequest, roles: Collection[Role])
 
 @mutation(
     "non-member-served",
-    replaces="scheduler.server.server:Replica._require_member",
+    replaces="scheduler.server.parts.roster:Roster.require_member",
     checker="no-impersonation",
     lesson="a replica's credentials must not be enough to commit commands before it joins or after it leaves",
 )
-def serve_anyone(self: Replica, sender: str) -> None:
+def serve_anyone(self: Roster, sender: str) -> None:
     """Serve the RPCs of any replica that has opened a link."""
 
 

@@ -131,16 +131,20 @@ class SimCluster:
 
     def leader(self) -> str | None:
         """Return the running leader with the highest term, if any."""
-        leading = [(one.driver.core.term, name) for name, one in self._running() if one.driver.leader == name]
+        leading = [
+            (replica.replication.driver.core.term, name)
+            for name, replica in self._running()
+            if replica.replication.driver.leader == name
+        ]
         return max(leading)[1] if leading else None
 
     def terms(self) -> dict[str, int]:
         """Return the term of each running replica."""
-        return {name: one.driver.core.term for name, one in self._running()}
+        return {name: replica.replication.driver.core.term for name, replica in self._running()}
 
     def is_contested(self) -> bool:
         """Return whether a candidate is campaigning in a higher term than the current leader's."""
-        cores = [one.driver.core for _, one in self._running()]
+        cores = [replica.replication.driver.core for _, replica in self._running()]
         leader_term = max([core.term for core in cores if core.role is Role.LEADER], default=None)
         return leader_term is not None and any(
             core.role is Role.CANDIDATE and core.term > leader_term for core in cores
@@ -223,7 +227,7 @@ class SimCluster:
             log = structlog.get_logger("replica").bind(node=name)
             config = override_config(replica_config(self.profile, name), settings_of(name, self._settings))
             replica = Replica(config, log, host=machine, read_keys=lambda: b"\n".join(self._secrets_keys))
-            replica.machine.on_applied.append(self._notify_applied)
+            replica.replication.machine.on_applied.append(self._notify_applied)
             self._live[name] = replica
             await replica.run()
 
@@ -327,23 +331,25 @@ class RunningReplica:
     """A read-only view of one running replica, for the fuzzer's oracles."""
 
     def __init__(self, name: str, replica: Replica) -> None:
-        self.incarnation = replica.tracer.incarnation
+        self.incarnation = replica.context.tracer.incarnation
         self.name = name
-        self.leader = replica.driver.leader
-        self.term = replica.driver.core.term
-        self.configuration = replica.driver.core.configuration
-        self.applied_index = replica.driver.applied_index
+        self.leader = replica.replication.driver.leader
+        self.term = replica.replication.driver.core.term
+        self.configuration = replica.replication.driver.core.configuration
+        self.applied_index = replica.replication.driver.applied_index
         self.state = replica.state
-        self.sessions = tuple(replica.sessions.by_node())
-        self.voters = replica.driver.status().voters
-        self.fork = replica.provisional.fork.ledger if replica.provisional.fork else None
-        self.is_provisional = replica.provisional.is_active
+        self.sessions = tuple(replica.sessions.regular.by_node())
+        self.voters = replica.replication.driver.status().voters
+        self.fork = replica.sessions.fork_service.fork.ledger if replica.sessions.fork_service.fork else None
+        self.is_provisional = replica.sessions.fork_service.is_active
         self._replica = replica
 
     @property
     def undecided(self) -> list[tuple[str, str]]:
         """The (node, allocation) of each provisional attempt that a connected agent reports as undecided."""
-        heartbeats = {node: session.last_heartbeat for node, session in self._replica.sessions.by_node().items()}
+        heartbeats = {
+            node: session.last_heartbeat for node, session in self._replica.sessions.regular.by_node().items()
+        }
         return [(node, attempt[0]) for node, last in heartbeats.items() if last for attempt in last.undecided]
 
     @property

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 import structlog
@@ -87,7 +87,6 @@ class PeerTransport:
             connections and no route to it remains. It may be called repeatedly, and may be wrong.
         requests_max: Limit on concurrent incoming RPCs.
         ping_ns: The interval between pings.
-        sampled_methods: Frequent RPC methods, which are traced by sampling.
         on_rejected: Called with (peer, code) when a peer rejects our handshake.
         wall_clock: Learns the peers' wall clocks from their handshakes and pongs.
     """
@@ -107,7 +106,6 @@ class PeerTransport:
         on_peer_down: Callable[[str], None],
         requests_max: int = REQUESTS_MAX_DEFAULT,
         ping_ns: int = PING_NS_DEFAULT,
-        sampled_methods: Collection[str] = (),
         on_rejected: Callable[[str, str], None] = lambda peer, code: None,
         topology: Topology = "star",
         wall_clock: MajorityClock | None = None,
@@ -125,7 +123,7 @@ class PeerTransport:
         )
         self._links: dict[str, PeerLink] = {}
         self._relayed: dict[str, RelayedLink] = {}
-        self._sampled_methods = set(sampled_methods)
+        self._sampled_methods: set[str] = set()
         self._rpc = Rpc(
             tracer,
             serve,
@@ -208,7 +206,7 @@ class PeerTransport:
         return await self._rpc.request(link, method, body, timeout_s=timeout_s)
 
     def trace_by_sampling(self, method: str) -> None:
-        """Add an RPC method to `sampled_methods`."""
+        """Trace only a sample of the requests of a frequent RPC method."""
         self._sampled_methods.add(method)
 
     def sockets(self) -> dict[str, UpgradeHandler]:

@@ -223,7 +223,7 @@ class RenewalForwarder:
         """Like `renew`, but without a task. See `Batcher.add`."""
         self._batcher.add(renewal, done)
 
-    async def serve(self, body: bytes) -> bytes:
+    async def serve(self, sender: str, body: bytes) -> bytes:
         """Handle a batch of renewals from another replica."""
         request = decode_rpc(_request_decoder.decode, body)
         return msgspec.msgpack.encode(await self._manager.renew(request))

@@ -137,7 +137,7 @@ class ClusterHealth:
         """Return this replica's status without the digest, `sessions` and `progress`, which are costly."""
         return self._own()
 
-    async def serve(self, body: bytes) -> bytes:
+    async def serve(self, sender: str, body: bytes) -> bytes:
         """Handle a `STATUS_RPC` request. Raises BadRpc."""
         request = decode_rpc(_request_decoder.decode, body)
         return msgspec.msgpack.encode(await self._local_status(digest=request.digest))

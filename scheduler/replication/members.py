@@ -128,7 +128,7 @@ class Members:
         body = proposals.encode_request(MembersRequest(Transfer(to), int(CHANGE_S * 1000), self._proposer.term))
         return (await self._proposer.call_leader(leader, MEMBERS, body, CHANGE_S)).result.decode()
 
-    async def serve(self, body: bytes) -> bytes:
+    async def serve(self, sender: str, body: bytes) -> bytes:
         """Handle the ``members`` RPC."""
         try:
             request = decode_rpc(_request_decoder.decode, body)

@@ -85,7 +85,7 @@ class NodePresence:
             await self.poll()
             await asyncio.sleep(POLL_S)
 
-    def serve(self, sender: str, body: bytes) -> bytes:
+    async def serve(self, sender: str, body: bytes) -> bytes:
         """Handle a `PRESENCE_RPC` request. Raises BadRpc."""
         self._record(sender, body)
         return self._own_list()

@@ -522,7 +522,7 @@ class Proposals:
         """
         return await self._barriers.wait(timeout_s=timeout_s + self._slack_s())
 
-    async def serve(self, method: str, body: bytes) -> bytes:
+    async def serve(self, sender: str, body: bytes) -> bytes:
         """Handle a forwarded ``propose`` RPC. It is never forwarded again."""
         try:
             response = await self._serve_propose(body)

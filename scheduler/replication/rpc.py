@@ -24,9 +24,12 @@ TIMEOUT_S: Final = 2.0
 RequestT = TypeVar("RequestT")
 ResponseT = TypeVar("ResponseT")
 
+Handler = Callable[[str, bytes], Awaitable[bytes]]
+"""Takes the sender's ID and the encoded request, and returns the encoded response."""
+
 
 class Replicas:
-    """The cluster's replicas as one of them sees them, and the typed RPCs that they serve.
+    """The cluster's replicas as one of them sees them, and the RPCs that they serve.
 
     Args:
         node: This replica's ID.
@@ -50,7 +53,18 @@ class Replicas:
         self.leader = leader
         self.peers = peers
         self._trace_by_sampling = trace_by_sampling
-        self._rpcs: dict[str, Rpc[Any, Any]] = {}
+        self._handlers: dict[str, Handler] = {}
+
+    def add_handler(self, method: str, handler: Handler, *, is_frequent: bool = False) -> None:
+        """Serve `method` with `handler`. Every RPC is registered here.
+
+        Prefer `add_rpc`, which also encodes the messages. Call this directly for a component that sends its own
+        requests, such as one that computes a timeout for each of them.
+        """
+        assert method not in self._handlers, f"{method} has a handler already"
+        if is_frequent:
+            self._trace_by_sampling(method)
+        self._handlers[method] = handler
 
     def add_rpc(
         self,
@@ -66,17 +80,15 @@ class Replicas:
 
         The two types repeat the types of `handler` for msgspec. They are `Any` here because a union is not a `type`.
         """
-        assert method not in self._rpcs, f"{method} has a handler already"
-        if is_frequent:
-            self._trace_by_sampling(method)
-        rpc = self._rpcs[method] = Rpc(self, method, request_type, response_type, handler, timeout_s)
+        rpc = Rpc(self, method, request_type, response_type, handler, timeout_s)
+        self.add_handler(method, rpc.serve, is_frequent=is_frequent)
         return rpc
 
     async def serve(self, sender: str, method: str, body: bytes) -> bytes:
         """Handle another replica's request. Raises BadRpc, or the error of the handler."""
-        if method not in self._rpcs:
+        if method not in self._handlers:
             raise BadRpc(f"replica {sender} called unknown method {method!r}", hint="check the replicas' versions")
-        return await self._rpcs[method].serve(body)
+        return await self._handlers[method](sender, body)
 
 
 class Rpc(Generic[RequestT, ResponseT]):
@@ -98,7 +110,7 @@ class Rpc(Generic[RequestT, ResponseT]):
         self._handler = handler
         self._timeout_s = timeout_s
 
-    async def serve(self, body: bytes) -> bytes:
+    async def serve(self, sender: str, body: bytes) -> bytes:
         """Decode a request, handle it and encode the response."""
         return msgspec.msgpack.encode(await self._handler(decode_rpc(self._requests.decode, body)))
 

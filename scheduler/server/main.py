@@ -24,7 +24,8 @@ from cluster.telemetry.log import Logger
 from scheduler.engine import plugins
 from scheduler.engine.inputs import Profile
 from scheduler.engine.profiles import BUILT_IN
-from scheduler.server.server import Replica, cluster_network
+from scheduler.server.parts.sessions import cluster_network
+from scheduler.server.server import Replica
 
 PLUGIN_GROUP: Final = "skerry.profiles"
 PLUGIN_SLOW_S: Final = 0.1

@@ -69,7 +69,7 @@ class AgentRelay:
         self._sessions = sessions
         self._peers = peers
 
-    async def serve(self, body: bytes) -> bytes:
+    async def serve(self, sender: str, body: bytes) -> bytes:
         """Handle the ``session-request`` RPC. Raises BadRpc."""
         relayed = decode_rpc(_request_decoder.decode, body)
         session = self._sessions.get(relayed.node)

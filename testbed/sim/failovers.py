@@ -66,7 +66,7 @@ class FailoverCluster:
         replica = self.live[name] = Replica(
             replace(config_of(name), raft=self._raft), structlog.get_logger(), host=machine
         )
-        replica.driver.on_role.append(
+        replica.replication.driver.on_role.append(
             lambda change: self.led.append((self.world.now_ns, name)) if change.role == "leader" else None
         )
         writer = asyncio.create_task(self._write(replica))
@@ -78,7 +78,7 @@ class FailoverCluster:
             await asyncio.sleep(PAUSE_S)
             if self.writing:
                 try:
-                    await replica.proposals.propose(self.command(), timeout_s=5)
+                    await replica.replication.proposals.propose(self.command(), timeout_s=5)
                 except SkerryError:
                     continue
                 self.acknowledged.append(self.world.now_ns)

@@ -41,7 +41,7 @@ def test_replica_that_receives_a_snapshot_forks_only_once_it_is_cut_off(
         world.run_for(1)
         if has_journal:
             cluster.isolate("n3")
-            cluster.until(lambda: replicas["n3"].provisional.is_active, 5 * QUORUM_TIMEOUT_S)
+            cluster.until(lambda: replicas["n3"].sessions.fork_service.is_active, 5 * QUORUM_TIMEOUT_S)
             with monkeypatch.context() as patch:
                 patch.setattr("tests.support.sim.cluster.REPLICAS", ("n3",))
                 cluster.submit("provisional", "/bin/true", replicas=0, consistency="available")
@@ -55,10 +55,10 @@ def test_replica_that_receives_a_snapshot_forks_only_once_it_is_cut_off(
         world.hosts["n3"].spawn("replica", run_replica)
         world.run_for(QUORUM_TIMEOUT_S / 2)
         for _ in range(40):
-            assert not replicas["n3"].provisional.is_active
+            assert not replicas["n3"].sessions.fork_service.is_active
             world.run_for(QUORUM_TIMEOUT_S / 4)
         assert write_chunk.called
-        assert (replicas["n3"].provisional.fork is not None) == has_journal
+        assert (replicas["n3"].sessions.fork_service.fork is not None) == has_journal
 
         world.network.impair("one-way", [("n3", "n1"), ("n3", "n2")], CUT)
-        cluster.until(lambda: replicas["n3"].provisional.is_active, 5 * QUORUM_TIMEOUT_S)
+        cluster.until(lambda: replicas["n3"].sessions.fork_service.is_active, 5 * QUORUM_TIMEOUT_S)

@@ -80,7 +80,7 @@ class Split(SimCluster):
 
     def merge(self) -> None:
         self.heal()
-        self.until(lambda: self.live["n3"].provisional.fork is None)
+        self.until(lambda: self.live["n3"].sessions.fork_service.fork is None)
 
     def jobs_running(self) -> list[str]:
         return [allocation.removeprefix("default/")[:-2] for allocation, _, _ in self.running()]
@@ -129,7 +129,7 @@ def test_restart_without_a_quorum_revives_no_token_or_job_from_the_snapshot(spli
     token, replica = split.token(), split.live["n3"]
     split.run("old")
     split.until(split.running)
-    split.world.run(replica.driver.snapshot(replica.state.index, timeout_s=5))[1].close()
+    split.world.run(replica.replication.driver.snapshot(replica.state.index, timeout_s=5))[1].close()
     split.revoke(token)
     split.call("POST", "/v1/jobs/default/old/stop")
     split.until(lambda: not split.running())
@@ -145,12 +145,12 @@ def test_restart_without_a_quorum_revives_no_token_or_job_from_the_snapshot(spli
 def test_failing_disk_acknowledges_nothing_and_leaves_no_partial_file(split: Split) -> None:
     split.run("web", replicas=0)
     split.cut()
-    split.until(lambda: split.live["n3"].provisional.is_active)
+    split.until(lambda: split.live["n3"].sessions.fork_service.is_active)
     names = split.disk.names()
     split.disk.fail("write", errno.ENOSPC)
     assert split.run("first")["outcome"] == "unknown"
     assert split.disk.names() == names
-    assert "cannot be written" in split.live["n3"].provisional.alert
+    assert "cannot be written" in split.live["n3"].sessions.fork_service.alert
     assert split.run("second")["provisional"]
     split.merge()
     assert [job["job"] for job in split.ask("/v1/jobs")["jobs"]] == ["default/second", "default/web"]
@@ -178,7 +178,7 @@ def test_damaged_journal_keeps_its_intact_work_even_after_another_restart(
     else:
         split.disk.rot(FILE_NAME, 20 if damage == "checkpoint" else split.disk.durable(FILE_NAME).index(b"unlucky"))
     split.restart()
-    assert "damaged" in split.live["n3"].provisional.alert
+    assert "damaged" in split.live["n3"].sessions.fork_service.alert
     split.restart()
     if not has_quorum:
         split.world.run_for(10)

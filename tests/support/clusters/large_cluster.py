@@ -88,7 +88,9 @@ def large_replica(directory: Path) -> Replica:
 
 
 async def get(replica: Replica, target: str) -> Response:
-    response = await replica.api.respond(BufferedRequest("GET", target, {"authorization": f"Bearer {TOKEN}"}, b""))
+    response = await replica.api.application.respond(
+        BufferedRequest("GET", target, {"authorization": f"Bearer {TOKEN}"}, b"")
+    )
     assert response is not None
     return response
 

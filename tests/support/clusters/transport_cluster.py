@@ -85,8 +85,9 @@ class Member:
             network=AiohttpNetwork(),
             on_peer_down=self.gone.append,
             requests_max=4,
-            sampled_methods=self.routine,
         )
+        for method in self.routine:
+            self.links.trace_by_sampling(method)
         self._task = asyncio.create_task(self.links.run())
 
     async def _serve(self, sender: str, method: str, body: bytes) -> bytes:

@@ -37,7 +37,7 @@ def test_healthy_cluster_elects_once_at_any_latency(round_trip_ms: int, minutes:
         trio.start()
         trio.world.run_for(60 * minutes)
         assert len(trio.led) == 1
-        assert {replica.driver.core.term for replica in trio.live.values()} == {2}, "nobody even stood"
+        assert {replica.replication.driver.core.term for replica in trio.live.values()} == {2}, "nobody even stood"
 
 
 @pytest.mark.parametrize("round_trip_ms", sample([1, 10, 100], in_ci=[10]))
@@ -54,7 +54,7 @@ def test_new_cluster_forms_when_latency_exceeds_the_initial_timeout() -> None:
         trio.world.run_for(20)
         assert len(trio.led) == 1
         assert trio.led[0][0] < 4_000_000_000
-        assert trio.live["n1"].driver.core.term <= 3
+        assert trio.live["n1"].replication.driver.core.term <= 3
 
 
 def test_invalid_forwarded_proposals_are_rejected_without_a_failover() -> None:
@@ -65,10 +65,10 @@ def test_invalid_forwarded_proposals_are_rejected_without_a_failover() -> None:
         follower = next(replica for name, replica in trio.live.items() if name != leader)
         for data in ("dc000263c0", "9201c0", ""):
             try:
-                await follower.proposals.call_leader(
+                await follower.replication.proposals.call_leader(
                     leader,
                     PROPOSE,
-                    encode_request(ProposeRequest(bytes.fromhex(data), 1000, follower.proposals.term)),
+                    encode_request(ProposeRequest(bytes.fromhex(data), 1000, follower.replication.proposals.term)),
                     1,
                 )
             except SkerryError as error:

@@ -52,13 +52,13 @@ def test_killing_all_members_loses_no_acknowledged_write() -> None:
         trio.start()
         trio.writing = True
         trio.world.run_for(3)
-        applied = max(replica.driver.applied_index for replica in trio.live.values())
+        applied = max(replica.replication.driver.applied_index for replica in trio.live.values())
         trio.kill("n1", "n2", "n3")
         trio.start()
         began, written = trio.world.now_ns, len(trio.acknowledged)
         trio.world.run_for(2)
         assert trio.acknowledged[written] - began < 1000 * MS
-        assert all(replica.driver.applied_index > applied for replica in trio.live.values())
+        assert all(replica.replication.driver.applied_index > applied for replica in trio.live.values())
 
 
 def test_a_replica_catches_up_though_the_log_outruns_its_snapshot() -> None:
@@ -79,9 +79,9 @@ def test_a_replica_catches_up_though_the_log_outruns_its_snapshot() -> None:
         outrun = 0
         for _ in range(300):
             trio.world.run_for(0.1)
-            progress = leader.driver.core.progress[away]
+            progress = leader.replication.driver.core.progress[away]
             outrun = max(outrun, progress.snapshot_restarts)
-            if progress.match >= leader.driver.core.commit_index - 30:
+            if progress.match >= leader.replication.driver.core.commit_index - 30:
                 break
         else:
             raise AssertionError("it never caught up")

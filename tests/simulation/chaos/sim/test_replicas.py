@@ -103,9 +103,9 @@ def test_leader_rejects_commands_from_a_newer_version() -> None:
         leader = await bed.leader()
         replicas = dict(bed.cluster._running())
         known = {name: VERSION for name in NAMES if name != leader}
-        await bed.until(lambda: replicas[leader].links.command_versions() == known)
+        await bed.until(lambda: replicas[leader].replication.links.command_versions() == known)
         with pytest.raises(NotUpgraded):
-            await replicas[leader].driver.propose(newer, timeout_s=1.0)
+            await replicas[leader].replication.driver.propose(newer, timeout_s=1.0)
         assert await bed.submit("after", leader)
         await bed.alike()
 
@@ -206,7 +206,7 @@ def test_replica_with_a_replaced_disk_catches_up_and_votes_again() -> None:
         bed.cluster.boot("n3")
         await bed.alike()
         assert bed.has_group("n3", "first")
-        await bed.until(lambda: bed.cluster._live["n3"].driver.core.is_voter)
+        await bed.until(lambda: bed.cluster._live["n3"].replication.driver.core.is_voter)
         bed.cluster.crash("n1")
         await bed.leader(("n2", "n3"))
         assert await bed.submit("with-its-vote", "n2")

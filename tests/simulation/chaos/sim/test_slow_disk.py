@@ -22,7 +22,7 @@ def test_slow_disk_is_reported_and_its_replica_stops_leading() -> None:
         assert len(trio.led) == 2
         leader = trio.led[-1][1]
         assert leader != slow
-        assert f"the disk of {slow} is slow" in trio.live[leader].health.own().warning
+        assert f"the disk of {slow} is slow" in trio.live[leader].status.cluster_health.own().warning
         writes = len(trio.acknowledged)
         trio.world.run_for(1)
         assert len(trio.acknowledged) > writes + 20

@@ -32,7 +32,7 @@ class Mesh(SimReplicas):
 
     def via(self, source: str, target: str) -> tuple[str, ...] | None:
         """The relays between two replicas, or None if the target does not respond."""
-        routes = self.replica(source).links.routes() if source in dict(self.cluster._running()) else ()
+        routes = self.replica(source).replication.links.routes() if source in dict(self.cluster._running()) else ()
         return next((route.via for route in routes if route.to == target and route.round_trip_ms is not None), None)
 
     async def bridge(self, impairment: LinkEffect = CUT) -> tuple[str, str, str]:
@@ -70,7 +70,7 @@ def test_snapshots_writes_and_reads_reach_a_replica_that_restarted_behind_a_cut(
         bed.cluster.crash(far)
         for number in range(85):  # more than the leader keeps for a follower
             assert await bed.submit(f"j{number}", leader)
-        assert bed.replica(leader).driver.core.log.first_index > 16
+        assert bed.replica(leader).replication.driver.core.log.first_index > 16
         bed.cluster.boot(far)
         await bed.alike()
         assert await bed.submit("far", far)
@@ -79,10 +79,10 @@ def test_snapshots_writes_and_reads_reach_a_replica_that_restarted_behind_a_cut(
         status = (await bed.api.request(leader, "/v1/status", timeout_s=2)).document
         assert (status["health"], status["survives"]) == ("healthy", 0), "losing the relay would lose the quorum"
         assert status["warnings"] == [f"link {'~'.join(sorted((leader, far)))}: down, traffic is relayed"]
-        assert bed.replica(relay).metrics.registry.get_sample_value(
+        assert bed.replica(relay).api.metrics.registry.get_sample_value(
             "skerry_relayed_messages_total", {"outcome": "forwarded"}
         )
-        assert bed.replica(leader).links.command_versions() == {relay: VERSION, far: VERSION}
+        assert bed.replica(leader).replication.links.command_versions() == {relay: VERSION, far: VERSION}
 
     run(story)
 
@@ -90,7 +90,7 @@ def test_snapshots_writes_and_reads_reach_a_replica_that_restarted_behind_a_cut(
 def test_mesh_avoids_a_slow_link_and_returns_to_it():
     async def story(bed: Mesh) -> None:
         leader, _, far = await bed.bridge(LinkEffect(latency_ms=100))
-        await bed.until(lambda: bed.replica(leader).links.round_trip_s(far) < 0.02)
+        await bed.until(lambda: bed.replica(leader).replication.links.round_trip_s(far) < 0.02)
         bed.cluster.world.network.heal("bridge")
         await bed.until(lambda: bed.via(leader, far) == ())
 
@@ -101,7 +101,7 @@ def test_request_through_a_relay_that_dies_has_an_unknown_outcome():
     async def story(bed: Mesh) -> None:
         leader, relay, far = await bed.bridge()
         bed.cluster.world.hosts[far].pause()
-        request = asyncio.create_task(bed.replica(leader).links.request(far, "row", b"", timeout_s=60))
+        request = asyncio.create_task(bed.replica(leader).replication.links.request(far, "row", b"", timeout_s=60))
         await asyncio.sleep(0.1)
         bed.cluster.crash(relay)
         with pytest.raises(PeerUnreachable, match="its route failed") as raised:
@@ -114,7 +114,7 @@ def test_request_through_a_relay_that_dies_has_an_unknown_outcome():
 def test_peer_is_gone_only_when_no_route_remains():
     async def story(bed: Mesh) -> None:
         leader, _, far = await bed.bridge()
-        links, gone = bed.replica(far).links, []
+        links, gone = bed.replica(far).replication.links, []
         links._on_peer_down = gone.append
         bed.cluster.reset(both_ways([leader], [far]))
         await bed.until(lambda: not links._acceptor.count(leader))
@@ -137,7 +137,7 @@ def test_replica_joins_and_leaves_without_a_link_to_the_leader():
         await bed.until(lambda: "g1" in bed.cluster.views([leader])[0].voters)
         assert bed.via(leader, "g1")
         membership.remove("g1")
-        await bed.until(lambda: "g1" not in bed.replica(leader).links.router.paths)
+        await bed.until(lambda: "g1" not in bed.replica(leader).replication.links.router.paths)
         assert await bed.submit("after", leader)
 
     run(story)
@@ -150,6 +150,6 @@ def test_replica_in_a_star_is_reached_directly_and_never_used_as_a_relay():
         assert "links.topology differs between replicas: n1 mesh, n2 star, n3 mesh" in status["warnings"]
         bed.cluster.world.network.impair("cut", both_ways(["n1"], ["n3"]), CUT)
         await asyncio.sleep(3)
-        assert (bed.via("n1", "n2"), bed.replica("n1").links.router.paths) == ((), {})
+        assert (bed.via("n1", "n2"), bed.replica("n1").replication.links.router.paths) == ((), {})
 
     run(story, MESH | {"n2:links.topology": "star"})

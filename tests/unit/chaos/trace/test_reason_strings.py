@@ -21,7 +21,7 @@ COVERAGE = "chaos/trace/coverage.py"
         ('"no majority answered within', COVERAGE, "raft/core/replication.py"),
         ('"its own write hangs', COVERAGE, "raft/core/replication.py"),
         ('"a majority refused its vote', COVERAGE, "raft/core/election.py"),
-        ('"store ', COVERAGE, "scheduler/server/server.py"),
+        ('"store ', COVERAGE, "scheduler/server/parts/context.py"),
         ('"budget-used-up"', COVERAGE, "scheduler/state/apply/placement/preemption.py"),
         (
             "could not be resumed on {node}",

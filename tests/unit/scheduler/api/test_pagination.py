@@ -178,7 +178,7 @@ async def test_bad_limit_or_token_is_refused(replica: Replica, target: str, para
 
 async def test_token_does_not_reveal_other_namespaces(replica: Replica) -> None:
     call = api_call(query=JobsQuery(stale=True, limit=1), caller=Caller(namespaces=("x7", "x9")))
-    assert (await JobHandlers(replica.services).ls(call)).next_token == page_token("jobs", "x7/api")
+    assert (await JobHandlers(replica.api.services).ls(call)).next_token == page_token("jobs", "x7/api")
 
 
 async def test_page_ends_at_its_size_limit_and_a_filtered_one_may_be_empty(monkeypatch: pytest.MonkeyPatch) -> None:

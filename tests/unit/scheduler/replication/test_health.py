@@ -83,7 +83,7 @@ async def test_silent_member_is_shown_as_unreachable() -> None:
             assert to != "n4", "who is not linked is not asked"
             if to == "n3":
                 raise PeerUnreachable("gone")
-            return await other.serve(body)
+            return await other.serve("peer", body)
 
     def own(name: str) -> ClusterHealth:
         async def digest() -> tuple[int, str]:

@@ -49,9 +49,9 @@ async def test_transfer_request_from_an_earlier_term_is_rejected() -> None:
     with pytest.raises(SkerryError):
         await Replica("n2", "n1", wire).members.transfer("n2")
     leading = Replica("n1", "n1", wire)
-    assert proposals.decode_response(await leading.members.serve(wire.kept[0])).result == b"n2"
+    assert proposals.decode_response(await leading.members.serve("peer", wire.kept[0])).result == b"n2"
     leading.term = 2
-    late = await leading.members.serve(wire.kept[0])
+    late = await leading.members.serve("peer", wire.kept[0])
     with pytest.raises(proposals.RemoteError, match="from another term"):
         proposals.decode_response(late)
     assert leading.handed_over == 1

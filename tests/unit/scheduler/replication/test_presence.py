@@ -75,7 +75,7 @@ async def test_replica_that_reports_its_sessions_is_not_polled() -> None:
     assert cluster.asked == 1
     for _ in range(5):
         cluster.now_s += POLL_S - 0.1
-        presence.serve("n2", msgspec.msgpack.encode(["a1", "a2"]))
+        await presence.serve("n2", msgspec.msgpack.encode(["a1", "a2"]))
         cluster.now_s += 0.1
         await presence.poll()
     assert (cluster.asked, presence.absent) == (1, ())
@@ -94,12 +94,12 @@ async def test_lists_give_the_same_result_as_a_timestamp_for_each_node() -> None
         await presence.poll()
         assert presence.absent == tuple(node for node, at_s in seen_s.items() if cluster.now_s - at_s >= ABSENT_S)
         nodes = rng.sample(cluster.registered, rng.randrange(3))
-        presence.serve(rng.choice(("n2", "n3", "n4")), msgspec.msgpack.encode(nodes))
+        await presence.serve(rng.choice(("n2", "n3", "n4")), msgspec.msgpack.encode(nodes))
         seen_s |= dict.fromkeys(nodes, cluster.now_s)
         cluster.now_s += rng.randrange(5)
     assert cluster.changes > 100
 
 
-def test_malformed_list_is_rejected() -> None:
+async def test_malformed_list_is_rejected() -> None:
     with pytest.raises(BadRpc):
-        Cluster().presence().serve("n2", msgspec.msgpack.encode([1]))
+        await Cluster().presence().serve("n2", msgspec.msgpack.encode([1]))

@@ -67,7 +67,7 @@ class Wire:
         self.asked.append((to, method))
         if to not in self.reached:
             raise PeerUnreachable(f"{to} is gone")
-        return await self.reached[to](method, body)
+        return await self.reached[to]("peer", body)
 
 
 def make(node: str, replica: Replica, wire: Wire, **options: Any) -> Proposals:
@@ -111,8 +111,8 @@ async def test_request_from_an_earlier_term_is_rejected() -> None:
     make("n1", leading, wire)
     serve, late = wire.reached["n1"], list[tuple[str, bytes]]()
 
-    async def held_up(method: str, body: bytes) -> bytes:
-        late.append((method, body))
+    async def held_up(sender: str, body: bytes) -> bytes:
+        late.append((sender, body))
         raise PeerUnreachable("no answer yet")
 
     wire.reached["n1"] = held_up
@@ -144,7 +144,7 @@ async def test_an_attempt_lost_with_its_leader_is_repeated_at_the_next_one() -> 
     make("n3", next_leader, wire)
     proposals = make("n2", following, wire)
 
-    async def hang(method: str, body: bytes) -> bytes:
+    async def hang(sender: str, body: bytes) -> bytes:
         following.known_leader = "n3"  # n1 died with our request; n3 was elected
         proposals.leader_changed()
         await asyncio.Event().wait()
@@ -193,7 +193,7 @@ async def test_overwrite_is_repeated_only_if_it_certainly_had_no_effect() -> Non
 async def test_a_request_that_never_left_is_not_done() -> None:
     replica, wire = Replica("n1"), Wire()
 
-    async def refuse(method: str, body: bytes) -> bytes:
+    async def refuse(sender: str, body: bytes) -> bytes:
         raise PeerNotReached("the link is down")
 
     wire.reached["n1"] = refuse
@@ -308,4 +308,4 @@ async def test_a_barrier_without_a_quorum_fails_in_time(running: Callable[[Propo
 
 async def test_malformed_peer_request_gets_an_error_response() -> None:
     proposals = make("n1", Replica("n1"), Wire())
-    assert b"bad-call" in await proposals.serve("propose", b"\xc1garbage")
+    assert b"bad-call" in await proposals.serve("peer", b"\xc1garbage")

@@ -51,7 +51,7 @@ class Wire:
     async def request(self, to: str, method: str, body: bytes, *, timeout_s: float) -> bytes:
         if to not in self.readers:
             raise PeerUnreachable(f"{to} is gone")
-        return await self.readers[to].serve(body)
+        return await self.readers[to].serve("peer", body)
 
 
 def replicas(**held: dict[str, Session]) -> tuple[dict[str, LogReader], Wire]:

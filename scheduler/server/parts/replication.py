@@ -1,0 +1,228 @@
+"""Raft on one replica: the links to its peers, the driver, and the means to send proposals and RPCs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from cluster.config.settings import Config
+from cluster.errors import SkerryError
+from cluster.http.tenants import Tenants
+from raft.core.events import Role
+from raft.core.state import CoreConfig
+from raft.messages import Message
+from raft.node.driver import Driver
+from raft.transport.transport import LinkIdentity, PeerTransport
+from scheduler.leases.table import MS_NS
+from scheduler.model.commands import VERSION, Command
+from scheduler.replication.events import EventBroker
+from scheduler.replication.proposals import PROPOSE, Proposals
+from scheduler.replication.rpc import Replicas
+from scheduler.replication.state_machine import RaftStateMachine
+from scheduler.replication.versions import VersionGate, log_version
+from scheduler.server.parts.context import ReplicaContext
+from scheduler.server.parts.roster import Roster
+from scheduler.state.results import decode_result, encode_result
+
+TRANSFER_S = 1.0
+LINK_HEALTHY_NS = 1_500_000_000
+"""A peer link counts as healthy only if it was verified within this time."""
+SLACK_ROUND_TRIPS = 3
+"""A forwarded request takes one round trip to the leader and one to a quorum, and may queue for a third."""
+LINKS_REQUESTS_MIN = 1024
+"""Lower bound of the limit on concurrent forwarded requests."""
+
+
+def core_config(config: Config, store_id: str, *, bootstrap: bool = True) -> CoreConfig:
+    """Build the Raft configuration. `bootstrap` says whether this store may help to bootstrap a new cluster."""
+    raft = config.raft
+    return CoreConfig(
+        id=config.replica.id,
+        store_id=store_id,
+        may_bootstrap=bootstrap,
+        peers=tuple(sorted(config.replica.peers)),
+        observers=config.replica.observers,
+        election_timeout_ns=raft.election_timeout_ms * 1_000_000,
+        election_timeout_ns_max=raft.election_timeout_max_ms * 1_000_000,
+        max_inflight_messages=raft.max_inflight_messages,
+        max_inflight_bytes=raft.max_inflight_bytes,
+        max_message_bytes=raft.max_message_bytes,
+        uncommitted_bytes_max=raft.uncommitted_bytes_max,
+        log_entries_max=raft.log_entries_max,
+        log_bytes_max=raft.log_bytes_max,
+        snapshot_log_bytes=raft.snapshot_log_bytes,
+        snapshot_entries=raft.snapshot_entries,
+        snapshot_chunk_bytes=raft.snapshot_chunk_bytes,
+        snapshot_bytes_per_s=raft.snapshot_bytes_per_s,
+        snapshot_catchup_entries=raft.snapshot_catchup_entries,
+        digest_every=raft.digest_every,
+        lease_ns=raft.read_lease_ms * 1_000_000,
+        lease_drift_ppm=config.lease.drift_ppm,
+    )
+
+
+class ReplicationLayer:
+    """Keep the local state in step with the other replicas.
+
+    Args:
+        check_command: Called before a command is proposed to Raft. It raises an error to refuse the command.
+        on_link_rejected: Called with (peer, code) when a peer rejects this replica's handshake.
+
+    Attributes:
+        replicas: The table of RPCs. Every part registers the methods that it serves here.
+    """
+
+    def __init__(
+        self,
+        context: ReplicaContext,
+        *,
+        check_command: Callable[[Command], None],
+        on_link_rejected: Callable[[str, str], None],
+    ) -> None:
+        config = context.config
+        self._context = context
+        self.roster: Roster = Roster(context.node, config.replica.peers, lambda: self.driver.core)
+        self.event_broker = EventBroker(changes_max=config.retention.events)
+        self.tenants = Tenants(context.host.clock.now_ns, config.http.tenant_time_percent)
+        self.machine = RaftStateMachine(
+            context.state,
+            observer=context.tracer,
+            event_broker=self.event_broker,
+            log=context.log,
+            now_ns=context.host.clock.now_ns,
+            charge=self.tenants.charge,
+            is_tracing=context.tracer.enabled,
+        )
+        self.links: PeerTransport = self._create_links(on_link_rejected)
+        self.driver: Driver = self._create_driver(check_command)
+        self.replicas = Replicas(
+            node=context.node,
+            others=self.roster.peer_ids,
+            leader=self.leader,
+            peers=self.links,
+            trace_by_sampling=self.links.trace_by_sampling,
+        )
+        self.proposals = Proposals(
+            node=context.node,
+            consensus=self.driver,
+            term=lambda: self.driver.core.term,
+            peers=self.links,
+            encode_result=encode_result,
+            decode_result=decode_result,
+            commit_wait=context.commit_clock.wait_past,
+            slack_s=self.slack_s,
+        )
+        self.replicas.add_handler(PROPOSE, self.proposals.serve)
+        self.driver.on_members.append(self._members_changed)
+        self._members_changed()
+
+    def _create_links(self, on_rejected: Callable[[str, str], None]) -> PeerTransport:
+        context, config, host = self._context, self._context.config, self._context.host
+        return PeerTransport(
+            identity=LinkIdentity(
+                node=context.node,
+                store_id=context.log_store.store_id,
+                cluster_name=config.cluster.name,
+                cluster_id=self.roster.cluster_id,
+                generation=self.roster.generation,
+                retired=self.roster.retired_stores,
+                address=config.replica.peers[context.node],
+                command_version=VERSION,
+            ),
+            peers=dict(config.replica.peers),
+            gate=context.gate,
+            tracer=context.tracer,
+            clock=host.clock,
+            rng=host.rng,
+            deliver=self._deliver,
+            serve=self._serve,
+            network=host.network,
+            on_peer_down=lambda peer: self.driver.peer_gone(peer),
+            requests_max=max(config.links.requests_max, LINKS_REQUESTS_MIN),
+            ping_ns=config.links.ping_ms * MS_NS,
+            on_rejected=on_rejected,
+            topology=config.links.topology,
+            wall_clock=context.wall_clock,
+        )
+
+    def _create_driver(self, check_command: Callable[[Command], None]) -> Driver:
+        context, host, store = self._context, self._context.host, self._context.log_store
+        version_gate = VersionGate(
+            context.node,
+            self._member_versions,
+            reached=self._log_version,
+            term=lambda: self.driver.core.term,
+            check=check_command,
+            stamp=context.commit_clock.stamp,
+        )
+        # A replica that joins, or that has replaced a damaged store, belongs to a cluster that exists already.
+        may_bootstrap = not store.replaces and not context.config.replica.join
+        return Driver(
+            config=core_config(context.config, store.store_id, bootstrap=may_bootstrap),
+            store=store,
+            transport=self.links,
+            clock=host.clock,
+            rng=host.rng,
+            machine=self.machine,
+            observer=context.tracer,
+            threads=host.threads,
+            off_cpu_ns=host.off_cpu_ns,
+            admit=version_gate.admit,
+        )
+
+    def leader(self) -> str | None:
+        """Return the leader's ID, if it is known."""
+        return self.driver.leader
+
+    def healthy_peers(self) -> list[str]:
+        """Return the peers whose links are healthy in both directions."""
+        return self.links.responsive_peers(LINK_HEALTHY_NS)
+
+    def replicating_peers(self) -> list[str]:
+        """Return the linked peers to which this leader replicates normally, and that are not catching up."""
+        linked = self.healthy_peers()
+        return [peer for peer in self.driver.replicating_followers if peer in linked]
+
+    def slack_s(self) -> float:
+        """Return the time to add to a request's timeout for network latency. It rounds to 0 on a fast network."""
+        return round(SLACK_ROUND_TRIPS * max(map(self.links.round_trip_s, self.healthy_peers()), default=0.0), 1)
+
+    def common_version(self) -> int:
+        """Return the newest command version that all replicas support. A disconnected one must support the log's."""
+        versions, reached = self.links.command_versions(), self._context.state.store.log_version
+        return min([VERSION, *(versions.get(peer, reached) for peer in self.roster.peer_ids())])
+
+    async def transfer_leadership(self) -> None:
+        """Try briefly to transfer leadership, so that the shutdown does not cause an election."""
+        if self.driver.core.role is not Role.LEADER:
+            return
+        try:
+            async with asyncio.timeout(TRANSFER_S):
+                leader = await self.driver.transfer_leadership(why="it was shutting down")
+        except (SkerryError, TimeoutError) as error:
+            self._context.log.info("leadership transfer failed", why=str(error))
+        else:
+            self._context.log.info("transferred leadership", leader=leader)
+
+    def _member_versions(self) -> dict[str, int | None]:
+        """Return the command version of each other replica, or None for a member that is disconnected."""
+        members = [member for member in self.roster.joined() if member != self._context.node]
+        return {**dict.fromkeys(members), **self.links.command_versions()}
+
+    def _log_version(self) -> int | None:
+        core = self.driver.core
+        if core.role is not Role.LEADER:
+            return None  # Raft rejects the proposal
+        return log_version(core.log, self._context.state)
+
+    def _members_changed(self) -> None:
+        self.links.set_peers(self.roster.addresses())
+        self._context.wall_clock.retain(self.roster.addresses())
+
+    def _deliver(self, sender: str, message: Message, store: str) -> None:
+        self.driver.receive(sender, message, store)
+
+    async def _serve(self, sender: str, method: str, body: bytes) -> bytes:
+        """Handle an RPC from another replica. Every method is only for members."""
+        self.roster.require_member(sender)
+        return await self.replicas.serve(sender, method, body)

@@ -1,0 +1,180 @@
+"""The agents' sessions with one replica: regular ones, or provisional ones while it has no quorum."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from cluster.config.settings import Config
+from scheduler.api.routes import problem
+from scheduler.model.agent_protocol import PROVISIONAL_REFUSAL
+from scheduler.model.networking.network import ClusterNetwork
+from scheduler.provisional.catalog import ForkFeed
+from scheduler.provisional.journal import Journal
+from scheduler.provisional.service import ProvisionalService
+from scheduler.replication.consistency import ConsistencyGuard
+from scheduler.server.parts.context import ReplicaContext
+from scheduler.server.parts.fork_policy import ForkPolicy
+from scheduler.server.parts.leases import Leases, lease_timing
+from scheduler.server.parts.replication import LINK_HEALTHY_NS, ReplicationLayer
+from scheduler.sessions.redirect import Redirector
+from scheduler.sessions.registry import SessionDenied, SessionRegistry
+from scheduler.sessions.relay import SESSION_REQUEST, AgentRelay
+from scheduler.sessions.secrets import ValueService
+from scheduler.state.catalog import CatalogFeed
+
+REDIRECT_ROUND_TRIP_S_MAX = 0.5
+"""Agents are not redirected over slower links, because reconnecting would use up much of their lease."""
+PEER_CONNECTIONS = 64
+"""Connections to the link port that agents cannot take, so that the other replicas always get in."""
+
+
+def cluster_network(config: Config) -> ClusterNetwork:
+    """Return the settings of the workload network. Raises ValueError if the range is invalid."""
+    return ClusterNetwork(config.network.range, config.network.subnet_prefix, config.network.vxlan_port)
+
+
+class AgentSessions:
+    """The components that serve agents.
+
+    Args:
+        pause_scheduling: Makes the scheduling worker wait for a usable state before it plans again.
+
+    Attributes:
+        regular: The sessions that follow the replicated state.
+        provisional: The sessions that follow the fork.
+        fork_service: Available mode, which creates the fork and merges it.
+        relay: Sends a request to an agent through whichever replica has its session.
+    """
+
+    def __init__(
+        self,
+        context: ReplicaContext,
+        replication: ReplicationLayer,
+        leases: Leases,
+        *,
+        pause_scheduling: Callable[[], None],
+    ) -> None:
+        self._context = context
+        self._replication = replication
+        registry = self._registry_factory()
+        fork_policy = ForkPolicy(context, replication, has_diverged=lambda: bool(self.consistency_guard.alert))
+        self._add_provisional(registry, fork_policy)
+        self.regular: SessionRegistry = registry(
+            state=context.state,
+            proposer=replication.proposals,
+            wait_applied=replication.driver.wait_applied,
+            renewals=leases.node_renewals,
+            values=ValueService(context.state, context.keyring, context.tracer),
+            check_open=partial(self._check_sessions_open, provisional=False),
+            is_catching_up=self._is_catching_up,
+            is_member=fork_policy.is_member_origin,
+            catalog=CatalogFeed(context.state, name_all_jobs=context.config.network.name_all_jobs),
+        )
+        self.consistency_guard: ConsistencyGuard = ConsistencyGuard(
+            node=context.node,
+            status=lambda: replication.driver.consistency,
+            sessions=self.regular,
+            pause=pause_scheduling,
+            log=context.log,
+        )
+        replication.driver.on_consistency.append(self.consistency_guard.changed)
+        self.redirector = Redirector(
+            sessions=self.regular.by_node,
+            owner_of=lambda node: context.state.store.shards.owner(node),
+            targets=self._redirect_targets,
+            share=self._session_share,
+            address_of=lambda owner: replication.roster.addresses().get(owner, ""),
+            now_s=context.now_s,
+        )
+        self.relay = AgentRelay(others=replication.roster.peer_ids, sessions=self.regular, peers=replication.links)
+        replication.replicas.add_handler(SESSION_REQUEST, self.relay.serve)
+
+    def _registry_factory(self) -> Callable[..., SessionRegistry]:
+        """Return the constructor of `SessionRegistry`, with the arguments that both kinds of session share."""
+        context, config, replication = self._context, self._context.config, self._replication
+        return partial(
+            SessionRegistry,
+            replica=context.node,
+            trace=context.tracer,
+            log=context.log,
+            gate=context.gate,
+            error_response=lambda error: problem(error, replication.leader()),
+            cluster=lambda: (replication.roster.cluster_id(), replication.roster.generation()),
+            leader=replication.leader,
+            wall_ms=context.wall_ms,
+            joined_addresses=replication.roster.added_addresses,
+            timing=lease_timing(config),
+            sessions_max=config.links.connections_max - min(PEER_CONNECTIONS, config.links.connections_max // 2),
+            admissions_per_s=config.links.admissions_per_s,
+            catalog_messages_per_s=config.links.catalog_messages_per_s,
+            network=cluster_network(config),
+        )
+
+    def _add_provisional(self, registry: Callable[..., SessionRegistry], fork_policy: ForkPolicy) -> None:
+        """Create available mode, and the agent sessions of its fork."""
+        context, replication = self._context, self._replication
+        self.fork_service = service = ProvisionalService(
+            committed=context.state,
+            proposer=replication.proposals,
+            journal=Journal(context.disk),
+            membership=fork_policy.membership,
+            unapplied=fork_policy.unapplied,
+            is_usable=fork_policy.may_fork,
+            connected=lambda: sorted(self.provisional.by_node()),
+            lease_s=context.config.lease.duration_ms / 1000,
+            trace=context.tracer,
+            log=context.log,
+            wall_ms=context.wall_ms,
+        )
+        self.provisional: SessionRegistry = registry(
+            state=service.state,
+            proposer=service,
+            wait_applied=service.wait_applied,
+            renewals=service,
+            values=ValueService(service.state, context.keyring, context.tracer),
+            check_open=partial(self._check_sessions_open, provisional=True),
+            for_agent=service.for_agent,
+            catalog=ForkFeed(
+                service.state, lambda: self.regular.catalog, name_all_jobs=context.config.network.name_all_jobs
+            ),
+        )
+        service.on_applied.append(self.provisional.applied)
+        service.on_switched.append(self._switch_sessions)
+
+    def _check_sessions_open(self, *, provisional: bool) -> None:
+        """Raise SessionDenied unless agents of this kind are admitted now. Only one kind is at a time."""
+        node = self._context.node
+        if self.fork_service.is_active and not provisional:
+            message = f"replica {node} has no quorum, and schedules available jobs provisionally"
+            raise SessionDenied(PROVISIONAL_REFUSAL, message, "try another replica, or open a provisional session")
+        if provisional and not self.fork_service.is_active:
+            raise SessionDenied("not-provisional", f"replica {node} has no active fork", "open a normal session")
+
+    def _is_catching_up(self) -> bool:
+        """Return whether agents should try another replica, because this one is far behind a leader.
+
+        Without a leader they are let in, because the handshake tells them whether to open a provisional session.
+        """
+        return (
+            self._replication.driver.core.catching_up
+            and self._replication.leader() is not None
+            and not self.fork_service.is_active
+        )
+
+    async def _switch_sessions(self) -> None:
+        if self.fork_service.is_active:
+            await self.regular.end_all("the quorum is lost")
+        else:
+            await self.provisional.end_all("the quorum has returned")
+
+    def _session_share(self) -> float:
+        """Return how many sessions this replica would have if they were spread evenly over the shard owners."""
+        owners = self._context.state.store.shards.owners
+        return len(self._context.state.store.nodes.slot_of) / len(owners) if self._context.node in owners else 0.0
+
+    def _redirect_targets(self) -> list[str]:
+        """Return the peers to which agents may be sent. Agents use no relays, so the direct link must work."""
+        links = self._replication.links
+        direct = [peer for peer in self._replication.healthy_peers() if links.direct(peer, LINK_HEALTHY_NS)]
+        return [peer for peer in direct if links.round_trip_s(peer) <= REDIRECT_ROUND_TRIP_S_MAX]
