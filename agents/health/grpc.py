@@ -35,6 +35,12 @@ class _BoundedProtocol(H2Protocol):
 
 
 class _BoundedChannel(Channel):
+    """A channel that uses `_BoundedProtocol`.
+
+    grpclib has no public way to choose the protocol, so this overrides a private method. If grpclib stops calling it,
+    the `HugeHealth` case in ``tests/unit/agents/health/test_actions.py`` fails.
+    """
+
     def _protocol_factory(self) -> H2Protocol:
         return _BoundedProtocol(Handler(), self._config, self._h2_config)
 

@@ -26,6 +26,7 @@ from cluster.errors import BadRequest, ConfigError, ListenFailed, NotFound, Port
 from cluster.http.problems import problem_of, problem_response
 from cluster.identity.tls import certificate_uri, describe_tls_error, handshake_failure
 from cluster.net.accepted import Accepted, Acceptor
+from cluster.net.aiohttp_internals import CheckedRequestHandler, CountingServer
 from cluster.net.connector import tcp_connector
 from cluster.net.interfaces import (
     BROKEN,
@@ -179,7 +180,7 @@ OnUnparsed = Callable[[web.BaseRequest, HTTPStatus, str], web.StreamResponse]
 """Responds to a request that could not be parsed, given the fitting status (400, 414 or 431) and the reason."""
 
 
-class Connection(web.RequestHandler):
+class Connection(CheckedRequestHandler):
     """An aiohttp server connection with the bookkeeping that `Listener` needs to close idle connections.
 
     Attributes:
@@ -192,9 +193,10 @@ class Connection(web.RequestHandler):
         super().__init__(
             server,
             loop=asyncio.get_running_loop(),
-            access_log=None,  # type: ignore[arg-type]  # documented by aiohttp, but missing from its annotation
+            access_log=None,
             keepalive_timeout=limits.idle_timeout_s,
             auto_decompress=False,  # an unauthenticated client could send a decompression bomb
+            head_bytes_max=limits.head_bytes_max,
             max_line_size=limits.line_bytes_max,
             max_field_size=limits.header_bytes_max,
             max_headers=limits.headers_max,
@@ -205,9 +207,6 @@ class Connection(web.RequestHandler):
         self._own_transport: asyncio.Transport | None = None
         self._limits = limits
         self._on_unparsed = on_unparsed
-        self._head_bytes = 0
-        """The bytes received of the next request's head, without the read that ended the previous request."""
-        self._last_body: aiohttp.StreamReader = aiohttp.EMPTY_PAYLOAD
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Keep the transport. aiohttp forgets it on closing, which never ends if the peer does not read."""
@@ -215,25 +214,9 @@ class Connection(web.RequestHandler):
         self._own_transport = self.transport
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        """Release the transport with its TLS buffers, and the last body, which refers back to this connection."""
+        """Release the transport with its TLS buffers."""
         super().connection_lost(exc)
-        self._own_transport, self._last_body = None, aiohttp.EMPTY_PAYLOAD
-
-    def data_received(self, data: bytes) -> None:
-        """Parse received bytes, with two checks that aiohttp lacks."""
-        requests, awaits_head = self._request_count, self._last_body.is_eof() and not self._upgraded
-        super().data_received(data)
-        if self._request_count != requests:
-            self._head_bytes, self._last_body = 0, self._messages[-1][1]
-        elif awaits_head and not self._messages:
-            # aiohttp limits each header and their number, so it would buffer the product of the two.
-            self._head_bytes += len(data)
-            if self._head_bytes > self._limits.head_bytes_max:
-                super().data_received(b"\0")  # valid nowhere in a head, so the parser fails
-        # For a body that turns out to be malformed, aiohttp only queues the error, and leaves the reader waiting.
-        request = self._current_request
-        if request is not None and self._messages and not request.content.is_eof():  # only an error can follow it
-            request.content.set_exception(ConnectionError("the request body is malformed"))
+        self._own_transport = None
 
     def handle_error(
         self, request: web.BaseRequest, status: int = 500, exc: BaseException | None = None, message: str | None = None
@@ -256,7 +239,7 @@ class Connection(web.RequestHandler):
         limits, too_long = self._limits, isinstance(error, LineTooLong)
         if error is not None and too_long and error.args[1] == limits.line_bytes_max != limits.header_bytes_max:
             return HTTPStatus.REQUEST_URI_TOO_LONG
-        if too_long or reason.startswith("Too many headers") or self._head_bytes > limits.head_bytes_max:
+        if too_long or reason.startswith("Too many headers") or self.is_head_too_large:
             return HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE
         return HTTPStatus.BAD_REQUEST
 
@@ -272,8 +255,8 @@ class Connection(web.RequestHandler):
             self._own_transport.abort()
 
 
-class _Server(web.Server):
-    """An aiohttp server that tracks its connections in O(1). The base class only offers a copy of them all.
+class _Server(CountingServer):
+    """An aiohttp server that tracks which of its connections are open, and which are idle.
 
     Attributes:
         open: The connections that are not closed yet.
@@ -284,11 +267,6 @@ class _Server(web.Server):
         super().__init__(handler, handler_cancellation=handler_cancellation)
         self.open: dict[Any, None] = {}
         self.idle: dict[Any, None] = {}
-
-    @property
-    def count(self) -> int:
-        """The number of connections, including closed ones whose handler still runs."""
-        return len(self._connections)
 
     def connection_made(self, handler: web.RequestHandler, transport: asyncio.Transport) -> None:
         super().connection_made(handler, transport)
