@@ -58,7 +58,7 @@ class Reach(StrEnum):
     """How a route treats a token that is limited to some namespaces."""
 
     CLUSTER = "cluster"
-    """It refuses the token."""
+    """The route refuses the token."""
     PATH = "path"
     """The token must include the ``{namespace}`` of the path."""
     HANDLER = "handler"
@@ -273,10 +273,12 @@ class Authorizer:
         try:
             if access.scope is not Scope.PUBLIC:
                 admission.caller = await self._identify(origin.header("Authorization"))
-            caller, issued = admission.caller, self._issued if admission.caller.id else None
+            caller = admission.caller
+            issued = self._issued if caller.id else None  # a configured token can neither expire nor be revoked
             if issued is not None:
                 issued.check(caller)
             caller.require(access, namespace)
+            # This replica may not have applied a revocation yet. So it catches up, and checks the token again.
             if issued is not None and access.audited:
                 try:
                     await issued.catch_up()

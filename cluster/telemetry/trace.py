@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import os
 import re
 import threading
@@ -383,7 +384,8 @@ class TraceWriter:
         data = b"".join([self._encoder.line(record) for record in records])
         try:
             if self._fd is None or self._size >= self._roll_bytes:
-                self._open_next(next((index for index, *_ in records if index), 1))
+                first_index = next((index for index, *_ in records if index), 1)  # a note about a gap has index 0
+                self._open_next(first_index)
             self._append(data)
         except OSError as error:
             self._unwritten += len(records)
@@ -416,7 +418,7 @@ class TraceWriter:
         if os.write(fd, line) != len(line):
             os.ftruncate(fd, 0)
             os.close(fd)
-            raise OSError(28, "no space for the first line")
+            raise OSError(errno.ENOSPC, "no space for the first line")
         self._fd, self._size = fd, len(line)
         self._file_number += 1
         self._first_indexes.append(begin)

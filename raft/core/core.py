@@ -114,12 +114,14 @@ class Core:
                 already produced are returned by the next step.
         """
         state = self._state
+        # The core reads no clock. Its time comes from the events, and never goes back.
         if event.now_ns > state.now_ns:
             state.now_ns = event.now_ns
         if type(event) is ApplyDone:  # produces no effects
             assert state.applied_index <= event.index <= state.commit_index, "applied an uncommitted entry"
             state.applied_index, state.restoring = event.index, False
             return []
+        # A leader whose write hangs must step down before this event can make it send a heartbeat or confirm a read.
         if state.is_leader and state.unstable.oldest_write_ns is not None and type(event) is not Persisted:
             self._replication.check_disk()
         match event:
@@ -156,6 +158,8 @@ class Core:
                 self._digests.on_digested(event)
             case StateDropped():
                 self._refetch.begin()
+        # Many kinds of event can unblock a membership change, a transfer or a read, so each is advanced here rather
+        # than in every handler. During a transfer nothing may be appended, so that the successor can catch up.
         if state.is_leader and not self._transfer.in_progress:
             self._membership.advance()
         if state.diverged:
@@ -168,6 +172,7 @@ class Core:
             self._refetch.advance()
         if state.is_leader:
             self._leases.advance()
+        # Reads come last, so that they see the role and the read lease as this step has left them.
         self._reads.advance(may_write=not (self._transfer.in_progress or state.space))
         return state.finish_step()
 
@@ -270,6 +275,8 @@ class Core:
             if type(message) is not VoteRequest and sender in state.peers:
                 state.become(Role.FOLLOWER, None, f"{sender} is in a far newer term", term=state.term + TERM_STEP_MAX)
             return
+        # A vote request comes before the term rule below. A pre-vote must not raise our term, and neither may a
+        # candidate while our leader is active (dissertation §4.2.3).
         if type(message) is VoteRequest:
             if state.configuration is None:
                 return  # an empty replica never votes (see `bootstrap`)
@@ -278,18 +285,23 @@ class Core:
             else:
                 self._elections.on_vote_request(sender, message)
             return
+        # A wiped replica keeps its ID but has a new store, which must not vote or acknowledge in place of the old one.
         if type(message) in _RESPONSES and not self._is_member_store(sender, store):
             return
+        # Validate first, so that a malformed message cannot even change the term.
         if type(message) is Append:
             check_append(message)
         elif type(message) is SnapshotChunk:
             check_chunk(message)
+        # A newer term makes any replica a follower (§5.1). A granted pre-vote is the exception: it only echoes the term
+        # that we proposed, which has not begun.
         if message.term > state.term and not (type(message) is VoteReply and message.pre and message.granted):
             state.become(Role.FOLLOWER, None, f"{sender} is in a newer term", term=message.term)
         if type(message) is Append:
             on_append(state, sender, message)
         elif type(message) is AppendReply:
             self._replication.on_reply(sender, message)
+            # In a new cluster, campaign as soon as a majority has entry 1, instead of waiting for a timeout.
             if message.accepted and self._bootstrap.on_first_entry_ack(store):
                 self._elections.timeout()
         elif type(message) is SnapshotChunk:

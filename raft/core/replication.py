@@ -110,10 +110,10 @@ class Replication:
         state = self._state
         index = state.log.last_index + 1
         state.append((Entry(state.term, index, CONFIGURATION, encode_configuration(configuration)),))
-        leaving = {peer: one for peer, one in state.progress.items() if peer not in state.members}
+        leaving = {peer: progress for peer, progress in state.progress.items() if peer not in state.members}
         for progress in leaving.values():
             progress.removed_index = progress.removed_index or index
-        staying = {peer: one for peer, one in state.progress.items() if not one.removed_index}
+        staying = {peer: progress for peer, progress in state.progress.items() if not progress.removed_index}
         state.progress = {**track_members(staying, self._followers(), index, state.now_ns), **leaving}
         self._check_quorum_deadline_ns = self._quorum_deadline_ns()
         self.broadcast_append()
@@ -126,13 +126,13 @@ class Replication:
         state = self._state
         since_ns = state.now_ns - state.timeout_ns
         state.progress = {
-            peer: one
-            for peer, one in state.progress.items()
-            if not one.removed_index
+            peer: progress
+            for peer, progress in state.progress.items()
+            if not progress.removed_index
             or (
-                one.commit_sent < one.removed_index
-                and one.state is ProgressState.REPLICATE
-                and one.heard_ns >= since_ns
+                progress.commit_sent < progress.removed_index
+                and progress.state is ProgressState.REPLICATE
+                and progress.heard_ns >= since_ns
             )
         }
 
@@ -151,9 +151,12 @@ class Replication:
         if accepted:
             term, first = state.term, state.log.last_index + 1
             state.append(
-                [Entry(term, index, COMMAND, p.data) for index, p in enumerate(accepted, first)], commands=True
+                [Entry(term, index, COMMAND, proposal.data) for index, proposal in enumerate(accepted, first)],
+                commands=True,
             )
-            state.effects += [ProposalAppended(p.id, term, index) for index, p in enumerate(accepted, first)]
+            state.effects += [
+                ProposalAppended(proposal.id, term, index) for index, proposal in enumerate(accepted, first)
+            ]
             self.broadcast_append()
         if code:
             self._reject(proposals[len(accepted) :], code)
@@ -179,7 +182,7 @@ class Replication:
         uncommitted_free = config.uncommitted_bytes_max - uncommitted
         log_free = config.log_bytes_max - self._bytes_reserved - log.size_bytes
         entries_free = config.log_entries_max - self._entries_reserved - len(log)
-        batch_bytes = entry_bytes(0) * len(proposals) + sum([len(p.data) for p in proposals])
+        batch_bytes = entry_bytes(0) * len(proposals) + sum([len(proposal.data) for proposal in proposals])
         if batch_bytes <= uncommitted_free and batch_bytes <= log_free and len(proposals) <= entries_free:
             return proposals, ""
         taken = 0
@@ -315,6 +318,7 @@ class Replication:
         progress.sequence_acked = max(progress.sequence_acked, min(reply.sequence, self.sequence))
         if reply.accepted:
             match = min(reply.match_index, state.log.last_index)
+            # A follower that is being sent a snapshot still needs it, unless it matches the log from the base on.
             useful = progress.state is not ProgressState.SNAPSHOT or match >= state.log.base_index
             if useful and progress.acknowledged(match) and match > state.commit_index:
                 self.advance_commit()

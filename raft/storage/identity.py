@@ -19,7 +19,7 @@ from raft.messages import StoreId
 from raft.storage.segments import create_segment, planned_bytes
 
 FORMAT_VERSION = 4
-"""That of release 0.1.0. Earlier builds applied some commands differently, so their logs must not be replayed."""
+"""The format of 0.1.0. Earlier builds applied some commands differently, so their logs must not be replayed."""
 IDENTITY_NAME = "identity.json"
 _NEW_NAME = "identity.new"
 _BYTES_MAX = 1 << 16

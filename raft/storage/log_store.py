@@ -131,7 +131,9 @@ class LogStore:
         highest, live = replayed.highest, replayed.live.number
         before = [*replayed.leftovers, *(number for number in replayed.numbers if number < live)]
         self._old_segments = [(number, highest.get(number, 0)) for number in before]
+        """(segment number, highest entry index) of each segment before the live one, oldest first."""
         self._highest = highest.get(live, 0)
+        """The highest entry index in the live segment."""
         self._reset_index = replayed.base.index if replayed.base else 0
 
     @classmethod
@@ -341,6 +343,7 @@ class LogStore:
         self._checksum = checksum
         self.hard_state = hard_state
         if base is not None:
+            # The log restarts after a snapshot, so no entry in an older segment is needed any more.
             self._reset_index = self._highest = base.index
             with self._segments_lock:
                 self._old_segments = [(number, 0) for number, _ in self._old_segments]

@@ -227,7 +227,8 @@ class Worker:
             self._add_in_flight(result.placements)
             ring_epoch = ring_epoch if placements else result.ring_epoch  # keep the oldest epoch
             placements += result.placements
-            if not result.more or len(placements) >= PLACEMENTS_MAX or (placements and not result.placements):
+            has_stopped_finding = placements and not result.placements
+            if not result.more or len(placements) >= PLACEMENTS_MAX or has_stopped_finding:
                 break
             spent_s += self._now_s() - began_s
             if spent_s < PLANNING_S:
@@ -235,6 +236,7 @@ class Worker:
             elif placements:
                 break
             else:
+                # Nothing has fitted so far. Pause, so that unschedulable jobs cannot keep the CPU busy.
                 await asyncio.sleep(2 * min(spent_s, IDLE_S / 10))
                 spent_s = 0.0
         return self._as_plan(placements, ring_epoch) if placements else None
@@ -349,6 +351,7 @@ class PlanStats:
     def applied(self, store: StateStore, plan: Plan, result: PlanResult, times: PlanTimes) -> None:
         """Count an applied plan. The store may have advanced since."""
         spare = sum(_is_on_spare(store, placement, result.index) for placement in plan.placements if placement.spares)
+        # A placement that was neither committed nor rejected waits for its preemption victims to stop.
         nominated = len(plan.placements) - len(result.placed) - len(result.refused)
         self.outcomes["placed"] += len(result.placed) - spare
         self.outcomes["spare"] += spare
@@ -359,12 +362,16 @@ class PlanStats:
         if nominated:
             rows = {row for placement in plan.placements for row in victims_of(store, placement) if row != NONE}
             self.victims += sum(store.attempts.stop_index[row] == result.index for row in rows)
-        first: dict[str, list[int]] = {}
-        for name, _, ordinal in [
-            allocation.rpartition(".") for allocation, attempt, _ in result.placed if attempt == 1
-        ]:
-            first.setdefault(name, []).append(int(ordinal))
-        for name, ordinals in first.items():
+        self._observe_latencies(store, result, times)
+
+    def _observe_latencies(self, store: StateStore, result: PlanResult, times: PlanTimes) -> None:
+        """Record how long first attempts waited. A later attempt did not begin to wait at its job's submission."""
+        ordinals_by_job: dict[str, list[int]] = {}
+        for allocation, attempt, _ in result.placed:
+            if attempt == 1:
+                name, _, ordinal = allocation.rpartition(".")
+                ordinals_by_job.setdefault(name, []).append(int(ordinal))
+        for name, ordinals in ordinals_by_job.items():
             job = store.jobs.get(name)
             # Surge allocations, system jobs and jobs with dependencies are not due when they are submitted.
             if job is None or not job.submitted_ms or job.spec.depends_on or job.spec.workload.kind == "system":
@@ -517,7 +524,7 @@ class SchedulingService:
         now_s: Callable[[], float],
         wall_ms: Callable[[], int],
         log: Logger,
-        common_version: Callable[[], int] = int,
+        common_version: Callable[[], int] = lambda: 0,
     ) -> None:
         self._node = node
         self._common_version = common_version
@@ -566,6 +573,7 @@ class SchedulingService:
     def is_responsible(self, job: str) -> bool:
         """Return whether this replica schedules the job (``namespace/name``)."""
         owner = self._state.store.shards.owner(job)
+        # Only the leader knows who is live. It covers for a dead owner until the shard is reassigned.
         return owner == self._node or (self._live is not None and owner not in self._live)
 
     def set_live_replicas(self, live: tuple[str, ...] | None) -> None:

@@ -77,7 +77,7 @@ class NodeLeaseManager(LeaseManager):
         unapplied: Returns the number of committed entries that this replica has not applied yet.
     """
 
-    def __init__(self, *, trace: Trace, unapplied: Callable[[], int] = int, **kwargs: Any) -> None:
+    def __init__(self, *, trace: Trace, unapplied: Callable[[], int] = lambda: 0, **kwargs: Any) -> None:
         super().__init__(**kwargs)
         self._trace = trace
         self._unapplied = unapplied
@@ -108,12 +108,17 @@ class NodeLeaseManager(LeaseManager):
         """
         table = self._active_table()
         now_ns, lease_ns = self._now_ns(), self._granted_ns  # the table records the duration that it has now
-        recorded = [table.receive(r.node, r.incarnation, r.number, now_ns) for r in request.renewals]
+        recorded = [
+            table.receive(renewal.node, renewal.incarnation, renewal.number, now_ns) for renewal in request.renewals
+        ]
         wait_s = batch_delay_s(self._timing.lease_ns, request)
         index = await self._consensus.read_index(timeout_s=request.timeout_ms / 1000, wait_s=wait_s)
-        if self._active_table() is not table:
+        if self._active_table() is not table:  # this replica lost and regained the leadership meanwhile
             raise self._not_leader()
-        grants = tuple(self._grant(table, r, was, lease_ns) for r, was in zip(request.renewals, recorded, strict=True))
+        grants = tuple(
+            self._grant(table, renewal, was_recorded, lease_ns)
+            for renewal, was_recorded in zip(request.renewals, recorded, strict=True)
+        )
         self._trace_confirmed(request, grants, now_ns)
         return RenewResponse(index, grants)
 
@@ -123,7 +128,11 @@ class NodeLeaseManager(LeaseManager):
         self._confirmed_rounds += 1
         if sample < 1 or self._confirmed_rounds % sample != 1 % sample:
             return
-        granted = [(r.node, r.number) for r, grant in zip(request.renewals, grants, strict=True) if not grant.code]
+        granted = [
+            (renewal.node, renewal.number)
+            for renewal, grant in zip(request.renewals, grants, strict=True)
+            if not grant.code
+        ]
         if granted:
             self._trace.emit(
                 "lease",
@@ -143,6 +152,7 @@ class NodeLeaseManager(LeaseManager):
         return self._table
 
     def _grant(self, table: LeaseTable, renewal: Renewal, recorded: bool, lease_ns: int) -> Grant:
+        """Decide a renewal after its quorum round. The node may have been lost or registered again during the round."""
         registration = self._state.registration(renewal.node)
         code = _registration_error(registration, renewal)
         confirmed = table.confirm(renewal.node, renewal.incarnation) if recorded else None
@@ -247,6 +257,7 @@ class NodeLeaseManager(LeaseManager):
         while self._term == self._current_term():
             wanted_ns, bound = self._timing.scaled_ns(len(table)), table.timing
             if wanted_ns > bound.lease_ns:
+                # A later leader must know of a longer duration before any node is granted it.
                 await self._commit_bound(table, wanted_ns)
             elif wanted_ns != self._granted_ns:
                 self._granted_ns = wanted_ns
@@ -308,8 +319,10 @@ class NodeLeaseManager(LeaseManager):
             for overdue in batch:
                 table.begin_loss(overdue, now_ns)
             group.create_task(self._declare_lost(table, batch), name="loss")
-        if (self._untainting is None or self._untainting.done()) and (recovered := self._recovered_nodes(now_ns)):
-            self._untainting = group.create_task(self._untaint(recovered), name="untaint")
+        if self._untainting is None or self._untainting.done():
+            recovered = self._recovered_nodes(now_ns)
+            if recovered:
+                self._untainting = group.create_task(self._untaint(recovered), name="untaint")
         wakes = [now_ns + IDLE_NS, *self._settle(table, group, now_ns)]
         if expiry.next_ns is not None:
             wakes.append(expiry.next_ns)

@@ -235,33 +235,12 @@ class LeaseTable:
         return seen_ns + self.timing.horizon_ns(duration_ns, grace_ns)
 
     def check_expiry(self, now_ns: int, grace_ns: Callable[[str], int]) -> ExpiryCheck:
-        """Find the nodes that are overdue at `now_ns`. `grace_ns` returns a node's longest grace period."""
-        due: list[Overdue] = []
-        silent = expired = 0
-        next_ns: int | None = None
-        for node, entry in self._entries.items():
-            silent_ns = now_ns - entry.seen_ns
-            if silent_ns < self.timing.lease_ns // 2:
-                wake_ns = entry.seen_ns + self.timing.lease_ns // 2
-                next_ns = wake_ns if next_ns is None else min(next_ns, wake_ns)
-                break
-            if node in self._proposed:
-                continue
-            at_ns = self.lost_at_ns(node, 0)
-            expired += at_ns <= now_ns
-            if at_ns <= now_ns and expired <= EXPIRED_MAX:
-                at_ns = self.lost_at_ns(node, grace_ns(node))
-            if at_ns > now_ns - STORM_WINDOW_NS:
-                silent += 1
-            if at_ns <= now_ns and expired > EXPIRED_MAX:
-                at_ns = now_ns + PAUSED_POLL_NS
-            if at_ns <= now_ns:
-                holder = entry.holder
-                due.append(
-                    Overdue(node, holder.incarnation, holder.registration, entry.number, silent_ns, entry.duration_ns)
-                )
-            else:
-                next_ns = at_ns if next_ns is None else min(next_ns, at_ns)
+        """Decide which nodes to declare lost at `now_ns`, and when to check again.
+
+        Overdue nodes are held back while so many are silent that the network is the likelier cause. Waiting is always
+        safe, because it only delays the replacement of their work. `grace_ns` returns a node's longest grace period.
+        """
+        due, silent, next_ns = self._scan_silent_nodes(now_ns, grace_ns)
         paused = self._pause_reason(silent, now_ns) if self._pauses else ""
         last_heard = next(reversed(self._entries), "")
         quiet_ns = now_ns - self.last_seen_ns(last_heard)
@@ -270,11 +249,49 @@ class LeaseTable:
         if due and paused:
             return ExpiryCheck((), paused, now_ns + PAUSED_POLL_NS)
         if due and now_ns < self._reconnect_until_ns:
+            # An outage has just ended. Give the remaining nodes time to reconnect too.
             return ExpiryCheck((), "", min(self._reconnect_until_ns, now_ns + PAUSED_POLL_NS))
         if due and all_silent and now_ns < self.lost_at_ns(last_heard, 0):
             # Declare them lost together. Otherwise the work of the first would move to one that is just as silent.
             return ExpiryCheck((), "", next_ns)
         return ExpiryCheck(tuple(due), "", next_ns)
+
+    def _scan_silent_nodes(self, now_ns: int, grace_ns: Callable[[str], int]) -> tuple[list[Overdue], int, int | None]:
+        """Visit the nodes that have not renewed for half a lease.
+
+        Returns:
+            The overdue nodes, the number of nodes that count towards a storm, and the time of the next check.
+        """
+        due: list[Overdue] = []
+        silent = expired = 0
+        check_times_ns: list[int] = []
+        half_lease_ns = self.timing.lease_ns // 2
+        for node, entry in self._entries.items():
+            silent_ns = now_ns - entry.seen_ns
+            if silent_ns < half_lease_ns:
+                check_times_ns.append(entry.seen_ns + half_lease_ns)
+                break  # all later entries were renewed more recently
+            if node in self._proposed:
+                continue
+            # The grace period is costly to find and only adds time. So it is looked up only for expired leases.
+            lost_at_ns = self.lost_at_ns(node, 0)
+            if lost_at_ns <= now_ns:
+                expired += 1
+                if expired <= EXPIRED_MAX:
+                    lost_at_ns = self.lost_at_ns(node, grace_ns(node))
+            # A node that has been overdue for a whole window no longer counts, so that a pause ends eventually.
+            if lost_at_ns > now_ns - STORM_WINDOW_NS:
+                silent += 1
+            if lost_at_ns > now_ns:
+                check_times_ns.append(lost_at_ns)
+            elif expired > EXPIRED_MAX:  # its grace period was not looked up, so a later check must decide
+                check_times_ns.append(now_ns + PAUSED_POLL_NS)
+            else:
+                holder = entry.holder
+                due.append(
+                    Overdue(node, holder.incarnation, holder.registration, entry.number, silent_ns, entry.duration_ns)
+                )
+        return due, silent, min(check_times_ns, default=None)
 
     def begin_loss(self, overdue: Overdue, now_ns: int) -> None:
         """Mark a node's loss as proposed. Its renewals are rejected from now on."""

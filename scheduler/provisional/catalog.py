@@ -7,13 +7,16 @@ committed catalog, which may be newer than the fork's base. See `Catalog.combine
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
+from typing import TypeVar
 
 from msgspec.structs import replace
 
-from scheduler.model.networking.catalog import Catalog, CatalogUpdate, Endpoint, paginate
+from scheduler.model.networking.catalog import Catalog, CatalogUpdate, Endpoint, Service, paginate
 from scheduler.state.catalog import PAGE_BYTES_MAX, CatalogFeed, Cursor
 from scheduler.state.cluster_state import ClusterState
+
+T = TypeVar("T")
 
 
 class ForkFeed(CatalogFeed):
@@ -42,7 +45,8 @@ class ForkFeed(CatalogFeed):
         is_new = self._state.store is not self._store
         super().advance(sys.maxsize)
         if is_new:
-            (committed := self._committed()).refresh()
+            committed = self._committed()
+            committed.refresh()
             self._base = committed.catalog.copy()
             endpoints = (*self.catalog.full().endpoints, *self._base.full().endpoints)
             self._seen = {(endpoint.allocation, endpoint.epoch): endpoint for endpoint in endpoints}
@@ -64,43 +68,72 @@ class ForkFeed(CatalogFeed):
         return self._overlay[1]
 
     def _compare(self) -> CatalogUpdate:
-        store, now, base = self._state.store, self.catalog, self._base
-        jobs = dict.fromkeys(store.jobs.by_number[number].id for number in store.jobs.available)
-        served = {job: any(endpoint.ready for endpoint in now.endpoints.get(job, {}).values()) for job in jobs}
+        """Return the entries of available jobs that differ between the fork's catalog and its base.
 
-        def overrides(endpoint: Endpoint) -> bool:
-            """A node that only the fork has lost may still be reachable, which is better than no endpoint."""
-            node = store.nodes.entry(endpoint.node)
-            return endpoint.job in jobs and (served[endpoint.job] or (node is not None and not node.lost_index))
-
-        services = [service for service in now.services.values() if service != base.services.get(service.id)]
-        known = {**base.services, **{job: None for job in jobs if store.jobs.by_id[job].stopped}}
-        policies = tuple(
-            policy for job, policy in now.policies.items() if job in jobs and policy != base.policies.get(job)
+        Unchanged entries and other jobs are left out, because a receiver may have newer committed versions of them.
+        """
+        store, forked, base = self._state.store, self.catalog, self._base
+        available = dict.fromkeys(store.jobs.by_number[number].id for number in store.jobs.available)
+        endpoints, gone_endpoints = self._compare_endpoints(available)
+        # The receiver may know a stopped job's service from a catalog that is newer than the base.
+        may_have_had_service = [job for job in available if job in base.services or store.jobs.by_id[job].stopped]
+        # A job without endpoints has no entry here either, but the receiver may keep endpoints of it.
+        gone_jobs = tuple(
+            job for job in available if job in base.jobs and job in forked.endpoints and job not in forked.jobs
         )
         return CatalogUpdate(
-            0,
-            now.index,
-            services=tuple(
-                replace(service, jobs=selected)
-                for service in services
-                if (selected := tuple(job for job in service.jobs if job in jobs))
-            ),
-            endpoints=tuple(
-                endpoint
-                for job in jobs
-                for key, endpoint in now.endpoints.get(job, {}).items()
-                if overrides(endpoint) and endpoint != base.endpoints.get(job, {}).get(key)
-            ),
-            policies=policies,
-            jobs=tuple(entry for job, entry in now.jobs.items() if job in jobs and entry != base.jobs.get(job)),
-            gone_services=tuple(job for job in jobs if job in known and job not in now.services),
-            gone_endpoints=tuple(
-                key
-                for key, endpoint in self._seen.items()
-                if overrides(endpoint) and key not in now.endpoints.get(endpoint.job, {})
-            ),
-            gone_policies=tuple(job for job in jobs if job in base.policies and job not in now.policies),
-            # A job without endpoints has no entry here, but the receiver may keep endpoints of it.
-            gone_jobs=tuple(job for job in jobs if job in base.jobs and job in now.endpoints and job not in now.jobs),
+            generation=0,  # `updates` sets it
+            index=forked.index,
+            services=tuple(self._changed_services(available)),
+            endpoints=endpoints,
+            policies=_changed(forked.policies, base.policies, available),
+            jobs=_changed(forked.jobs, base.jobs, available),
+            gone_services=tuple(job for job in may_have_had_service if job not in forked.services),
+            gone_endpoints=gone_endpoints,
+            gone_policies=tuple(job for job in available if job in base.policies and job not in forked.policies),
+            gone_jobs=gone_jobs,
         )
+
+    def _changed_services(self, available: Collection[str]) -> Iterator[Service]:
+        """Yield the new or changed services that select an available job, each with only its available jobs."""
+        for service in self.catalog.services.values():
+            if service != self._base.services.get(service.id):
+                selected = tuple(job for job in service.jobs if job in available)
+                if selected:
+                    yield replace(service, jobs=selected)
+
+    def _compare_endpoints(
+        self, available: Collection[str]
+    ) -> tuple[tuple[Endpoint, ...], tuple[tuple[str, int], ...]]:
+        """Return the new or changed endpoints of available jobs, and the (allocation, epoch) of the removed ones."""
+        forked, base = self.catalog.endpoints, self._base.endpoints
+        has_ready_endpoint = {
+            job: any(endpoint.ready for endpoint in forked.get(job, {}).values()) for job in available
+        }
+
+        def may_override(endpoint: Endpoint) -> bool:
+            if endpoint.job not in available:
+                return False
+            # A node that only the fork has lost may still be reachable, which is better than no endpoint. So the
+            # receiver keeps the endpoints on a lost node until their job has a ready one in the fork.
+            node = self._state.store.nodes.entry(endpoint.node)
+            is_node_live = node is not None and not node.lost_index
+            return is_node_live or has_ready_endpoint[endpoint.job]
+
+        changed = tuple(
+            endpoint
+            for job in available
+            for key, endpoint in forked.get(job, {}).items()
+            if may_override(endpoint) and endpoint != base.get(job, {}).get(key)
+        )
+        gone = tuple(
+            key
+            for key, endpoint in self._seen.items()
+            if may_override(endpoint) and key not in forked.get(endpoint.job, {})
+        )
+        return changed, gone
+
+
+def _changed(forked: Mapping[str, T], base: Mapping[str, T], jobs: Collection[str]) -> tuple[T, ...]:
+    """Return the entries of `jobs` that are new in the fork or differ from the base. Both mappings are by job ID."""
+    return tuple(entry for job, entry in forked.items() if job in jobs and entry != base.get(job))

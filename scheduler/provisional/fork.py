@@ -163,16 +163,23 @@ class Fork:
         if isinstance(command, SubmitJob | ScaleJob | StopJob):
             return self._apply_edit(entry, command)
         # A rollout step that changes a job's version is an automatic rollback, which must be merged like an edit.
-        versions = {step.job: step.version for step in command.jobs} if isinstance(command, RollOut) else {}
-        versions = {name: version for name, version in versions.items() if self.state.job_version(name) == version}
+        # A step for another version than the current one is stale, and must not be taken for a rollback.
+        steps = {step.job: step.version for step in command.jobs} if isinstance(command, RollOut) else {}
+        versions_before = {name: version for name, version in steps.items() if self.state.job_version(name) == version}
         result = self._apply(entry)
         events = [
-            self._add_edit(entry, jobs.by_id[name], "submit", f"auto-rollback-{entry.index}", b"")
-            for name, version in versions.items()
+            self._add_edit(entry, jobs.by_id[name], "submit", request_id=f"auto-rollback-{entry.index}", digest=b"")
+            for name, version in versions_before.items()
             if jobs.by_id[name].version != version
         ]
+        return result, events + self._record_changes(result)
+
+    def _record_changes(self, result: Result) -> list[Change]:
+        """Mark the jobs that were placed for the merge, and turn the state's changes into the fork's trace events."""
+        events = []
         for kind, fields in result.changes:
             if kind == "place" and fields["do"] == "bind":
+                # A job that the fork created is in the ledger already, so any other existed at the base.
                 self.ledger.changed.setdefault(fields["job"], True)
                 events.append(self.event("place", **{key: fields[key] for key in _PLACEMENT_FIELDS}))
             elif kind == "place" and fields["do"] == "release" and self.is_available(fields["job"]):
@@ -181,7 +188,7 @@ class Fork:
                 events.append(self.event("roll", job=fields["job"], replaced=fields.get("replaced", [])))
         if isinstance(result, LossResult):
             events += [self.event("lost", node=node) for node in result.lost]
-        return result, events
+        return events
 
     def _apply(self, entry: Entry) -> Result:
         command = entry.command
@@ -200,6 +207,7 @@ class Fork:
             action = "scale" if isinstance(command, ScaleJob) else "stop"
             name = job_id(command.namespace, command.name)
         before = self.state.store.jobs.get(name)
+        # A full journal still takes a retry, which adds no edit, and the request that stops a job.
         is_exempt = before is not None and (
             command.request_id in before.requests or (action == "stop" and not before.stopped)
         )

@@ -179,29 +179,36 @@ def quorum_health(rows: Sequence[ReplicaStatus]) -> QuorumHealth:
     """
     reachable = [row for row in rows if row.role != UNREACHABLE]
     term = max((row.term for row in reachable), default=0)
+    # A deposed leader that is cut off may still claim to lead, but only in an older term.
     leader = next((row for row in reachable if row.role == LEADER and row.term == term), None)
     voter_sets = _voter_sets(rows, leader)
-    following = [
-        row.id
-        for row in reachable
-        if leader is not None and row.leader == leader.id and row.term == term and row.role != LEARNER
-    ]
-    if leader is None or _spare_voters(voter_sets, following) < 0:
-        why = _unavailable_reason(rows, voter_sets, leader.id if leader else None, following)
-        return QuorumHealth(False, 0, leader.id if leader else None, term, why)
+
+    def unavailable(why: str) -> QuorumHealth:
+        return QuorumHealth(available=False, survives=0, leader=leader.id if leader else None, term=term, why=why)
+
+    if leader is None:
+        return unavailable(_unavailable_reason(rows, voter_sets, leader=None, following=()))
+    # The leader names itself as the leader, so it is in this list too.
+    following = [row.id for row in reachable if row.leader == leader.id and row.term == term and row.role != LEARNER]
+    if _spare_voters(voter_sets, following) < 0:
+        return unavailable(_unavailable_reason(rows, voter_sets, leader.id, following))
     if leader.consistency == ConsistencyStatus.SPLIT:
-        return QuorumHealth(
-            False, 0, leader.id, term, "the replicas' states differ, no majority agrees: writes are halted"
-        )
+        return unavailable("the replicas' states differ, no majority agrees: writes are halted")
+
+    # A replica with a full or hung disk still answers heartbeats, but cannot help to commit a write.
     stuck = [row.id for row in reachable if not row.can_append]
-    following = [replica for replica in following if replica not in stuck]
-    survives = _spare_voters(voter_sets, following)
+    appending = [replica for replica in following if replica not in stuck]
+    survives = _spare_voters(voter_sets, appending)
     if survives < 0 or not leader.can_append:
-        why = f"{', '.join(stuck)} cannot append to the log (the disk is full or hangs): writes are halted"
-        return QuorumHealth(False, 0, leader.id, term, why)
-    if any(route.via and not route.direct for row in rows for route in row.routes):
-        survives = _survives_with_relays(rows, voter_sets, following, min(survives, RELAY_FAILURES_MAX))
-    return QuorumHealth(True, survives, leader.id, term)
+        return unavailable(
+            f"{', '.join(stuck)} cannot append to the log (the disk is full or hangs): writes are halted"
+        )
+
+    # Counting voters overstates the tolerance if one failed relay would also cut off the replicas behind it.
+    depends_on_relays = any(route.via and not route.direct for row in rows for route in row.routes)
+    if depends_on_relays:
+        survives = _survives_with_relays(rows, voter_sets, appending, limit=min(survives, RELAY_FAILURES_MAX))
+    return QuorumHealth(available=True, survives=survives, leader=leader.id, term=term)
 
 
 def _spare_voters(voter_sets: Sequence[Sequence[str]], working: Sequence[str]) -> int:
@@ -219,9 +226,7 @@ def _survives_with_relays(
         reached = [start]
         for node in reached:
             reached += [peer for peer in links[node] if peer in links and peer not in failed and peer not in reached]
-        return all(
-            sum(v in reached and v in following for v in voters) >= majority(len(voters)) for voters in voter_sets
-        )
+        return _spare_voters(voter_sets, [node for node in reached if node in following]) >= 0
 
     for count in range(1, limit + 1):
         for failed in combinations(links, count):
@@ -255,9 +260,7 @@ def _unavailable_reason(
             return f"{why}; not reached: {', '.join(_unreachable(rows))}" if _unreachable(rows) else why
     if leader is None:
         return "no leader: an election is under way"
-    voters = min(
-        voter_sets, key=lambda voter_set: sum(voter in following for voter in voter_set) - majority(len(voter_set))
-    )
+    voters = min(voter_sets, key=lambda voter_set: _spare_voters([voter_set], following))
     count = sum(voter in following for voter in voters)
     return (
         f"no quorum: {count} of {len(voters)} {_voter_noun(rows, voters)} follow "

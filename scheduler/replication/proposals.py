@@ -113,7 +113,7 @@ class Batcher(Generic[RequestT, ResponseT]):
         *,
         gap_s: float,
         batch_max: int = QUEUED_MAX,
-        interval_s: Callable[[], float] = float,
+        interval_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
         self._interval_s = interval_s
         self._execute = execute
@@ -499,16 +499,17 @@ class Proposals:
 
         async def attempt(leader: str, left_s: float) -> Applied:
             nonlocal in_doubt
-            before, in_doubt = in_doubt, True  # until this attempt is known to have had no effect
+            was_in_doubt, in_doubt = in_doubt, True  # until this attempt is known to have had no effect
             try:
                 if leader == self._node:
                     done = await self._commit(data, left_s)
-                    return Applied(done.index, done.term, done.result, before)
+                    return Applied(done.index, done.term, done.result, in_doubt=was_in_doubt)
                 body = encode_request(ProposeRequest(data, int(left_s * 1000), self._term()))
                 response = await self.call_leader(leader, PROPOSE, body, left_s)
-                return Applied(response.index, response.term, self._decode_result(response.result), before)
+                result = self._decode_result(response.result)
+                return Applied(response.index, response.term, result, in_doubt=was_in_doubt)
             except SkerryError as error:
-                in_doubt = before or error.outcome == "unknown"
+                in_doubt = was_in_doubt or error.outcome == "unknown"
                 raise
 
         with self._count_pending():
@@ -578,41 +579,44 @@ class Proposals:
         clock = asyncio.get_running_loop().time
         timeout_s += self._slack_s()
         deadline = clock() + timeout_s
-        last: SkerryError | None = None
-        unknown = False
+        last_error: SkerryError | None = None
+        in_doubt = False  # whether any attempt so far may have taken effect
         changed, pause_s = self._changed, PAUSE_S
         leader_seen_s = clock()  # when a leader was last known, or the start
         while (left_s := deadline - clock()) > 0:
-            if changed is not self._changed:
+            if changed is not self._changed:  # `leader_changed` has replaced the event, so restart the backoff
                 changed, pause_s = self._changed, PAUSE_S
             leader = self._consensus.leader
             if leader is not None:
                 try:
                     return await self._while_leader(attempt(leader, left_s), leader)
                 except SkerryError as error:
-                    unknown = unknown or (writes and error.outcome == "unknown")
-                    last = error
-                    if unknown and not repeatable:
+                    in_doubt = in_doubt or (writes and error.outcome == "unknown")
+                    last_error = error
+                    if in_doubt and not repeatable:
                         hint = "check whether the change was made, and otherwise make it again"
                         raise OutcomeUnknown(f"the outcome is unknown: {error.message}", hint=hint) from error
                     if error.outcome != "unknown" and error.code not in RETRYABLE_CODES:
                         break
                 leader_seen_s, wait_s = clock(), pause_s
             else:
-                wait_s = left_s if unknown else leader_seen_s + LEADERLESS_S - clock()
+                # Without a leader, fail early so that the client can try another replica. A write in doubt waits until
+                # the deadline instead, because only a new leader can settle its outcome.
+                wait_s = left_s if in_doubt else leader_seen_s + LEADERLESS_S - clock()
                 if wait_s <= 0:
                     break
             with suppress(TimeoutError):
                 async with asyncio.timeout(max(0.0, min(wait_s, deadline - clock()))):
                     await changed.wait()
             pause_s = min(2 * pause_s, PAUSE_S_MAX)
-        if unknown:
+        if in_doubt:
             raise OutcomeUnknown(
-                f"the outcome is still unknown after {timeout_s:g} s" + (f": {last.message}" if last else ""),
+                f"the outcome is still unknown after {timeout_s:g} s"
+                + (f": {last_error.message}" if last_error else ""),
                 hint="retry with the same request id",
                 leader=self._consensus.leader,
-            ) from last
-        raise last or NotLeader(
+            ) from last_error
+        raise last_error or NotLeader(
             f"no leader was elected within {min(timeout_s, LEADERLESS_S):g} s",
             hint="a majority of the replicas must run and reach each other; see `skerry status`",
             leader=None,

@@ -64,7 +64,7 @@ class CommitClock:
         clock: BoundedClock,
         settings: ClockSection,
         state: ClusterState,
-        overruled: Callable[[], str] = str,
+        overruled: Callable[[], str] = lambda: "",
     ) -> None:
         self._overruled = overruled
         self._node = node

@@ -61,6 +61,7 @@ class DesiredStateTracker:
         nodes, slot = store.nodes, store.nodes.slot_of[self._node]
         if nodes.changed_at(slot) <= self._index:
             return False
+        # Rows are in creation order, so there is an unsent attempt only if the newest one is unsent.
         newest = next(reversed(nodes.rows[slot]), None)
         return (
             nodes.stops_index[slot] > self._index
@@ -82,6 +83,7 @@ class DesiredStateTracker:
         return self._delta(self._store)
 
     def _delta(self, store: StateStore) -> Desired | None:
+        """Return the changes since the last message. The first message is a full set, and is sent even if empty."""
         nodes, since = store.nodes, self._index
         slot = nodes.slot_of[self._node]
         registration = nodes.entries[slot].registered_index
@@ -96,12 +98,12 @@ class DesiredStateTracker:
             self._unsure = unknown_attempts(store, slot)
         self._index, self._registration = self._state.index, registration
         return Desired(
-            self._generation,
-            self._index,
-            tuple([change for change in changed if isinstance(change, Assignment)]),
-            tuple([change for change in changed if isinstance(change, StopOrder)]),
-            registration,
-            self._unsure,
+            generation=self._generation,
+            index=self._index,
+            assignments=tuple([change for change in changed if isinstance(change, Assignment)]),
+            stops=tuple([change for change in changed if isinstance(change, StopOrder)]),
+            registration=registration,
+            unsure=self._unsure,
             since=since,
             gone=tuple(gone),
             removed_volumes=removed_volumes,
@@ -116,6 +118,7 @@ class DesiredStateTracker:
                 break
             new.append(row)
         gone: list[Key] = []
+        # Both scans visit everything that was sent, so each runs only if a cheap test shows that it can find something.
         if len(rows) - len(new) < len(sent):
             ended = [row for row, order in sent.items() if rows.get(row) != order.epoch]
             gone = [(order.allocation, order.epoch) for order in map(sent.pop, ended)]
@@ -161,7 +164,9 @@ def split_frames(desired: Desired) -> Iterator[Desired]:
         length = len(msgspec.msgpack.encode(assignment))
         if part and size + length > DESIRED_BYTES_MAX:
             yield replace(desired, assignments=tuple(part), more=True, since=since)
-            part, size, since = [], 0, since and desired.index
+            part, size = [], 0
+            if since:  # each later part of a delta follows the part before it
+                since = desired.index
         part.append(assignment)
         size += length
     yield replace(desired, assignments=tuple(part), since=since)

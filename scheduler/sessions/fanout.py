@@ -55,7 +55,7 @@ class Fanout:
         proposer: Proposer,
         catalog: CatalogPublisher,
         check_open: Callable[[], None] = lambda: None,
-        nodes: Callable[[], int] = int,
+        nodes: Callable[[], int] = lambda: 0,
     ) -> None:
         self._nodes = nodes
         self._sessions = sessions

@@ -300,6 +300,7 @@ class JobHandlers:
         if job is None:
             raise self._services.job_not_found(key)
         if (done := job.requests.get(body.request_id)) is not None:
+            # This is a retry. Choosing the previous revision again would undo the rollback.
             spec = job.spec
             response = JobWriteResponse(key, done.version, done.index, state.job_state(key) or "", done.outcome)
             response = replace(response, timestamp_us=done.timestamp_us)
@@ -370,9 +371,11 @@ class JobHandlers:
         """List one page of jobs, optionally filtered by namespace and state."""
         query: JobsQuery = call.query
         await self._services.read_barrier(query)
-        state, is_fork = self._services.state, self._services.forked is None
+        state, index = self._services.state, self._services.state.index
+        is_fork = self._services.forked is None  # only the fork's own services have no forked ones
+        # Provisional edits are not committed, so a linearizable read must not show them.
         fork = self._services.provisional.fork if query.stale or is_fork else None
-        index, changed = state.index, {} if fork is None else dict.fromkeys(fork.ledger.changed)
+        changed = {} if fork is None else dict.fromkeys(fork.ledger.changed)
 
         def describe(name: str) -> JobSummary | None:
             store = fork.state.store if fork is not None and name in changed else state.store
@@ -390,9 +393,8 @@ class JobHandlers:
             job = state.store.jobs.get(name)
             return 1 if job is None else 1 + job.wanted // SUMMARY_ALLOCATIONS
 
-        names = itertools.chain(
-            state.store.jobs.by_id, (job_name for job_name in changed if not state.store.jobs.get(job_name))
-        )
+        only_in_fork = (name for name in changed if not state.store.jobs.get(name))
+        names = itertools.chain(state.store.jobs.by_id, only_in_fork)
         page = await read_page(query, "jobs", visible(call, names), describe, cost)
         return JobList(index=index, jobs=page.items, next_token=page.next_token)
 
@@ -411,6 +413,7 @@ class JobHandlers:
         return await self._show(call, key)
 
     async def _show(self, call: Call, key: str) -> JobDetail:
+        """Describe a job, and trace the read so that the checkers can test it for linearizability."""
         trace, state = self._services.trace, self._services.state
         number = f"{trace.incarnation}-{next(self._reads)}"
         operation: dict[str, Any] = {
@@ -433,6 +436,7 @@ class JobHandlers:
             raise self._services.job_not_found(key)
         job, now_ms, failure = state.store.jobs.by_id[key], self._services.wall_ms(), None
         detail = replace(detail, lost_edit=lost_edit(state.store, key, exact=sees_values(call.caller)))
+        # A bug in explaining the job must not hide the job. It is reported in place of the reason.
         try:
             with state.store.jobs.guard(job, "explaining"):
                 detail = replace(
@@ -533,6 +537,7 @@ class JobHandlers:
     async def _traced_write(
         self, kind: str, key: str, request_id: str, work: Awaitable[Applied], expected: str = "pending"
     ) -> JobWriteResponse:
+        """Await a write, and trace it as Jepsen does: ``invoke``, then ``ok``, ``fail`` or (if unknown) ``info``."""
         trace = self._services.trace
         fields = {"id": request_id, "client": f"api-{self._services.node}", "op": kind, "key": key}
         trace.emit("op", ph="invoke", value={}, **fields)

@@ -13,7 +13,7 @@ from typing import Annotated
 
 import msgspec
 import numpy as np
-from msgspec import Meta
+from msgspec import Meta, Struct
 
 from cluster.errors import BadRequest
 from cluster.http.server import Call
@@ -78,45 +78,34 @@ class LogsHandler:
         await self._services.read_barrier(query)
         placed, is_single, is_active = self._allocations(call.path["namespace"], call.path["name"])
         job = self._services.state.store.jobs.by_id[placed[0].id.rpartition(".")[0]]
-        scheduled = job.spec.cron != NO_CRON and not job.stopped
+        is_scheduled = job.spec.cron != NO_CRON and not job.stopped
         suffix = container_suffix(job.id, job.spec.workload.task, query.container)
+        # The client's cursor is keyed by allocation index, but agents name a log by allocation ID and container.
         cursors = {f"{job.id}.{index}{suffix}": cursor for index, cursor in by_index.items()}
-        nodes = {entry.id + suffix: entry.node for entry in placed if entry.node}
-        runs = None
         if query.previous:
             container = query.container or job.spec.workload.task.container_name
-            earlier = {entry.id + suffix: found for entry in placed if (found := _previous(entry, container))}
-            if not earlier:
-                raise AllocationNotFound(f"{call.path['name']} has no previous run", hint="it was never restarted")
-            nodes = {name: attempt.node for name, (attempt, _) in earlier.items() if attempt.node}
-            runs = {name: (attempt.epoch, run) for name, (attempt, run) in earlier.items()}
+            sources = _previous_runs(call.path["name"], placed, suffix, container)
         elif query.epoch:
-            attempts = (attempt for entry in placed for attempt in (entry, *entry.previous))
-            nodes = {
-                attempt.id + suffix: attempt.node
-                for attempt in attempts
-                if attempt.node and attempt.epoch == query.epoch
-            }
-            if not nodes:
-                raise AllocationNotFound(
-                    f"{call.path['name']} has no attempt with epoch {query.epoch}", hint="see `skerry job show`"
-                )
-            runs = dict.fromkeys(nodes, (query.epoch, None))
+            sources = _attempts_with_epoch(call.path["name"], placed, suffix, query.epoch)
+        else:
+            sources = _Sources({allocation.id + suffix: allocation.node for allocation in placed if allocation.node})
         if query.raw and not is_single:
             raise BadRequest("raw output needs a single allocation", hint=f"name one, such as {placed[0].id}")
         output = await self._services.log_reader.read(
-            nodes, cursors, lines_max=query.lines_max, wait_ms=query.wait_ms, runs=runs, raw=query.raw
+            sources.nodes, cursors, lines_max=query.lines_max, wait_ms=query.wait_ms, runs=sources.runs, raw=query.raw
         )
         # An agent knows only that its attempt has ended. The cluster state says whether another will follow.
-        finished = not (scheduled or is_active) or runs is not None
-        if output.ended and not finished and not output.lines:
+        expects_more = sources.runs is None and (is_scheduled or is_active)
+        if output.ended and expects_more and not output.lines:
+            # The agents responded at once. Without a delay, a client that follows the log would poll in a tight loop.
             await asyncio.sleep(min(query.wait_ms, RESTART_POLL_MS) / 1000)
-        starting = {entry.id + suffix for entry in placed if entry.state == AllocationState.PLACED}
+        # An allocation that has not started yet has no log, and that is not an error.
+        starting = {allocation.id + suffix for allocation in placed if allocation.state == AllocationState.PLACED}
         by_index = {name.removesuffix(suffix).rpartition(".")[2]: cursor for name, cursor in output.cursors.items()}
         return LogPage(
             lines=output.lines,
             cursor=encode_cursor(by_index),
-            ended=output.ended and finished,
+            ended=output.ended and not expects_more,
             current=output.current,
             errors={key: code for key, code in output.errors.items() if code != "no-logs" or key not in starting},
         )
@@ -141,7 +130,8 @@ class LogsHandler:
         job = state.store.jobs.get(key)
         if job is None:
             raise self._services.job_not_found(key)
-        if not (count := len(state.listing(key, 2))):
+        count = len(state.listing(key, 2))  # two are enough to tell none, one and several apart
+        if not count:
             raise AllocationNotFound(f"{key} has no allocations", hint=f"see `skerry explain {key}`")
         ordinals = np.flatnonzero(job.newest != NONE)
         is_live = IS_LIVE[state.store.attempts.states(job.newest[ordinals])]
@@ -151,6 +141,39 @@ class LogsHandler:
         if not found:
             raise AllocationNotFound(f"no allocation of {key} has been placed yet", hint=f"see `skerry explain {key}`")
         return list(filter(None, found)), count == 1, bool(len(job.pending) or is_live.any())
+
+
+class _Sources(Struct, frozen=True):
+    """The logs to read. Each key is an allocation's ID with its `container_suffix`."""
+
+    nodes: dict[str, str]
+    """The node that has each log."""
+    runs: dict[str, tuple[int, int | None]] | None = None
+    """The (epoch, run) to read, or None to follow the current attempts."""
+
+
+def _previous_runs(name: str, placed: list[Allocation], suffix: str, container: str) -> _Sources:
+    """Select the container's previous run in each allocation that has one. Raises AllocationNotFound if none has."""
+    nodes, runs = {}, {}
+    for allocation in placed:
+        previous = _previous(allocation, container)
+        if previous is not None:
+            attempt, run = previous
+            runs[allocation.id + suffix] = (attempt.epoch, run)
+            if attempt.node:
+                nodes[allocation.id + suffix] = attempt.node
+    if not runs:
+        raise AllocationNotFound(f"{name} has no previous run", hint="it was never restarted")
+    return _Sources(nodes, runs)
+
+
+def _attempts_with_epoch(name: str, placed: list[Allocation], suffix: str, epoch: int) -> _Sources:
+    """Select all runs of the current or earlier attempts with this epoch. Raises AllocationNotFound if none has it."""
+    attempts = (attempt for allocation in placed for attempt in (allocation, *allocation.previous))
+    nodes = {attempt.id + suffix: attempt.node for attempt in attempts if attempt.node and attempt.epoch == epoch}
+    if not nodes:
+        raise AllocationNotFound(f"{name} has no attempt with epoch {epoch}", hint="see `skerry job show`")
+    return _Sources(nodes, dict.fromkeys(nodes, (epoch, None)))
 
 
 def _previous(allocation: Allocation, container: str) -> tuple[Attempt, int | None] | None:

@@ -218,46 +218,56 @@ def render_node_metrics(reports: Mapping[str, NodeMetrics]) -> Iterator[str]:
     prometheus_client renders everything in one call, which would block the event loop of a replica with many nodes.
     There are at most `SERIES_MAX` series. Those of workloads are left out first, and then the last nodes.
     """
-
-    def header(name: str, description: str, kind: str = "") -> str:
-        kind = kind or ("counter" if name.endswith("_total") else "gauge")
-        return f"# HELP skerry_{name} {description}\n# TYPE skerry_{name} {kind}\n"
-
-    nodes = dict(islice(reports.items(), (SERIES_MAX - 2) // _SERIES_PER_NODE))
-    jobs_max = (SERIES_MAX - 2 - len(nodes) * _SERIES_PER_NODE) // len(_JOB_VALUES)
+    series_max = SERIES_MAX - 2  # two series report what was left out
+    nodes = dict(islice(reports.items(), series_max // _SERIES_PER_NODE))
+    jobs_max = (series_max - len(nodes) * _SERIES_PER_NODE) // len(_JOB_VALUES)
     jobs: list[tuple[str, JobMetrics]] = []
     for node, report in nodes.items():
         if len(jobs) < jobs_max:
             jobs += [(node, job) for job in report.jobs.decode()[: jobs_max - len(jobs)]]
             yield from repeat("", report.jobs.count)  # the caller pauses after a number of lines
-    yield header(name := "node_metrics_truncated", "Nodes, and jobs on nodes, left out of this scrape; see `?shards=`")
+    name = "node_metrics_truncated"
+    yield _header(name, "Nodes, and jobs on nodes, left out of this scrape; see `?shards=`")
     yield f'skerry_{name}{{kind="node"}} {len(reports) - len(nodes)}\n'
     yield f'skerry_{name}{{kind="workload"}} {sum(report.jobs.count for report in reports.values()) - len(jobs)}\n'
+    yield from _node_lines(nodes)
+    for name, description, of_job in _JOB_VALUES:
+        yield _header(name, description)
+        for node, job in jobs:
+            labels = f'node="{node}",namespace="{job.namespace}",workload="{job.name}"'
+            yield f"skerry_{name}{{{labels}}} {of_job(job)}\n"
+
+
+def _node_lines(nodes: Mapping[str, NodeMetrics]) -> Iterator[str]:
+    """Yield the series of whole nodes. The text format requires them to be grouped by metric, not by node."""
     for name, description, of_node in _NODE_VALUES:
-        yield header(name, description)
+        yield _header(name, description)
         yield from (f'skerry_{name}{{node="{node}"}} {of_node(metrics)}\n' for node, metrics in nodes.items())
-    yield header(name := "node_certificate_expiry_timestamp_seconds", "When the node's certificate expires")
+    name = "node_certificate_expiry_timestamp_seconds"
+    yield _header(name, "When the node's certificate expires")
     for node, metrics in nodes.items():
         if metrics.certificate_expires_s:
             yield f'skerry_{name}{{node="{node}"}} {metrics.certificate_expires_s}\n'
-    yield header(name := "node_probe_failures_total", "Failed checks, by kind of probe")
+    name = "node_probe_failures_total"
+    yield _header(name, "Failed checks, by kind of probe")
     for node, metrics in nodes.items():
         for probe, count in zip(PROBES, metrics.probe_failures, strict=True):
             yield f'skerry_{name}{{node="{node}",probe="{probe}"}} {count}\n'
-    yield header(name := "node_pressure_seconds_total", "Time in which some workload waited for a resource (PSI)")
+    name = "node_pressure_seconds_total"
+    yield _header(name, "Time in which some workload waited for a resource (PSI)")
     for node, metrics in nodes.items():
         for resource, stalled_us in zip(PRESSURES, metrics.stalled_us, strict=True):
             yield f'skerry_{name}{{node="{node}",resource="{resource}"}} {stalled_us / 1e6}\n'
     for name, description, timings_of in _NODE_TIMINGS:
-        yield header(name, description, "histogram")
+        yield _header(name, description, "histogram")
         for node, metrics in nodes.items():
             timings = timings_of(metrics)
             for bound, count in zip((*BUCKETS_S, "+Inf"), accumulate(timings.counts), strict=True):
                 yield f'skerry_{name}_bucket{{node="{node}",le="{bound}"}} {count}\n'
             yield f'skerry_{name}_count{{node="{node}"}} {sum(timings.counts)}\n'
             yield f'skerry_{name}_sum{{node="{node}"}} {timings.total_ns / 1e9}\n'
-    for name, description, of_job in _JOB_VALUES:
-        yield header(name, description)
-        for node, job in jobs:
-            labels = f'node="{node}",namespace="{job.namespace}",workload="{job.name}"'
-            yield f"skerry_{name}{{{labels}}} {of_job(job)}\n"
+
+
+def _header(name: str, description: str, kind: str = "") -> str:
+    kind = kind or ("counter" if name.endswith("_total") else "gauge")
+    return f"# HELP skerry_{name} {description}\n# TYPE skerry_{name} {kind}\n"
