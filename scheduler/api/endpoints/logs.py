@@ -154,7 +154,8 @@ class _Sources(Struct, frozen=True):
 
 def _previous_runs(name: str, placed: list[Allocation], suffix: str, container: str) -> _Sources:
     """Select the container's previous run in each allocation that has one. Raises AllocationNotFound if none has."""
-    nodes, runs = {}, {}
+    nodes: dict[str, str] = {}
+    runs: dict[str, tuple[int, int | None]] = {}
     for allocation in placed:
         previous = _previous(allocation, container)
         if previous is not None:
