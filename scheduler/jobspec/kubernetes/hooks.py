@@ -1,7 +1,7 @@
 """Read Helm hooks: the objects that Helm creates before or after the others, on an installation or an upgrade.
 
 ``helm template`` prints all of them, including tests and the Jobs that clean up when a release is deleted. Only the
-cluster knows whether a run is an upgrade, so `convert` keeps the hooks of both and `skerry.cli.hooks` chooses.
+cluster knows whether a run is an upgrade, so `convert` keeps the hooks of both and `skerry.cli.jobs.hooks` chooses.
 """
 
 from __future__ import annotations

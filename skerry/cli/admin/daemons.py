@@ -28,9 +28,9 @@ from cluster.net.tcp import split_address
 from cluster.telemetry.log import configure
 from scheduler.model.features.traffic import GatewayName
 from skerry.cli.admin.config import load_settings, settings_options
-from skerry.cli.admin.tls_token_audit import with_identity
 from skerry.cli.common import Target, target_options
 from skerry.cli.output import progress
+from skerry.cli.security.enrolment import with_identity
 from skerry.errors import UsageError
 
 PR_SET_PDEATHSIG = 1

@@ -47,7 +47,7 @@ from scheduler.model.responses.status import StatusResponse
 from skerry.cli.admin.doctor_paths import check_paths
 from skerry.cli.admin.findings import Finding
 from skerry.cli.common import Target, call, connection_options, find_target
-from skerry.cli.monitor import format_clock_error, isolation_problems
+from skerry.cli.monitor.status import format_clock_error, isolation_problems
 from skerry.cli.output import echo, escape_controls, is_terminal, print_json, spinner, styled_state
 from skerry.client.discovery import NoCluster
 from skerry.errors import FAILED, NOT_ALLOWED, OK, exit_code

@@ -16,7 +16,7 @@ from cluster.identity import certificates, enrolment
 from cluster.identity.certificates import Authority, Credentials, signing_request
 from cluster.identity.enrolment import CertificateResponse, Renewer
 from cluster.identity.principal import Role
-from skerry.cli.admin.tls_token_audit import renew_ca
+from skerry.cli.security.tls import renew_ca
 from skerry.client import Client
 
 DAY_S = 86_400

@@ -17,7 +17,7 @@ from scheduler.api.common import PAGE_ITEMS_MAX, PageQuery, page_token, read_pag
 from scheduler.api.endpoints.jobs import JobHandlers, JobsQuery
 from scheduler.model.responses.catalog import CatalogResponse
 from scheduler.server.server import Replica
-from skerry.cli.job import _format_progress
+from skerry.cli.jobs.wait import _format_progress
 from skerry.client.client import Client
 from testbed.routes import all_routes
 from tests.support.api_calls import api_call, as_json

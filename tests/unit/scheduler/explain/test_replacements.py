@@ -101,6 +101,6 @@ def test_stop_known_from_a_snapshot_is_reported_by_log_index() -> None:
 def test_cli_shows_the_latest_replacements(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     world = on_a1(replicas=2 * REPLACEMENTS_SHOWN, cpu_millicores=10)
     drain(world)
-    monkeypatch.setattr("skerry.cli.job.call", lambda *_: explain(world.state, "default/web", world.now_ms))
+    monkeypatch.setattr("skerry.cli.jobs.explain.call", lambda *_: explain(world.state, "default/web", world.now_ms))
     assert main.run(["explain", "web", "--address", "http://127.0.0.1:1", "--token", "x"]) == 0
     assert capsys.readouterr().out.count("its node was drained") == REPLACEMENTS_SHOWN

@@ -27,8 +27,9 @@ from skerry import startup
 from skerry.__main__ import main
 from skerry.cli import main as root
 from skerry.cli.common import find_target, format_exit, print_findings
-from skerry.cli.job import format_change, read_job_file, submit_and_wait
-from skerry.cli.logs import _print_line, _read
+from skerry.cli.jobs.job import format_change, read_job_file
+from skerry.cli.jobs.logs import _print_line, _read
+from skerry.cli.jobs.wait import submit_and_wait
 from skerry.cli.output import print_table
 from skerry.errors import ApiError, DevError, JobFailed, NotComplete, NotPlaced, Unreachable, UsageError, exit_code
 from tests.support.api_calls import fake_response
@@ -77,7 +78,7 @@ def test_a_wrong_command_line_is_a_usage_error(arguments, capsys):
 def test_selected_profile_missing_on_the_replica_is_reported(monkeypatch, capsys):
     chosen = {"profile": "cool", "namespaces": {"a": "spread", "b": "cool", "c": "warm"}, "profiles": ["spread"]}
     monkeypatch.setattr(
-        "skerry.cli.namespace_pool_scheduler.call", lambda target, ask: fake_response(SchedulerResponse, chosen)
+        "skerry.cli.capacity.scheduler.call", lambda target, ask: fake_response(SchedulerResponse, chosen)
     )
     assert root.run(["scheduler", "show", "--address", "http://127.0.0.1:1", "--token", "x"]) == 0
     assert "uses spread instead: cool, warm\n" in capsys.readouterr().out
@@ -178,7 +179,7 @@ def test_explain_lists_rejected_and_feasible_nodes(monkeypatch, capsys):
         ],
         "scores": [{"node": "a1", "score": 49152, "of": 65536, "parts": {"cpu-free": 32768}}],
     }  # fmt: skip
-    monkeypatch.setattr("skerry.cli.job.call", lambda target, ask: fake_response(Explanation, answer))
+    monkeypatch.setattr("skerry.cli.jobs.explain.call", lambda target, ask: fake_response(Explanation, answer))
     assert root.run(["explain", "web", "--address", "http://127.0.0.1:1", "--token", "x"]) == 0
     assert capsys.readouterr().out == (
         "1 of 2 allocations run\n"
@@ -198,7 +199,7 @@ def test_explain_omits_nodes_for_a_job_without_replicas(monkeypatch, capsys):
         "reason": "0 of 0 allocations run", "state": "running", "allocation": None, "profile": "spread",
         "nearest": None, "nodes": [], "scores": scores,
     }  # fmt: skip
-    monkeypatch.setattr("skerry.cli.job.call", lambda target, ask: fake_response(Explanation, answer))
+    monkeypatch.setattr("skerry.cli.jobs.explain.call", lambda target, ask: fake_response(Explanation, answer))
     assert root.run(["explain", "web", "--address", "http://127.0.0.1:1", "--token", "x"]) == 0
     assert capsys.readouterr().out == "0 of 0 allocations run\n"
 
@@ -208,7 +209,7 @@ def test_skipped_run_is_not_shown_as_the_last_run(monkeypatch, capsys):
         "job": "default/web", "state": "running", "rollout": {"phase": "done"}, "allocations": [],
         "schedule": "* * * * *", "timeZone": "UTC", "last_run_ms": 60_000, "next_run_ms": 120_000,
     }  # fmt: skip
-    monkeypatch.setattr("skerry.cli.job.call", lambda target, ask: fake_response(JobDetail, answer))
+    monkeypatch.setattr("skerry.cli.jobs.job.call", lambda target, ask: fake_response(JobDetail, answer))
     assert root.run(["job", "show", "web", "--address", "http://127.0.0.1:1", "--token", "x"]) == 0
     told = "runs at * * * * * (UTC), last due 1970-01-01T00:01:00+00:00, next 1970-01-01T00:02:00+00:00"
     assert told in capsys.readouterr().out.splitlines()
@@ -223,7 +224,7 @@ def test_status_shows_no_details_for_an_unreachable_replica(monkeypatch, capsys)
         "replicas": [{"id": "n1", "role": "unreachable", **rest}],
         "nodes": [],
     }
-    monkeypatch.setattr("skerry.cli.monitor.call", lambda target, ask: fake_response(StatusResponse, answer))
+    monkeypatch.setattr("skerry.cli.monitor.status.call", lambda target, ask: fake_response(StatusResponse, answer))
     assert root.run(["status", "--address", "http://127.0.0.1:1", "--token", "x"]) == 0
     assert capsys.readouterr().out.splitlines()[3].split() == ["n1", "unreachable", *"-----"]
 
@@ -233,7 +234,7 @@ def test_status_prints_alerts_and_does_not_call_a_disconnected_node_ready(monkey
         {"id": "a1", "state": "ready", "connected": False, "ready": 0, "allocations": 0, "isolation": {"level": ""}}
     ]
     answer = {"available": True, "summary": "degraded", "alerts": ["trouble"], "replicas": [], "nodes": nodes}
-    monkeypatch.setattr("skerry.cli.monitor.call", lambda target, ask: fake_response(StatusResponse, answer))
+    monkeypatch.setattr("skerry.cli.monitor.status.call", lambda target, ask: fake_response(StatusResponse, answer))
     assert root.run(["status", "--address", "http://127.0.0.1:1", "--token", "x"]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert lines[:2] == ["degraded", "alert: trouble"]
@@ -252,7 +253,7 @@ def test_failed_backup_does_not_touch_a_concurrent_backup(monkeypatch, tmp_path)
 
     other = tmp_path / "backup.part"
     other.touch()
-    monkeypatch.setattr("skerry.cli.admin.cluster_admin.call", fails)
+    monkeypatch.setattr("skerry.cli.admin.recovery.call", fails)
     asked = ["backup", "--out", str(tmp_path / "backup"), "--address", "http://127.0.0.1:1", "--token", "x"]
     assert root.run(asked) == 4
     assert other.exists()
@@ -359,7 +360,7 @@ class CutOff(Logs):
 
 
 def test_logs_follow_survives_a_temporarily_unreachable_node(monkeypatch, capsys):
-    monkeypatch.setattr("skerry.cli.logs.MISSING_PAUSE_S", 0)
+    monkeypatch.setattr("skerry.cli.jobs.logs.MISSING_PAUSE_S", 0)
     shown: list[Line] = []
     asyncio.run(_read(CutOff(1), "job", True, None, shown.extend))  # type: ignore[arg-type]
     assert [line.text for line in shown] == ["a0", "a0", "b0", "a1", "a1", "b1"]
@@ -393,8 +394,8 @@ class Waiting(FakeClient):
 
 
 def test_wait_prints_the_reason_and_that_the_job_keeps_running(monkeypatch, capsys):
-    monkeypatch.setattr("skerry.cli.job.STALL_NOTICE_S", 0)
-    monkeypatch.setattr("skerry.cli.job.POLL_S", 0.001)
+    monkeypatch.setattr("skerry.cli.jobs.wait.STALL_NOTICE_S", 0)
+    monkeypatch.setattr("skerry.cli.jobs.wait.POLL_S", 0.001)
     body = {"kind": "service", "replicas": 1}
 
     class Interrupted(Waiting):
@@ -626,7 +627,7 @@ def test_wait_does_not_take_a_restarted_attempt_for_ready(ended, monkeypatch):
     body = {"kind": "service", "minReadySeconds": 0}
     with pytest.raises(NotPlaced):
         asyncio.run(submit_and_wait(Restarted(), body, "r", True, 0.05))  # type: ignore[arg-type]
-    monkeypatch.setattr("skerry.cli.job.DEFAULT_MIN_READY_S", 0.01)
+    monkeypatch.setattr("skerry.cli.jobs.wait.DEFAULT_MIN_READY_S", 0.01)
     asyncio.run(submit_and_wait(Restarted(), body, "r", True, 60))  # type: ignore[arg-type]
 
 
@@ -659,7 +660,8 @@ class Showing(Waiting):
         return self.detail
 
     def wait(self, monkeypatch: pytest.MonkeyPatch, *command: str) -> int:
-        monkeypatch.setattr("skerry.cli.job.call", lambda target, action: asyncio.run(action(self)))
+        for module in ("run", "job"):
+            monkeypatch.setattr(f"skerry.cli.jobs.{module}.call", lambda target, action: asyncio.run(action(self)))
         return root.run([*command, "--wait", "--wait-timeout=0.05", "--address=127.0.0.1:1", "--token=t"])
 
 

@@ -15,7 +15,8 @@ from scheduler.model.responses.tokens import WhoamiResponse
 from skerry.cli import output
 from skerry.cli.admin import doctor
 from skerry.cli.main import show_error
-from skerry.cli.monitor import format_event, isolation_problems, read_events
+from skerry.cli.monitor.events import format_event, read_events
+from skerry.cli.monitor.status import isolation_problems
 from skerry.client.event_text import matches
 from skerry.errors import Unreachable, UsageError
 from tests.support.api_calls import fake_response
@@ -106,7 +107,7 @@ def test_events_are_filtered_by_whole_names():
 
 
 async def test_following_events_resumes_after_an_outage(monkeypatch):
-    monkeypatch.setattr("skerry.cli.monitor.WATCH_INTERVAL_S", 0)
+    monkeypatch.setattr("skerry.cli.monitor.events.WATCH_INTERVAL_S", 0)
     ends = iter([(3, None), (4, Unreachable("down")), (4, Unreachable("down")), (5, UsageError("revoked"))])
 
     class Replicas(FakeClient):

@@ -24,8 +24,8 @@ print(*sys.modules)
 @pytest.mark.parametrize(
     ("command", "module", "unwanted"),
     [
-        ("status", "skerry.cli.monitor", SERVER | HEAVY),
-        ("job ls", "skerry.cli.job", SERVER | HEAVY),
+        ("status", "skerry.cli.monitor.status", SERVER | HEAVY),
+        ("job ls", "skerry.cli.jobs.job", SERVER | HEAVY),
         ("chaos proxy", "skerry.cli.testing.proxy", HEAVY),
     ],
 )

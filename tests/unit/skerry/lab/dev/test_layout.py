@@ -7,7 +7,7 @@ import pytest
 
 from cluster.config import loader
 from scheduler.model.responses.status import StatusResponse
-from skerry.cli.limits import kernel_limits
+from skerry.cli.jobs.limits import kernel_limits
 from skerry.errors import DevError
 from skerry.lab.dev import layout
 from skerry.lab.dev.detached import start_detached

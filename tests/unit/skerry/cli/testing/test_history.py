@@ -22,7 +22,7 @@ from chaos.history.jepsen import Op
 from skerry.cli.main import run
 
 Check = Callable[..., tuple[int, str, str]]
-GUIDE = Path(__file__).parents[4] / "docs/guides/histories.md"
+GUIDE = Path(__file__).parents[5] / "docs/guides/histories.md"
 WRITE = "{:process 0 :type :invoke :f :write :value 1}\n{:process 0 :type :ok :f :write :value 1}\n"
 READ = "{:process 1 :type :invoke :f :read}\n{:process 1 :type :ok :f :read :value %s}\n"
 JSON_READ = '{"process": 1, "type": "invoke", "f": "read"}\n'

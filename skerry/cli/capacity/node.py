@@ -41,7 +41,7 @@ from skerry.cli.common import (
     watch_option,
 )
 from skerry.cli.completion import complete_jobs, complete_nodes, node_argument
-from skerry.cli.monitor import format_isolation, node_state
+from skerry.cli.monitor.status import format_isolation, node_state
 from skerry.cli.output import echo, format_age, print_json, print_note, progress, spinner
 from skerry.client.client import Client
 from skerry.errors import ApiError, MigrationFailed, NotPlaced, UsageError

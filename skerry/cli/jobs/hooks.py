@@ -16,7 +16,7 @@ from scheduler.jobspec.manifest import Bundle, Hook, Json, Resource
 from scheduler.model.applications import Member
 from scheduler.model.responses.applications import MemberChange
 from scheduler.model.responses.jobs import JobWriteResponse
-from skerry.cli.manifests import API_KINDS, add_file, documents_of
+from skerry.cli.jobs.manifests import API_KINDS, add_file, documents_of
 from skerry.cli.output import progress
 from skerry.client.client import Client
 from skerry.errors import ApiError

@@ -16,7 +16,8 @@ from scheduler.model.applications import Member
 from scheduler.model.responses.applications import ApplicationList, ApplicationResponse, ApplyResponse, MemberChange
 from scheduler.model.responses.jobs import JobWriteResponse
 from scheduler.state.tables.volumes import claims_of
-from skerry.cli import app, job
+from skerry.cli.jobs import app
+from skerry.cli.jobs import run as run_command
 from skerry.cli.main import run
 from skerry.errors import FAILED, NO_LEADER, NOT_PLACED, OK, USAGE, ApiError
 from skerry.lab.dev import build
@@ -33,7 +34,7 @@ class Cluster(FakeClient):
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, *names: str, outcome: str = "removed") -> None:
         self.names, self.outcome, self.changed = names, outcome, list[str]()
-        for module in (app, job):
+        for module in (app, run_command):
             monkeypatch.setattr(module, "call", lambda target, action: asyncio.run(action(self)))
 
     async def list(self) -> ApplicationList:
@@ -102,7 +103,7 @@ def test_incomplete_removal_is_no_success(monkeypatch: pytest.MonkeyPatch, outco
 def test_refused_run_builds_no_image(monkeypatch: pytest.MonkeyPatch, options: list[str], code: int) -> None:
     Cluster(monkeypatch)
     bundle = Bundle([{"name": "web", "image": "app"}], builds=[Build("app", ())], application="shop")
-    monkeypatch.setattr(job, "read_bundle", lambda files: bundle)
+    monkeypatch.setattr(run_command, "read_bundle", lambda files: bundle)
     monkeypatch.setattr(build, "build_and_push", lambda *_: pytest.fail("the image was built"))
     assert run(["run", "compose.yaml", *options, *TARGET]) == code
 
@@ -116,7 +117,7 @@ def test_built_image_is_submitted_by_its_digest_after_a_dry_run(monkeypatch: pyt
 
     bundle = Bundle([{"name": "web", "image": "app"}], builds=[Build("app", ())], application="shop")
     monkeypatch.setattr(cluster, "apply", apply)
-    monkeypatch.setattr(job, "read_bundle", lambda files: bundle)
+    monkeypatch.setattr(run_command, "read_bundle", lambda files: bundle)
     monkeypatch.setattr(build, "build_and_push", lambda *_: {"app": pushed})
     assert (run(["run", "compose.yaml", *TARGET]), requests) == (OK, [("app", True), (pushed, False)])
 
@@ -156,7 +157,7 @@ def test_name_that_another_project_has_is_refused(
     monkeypatch.setattr(cluster, "list", AsyncMock(return_value=SimpleNamespace(volumes=existing, items=existing)))
     monkeypatch.setattr(cluster, "apply", apply)
     bundle = Bundle([JOB | {"namespace": "shop"}], global_names={wanted: "compose.yaml"}, application="shop")
-    monkeypatch.setattr(job, "read_bundle", lambda files: bundle)
+    monkeypatch.setattr(run_command, "read_bundle", lambda files: bundle)
     assert (run(["run", "compose.yaml", *TARGET]), apply.called) == (code, code == OK)
 
 
@@ -172,7 +173,7 @@ def test_services_start_to_share_a_volume_only_if_their_files_are_on_one_node(
     monkeypatch.setattr(cluster, "list", AsyncMock(return_value=SimpleNamespace(volumes=existing)))
     monkeypatch.setattr(cluster, "apply", apply)
     bundle = project({key: {"volumes": [DATA]} for key in "ab"})
-    monkeypatch.setattr(job, "read_bundle", lambda files: bundle)
+    monkeypatch.setattr(run_command, "read_bundle", lambda files: bundle)
     assert (run(["run", "compose.yaml", *TARGET]), apply.called) == ((OK, True) if order else (FAILED, False))
     assert not order or [job["name"] for job in bundle.jobs] == list(order)
 
@@ -203,7 +204,7 @@ def test_services_do_not_abandon_their_copies_of_a_mounted_file(
     apply = AsyncMock(return_value=ApplyResponse(application_index=1, changes=[], jobs=[], warnings=[]))
     monkeypatch.setattr(cluster, "list", AsyncMock(return_value=SimpleNamespace(volumes=existing)))
     monkeypatch.setattr(cluster, "apply", apply)
-    monkeypatch.setattr(job, "read_bundle", lambda files: mounted_by(after))
+    monkeypatch.setattr(run_command, "read_bundle", lambda files: mounted_by(after))
     assert kept
     assert (run(["run", "compose.yaml", *TARGET]), apply.called) == (code, code == OK)
 
@@ -214,6 +215,6 @@ def test_second_prune_after_a_wait_spares_inactive_profiles(monkeypatch: pytest.
     apply = AsyncMock(return_value=ApplyResponse(application_index=1, changes=changes, jobs=[], warnings=[]))
     monkeypatch.setattr(cluster, "apply", apply)
     bundle = Bundle([JOB], inactive_jobs=["default/debug"], application="shop")
-    monkeypatch.setattr(job, "read_bundle", lambda files: bundle)
+    monkeypatch.setattr(run_command, "read_bundle", lambda files: bundle)
     assert run(["run", "compose.yaml", "--prune", "--wait", *TARGET]) == OK
     assert (apply.call_args.kwargs["keep"], cluster.changed) == (kept[:1], [])

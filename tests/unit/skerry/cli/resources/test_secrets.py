@@ -10,7 +10,7 @@ import pytest
 from cluster.runtime.rng import SeededRng
 from scheduler.encryption import Keyring
 from skerry.cli.main import run
-from skerry.cli.secrets import gather_values
+from skerry.cli.resources.secrets import gather_values
 from skerry.errors import UsageError
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from scheduler.model.responses.volumes import VolumeSummary
-from skerry.cli.volume import _choose
+from skerry.cli.resources.volume import _choose
 from skerry.errors import UsageError
 from tests.support.api_calls import fake_response
 

@@ -18,7 +18,6 @@ from cluster.config.quantities import duration
 from scheduler.errors import LockLost
 from scheduler.lock_client import Lock
 from scheduler.model.commands import TTL_MS_MAX, TTL_MS_MIN
-from skerry.cli import lock_supervisor
 from skerry.cli.common import (
     Target,
     call,
@@ -28,6 +27,7 @@ from skerry.cli.common import (
     watch_option,
 )
 from skerry.cli.output import progress
+from skerry.cli.resources import lock_supervisor
 from skerry.errors import UsageError
 
 STOP_SHARE: Final = 0.25

@@ -6,7 +6,9 @@ import time
 
 import pytest
 
-from skerry.cli.job import _expected_versions, _format_timestamp, _parse_timestamp
+from skerry.cli.jobs.formatting import format_timestamp
+from skerry.cli.jobs.job import _parse_timestamp
+from skerry.cli.jobs.run import _expected_versions
 from skerry.errors import UsageError
 
 NOW_US = 1_800_000_000_000_001
@@ -14,7 +16,7 @@ NOW_US = 1_800_000_000_000_001
 
 @pytest.mark.parametrize(
     ("text", "ago_us"),
-    [("now", 0), ("5m", 300 * 10**6), (str(NOW_US), 0), (_format_timestamp(NOW_US), 0), ("2027-01-15T09:00+01:00", 1)],
+    [("now", 0), ("5m", 300 * 10**6), (str(NOW_US), 0), (format_timestamp(NOW_US), 0), ("2027-01-15T09:00+01:00", 1)],
 )
 def test_time_is_parsed_to_the_microsecond(text: str, ago_us: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(time, "time_ns", lambda: NOW_US * 1000)

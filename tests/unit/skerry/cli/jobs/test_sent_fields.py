@@ -12,7 +12,7 @@ import pytest
 from cluster.serialization.encoding import without_defaults
 from scheduler.jobspec.resolve import job_from_object
 from skerry.cli import main
-from skerry.cli.manifests import read_bundle
+from skerry.cli.jobs.manifests import read_bundle
 from skerry.client import Client
 from skerry.client.transport import Transport
 from skerry.errors import UsageError

@@ -24,7 +24,7 @@ from skerry.cli.common import (
     target_options,
     watch_option,
 )
-from skerry.cli.manifests import STDIN, files_argument, read_file
+from skerry.cli.jobs.manifests import STDIN, files_argument, read_file
 from skerry.cli.output import echo, escape_controls, print_json, print_table, progress
 from skerry.client.client import Client
 

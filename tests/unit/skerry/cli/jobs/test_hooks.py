@@ -12,7 +12,7 @@ import pytest
 from scheduler.model.applications import Member
 from scheduler.model.responses.applications import ApplyResponse, MemberChange
 from scheduler.model.responses.jobs import JobDetail, JobWriteResponse
-from skerry.cli import job
+from skerry.cli.jobs import run as run_command
 from skerry.cli.main import run
 from skerry.errors import FAILED, OK, ApiError, JobFailed
 from tests.support.api_calls import fake_response
@@ -44,8 +44,8 @@ class Cluster(FakeClient):
         self.states: dict[str, str] = {}
         self.steps: list[str] = []
         self.failing = ""
-        monkeypatch.setattr(job, "call", lambda target, action: asyncio.run(action(self)))
-        monkeypatch.setattr(job, "_wait_for", self.wait_for)
+        monkeypatch.setattr(run_command, "call", lambda target, action: asyncio.run(action(self)))
+        monkeypatch.setattr("skerry.cli.jobs.wait.wait_for_job", self.wait_for)
 
     async def wait_for(self, client: Any, response: JobWriteResponse, *_: Any) -> JobWriteResponse:
         name = response.job.partition("/")[2]

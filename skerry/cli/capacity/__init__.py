@@ -1,0 +1,1 @@
+"""Commands that manage nodes, and how their capacity is shared."""

@@ -1,0 +1,1 @@
+"""Commands that submit, inspect and change jobs and applications."""

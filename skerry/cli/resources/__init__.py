@@ -1,0 +1,1 @@
+"""Commands for the objects that jobs use, such as services, secrets, volumes and locks."""

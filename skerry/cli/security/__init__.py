@@ -1,0 +1,1 @@
+"""Commands for certificates, API tokens and the audit log."""
