@@ -336,8 +336,17 @@ def job_sections(struct: types.StructType, path: str, seen: dict[type, str]) -> 
             yield from job_sections(inner, inner_path, seen)
         else:
             yield f"## {inner_path}"
-            yield "The fields of each entry have the same meaning as in Kubernetes."
-            rows = [(f"`{f.encode_name}`", describe("", f.type, f.default, f.required)) for f in inner.fields]
+            yield summary(inner.cls)
+            if any(inner_path in audit_table()[kind] for kind in ("Container", "PodSpec", "JobSpec")):
+                yield "Fields that Kubernetes also has mean the same as there."
+            inner_docs = field_docs(inner.cls)
+            rows = [
+                (
+                    f"`{member.encode_name}`",
+                    describe(inner_docs.get(member.name, ""), member.type, member.default, member.required),
+                )
+                for member in inner.fields
+            ]
             yield table(("Field", "Description"), rows)
 
 
