@@ -21,12 +21,7 @@ def resolve_autoscaling(spec: JobSpec) -> Autoscaling | None:
     policy = spec.autoscaling
     if policy is None:
         return None
-    if spec.kind != "service" or spec.gang:
-        what = "a gang" if spec.gang else f"kind {spec.kind}"
-        raise _invalid("", f"cannot be used with {what}", "only services whose replicas are independent can scale")
-    shared = [volume for volume in spec.volumes if volume.local and not volume.local.per_allocation]
-    if policy.max_replicas > 1 and any(is_sole_writer(spec, volume) for volume in shared):
-        raise _invalid("", "cannot be used with a local volume that has one writer", "set per_allocation: true")
+    _check_scalable(spec, policy)
     if policy.min_replicas > policy.max_replicas:
         raise _invalid(".minReplicas", f"is above maxReplicas ({policy.max_replicas})", "lower it")
     if policy.bounded(spec.count) != spec.count:
@@ -35,6 +30,26 @@ def resolve_autoscaling(spec: JobSpec) -> Autoscaling | None:
             hint="leave it out; it is only the initial count",
             field="replicas",
         )
+    _check_metrics(spec, policy)
+    if policy.predictive is not None:
+        _check_predictive(policy.predictive)
+    metrics = tuple(_target(metric, f".metrics[{position}]") for position, metric in enumerate(policy.metrics))
+    return replace(policy, metrics=metrics)
+
+
+def _check_scalable(spec: JobSpec, policy: Autoscaling) -> None:
+    """Raise JobFileError unless replicas can be added and removed independently of each other."""
+    if spec.kind != "service" or spec.gang:
+        what = "a gang" if spec.gang else f"kind {spec.kind}"
+        raise _invalid("", f"cannot be used with {what}", "only services whose replicas are independent can scale")
+    shared = [volume for volume in spec.volumes if volume.local and not volume.local.per_allocation]
+    if policy.max_replicas > 1 and any(is_sole_writer(spec, volume) for volume in shared):
+        raise _invalid("", "cannot be used with a local volume that has one writer", "set per_allocation: true")
+
+
+def _check_metrics(spec: JobSpec, policy: Autoscaling) -> None:
+    """Raise JobFileError unless the metrics are distinct, and can be measured at every allowed replica count."""
+    # Without replicas there is no CPU or memory usage that could rise. Only a gateway still sees the demand.
     if not policy.min_replicas and not policy.uses_traffic:
         hint = "add the metric requests or concurrency, so that a request can wake the service"
         raise _invalid(".minReplicas", "cannot be 0 with only cpu and memory", hint)
@@ -42,11 +57,6 @@ def resolve_autoscaling(spec: JobSpec) -> Autoscaling | None:
         raise _invalid(".metrics", "measures HTTP traffic, but the job has no TCP port", "declare its port")
     if len(dict.fromkeys(metric.name for metric in policy.metrics)) < len(policy.metrics):
         raise _invalid(".metrics", "lists a metric twice", "give each metric one target")
-    if policy.predictive is not None:
-        _check_predictive(policy.predictive)
-    return replace(
-        policy, metrics=tuple(_target(metric, f".metrics[{at}]") for at, metric in enumerate(policy.metrics))
-    )
 
 
 def _target(metric: MetricTarget, path: str) -> MetricTarget:

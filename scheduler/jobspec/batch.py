@@ -13,13 +13,16 @@ from scheduler.model.batch import NO_BATCH_RULES, BatchRules, FailureRule, Succe
 
 
 def resolve_batch(spec: JobSpec) -> BatchRules:
-    """Return the rules of a batch job.
+    """Return the rules that say how many allocations of a batch job run at once, and when it succeeds or fails.
+
+    A rule that could have no effect is an error, so that it is never ignored silently.
 
     Raises:
         JobFileError: A field needs another one, or conflicts with one.
     """
     rules = BatchRules(**{name: getattr(spec, name) for name in BatchRules.__struct_fields__})
     is_indexed = spec.completion_mode == "Indexed"
+    # Encoding omits defaults, so these are the fields that were set, under their names in the job file.
     given = list(msgspec.to_builtins(rules))
     if rules == NO_BATCH_RULES and not is_indexed:
         return NO_BATCH_RULES
@@ -28,21 +31,27 @@ def resolve_batch(spec: JobSpec) -> BatchRules:
         raise _error(field, f"has no meaning for kind {spec.kind}, which never finishes", "use kind: batch")
     if given and spec.consistency == "available":
         raise _error(given[0], _NEEDS_QUORUM, "use consistency: strong")
+
+    # These fields depend on each other as in a Kubernetes Job.
     for field in ("backoffLimitPerIndex", "successPolicy"):
         if field in given and not is_indexed:
             raise _error(field, "needs indexes", "add completionMode: Indexed")
     if rules.max_failed_indexes is not None and rules.backoff_limit_per_index is None:
         raise _error("maxFailedIndexes", "needs backoffLimitPerIndex", "add it, or use backoffLimit")
+    # The workers of a queue are interchangeable, and `replicas` already says how many run at once.
     if rules.work_queue and (is_indexed or rules.parallelism or spec.gang):
         why = "cannot be used with indexes, parallelism or a gang"
         raise _error("work_queue", why, "set only replicas, to the number of workers")
     if rules.parallelism and (spec.gang or spec.deadline):
         why = "cannot be used with a gang or a deadline, which plan for all allocations at once"
         raise _error("parallelism", why, "leave one of them out")
-    for number, failure_rule in enumerate(rules.pod_failure_policy.rules if rules.pod_failure_policy else ()):
-        _check_failure_rule(failure_rule, f"podFailurePolicy.rules[{number}]", rules)
-    for number, success_rule in enumerate(rules.success_policy.rules if rules.success_policy else ()):
-        _check_success_rule(success_rule, f"successPolicy.rules[{number}]", spec.count)
+
+    if rules.pod_failure_policy:
+        for number, failure_rule in enumerate(rules.pod_failure_policy.rules):
+            _check_failure_rule(failure_rule, f"podFailurePolicy.rules[{number}]", rules)
+    if rules.success_policy:
+        for number, success_rule in enumerate(rules.success_policy.rules):
+            _check_success_rule(success_rule, f"successPolicy.rules[{number}]", spec.count)
     return rules
 
 

@@ -83,7 +83,8 @@ def _inherited_resources(job: ResolvedJob) -> tuple[str, ...]:
     """Return the resources that the main container takes from ``pod_resources``.
 
     The job does not record this, and writing out an inherited amount can change the other containers' shares. So each
-    possibility is tried.
+    possibility is exported and resolved again, until one gives the job's amounts. The result need not be what the
+    author wrote: it only has to make the exported file resolve to the same amounts.
     """
 
     def amounts(job: ResolvedJob) -> object:

@@ -265,19 +265,14 @@ def resolve(spec: JobSpec) -> ResolvedJob:
     network = resolve_network(spec)
     check_storage(spec)
     check_health(spec)
-    limits, requests = _amounts(spec.resources, realtime_millicores(spec))
-    check_function(spec, requests[1])
-    requested = spec.resources.requests
-    total = ContainerAmounts("", limits, *requests, _storage(requested.storage, "requests") or limits.storage_bytes)
-    amounts = _container_amounts(spec, total)
-    total = total_amounts(spec, amounts) if amounts else total
-    if spec.pod_resources:
-        amounts, total = share_resources(spec, amounts, total, _pod_amounts(spec.pod_resources))
+    amounts, total = _resolve_resources(spec)
     batch = resolve_batch(spec)
     policy = spec.restart_policy or _default_policy(spec.kind, batch)
     _check_policy(spec, policy, batch)
     _check_gang(spec)
     _check_tolerations(spec.tolerations)
+
+    # An allocation that is tied to its node cannot be replaced elsewhere, so it is kept when the node disconnects.
     is_pinned = spec.kind == "system" or has_local_volumes(spec)
     workload = Workload(
         job=spec.name,
@@ -294,27 +289,28 @@ def resolve(spec: JobSpec) -> ResolvedJob:
     backoff = _default_backoff_limit(spec, policy) if spec.backoff_limit is None else spec.backoff_limit
     ingress, egress = resolve_network_rules(spec)
     dependencies, only_started = _dependencies(spec)
+    requested = spec.resources.requests
     job = ResolvedJob(
-        workload,
-        spec.count,
-        total.cpu_millicores,
-        total.memory_bytes,
-        total.pids,
-        policy,
-        backoff,
-        spec.priority,
-        _node_selector(spec.node_selector, workload.task),
-        spec.tolerations,
-        with_drivers(spec, resolve_rules(spec, is_denied_exclusive_cpus=expects_exclusive_cpus(spec, amounts))),
-        resolve_update(spec),
-        _parse_quantity(requested.gpu, "resources.requests.gpu", parse_gpu_thousandths),
-        spec.preemption_policy or ("Never" if spec.consistency == "available" else "PreemptLowerPriority"),
-        spec.gang,
-        resolve_schedule(spec),
-        total.storage_bytes,
-        dict(sorted(requested.extended.items())),
-        spec.pool,
-        spec.scheduler_name or "",
+        workload=workload,
+        replicas=spec.count,
+        cpu_millicores=total.cpu_millicores,
+        memory_bytes=total.memory_bytes,
+        pids=total.pids,
+        restart_policy=policy,
+        backoff_limit=backoff,
+        priority=spec.priority,
+        node_selector=_node_selector(spec.node_selector, workload.task),
+        tolerations=spec.tolerations,
+        rules=with_drivers(spec, resolve_rules(spec, is_denied_exclusive_cpus=expects_exclusive_cpus(spec, amounts))),
+        update=resolve_update(spec),
+        gpu_thousandths=_parse_quantity(requested.gpu, "resources.requests.gpu", parse_gpu_thousandths),
+        preemption=spec.preemption_policy or ("Never" if spec.consistency == "available" else "PreemptLowerPriority"),
+        gang=spec.gang,
+        cron=resolve_schedule(spec),
+        storage_bytes=total.storage_bytes,
+        extended=dict(sorted(requested.extended.items())),
+        pool=spec.pool,
+        profile=spec.scheduler_name or "",
         proportions=resolve_proportions(spec),
         depends_on=dependencies,
         depends_on_start=only_started,
@@ -330,6 +326,7 @@ def resolve(spec: JobSpec) -> ResolvedJob:
     )
     job = scaled(job, spec.count)
     _check_available(job)
+    # The job travels in one Raft entry, and defaults can make it larger than its file.
     if (size := len(msgspec.msgpack.encode(job))) > JOB_FILE_BYTES_MAX:
         raise JobFileError(
             f"the encoded job has {size} bytes, more than {JOB_FILE_BYTES_MAX}",
@@ -337,6 +334,20 @@ def resolve(spec: JobSpec) -> ResolvedJob:
             field="",
         )
     return job
+
+
+def _resolve_resources(spec: JobSpec) -> tuple[tuple[ContainerAmounts, ...], ContainerAmounts]:
+    """Return the resources of each container, and the total that one allocation needs on its node.
+
+    The first is empty if the main container's resources are the only ones.
+    """
+    main = _amounts("", spec.resources, reserved_millicores=realtime_millicores(spec))
+    check_function(spec, main.memory_bytes)
+    amounts = _container_amounts(spec, main)
+    total = total_amounts(spec, amounts) if amounts else main
+    if spec.pod_resources:
+        return share_resources(spec, amounts, total, _pod_amounts(spec.pod_resources))
+    return amounts, total
 
 
 def _check_available(job: ResolvedJob) -> None:
@@ -536,29 +547,34 @@ def _check_command(spec: JobSpec) -> None:
         )
 
 
-def _amounts(resources: Resources, reserved_millicores: int) -> tuple[Limits, tuple[int, int, int]]:
-    """Return (limits, requests), with the requests in the order cpu, memory, pids."""
+def _amounts(name: str, resources: Resources, *, reserved_millicores: int = 0) -> ContainerAmounts:
+    """Return one container's requests and limits. A missing request is the limit, if there is one, as in Kubernetes.
+
+    The main container's `name` is "". `reserved_millicores` is its real-time reservation, which the request must cover.
+    """
     requested, limited = resources.requests, resources.limits
     limit_cpu = _cpu(limited.cpu, "limits")
     limit_memory = _memory(limited.memory, "limits")
     cpu = _cpu(requested.cpu, "requests") or limit_cpu or max(reserved_millicores, DEFAULT_CPU_MILLICORES)
     check_realtime_cpu(reserved_millicores, cpu)
     memory = _memory(requested.memory, "requests") or limit_memory or DEFAULT_MEMORY_BYTES
-    pids = requested.pids or (
-        min(limited.pids, DEFAULT_PIDS) if requested.pids is None and limited.pids else DEFAULT_PIDS
-    )
+    # PIDs are the exception: their limit only ever lowers the default request.
+    default_pids = min(limited.pids, DEFAULT_PIDS) if requested.pids is None and limited.pids else DEFAULT_PIDS
+    pids = requested.pids or default_pids
     limit_pids = limited.pids or max(DEFAULT_PIDS_LIMIT, pids)
     _check_within_limit("cpu", cpu, limit_cpu, format_cpu)
     _check_within_limit("memory", memory, limit_memory, format_memory)
     _check_within_limit("pids", pids, limit_pids, str)
     limit_storage = _storage(limited.storage, "limits")
-    _check_within_limit("ephemeral-storage", _storage(requested.storage, "requests"), limit_storage, format_memory)
-    return Limits(limit_cpu, limit_memory, limit_pids, limit_storage, _io(limited.io)), (cpu, memory, pids)
+    storage = _storage(requested.storage, "requests") or limit_storage
+    _check_within_limit("ephemeral-storage", storage, limit_storage, format_memory)
+    limits = Limits(limit_cpu, limit_memory, limit_pids, limit_storage, _io(limited.io))
+    return ContainerAmounts(name, limits, cpu, memory, pids, storage)
 
 
 def _container_amounts(spec: JobSpec, main: ContainerAmounts) -> tuple[ContainerAmounts, ...]:
     """Return `Workload.amounts`. An init container without an entry uses the main container's."""
-    found = []
+    others = []
     for prefix, container in containers_of(spec).items():
         if not isinstance(container, NamedContainer):
             continue
@@ -567,13 +583,11 @@ def _container_amounts(spec: JobSpec, main: ContainerAmounts) -> tuple[Container
         given = container.resources or ContainerResources()
         resources = Resources(Requests(**asdict(given.requests)), LimitSet(**asdict(given.limits)))
         try:
-            limits, requests = _amounts(resources, 0)
-            storage_bytes = _storage(given.requests.storage, "requests") or limits.storage_bytes
+            others.append(_amounts(container.name, resources))
         except JobFileError as error:
             field = f"{prefix}{error.details['field']}"
             raise JobFileError(f"{prefix}{error.message}", hint=error.hint, field=field) from None
-        found.append(ContainerAmounts(container.name, limits, *requests, storage_bytes))
-    return (main, *found) if found or spec.pod_resources else ()
+    return (main, *others) if others or spec.pod_resources else ()
 
 
 def _pod_amounts(shared: PodResources) -> ContainerAmounts:
@@ -586,7 +600,7 @@ def _pod_amounts(shared: PodResources) -> ContainerAmounts:
     except JobFileError as error:
         message = error.message.replace("resources.", "pod_resources.")
         raise JobFileError(message, hint=error.hint, field=f"pod_{error.details['field']}") from None
-    return ContainerAmounts("", limits, cpu, memory, 0, 0)
+    return ContainerAmounts("", limits, cpu, memory, pids=0, storage_bytes=0)
 
 
 def _io(io: IoSpec | None) -> IoLimits:
@@ -664,7 +678,10 @@ def _parse_quantity(text: str | None, field: str, parse: Any) -> int:
 
 
 def _default_backoff_limit(spec: JobSpec, policy: RestartPolicy) -> int:
-    """There is no default if each index has a limit, or if the job only says Never and so, like a Pod, has no retry."""
+    """Return the ``backoffLimit`` of a job that sets none, or -1 for no limit.
+
+    A job needs none if each index has its own. Nor does one that only says Never: like a Pod, it is not retried.
+    """
     is_pod = policy is RestartPolicy.NEVER and spec.pod_failure_policy is None
     return -1 if is_pod or spec.backoff_limit_per_index is not None else DEFAULT_BACKOFF_LIMIT[spec.kind]
 

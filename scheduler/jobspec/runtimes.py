@@ -23,7 +23,11 @@ from scheduler.model.units import format_memory
 
 
 def features_of(spec: JobSpec) -> tuple[str, ...]:
-    """Return the keys of `FEATURES` that a job uses."""
+    """Return the keys of `FEATURES` that a job uses, in the order of that table.
+
+    Each driver lists the features that it refuses. Comparing the two rejects an unsuitable ``runtimeClassName`` on
+    submission instead of on a node, and tells ``auto`` which drivers it may choose from.
+    """
     containers = containers_of(spec).values()
     actions = (
         spec.startup_probe,
@@ -32,12 +36,15 @@ def features_of(spec: JobSpec) -> tuple[str, ...]:
         spec.lifecycle and spec.lifecycle.post_start,
         spec.lifecycle and spec.lifecycle.pre_stop,
     )
+    # A feature is used if its value is truthy.
     used = {
+        # What is run: a WebAssembly module, a program on the node, or a container image.
         "module": runs_module(spec),
         "program": not runs_module(spec) and any(not container.image for container in containers),
         "image": not runs_module(spec) and any(container.image for container in containers),
         "initContainers": spec.init_containers,
         "containers": spec.containers,
+        # As in Kubernetes, a sidecar is an init container with a restart policy.
         "sidecars": any(container.restart_policy for container in spec.init_containers),
         "pod_resources": spec.pod_resources,
         "emptyDir": any(volume.empty_dir is not None for volume in spec.volumes),
@@ -52,6 +59,7 @@ def features_of(spec: JobSpec) -> tuple[str, ...]:
         "ulimits": spec.ulimits,
         "ports": spec.ports,
         "hostNetwork": spec.network == "host",
+        # A probe or lifecycle hook that runs a command inside the container.
         "exec": any(action and action.exec for action in actions),
         "gpu": spec.resources.requests.gpu,
     }

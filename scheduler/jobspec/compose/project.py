@@ -14,7 +14,7 @@ from scheduler.jobspec.manifest import Bundle, Fields, Json
 from scheduler.model.containers.task import NAME_PATTERN
 
 GLOBAL_PREFIXES: Final = {"volume": "named-", "network": "named-network-"}
-"""They start the name of a volume with a ``name``, and of the empty config map that stands for such a network."""
+"""The name prefixes of a volume that has a ``name``, and of the empty config map that stands for such a network."""
 _NAMES_SHOWN: Final = 6
 _SECONDS: Final = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1, "m": 60, "h": 3600}
 _DURATION_PART: Final = re.compile(rf"(\d{{1,12}}(?:\.\d+)?)({'|'.join(_SECONDS)})")
@@ -26,7 +26,7 @@ class Service:
     """A Compose service, and the job that it becomes."""
 
     key: str
-    """Its name in the Compose file."""
+    """The service's name in the Compose file."""
     fields: Fields
     deploy: Fields
     job: Json

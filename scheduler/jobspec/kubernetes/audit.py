@@ -40,7 +40,7 @@ class Row(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     refused: str | None = None
     """Why any value other than those in `unset` is refused. The text may be empty."""
     unused: bool = False
-    """It has no effect on workloads in Kubernetes either, so it is accepted silently."""
+    """The field has no effect on workloads in Kubernetes either, so it is accepted silently."""
 
     @property
     def is_translated(self) -> bool:

@@ -54,7 +54,7 @@ IGNORED_KINDS: Final = {
     "StorageClass": ("storage.k8s.io/v1", "claims become local volumes"),
     "IngressClass": ("networking.k8s.io/v1", "every gateway serves every route"),
 }
-"""The ``apiVersion`` of each, and why it only causes a warning."""
+"""The ``apiVersion`` of each kind, and why the kind only causes a warning."""
 KINDS: Final = {
     **WORKLOAD_KINDS,
     "Service": ("v1",),
@@ -118,6 +118,9 @@ class _Links:
 def convert(documents: Iterable[Json], files: Sequence[str] = ()) -> Bundle:
     """Translate Kubernetes manifests. Other documents are Skerry jobs, and are only validated.
 
+    Manifests refer to each other in any order, so all are translated before they are linked. Unsupported fields are
+    reported together, and before validation, whose errors could be mere consequences of a refused field.
+
     Args:
         documents: The parsed documents.
         files: The name of each document's file, for errors and warnings. It may be empty.
@@ -128,46 +131,34 @@ def convert(documents: Iterable[Json], files: Sequence[str] = ()) -> Bundle:
     """
     bundle = Bundle()
     links = _Links()
-    origins: list[_Origin] = []  # of each job
-    resource_origins: list[_Origin] = []
+    job_origins: list[_Origin] = []  # parallel to `bundle.jobs`
+    resource_origins: list[_Origin] = []  # parallel to `bundle.resources`
     for origin, document in _flatten(documents, files):
-        is_manifest = "apiVersion" in document or str(document.get("kind")) in KINDS
-        if not is_manifest or "command" in document:
+        kind = str(document.get("kind"))
+        is_manifest = "apiVersion" in document or kind in KINDS
+        if not is_manifest or "command" in document:  # only a job file has a command at its top level
             bundle.jobs.append(document)
-            origins.append(origin)
+            job_origins.append(origin)
         else:
             origin = replace(origin, owner=_owner(document), manifest=document)
-            _convert_manifest(
-                AuditedFields(document, str(origin), "", bundle, str(document.get("kind"))), bundle, links
-            )
-            origins += [origin] * (len(bundle.jobs) - len(origins))
+            _convert_manifest(AuditedFields(document, str(origin), "", bundle, kind), bundle, links)
+            # One manifest may add no object or several, such as the routes of an Ingress.
+            job_origins += [origin] * (len(bundle.jobs) - len(job_origins))
             resource_origins += [origin] * (len(bundle.resources) - len(resource_origins))
-    owned = [(origin.owner, job) for job, origin in zip(bundle.jobs, origins, strict=True) if origin.owner]
-    converted = [job for _, job in owned]
-    bind_volumes(links.volumes, links.claims, converted)
-    for spec, service in links.services:
-        check_pod_selection(spec, service, converted)
-    policies: _Policies = {}
-    for namespace, budget in links.budgets:
-        policies[id(apply_budget(budget, namespace, converted)), "disruptionBudget"] = budget.owner
-    for namespace, autoscaler in links.autoscalers:
-        policies[id(apply_autoscaler(autoscaler, namespace, owned)), "autoscaling"] = autoscaler.owner
-    for root in links.roots:
+
+    workloads = [(origin.owner, job) for job, origin in zip(bundle.jobs, job_origins, strict=True) if origin.owner]
+    policies = _link(links, workloads)
+    for root in links.roots:  # linking reads fields too, so the unread ones are known only now
         root.finish()
-    if refusals := bundle.refusals:
-        more = [f"and {len(refusals) - REFUSALS_SHOWN} more"] if len(refusals) > REFUSALS_SHOWN else []
-        raise JobFileError(
-            "\n  ".join(["Skerry cannot run this manifest as written:", *refusals[:REFUSALS_SHOWN], *more]),
-            hint="correct these fields, or remove the fields that you do not need; see docs/guides/kubernetes.md",
-            field="",
-            refused=refusals[:REFUSALS_SHOWN],
-        )
+    _check_refusals(bundle)
+
     defined: dict[tuple[str, str], _Origin] = {}
     for resource, origin in zip(bundle.resources, resource_origins, strict=True):
         _validate_resource(resource, str(origin))
         _define(defined, resource.kind, f"{resource.namespace}/{resource.name}", origin)
-    for job, origin in zip(bundle.jobs, origins, strict=True):
+    for job, origin in zip(bundle.jobs, job_origins, strict=True):
         if origin.owner:
+            # Adding the ports that services target needs a valid job, and can make it invalid.
             _validate_workload(job, origin, policies)
             if declare_target_ports(job, bundle.resources):
                 _validate_workload(job, origin, policies)
@@ -176,12 +167,44 @@ def convert(documents: Iterable[Json], files: Sequence[str] = ()) -> Bundle:
                 "that name, which starts empty unless it exists"
                 for name in missing_claims(job, links.claims)
             ]
-        else:  # a single job file needs no introduction
+        else:  # a job file, whose errors name the job only if there are several
             origin = replace(origin, owner=f"job {str(job.get('name'))[:63]}")
-            _validate(job, str(origin) if len(origins) > 1 else "")
+            _validate(job, owner=str(origin) if len(job_origins) > 1 else "")
         _define(defined, "Job", f"{job.get('namespace', 'default')}/{job['name']}", origin)
     bundle.origins = {key: origin.file for key, origin in defined.items()}
     return bundle
+
+
+def _link(links: _Links, workloads: list[tuple[str, Json]]) -> _Policies:
+    """Apply volumes, budgets and autoscalers to the jobs that they select, and check the services' selectors.
+
+    `workloads` holds the ``Kind/name`` and the job of each workload manifest. The result lets a validation error name
+    the budget or autoscaler that a field came from.
+    """
+    jobs = [job for _, job in workloads]
+    bind_volumes(links.volumes, links.claims, jobs)
+    for spec, service in links.services:
+        check_pod_selection(spec, service, jobs)
+    policies: _Policies = {}
+    for namespace, budget in links.budgets:
+        protected_job = apply_budget(budget, namespace, jobs)
+        policies[id(protected_job), "disruptionBudget"] = budget.owner
+    for namespace, autoscaler in links.autoscalers:
+        scaled_job = apply_autoscaler(autoscaler, namespace, workloads)
+        policies[id(scaled_job), "autoscaling"] = autoscaler.owner
+    return policies
+
+
+def _check_refusals(bundle: Bundle) -> None:
+    """Raise one JobFileError for all refused fields, so that the user can correct them in one go."""
+    if refusals := bundle.refusals:
+        more = [f"and {len(refusals) - REFUSALS_SHOWN} more"] if len(refusals) > REFUSALS_SHOWN else []
+        raise JobFileError(
+            "\n  ".join(["Skerry cannot run this manifest as written:", *refusals[:REFUSALS_SHOWN], *more]),
+            hint="correct these fields, or remove the fields that you do not need; see docs/guides/kubernetes.md",
+            field="",
+            refused=refusals[:REFUSALS_SHOWN],
+        )
 
 
 def _flatten(documents: Iterable[Json], files: Sequence[str]) -> Iterator[tuple[_Origin, Json]]:
@@ -263,21 +286,35 @@ def _is_translated(root: Fields, kind: str) -> bool:
 
 
 def _convert_manifest(root: Fields, bundle: Bundle, links: _Links) -> None:
-    """Add one manifest to `bundle`."""
-    document = root.value
-    kind = str(document.get("kind"))[:63]
+    """Check one manifest's kind and metadata, translate it into `bundle` or `links`, and record it if it is a hook."""
+    kind = str(root.value.get("kind"))[:63]
     root.take("apiVersion", "kind")
     meta = root.child("metadata")
     hook = read_hook(meta)
-    if (hook and not hook.events) or not _is_translated(root, kind):
+    is_unused_hook = hook is not None and not hook.events  # such as a test, or a clean-up on deletion
+    if is_unused_hook or not _is_translated(root, kind):
         return
-    job_count, resource_count = len(bundle.jobs), len(bundle.resources)
     refuse_annotations(meta)
     name, namespace = meta.get("name", str, ""), meta.get("namespace", str, "") or "default"
     if meta.take("labels") and kind == "Namespace":
         meta.warn("labels", "ignored; a namespace has only the label kubernetes.io/metadata.name")
     if not name:
         meta.refuse("name", "is missing")
+
+    job_count, resource_count = len(bundle.jobs), len(bundle.resources)
+    _translate_kind(root, meta, bundle, links, namespace=namespace, name=name)
+    links.roots.append(root)
+    if hook:
+        # The hook consists of the objects that this manifest has just added.
+        hook.jobs, hook.resources = bundle.jobs[job_count:], bundle.resources[resource_count:]
+        if hook.jobs or hook.resources:
+            bundle.hooks.append(hook)
+
+
+def _translate_kind(root: Fields, meta: Fields, bundle: Bundle, links: _Links, *, namespace: str, name: str) -> None:
+    """Add a manifest's objects to `bundle`. A kind that only changes other objects is saved in `links` for later."""
+    document = root.value
+    kind = document["kind"]
     if kind in WORKLOAD_KINDS:
         job: Json = {"name": _job_name(kind, name, meta)} | ({} if namespace == "default" else {"namespace": namespace})
         bundle.jobs.append(job)
@@ -300,13 +337,8 @@ def _convert_manifest(root: Fields, bundle: Bundle, links: _Links) -> None:
     elif kind == "HorizontalPodAutoscaler":
         check_autoscaler_version(root.child("spec"), document["apiVersion"])
         links.autoscalers.append((namespace, root.child("spec")))
-    elif kind != "Namespace":  # namespaces need no creation
+    elif kind in ("Secret", "ConfigMap"):  # only Namespace is left, and namespaces need no creation
         bundle.resources.append(Resource(kind, namespace, name, _data(root, secret=kind == "Secret"), document))
-    links.roots.append(root)
-    if hook:
-        hook.jobs, hook.resources = bundle.jobs[job_count:], bundle.resources[resource_count:]
-        if hook.jobs or hook.resources:
-            bundle.hooks.append(hook)
 
 
 def _job_name(kind: str, name: str, meta: Fields) -> str:

@@ -48,6 +48,8 @@ def is_awaited(job: Json) -> bool:
 def as_installation(bundle: Bundle) -> str:
     """Replace the hooks by ordinary objects that can be submitted together, ordered by ``depends_on``.
 
+    This serves callers that cannot run the hooks one at a time, such as ``skerry convert``.
+
     The ``post-install`` Jobs do not wait for the workloads. Nor does Helm, and a workload may be waiting for them.
 
     Returns:
@@ -56,22 +58,41 @@ def as_installation(bundle: Bundle) -> str:
     if not bundle.hooks:
         return ""
     before = hooks_for(bundle, "pre-install")
+    # An ordinary job runs once, so a hook for both events counts as pre-install.
     after = [hook for hook in hooks_for(bundle, "post-install") if hook not in before]
     skipped = [hook for hook in bundle.hooks if hook not in before and hook not in after]
     workloads = [job for job in bundle.jobs if not any(job in hook.jobs for hook in bundle.hooks)]
+
+    # Hooks that only run on an upgrade have no part in a first installation.
     bundle.jobs = [job for job in bundle.jobs if not any(job in hook.jobs for hook in skipped)]
     bundle.resources = [
         resource for resource in bundle.resources if not any(resource in hook.resources for hook in skipped)
     ]
-    previous: list[str] = []
-    for hook in (*before, None, *after):
-        for job in workloads if hook is None else hook.jobs:
-            if previous:
-                job["depends_on"] = [*job.get("depends_on", ()), *previous]
-            if hook is not None and is_awaited(job):
-                previous = [f"{job.get('namespace', 'default')}/{job['name']}"]
-        for resource in () if hook is None else hook.resources:
+
+    last_pre_install = _chain(before, prerequisite=None)
+    for job in workloads:
+        _add_dependency(job, last_pre_install)
+    _chain(after, prerequisite=last_pre_install)
+
+    # With the annotation, a resource would become a hook again when its manifest is read back.
+    for hook in (*before, *after):
+        for resource in hook.resources:
             resource.manifest["metadata"]["annotations"].pop(_HOOK, None)
     bundle.hooks = []
     left_out = f"; left out: {', '.join(hook.name for hook in skipped)}" if skipped else ""
     return f"Helm hooks become ordinary objects for a first installation, so an upgrade does not run them{left_out}"
+
+
+def _chain(hooks: list[Hook], *, prerequisite: str | None) -> str | None:
+    """Make the hooks' jobs run in order after the job `prerequisite`. Return the ID of the last job to wait for."""
+    for hook in hooks:
+        for job in hook.jobs:
+            _add_dependency(job, prerequisite)
+            if is_awaited(job):
+                prerequisite = f"{job.get('namespace', 'default')}/{job['name']}"
+    return prerequisite
+
+
+def _add_dependency(job: Json, prerequisite: str | None) -> None:
+    if prerequisite is not None:
+        job["depends_on"] = [*job.get("depends_on", ()), prerequisite]

@@ -20,14 +20,18 @@ _STEP: Final = re.compile(r"(\w*)(?:\[(\d+)\])?(.*)", re.DOTALL)
 
 
 def locate(manifest: Json, job: Json, field: str) -> str:
-    """Return the path in a workload's manifest for the path `field` in its job, or "" for the job as a whole."""
+    """Return the path in a workload's manifest for the path `field` in its job, or "" for the job as a whole.
+
+    A job is flat, while a manifest nests containers in a pod in a controller. An error must name what the user wrote:
+    for a Deployment, the job's ``image`` is ``spec.template.spec.containers[0].image``.
+    """
     kind = manifest["kind"]
     controller = "spec.jobTemplate.spec" if kind == "CronJob" else "spec"
     template = "" if kind == "Pod" else f"{controller}.template."
     pod = f"{template}spec"
     name, index, rest = _split(field)
     if name in ("", "name", "namespace"):
-        return field and f"metadata.{field}"
+        return f"metadata.{field}" if field else ""
     if name in ("labels", "annotations"):
         return f"{template}metadata.{field}"
     if name in ("containers", "initContainers") and index is not None:
@@ -35,23 +39,33 @@ def locate(manifest: Json, job: Json, field: str) -> str:
         return _in_container(manifest, pod, f"{name}[{position}]", rest.removeprefix("."))
     if name == "pod_resources":
         return f"{pod}.resources{rest}"
+
+    # A job's ports and volumes are gathered from several lists, so they are found by content instead of by position.
     if name == "ports" and index is not None:
         return _port(manifest, pod, job["ports"][index]) + rest
     if name == "volumes" and index is not None:
         return _volume(manifest, pod, job["volumes"][index].get("name"), rest)
+
+    if name == "restartPolicy":  # a container has this field too, but the job takes the pod's
+        return f"{pod}.{field}"
     if name in audit_table()["Container"]:
-        is_of_pod = name == "restartPolicy"
-        return f"{pod}.{field}" if is_of_pod else _in_container(manifest, pod, "containers[0]", field)
+        return _in_container(manifest, pod, "containers[0]", field)
     if name in audit_table()["CronJobSpec"]:
         return f"spec.{field}"
-    if name == "subdomain" and value_at(manifest, "spec.serviceName"):
+    if name == "subdomain" and value_at(manifest, "spec.serviceName"):  # a StatefulSet
         return "spec.serviceName"
-    if name == "replicas" and kind in ("Job", "CronJob"):
-        field = "parallelism" if value_at(manifest, f"{controller}.completions") is None else "completions"
-    elif name == "strategy" and kind != "Deployment":
-        field = f"updateStrategy{rest}"
     is_of_pod = name in audit_table()["PodSpec"] or name in ("containerName", "network")
-    return f"{pod if is_of_pod else controller}.{_RENAMED.get(field, field)}"
+    return f"{pod if is_of_pod else controller}.{_kubernetes_name(manifest, controller, field)}"
+
+
+def _kubernetes_name(manifest: Json, controller: str, field: str) -> str:
+    """Return what this kind of manifest calls a job's field. `controller` is the path of the controller's spec."""
+    name, _, rest = _split(field)
+    if name == "replicas" and manifest["kind"] in ("Job", "CronJob"):
+        return "parallelism" if value_at(manifest, f"{controller}.completions") is None else "completions"
+    if name == "strategy" and manifest["kind"] != "Deployment":
+        return f"updateStrategy{rest}"
+    return _RENAMED.get(field, field)
 
 
 def locate_in_policy(field: str) -> str:

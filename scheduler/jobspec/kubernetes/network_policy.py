@@ -28,7 +28,7 @@ from scheduler.model.types import (
 _EVERYONE: Final = {"cidr": "0.0.0.0/0"}
 _PORT_MAX: Final = 65535
 _PORT_NAME: Final = re.compile(r"(?=.*[a-z])[a-z0-9]+(-[a-z0-9]+)*")
-"""It has a letter, so that it cannot be mistaken for a number or a range."""
+"""A port name has a letter, so that it cannot be mistaken for a number or a range."""
 
 
 def translate_network_policy(spec: Fields) -> Json:

@@ -22,8 +22,12 @@ _MOUNT_FIELDS: Final = ("name", "mountPath", "subPath", "subPathExpr", "readOnly
 _USER_FIELDS: Final = ("runAsUser", "runAsGroup", "runAsNonRoot")
 _PROBES: Final = ("startupProbe", "readinessProbe", "livenessProbe")
 _PROBE_TIMING: Final = (
-    "initialDelaySeconds", "periodSeconds", "timeoutSeconds", "successThreshold", "failureThreshold",
-)  # fmt: skip
+    "initialDelaySeconds",
+    "periodSeconds",
+    "timeoutSeconds",
+    "successThreshold",
+    "failureThreshold",
+)
 _NODE_LABELS: Final = {
     "kubernetes.io/hostname": "skerry/node",
     "beta.kubernetes.io/os": "kubernetes.io/os",
@@ -38,7 +42,11 @@ _PRIORITY_CLASSES: Final = {"system-node-critical": PRIORITY_MAX, "system-cluste
 
 
 def translate_pod(pod: Fields, job: Json) -> None:
-    """Add the fields of a pod spec to `job`."""
+    """Add the fields of a pod spec to `job`.
+
+    Where Skerry's default differs from that of Kubernetes, the job gets the Kubernetes value explicitly. Reading a
+    field through `pod` marks it as handled; fields that stay unread are reported later.
+    """
     context = pod.child("securityContext").take(
         *_USER_FIELDS, "fsGroup", "supplementalGroups", "supplementalGroupsPolicy"
     )
@@ -47,25 +55,21 @@ def translate_pod(pod: Fields, job: Json) -> None:
     containers = list(pod.children("containers"))
     if not containers:
         pod.refuse("containers", "a pod needs a container")
+    # A job has one restart policy for all its main containers.
     policy = pod.value.get("restartPolicy") or "Always"
     for container in containers:
         if container.get("restartPolicy", str, policy) != policy:
             container.refuse("restartPolicy", "not supported unless it equals the pod's")
     _add_containers(containers, list(pod.children("initContainers")), context, job)
-    if shared := {
-        part: amounts for part, amounts in pod.child("resources").take("requests", "limits").items() if amounts
-    }:
+    pod_resources = pod.child("resources").take("requests", "limits")
+    if shared := {part: amounts for part, amounts in pod_resources.items() if amounts}:
         job["pod_resources"] = shared
     if volumes := [translate_volume(volume) for volume in pod.children("volumes")]:
         job["volumes"] = volumes
     job["terminationGracePeriodSeconds"] = pod.get("terminationGracePeriodSeconds", int, DEFAULT_GRACE_S)
     if deadline_s := pod.get("activeDeadlineSeconds", int, 0):
         job["activeDeadlineSeconds"] = deadline_s
-    if str(pod.value.get("priorityClassName")) in _PRIORITY_CLASSES:
-        pod.take("priority")  # the class's value, in the output of `kubectl get`
-        job["priority"] = _PRIORITY_CLASSES[pod.get("priorityClassName", str, "")]
-    else:
-        job |= pod.take("priority")
+    _add_priority(pod, job)
     job |= pod.take("preemptionPolicy", "schedulerName")
     # The kubelet skips a missing secret, and many charts name one that only some installations have.
     if secrets := [secret.take("name") | {"optional": True} for secret in pod.children("imagePullSecrets")]:
@@ -74,19 +78,35 @@ def translate_pod(pod: Fields, job: Json) -> None:
         job["on_disconnect"] = "keep"
     if runtime_class := pod.get("runtimeClassName", str, ""):
         job["runtimeClassName"] = _RUNTIME_CLASSES.get(runtime_class, runtime_class)
+    _add_placement(pod, job)
+    if subdomain := pod.get("subdomain", str, ""):
+        job["subdomain"] = subdomain
+    job |= translate_names(pod)
+    # A pod sees changes to its secrets and config maps. By default, a job pins them to its revision.
+    if _uses_objects(job):
+        job["config_updates"] = "live"
+    # The job's own fields describe the first container.
+    for translated in (job, *job.get("initContainers", ()), *job.get("containers", ())):
+        fill_in_service_account(pod, translated)
+        protect_read_only_claims(pod, translated)
+
+
+def _add_priority(pod: Fields, job: Json) -> None:
+    """Add the priority of a built-in class, or else the pod's number. Skerry has no PriorityClass objects."""
+    if str(pod.value.get("priorityClassName")) in _PRIORITY_CLASSES:
+        pod.take("priority")  # the class's value, in the output of `kubectl get`
+        job["priority"] = _PRIORITY_CLASSES[pod.get("priorityClassName", str, "")]
+    else:
+        job |= pod.take("priority")
+
+
+def _add_placement(pod: Fields, job: Json) -> None:
+    """Add the rules that choose a node, with Skerry's names for node labels. ``nodeName`` becomes a selector."""
     job |= _rename_node_labels({key: value for key, value in pod.take(*_POD_FIELDS).items() if value})
     for rules in ("affinity", "topologySpreadConstraints"):
         refuse_missing_labels(pod, rules, selected_keys(pod.value.get(rules)))
     if node := pod.get("nodeName", str, ""):
         job["nodeSelector"] = _rename_node_labels(pod.get("nodeSelector", dict, {})) | {"skerry/node": node}
-    if subdomain := pod.get("subdomain", str, ""):
-        job["subdomain"] = subdomain
-    job |= translate_names(pod)
-    if _uses_objects(job):
-        job["config_updates"] = "live"
-    for translated in (job, *job.get("initContainers", ()), *job.get("containers", ())):
-        fill_in_service_account(pod, translated)
-        protect_read_only_claims(pod, translated)
 
 
 def _uses_objects(job: Json) -> bool:
