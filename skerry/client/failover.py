@@ -164,6 +164,7 @@ class Failover:
             if not isinstance(result, ApiError):
                 self._replicas.leave_provisional(address)
             elif result.details.get("provisional") and not self._fallback:
+                # The first replica that offers a provisional answer is asked again at the end of the round.
                 self._fallback = address
                 untried.append(address)
             else:
@@ -209,6 +210,8 @@ class Failover:
     def _note_rejection(self, rejection: ApiError, took_s: float) -> None:
         """Record a rejection that may be retried, or raise it if there is no time for another attempt as long."""
         self._unreachable_rounds, self._last_rejection = 0, rejection
+        # Giving up early only serves to keep the outcome known. A write in doubt has nothing to lose, the duration of a
+        # long poll predicts nothing, and a fallback still has an answer to give.
         must_go_on = self._in_doubt or self._request.extra_s or self._fallback
         if not must_go_on and self._now_s() + RETRY_PAUSE_S + took_s > self._deadline_s:
             raise rejection

@@ -25,10 +25,20 @@ HEADERS_MAX: Final = 256
 FORWARDED_BYTES_MAX: Final = URL_BYTES_MAX + HEAD_BYTES_MAX + (4 << 10)
 """A whole request head, with room for the headers that the gateway and a filter add."""
 IDEMPOTENT: Final = frozenset(("GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE"))
-HOP_BY_HOP: Final = frozenset((
-    b"connection", b"keep-alive", b"proxy-connection", b"proxy-authenticate", b"proxy-authorization", b"te",
-    b"trailer", b"transfer-encoding", b"upgrade", b"content-length",
-))  # fmt: skip
+HOP_BY_HOP: Final = frozenset(
+    (
+        b"connection",
+        b"keep-alive",
+        b"proxy-connection",
+        b"proxy-authenticate",
+        b"proxy-authorization",
+        b"te",
+        b"trailer",
+        b"transfer-encoding",
+        b"upgrade",
+        b"content-length",
+    )
+)
 _NOT_COPIED: Final = HOP_BY_HOP | {b"host", b"expect", b"proxy"}  # CGI turns Proxy into HTTP_PROXY (CVE-2016-5385)
 _FORWARDING: Final = (b"x-forwarded-", b"forwarded", b"x-real-ip")
 _AUTHORITY: Final = re.compile(rb"(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]{0,254})(?::[0-9]{0,5})?")
@@ -141,21 +151,42 @@ def _body_length(fields: dict[bytes, bytes], version: tuple[int, int]) -> int | 
     return None
 
 
+def _drop_unforwarded(fields: dict[bytes, bytes], connection_options: set[bytes], *, behind_proxy: bool) -> None:
+    """Delete the headers that apply only to this hop, and forwarding headers that the client could have forged."""
+    for name in tuple(fields):
+        # CGI and WSGI servers read X_Forwarded_For as X-Forwarded-For. Even a trusted proxy may pass the first on.
+        dashed = name.replace(b"_", b"-")
+        forged = dashed.startswith(_FORWARDING) and not (behind_proxy and dashed == name)
+        if forged or dashed in _NOT_COPIED or name in connection_options:
+            del fields[name]
+
+
+def _original_client(forwarded_for: bytes, trusted: Networks) -> str:
+    """Return the last address in ``X-Forwarded-For`` that is not a trusted proxy. Earlier ones may be forged."""
+    hops = [hop.strip() for hop in forwarded_for.decode("latin-1").split(",")]
+    return next((hop for hop in reversed(hops) if not _is_trusted(hop, trusted)), hops[0])
+
+
 def read_request(
     method: str, target: str, version: tuple[int, int], headers: Headers, peer: str, *, tls: bool, trusted: Networks
 ) -> Incoming:
     """Validate a parsed request from the address `peer`, and build the request to forward.
 
-    Forwarding headers are kept only if `peer` is in `trusted`.
+    The endpoint must read the request exactly as the gateway did, or a client could bypass a route's rules or smuggle
+    a second request. So ambiguous input is rejected or normalised, and the head is written anew. Forwarding headers,
+    such as ``X-Forwarded-For``, are kept only if `peer` is a proxy in `trusted`.
 
     Raises:
         Rejected: The request is malformed or ambiguous, or its headers are too large.
     """
-    if sum([len(name) + len(value) for name, value in headers]) + len(b": \r\n") * len(headers) > HEAD_BYTES_MAX:
+    head_bytes = sum([len(name) + len(value) for name, value in headers]) + len(b": \r\n") * len(headers)
+    if head_bytes > HEAD_BYTES_MAX:
         raise Rejected("headers-too-large", "the headers are too large")
     fields = join_fields(headers)
+
     authority = fields.get(b"host", b"")
-    if not target.startswith("/") and (absolute := _ABSOLUTE.fullmatch(target)):  # RFC 9112, section 3.2.2
+    if not target.startswith("/") and (absolute := _ABSOLUTE.fullmatch(target)):
+        # The host in an absolute URL overrides the Host header (RFC 9112, section 3.2.2).
         authority, target = absolute[1].encode(errors="replace"), f"/{absolute[2]}"
     if not target.startswith("/") or "#" in target or method == "CONNECT" or version[0] != 1:
         raise Rejected("bad-request", "the request line is not supported")
@@ -163,7 +194,9 @@ def read_request(
         target = "/" + target.lstrip("/\\")
     if (host := _AUTHORITY.fullmatch(authority)) is None:
         raise Rejected("bad-request", "the host is not valid")
-    length, options = _body_length(fields, version), _connection_options(fields)
+
+    length = _body_length(fields, version)
+    options = _connection_options(fields)
     websocket = b"upgrade" in options and fields.get(b"upgrade", b"").lower() == b"websocket"
     if websocket and (method != "GET" or length != 0 or version != (1, 1)):
         raise Rejected("bad-request", "a WebSocket handshake must be an HTTP/1.1 GET request without a body")
@@ -172,17 +205,12 @@ def read_request(
     else:
         framing = b"Content-Length: %d\r\n" % length if b"content-length" in fields else b""
 
-    behind_proxy = bool(trusted) and _is_trusted(peer, trusted)
-    for name in tuple(fields):
-        dashed = name.replace(b"_", b"-")  # CGI and WSGI servers do not tell the two apart
-        forged = dashed.startswith(_FORWARDING) and not (behind_proxy and dashed == name)
-        if forged or dashed in _NOT_COPIED or name in options:
-            del fields[name]
+    _drop_unforwarded(fields, options, behind_proxy=bool(trusted) and _is_trusted(peer, trusted))
+    # Any forwarding header that is left comes from a trusted proxy.
     client, chain = peer, peer.encode()
-    if earlier := fields.pop(b"x-forwarded-for", None):
-        chain = earlier + b", " + chain
-        hops = [hop.strip() for hop in earlier.decode("latin-1").split(",")]
-        client = next((hop for hop in reversed(hops) if not _is_trusted(hop, trusted)), hops[0])
+    if earlier_hops := fields.pop(b"x-forwarded-for", None):
+        chain = earlier_hops + b", " + chain
+        client = _original_client(earlier_hops, trusted)
     scheme = fields.pop(b"x-forwarded-proto", b"https" if tls else b"http")
     public_host = fields.pop(b"x-forwarded-host", authority)
     head = (
@@ -192,7 +220,7 @@ def read_request(
         method.encode(),
         target.encode(errors="surrogateescape"),
         authority,
-        _lines(header for header in headers if header[0].lower() in fields),
+        _lines(header for header in headers if header[0].lower() in fields),  # in their original case and order
         framing,
         UPGRADE if websocket else b"",
         chain,
@@ -201,7 +229,8 @@ def read_request(
         version[1],
     )
     path = routing_path(target.partition("?")[0])
-    return Incoming(method, host[1].decode().lower().removesuffix("."), path, fields, client, length, websocket, head)
+    host_name = host[1].decode().lower().removesuffix(".")
+    return Incoming(method, host_name, path, fields, client, length, websocket, head)
 
 
 def with_headers(request: Incoming, headers: Headers) -> Incoming:

@@ -206,29 +206,38 @@ class Table:
         """In order of precedence. The host "" holds the routes for any host."""
 
     def update(self, catalog: Catalog) -> Iterator[Route | None]:
-        """Follow a new catalog in small steps, between which requests may be served. Yield each route that changes.
+        """Follow a new catalog in small steps, so that the caller can serve requests between them.
 
-        Routes are added and removed in the last step.
+        Routes are added and removed in the last step, so a request never sees a partial table.
+
+        Yields:
+            After each step, the route whose specification or targets it changed, or else None.
         """
         index = PortIndex(catalog.of_job)
         specs = sorted(catalog.routes.values(), key=_precedence)
-        backends = Counter(spec.namespace for spec in specs for _ in spec.backends)
+        backend_counts = Counter(spec.namespace for spec in specs for _ in spec.backends)
 
         def endpoints_of(spec: RouteSpec) -> list[list[Published]]:
-            jobs_max = max(1, NAMESPACE_JOBS_MAX // backends[spec.namespace])
+            """Return, for each backend that has a weight, the endpoints of each job that it selects."""
+            jobs_max = max(1, NAMESPACE_JOBS_MAX // backend_counts[spec.namespace])
             find = partial(_endpoints, catalog, index, spec.namespace, jobs_max=jobs_max)
             weighted = [backend for backend in spec.backends if backend.weight]
             published = [find(backend, fallback=False) for backend in weighted]
-            # A backend without endpoints leaves its share to the others, so the route falls back as a whole.
+            # A backend without endpoints leaves its share to the others, so the route falls back to the last
+            # known endpoints only if none of its backends has a ready one.
             if any(of_job.has_ready for lists in published for of_job in lists):
                 return published
             return [find(backend, fallback=True) for backend in weighted]
 
+        # First count the endpoints of every backend. A namespace's backends share one budget of targets, so that it
+        # cannot exhaust the gateway's memory. Only its largest backends are cut, to a common limit.
         sizes: dict[str, list[int]] = {}
         for spec in specs:
             sizes.setdefault(spec.namespace, []).extend(sum(map(len, lists)) for lists in endpoints_of(spec))
             yield None
         limits = {name: max(1, fair_limit(counts, NAMESPACE_TARGETS_MAX)) for name, counts in sizes.items()}
+
+        # Then update the routes. Existing ones are reused, so they keep their rate limiters and circuit breakers.
         updated: dict[str, Route] = {}
         by_host: dict[str, list[Route]] = {}
         for spec in specs:
@@ -237,7 +246,9 @@ class Table:
             route.update(spec, [subset(lists, limits[spec.namespace], spec.id) for lists in endpoints_of(spec)])
             for host in spec.match.hosts or ("",):
                 by_host.setdefault(host, []).append(route)
-            yield route if before != (spec, list(route.targets)) else None
+            has_changed = before != (spec, list(route.targets))
+            yield route if has_changed else None
+
         self.routes, self._by_host, self.namespaces = updated, by_host, len(sizes)
         self.incomplete = {name for name, counts in sizes.items() if max(counts) > limits[name]}
 

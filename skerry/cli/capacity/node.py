@@ -139,15 +139,7 @@ def show_node(target: Target, name: str) -> int:
     if target.output == "json":
         print_json(response)
         return 0
-    state = "unhealthy" if response.failing_check and response.state == "ready" else response.state
-    echo(f"node {response.id}: {state}, isolation {response.isolation.level}")
-    for line in (*_drain_details(response), *_tied_details(response)):
-        echo(f"  {line}")
-    if (drain := response.live_drain) and drain.state != BatchState.DONE:
-        detail = drain.error or f"{drain.waiting} allocation(s) wait for their turn"
-        echo(f"  live drain {drain.state}: {detail}")
-    if response.isolation.why:
-        print_note(f"  {response.isolation.why}")
+    _print_condition(response)
     echo(f"pool       {response.pool}")
     echo(f"address    {response.address}")
     if response.subnet:
@@ -158,18 +150,7 @@ def show_node(target: Target, name: str) -> int:
         echo(f"price      {price.per_hour:g} per hour, {price.billing}")
     if power := response.power:
         echo(f"power      {power.watts[0]:g} W idle, {power.watts[-1]:g} W at full load")
-    echo(f"capacity   {format_resources(response.capacity)}")
-    if response.offered != response.capacity:
-        echo(f"offered    {format_resources(response.offered)}")
-    echo(f"allocated  {format_resources(response.allocated)}")
-    if over := response.overallocated:
-        echo(f"  more {' and '.join(over)} allocated than offered: new allocations wait until enough is freed")
-    if cpus := response.exclusive_cpus:
-        free = ", ".join(f"{left} of {total}" for left, total in zip(cpus.free, cpus.total, strict=True))
-        echo(f"cpus       static, {cpus.topology_policy}; free per NUMA node: {free}")
-    if gpus := response.gpus:
-        free = ", ".join(format_gpu(left) for left in gpus.free_thousandths)
-        echo(f"gpus       {len(gpus.free_thousandths)} {gpus.model}, free per GPU: {free}")
+    _print_capacity(response)
     echo(f"drivers    {', '.join(node_drivers(response.labels))}")
     echo(f"labels     {', '.join(f'{key}={value}' for key, value in response.labels.items())}")
     echo(f"taints     {', '.join(response.taints) or 'none'}")
@@ -182,6 +163,36 @@ def show_node(target: Target, name: str) -> int:
         print()
         print_allocations(target, response.allocations, hide=("node", "last exit"))
     return 0
+
+
+def _print_condition(response: NodeResponse) -> None:
+    """Print a node's state, what a drain is waiting for, and why its isolation is reduced."""
+    # A failing health check is not a state of its own in the API, but "ready" would mislead.
+    state = "unhealthy" if response.failing_check and response.state == "ready" else response.state
+    echo(f"node {response.id}: {state}, isolation {response.isolation.level}")
+    for line in (*_drain_details(response), *_tied_details(response)):
+        echo(f"  {line}")
+    if (drain := response.live_drain) and drain.state != BatchState.DONE:
+        detail = drain.error or f"{drain.waiting} allocation(s) wait for their turn"
+        echo(f"  live drain {drain.state}: {detail}")
+    if response.isolation.why:
+        print_note(f"  {response.isolation.why}")
+
+
+def _print_capacity(response: NodeResponse) -> None:
+    """Print the resources that a node has, offers to the scheduler and has allocated."""
+    echo(f"capacity   {format_resources(response.capacity)}")
+    if response.offered != response.capacity:
+        echo(f"offered    {format_resources(response.offered)}")
+    echo(f"allocated  {format_resources(response.allocated)}")
+    if over := response.overallocated:
+        echo(f"  more {' and '.join(over)} allocated than offered: new allocations wait until enough is freed")
+    if cpus := response.exclusive_cpus:
+        free = ", ".join(f"{left} of {total}" for left, total in zip(cpus.free, cpus.total, strict=True))
+        echo(f"cpus       static, {cpus.topology_policy}; free per NUMA node: {free}")
+    if gpus := response.gpus:
+        free = ", ".join(format_gpu(left) for left in gpus.free_thousandths)
+        echo(f"gpus       {len(gpus.free_thousandths)} {gpus.model}, free per GPU: {free}")
 
 
 @node.command("cordon")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -185,23 +185,42 @@ def show_job(target: Target, name: str, limits: bool, show_all: bool, at: str | 
         if limits:
             raise UsageError("--limits cannot be combined with --at", hint="past versions have no processes")
         return _show_version(target, name, _parse_timestamp(at))
-    response = call(
-        target, lambda client: client.jobs.get(name, limit=None if show_all or limits else ALLOCATIONS_SHOWN)
-    )
+    # The exit code of --limits must cover every process, so that option also fetches all allocations.
+    allocations_max = None if show_all or limits else ALLOCATIONS_SHOWN
+    response = call(target, lambda client: client.jobs.get(name, limit=allocations_max))
     if response.next_token:
         progress(f"only the first {ALLOCATIONS_SHOWN} allocations are listed; pass --all to see all")
     checked = check_limits(response) if limits else {}
-    exit_code = 0 if all(kernel.equals_spec for kernel in checked.values()) else 1
+    exit_code = OK if all(kernel.equals_spec for kernel in checked.values()) else FAILED
     if target.output == "json":
-        document = msgspec.to_builtins(response)
-        for entry in document["allocations"]:
-            if entry["id"] in checked:
-                entry["kernel"] = checked[entry["id"]]
-            for container in entry.get("containers", ()):
-                if kernel := checked.get(f"{entry['id']}/{container['name']}"):
-                    container["kernel"] = kernel
-        print_json(document)
+        print_json(_with_kernel_limits(response, checked))
         return exit_code
+    _print_summary(response, name)
+    print()
+    print_allocations(target, response.allocations, provisional_epoch=response.provisional_epoch)
+    print_containers(response.allocations)
+    for allocation in response.allocations:
+        if failure := allocation.probe_failure:
+            print_note(f"last probe failure of {allocation.id}: {failure}")
+    if limits:
+        print_limits(response, checked.values())
+    return exit_code
+
+
+def _with_kernel_limits(response: JobDetail, checked: Mapping[str, object]) -> dict[str, Any]:
+    """Return a job as JSON, with the result of `check_limits` under ``kernel`` in each allocation and container."""
+    document: dict[str, Any] = msgspec.to_builtins(response)
+    for allocation in document["allocations"]:
+        if allocation["id"] in checked:
+            allocation["kernel"] = checked[allocation["id"]]
+        for container in allocation.get("containers", ()):
+            if kernel := checked.get(f"{allocation['id']}/{container['name']}"):
+                container["kernel"] = kernel
+    return document
+
+
+def _print_summary(response: JobDetail, name: str) -> None:
+    """Print a job's state, and a line for each feature that it uses. Suggested commands use `name` as it was typed."""
     echo(f"job {response.job}: {format_state(response.state, provisional=response.provisional)}")
     note_provisional(response)
     if lost := response.lost_edit:
@@ -213,6 +232,7 @@ def show_job(target: Target, name: str, limits: bool, show_all: bool, at: str | 
         echo(format_rollout(response, response.rollout))
     if response.schedule:
         echo(_format_schedule(response))
+    # The reason, which is printed below, may describe the deadline already.
     if (deadline := response.deadline) and deadline.summary not in response.reason:
         echo(f"deadline {deadline.summary}")
     if budget := response.disruption_budget:
@@ -228,15 +248,6 @@ def show_job(target: Target, name: str, limits: bool, show_all: bool, at: str | 
         print_note(response.reason)
     for text in format_waiting(response):
         echo(text)
-    print()
-    print_allocations(target, response.allocations, provisional_epoch=response.provisional_epoch)
-    print_containers(response.allocations)
-    for allocation in response.allocations:
-        if failure := allocation.probe_failure:
-            print_note(f"last probe failure of {allocation.id}: {failure}")
-    if limits:
-        print_limits(response, checked.values())
-    return exit_code
 
 
 def _show_version(target: Target, name: str, at_us: int) -> int:

@@ -94,8 +94,13 @@ async def _read(
     show: Callable[[list[Line]], None],
     **options: Any,
 ) -> None:
+    """Page through the logs of a job or allocation, and pass the lines to `show`.
+
+    Without `follow`, this returns once it has caught up. With it, it long-polls until the output has ended. Logs can
+    only be read forwards, so `tail` reads the whole backlog first and keeps the last lines of each allocation.
+    """
     cursor = ""
-    past: list[Line] = []
+    backlog: list[Line] = []
     missing: dict[str, str] = {}
     while True:
         wait_ms = FOLLOW_WAIT_MS if follow and tail is None else 0
@@ -104,28 +109,38 @@ async def _read(
                 name, cursor=cursor, lines_max=LINES_MAX, wait_ms=wait_ms, **options
             )
         except ApiError as error:
+            # Once following has begun, a temporary error, such as an election, counts as an empty page.
             if not (follow and cursor and error.retryable):
                 raise
             response = LogPage(lines=[], cursor=cursor, ended=False, current=False, errors={name: error.code})
-        if not cursor and response.cursor:
+        if not cursor and response.cursor:  # only on the first page
             note_provisional(response)
-        cursor, new, ended = response.cursor, response.lines, response.ended
-        all_read = not new or ended or response.current  # a busy allocation always has new lines
-        for allocation, reason in response.errors.items():
-            if missing.get(allocation) != reason:
-                progress(f"output of {allocation} is missing: {NO_LOGS if reason == 'no-logs' else reason}")
+        cursor, new_lines = response.cursor, response.lines
+        # Waiting for an empty page is not enough, because a busy allocation always has new lines.
+        caught_up = not new_lines or response.ended or response.current
+        _report_missing(response.errors, already_reported=missing)
         missing = response.errors
+
         if tail is None:
-            show(new)
+            show(new_lines)
         else:
-            past = _last(past + new, tail)
-            if all_read:
-                show(past)
-                tail = None
-        if (follow and ended and not new) or (not follow and all_read):
+            backlog = _last(backlog + new_lines, tail)
+            if caught_up:
+                show(backlog)
+                tail = None  # from now on, lines are shown as they arrive
+
+        is_done = (response.ended and not new_lines) if follow else caught_up
+        if is_done:
             return
-        if missing and not new:  # the node is unreachable, but the workload may still be running
+        if missing and not new_lines:  # the node is unreachable, but the workload may still be running
             await asyncio.sleep(MISSING_PAUSE_S)
+
+
+def _report_missing(reasons: dict[str, str], *, already_reported: dict[str, str]) -> None:
+    """Say why the output of allocations is missing, without repeating it on every poll."""
+    for allocation, reason in reasons.items():
+        if already_reported.get(allocation) != reason:
+            progress(f"output of {allocation} is missing: {NO_LOGS if reason == 'no-logs' else reason}")
 
 
 def _last(lines: list[Line], number: int) -> list[Line]:

@@ -1,8 +1,17 @@
-"""``skerry run``: submit job files, Kubernetes manifests and Compose files."""
+"""``skerry run``: submit job files, Kubernetes manifests and Compose files.
+
+The files are read into a `Bundle`, which reaches the cluster in one of three ways:
+
+- A single job is submitted by itself. Only this request can be accepted provisionally, without a quorum.
+- With ``--atomic``, all jobs are committed in one log entry.
+- Anything else is *applied*: the cluster checks all objects first, and then writes them. Helm hooks run before and
+  after that.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
@@ -15,6 +24,7 @@ from cluster.serialization.encoding import without_defaults
 from raft.errors import NotLeader
 from scheduler.jobspec import resolve
 from scheduler.jobspec.local_files import shared_paths
+from scheduler.jobspec.manifest import Bundle, Json
 from scheduler.model.applications import Member
 from scheduler.model.responses.applications import ApplyResponse, MemberChange
 from scheduler.model.responses.jobs import (
@@ -111,127 +121,236 @@ def run_job(
       skerry run --atomic api.yaml web.yaml --if-version api=3
     """
     bundle = read_bundle(files)
+    # Compose services keep their files in local volumes, and only the cluster knows which of those exist, and where.
     if any(job.get("container_volume") for job in bundle.jobs):
         call(target, partial(check_file_copies, bundle=bundle))
         bundle.jobs = call(target, partial(order_by_shared_volumes, jobs=bundle.jobs))
-    request = request_id or new_request_id()
+
+    # Defaults are left out, because a replica of an older version rejects fields that it does not know.
     bodies = [without_defaults(resolve.job_from_object(job)) for job in bundle.jobs]
-    by_name = {job_id(body): body for body in bodies}
-    versions = _expected_versions(conditions, list(by_name))
-    application = application_of(bundle, app_name)
-    if atomic and (bundle.resources or bundle.hooks or not bodies or application or dry_run):
-        hint = "leave out --atomic; everything is still checked before the first change"
-        raise UsageError("--atomic takes one or more jobs, and nothing else", hint=hint)
-    if (prune or adopt) and not application:
-        raise UsageError(f"{'--prune' if prune else '--adopt'} needs an application", hint="pass --app NAME")
-    if prune and bundle.prune_refusal:
-        hint = "leave out --prune, or correct what `docker compose --profile '*' config` reports"
-        raise UsageError(f"{bundle.prune_refusal}, so --prune cannot tell what to keep", hint=hint)
-    if application and not bodies and not bundle.resources:  # a failed `helm template` must not prune everything
-        raise UsageError("the files define nothing", hint=f"to remove everything, run `skerry app rm {application}`")
-    is_only_jobs = not (bundle.resources or bundle.hooks or application or dry_run)
-    changes: list[MemberChange] = []
-    inactive = [Member("job", *split_job(name)) for name in bundle.inactive_jobs]
+    jobs = {job_id(body): body for body in bodies}
+    submission = _Submission(
+        bundle=bundle,
+        jobs=jobs,
+        expected_versions=_expected_versions(conditions, list(jobs)),
+        application=application_of(bundle, app_name),
+        request_id=request_id or new_request_id(),
+        may_be_retry=bool(request_id),
+        prune=prune,
+        adopt=adopt,
+        dry_run=dry_run,
+        atomic=atomic,
+        wait=wait,
+        wait_s=wait_s,
+    )
+    submission.check_options()
+    if bundle.global_names:
+        call(target, partial(check_global_names, bundle=bundle))
+    submission.push_local_images(target)
+    with spinner("waiting", shown=wait):
+        responses = call(target, submission.submit)
+    return submission.report(target, responses)
 
-    async def wait_for_hook(client: Client, response: JobWriteResponse) -> JobWriteResponse:
-        return await follow_submission(
-            client, response, by_name[response.job], request, True, max(wait_s, HOOK_TIMEOUT_S)
+
+@dataclass(kw_only=True)
+class _Submission:
+    """The steps of one ``skerry run``. The attributes that are not listed are its options.
+
+    Attributes:
+        jobs: The request body of each job in `bundle`, including hooks, by job ID.
+        expected_versions: The values of ``--if-version``, by job ID.
+        may_be_retry: The user chose `request_id`, so an earlier run may have committed this request already.
+        changes: What happened to each object. It stays empty unless the bundle is applied.
+    """
+
+    bundle: Bundle
+    jobs: dict[str, Json]
+    expected_versions: dict[str, int]
+    application: str | None
+    request_id: str
+    may_be_retry: bool
+    prune: bool
+    adopt: bool
+    dry_run: bool
+    atomic: bool
+    wait: bool
+    wait_s: float
+    changes: list[MemberChange] = field(default_factory=list)
+
+    def __post_init__(self) -> None:
+        self._hooks = Hooks(self.bundle, self.jobs, self.application, adopt=self.adopt, wait_for=self._wait_for_hook)
+        # Compose services whose profile is not active. They are not submitted, but must not be pruned either.
+        self._inactive = [Member("job", *split_job(name)) for name in self.bundle.inactive_jobs]
+        self._is_empty = not self.jobs and not self.bundle.resources
+        # The endpoints for jobs know nothing of other objects, applications or dry runs.
+        self._needs_apply = bool(self.bundle.resources or self.bundle.hooks or self.application or self.dry_run)
+
+    def check_options(self) -> None:
+        """Raise UsageError if the options do not suit the files, or if pruning could remove too much."""
+        if self.atomic and (self._needs_apply or not self.jobs):
+            hint = "leave out --atomic; everything is still checked before the first change"
+            raise UsageError("--atomic takes one or more jobs, and nothing else", hint=hint)
+        if (self.prune or self.adopt) and not self.application:
+            raise UsageError(f"{'--prune' if self.prune else '--adopt'} needs an application", hint="pass --app NAME")
+        if self.prune and self.bundle.prune_refusal:
+            hint = "leave out --prune, or correct what `docker compose --profile '*' config` reports"
+            raise UsageError(f"{self.bundle.prune_refusal}, so --prune cannot tell what to keep", hint=hint)
+        if self.application and self._is_empty:  # a failed `helm template` must not prune everything
+            hint = f"to remove everything, run `skerry app rm {self.application}`"
+            raise UsageError("the files define nothing", hint=hint)
+        if self.prune and not self._hooks.other_jobs() and not self._hooks.other_resources():
+            hint = "pass all files of the application when you prune"
+            raise UsageError("the files define only Helm hooks", hint=hint)
+
+    def push_local_images(self, target: Target) -> None:
+        """Build and push the images that come from this machine, and write their digests into `jobs`."""
+        bodies = list(self.jobs.values())
+        # Under `docker/skerry`, any image may be one that only the host's Docker has.
+        may_use_host_images = shared_paths() and any(body.get("image") for body in bodies)
+        if not self.bundle.builds and not may_use_host_images:
+            return
+        if self.dry_run:
+            progress("warning: --dry-run pushes no image, so the jobs with a local image are listed as changed")
+            return
+        # A push moves a tag that other jobs may use, so first make sure that the cluster would accept the files.
+        call(target, partial(self._apply, preflight=True))
+        build_images(self.bundle.builds, bodies, target.directory)
+
+    async def submit(self, client: Client) -> list[JobWriteResponse]:
+        """Send everything to the cluster, wait if asked to, and return the response for each job."""
+        if self.atomic:
+            return await self._submit_atomically(client)
+        if self._is_empty or (len(self.jobs) == 1 and not self._needs_apply):
+            return await self._submit_one_by_one(client)
+
+        if self.bundle.hooks and not self.dry_run:
+            # The preflight tells an installation from an upgrade, and keeps hooks from running for invalid files.
+            preview = await self._apply(client, preflight=True)
+            self._hooks.choose(preview.changes)
+            await self._hooks.run(client, "pre")
+        try:
+            applied = await self._apply(client)
+        except SkerryError as error:
+            may_lack_quorum = error.code in (NoQuorum.code, NotLeader.code, OutcomeUnknown.code)
+            all_available = all(body.get("consistency") == "available" for body in self.jobs.values())
+            if self._needs_apply or not (may_lack_quorum and all_available):
+                raise
+            # Applying needs a quorum, but a replica without one still accepts single available jobs provisionally.
+            progress("warning: without a quorum, the jobs cannot be checked together; submitting them one by one")
+            return await self._submit_one_by_one(client)
+        self._record_changes(applied)
+        if self.dry_run:
+            return []
+
+        responses = await self._follow(client, applied.jobs)
+        if self.wait:
+            await self._prune_after_rollout(client, applied.application_index)
+        await self._hooks.run(client, "post")
+        self.changes += self._hooks.changes
+        return [*responses, *self._hooks.responses]
+
+    def report(self, target: Target, responses: list[JobWriteResponse]) -> int:
+        """Print the result as text or JSON, and return the exit code."""
+        if self.dry_run:
+            lines = [*map(format_member_change, self.changes), "dry run: nothing was changed"]
+        else:
+            lines = [
+                f"job {response.job} version {response.version} {format_acceptance(response)}: {response.state}"
+                for response in responses
+            ]
+        is_single_job = len(responses) == 1 and not self.atomic
+        result = msgspec.to_builtins(responses[0] if is_single_job else {"jobs": responses})
+        if self.changes:
+            result |= {"application": self.application, "changes": msgspec.to_builtins(self.changes)}
+        return print_result(target, result | {"request_id": self.request_id}, "\n".join(lines) or "no jobs to submit")
+
+    async def _submit_atomically(self, client: Client) -> list[JobWriteResponse]:
+        committed = await client.jobs.submit_all(
+            list(self.jobs.values()), request_id=self.request_id, expected_versions=self.expected_versions
         )
+        progress(f"committed atomically at {format_timestamp(committed.timestamp_us)}")
+        return await self._follow(client, committed.jobs)
 
-    hooks = Hooks(bundle, by_name, application, adopt, wait_for_hook)
-    if prune and not hooks.other_jobs() and not hooks.other_resources():
-        raise UsageError("the files define only Helm hooks", hint="pass all files of the application when you prune")
+    async def _submit_one_by_one(self, client: Client) -> list[JobWriteResponse]:
+        responses = []
+        for name, body in self.jobs.items():
+            version = self.expected_versions.get(name)
+            responses.append(await client.jobs.submit(body, request_id=self.request_id, expected_version=version))
+        return await self._follow(client, responses)
 
-    async def apply(client: Client, *, early_check: bool = False) -> ApplyResponse:
-        # The jobs have no digests before a build, so the cluster cannot recognise a retry and excuse its versions.
-        is_check = dry_run or early_check
-        jobs, resources = (by_name, bundle.resources) if is_check else (hooks.other_jobs(), hooks.other_resources())
+    async def _apply(self, client: Client, *, preflight: bool = False) -> ApplyResponse:
+        """Apply the bundle. A `preflight` is a dry run before a step that cannot be undone, such as a hook."""
+        only_check = self.dry_run or preflight
+        if only_check:
+            jobs, resources = self.jobs, self.bundle.resources
+        else:  # `Hooks.run` applies each hook by itself
+            jobs, resources = self._hooks.other_jobs(), self._hooks.other_resources()
         if not jobs and not resources:
             return ApplyResponse(application_index=0, changes=[], jobs=[], warnings=[])
-        expected = {name: version for name, version in versions.items() if name in jobs}
+
+        versions = {name: version for name, version in self.expected_versions.items() if name in jobs}
+        # Before a build the jobs have no digests, so a preflight differs from the real request and has its own ID.
+        # The cluster then cannot recognise a retry, and would reject the versions that the first try has advanced.
+        if preflight and self.may_be_retry:
+            versions = {}
         try:
             return await client.applications.apply(
                 jobs=list(jobs.values()),
                 **documents_of(resources),
-                application=application,
-                prune=prune,
-                keep=[*inactive, *hooks.members],
-                adopt=adopt,
-                dry_run=is_check,
-                request_id=new_request_id() if early_check else request,
-                expected_versions={} if early_check and request_id else expected,
+                application=self.application,
+                prune=self.prune,
+                keep=[*self._inactive, *self._hooks.members],
+                adopt=self.adopt,
+                dry_run=only_check,
+                request_id=new_request_id() if preflight else self.request_id,
+                expected_versions=versions,
             )
         except SkerryError as error:
-            add_file(error, bundle)
+            add_file(error, self.bundle)
             raise
 
-    if bundle.global_names:
-        call(target, partial(check_global_names, bundle=bundle))
-    may_push = bundle.builds or (shared_paths() and any(body.get("image") for body in bodies))
-    if may_push and dry_run:
-        progress("warning: --dry-run pushes no image, so the jobs with a local image are listed as changed")
-    elif may_push:
-        call(target, partial(apply, early_check=True))  # a push moves a tag that other jobs may use
-        build_images(bundle.builds, bodies, target.directory)
-
-    async def submit_singly(client: Client) -> list[JobWriteResponse]:
-        submit = partial(client.jobs.submit, request_id=request)
-        return [await submit(body, expected_version=versions.get(name)) for name, body in by_name.items()]
-
-    async def follow(client: Client, writes: Sequence[JobWriteResponse]) -> list[JobWriteResponse]:
-        # Jobs may need each other to become ready, so this begins only once all are submitted.
-        return [await follow_submission(client, write, by_name[write.job], request, wait, wait_s) for write in writes]
-
-    async def submit_all(client: Client) -> list[JobWriteResponse]:
-        if atomic:
-            committed = await client.jobs.submit_all(bodies, request_id=request, expected_versions=versions)
-            progress(f"committed atomically at {format_timestamp(committed.timestamp_us)}")
-            return await follow(client, committed.jobs)
-        if (not by_name and not bundle.resources) or (is_only_jobs and len(bodies) == 1):
-            return await follow(client, await submit_singly(client))
-        if bundle.hooks and not dry_run:
-            hooks.choose((await apply(client, early_check=True)).changes)
-            await hooks.run(client, "pre")
-        try:
-            applied = await apply(client)
-        except SkerryError as error:
-            is_available = is_only_jobs and all(body.get("consistency") == "available" for body in bodies)
-            if not is_available or error.code not in (NoQuorum.code, NotLeader.code, OutcomeUnknown.code):
-                raise
-            progress("warning: without a quorum, the jobs cannot be checked together; submitting them one by one")
-            return await follow(client, await submit_singly(client))
-        for change in hooks.choose(applied.changes) if dry_run else hooks.without_hooks(applied.changes):
-            is_inactive = change.outcome == "kept" and change.member in inactive
-            changes.append(replace(change, reason="its profile is not active") if is_inactive else change)
+    def _record_changes(self, applied: ApplyResponse) -> None:
+        """Fill in `changes`, and print the warnings and changes that `report` does not cover."""
+        # A dry run lists the hooks that would run. In a real run, they record their own changes.
+        changes = self._hooks.choose(applied.changes) if self.dry_run else self._hooks.without_hooks(applied.changes)
+        for change in changes:
+            is_inactive = change.outcome == "kept" and change.member in self._inactive
+            self.changes.append(replace(change, reason="its profile is not active") if is_inactive else change)
         for warning in applied.warnings:
             progress(f"warning: {warning}")
-        if dry_run:
-            return []
-        _print_changes([change for change in changes if change.member.kind != "job" or change.member.id not in by_name])
-        responses = await follow(client, applied.jobs)
+        if not self.dry_run:
+            _print_changes(
+                [change for change in self.changes if change.member.kind != "job" or change.member.id not in self.jobs]
+            )
+
+    async def _prune_after_rollout(self, client: Client, application_index: int) -> None:
+        """Prune the secrets and config maps that had to be kept, because the revisions that used them may be gone now.
+
+        `application_index` makes the removal conditional, in case someone has applied the application meanwhile.
+        """
         kept = [
             change.member
-            for change in changes
+            for change in self.changes
             if change.outcome == "kept" and change.member.kind in ("secret", "config-map")
         ]
-        if wait and kept and application:  # the revisions that used them may be gone now
-            index = applied.application_index
-            pruned = await client.applications.remove(*split_name(application), only=kept, expected_index=index)
-            removed = {change.member: change for change in pruned.changes if change.outcome == "removed"}
-            _print_changes(list(removed.values()))
-            changes[:] = [removed.get(change.member, change) for change in changes]
-        await hooks.run(client, "post")
-        changes.extend(hooks.changes)
-        return [*responses, *hooks.responses]
+        if not kept or not self.application:
+            return
+        namespace, name = split_name(self.application)
+        pruned = await client.applications.remove(namespace, name, only=kept, expected_index=application_index)
+        removed = {change.member: change for change in pruned.changes if change.outcome == "removed"}
+        _print_changes(list(removed.values()))
+        self.changes = [removed.get(change.member, change) for change in self.changes]
 
-    with spinner("waiting", shown=wait):
-        responses = call(target, submit_all)
-    lines = [f"job {r.job} version {r.version} {format_acceptance(r)}: {r.state}" for r in responses]
-    if dry_run:
-        lines = [*map(format_member_change, changes), "dry run: nothing was changed"]
-    result = msgspec.to_builtins(responses[0] if len(responses) == 1 and not atomic else {"jobs": responses})
-    result |= {"application": application, "changes": msgspec.to_builtins(changes)} if changes else {}
-    return print_result(target, result | {"request_id": request}, "\n".join(lines) or "no jobs to submit")
+    async def _follow(self, client: Client, writes: Sequence[JobWriteResponse]) -> list[JobWriteResponse]:
+        """Follow each job in turn. Jobs may need each other to become ready, so all must have been submitted."""
+        return [
+            await follow_submission(client, write, self.jobs[write.job], self.request_id, self.wait, self.wait_s)
+            for write in writes
+        ]
+
+    async def _wait_for_hook(self, client: Client, write: JobWriteResponse) -> JobWriteResponse:
+        wait_s = max(self.wait_s, HOOK_TIMEOUT_S)
+        return await follow_submission(client, write, self.jobs[write.job], self.request_id, wait=True, wait_s=wait_s)
 
 
 def _print_changes(changes: list[MemberChange]) -> None:

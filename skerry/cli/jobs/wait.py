@@ -61,17 +61,18 @@ class WaitRules(Struct, frozen=True):
         if ready_s is None and body.get("readinessProbe"):
             ready_s = 0
         return cls(
-            body.get("kind", "service"),
-            bool(strategy.get("auto_rollback")),
-            strategy.get("type") == "Recreate",
-            ready_s,
+            kind=body.get("kind", "service"),
+            auto_rollback=bool(strategy.get("auto_rollback")),
+            recreates=strategy.get("type") == "Recreate",
+            ready_s=ready_s,
         )
 
     @classmethod
     def of_job(cls, job: JobDetail) -> WaitRules:
         """Return the rules for a job that exists."""
         default_s = 0 if job.readiness_probe else None
-        return cls(job.kind, job.auto_rollback, not job.rolling, job.ready_ms // 1000 if job.rolling else default_s)
+        ready_s = job.ready_ms // 1000 if job.rolling else default_s
+        return cls(kind=job.kind, auto_rollback=job.auto_rollback, recreates=not job.rolling, ready_s=ready_s)
 
 
 async def submit_and_wait(
@@ -104,37 +105,65 @@ async def follow_submission(
     return await wait_for_job(client, response, WaitRules.of_file(body), request_id, wait_s) if wait else response
 
 
+class _Progress:
+    """Prints a job's progress whenever it changes, and measures how long the job has been unchanged."""
+
+    def __init__(self) -> None:
+        self.line = ""
+        self._changed_at_s = time.monotonic()
+        self._reason_printed = False
+        self._start_counts: list[int] = []
+
+    @property
+    def unchanged_s(self) -> float:
+        """The time since the line last changed or an allocation restarted."""
+        return time.monotonic() - self._changed_at_s
+
+    def update(self, current: JobDetail, rollout: RolloutStatus) -> None:
+        """Take the result of a poll. If the job has stalled, print the reason once."""
+        line = _format_progress(current, rollout)
+        if line != self.line:
+            progress(f"  {line}")
+            self.line = line
+            self._changed_at_s = time.monotonic()
+            self._reason_printed = False
+        elif current.reason and not self._reason_printed and self.unchanged_s > STALL_NOTICE_S:
+            progress(f"  {current.reason}")
+            self._reason_printed = True
+        # A restart between two polls leaves the line as it was, but the job must not count as stable.
+        start_counts = [allocation.epoch + allocation.restarts for allocation in current.allocations]
+        if start_counts != self._start_counts:
+            self._start_counts = start_counts
+            self._changed_at_s = time.monotonic()
+
+
 async def wait_for_job(
     client: Client, response: JobWriteResponse, rules: WaitRules, request_id: str, wait_s: float
 ) -> JobWriteResponse:
-    """Poll until the change in `response` has taken effect. Raises like `submit_and_wait`."""
+    """Poll until the change in `response` has taken effect, and return `response` with the job's latest state.
+
+    Only the wait ends on a timeout or Ctrl-C: the cluster has accepted the change. Raises like `submit_and_wait`.
+    """
     accepted = format_acceptance(response, "accepted")
     progress(f"job {response.job} {accepted}; waiting for it")
-    last, since, reason_printed = "", time.monotonic(), False
-    attempts: list[int] = []
+    seen = _Progress()
     try:
         async with asyncio.timeout(wait_s):
             while True:
                 current = await client.jobs.get(response.job, limit=ALLOCATIONS_SHOWN)
                 response = replace(response, state=current.state)
+                # More waiting would not help in these three cases, so they fail at once.
                 _check_not_lost(current, request_id)
                 if current.state == "quarantined" or current.rollout is None:
                     raise JobFailed(current.reason, hint="this is a bug in Skerry; a replica's log has the traceback")
                 if blocker := current.failed_dependency:
                     message = f"job {response.job} cannot start: its dependency {blocker} has failed or exited"
                     raise JobFailed(message, hint=f"see `skerry job show {blocker}` and `skerry logs {blocker}`")
-                if (line := _format_progress(current, current.rollout)) != last:
-                    progress(f"  {line}")
-                    last, since, reason_printed = line, time.monotonic(), False
-                elif current.reason and not reason_printed and time.monotonic() - since > STALL_NOTICE_S:
-                    progress(f"  {current.reason}")
-                    reason_printed = True
-                if (
-                    newest := [allocation.epoch + allocation.restarts for allocation in current.allocations]
-                ) != attempts:
-                    attempts, since = newest, time.monotonic()  # a restart between two polls
-                if _wait_is_over(current, current.rollout, rules, unchanged_s=time.monotonic() - since):
+
+                seen.update(current, current.rollout)
+                if _wait_is_over(current, current.rollout, rules, unchanged_s=seen.unchanged_s):
                     break
+                # A job with more than a page of allocations is costly to describe, so it is polled less often.
                 await asyncio.sleep(LARGE_JOB_POLL_S if current.next_token else POLL_S)
     except asyncio.CancelledError:
         progress(f"job {response.job} keeps running; stop it with `skerry stop {response.job}`")
@@ -143,17 +172,25 @@ async def wait_for_job(
         explained = await client.jobs.explain(response.job)
         error_type = NotComplete if rules.kind == "batch" and response.state == "running" else NotPlaced
         raise error_type(
-            f"job {response.job} was {accepted}, but after {wait_s:g} s it is {last}",
+            f"job {response.job} was {accepted}, but after {wait_s:g} s it is {seen.line}",
             hint=f"{explained.reason}; see `skerry explain {response.job}`",
             job=response.job,
             index=response.index,
         ) from None
+    await _check_outcome(client, current, response, rules)
+    return response
+
+
+async def _check_outcome(client: Client, current: JobDetail, response: JobWriteResponse, rules: WaitRules) -> None:
+    """Raise JobFailed if the wait ended because the job failed, was stopped or was rolled back."""
     if response.state in ("failed", "crash-looping"):
-        raise _failure(await client.jobs.get(response.job) if current.next_token else current, response)
-    if rules.kind == "system" and not current.replicas and current.reason:
+        with_all_allocations = await client.jobs.get(response.job) if current.next_token else current
+        raise _failure(with_all_allocations, response)
+    if rules.kind == "system" and not current.replicas and current.reason:  # no node is eligible
         progress(f"warning: {current.reason}")
     if response.state == "stopped":
         raise JobFailed(f"job {response.job} was stopped meanwhile", hint=f"see `skerry job show {response.job}`")
+    # After a rollback the job is ready too, but with the old revision. Only its history tells the two apart.
     if current.version != response.version:
         revisions = (await client.jobs.history(response.job)).revisions
         if response.version in [revision.rolled_back_from for revision in revisions]:
@@ -161,25 +198,31 @@ async def wait_for_job(
                 f"version {response.version} of job {response.job} stalled and was rolled back",
                 hint=f"see `skerry job history {response.job}`",
             )
-    return response
 
 
 def _failure(current: JobDetail, response: JobWriteResponse) -> JobFailed:
     """Describe a job that failed or is crash-looping. `current` lists all its allocations."""
-    unfinished = (a for a in current.allocations if a.state != "complete" or a.waiting)
-    broken = [
-        a for a in unfinished if a.state == "failed" or a.waiting or (not a.ready and (a.containers or a.restarts))
-    ]
+    broken = list(filter(_is_broken, current.allocations))
     exits = sorted(set(map(last_exit, broken)) - {"-"})
     pods = [attempt for attempt in broken if len(attempt.containers) > 1]
     what = "failed" if response.state == "failed" else "is crash-looping"
     command = f"logs {response.job}"
     if all(text.startswith(("start-failed", "node-fault")) for text in exits):
+        # The program itself did not fail, so its logs would not help.
         command = f"job show {response.job}"
     elif container := next(filter(None, map(failing_container, pods)), None):
         command += f" -c {container.name}"
     why = "; ".join(filter(None, (", ".join(exits), current.outcome)))
     return JobFailed(f"job {response.job} {what}: {why}", hint=f"see `skerry {command}`")
+
+
+def _is_broken(allocation: Allocation) -> bool:
+    """Return whether the allocation's last exit may explain why its job failed."""
+    if allocation.state == "failed" or allocation.waiting:
+        return True
+    return (
+        allocation.state != "complete" and not allocation.ready and bool(allocation.containers or allocation.restarts)
+    )
 
 
 def _check_not_lost(current: JobDetail, request_id: str) -> None:
@@ -192,15 +235,18 @@ def _check_not_lost(current: JobDetail, request_id: str) -> None:
 
 
 def _wait_is_over(current: JobDetail, rollout: RolloutStatus, rules: WaitRules, *, unchanged_s: float) -> bool:
+    """Return whether the job has succeeded or failed. It has not changed or restarted for `unchanged_s`."""
     if current.state in FINAL_STATES:
         return True
     if rules.kind == "batch" or (current.state == "pending" and not current.allocations):
         return False
     if current.state == "crash-looping":
+        # If an automatic rollback is coming, wait for it, so that it can be reported.
         return not (rules.auto_rollback and rollout.phase in ("rolling", "stalled"))
     restarted = any(map(_follows_an_exit, current.allocations))
     if restarted and rules.ready_s is not None and max(rules.ready_s, unchanged_s) < DEFAULT_MIN_READY_S:
         return False  # with a short minReadySeconds, a crash loop looks ready between its exits
+    # Without a rollout the cluster does not apply minReadySeconds, so it is timed here.
     if rules.recreates and unchanged_s < (DEFAULT_MIN_READY_S if rules.ready_s is None else rules.ready_s):
         return False
     return rollout.phase in ("done", "canary") and rollout.ready >= current.replicas and not _is_unproven(current)
@@ -227,21 +273,37 @@ def _follows_an_exit(allocation: Allocation) -> bool:
 
 
 def _format_progress(current: JobDetail, rollout: RolloutStatus) -> str:
-    counts = Counter(map(shown_state, current.allocations))
-    if current.next_token:
-        counts = Counter({state.value: getattr(current.counts, state) for state in AllocationState})
-        counts["pending"] = current.replicas - counts.total()
-    parts = [f"{count} {state}" for state, count in sorted(counts.items()) if count]
-    if rollout.phase == "done" and rollout.ready < counts["running"]:
-        parts.append(f"{rollout.ready} ready")
-    elif rollout.phase == "done" and current.kind != "batch" and _is_unproven(current):
-        parts.append(f"for less than {DEFAULT_MIN_READY_S} s")
-    old = min(current.replicas - rollout.updated, counts["running"])
-    if rollout.phase == "done" and old > 0 and current.kind != "batch":  # with the strategy OnDelete
-        parts.append(f"{old} on an earlier revision")
+    """Say in one line what a job is doing, and so why the wait goes on: ``running (3 running, 2 ready)``."""
+    counts = _count_states(current)
+    details = [f"{count} {state}" for state, count in sorted(counts.items()) if count]
+    notes = []
+    if rollout.phase != "done":
+        notes.append(format_rollout(current, rollout))  # it includes the number of replaced allocations
+    else:
+        is_long_running = current.kind != "batch"
+        if rollout.ready < counts["running"]:
+            details.append(f"{rollout.ready} ready")
+        elif is_long_running and _is_unproven(current):
+            details.append(f"for less than {DEFAULT_MIN_READY_S} s")
+        # With the strategy OnDelete, a rollout is done although it has replaced nothing.
+        outdated = min(current.replicas - rollout.updated, counts["running"])
+        if is_long_running and outdated > 0:
+            details.append(f"{outdated} on an earlier revision")
+
+    # One example of each kind of problem keeps the line short. `skerry job show` lists them all.
     failures = [allocation.probe_failure for allocation in current.allocations if not allocation.ready]
-    parts += [failure for failure in failures if failure][:1]
-    suffix = "" if rollout.phase == "done" else f"; {format_rollout(current, rollout)}"
-    suffix += "".join(f"; {text}" for text in format_waiting(current)[:1])
-    suffix += "; provisional" if current.provisional else ""
-    return f"{current.state} ({', '.join(parts) or 'nothing placed yet'}){suffix}"
+    details += [failure for failure in failures if failure][:1]
+    notes += format_waiting(current)[:1]
+    if current.provisional:
+        notes.append("provisional")
+    summary = f"{current.state} ({', '.join(details) or 'nothing placed yet'})"
+    return "; ".join([summary, *notes])
+
+
+def _count_states(current: JobDetail) -> Counter[str]:
+    """Count a job's allocations by state. If only the first page is listed, use the cluster's coarser totals."""
+    if not current.next_token:
+        return Counter(map(shown_state, current.allocations))
+    counts = Counter({state.value: getattr(current.counts, state) for state in AllocationState})
+    counts["pending"] = current.replicas - counts.total()
+    return counts

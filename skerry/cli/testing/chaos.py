@@ -245,27 +245,26 @@ class ExperimentOptions(msgspec.Struct, frozen=True):
                 progress(f"warning: the dashboard will not list this run: {error}")
 
     def runner(self, experiment: Experiment, say: Callable[[str], None]) -> Runner:
-        """Choose the cluster for an experiment. Raise UsageError if the one that the user named cannot run it."""
+        """Choose the cluster for an experiment: a remote one, the running development cluster, or one for this run.
+
+        With the proxy backend, a running cluster is preferred. If it is unsuitable, the run gets its own cluster,
+        unless the user named one with ``--address`` or ``--dir``: they would take the result to be about that cluster.
+
+        Raises:
+            UsageError: The options conflict, or the cluster that the user named cannot run the experiment.
+        """
         for warning in experiment.warnings:
             progress(f"warning: {escape_controls(warning)}")
         if self.images and self.backend == "sim":
             raise UsageError("the simulator does not run images", hint="pass --backend proxy, or leave --image out")
         if "-" in self.images:
             raise UsageError("--image cannot read standard input", hint="pass a file, or use `skerry image push -`")
+
         named = self.address is not None or self.directory is not None
         if self.backend != "proxy" or self.temporary or (experiment.needs_own_cluster and not named):
             return self._own_runner(experiment, say)
-        if faults := destructive_faults(experiment.scenario):
-            raise UsageError(
-                f"{', '.join(faults)} would destroy data of the running cluster at {self.address or self.home}",
-                hint="pass --backend sim, or --temporary to start a cluster for the run",
-            )
-        if experiment.needs_own_cluster:
-            raise UsageError(
-                f"settings and deliberate bugs cannot be applied to the running cluster at {self.address or self.home}",
-                hint="pass --temporary to start a cluster with them"
-                + (", or --backend sim" if "sim" in experiment.scenario.backends else ""),
-            )
+
+        self._check_suits_running_cluster(experiment)
         if self.address is not None:
             _require_process_control(experiment.scenario)
             secret, chaos_api = _remote_credentials(self.token, self.chaos_api)
@@ -278,11 +277,26 @@ class ExperimentOptions(msgspec.Struct, frozen=True):
             )
         if info is None:
             return self._own_runner(experiment, say)
+        # Faults on the user's own software are injected through the agents' chaos endpoints.
         if experiment.scenario.system is not None and not info.get("chaos_endpoints") and not named:
             progress(f"not using the cluster in {self.home}: it has no chaos endpoints, which need root")
             return self._own_runner(experiment, say)
         push_images(self.images, self.home, say)
         return Runner(self.backend, dev_cluster(info), say, home=self.home)
+
+    def _check_suits_running_cluster(self, experiment: Experiment) -> None:
+        """Raise UsageError if the experiment would destroy data, or needs processes that are started differently."""
+        if faults := destructive_faults(experiment.scenario):
+            raise UsageError(
+                f"{', '.join(faults)} would destroy data of the running cluster at {self.address or self.home}",
+                hint="pass --backend sim, or --temporary to start a cluster for the run",
+            )
+        if experiment.needs_own_cluster:
+            raise UsageError(
+                f"settings and deliberate bugs cannot be applied to the running cluster at {self.address or self.home}",
+                hint="pass --temporary to start a cluster with them"
+                + (", or --backend sim" if "sim" in experiment.scenario.backends else ""),
+            )
 
     def _own_runner(self, experiment: Experiment, say: Callable[[str], None]) -> Runner:
         if experiment.scenario.system is not None and shared_paths():
@@ -631,7 +645,32 @@ def _print_claims(result: RunResult) -> None:
             print(f"  {'':{width}}    {escape_controls(line)}")
 
 
+def _print_metrics(result: RunResult) -> None:
+    """Print the metrics of the whole run, then one line for each side of a partition, and one for each client.
+
+    The three kinds are told apart by name: ``METRIC``, ``METRIC.SIDE`` and ``client_METRIC.ALLOCATION``.
+    """
+    measured = {name: value for name, value in result.metrics.items() if value is not None}
+    for name, value in measured.items():
+        if "." not in name:
+            print(f"  {name} = {value}")
+
+    for side, replicas in result.sides.items():
+        of_side = {name.partition(".")[0]: value for name, value in measured.items() if name.endswith(f".{side}")}
+        label = side if replicas == (side,) else f"{side} ({', '.join(replicas)})"
+        print(f"  side {label}: {', '.join(f'{name} {value}' for name, value in of_side.items())}")
+
+    clients: dict[str, list[str]] = {}
+    for name, value in measured.items():
+        metric, _, allocation = name.partition(".")
+        if metric.startswith("client_") and allocation:
+            clients.setdefault(allocation, []).append(f"{metric.removeprefix('client_')} {value}")
+    for allocation, figures in clients.items():
+        print(f"  client {allocation}: {', '.join(figures)}")
+
+
 def _print_result(result: RunResult, verbose: bool) -> None:
+    """Print one run: its verdict first, then the evidence and the metrics, and last the files to look at next."""
     waived = ", ".join(claim.name for claim in result.claims if claim.waived)
     print(f"{result.scenario}: {result.verdict}" + (f" (waived: {waived})" if waived else ""))
     _print_claims(result)
@@ -647,23 +686,10 @@ def _print_result(result: RunResult, verbose: bool) -> None:
         print("  differences from Docker:")
     for difference in result.differences:
         print(f"    {escape_controls(difference)}")
-    print_findings(
-        result.invariants, "  ", verbose=verbose, label="Skerry's own invariants" if history else "invariants"
-    )
-    for name, value in result.metrics.items():
-        if value is not None and "." not in name:
-            print(f"  {name} = {value}")
-    for side, replicas in result.sides.items():
-        own = {name.partition(".")[0]: value for name, value in result.metrics.items() if name.endswith(f".{side}")}
-        label = side if replicas == (side,) else f"{side} ({', '.join(replicas)})"
-        print(f"  side {label}: {', '.join(f'{name} {value}' for name, value in own.items() if value is not None)}")
-    clients: dict[str, list[str]] = {}
-    for name, value in result.metrics.items():
-        metric, _, allocation = name.partition(".")
-        if metric.startswith("client_") and allocation and value is not None:
-            clients.setdefault(allocation, []).append(f"{metric.removeprefix('client_')} {value}")
-    for allocation, figures in clients.items():
-        print(f"  client {allocation}: {', '.join(figures)}")
+    # A run with a history tests the user's software. These invariants say nothing about that software.
+    label = "Skerry's own invariants" if history else "invariants"
+    print_findings(result.invariants, "  ", verbose=verbose, label=label)
+    _print_metrics(result)
     print(f"  trace: {result.trace}")
     capture = Path(result.trace).parent / CAPTURE_FILE
     if capture.is_file():

@@ -144,27 +144,27 @@ def dev(
       skerry dev --replicas 5 --set links.topology=mesh
     """
     if ctx.invoked_subcommand is not None:
-        ctx.obj = directory
+        ctx.obj = directory  # for `skerry dev --dir DIR stop`
         return None
     if replicas is not None and replicas % 2 == 0:
         raise UsageError(f"{replicas} replicas tolerate no more failures than {replicas - 1}", hint="use an odd number")
-    if breaks:
-        mutations_by_role(breaks)
+    mutations = mutations_by_role(breaks)  # rejects an unknown name before anything is created
+    # Faults may destroy a disposable cluster's data, so it must be new and must end with the run that started it.
     if disposable and (detach or parent_pid is None or directory.exists()):
         raise UsageError("only a new, temporary cluster can be disposable", hint="use `skerry chaos run --temporary`")
     die_with(parent_pid)
-    lists = {"agent.host_paths": host_paths, "agent.system_paths": system_paths, "agent.drivers": drivers}
-    settings += tuple(f"{key}={','.join(values)}" for key, values in lists.items() if values)
-    extra = _settings(settings)
+
+    # These options are shorthands for --set.
+    shorthands = {"agent.host_paths": host_paths, "agent.system_paths": system_paths, "agent.drivers": drivers}
+    settings += tuple(f"{key}={','.join(values)}" for key, values in shorthands.items() if values)
+    overrides = _settings(settings)
     home = directory.absolute()
     layout = replace(_load_layout(home, replicas, agents, agent_cpu, agent_memory), tls=tls)
-    _check_names(extra, layout)
-    if netns:
-        layout = replace(layout, addresses=node_addresses([*layout.apis(), *layout.agents]))
-    elif layout.addresses:
-        raise UsageError(f"{home} holds the cluster of a run with --backend netns", hint="use another --dir")
-    layout = replace(layout, agent_subnet=_agent_subnet(layout) if node_namespaces and not netns else "")
+    _check_names(overrides, layout)
+    layout = _with_network(layout, home, netns=netns, node_namespaces=node_namespaces)
+
     if detach:
+        # Run this command again in the background. It reads the replicas and agents from the layout saved in `home`.
         arguments = [word for setting in settings for word in ("--set", setting)]
         arguments += [word for name in breaks for word in ("--break", name)]
         arguments += [f"--agent-cpu={layout.agent_cpu_millicores}m", f"--agent-memory={layout.agent_memory_bytes}"]
@@ -177,10 +177,28 @@ def dev(
             info = start_detached(home, arguments, progress)
         _announce(info, output)
         return 0
-    ports = ui_port if ui else None, gateway_port if gateway else None
-    supervisor = Supervisor(home, layout, extra, progress, mutations_by_role(breaks), *ports, disposable)
+
+    supervisor = Supervisor(
+        home,
+        layout,
+        settings=overrides,
+        on_progress=progress,
+        breaks=mutations,
+        ui_port=ui_port if ui else None,
+        gateway_port=gateway_port if gateway else None,
+        disposable=disposable,
+    )
     uvloop.run(supervisor.run(lambda info: _announce(info, output)))
     return 0
+
+
+def _with_network(layout: ClusterLayout, home: Path, *, netns: bool, node_namespaces: bool) -> ClusterLayout:
+    """Add the addresses for network namespaces: of replicas and agents with `netns`, or else only of agents."""
+    if netns:
+        return replace(layout, addresses=node_addresses([*layout.apis(), *layout.agents]), agent_subnet="")
+    if layout.addresses:  # they cannot be reached without the namespaces
+        raise UsageError(f"{home} holds the cluster of a run with --backend netns", hint="use another --dir")
+    return replace(layout, agent_subnet=_agent_subnet(layout) if node_namespaces else "")
 
 
 def _agent_subnet(layout: ClusterLayout) -> str:

@@ -6,6 +6,7 @@ import asyncio
 import socket
 import sys
 import tempfile
+from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -73,52 +74,61 @@ def ui(
     configure()
     hosts = [_host_name(public_url)] if public_url else []
     home = (directory or Path(DEV_DIRECTORY)).absolute()
-    info = None if address else read_cluster_info(home)
-    if info is not None:
-        environment = {"SKERRY_DIR": str(home)}
-    elif address is None:
-        raise UsageError(f"no cluster runs in {home}", hint="start one with `skerry dev`, or pass --dir or --address")
-    elif chaos_api is None or not (token := token or token_from_environment()):
-        raise UsageError("a remote cluster needs its API token and chaos proxy", hint="pass --token and --chaos-api")
-    else:
-        environment = {"SKERRY_ADDRESS": address, "SKERRY_TOKEN": token, "SKERRY_CHAOS_API": chaos_api}
-    runs_directory = (runs or (home if info else Path()) / RUNS).absolute()
 
-    dev_cluster = None if info is None else DevCluster(info)
-    if dev_cluster is not None and (token or token_from_environment()) not in (None, dev_cluster.token):
+    # `environment` points the commands that the dashboard starts, such as `skerry chaos run`, at the same cluster.
+    if address:
+        if chaos_api is None or not (token := token or token_from_environment()):
+            hint = "pass --token and --chaos-api"
+            raise UsageError("a remote cluster needs its API token and chaos proxy", hint=hint)
+        dev_cluster = None
+        api_token = token
+        environment = {"SKERRY_ADDRESS": address, "SKERRY_TOKEN": token, "SKERRY_CHAOS_API": chaos_api}
+        default_runs = Path(RUNS)
+    else:
+        dev_cluster = _find_dev_cluster(home, token)
+        api_token = dev_cluster.token
+        environment = {"SKERRY_DIR": str(home)}
+        default_runs = home / RUNS
+
+    async def connect(scratch: Path) -> Any:
+        if dev_cluster is not None:
+            return dev_cluster
+        addresses = [part.strip() for part in (address or "").split(",") if part.strip()]
+        return await connect_remote(addresses, token=api_token, chaos_api=chaos_api or "", trace=scratch, degraded=True)
+
+    def announce(listener: socket.socket) -> None:
+        if listen_fd is None:  # otherwise `skerry dev` has printed the URL, and our output goes to a log file
+            _announce(login_url(public_url or _local_url(listener), api_token), output)
+
+    # `skerry dev` listens itself, and passes its socket on when the first browser connects.
+    listener = _listen(listen) if listen_fd is None else socket.socket(fileno=listen_fd)
+    with listener, tempfile.TemporaryDirectory(prefix="skerry-ui-") as scratch:
+        server = serve(
+            partial(connect, Path(scratch)),
+            listener,
+            api_token=api_token,
+            runs=(runs or default_runs).absolute(),
+            environment=environment,
+            hosts=hosts,
+            ready=partial(announce, listener),
+        )
+        asyncio.run(server)
+    return OK
+
+
+def _find_dev_cluster(home: Path, given_token: str | None) -> DevCluster:
+    """Return the development cluster that runs in `home`. Raises UsageError."""
+    info = read_cluster_info(home)
+    if info is None:
+        raise UsageError(f"no cluster runs in {home}", hint="start one with `skerry dev`, or pass --dir or --address")
+    dev_cluster = DevCluster(info)
+    # Someone who passes a restricted token must not get a dashboard with full rights without knowing it.
+    if (given_token or token_from_environment()) not in (None, dev_cluster.token):
         raise UsageError(
             f"a dashboard for {home} would use its bootstrap token instead of the given one",
             hint="to use the given token, pass --address and --chaos-api",
         )
-    api_token = dev_cluster.token if dev_cluster else token or ""
-
-    async def main(listener: socket.socket, scratch: Path) -> None:
-        async def connect() -> Any:
-            addresses = [part.strip() for part in (address or "").split(",") if part.strip()]
-            return dev_cluster or await connect_remote(
-                addresses, token=api_token, chaos_api=chaos_api or "", trace=scratch, degraded=True
-            )
-
-        def announce() -> None:
-            if listen_fd is None:  # otherwise `skerry dev` has printed the URL, and our output goes to a log file
-                _announce(login_url(public_url or _local_url(listener), api_token), output)
-
-        await serve(
-            connect,
-            listener,
-            api_token=api_token,
-            runs=runs_directory,
-            environment=environment,
-            hosts=hosts,
-            ready=announce,
-        )
-
-    with (
-        _listen(listen) if listen_fd is None else socket.socket(fileno=listen_fd) as listener,
-        tempfile.TemporaryDirectory(prefix="skerry-ui-") as scratch,
-    ):
-        asyncio.run(main(listener, Path(scratch)))
-    return OK
+    return dev_cluster
 
 
 def _listen(address: str) -> socket.socket:

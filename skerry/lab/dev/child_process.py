@@ -336,7 +336,15 @@ class ProcessTable:
         return sorted(faults)
 
     async def handle(self, request: Request) -> Reply:
-        """Carry out one request. Raises DevError."""
+        """Carry out one request: a query, the renewal of a lease, or an operation on one process.
+
+        ``power`` and each of `FAULT_OPS` add a fault to the table, and ``end-OP`` removes it. A fault belongs to the
+        holder of its lease, so ending it leaves the faults of other injectors in force. ``start`` and ``resume`` heal a
+        process by hand, and ``impair`` affects its machine, such as its disk or clock.
+
+        Raises:
+            DevError: The process or the operation is unknown, or the operation failed.
+        """
         op, name, lease = request.op, request.name, request.lease
         if op == "pids":
             return Reply(ok=True, pids=self.pids())
@@ -351,25 +359,16 @@ class ProcessTable:
             return Reply(ok=True)
         if name not in self._children:
             raise DevError(f"there is no process {name!r}", hint=f"one of: {', '.join(self._children)}")
-        if op in ("impair", "end-impair"):
-            return await self._handle_machine_fault(self._children[name], request)
+
         child = self._children[name]
-        fault = _Fault(name, op.removeprefix("end-"), lease.holder if lease else None)
+        if op in ("impair", "end-impair"):
+            return await self._handle_machine_fault(child, request)
+        fault = _Fault(name, op=op.removeprefix("end-"), holder=lease.holder if lease else None)
         if op in ("start", "resume"):
             await self._heal_by_hand(child, op)
         elif op in (*FAULT_OPS, "power"):
-            if op == "power":
-                if child.machine.disk is None:
-                    raise DevError(NOT_DISPOSABLE)
-                # Not under the lock, where each replica of a common power cut would outlive the exit of the last.
-                child.awaits_restart = True
-                child.send_signal(signal.SIGKILL)
-            self._faults.add(fault)
-            trace_cluster_fault(self._trace, lease.events[-1].id if lease and lease.events else f"{op} of {name}")
-            if lease is not None:
-                self._leases.grant(str(fault), lease, lambda: self._end(fault, " (the fault's lease expired)"))
-            await self._settle(child, f"{op} {name}")
-        elif fault.op in (*FAULT_OPS, "power"):
+            await self._begin(fault, request)
+        elif fault.op in (*FAULT_OPS, "power"):  # the request is end-OP
             self._leases.release(str(fault), fault.holder)
             await self._end(fault)
         else:
@@ -432,6 +431,23 @@ class ProcessTable:
                 self._on_change(f"restart {child.name} after a disk error")
             await asyncio.sleep(REFRESH_S)
         del self._machine_watchers[child.name]
+
+    async def _begin(self, fault: _Fault, request: Request) -> None:
+        """Add a fault to the table, and bring its process into the resulting state."""
+        child, lease = self._children[fault.name], request.lease
+        if fault.op == "power":
+            if child.machine.disk is None:
+                raise DevError(NOT_DISPOSABLE)
+            # A power cut of several replicas must hit them together. Under the lock, each would keep running until
+            # the previous one had exited.
+            child.awaits_restart = True
+            child.send_signal(signal.SIGKILL)
+        self._faults.add(fault)
+        trace_id = lease.events[-1].id if lease and lease.events else f"{fault.op} of {fault.name}"
+        trace_cluster_fault(self._trace, trace_id)
+        if lease is not None:  # the fault then heals by itself if its injector dies
+            self._leases.grant(str(fault), lease, lambda: self._end(fault, " (the fault's lease expired)"))
+        await self._settle(child, f"{fault.op} {fault.name}")
 
     async def _end(self, fault: _Fault, reason: str = "") -> None:
         self._faults.discard(fault)

@@ -52,7 +52,7 @@ class Injected(Struct):
     is_healed: bool = False
     """Whether it has ended, and the allocations that it took down have started again."""
     backend_id: str = ""
-    """Its ID at the agents, as ``RUN-ID``. The ID of a part or repetition has a further suffix."""
+    """The fault's ID at the agents, as ``RUN-ID``. The ID of a part or repetition has a further suffix."""
 
 
 class ManualFaults:
