@@ -336,9 +336,10 @@ def job_sections(struct: types.StructType, path: str, seen: dict[type, str]) -> 
             yield from job_sections(inner, inner_path, seen)
         else:
             yield f"## {inner_path}"
+            seen[inner.cls] = inner_path
             yield summary(inner.cls)
             if any(inner_path in audit_table()[kind] for kind in ("Container", "PodSpec", "JobSpec")):
-                yield "Fields that Kubernetes also has mean the same as there."
+                yield "A field with a Kubernetes name has the same meaning as in Kubernetes."
             inner_docs = field_docs(inner.cls)
             rows = [
                 (
