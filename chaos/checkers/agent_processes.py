@@ -6,10 +6,19 @@ process). Real runs use the sandboxer's `start` and `exit`.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 from chaos.checkers.base import ORDER_TOLERANCE_S, Finding, Verdict
-from chaos.trace.attempts import SHUTDOWN_NOTE, Attempt, attempts, overlap_candidates, overlap_ms, powered_off
+from chaos.trace.attempts import (
+    SHUTDOWN_NOTE,
+    Attempt,
+    all_attempts,
+    attempts,
+    overlap_candidates,
+    overlap_ms,
+    powered_off,
+)
 from chaos.trace.capacity import Allocatable
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import FaultInterval, fault_intervals, timing_fault
@@ -113,15 +122,13 @@ def surplus_copy_stops(trace: Trace) -> Finding:
     grace_s: dict[str, int] = {}
     for event in trace.kind("job"):
         grace_s[event.text("job")] = max(event.number("grace_s"), grace_s.get(event.text("job"), 0))
-    for old in (attempt for found in attempts(trace).values() for attempt in found if attempt.replaceable):
+    for old in (attempt for attempt in all_attempts(trace) if attempt.replaceable):
         placed = log_position(trace, old.allocation, old.epoch)
         bind = next((later for later in binds.get(old.allocation, ()) if _bound_at(later) > placed), None)
         if bind is None:
             continue
         registrations = trace.derive(_node_changes).get((old.node, "register"), ())
-        back = next(
-            (registration for registration in registrations if registration.number("index") > _bound_at(bind)), None
-        )
+        back = next((event for event in registrations if event.number("index") > _bound_at(bind)), None)
         if back is None or old.end_ms < back.ms:
             continue
         allowed_s = SURPLUS_STOP_S + grace_s.get(old.allocation.rpartition(".")[0], 0)
@@ -196,13 +203,11 @@ def no_unrequested_stop(trace: Trace) -> Finding:
     A migration that fails is no reason to stop its source, unless the source could not be resumed.
     """
     verdict = Verdict("no-unrequested-stop")
-    expired: dict[str, Event] = {}
+    expired: dict[str, Event] = {}  # the nodes that currently have no lease
+    # The next three sets hold attempts as (node, allocation, epoch).
     timed_out: set[tuple[str, str, int]] = set()
     unready: set[tuple[str, str, int]] = set()
-    ran = (attempt for found in attempts(trace).values() for attempt in found)
-    leaseless = {
-        (attempt.node, attempt.allocation, attempt.epoch) for attempt in ran if attempt.keeps or attempt.replaceable
-    }
+    leaseless = {(ran.node, ran.allocation, ran.epoch) for ran in all_attempts(trace) if ran.keeps or ran.replaceable}
     reached = max((event.number("index") for event in trace.kind("apply")), default=0)
     for event in trace.kind("run", "lease"):
         if event.k == "lease":
@@ -215,16 +220,15 @@ def no_unrequested_stop(trace: Trace) -> Finding:
             unready.add(attempt)
         if event.get("do") not in ("stop", "fenced"):
             continue
-        requested = event.get("do") == "stop" and (
-            is_stop_ordered(trace, event)
-            or (event.get("reason") in ("unhealthy", "finished") and attempt in unready)
-            or event.get("reason") == "killed"  # by a fault
-            or event.get("reason") == "evicted"
+        is_requested = event.get("do") == "stop" and (
+            is_stop_ordered(trace, event) or _has_local_reason(event, was_unready=attempt in unready)
         )
-        if requested or (event.n in expired and attempt not in leaseless) or attempt in timed_out:
+        # Attempts with `on_disconnect: keep` or `replace` must outlive the lease, so an expiry excuses only the others.
+        is_fenced = event.n in expired and attempt not in leaseless
+        if is_requested or is_fenced or attempt in timed_out:
             verdict.checked += 1
             continue
-        if trace.incarnations[event.n, event.inc].gap:
+        if trace.incarnations[event.n, event.inc].gap:  # the reason may be among the missing events
             verdict.unknown(f"the trace of {event.n} has gaps")
             continue
         verdict.checked += 1
@@ -234,6 +238,13 @@ def no_unrequested_stop(trace: Trace) -> Finding:
             event,
         )
     return verdict.finding("nothing was stopped")
+
+
+def _has_local_reason(stop: Event, *, was_unready: bool) -> bool:
+    """Return whether the node may decide on this stop by itself, without an order from the replicas."""
+    if stop.get("reason") in ("unhealthy", "finished"):
+        return was_unready  # a failed probe or a finished pod must have shown in a health report first
+    return stop.get("reason") in ("killed", "evicted")  # by a fault; or for a limit, or for committed work
 
 
 def is_stop_ordered(trace: Trace, stop: Event) -> bool:
@@ -269,31 +280,40 @@ def is_lease_granted(event: Event) -> bool:
 
 
 def _stop_causes(trace: Trace) -> dict[str, list[Event]]:
-    """Return the committed changes that can cause a stop, by job, node, allocation and attempt."""
-    found: dict[str, list[Event]] = {}
-    for event in trace.kind("job"):
-        if event.get("do") in STOPPING_JOB and event.get("outcome") != "unchanged":
-            found.setdefault(f"job {event.text('job')}", []).append(event)
-    for event in trace.kind("roll"):
-        if event.get("phase") in ("run", "run-failed", "run-complete"):  # a cron run replaces the previous run
-            found.setdefault(f"job {event.text('job')}", []).append(event)
-        for ordinal in event.sequence("replaced"):  # a rollback can come long after any submission
-            found.setdefault(f"allocation {event.text('job')}.{ordinal}", []).append(event)
-    for event in trace.kind("node"):
-        if event.get("do") in STOPPING_NODE:
-            found.setdefault(f"node {event.text('node')}", []).append(event)
-        for allocation in event.sequence("evicted"):
-            found.setdefault(f"allocation {allocation}", []).append(event)
-    for event in trace.kind("place"):
-        if event.get("do") == "bind" and not is_destination(event):
-            found.setdefault(f"allocation {event.text('allocation')}", []).append(event)
-    for event in trace.kind("migrate"):
-        for epoch in stopped_epochs(event):
-            found.setdefault(f"attempt {event.text('allocation')} {epoch}", []).append(event)
-    for event in trace.kind("preempt"):
-        for victim in event.sequence("victims"):
-            found.setdefault(f"allocation {victim}", []).append(event)
-    return found
+    """Return the committed changes that can cause a stop, by the keys of `_stop_targets`."""
+    causes: dict[str, list[Event]] = {}
+    for event in trace.kind("job", "roll", "node", "place", "migrate", "preempt"):
+        for target in _stop_targets(event):
+            causes.setdefault(target, []).append(event)
+    return causes
+
+
+def _stop_targets(event: Event) -> Iterator[str]:
+    """Yield a key for each job, node, allocation or attempt whose workloads a committed change may stop.
+
+    The trace does not name every stopped attempt. Too wide a target can hide a violation, but never invents one.
+    """
+    match event.k:
+        case "job" if event.get("do") in STOPPING_JOB and event.get("outcome") != "unchanged":
+            yield f"job {event.text('job')}"
+        case "roll":
+            if event.get("phase") in ("run", "run-failed", "run-complete"):  # a cron run replaces the previous run
+                yield f"job {event.text('job')}"
+            for ordinal in event.sequence("replaced"):  # a rollback can come long after any submission
+                yield f"allocation {event.text('job')}.{ordinal}"
+        case "node":
+            if event.get("do") in STOPPING_NODE:
+                yield f"node {event.text('node')}"
+            for allocation in event.sequence("evicted"):
+                yield f"allocation {allocation}"
+        case "place" if event.get("do") == "bind" and not is_destination(event):
+            yield f"allocation {event.text('allocation')}"  # the new attempt replaces all older ones
+        case "migrate":
+            for epoch in stopped_epochs(event):
+                yield f"attempt {event.text('allocation')} {epoch}"
+        case "preempt":
+            for victim in event.sequence("victims"):
+                yield f"allocation {victim}"
 
 
 def _was_requested(trace: Trace, stop: Event, causes: dict[str, list[Event]]) -> bool:
@@ -489,37 +509,54 @@ def no_orphan(trace: Trace) -> Finding:
     evicted it.
     """
     verdict = Verdict("no-orphan")
-    found = trace.derive(fault_intervals)
-    healed_s = max((fault.until_s for fault in found if fault.heal is not None), default=0.0)
-    last_s = max((event.t for event in trace.kind("apply", "run", "role")), default=0.0)
-    leases_ms = [event.number("lease_ms") for event in trace.kind("lease")]
-    settled_s = last_s - 2 * (max(leases_ms, default=0) / 1000 or DEFAULT_LEASE_S) - SETTLE_S
-    settled = any(event.text("text") == SETTLED_NOTE for event in trace.kind("note"))
-    if healed_s > settled_s and not settled:
+    faults = trace.derive(fault_intervals)
+    last_heal_s = max((fault.until_s for fault in faults if fault.heal is not None), default=0.0)
+    has_converged = any(event.text("text") == SETTLED_NOTE for event in trace.kind("note"))
+    cutoff_s = _orphan_cutoff_s(trace, has_converged=has_converged)
+    if last_heal_s > cutoff_s and not has_converged:
         return verdict.finding("the trace ends too soon after the last heal")
-    settled_s = last_s if settled else settled_s
-    unhealed = {node for fault in found if fault.heal is None for node in fault.nodes}
-    terminations, running = _Terminations(), dict[AttemptId, Event]()
+
+    terminations = _Terminations()
+    for event in trace.kind("place", "job", "merge"):
+        terminations.update(event)
+    unhealed = {node for fault in faults if fault.heal is None for node in fault.nodes}
+    power_losses = trace.derive(powered_off)
+    for attempt, start in _running_at_end(trace).items():
+        if start.n in unhealed:
+            continue  # the stop order may be unable to reach the node
+        if any(start.hlc < fault.hlc for fault in power_losses.get(start.n, ())):
+            continue  # a power loss ends processes without an exit event
+        verdict.checked += 1
+        termination = terminations.of(attempt, log_position(trace, *attempt))
+        if termination is not None and termination.t < cutoff_s:
+            was_replaced = termination.get("do") == "bind"
+            if was_replaced and not has_converged and _may_be_deferred(trace, attempt, cutoff_s):
+                continue  # it may keep serving until its replacement is ready
+            allocation, epoch = attempt
+            verdict.violated(f"{allocation} (epoch {epoch}) still runs on {start.n}", termination, start)
+    verdict.checked += len(terminations.freed)  # so that a run in which everything has exited passes
+    return verdict.finding("nothing ran")
+
+
+def _orphan_cutoff_s(trace: Trace, *, has_converged: bool) -> float:
+    """Return the time before which a stop order must have been given to be overdue at the end of the trace."""
+    end_s = max((event.t for event in trace.kind("apply", "run", "role")), default=0.0)
+    if has_converged:
+        return end_s
+    longest_lease_s = max((event.number("lease_ms") for event in trace.kind("lease")), default=0) / 1000
+    return end_s - 2 * (longest_lease_s or DEFAULT_LEASE_S) - SETTLE_S
+
+
+def _running_at_end(trace: Trace) -> dict[AttemptId, Event]:
+    """Return the start event of each attempt whose exit is not in the trace."""
     begin, end = trace.derive(lifecycle_actions)
-    for event in trace.kind("run", "place", "job", "merge"):
-        if event.k != "run":
-            terminations.update(event)
-        elif event.get("do") == begin:
+    running: dict[AttemptId, Event] = {}
+    for event in trace.kind("run"):
+        if event.get("do") == begin:
             running[attempt_of(event)] = event
         elif event.get("do") == end:
             running.pop(attempt_of(event), None)
-    off = trace.derive(powered_off)
-    for attempt, start in running.items():
-        if start.n in unhealed or any(start.hlc < fault.hlc for fault in off.get(start.n, ())):
-            continue
-        verdict.checked += 1
-        termination = terminations.of(attempt, log_position(trace, *attempt))
-        if termination is not None and termination.t < settled_s:
-            if termination.get("do") == "bind" and not settled and _may_be_deferred(trace, attempt, settled_s):
-                continue
-            verdict.violated(f"{attempt[0]} (epoch {attempt[1]}) still runs on {start.n}", termination, start)
-    verdict.checked += len(terminations.freed)
-    return verdict.finding("nothing ran")
+    return running
 
 
 def _may_be_deferred(trace: Trace, key: AttemptId, at_s: float) -> bool:

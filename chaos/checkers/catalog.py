@@ -140,47 +140,74 @@ def fenced_never_last_known(trace: Trace) -> Finding:
 
 
 def _apply(live: dict[AttemptId, _Attempt], event: Event) -> None:
-    """Apply a committed change to the live attempts."""
-    stopped: list[_Attempt] = []
+    """Apply a committed change to the live attempts, which are the model that catalogs are compared with."""
     match event.k:
         case "place" if event.get("do") == "bind":
-            state = "adopted" if is_provisional(event.number("epoch")) else "placed"
-            for (allocation, _), older in live.items():
-                if allocation == event.text("allocation") and older.state == "lost":
-                    older.is_surplus = True
-            live[attempt_of(event)] = _Attempt(event, state, event, was_ready=state == "adopted")
+            _apply_bind(live, event)
         case "place" if event.get("do") == "release":
             live.pop(attempt_of(event), None)
         case "status":
-            for allocation, epoch, _, state in event.rows("reports", str, int, int, str):
-                if (attempt := live.get((allocation, epoch))) is not None:
-                    attempt.state, attempt.changed = state, event
-                    if attempt.was_ready:
-                        attempt.unready_index = event.number("index")
-                    attempt.was_ready = state == "running"
+            _apply_reports(live, event)
         case "restart":
-            for (allocation, _), attempt in live.items():
-                if (allocation, attempt.bound.text("node")) == (event.text("allocation"), event.text("node")):
-                    is_unhealthy = event.get("why") == "unhealthy"
-                    attempt.restart_indexes = () if is_unhealthy else (*attempt.restart_indexes, event.number("index"))
+            _apply_restart(live, event)
         case "node" if event.get("do") == "lost":
-            for attempt in live.values():
-                if attempt.bound.text("node") == event.text("node"):
-                    attempt.state, attempt.changed = "lost", event
+            for attempt in _on_node(live, event.text("node")):
+                attempt.state, attempt.changed = "lost", event
         case "node" if event.get("do") == "register":
-            for attempt in live.values():
-                if attempt.bound.text("node") == event.text("node") and attempt.state == "lost":
+            # The node is back, but only its next report tells whether an attempt has survived.
+            for attempt in _on_node(live, event.text("node")):
+                if attempt.state == "lost":
                     attempt.state, attempt.changed = "unknown", event
+        case "job" | "preempt" | "migrate":
+            # An attempt with a stop order stays live, as a terminating endpoint, until it is released.
+            for attempt in _ordered_to_stop(live, event):
+                attempt.stopped = attempt.stopped or event
+
+
+def _apply_bind(live: dict[AttemptId, _Attempt], event: Event) -> None:
+    """Add an attempt. The attempts that it replaces on lost nodes may still run, so they become surplus copies."""
+    for (allocation, _), older in live.items():
+        if allocation == event.text("allocation") and older.state == "lost":
+            older.is_surplus = True
+    is_adopted = is_provisional(event.number("epoch"))
+    state = "adopted" if is_adopted else "placed"
+    live[attempt_of(event)] = _Attempt(bound=event, state=state, changed=event, was_ready=is_adopted)
+
+
+def _apply_reports(live: dict[AttemptId, _Attempt], event: Event) -> None:
+    for allocation, epoch, _, state in event.rows("reports", str, int, int, str):
+        if (attempt := live.get((allocation, epoch))) is not None:
+            attempt.state, attempt.changed = state, event
+            if attempt.was_ready:
+                attempt.unready_index = event.number("index")
+            attempt.was_ready = state == "running"
+
+
+def _apply_restart(live: dict[AttemptId, _Attempt], event: Event) -> None:
+    """Record a restart. An attempt that is unready only for that may become last known, unless it failed a probe."""
+    failed_probe = event.get("why") == "unhealthy"
+    for attempt in _on_node(live, event.text("node")):
+        if attempt.bound.text("allocation") == event.text("allocation"):
+            attempt.restart_indexes = () if failed_probe else (*attempt.restart_indexes, event.number("index"))
+
+
+def _ordered_to_stop(live: dict[AttemptId, _Attempt], event: Event) -> list[_Attempt]:
+    """Return the attempts that a change certainly orders to stop."""
+    match event.k:
         case "job" if event.get("do") == "stop":
-            stopped = [attempt for attempt in live.values() if attempt.bound.text("job") == event.text("job")]
+            return [attempt for attempt in live.values() if attempt.bound.text("job") == event.text("job")]
         case "preempt":
-            victims = [attempt for key, attempt in live.items() if key[0] in event.sequence("victims")]
-            stopped = [attempt for attempt in victims if attempt.bound.text("node") == event.text("node")]
+            # A victim that is being migrated has a second attempt, on another node.
+            on_node = _on_node(live, event.text("node"))
+            return [attempt for attempt in on_node if attempt.bound.text("allocation") in event.sequence("victims")]
         case "migrate" if event.get("do") in COMMITTED_PHASES:
             source = event.text("allocation"), event.number("source_epoch")
-            stopped = [live[source]] if source in live else []
-    for attempt in stopped:
-        attempt.stopped = attempt.stopped or event
+            return [live[source]] if source in live else []
+    return []
+
+
+def _on_node(live: dict[AttemptId, _Attempt], node: str) -> list[_Attempt]:
+    return [attempt for attempt in live.values() if attempt.bound.text("node") == node]
 
 
 def published_services(trace: Trace) -> Finding:

@@ -42,27 +42,36 @@ def edit_decided_once(trace: Trace) -> Finding:
 
 
 def _check_undecided(verdict: Verdict, trace: Trace, response: Event, replica: str, request: str) -> None:
-    """Report an acknowledged edit without a decision, if its replica has merged since or the run has converged."""
-    ends = [merge for merge in fork_events(trace, "merged") if merge.n == replica and merge.t > response.t]
-    has_merged = bool(ends)
-    ends += [note for note in trace.kind("note") if note.text("text") == SETTLED_NOTE]
-    text = f"{replica} acknowledged {request} provisionally"
+    """Judge an edit that `replica` acknowledged provisionally, but for which the trace has no decision.
+
+    That is a violation once the decision is due: the replica has merged since, or the run has converged. Until the
+    merge, the edit exists only in that replica's journal, so it may be lost with the disk or with the membership.
+    """
+    merges = [merge for merge in fork_events(trace, "merged") if merge.n == replica and merge.t > response.t]
+    convergence = [note for note in trace.kind("note") if note.text("text") == SETTLED_NOTE]
+    deadlines = [*merges, *convergence]
     stores = [store for store in trace.kind("store") if store.n == replica]
-    before = [store.text("id") for store in stores if store.t <= response.t][-1:]
-    has_new_store = any(store.t > response.t and store.text("id") not in before for store in stores)
-    # A damaged log is replaced too, but the journal beside it survives.
-    rotted = any(fault.action.flip_bit and fault.touches(replica) for fault in trace.derive(fault_intervals))
-    if not ends or not stores:
+    text = f"{replica} acknowledged {request} provisionally"
+    if not deadlines or not stores:
         verdict.unknown(f"{text}, and the trace ends before the merge")
-    elif has_new_store and not rotted:
+    elif _lost_journal(trace, replica, stores, after_s=response.t):
         verdict.unknown(f"{text}, and then lost its disk")
-    elif not has_merged and _was_removed_unawares(trace, replica, response):
+    elif not merges and _was_removed_unawares(trace, replica, response):
         verdict.unknown(f"{text}, and was removed from the cluster before the merge")
     elif any(info.gap for info in trace.incarnations_of(replica)):
         verdict.unknown(f"the trace of {replica} has gaps")
     else:
         verdict.checked += 1
-        verdict.violated(f"{text}, but no merge decided it", response, ends[0])
+        verdict.violated(f"{text}, but no merge decided it", response, deadlines[0])
+
+
+def _lost_journal(trace: Trace, replica: str, stores: list[Event], *, after_s: float) -> bool:
+    """Return whether a replica later started on an empty disk, which shows as a new ID in its `store` events."""
+    old_id = next((store.text("id") for store in reversed(stores) if store.t <= after_s), None)
+    has_new_store = any(store.t > after_s and store.text("id") != old_id for store in stores)
+    # A damaged log is replaced too, but the journal beside it survives.
+    was_corrupted = any(fault.action.flip_bit and fault.touches(replica) for fault in trace.derive(fault_intervals))
+    return has_new_store and not was_corrupted
 
 
 def _was_removed_unawares(trace: Trace, replica: str, response: Event) -> bool:
@@ -92,45 +101,53 @@ def _job_changes(trace: Trace) -> dict[str, list[Event]]:
 def _rivals(trace: Trace) -> Iterator[tuple[Event, list[Event], list[Event]]]:
     """Yield each decision, with the committed edits and the applied edits of other forks that its fork had not seen.
 
-    A fork has seen everything up to its base. If one of its submissions also reached the log by another way, its later
-    edits follow that submission. An automatic rollback counts as a committed edit.
+    These rivals are concurrent with the decided edit, so the merge had to choose between them and the edit.
+
+    A fork has seen everything up to its base, the log index from which it started. A client may also retry a submission
+    elsewhere, so that it reaches the log by another way and the merge finds a duplicate. The fork's later edits then
+    follow that submission, so its base moves up. An automatic rollback counts as a committed edit.
     """
     decisions, changes = trace.derive(edit_decisions), trace.derive(_job_changes)
-    merges = {event.number("index") for event in decisions}
+    merge_indexes = {decision.number("index") for decision in decisions}
     rollbacks = [event for event in trace.kind("roll") if event.has("back_to")]
-    seen: dict[tuple[str, str, int], int] = {}
-    own: dict[tuple[str, str, int], set[str]] = {}
-    applied: dict[str, list[Event]] = {}
-    for event in decisions:
-        job, origin, index = event.text("job"), event.text("origin"), event.number("index")
-        fork = (job, origin, event.number("base"))
+    duplicate_index: dict[tuple[str, str, int], int] = {}  # by fork, where the log has its newest duplicate
+    duplicate_requests: dict[tuple[str, str, int], set[str]] = {}  # by fork, the request IDs of its duplicates
+    applied: dict[str, list[Event]] = {}  # by job, the provisional edits that were applied so far
+    for decision in decisions:
+        job, origin, index = decision.text("job"), decision.text("origin"), decision.number("index")
+        fork = (job, origin, decision.number("base"))
         earlier = _without_forgotten([change for change in changes.get(job, ()) if change.number("index") < index])
-        if event.text("do") == "duplicate" and event.text("action") == "submit":
-            same = [
-                change.number("index") for change in earlier if change.text("request_id") == event.text("request_id")
-            ]
-            seen[fork] = max(seen.get(fork, 0), *same, 0)
-            own.setdefault(fork, set()).add(event.text("request_id"))
-        base = max(event.number("base"), seen.get(fork, 0))
-        committed = [
-            change
-            for change in earlier
-            if change.number("index") > base and change.number("index") not in merges
-            if change.text("do") != "collect" and change.text("outcome") != "unchanged"
-        ]
-        committed += [
-            rollback
-            for rollback in rollbacks
-            if rollback.text("job") == job and base < rollback.number("index") < index
-        ]
-        others = [edit for edit in applied.get(job, ()) if edit.text("origin") != origin]
-        shared = [at for at, edit in enumerate(others) if edit.text("request_id") in own.get(fork, ())]
-        # One merge applies many edits, so the edits after a shared submission may have its index.
-        unseen = others[shared[-1] + 1 :] if shared and others[shared[-1]].number("index") == base > fork[2] else None
-        others = [edit for edit in others if edit.number("index") > base] if unseen is None else unseen
-        yield event, committed, others
-        if event.text("do") == "applied":
-            applied.setdefault(job, []).append(event)
+        if decision.text("do") == "duplicate" and decision.text("action") == "submit":
+            request = decision.text("request_id")
+            logged_at = [change.number("index") for change in earlier if change.text("request_id") == request]
+            duplicate_index[fork] = max([duplicate_index.get(fork, 0), *logged_at])
+            duplicate_requests.setdefault(fork, set()).add(request)
+        base = max(decision.number("base"), duplicate_index.get(fork, 0))
+
+        unseen = [change for change in earlier if change.number("index") > base]
+        committed = [change for change in unseen if _is_committed_edit(change, merge_indexes)]
+        committed += [roll for roll in rollbacks if roll.text("job") == job and base < roll.number("index") < index]
+        provisional = _unseen_fork_edits(decision, applied.get(job, []), base, duplicate_requests.get(fork, set()))
+        yield decision, committed, provisional
+        if decision.text("do") == "applied":
+            applied.setdefault(job, []).append(decision)
+
+
+def _is_committed_edit(change: Event, merge_indexes: set[int]) -> bool:
+    """Return whether a `job` event is a real edit, and was made with a quorum rather than merged from a fork."""
+    is_edit = change.text("do") != "collect" and change.text("outcome") != "unchanged"
+    return is_edit and change.number("index") not in merge_indexes
+
+
+def _unseen_fork_edits(decision: Event, applied: list[Event], base: int, duplicate_requests: set[str]) -> list[Event]:
+    """Return the applied edits of other forks that the decision's fork had not seen. See `_rivals` for `base`."""
+    others = [edit for edit in applied if edit.text("origin") != decision.text("origin")]
+    shared = [position for position, edit in enumerate(others) if edit.text("request_id") in duplicate_requests]
+    has_base_moved = base > decision.number("base")
+    if has_base_moved and shared and others[shared[-1]].number("index") == base:
+        # One merge applies many edits at one index, so only the position tells which followed the shared submission.
+        return others[shared[-1] + 1 :]
+    return [edit for edit in others if edit.number("index") > base]
 
 
 def _without_forgotten(changes: list[Event]) -> list[Event]:

@@ -86,23 +86,40 @@ def _wants_restart(submission: Event, exited: Event, failures: int) -> bool:
 
 
 def _is_excused(trace: Trace, exited: Event, due_s: float, history: list[Event]) -> bool:
-    """Return whether the node had a reason not to restart a container by `due_s`. `history` is its attempt's."""
+    """Return whether the node had a reason not to restart an exited container by `due_s`.
+
+    `history` has the `run` events of the container's attempt.
+    """
+    # A fault on the node itself can delay the restart. A network fault cannot, because a restart needs no replica.
     for fault in trace.derive(fault_intervals):
         if not fault.on_links and fault.touches(exited.n) and fault.overlaps(exited.t - RESTART_SLACK_S, due_s):
             return True
+
+    # A migration may pause or end the attempt, and this checker does not follow its phases.
     if any(event.text("allocation") == exited.text("allocation") for event in trace.kind("migrate")):
         return True
+
+    # An `on_disconnect: stop` attempt must not run after its lease has expired, because it may have been replaced.
     leases = [event for event in trace.kind("lease") if event.n == exited.n]
     needs_lease = any(event.get("on_disconnect") == "stop" for event in history)
     if needs_lease and any(lease.get("do") == "expire" and history[0].t <= lease.t <= due_s for lease in leases):
         return True
-    if any(event.get("do") == "stop" and event.get("reason") != "unhealthy" and event.t <= due_s for event in history):
-        return True  # `no-unrequested-stop` judges that
-    endings = [event for event in history if event.get("do") in ("exit", "finish") and not event.has("awaits_restart")]
-    for ending in endings:
-        renewals = (lease for lease in leases if is_lease_granted(lease))
-        is_in_contact = any(0 <= ending.t - renewal.t <= HAND_BACK_S for renewal in renewals)
-        is_handed_back = is_in_contact and ending.get("do") == "finish"
-        if ending.t <= due_s and (is_handed_back or is_stop_ordered(trace, ending)):
-            return True
-    return False
+
+    # `no-unrequested-stop` judges whether a stop was justified. A failed probe, however, calls for a restart.
+    until_due = [event for event in history if event.t <= due_s]
+    if any(event.get("do") == "stop" and event.get("reason") != "unhealthy" for event in until_due):
+        return True
+
+    # An attempt that awaits its restart has no process to stop, so it can end without a `stop` event.
+    exits = (event for event in until_due if event.get("do") in ("exit", "finish"))
+    endings = (event for event in exits if not event.has("awaits_restart"))
+    return any(_is_handed_back(ending, leases) or is_stop_ordered(trace, ending) for ending in endings)
+
+
+def _is_handed_back(ending: Event, leases: list[Event]) -> bool:
+    """Return whether the node ended an attempt so that the replicas can try another node.
+
+    It may do so only while it reaches a quorum, which a lease renewal just before proves.
+    """
+    renewals = (lease for lease in leases if is_lease_granted(lease))
+    return ending.get("do") == "finish" and any(0 <= ending.t - renewal.t <= HAND_BACK_S for renewal in renewals)

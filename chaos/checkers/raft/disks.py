@@ -16,7 +16,7 @@ _FULLNESS = {"ok": 0, "low": 1, "none": 2}
 def full_leader_hands_over(trace: Trace) -> Finding:
     """Check that a leader with a full disk soon hands over to a voter with more room, unless other faults interfere."""
     verdict = Verdict("full-leader-hands-over")
-    others = [other for other in trace.derive(fault_intervals) if other.node_effect != NodeEffect(disk_full=True)]
+    others = [fault for fault in trace.derive(fault_intervals) if fault.node_effect != NodeEffect(disk_full=True)]
     for leader, since, until_s in _misplaced_leaderships(trace):
         due_s = since.t + HAND_OVER_S
         if any(other.overlaps(since.t - HAND_OVER_S, due_s) for other in others):
@@ -30,13 +30,18 @@ def full_leader_hands_over(trace: Trace) -> Finding:
 
 
 def _misplaced_leaderships(trace: Trace) -> list[tuple[Event, Event, float]]:
-    """Return (election, first event, end) of each period in which a voter had more room than the leader."""
-    configs, fullness = ConfigurationTracker(), dict[str, int]()
-    leader: Event | None = None
-    since: Event | None = None
+    """Return (election, first event, end time) of each period in which a voter had more disk space than the leader.
+
+    A period ends when the leader changes, or when no voter has more room any longer. A leader whose voters are all as
+    full as itself is not misplaced, because a transfer would not help.
+    """
+    configs = ConfigurationTracker()
+    fullness: dict[str, int] = {}  # by replica, the level that it last reported
+    leader: Event | None = None  # the election of the current leader
+    since: Event | None = None  # the start of the open period
     periods = []
     for event in trace.kind("store", "note", "role"):
-        before = leader
+        previous_leader = leader
         if event.k == "note":
             configs.note(event)
             if event.has("space"):
@@ -44,17 +49,25 @@ def _misplaced_leaderships(trace: Trace) -> list[tuple[Event, Event, float]]:
         elif event.k == "role" and event.get("role") == "leader":
             leader = event
         elif leader is not None and event.n == leader.n:
-            leader = None
+            leader = None  # it stepped down or restarted
         if event.k == "store":
-            fullness[event.n] = 0
-        config = None if leader is None else configs.of(leader)
-        voters = () if config is None else config.all_voters
-        misplaced = leader is not None and any(fullness.get(v, 0) < fullness.get(leader.n, 0) for v in voters)
-        if before is not None and since is not None and (leader is not before or not misplaced):
-            periods.append((before, since, event.t))
+            fullness[event.n] = 0  # a restarted replica has room until it reports otherwise
+
+        is_misplaced = leader is not None and _has_voter_with_more_room(leader, configs, fullness)
+        ends_period = leader is not previous_leader or not is_misplaced
+        if ends_period and previous_leader is not None and since is not None:
+            periods.append((previous_leader, since, event.t))
             since = None
-        if misplaced and since is None:
+        if is_misplaced and since is None:
             since = event
     if leader is not None and since is not None:
-        periods.append((leader, since, max(event.t for event in trace.events if event.n == leader.n)))
+        # The leader's own trace may end before the others, and proves nothing beyond its last event.
+        last_seen_s = max(event.t for event in trace.events if event.n == leader.n)
+        periods.append((leader, since, last_seen_s))
     return periods
+
+
+def _has_voter_with_more_room(leader: Event, configs: ConfigurationTracker, fullness: dict[str, int]) -> bool:
+    config = configs.of(leader)
+    voters = () if config is None else config.all_voters
+    return any(fullness.get(voter, 0) < fullness.get(leader.n, 0) for voter in voters)

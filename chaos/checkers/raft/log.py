@@ -163,7 +163,6 @@ def cut_off_leader_steps_down(trace: Trace) -> Finding:
     Such a leader cannot renew leases or serve reads, so its clients would wait in vain.
     """
     verdict = Verdict("cut-off-leader-steps-down")
-    found = trace.derive(fault_intervals)
     limit_s = _step_down_limits(trace)
     configs = ConfigurationTracker()
     terms: dict[Incarnation, tuple[Event, list[Configuration]]] = {}
@@ -191,7 +190,7 @@ def cut_off_leader_steps_down(trace: Trace) -> Finding:
     for leader, known, end_s in spans:
         own_limit_s = limit_s.get((leader.n, leader.inc), 0.0)
         if own_limit_s > TRACE_DELAY_S:
-            _check_leadership(verdict, trace, found, leader, known, end_s, own_limit_s)
+            _check_leadership(verdict, trace, leader, known, end_s=end_s, limit_s=own_limit_s)
     return verdict.finding("no leader was partitioned from its majority for long enough")
 
 
@@ -206,39 +205,38 @@ def _step_down_limits(trace: Trace) -> dict[Incarnation, float]:
 
 
 def _check_leadership(
-    verdict: Verdict,
-    trace: Trace,
-    found: tuple[FaultInterval, ...],
-    leader: Event,
-    known: list[Configuration],
-    end_s: float,
-    limit_s: float,
+    verdict: Verdict, trace: Trace, leader: Event, configs: list[Configuration], *, end_s: float, limit_s: float
 ) -> None:
-    """Check one leadership against each fault that, with the other active faults, cuts the leader off.
+    """Check that a leader stepped down within `limit_s` of each fault that cut it off from every majority.
 
-    `known` lists the leader's configurations in order. Reaching a quorum of any one in use at the time is enough.
+    The leadership lasted from the election `leader` until `end_s`, and `configs` are its configurations in order.
     """
-    pauses = [fault for fault in found if _distorts_time(fault) and fault.touches(leader.n)]
-    for cut in found:
-        start_s = max(cut.effective_s[0], leader.t)
+    faults = trace.derive(fault_intervals)
+    timing_faults = [fault for fault in faults if _distorts_time(fault) and fault.touches(leader.n)]
+    for cut in faults:
         if not cut.overlaps(leader.t, end_s) or _distorts_time(cut):
             continue
-        until_s = start_s + limit_s
-        if cut.effective_s[1] < until_s:
-            continue
-        if any(f.overlaps(start_s, until_s) for f in pauses):
-            continue
-        active_faults = [f for f in found if f.lasts_through(start_s, until_s)]
+        cut_since_s, cut_until_s = cut.effective_s
+        start_s = max(cut_since_s, leader.t)
+        deadline_s = start_s + limit_s
+        if cut_until_s < deadline_s:
+            continue  # the fault was healed before the leader had to notice it
+        if any(fault.overlaps(start_s, deadline_s) for fault in timing_faults):
+            continue  # a leader that is paused, or whose clock drifts, cannot measure its timeout
+
+        # Several faults may isolate the leader together. Each must last throughout, or responses could get through.
+        lasting_faults = [fault for fault in faults if fault.lasts_through(start_s, deadline_s)]
+        # If the membership changed meanwhile, a quorum of any configuration of that time may have confirmed the leader.
         in_use = [
             config
-            for config, after in zip(known, [*known[1:], None], strict=True)
-            if config.event.t <= until_s and (after is None or after.event.t >= start_s)
+            for config, successor in zip(configs, [*configs[1:], None], strict=True)
+            if config.event.t <= deadline_s and (successor is None or successor.event.t >= start_s)
         ]
-        if any(config.has_quorum(_reachable(trace, leader.n, config, active_faults)) for config in in_use):
+        if any(config.has_quorum(_reachable(trace, leader.n, config, lasting_faults)) for config in in_use):
             continue
         verdict.checked += 1
-        if end_s > until_s:
-            overdue = next((e for e in trace.events if e.n == leader.n and e.t > until_s), leader)
+        if end_s > deadline_s:
+            overdue = next((event for event in trace.events if event.n == leader.n and event.t > deadline_s), leader)
             verdict.violated(
                 f"{leader.n} still led term {leader.number('term')}, {1000 * limit_s:.0f} ms after a "
                 f"{cut.kind} fault cut it off from every majority",

@@ -345,58 +345,85 @@ def one_bind_per_attempt(trace: Trace) -> Finding:
     """
     verdict = Verdict("one-bind-per-attempt")
     for _, events in applied_from_start(trace, "place", "node", "job", "roll", "migrate"):
-        destinations: dict[int, Event] = {}
-        """The attempts that count as live once their migration is committed."""
-        bound_of: dict[str, dict[str, Event]] = {}
-        """The bound attempts of each job."""
-        first_surge: dict[str, int] = {}
-        """The ordinal of each job's first surge allocation."""
-        live: dict[str, Event] = {}
-        lost: set[str] = set()
+        bindings = _Bindings(trace, verdict)
         for event in events:
-            if event.k == "migrate":
-                if event.get("do") in COMMITTED_PHASES and event.number("id") in destinations:
-                    live[event.text("allocation")] = destinations.pop(event.number("id"))
-                continue
-            if event.k == "node":
-                if event.get("do") == "lost":
-                    live = {name: bind for name, bind in live.items() if bind.text("node") != event.text("node")}
-                    lost.add(event.text("node"))
-                elif event.get("do") == "register":
-                    lost.discard(event.text("node"))
-                continue
-            bound = bound_of.setdefault(event.text("job"), {})
-            if event.k in ("job", "roll"):
-                if event.k == "job" and isinstance(replicas := event.mapping("surge").get("replicas"), int):
-                    first_surge[event.text("job")] = replicas
-                surges = event.k == "roll" and event.number("surge") > 0 and event.text("job") in first_surge
-                if surges or (event.k == "job" and event.get("do") in ("collect", "submit")):
-                    first = first_surge[event.text("job")] if surges else 0
-                    for attempt, placement in tuple(bound.items()):
-                        ordinal = placement.text("allocation").rpartition(".")[2]
-                        kept = ordinal.isdecimal() and int(ordinal) < first
-                        if not kept and live.get(placement.text("allocation")) is not placement:
-                            del bound[attempt]
-                continue
-            allocation, attempt = event.text("allocation"), _attempt(event)
-            if event.get("do") == "release" and allocation in live and _attempt(live[allocation]) == attempt:
-                del live[allocation]
-            if event.get("do") != "bind":
-                continue
-            verdict.checked += 1
-            if attempt in bound:
-                verdict.violated(f"{attempt} was bound twice", bound[attempt], event)
-            elif is_destination(event):
-                bound[attempt] = destinations[event.number("epoch")] = event
-                continue
-            elif allocation in live and not is_adopted_between(
-                trace, allocation, log_position(trace, *attempt_of(live[allocation])), event.number("index")
-            ):
-                verdict.violated(f"{allocation} was bound again while an attempt is live", live[allocation], event)
-            bound[attempt] = live[allocation] = event
-            if event.text("node") in lost and is_provisional(event.number("epoch")):
-                del live[allocation]
+            bindings.replay(event)
     return verdict.finding("nothing was placed")
+
+
+class _Bindings:
+    """The state of `one_bind_per_attempt` for one replica's log. An attempt is represented by its `bind` event."""
+
+    def __init__(self, trace: Trace, verdict: Verdict) -> None:
+        self._trace = trace
+        self._verdict = verdict
+        self._bound: dict[str, dict[str, Event]] = {}
+        """By job and "allocation@number", the attempts that must not be bound again."""
+        self._live: dict[str, Event] = {}
+        """By allocation, the attempt that must end before another one is bound."""
+        self._destinations: dict[int, Event] = {}
+        """By epoch, which is also their migration's ID, the attempts that become live once it is committed."""
+        self._first_surge: dict[str, int] = {}
+        """The ordinal of each job's first surge allocation."""
+        self._lost_nodes: set[str] = set()
+
+    def replay(self, event: Event) -> None:
+        """Process the next applied change, and check it if it binds an attempt."""
+        match event.k:
+            case "place" if event.get("do") == "bind":
+                self._check_bind(event)
+            case "place" if event.get("do") == "release":
+                allocation = event.text("allocation")
+                if allocation in self._live and _attempt(self._live[allocation]) == _attempt(event):
+                    del self._live[allocation]
+            case "migrate" if event.get("do") in COMMITTED_PHASES and event.number("id") in self._destinations:
+                self._live[event.text("allocation")] = self._destinations.pop(event.number("id"))
+            case "node" if event.get("do") == "lost":
+                # A lost node cannot report exits, so its attempts may be replaced without a release.
+                node = event.text("node")
+                self._live = {name: bind for name, bind in self._live.items() if bind.text("node") != node}
+                self._lost_nodes.add(node)
+            case "node" if event.get("do") == "register":
+                self._lost_nodes.discard(event.text("node"))
+            case "job":
+                replicas = event.mapping("surge").get("replicas")
+                if isinstance(replicas, int):
+                    self._first_surge[event.text("job")] = replicas
+                if event.get("do") in ("collect", "submit"):
+                    self._allow_number_reuse(event.text("job"), first_ordinal=0)
+            case "roll" if event.number("surge") > 0 and event.text("job") in self._first_surge:
+                self._allow_number_reuse(event.text("job"), first_ordinal=self._first_surge[event.text("job")])
+
+    def _allow_number_reuse(self, job: str, *, first_ordinal: int) -> None:
+        """Forget the past attempts of allocations that may be created again, and would then restart their numbers."""
+        bound = self._bound.get(job, {})
+        for attempt, bind in tuple(bound.items()):
+            allocation = bind.text("allocation")
+            ordinal = allocation.rpartition(".")[2]
+            is_unaffected = ordinal.isdecimal() and int(ordinal) < first_ordinal
+            if not is_unaffected and self._live.get(allocation) is not bind:
+                del bound[attempt]
+
+    def _check_bind(self, event: Event) -> None:
+        allocation, attempt = event.text("allocation"), _attempt(event)
+        bound = self._bound.setdefault(event.text("job"), {})
+        self._verdict.checked += 1
+        if attempt in bound:
+            self._verdict.violated(f"{attempt} was bound twice", bound[attempt], event)
+        elif is_destination(event):
+            # The source of a migration stays the live attempt until the migration is committed.
+            bound[attempt] = self._destinations[event.number("epoch")] = event
+            return
+        elif allocation in self._live:
+            # An adopted attempt has already been started, so a merge does not wait for the live one to exit.
+            live = self._live[allocation]
+            live_since = log_position(self._trace, *attempt_of(live))
+            if not is_adopted_between(self._trace, allocation, since=live_since, until=event.number("index")):
+                self._verdict.violated(f"{allocation} was bound again while an attempt is live", live, event)
+        bound[attempt] = self._live[allocation] = event
+        is_adopted_on_lost_node = event.text("node") in self._lost_nodes and is_provisional(event.number("epoch"))
+        if is_adopted_on_lost_node:
+            del self._live[allocation]  # like the node's other attempts, it may be replaced at once
 
 
 def deterministic_apply(trace: Trace) -> Finding:

@@ -6,14 +6,15 @@ only when the allocation exits. A violation can therefore be missed, but is neve
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from typing import Any
 
 from chaos.checkers.agent_processes import OUT_OF_SERVICE
 from chaos.checkers.base import Finding, Rule, Verdict
 from chaos.checkers.scheduler.placement import applied_from_start
-from chaos.trace.attempts import attempts
-from chaos.trace.events import Event, Trace, is_row
+from chaos.trace.attempts import all_attempts
+from chaos.trace.events import Event, Trace
 from chaos.trace.faults import known_faults
 from chaos.trace.migrations import COMMITTED_PHASES, is_destination
 from chaos.trace.provisional import log_position
@@ -84,22 +85,16 @@ class RunningAllocations:
         self._surge: dict[str, int] = {}
 
     def apply(self, event: Event) -> list[str]:
-        """Apply a change and return the running allocations that it preempted or moved."""
+        """Apply a change and return the running allocations that it preempted or moved.
+
+        Only these voluntary disruptions must respect a disruption budget. An exit, a lost node, a taint or an update
+        also takes allocations out of `running`, but they are not returned.
+        """
         match event.k:
             case "job":
                 self._submitted(event)
             case "status":
-                for allocation, reported, _, state in event.rows("reports", str, int, int, str):
-                    epoch = self._position(allocation, reported)
-                    surplus = epoch < self._placed.get(allocation, 0)
-                    if (allocation, reported) in self._destinations:
-                        self._destinations[allocation, reported] = state == "running"
-                    elif state == "unready":
-                        self.probed[allocation] = epoch
-                        if self.running.get(_job(allocation), {}).get(allocation, (0, ""))[0] == epoch:
-                            del self.running[_job(allocation)][allocation]
-                    elif state == "running" and epoch > self._stopped.get(allocation, 0) and not surplus:
-                        self.running.setdefault(_job(allocation), {})[allocation] = epoch, event.text("node")
+                self._reported(event)
             case "place" if is_destination(event):
                 self._destinations[event.text("allocation"), event.number("epoch")] = False
                 self._reserved_on[event.text("allocation")] = event.text("node")
@@ -113,11 +108,7 @@ class RunningAllocations:
             case "place" if event.get("do") == "release":
                 self._ended(event)
             case "node" if event.get("do") == "lost":
-                for job_allocations in self.running.values():
-                    for allocation in [
-                        name for name, (_, node) in job_allocations.items() if node == event.text("node")
-                    ]:
-                        del job_allocations[allocation]
+                self._node_lost(event.text("node"))
             case "node":
                 self._stop([str(name) for name in event.sequence("evicted")])  # taint evictions ignore budgets
             case "preempt":
@@ -125,15 +116,44 @@ class RunningAllocations:
                 victims, node = map(str, event.sequence("victims")), event.text("node")
                 return self._stop([name for name in victims if self._reserved_on.get(name) != node])
             case "roll":
-                job, moved = event.text("job"), event.sequence("moved")
-                if event.get("phase") not in (PROMOTED, "stable"):
-                    self._surge[job] = max(0, event.number("surge"))
-                replaced = [ordinal for ordinal in event.sequence("replaced") if ordinal not in moved]
-                self._stop([f"{job}.{ordinal}" for ordinal in replaced])
-                return self._stop([f"{job}.{ordinal}" for ordinal in moved])
+                return self._rolled(event)
         return []
 
+    def _reported(self, event: Event) -> None:
+        """Apply a node's status reports, which may be about attempts that were stopped or replaced in the meantime."""
+        for allocation, reported_epoch, _, state in event.rows("reports", str, int, int, str):
+            job, epoch = _job(allocation), self._position(allocation, reported_epoch)
+            is_replaced = epoch < self._placed.get(allocation, 0)
+            is_stopped = epoch <= self._stopped.get(allocation, 0)
+            if (allocation, reported_epoch) in self._destinations:
+                # A destination counts as running only once its migration is committed.
+                self._destinations[allocation, reported_epoch] = state == "running"
+            elif state == "unready":
+                self.probed[allocation] = epoch
+                running_epoch, _node = self.running.get(job, {}).get(allocation, (0, ""))
+                if running_epoch == epoch:
+                    del self.running[job][allocation]
+            elif state == "running" and not is_stopped and not is_replaced:
+                self.running.setdefault(job, {})[allocation] = epoch, event.text("node")
+
+    def _node_lost(self, lost_node: str) -> None:
+        """Remove a node's allocations. They are not marked as stopped, because the node may return and report them."""
+        for job_allocations in self.running.values():
+            on_node = [name for name, (_, node) in job_allocations.items() if node == lost_node]
+            for allocation in on_node:
+                del job_allocations[allocation]
+
+    def _rolled(self, event: Event) -> list[str]:
+        """Apply a rollout step. Return the running allocations that it moves, as opposed to updates."""
+        job, moved = event.text("job"), event.sequence("moved")
+        if event.get("phase") not in (PROMOTED, "stable"):  # these two events do not carry the surge
+            self._surge[job] = max(0, event.number("surge"))
+        updated = [ordinal for ordinal in event.sequence("replaced") if ordinal not in moved]
+        self._stop([f"{job}.{ordinal}" for ordinal in updated])
+        return self._stop([f"{job}.{ordinal}" for ordinal in moved])
+
     def _migrated(self, event: Event) -> list[str]:
+        """Apply a migration's phase. It is a disruption only if it stops the source before the commit."""
         allocation, epoch = event.text("allocation"), event.number("id")
         if event.get("do") in COMMITTED_PHASES and (allocation, epoch) in self._destinations:
             self._stop([allocation])
@@ -190,6 +210,10 @@ def _job(allocation: str) -> str:
     return allocation.rpartition(".")[0]
 
 
+def _has_rollout_fields(limits: Mapping[str, Any]) -> bool:
+    return all(isinstance(limits.get(field), int) for field in ROLLOUT_FIELDS)
+
+
 def rollout_limits(trace: Trace) -> Finding:
     """Check that a rollout keeps enough allocations ready, and replaces only its canaries until it is promoted.
 
@@ -213,9 +237,7 @@ def rollout_limits(trace: Trace) -> Finding:
             job = event.text("job") if event.k in ("job", "roll") else ""
             if event.k == "job":
                 previous = rollouts.pop(job, None)
-                if is_row(
-                    [event.mapping("rolls").get(field) for field in ROLLOUT_FIELDS], (int,) * len(ROLLOUT_FIELDS)
-                ):
+                if _has_rollout_fields(event.mapping("rolls")):
                     rollouts[job] = _Rollout(event, previous)
             elif event.k == "roll" and (rollout := rollouts.get(job)) is not None:
                 now_s = steps_s[event.number("index")]
@@ -267,29 +289,44 @@ class _Rollout:
     def step(
         self, event: Event, allocations: RunningAllocations, began: StartTimes, now_s: float, skew_s: float
     ) -> str:
-        """Check a step taken at `now_s`. Return a description of the violation, or ""."""
+        """Check one rollout step against the canary count and `maxUnavailable`. Return the violation, or "".
+
+        Args:
+            event: The `roll` event of the step.
+            allocations: The running allocations before the step.
+            began: When each attempt started. The readiness of a new attempt that is not listed is uncertain.
+            now_s: When the step was taken.
+            skew_s: How far the clocks behind `began` and `now_s` may differ.
+        """
         self._promoted = self._promoted or event.get("phase") == PROMOTED
-        job, moved = event.text("job"), event.sequence("moved")
-        tied = moved if event.get("tied") else ()  # a drain stops these together, limited only by the disruption budget
-        stopped = [f"{job}.{ordinal}" for ordinal in event.sequence("replaced") if ordinal not in tied]
-        running = allocations.running.get(job, {})
+        job, replaced, moved = event.text("job"), event.sequence("replaced"), event.sequence("moved")
         canary, replicas = self._settings["canary"], self._settings["replicas"]
-        self._replaced |= dict.fromkeys(
-            f"{job}.{index}" for index in event.sequence("replaced") if index not in moved and index in range(replicas)
-        )
+
+        # Neither a move to another node nor a surge allocation, whose ordinal is `replicas` or more, is a canary.
+        updated = [f"{job}.{ordinal}" for ordinal in replaced if ordinal not in moved and ordinal in range(replicas)]
+        self._replaced |= dict.fromkeys(updated)
         if canary and not self._promoted and len(self._replaced) > canary:
             return f"{len(self._replaced)} of {job} were replaced for {canary} canaries before promotion"
-        definitely_ready, possibly_ready = (
-            [name for name, (epoch, _) in running.items() if self._is_ready(name, epoch, now_s, began, margin_s)]
-            for margin_s in (skew_s, -skew_s)
-        )
-        if self._settings["ready_ms"]:  # the trace does not show exactly when a new allocation passed its probes
-            new = [name for name in definitely_ready if running[name][0] > self.revision_index]
-            late = [name for name in new if allocations.probed.get(name) == running[name][0]]
-            definitely_ready = [name for name in definitely_ready if name not in late]
-        left = len([name for name in possibly_ready if name not in stopped])
-        if any(name in stopped for name in definitely_ready) and left < replicas - self._settings["unavailable_max"]:
-            return f"{job} was left with {left} ready allocations of {replicas} at index {event.number('index')}"
+
+        # A drain stops allocations that are tied to their node together, limited only by the disruption budget.
+        tied = moved if event.get("tied") else ()
+        stopped = [f"{job}.{ordinal}" for ordinal in replaced if ordinal not in tied]
+
+        # Readiness depends on clocks, so any doubt favours the scheduler. An allocation that stays counts as ready if
+        # it may have been, and one that is stopped only if it certainly was.
+        ready_left, stops_ready_allocation = 0, False
+        for name, (epoch, _) in allocations.running.get(job, {}).items():
+            if name not in stopped:
+                ready_left += self._is_ready(name, epoch, now_s, began, margin_s=-skew_s)
+            elif self._is_ready(name, epoch, now_s, began, margin_s=skew_s):
+                # The trace does not show exactly when a new allocation passed its probes and its `ready_ms` began.
+                is_new_and_probed = epoch > self.revision_index and allocations.probed.get(name) == epoch
+                if not (self._settings["ready_ms"] and is_new_and_probed):
+                    stops_ready_allocation = True
+
+        # Stopping only unready allocations costs no availability, so it is allowed even below the minimum.
+        if stops_ready_allocation and ready_left < replicas - self._settings["unavailable_max"]:
+            return f"{job} was left with {ready_left} ready allocations of {replicas} at index {event.number('index')}"
         return ""
 
     def _is_ready(self, name: str, epoch: int, now_s: float, began: StartTimes, margin_s: float) -> bool:
@@ -300,7 +337,7 @@ class _Rollout:
             return True
         since_s = began.get((name, epoch))
         if since_s is None:
-            return margin_s < 0
+            return margin_s < 0  # possibly ready, but not certainly
         return bool(now_s - since_s >= self._settings["ready_ms"] / 1000 + margin_s)
 
 
@@ -312,39 +349,53 @@ def surge_limits(trace: Trace) -> Finding:
     """
     verdict = Verdict("surge-limits")
     for incarnation, events in applied_from_start(trace, *RunningAllocations.KINDS):
-        running, submitted, live = RunningAllocations(), dict[str, Event](), dict[str, dict[str, int]]()
+        allocations = RunningAllocations()
+        submitted: dict[str, Event] = {}  # by job, its latest submission if that allows a surge
+        live: dict[str, dict[str, int]] = {}  # by job and allocation, the epoch of the live attempt
         for event in events:
-            moved = running.apply(event)
+            moved = allocations.apply(event)
             if event.k not in ("job", "place", "roll"):
                 continue
-            job, is_bind = event.text("job"), event.k == "place" and event.get("do") == "bind"
+            job = event.text("job")
             if event.k == "job":
                 submitted.pop(job, None)
-                if is_row([event.mapping("surge").get(name) for name in ROLLOUT_FIELDS], (int,) * len(ROLLOUT_FIELDS)):
+                if _has_rollout_fields(event.mapping("surge")):
                     submitted[job] = event
             elif event.k == "place":
-                allocation, epoch = event.text("allocation"), event.number("epoch")
-                if event.get("do") == "release" and live.get(job, {}).get(allocation) == epoch:
-                    del live[job][allocation]
-                elif is_bind and not is_destination(event):
-                    live.setdefault(job, {})[allocation] = epoch
-            if job not in submitted or not (is_bind or (event.k == "roll" and moved and not event.get("tied"))):
+                _track_live_epochs(live.setdefault(job, {}), event)
+
+            is_bind = event.k == "place" and event.get("do") == "bind"
+            # No surge allocation on another node can stand in for an allocation that is tied to its node.
+            is_drain_step = event.k == "roll" and bool(moved) and not event.get("tied")
+            if job not in submitted or not (is_bind or is_drain_step):
                 continue
             verdict.checked += 1
-            limits, seen = submitted[job].mapping("surge"), f"(as applied by {incarnation[0]})"
+            submission, seen = submitted[job], f"(as applied by {incarnation[0]})"
+            limits = submission.mapping("surge")
             allowed = [f"{job}.{ordinal}" for ordinal in range(limits["replicas"] + limits["surge_max"])]
-            since = submitted[job].number("index")
+            # A higher ordinal from before the submission was removed by a scale-down, and has just not exited yet.
             count = sum(
-                log_position(trace, name, epoch) > since or name in allowed for name, epoch in live.get(job, {}).items()
+                log_position(trace, name, epoch) > submission.number("index") or name in allowed
+                for name, epoch in live.get(job, {}).items()
             )
-            left = len(running.running.get(job, ()))
+            ready = len(allocations.running.get(job, ()))
+            ready_min = limits["replicas"] - limits["unavailable_max"]
+            # With `ready_ms`, readiness depends on clocks, and the moved allocations may not have been ready yet.
+            moved_ready_allocations = is_drain_step and not limits["ready_ms"]
             if count > len(allowed):
-                verdict.violated(
-                    f"{job} has {count} allocations of at most {len(allowed)} {seen}", submitted[job], event
-                )
-            elif moved and not limits["ready_ms"] and left < limits["replicas"] - limits["unavailable_max"]:
-                verdict.violated(f"a drain left {job} with {left} ready allocations {seen}", submitted[job], event)
+                verdict.violated(f"{job} has {count} allocations of at most {len(allowed)} {seen}", submission, event)
+            elif moved_ready_allocations and ready < ready_min:
+                verdict.violated(f"a drain left {job} with {ready} ready allocations {seen}", submission, event)
     return verdict.finding("no job has maxSurge")
+
+
+def _track_live_epochs(epochs: dict[str, int], event: Event) -> None:
+    """Apply a `place` event to the live epoch of each allocation. A migration's destination adds no allocation."""
+    allocation, epoch = event.text("allocation"), event.number("epoch")
+    if event.get("do") == "release" and epochs.get(allocation) == epoch:
+        del epochs[allocation]
+    elif event.get("do") == "bind" and not is_destination(event):
+        epochs[allocation] = epoch
 
 
 def concurrency_policy(trace: Trace) -> Finding:
@@ -355,46 +406,56 @@ def concurrency_policy(trace: Trace) -> Finding:
     Only `Allow` starts overlapping runs.
     """
     verdict = Verdict("concurrency-policy")
-    kept = {
-        (attempt.allocation, attempt.epoch) for found in attempts(trace).values() for attempt in found if attempt.keeps
-    }
+    kept = {(attempt.allocation, attempt.epoch) for attempt in all_attempts(trace) if attempt.keeps}
     for incarnation, events in applied_from_start(trace, "job", "place", "roll", "node"):
         lost = _LostNodes(kept)
-        last_run: dict[str, Event] = {}
-        rewound: set[str] = set()
-        policies: dict[str, object] = {}
-        live: dict[str, dict[tuple[str, int], Event]] = {}
+        jobs: defaultdict[str, _CronJob] = defaultdict(_CronJob)
         for event in events:
             if event.k == "node":
                 lost.update(event)
-                continue
-            job = event.text("job")
-            if event.k == "place":
-                job_attempts, attempt = live.setdefault(job, {}), (event.text("allocation"), event.number("attempt"))
-                if event.get("do") == "bind":
-                    job_attempts[attempt] = event
-                elif event.get("do") == "release":
-                    job_attempts.pop(attempt, None)
-            elif event.k == "job":
-                if event.get("do") == "collect":
-                    last_run.pop(job, None)
-                elif event.get("do") == "submit":
-                    policies[job] = event.get("overlap")
-            elif event.get("phase") == "schedule-rewound":
-                rewound.add(job)
-            elif event.get("phase") in ("run", "run-overlaps"):
-                verdict.checked += 1
-                before, seen = last_run.get(job), f"at index {event.number('index')} (as applied by {incarnation[0]})"
-                if before is not None and job not in rewound and before.number("due_ms") >= event.number("due_ms"):
-                    verdict.violated(f"{job} ran twice for one scheduled time {seen}", before, event)
-                if event.get("phase") == "run-overlaps" and policies.get(job) != "Allow":
-                    verdict.violated(f"{job} started an overlapping run {seen} without the policy Allow", event)
-                others = list(filter(lost.blocks, live.get(job, {}).values()))
-                if policies.get(job) == "Forbid" and others:
-                    verdict.violated(f"{job} started a run {seen} while one was active", event, *others)
-                last_run[job] = event
-                rewound.discard(job)
+            elif event.k == "roll" and event.get("phase") in ("run", "run-overlaps"):
+                jobs[event.text("job")].check_run(verdict, event, lost, replica=incarnation[0])
+            else:
+                jobs[event.text("job")].replay(event)
     return verdict.finding("no cron job ran")
+
+
+class _CronJob:
+    """The state of `concurrency_policy` for one job."""
+
+    def __init__(self) -> None:
+        self._policy: object = None
+        self._last_run: Event | None = None
+        """The run whose scheduled time the next one must exceed."""
+        self._live: dict[tuple[str, int], Event] = {}
+        """The `bind` event of each live attempt, by (allocation, attempt number)."""
+
+    def replay(self, event: Event) -> None:
+        """Process a change of the job, other than the start of a run."""
+        match event.k:
+            case "place" if event.get("do") == "bind":
+                self._live[event.text("allocation"), event.number("attempt")] = event
+            case "place" if event.get("do") == "release":
+                self._live.pop((event.text("allocation"), event.number("attempt")), None)
+            case "job" if event.get("do") == "submit":
+                self._policy = event.get("overlap")
+            case "job" if event.get("do") == "collect":
+                self._last_run = None  # a later job with this name has a schedule of its own
+            case "roll" if event.get("phase") == "schedule-rewound":
+                self._last_run = None  # the clock was set back, so earlier times become due again
+
+    def check_run(self, verdict: Verdict, event: Event, lost: _LostNodes, *, replica: str) -> None:
+        """Check and record the start of a run."""
+        verdict.checked += 1
+        job, seen = event.text("job"), f"at index {event.number('index')} (as applied by {replica})"
+        if self._last_run is not None and self._last_run.number("due_ms") >= event.number("due_ms"):
+            verdict.violated(f"{job} ran twice for one scheduled time {seen}", self._last_run, event)
+        if event.get("phase") == "run-overlaps" and self._policy != "Allow":
+            verdict.violated(f"{job} started an overlapping run {seen} without the policy Allow", event)
+        blocking = [bind for bind in self._live.values() if lost.blocks(bind)]
+        if self._policy == "Forbid" and blocking:
+            verdict.violated(f"{job} started a run {seen} while one was active", event, *blocking)
+        self._last_run = event
 
 
 class _LostNodes:
@@ -416,7 +477,11 @@ class _LostNodes:
             self._out_of_service.add(node)
 
     def blocks(self, bind: Event) -> bool:
-        """Return whether a live attempt must prevent the next run."""
+        """Return whether a live attempt must prevent the next run.
+
+        The scheduler gives up the attempts of a lost node. Only a `keep` attempt is presumed to run on, until an
+        operator declares that its machine is off.
+        """
         node, kept = bind.text("node"), (bind.text("allocation"), bind.number("epoch")) in self._kept
         return node not in self._lost or (kept and node not in self._out_of_service)
 
@@ -474,23 +539,16 @@ def gang_atomicity(trace: Trace) -> Finding:
     """
     verdict = Verdict("gang-atomicity")
     for incarnation, events in applied_from_start(trace, "job", "place", "preempt", "node"):
-        submissions: dict[str, Event] = {}
-        placed: dict[str, set[str]] = {}
-        bound: dict[str, Event] = {}
-        touched: dict[str, Event] = {}
-        """Gangs with a placement at the current index."""
+        submissions: dict[str, Event] = {}  # by job, its latest submission if that makes it a gang
+        placed: dict[str, set[str]] = {}  # by job, the members that need not be part of its next plan
+        bound: dict[str, Event] = {}  # by allocation, its latest placement
+        touched: dict[str, Event] = {}  # by gang, its last placement at the current index
         for event in events:
-            if touched and event.number("index") > next(iter(touched.values())).number("index"):
-                for job, last in touched.items():
-                    verdict.checked += 1
-                    if len(placed[job]) < submissions[job].number("together"):
-                        verdict.violated(
-                            f"{len(placed[job])} of {submissions[job].number('together')} "
-                            f"of the gang {job} were placed at "
-                            f"index {last.number('index')} (as applied by {incarnation[0]})",
-                            submissions[job],
-                            last,
-                        )
+            # A plan is one log entry with an event per placement. Only a later index proves that all were traced.
+            is_plan_complete = touched and event.number("index") > next(iter(touched.values())).number("index")
+            if is_plan_complete:
+                for job, last_bind in touched.items():
+                    _check_gang(verdict, submissions[job], last_bind, placed=len(placed[job]), replica=incarnation[0])
                 touched.clear()
             job = "" if event.k == "node" else event.text("job")
             if event.k == "job":
@@ -503,6 +561,7 @@ def gang_atomicity(trace: Trace) -> Finding:
             elif event.k == "preempt" and event.get("gang") == "requeue":
                 placed.get(job, set()).difference_update(event.sequence("victims"))
             elif event.k == "node" and event.get("do") == "lost":
+                # A member on a lost node cannot report its exit, so the others may return without it.
                 for allocation, bind in bound.items():
                     if bind.text("node") == event.text("node"):
                         placed.get(bind.text("job"), set()).add(allocation)
@@ -512,6 +571,14 @@ def gang_atomicity(trace: Trace) -> Finding:
                 if job in submissions:
                     touched[job] = event
     return verdict.finding("no gang was placed")
+
+
+def _check_gang(verdict: Verdict, submission: Event, last_bind: Event, *, placed: int, replica: str) -> None:
+    verdict.checked += 1
+    job, size, index = submission.text("job"), submission.number("together"), last_bind.number("index")
+    if placed < size:
+        text = f"{placed} of {size} of the gang {job} were placed at index {index} (as applied by {replica})"
+        verdict.violated(text, submission, last_bind)
 
 
 def booking_respected(trace: Trace) -> Finding:

@@ -135,11 +135,15 @@ def _check_first_starts(verdict: Verdict, events: list[Event], seen: str) -> Non
 
 
 def _check_replacements(verdict: Verdict, events: list[Event], seen: str) -> None:
-    """Check that the successor of an attempt that a rollout has stopped is placed while all earlier ones are ready."""
-    ordered: dict[str, Event] = {}
-    ready: dict[str, set[int]] = {}  # the epochs by allocation; a migration has two
-    replaced: dict[str, bool] = {}  # whether it has exited; an attempt on a lost node is replaced without waiting
-    newest: dict[str, int] = {}
+    """Check that a rollout of an `OrderedReady` job places a replacement only while all lower ordinals are ready.
+
+    This covers the allocations that a rollout stopped and that then exited. An attempt on a lost node reports no exit,
+    and is replaced without waiting. `seen` names the replica, for the message.
+    """
+    ordered: dict[str, Event] = {}  # by job, its latest submission if that is `OrderedReady`
+    ready: dict[str, set[int]] = {}  # by allocation, the ready epochs; a migration has two
+    has_exited: dict[str, bool] = {}  # for each allocation that a rollout has stopped and not yet replaced
+    newest_epoch: dict[str, int] = {}  # by allocation
     for event in events:
         if event.k == "status":
             for allocation, epoch, _, state in event.rows("reports", str, int, int, str):
@@ -152,25 +156,27 @@ def _check_replacements(verdict: Verdict, events: list[Event], seen: str) -> Non
             if event.mapping("rules").get("ordered"):
                 ordered[event.text("job")] = event
         elif event.k == "roll":
-            replaced |= {f"{event.text('job')}.{ordinal}": False for ordinal in event.sequence("replaced")}
+            has_exited |= {f"{event.text('job')}.{ordinal}": False for ordinal in event.sequence("replaced")}
             if event.has("back_to"):  # the restored specification is not traced again
                 ordered.pop(event.text("job"), None)
         elif event.k == "place" and event.get("do") == "release":
             allocation = event.text("allocation")
             ready.get(allocation, set()).discard(event.number("epoch"))
-            if allocation in replaced and newest.get(allocation) == event.number("epoch"):
-                replaced[allocation] = True
+            # The late exit of an older attempt is not the one that the rollout waits for.
+            if allocation in has_exited and newest_epoch.get(allocation) == event.number("epoch"):
+                has_exited[allocation] = True
         elif event.k == "place" and event.get("do") == "bind":
             allocation = event.text("allocation")
             job, _, ordinal = allocation.rpartition(".")
-            newest[allocation] = event.number("epoch")
-            if replaced.pop(allocation, False) and job in ordered and ordinal.isdecimal():
+            newest_epoch[allocation] = event.number("epoch")
+            is_replacement = has_exited.pop(allocation, False)
+            if is_replacement and job in ordered and ordinal.isdecimal():
                 verdict.checked += 1
-                down = next((f"{job}.{n}" for n in range(int(ordinal)) if not ready.get(f"{job}.{n}")), "")
-                if down:
-                    verdict.violated(
-                        f"{allocation} was replaced while {down} was not ready {seen}", ordered[job], event
-                    )
+                predecessors = (f"{job}.{lower}" for lower in range(int(ordinal)))
+                unready = next((name for name in predecessors if not ready.get(name)), "")
+                if unready:
+                    text = f"{allocation} was replaced while {unready} was not ready {seen}"
+                    verdict.violated(text, ordered[job], event)
 
 
 def _check_recreation(verdict: Verdict, events: list[Event], seen: str) -> None:
