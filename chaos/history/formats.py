@@ -88,20 +88,10 @@ def read_history(path: Path, model: ModelName) -> list[Op]:
     Raises:
         HistoryInvalid: The file is unreadable, too large or malformed. The message names the line.
     """
-    try:
-        with path.open("rb") as file:
-            is_compressed = file.peek().startswith(_GZIP_START)
-            data = (gzip.GzipFile(fileobj=file) if is_compressed else file).read(BYTES_MAX + 1)
-    except (gzip.BadGzipFile, EOFError, zlib.error) as error:
-        raise HistoryInvalid(f"cannot decompress {path}: {error}", hint="pass a history file") from None
-    except OSError as error:
-        raise HistoryInvalid(f"cannot read {path}: {error.strerror}", hint="pass a history file") from None
-    if len(data) > BYTES_MAX:
-        raise HistoryInvalid(f"{path} is larger than {BYTES_MAX >> 20} MiB", hint="split the history by key")
-    text = data.decode("utf-8-sig", errors="backslashreplace").replace("\r\n", "\n")
+    text = _read_text(path)
     reader = _JsonReader(text) if _JSON_START.match(text) else _EdnReader(text)
     ops: list[Op] = []
-    offsets: list[int] = []
+    offsets: list[int] = []  # where each of `ops` starts in the text, so that an error can name its line
     try:
         for offset, fields in reader.records():
             if not isinstance(fields, dict):
@@ -110,15 +100,17 @@ def read_history(path: Path, model: ModelName) -> list[Op]:
                 raise ValueError(f"the history has more than {EVENTS_MAX:,} events")
             if model == "list-append":  # Elle ignores the function, and its own examples may have no process
                 fields |= {"f": "txn", "process": fields.get("process") or 0}
-            if fields.get("process") != NEMESIS:
+            if fields.get("process") != NEMESIS:  # faults are not client operations
                 ops.append(_op(fields))
                 offsets.append(offset)
-        if model != "list-append":
+        if model != "list-append":  # a transaction names its keys in its steps
             ops = _split_keys(ops)
         elif all(op.type != "invoke" for op in ops):
+            # A history for Elle may have only completions. Each gets an invocation at the same offset, marked so that
+            # the check does not trust its real-time order.
             ops = [event for op in ops for event in (replace(op, type="invoke", error=NOT_RECORDED), op)]
             offsets = sorted(offsets * 2)
-        valid_calls(ops, model)
+        valid_calls(ops, model)  # validate now, while an error can still be traced to its line
     except HistoryInvalid as error:
         offset, problem = offsets[error.details["position"]], error.message
     except json.JSONDecodeError as error:
@@ -131,6 +123,21 @@ def read_history(path: Path, model: ModelName) -> list[Op]:
         return ops
     line = text.count("\n", 0, offset) + 1
     raise HistoryInvalid(f"{path}:{line}: {problem[:200]}", hint="see the formats in docs/guides/histories.md")
+
+
+def _read_text(path: Path) -> str:
+    """Return the decompressed text. The read is bounded, because a small gzip file can expand to any size."""
+    try:
+        with path.open("rb") as file:
+            is_compressed = file.peek().startswith(_GZIP_START)
+            data = (gzip.GzipFile(fileobj=file) if is_compressed else file).read(BYTES_MAX + 1)
+    except (gzip.BadGzipFile, EOFError, zlib.error) as error:
+        raise HistoryInvalid(f"cannot decompress {path}: {error}", hint="pass a history file") from None
+    except OSError as error:
+        raise HistoryInvalid(f"cannot read {path}: {error.strerror}", hint="pass a history file") from None
+    if len(data) > BYTES_MAX:
+        raise HistoryInvalid(f"{path} is larger than {BYTES_MAX >> 20} MiB", hint="split the history by key")
+    return data.decode("utf-8-sig", errors="backslashreplace").replace("\r\n", "\n")
 
 
 def _op(fields: dict[str, Any]) -> Op:

@@ -111,31 +111,40 @@ class _Log:
     """
 
     def __init__(self, trace: Trace, cut_hlc: int) -> None:
+        """Find how far the log was applied at `cut_hlc`, and which jobs and other subjects had ended by then."""
         self.ranges = _merged_ranges([event for event in trace.kind("commit", "apply") if event.hlc < cut_hlc])
         applies = [event for event in self.ranges.values() if event.k == "apply"]
         self.replicas = _covering_replicas(trace, cut_hlc, applies)
         self.last_index = max((event.number("index") for event in applies), default=0)
-        self._compacted_index = max((e.number("index") for e in trace.kind("apply") if e.is_past), default=0)
+
+        # The trace may have been compacted before. A replica that replays its log traces the changes that were omitted
+        # then once more, and they must stay omitted.
+        compacted_applies = (event for event in trace.kind("apply") if event.is_past)
+        self._compacted_index = max((event.number("index") for event in compacted_applies), default=0)
         changes = [event for event in trace.kind(*_APPLIED) if event.number("index") <= self.last_index]
         self._kept_before = {_change_key(event) for event in changes if event.is_past}
         changes = [event for event in changes if not self._was_omitted(event)]
 
+        # `needs` reads `_ended_at`, so the order of the remaining steps matters.
         busy_jobs = _busy_jobs(trace, cut_hlc)
-        self._ended_at: dict[str, int] = {}
-        for event in sorted(filter(_ends_subject, changes), key=lambda event: event.number("index")):
-            self._ended_at |= {name: event.number("index") for name in _subjects(event) if name not in busy_jobs}
-        ring_indexes = sorted({event.number("index") for event in changes if event.k == "shard"})
-        self._ended_at["ring"] = max(ring_indexes[:-LATEST_KEPT], default=0)
-
+        self._ended_at = _end_indexes(changes, busy_jobs)
         submitted = {event.text("job") for event in trace.kind("job") if self.needs(event)}
+        # A job that was created without a quorum has no `job` event until its merge.
         forked = {event.text("job") for event in trace.kind("provisional")} - self._ended_at.keys()
         self._jobs = busy_jobs | submitted | forked
-        # `revision-keeps-its-values` must know of a removed secret for as long as a job may have used it.
+        self._end_unused_objects(trace)
+        self.replayed = _replayed(list(filter(self.needs, changes)), cut_hlc)
+
+    def _end_unused_objects(self, trace: Trace) -> None:
+        """Omit the past changes of secrets and configs whose namespace has no job left.
+
+        Deletion does not end them: `revision-keeps-its-values` must know of a removed secret for as long as a job may
+        have used it.
+        """
         namespaces = {job.partition("/")[0] for job in self._jobs}
         for event in trace.kind("object"):
             if event.text("object").partition("/")[0] not in namespaces:
                 self._ended_at |= dict.fromkeys(_subjects(event), self.last_index)
-        self.replayed = _replayed(list(filter(self.needs, changes)), cut_hlc)
 
     def needs(self, change: Event) -> bool:
         """Return whether an applied change concerns something that still existed at the cut."""
@@ -159,6 +168,17 @@ class _Log:
 
     def _was_omitted(self, change: Event) -> bool:
         return change.number("index") <= self._compacted_index and _change_key(change) not in self._kept_before
+
+
+def _end_indexes(changes: Sequence[Event], busy_jobs: Container[str]) -> dict[str, int]:
+    """Return, by subject, the log index up to which its changes are obsolete. The last end of a name counts."""
+    ended_at: dict[str, int] = {}
+    for event in sorted(filter(_ends_subject, changes), key=lambda event: event.number("index")):
+        ended_at |= {name: event.number("index") for name in _subjects(event) if name not in busy_jobs}
+    # The shard ring never ends, but each of its versions supersedes the earlier ones.
+    ring_indexes = sorted({event.number("index") for event in changes if event.k == "shard"})
+    ended_at["ring"] = max(ring_indexes[:-LATEST_KEPT], default=0)
+    return ended_at
 
 
 def _change_key(change: Event) -> Hashable:

@@ -166,30 +166,50 @@ def _stall_ms(trace: Trace, run: str, operations: Sequence[ClientOperation]) -> 
 
 
 def client_outages(operations: Sequence[ClientOperation], stall_ms: int = STALL_MS) -> list[ClientOutage]:
-    """Return the outages that the clients of these operations had in common, in order."""
+    """Return the outages that the clients of these operations had in common, in order.
+
+    The successful writes divide the run into gaps: gap N ends with success N, and the last gap has no end. A gap has at
+    most one outage, from its first failed or stalled write until the last such write stops waiting. The whole gap would
+    overstate the outage, because clients may be idle.
+    """
     counted = [operation for operation in operations if not operation.is_mismatch]
     writes = [operation for operation in counted if operation.is_write]
     successes = sorted((write for write in writes if write.outcome == "ok"), key=lambda write: write.ended.hlc)
-    ends = [write.ended.hlc for write in successes]
+    gap_ends = [write.ended.hlc for write in successes]
     # Reads count here, because a client that waits for a read sends no write meanwhile.
-    troubled: dict[int, set[str]] = {}
-    for operation in counted:
-        for gap in {bisect_right(ends, operation.sent.hlc), bisect_right(ends, operation.ended.hlc - 1)}:
-            since_ms = max(operation.sent.ms, ends[gap - 1] >> 16 if gap else 0)
-            if _is_bad(operation, since_ms, successes[gap].ended if gap < len(ends) else None, stall_ms):
-                troubled.setdefault(gap, set()).add(operation.client)
+    troubled = _troubled_clients(counted, successes, stall_ms)
+    # One client's trouble may be its own, so a second client must confirm it if there is one.
     witnesses_min = min(2, len({write.client for write in writes}))
-    found = []
-    for gap, sent in groupby(writes, key=lambda write: bisect_right(ends, write.sent.hlc)):
-        success = successes[gap] if gap < len(ends) else None
+    outages = []
+    for gap, sent in groupby(writes, key=lambda write: bisect_right(gap_ends, write.sent.hlc)):
+        success = successes[gap] if gap < len(successes) else None
         resumed = success.ended if success else None
         bad = [write for write in sent if _is_bad(write, write.sent.ms, resumed, stall_ms)]
-        clients = troubled.get(gap, set())
-        if bad and len(clients) >= witnesses_min and (success is None or success.client in clients):
+        witnesses = troubled.get(gap, set())
+        # If the client that ends the gap had no trouble, the system may have been available to it all along.
+        is_shared = len(witnesses) >= witnesses_min and (success is None or success.client in witnesses)
+        if bad and is_shared:
             ended = max((_wait_end(write, resumed) for write in bad), key=lambda event: event.hlc)
             refused = next((write.ended for write in bad if write.outcome != "ok"), None) if gap == 0 else None
-            found.append(ClientOutage(bad[0].sent, ended, resumed, refused))
-    return [outage for outage in found if outage.duration_ms >= OUTAGE_MIN_MS]
+            outages.append(ClientOutage(began=bad[0].sent, ended=ended, resumed=resumed, refused=refused))
+    return [outage for outage in outages if outage.duration_ms >= OUTAGE_MIN_MS]
+
+
+def _troubled_clients(
+    operations: Sequence[ClientOperation], successes: Sequence[ClientOperation], stall_ms: int
+) -> dict[int, set[str]]:
+    """Return, for each gap between `successes`, the clients with an operation that failed or stalled within it."""
+    gap_ends = [write.ended.hlc for write in successes]
+    troubled: dict[int, set[str]] = {}
+    for operation in operations:
+        first_gap = bisect_right(gap_ends, operation.sent.hlc)
+        last_gap = bisect_right(gap_ends, operation.ended.hlc - 1)  # a success belongs to the gap that it ends
+        for gap in {first_gap, last_gap}:
+            gap_start_ms = successes[gap - 1].ended.ms if gap else 0
+            gap_end = successes[gap].ended if gap < len(successes) else None
+            if _is_bad(operation, since_ms=max(operation.sent.ms, gap_start_ms), limit=gap_end, stall_ms=stall_ms):
+                troubled.setdefault(gap, set()).add(operation.client)
+    return troubled
 
 
 def _wait_end(operation: ClientOperation, limit: Event | None) -> Event:

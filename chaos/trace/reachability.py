@@ -186,7 +186,11 @@ def phase_at(trace: Trace, ms: int) -> Phase:
 
 
 def shape_of(nodes: Sequence[str], cuts: Collection[Pair]) -> Shape:
-    """Classify the network between `nodes`, given the directed links that are cut."""
+    """Classify the network between `nodes`, given the directed links that are cut.
+
+    The shape follows from the links rather than from the faults' names, because overlapping faults combine. A network
+    that fits no simpler description is ``partial``. See `Shape` for the other kinds.
+    """
     nodes = sorted(nodes)
     cut = [pair for pair in permutations(nodes, 2) if pair in cuts]
     one_way = tuple((a, b) for a, b in cut if (b, a) not in cuts)
@@ -194,30 +198,42 @@ def shape_of(nodes: Sequence[str], cuts: Collection[Pair]) -> Shape:
     def linked(a: str, b: str) -> bool:
         return a != b and (a, b) not in cuts and (b, a) not in cuts
 
-    def complete(groups: Sequence[Group]) -> bool:
+    def are_full_meshes(groups: Sequence[Group]) -> bool:
         return all(linked(a, b) for group in groups for a, b in permutations(group, 2))
 
     groups = _components(nodes, linked)
     if not cut:
         return Shape("connected", groups)
-    if one_way:
+    if one_way:  # all remaining shapes are symmetric
         return Shape("one-way" if len(one_way) == len(cut) else "partial", groups, one_way=one_way)
-    if complete(groups):
+    if are_full_meshes(groups):
         return Shape("partition", groups)
-    if any(len(group) > 1 for group in groups[:-1]):
+
+    # A ring or a bridge is one component with missing links. Only isolated nodes may exist beside it.
+    *smaller, largest = groups
+    if any(len(group) > 1 for group in smaller):
         return Shape("partial", groups)
-    rest, isolated = groups[-1], tuple(group[0] for group in groups[:-1])
-    neighbours = {a: [b for b in rest if linked(a, b)] for a in rest}
-    if all(len(found) == 2 for found in neighbours.values()):
-        order = [rest[0]]
-        while len(order) < len(rest):
-            order.append(next(node for node in neighbours[order[-1]] if node not in order))
-        return Shape("ring", (tuple(order),), isolated=isolated)
-    bridges = tuple(node for node in rest if len(neighbours[node]) == len(rest) - 1)
-    sides = _components([node for node in rest if node not in bridges], linked)
-    if bridges and complete(sides):
-        return Shape("bridge", sides, bridges, isolated)
+    isolated = tuple(group[0] for group in smaller)
+    neighbours = {node: [other for other in largest if linked(node, other)] for node in largest}
+
+    # A connected graph in which every node has two neighbours is a single cycle.
+    if all(len(adjacent) == 2 for adjacent in neighbours.values()):
+        return Shape("ring", groups=(_ring_order(largest[0], neighbours),), isolated=isolated)
+
+    # A bridge node reaches all others. Without the bridge nodes, a clean partition must remain.
+    bridges = tuple(node for node in largest if len(neighbours[node]) == len(largest) - 1)
+    sides = _components([node for node in largest if node not in bridges], linked)
+    if bridges and are_full_meshes(sides):
+        return Shape("bridge", groups=sides, bridges=bridges, isolated=isolated)
     return Shape("partial", groups)
+
+
+def _ring_order(first: str, neighbours: dict[str, list[str]]) -> Group:
+    """Return the nodes of a ring in the order of a walk around it."""
+    order = [first]
+    while len(order) < len(neighbours):
+        order.append(next(node for node in neighbours[order[-1]] if node not in order))
+    return tuple(order)
 
 
 def _components(nodes: Sequence[str], linked: Callable[[str, str], bool]) -> tuple[Group, ...]:

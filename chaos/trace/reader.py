@@ -31,7 +31,10 @@ PAST_FIELD = "past"
 
 _COMMON = ("i", "t", "n", "lc", "hlc", "inc", "k")
 _OLD_EFFECTS = {"kill": {"killed": True}, "pause": {"paused": True}}
-"""An upgraded cluster keeps its trace from Skerry 0.1. Without these, checkers would find violations in that part."""
+"""The node effects of faults that Skerry 0.1 recorded, by kind.
+
+An upgraded cluster keeps its old trace. Without the effects, checkers would find violations in that part.
+"""
 _decoder = msgspec.json.Decoder(dict[str, Any])
 
 
@@ -48,7 +51,8 @@ def read_trace(directory: Path, files: str = "*.jsonl") -> Trace:
         raise TraceUnreadable(f"cannot read {error.filename}: {error.strerror}") from None
 
 
-def _read_directory(directory: Path, pattern: str) -> Trace:
+def _trace_files(directory: Path, pattern: str) -> list[Path]:
+    """Return the trace files to read. Raise TraceUnreadable if there are none, or if they exceed a limit."""
     if not directory.is_dir():
         raise TraceUnreadable(f"{directory} is not a directory", hint="pass the directory with the *.jsonl files")
     # A run directory keeps its trace in a folder, and may hold a `history.jsonl` beside that.
@@ -59,18 +63,25 @@ def _read_directory(directory: Path, pattern: str) -> Trace:
         raise TraceUnreadable(f"{directory} holds more than {FILES_MAX} trace files")
     if sum(file.stat().st_size for file in files) > TOTAL_BYTES_MAX:
         raise TraceUnreadable(f"the trace of {directory} is larger than {TOTAL_BYTES_MAX} bytes")
+    return files
+
+
+def _read_directory(directory: Path, pattern: str) -> Trace:
+    """Merge the files, and record which are truncated, so that checkers do not take a missing event for evidence."""
+    files = _trace_files(directory, pattern)
     events: list[Event] = []
     truncated: list[Incarnation] = []
     incomplete: list[str] = []
     for file in files:
-        before = len(events)
-        cut = _read_file(file, events)
-        first = events[before] if len(events) > before else None
-        if cut is None and first is not None and first.k == "meta" and first.number("events") > events[-1].i:
-            cut = first.n, first.inc  # the `meta` event announced more
-        if cut is not None:
-            truncated.append(cut)
-        if cut is not None or first is None:
+        first_position = len(events)
+        cut_short = _read_file(file, events)
+        first = events[first_position] if len(events) > first_position else None
+        # A file that was cut between two lines looks complete, unless its `meta` event announced more events.
+        if cut_short is None and first is not None and first.k == "meta" and first.number("events") > events[-1].i:
+            cut_short = first.n, first.inc
+        if cut_short is not None:
+            truncated.append(cut_short)
+        if cut_short is not None or first is None:
             incomplete.append(file.name)
     trace = Trace(events, truncated)
     trace.incomplete_files = incomplete
@@ -94,7 +105,9 @@ def read_appended(directory: Path, offsets: dict[str, int]) -> Iterator[Event]:
 
 
 def _appended_events(file: Path, size: int, offsets: dict[str, int]) -> Iterator[Event]:
+    """Yield the events of one file's complete lines that begin before byte `size`, and advance its offset."""
     name, number = file.name, 0
+    # Line numbers count from the offset, so an error message must name the offset too.
     place = file.with_name(f"{name} from byte {offsets.setdefault(name, 0)}")
     while offsets[name] < size:
         lines = []
@@ -149,6 +162,7 @@ def damage(trace: Trace) -> list[str]:
             warnings.append(f"events appear twice in the trace of {node} (process {inc})")
     if any(map(_is_old_fault, trace.kind("fault"))):
         warnings.append("the effects of network faults that Skerry 0.1 recorded are missing")
+    # A message ID starts with "node/incarnation/", so the receiver's trace proves that this process was running.
     for recv in trace.kind("recv"):
         node, _, rest = recv.text("m").partition("/")
         sender = trace.incarnations.get((node, rest.partition("/")[0]))
@@ -222,7 +236,8 @@ def _read_file(file: Path, events: list[Event]) -> Incarnation | None:
     return None
 
 
-def _lines(stream: BinaryIO, file: Path) -> Any:
+def _lines(stream: BinaryIO, file: Path) -> Iterator[bytes]:
+    """Yield the lines of a stream, without reading an oversized line into memory."""
     number = 0
     while line := stream.readline(LINE_BYTES_MAX + 1):
         number += 1
@@ -245,6 +260,7 @@ def _incarnation_from_name(file: Path) -> Incarnation:
 
 
 def _event(line: bytes, file: Path, number: int) -> Event:
+    """Decode one line. Only the common fields are validated, because `Event` tolerates malformed data in the rest."""
     try:
         fields = _decoder.decode(line)
     except (msgspec.MsgspecError, RecursionError) as error:

@@ -56,7 +56,11 @@ _MISSING_DATA: Final = re.compile(r"corrupt|no such file|ENOENT|\bmissing\b|been
 _EINTR_DOUBT: Final = "Skerry's interception of its syncs may have caused EINTR, if a signal handler lacks SA_RESTART"
 _SMALL_DISK_DOUBT: Final = "it logged a lack of space on the disk that Skerry gave it; raise system.disk_size"
 _NODE_LOSS: Final = (ExitReason.STOPPED, ExitReason.LOST, ExitReason.LEASE)
+"""The exit reasons with which Skerry stops or loses an attempt, for example when its node is cut off."""
 _OWN: Final = (ExitReason.EXITED, ExitReason.SIGNALED, ExitReason.UNHEALTHY, ExitReason.TIMEOUT)
+"""The exit reasons that point at the program itself."""
+
+_Blame = Literal["system", "skerry", "nobody"]
 
 
 class MemberExits:
@@ -120,28 +124,40 @@ class MemberExits:
     def claim(self, stall: str, has_log: Callable[[str, float, float], bool]) -> Claim:
         """Return the claim that no member crashed.
 
+        The claim is violated only by an exit that is certainly the system's fault, and holds only if no exit may have
+        been. Everything in between is undecided.
+
         Args:
             stall: Describes a stall that can make probes time out.
             has_log: Tells whether the trace has all that an allocation logged between two Unix times.
         """
-        crashes = [event for event in self._exits if self._blame(event) == "system"]
-        doubts = {event: self._doubtful_crash(event) for event in crashes}
-        crashes = [event for event in crashes if not doubts[event]]
-        if not crashes:
-            for event, doubt in doubts.items():
-                return Claim(NO_CRASH, "safety", "undecided", f"{self._describe(event)}, but {doubt}")
-            if member := self._restarted_without_exit():
-                return Claim(NO_CRASH, "safety", "undecided", f"{member} restarted, and the trace lacks its exit")
-            if doubt := self._doubtful_stop(has_log) or self._doubtful_announcement():
-                return Claim(NO_CRASH, "safety", "undecided", doubt)
-            evidence = filter(None, [self.interference()])
-            summary = "no member exited by itself"
-            on_disk = (event for event in self._exits if self._is_disk_error(event) or self._follows_failed_sync(event))
-            if excused := next(on_disk, None):
-                summary += f", except after a fault on its disk: {self._describe(excused)}"
-            elif any(step.fault.has("exits") or step.fault.has("removes") for step in self._faults):
-                summary += ", except as a command announced"
-            return Claim(NO_CRASH, "safety", "held", summary, tuple(evidence))
+        suspects = {event: self._doubtful_crash(event) for event in self._exits if self._blame(event) == "system"}
+        crashes = [event for event, doubt in suspects.items() if not doubt]
+        if crashes:
+            return self._violated_claim(crashes, stall)
+        if suspects:
+            event, doubt = next(iter(suspects.items()))
+            return Claim(NO_CRASH, "safety", "undecided", f"{self._describe(event)}, but {doubt}")
+        # No exit is blamed on the system, but a crash may be missing from the trace, or look like a planned stop.
+        if member := self._restarted_without_exit():
+            return Claim(NO_CRASH, "safety", "undecided", f"{member} restarted, and the trace lacks its exit")
+        if doubt := self._doubtful_stop(has_log) or self._doubtful_announcement():
+            return Claim(NO_CRASH, "safety", "undecided", doubt)
+        return self._held_claim()
+
+    def _held_claim(self) -> Claim:
+        """Return the claim for a run without crashes. It mentions the exits that were excused."""
+        interference = self.interference()
+        summary = "no member exited by itself"
+        on_disk = (event for event in self._exits if self._is_disk_error(event) or self._follows_failed_sync(event))
+        if excused := next(on_disk, None):
+            summary += f", except after a fault on its disk: {self._describe(excused)}"
+        elif any(step.fault.has("exits") or step.fault.has("removes") for step in self._faults):
+            summary += ", except as a command announced"
+        return Claim(NO_CRASH, "safety", "held", summary, (interference,) if interference else ())
+
+    def _violated_claim(self, crashes: list[Event], stall: str) -> Claim:
+        """Return the claim that reports the first crash. It is excused if the experiment itself may be the cause."""
         first, *others = crashes
         lines = (
             *(f"log: {line[:LOG_LINE_LENGTH_MAX]}" for line in self._last_lines(first)),
@@ -151,47 +167,63 @@ class MemberExits:
         summary = self._describe(first) + (f" (the first of {len(crashes)} exits)" if others else "")
         member = member_name(first.text("allocation"))
         claim = Claim(NO_CRASH, "safety", "violated", summary, lines, at_s=first.t, member=member)
+        # After a failed step or an interrupted sync, the system is in a state that the scenario did not ask for.
         claim = claim.excused(failed_step(self._trace, self._run, ended_by_s=first.t - EXIT_DELAY_S))
         claim = claim.excused(self._interrupted_exit(first.t))
+        # A stall explains missed probes and deadlines, but no other kind of exit.
         reasons = {event.mapping("exit").get("reason") for event in crashes}
         return claim.excused(stall if reasons <= {ExitReason.UNHEALTHY, ExitReason.TIMEOUT} else "")
 
     def _is_observed(self, event: Event) -> bool:
         return self._start.hlc < event.hlc < self._end.hlc and job_of(event.text("allocation")) in self._jobs
 
-    def _blame(self, event: Event) -> Literal["system", "skerry", "nobody"]:
-        allocation, name, status = event.text("allocation"), event.text("container"), event.mapping("exit")
-        job, reason = self._jobs[job_of(allocation)], status.get("reason")
-        earlier = [fault for fault in self._faults if fault.fault.hlc < event.hlc]
+    def _blame(self, event: Event) -> _Blame:
+        """Decide what caused an exit.
+
+        Returns:
+            "system" for a crash of the software under test, "skerry" if Skerry disturbed the member unasked, and
+            "nobody" if the exit was planned or is a correct reaction to an injected fault.
+        """
+        reason = event.mapping("exit").get("reason")
         if self._follows_failed_sync(event):
-            return "nobody"
-        if reason == ExitReason.KILLED or self._planned_since_s(event) is not None:
+            return "nobody"  # aborting is the safe reaction to a failed sync, even during a graceful stop
+        was_asked_to_stop = reason == ExitReason.KILLED or self._planned_since_s(event) is not None
+        if was_asked_to_stop:
             return "system" if self._crashed_while_stopping(event) else "nobody"
         if self._is_disk_error(event):
-            return "nobody"
-        pauses = (
-            fault
-            for fault in earlier
-            if _delays_probes(fault) and (fault.touches(allocation) or fault.touches(event.n))
-        )
-        # A blocked program cannot answer its liveness probe. The stop that follows takes up to the grace period.
-        stop_s = PROBE_DELAY_S + job.get("terminationGracePeriodSeconds", GRACE_DEFAULT_S)
-        if reason == ExitReason.UNHEALTHY and any(event.t <= pause.until_s + stop_s for pause in pauses):
+            return "nobody"  # a program may refuse to run on a full, wiped or corrupted volume
+        earlier = [fault for fault in self._faults if fault.fault.hlc < event.hlc]
+        if reason == ExitReason.UNHEALTHY and self._was_probe_blocked(event, earlier):
             return "nobody"
         if reason in _NODE_LOSS:
             # A pod stops its sidecars when it is done. If the whole pod was stopped, it has an exit of its own.
+            is_part_of_pod = bool(event.text("container"))
+            # A scenario that attacks Skerry's own links or this node must expect to lose the node's workloads.
             is_aimed_at_skerry = any(fault.links or fault.touches(event.n) for fault in earlier)
-            return "nobody" if name or is_aimed_at_skerry else "skerry"
-        containers = _other_containers(job)
-        container = next((container for container in containers if container["name"] == name), job)
+            return "nobody" if is_part_of_pod or is_aimed_at_skerry else "skerry"
+        return self._blame_unprovoked(event)
+
+    def _was_probe_blocked(self, event: Event, earlier: list[FaultInterval]) -> bool:
+        """Return whether one of the `earlier` faults can have kept a member from answering its liveness probe."""
+        allocation = event.text("allocation")
+        # The stop that follows a failed probe takes up to the grace period, so the exit may come after the heal.
+        stop_s = PROBE_DELAY_S + self._jobs[job_of(allocation)].get("terminationGracePeriodSeconds", GRACE_DEFAULT_S)
+        on_member = (fault for fault in earlier if fault.touches(allocation) or fault.touches(event.n))
+        return any(_delays_probes(fault) and event.t <= fault.until_s + stop_s for fault in on_member)
+
+    def _blame_unprovoked(self, event: Event) -> _Blame:
+        """Judge an exit that no fault or step explains. The system answers only for the limits that its job sets."""
+        allocation, status = event.text("allocation"), event.mapping("exit")
+        job, reason = self._jobs[job_of(allocation)], status.get("reason")
+        container = _container_named(job, event.text("container"))
         if reason == ExitReason.OOM:
             return "system" if _limits(container).get("memory") else "skerry"
         if reason == ExitReason.EVICTED:
             # The detail names the limit that was exceeded. A volume has no `sizeLimit` unless the user sets one.
-            own_limits = {"sizeLimit"}.union(*map(_limits, (job, *containers)))
+            own_limits = {"sizeLimit"}.union(*map(_limits, (job, *_other_containers(job))))
             return "system" if any(f"its {limit}" in status.get("detail", "") for limit in own_limits) else "skerry"
         if reason == ExitReason.EXITED and status.get("code") == 0 and self._may_complete(allocation, job, container):
-            return "nobody"
+            return "nobody"  # such as a batch job or an init container; a server must not exit even with code 0
         return "system" if reason in _OWN else "skerry"
 
     def _follows_failed_sync(self, event: Event) -> bool:
@@ -262,7 +294,7 @@ class MemberExits:
             return []
         allocation = event.text("allocation")
         job = self._jobs[job_of(allocation)]
-        container = next((other for other in _other_containers(job) if other["name"] == event.text("container")), job)
+        container = _container_named(job, event.text("container"))
         if status.get("code") == 0 and self._may_complete(allocation, job, container):
             return []  # such as an init container that has run again
         earlier = (fault for fault in self._faults if fault.touches(allocation) and fault.fault.hlc < event.hlc)
@@ -345,6 +377,7 @@ class MemberExits:
         return not was_filled and event.mapping("exit").get("reason") in _OWN and self._has_logged(event, NO_SPACE)
 
     def _doubtful_crash(self, event: Event) -> str:
+        """Say why an exit that is blamed on the system may not be its fault, or return ""."""
         if self._has_outgrown_loop_disk(event):
             return _SMALL_DISK_DOUBT
         for fault in self._volume_faults_before(event):
@@ -475,6 +508,11 @@ def _delays_probes(fault: FaultInterval) -> bool:
 
 def _other_containers(job: dict[str, Any]) -> tuple[dict[str, Any], ...]:
     return (*job.get("initContainers", ()), *job.get("containers", ()))
+
+
+def _container_named(job: dict[str, Any], name: str) -> dict[str, Any]:
+    """Return a container's specification. The job itself specifies its main container."""
+    return next((container for container in _other_containers(job) if container["name"] == name), job)
 
 
 def _limits(container: dict[str, Any]) -> dict[str, Any]:

@@ -44,6 +44,19 @@ class _Grant:
         """The latest moment at which the grant can have begun."""
         return self.proofs[0].end if self.proofs else NEVER
 
+    def record(self, call: Call) -> None:
+        """Add a call of the holder."""
+        if call.f == "release":
+            self.release_by(call.start)
+        elif call.f == "use":
+            self.uses.append(call)
+        elif call.outcome == "ok":
+            self.proofs.append(call)
+
+    def release_by(self, moment: float) -> None:
+        """Record that the holder may have given the lock up at this moment."""
+        self.released = min(self.released, moment)
+
 
 class LockModel(Model):
     """A lock that one client holds at a time, until the client releases it or stops renewing its lease."""
@@ -66,21 +79,29 @@ class LockModel(Model):
         return f"No two of the lock's {counts['checked']:,} grants overlapped{uses}."
 
     def check(self, calls: Sequence[Call]) -> KeyVerdict:
-        """See `Model.check`."""
+        """Check that no two grants of one lock certainly overlapped, and that no holder used the resource too late.
+
+        The result is unknown if the history lacks the times for a lease, or does not show the order of the uses.
+        """
         grants = _grants(calls)
+        # An acquire with an unknown outcome may never have been granted, unless a renewal proves it.
         proven = [grant for grant in grants if grant.proofs]
         times_ns: dict[float, int | None] = {call.start: call.invocation.time for call in calls}
         times_ns |= {call.end: call.completion.time for call in calls if call.completion}
         if self.options.lease_s is not None and None in times_ns.values():
             return KeyVerdict(None, {}, "A lease cannot be checked, because not every event has a time.")
         if self.options.ephemeral:
+            # The service may free such a lock as soon as its holder disconnects, without any release.
             connected_until = _connected_until(calls)
             for grant in proven:
-                grant.released = min(grant.released, connected_until[grant.proofs[-1].invocation.process])
-        self._bound(proven, times_ns)
+                holder = grant.proofs[-1].invocation.process
+                grant.release_by(connected_until[holder])
+        self._set_held_until(proven, times_ns)
+
         overlaps = list(_overlaps(proven))
         stale = sorted(_stale_uses(grants), key=lambda problem: problem.calls[-1].end)
         uses = [use for grant in grants for use in grant.uses if use.outcome == "ok"]
+        # A single client cannot violate mutual exclusion, so its grants prove nothing.
         is_contended = len({call.invocation.process for call in calls if call.f == "acquire"}) > 1
         counts = {"checked": len(proven) if is_contended else 0, "overlaps": len(overlaps)}
         counts |= {"uses": len(uses), "stale": len(stale)} if uses else {}
@@ -90,12 +111,11 @@ class LockModel(Model):
             return KeyVerdict(False, counts, *self._describe(*overlaps[0]), affected=affected)
         if stale:
             return KeyVerdict(False, counts, stale[0].summary, stale[0].calls, affected=affected)
-        previous = {_previous_user(use) for use in uses if _previous_user(use) != use.value} - {None}
-        if len({use.value for use in uses}) > 1 and not any(grant.acquire.value in previous for grant in grants):
+        if _is_use_order_unknown(grants, uses):
             return KeyVerdict(None, counts, "No use returned another holder, so the order of the uses is unknown.")
         return KeyVerdict(True, counts)
 
-    def _bound(self, grants: Sequence[_Grant], times_ns: dict[float, int | None]) -> None:
+    def _set_held_until(self, grants: Sequence[_Grant], times_ns: dict[float, int | None]) -> None:
         """Set `held_until`, given the time of each position."""
         positions = [*sorted(times_ns), NEVER]
         # Threads may record their events slightly out of order. The running maximum errs towards an early expiry.
@@ -120,42 +140,44 @@ class LockModel(Model):
 
 
 def _grants(calls: Sequence[Call]) -> list[_Grant]:
-    """Assign each call to a grant: by its value if every acquire has its own, and otherwise by its process."""
-    calls = [call for call in calls if call.outcome != "fail"]
+    """Group the calls into grants: by their value if every acquire has a unique one, and otherwise by their process.
+
+    Without such names, it can be unclear which grant a release ends. It then ends every candidate, because an early end
+    can hide an overlap but never invents one.
+    """
+    calls = [call for call in calls if call.outcome != "fail"]  # a failed call had no effect
     values = [hashable(call.invocation.value) for call in calls if call.f == "acquire"]
     has_names = None not in values and len(set(values)) == len(values)
     grants: list[_Grant] = []
     by_name: dict[Hashable, _Grant] = {}
     by_process: dict[int | str, _Grant] = {}
+    # An unnamed release with an unknown outcome may take effect late, and end any later grant of its process.
     late_releases: dict[int | str, float] = {}
-    """An unnamed release with an unknown outcome may also end any later grant of its process."""
+    # After an unknown outcome, a client goes on under a new process number, which may release its unnamed grant.
     crashed: list[_Grant] = []
-    """Unnamed grants whose clients go on under a new process number."""
     for call in calls:
         process = call.invocation.process
         grant = by_name.get(call.value) or by_process.get(process)
         if call.f == "acquire":
-            if grant is not None and not has_names and call.outcome == "ok":  # a holder never conflicts with itself
-                grant.released = min(grant.released, call.start)
-            elif grant is not None and not has_names:
-                crashed.append(grant)
-                continue
+            if grant is not None and not has_names:
+                if call.outcome != "ok":  # the process may still hold its earlier grant
+                    crashed.append(grant)
+                    continue
+                grant.release_by(call.start)  # a holder never conflicts with itself
             grant = by_process[process] = _Grant(call, released=late_releases.get(process, NEVER))
             grants.append(grant)
-            by_name |= {call.value: grant} if has_names else {}
-        elif call.f == "release":
-            for ended in [grant] if grant else crashed:
-                ended.released = min(ended.released, call.start)
-            crashed = crashed if grant else []
-        if grant is None:
-            continue
-        if call.f == "use":
-            grant.uses.append(call)
-        elif call.f != "release" and call.outcome == "ok":
-            grant.proofs.append(call)
-        if call.outcome == "info" and not has_names:
-            crashed.append(grant)
-            late_releases |= {process: call.start} if call.f == "release" else {}
+            if has_names:
+                by_name[call.value] = grant
+        if grant is not None:
+            grant.record(call)
+            if call.outcome == "info" and not has_names:
+                crashed.append(grant)
+                if call.f == "release":
+                    late_releases[process] = call.start
+        elif call.f == "release":  # from a process without a grant, which may be any of the crashed clients
+            for candidate in crashed:
+                candidate.release_by(call.start)
+            crashed.clear()
     return grants
 
 
@@ -187,6 +209,16 @@ def _overlaps(grants: Sequence[_Grant]) -> Iterator[tuple[_Grant, _Grant]]:
 
 def _previous_user(use: Call) -> Hashable:
     return hashable(use.completion.value) if use.completion and use.outcome == "ok" else None
+
+
+def _is_use_order_unknown(grants: Sequence[_Grant], uses: Sequence[Call]) -> bool:
+    """Return whether several holders used the resource, but no use returned another holder as the previous user.
+
+    `_stale_uses` can find nothing then, so a pass would be unfounded.
+    """
+    has_several_users = len({use.value for use in uses}) > 1
+    predecessors = {_previous_user(use) for use in uses if _previous_user(use) != use.value} - {None}
+    return has_several_users and not any(grant.acquire.value in predecessors for grant in grants)
 
 
 def _stale_uses(grants: Sequence[_Grant]) -> Iterator[KeyVerdict]:

@@ -115,34 +115,47 @@ def _check_deliveries(enqueues: _ByMessage, deliveries: _ByMessage) -> tuple[Key
 
 
 def _check_losses(calls: Sequence[Call], enqueues: _ByMessage, deliveries: _ByMessage) -> KeyVerdict:
-    """Check that each acknowledged message was delivered, or went to a dequeue whose response was lost."""
+    """Check that each acknowledged message was delivered, or went to a dequeue whose response was lost.
+
+    A missing message may simply still be in the queue. A loss is therefore proven only if a final drain emptied the
+    queue, and more messages are missing than dequeues with unknown outcomes can have taken.
+    """
     missing: list[Call] = []
     total = 0
     for message, attempts in enqueues.items():
         acknowledged = sorted((call for call in attempts if call.outcome == "ok"), key=lambda call: call.end)
-        missing += acknowledged[len(deliveries.get(message, ())) :]
+        # A value may be enqueued several times. Each delivery accounts for one enqueue, the earliest first.
+        delivered = len(deliveries.get(message, ()))
+        missing += acknowledged[delivered:]
         total += len(acknowledged)
     counts = {"missing": len(missing), "lost": 0}
     if not missing:
         return KeyVerdict(True, counts)
     text = f"The queue{key_of(missing[0])} never delivered {len(missing):,} of {total:,} acknowledged messages"
+
     last_enqueue = max(call.start for call in calls if call.f == "enqueue")
     drains = [call for call in calls if call.f == "drain" and call.outcome == "ok" and call.end > last_enqueue]
     if not drains:
         return KeyVerdict(None, counts, f"{text}, but {_why_undrained(calls)}, so it may still have them.")
     drain = drains[-1]
+
+    # The drain had to find only the messages that were acknowledged before it began.
     due = [enqueue for enqueue in missing if enqueue.end < drain.start]
     unknown = [call for call in calls if call.f != "enqueue" and call.outcome == "info" and call.start < drain.end]
     if any(call.f == "drain" for call in unknown):
         return KeyVerdict(None, counts, f"{text}, but a drain with an unknown outcome may have taken them.")
-    if len(due) > len(unknown):
+    if len(due) > len(unknown):  # unlike a drain, a dequeue takes at most one message
         text += f", such as {show(due[0].value)} from {client(due[0])}"
         text += f"; dequeues with unknown outcomes can have taken only {len(unknown):,}" if unknown else ""
         counts["lost"] = len(due) - len(unknown)
-        return KeyVerdict(False, counts, f"{text}.", [*due[: LOST_SHOWN - 1], due[-1], drain], "loss", due)
+        shown = [*due[: LOST_SHOWN - 1], due[-1], drain]
+        return KeyVerdict(False, counts, f"{text}.", calls=shown, anomaly="loss", affected=due)
     if len(due) < len(missing):
         return KeyVerdict(None, counts, f"{text}, but the drain began before all of them were acknowledged.")
-    if len(due) <= max(EXCUSED_MAX, EXCUSED_SHARE_MAX * total) and _were_in_flight(due, calls, drain):
+
+    # A fault cuts off a few responses even from a correct queue. Excusing more than those could hide a real loss.
+    are_few = len(due) <= max(EXCUSED_MAX, EXCUSED_SHARE_MAX * total)
+    if are_few and _were_in_flight(due, calls, drain):
         return KeyVerdict(True, counts)
     return KeyVerdict(
         None,

@@ -42,30 +42,46 @@ ANOMALIES: Final = {
 
 
 def check_isolation(calls: Sequence[Call], level: Isolation, *, has_final_reads: bool) -> KeyVerdict:
-    """Decide whether a database at this level can produce the transactions. See `Options.has_final_reads`."""
+    """Decide whether a database at this isolation level can produce the list-append transactions.
+
+    As in Elle, the lists that were read reveal the order of the appends, and so the dependencies between transactions.
+    Some anomalies show directly in the reads. The others are cycles of dependencies, and the level decides which cycles
+    are forbidden. Lost appends are reported only with `has_final_reads`, because other reads may just be stale.
+    """
     versions = Versions(calls)
     keys = versions.keys.values()
-    reads = sum(len(key.reads) for key in keys) if any(key.appends for key in keys) else 0
-    counts = {"keys": len(keys), "checked": reads}
+    has_appends = any(key.appends for key in keys)  # without any, the reads prove nothing
+    counts = {"keys": len(keys), "checked": sum(len(key.reads) for key in keys) if has_appends else 0}
     findings = [*versions.findings, *(versions.lost_appends() if has_final_reads else ())]
+
     graph = Graph(versions)
     if level == "read-committed":
+        # This level promises no snapshot, so a read may miss a write (an `rw` edge, or anti-dependency).
         edges = [edge for edge in graph.data_edges() if edge.kind != "rw"]
     else:
         findings += versions.snapshot_findings()
         edges = [*graph.data_edges(), *(graph.realtime_edges() if level == "strict-serializable" else ())]
-    cyclic = components(edges)
-    allow_skew = level == "snapshot-isolation"
-    cycles = list(graph.cycles([edge for component in cyclic for edge in component], allow_skew=allow_skew))
+    cyclic_components = components(edges)
+    cyclic_edges = [edge for component in cyclic_components for edge in component]
+    # Snapshot isolation allows write skew: a cycle with two consecutive `rw` edges.
+    is_snapshot_isolation = level == "snapshot-isolation"
+    cycles = list(graph.cycles(cyclic_edges, allow_skew=is_snapshot_isolation))
+
+    # A doubt turns a pass into "unknown". It does not excuse an anomaly.
     doubt = _repeated_append(versions)
     if cycles and calls[0].invocation.error == NOT_RECORDED:
+        # `read_history` made up the invocations, so a cycle that depends on their order is no evidence.
         cycles = [cycle for cycle in cycles if all(edge.kind != "realtime" for edge in cycle)]
         doubt = "The history has no invocations, so it does not show which transactions overlapped in real time."
     if findings or cycles:
-        return _violation(versions, level, counts, findings, [[cycle] for cycle in cycles])
+        return _violation(versions, level, counts, findings, cycle_groups=[[cycle] for cycle in cycles])
+
+    # Snapshot isolation also forbids concurrent appends to one key. Appends that nobody read must therefore have an
+    # order too, and every possible order may close a cycle.
     try:
-        if allow_skew and (alternatives := unavoidable_cycles(versions, graph, cyclic)):
-            return _violation(versions, level, counts, [], [alternatives])
+        alternatives = unavoidable_cycles(versions, graph, cyclic_components) if is_snapshot_isolation else None
+        if alternatives:
+            return _violation(versions, level, counts, findings=[], cycle_groups=[alternatives])
     except SearchExhausted:
         doubt = "The search for an order of the unread appends ran out of steps. Read every key at the end."
     return KeyVerdict(None if doubt else True, counts, doubt)
