@@ -68,32 +68,44 @@ def outage_causes(trace: Trace, outage: Outage) -> list[Cause]:
     """Return what the trace shows to have prevented writes during an outage, starting with the trigger."""
     phases = phases_between(trace, outage.since_ms, outage.until_ms)
     elected = trace.derive(leaders)
-    causes = []
-    if not elected or outage.since_ms < elected[0].ms:
-        causes.append(Cause("no leader had been elected yet", (outage.began,)))
+    # A loss of leadership is relevant if the time until the next election overlaps the outage.
     losses = [
         loss
         for loss in trace.derive(leader_losses)
         if loss.ended.ms <= outage.until_ms and (loss.successor is None or loss.successor.hlc > outage.began.hlc)
     ]
+
+    # What began the outage: there was no leader yet, the leader was lost, or it stayed but could not commit.
+    causes: list[Cause | None] = []
+    if not elected or outage.since_ms < elected[0].ms:
+        causes.append(Cause("no leader had been elected yet", (outage.began,)))
     if losses:  # the leader may have been unable to commit well before it lost its leadership
-        earlier = [phase for phase in phases if losses[0].elected.ms < phase.until_ms <= losses[0].ended.ms]
-        causes += filter(None, [leader_impairment(losses[0].elected.n, earlier)])
+        while_leading = [phase for phase in phases if losses[0].elected.ms < phase.until_ms <= losses[0].ended.ms]
+        causes.append(leader_impairment(losses[0].elected.n, while_leading))
     for loss in losses:
-        causes.append(
-            loss.cause or Cause(f"{loss.elected.n} lost its leadership, which no fault explains", (loss.ended,))
-        )
+        unexplained = Cause(f"{loss.elected.n} lost its leadership, which no fault explains", (loss.ended,))
+        causes.append(loss.cause or unexplained)
     if not causes and (leader := leader_at(trace, outage.began)):
-        cause = leader_impairment(leader, phases) or _refusal(outage) or _hung_disks(leader, phases)
-        causes += [cause] if cause is not None else []
-    if stuck := [phase for phase in phases if phase.voters and not any(map(phase.reaches_majority, phase.voters))]:
-        stuck_ms = sum(_overlap_ms(phase, outage) for phase in stuck)
-        causes.append(Cause(f"for {duration(stuck_ms)} no replica could {majority_contact(stuck)}", (stuck[0].began,)))
-    if losses and (cause := _stale_candidates(trace, outage, phases)) is not None:
-        causes.append(cause)
-    if (cause := _early_timeouts(trace, outage)) is not None:
-        causes.append(cause)
-    return list({cause.text: cause for cause in causes}.values())
+        causes.append(leader_impairment(leader, phases) or _refusal(outage) or _hung_disks(leader, phases))
+
+    # What prolonged it.
+    causes.append(_no_majority(outage, phases))
+    if losses:
+        causes.append(_stale_candidates(trace, outage, phases))
+    causes.append(_early_timeouts(trace, outage))
+
+    # Several of these checks can find the same cause.
+    by_text = {cause.text: cause for cause in causes if cause is not None}
+    return list(by_text.values())
+
+
+def _no_majority(outage: Outage, phases: Sequence[Phase]) -> Cause | None:
+    """Return a cause if for some time no replica reached a majority, so that none could have led."""
+    stuck = [phase for phase in phases if phase.voters and not any(map(phase.reaches_majority, phase.voters))]
+    if not stuck:
+        return None
+    stuck_ms = sum(_overlap_ms(phase, outage) for phase in stuck)
+    return Cause(f"for {duration(stuck_ms)} no replica could {majority_contact(stuck)}", (stuck[0].began,))
 
 
 def _early_timeouts(trace: Trace, outage: Outage) -> Cause | None:
@@ -319,10 +331,10 @@ def _slow_phases(trace: Trace, attempts: Sequence[Write]) -> list[TimedSentence]
     healthy, faulty = split_by_faults(trace, attempts)
     baseline_ms = percentile_ms(healthy, 50)
     by_phase: dict[int, list[Write]] = {}
-    for each in faulty:
-        phase = phase_at(trace, each.first.ms)
-        if each.ended is not None and each.ended.ms < phase.until_ms:
-            by_phase.setdefault(phase.since_ms, []).append(each)
+    for write in faulty:
+        phase = phase_at(trace, write.first.ms)
+        if write.ended is not None and write.ended.ms < phase.until_ms:
+            by_phase.setdefault(phase.since_ms, []).append(write)
     narration = []
     for phase in trace.derive(reachability):
         sent = by_phase.get(phase.since_ms, [])

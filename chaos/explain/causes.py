@@ -111,20 +111,27 @@ def leader_losses(trace: Trace) -> list[LeaderLoss]:
 
 
 def _loss(trace: Trace, led: Event, successor: Event | None) -> LeaderLoss | None:
-    later = [event for event in trace.kind("role") if event.hlc > led.hlc]
-    faults = [interval for interval in trace.derive(fault_intervals) if interval.fault.hlc > led.hlc]
-    step_down = next((e for e in later if (e.n, e.inc) == (led.n, led.inc) and e.get("role") != "leader"), None)
-    kill = next(
-        (interval.fault for interval in faults if interval.node_effect.is_down and interval.touches(led.n)), None
-    )
-    candidacy = None
-    if successor is not None:
-        own = (e for e in later if e.n == successor.n and e.number("term") == successor.number("term"))
-        candidacy = next((e for e in own if e.get("role") == "candidate"), successor)
+    """Find when and why a leadership ended. Return None if it lasted until the trace ended or the cluster shut down.
+
+    Args:
+        trace: The trace.
+        led: The `role` event that began the leadership.
+        successor: The `role` event that began the next one, if any.
+    """
+    later_roles = [event for event in trace.kind("role") if event.hlc > led.hlc]
+    own_roles = (event for event in later_roles if (event.n, event.inc) == (led.n, led.inc))
+    step_down = next((event for event in own_roles if event.get("role") != "leader"), None)
+    later_faults = (interval for interval in trace.derive(fault_intervals) if interval.fault.hlc > led.hlc)
+    kills = (interval.fault for interval in later_faults if interval.node_effect.is_down and interval.touches(led.n))
+    kill = next(kills, None)
+    candidacy = None if successor is None else _candidacy(successor, later_roles)
+
+    # A killed leader records no step-down, and a paused one records it late. So the earliest sign counts.
     ends = [event for event in (step_down, kill, candidacy) if event is not None]
     if not ends:
         return None
     ended = min(ends, key=lambda event: event.hlc)
+    # In a leadership transfer, the candidate records that the old leader asked it to run.
     if candidacy is not None and candidacy.text("why").startswith(f"{led.n} hands"):
         return LeaderLoss(led, ended, successor, _transfer(trace, led, candidacy))
     if ended is kill:
@@ -133,6 +140,12 @@ def _loss(trace: Trace, led: Event, successor: Event | None) -> LeaderLoss | Non
     if cause is None and successor is None and _cluster_stopped(trace, ended):
         return None
     return LeaderLoss(led, ended, successor, cause)
+
+
+def _candidacy(elected: Event, roles: list[Event]) -> Event:
+    """Return the event with which a leader became a candidate for its term, or `elected` if `roles` lacks it."""
+    in_term = (event for event in roles if event.n == elected.n and event.number("term") == elected.number("term"))
+    return next((event for event in in_term if event.get("role") == "candidate"), elected)
 
 
 def _cluster_stopped(trace: Trace, at: Event) -> bool:

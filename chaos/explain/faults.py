@@ -267,10 +267,13 @@ def faults(trace: Trace) -> list[TimedSentence]:
 
 
 def _heal(heal: Event, group: list[DescribedFault]) -> TimedSentence:
+    """Describe the end of faults that were healed together, with the evidence that they took effect."""
     names = list(dict.fromkeys(fault.name for fault in group))
-    subject = join_names(names) if len(names) == len(group) <= 2 else f"all {len(group)} faults"
+    are_few_and_distinct = len(group) <= 2 and len(names) == len(group)
+    subject = join_names(names) if are_few_and_distinct else f"all {len(group)} faults"
     text = f"{subject[0].upper()}{subject[1:]} ended after {elapsed(group[0].began, heal)}"
     cuts = [part for fault in group for part in fault.intervals if part.link_effect.cut]
+    # The byte counts show whether the cuts held. Not every backend has them.
     counted = [traffic for cut in cuts for traffic in cut.traffic if traffic.crossed is not None]
     if counted:
         crossed = sum(traffic.crossed or 0 for traffic in counted)
@@ -280,6 +283,7 @@ def _heal(heal: Event, group: list[DescribedFault]) -> TimedSentence:
         text += " the control links" if any(fault.on_agents for fault in group) else ""
         text += f" and {format_bytes(discarded)} had been discarded" if discarded else ""
     refs = [heal, *(fault.began for fault in group), *(cut.heal for cut in cuts if cut.heal is not None)]
+    # The rank puts the heal before other sentences at the same time, such as the resulting state of the network.
     return sentence_at(heal, f"{text}.{_evidence(group)}{_node_evidence(group)}", refs, rank=-1)
 
 

@@ -102,6 +102,7 @@ def explain_trace(
     is_host = is_only_host(trace, run, trace.derive(check_trace).invariants)
 
     def about_skerry(sentences: list[TimedSentence]) -> list[TimedSentence]:
+        # If Skerry only hosted the system under test, its own elections and placements are background.
         return [replace(entry, sentence=replace(entry.sentence, is_background=is_host)) for entry in sentences]
 
     entries = []
@@ -113,23 +114,34 @@ def explain_trace(
     entries = _fold_repeats(trace, sorted(entries, key=lambda entry: (entry.hlc, entry.rank)))
     if first.ms > trace.events[0].ms:
         text = f"The run began. The {elapsed(trace.events[0], first)} of the trace before it are left out."
-        entries = about_skerry([sentence_at(first, text, [first])]) + [
-            entry for entry in entries if entry.hlc >= first.hlc
-        ]
+        of_run = [entry for entry in entries if entry.hlc >= first.hlc]
+        entries = about_skerry([sentence_at(first, text, [first])]) + of_run
+
     story = [_timed(entry, zero.ms) for entry in entries]
     if history is not None and history.ok is False:
-        refs = tuple(operation.ended.ref for operation in numbered_operations(trace, run, history.affected[:REFS_MAX]))
-        story.append(Sentence(f"VIOLATED: {history.summary}", refs))
-        for cycle in history.cycles:
-            story += [Sentence(f"{step.name} is [{step.steps}]. {step.reason}", refs) for step in cycle]
+        story += _violated_history(trace, run, history)
     if system:
-        story += [
-            Sentence(f"VIOLATED {claim.reason.removesuffix('.')}.", (), at_s=claim.at_s)
-            for claim in claims
-            if claim.status == "violated" and not claim.waived
-            if history is None or claim.summary != history.summary
-        ]
+        story += _violated_claims(claims, history)
     return story + [entry.sentence for entry in about_skerry(_closing(trace, first))]
+
+
+def _violated_history(trace: Trace, run: str, history: Verdict) -> list[Sentence]:
+    """State how the clients' history violates its model, with one sentence for each step of a dependency cycle."""
+    refs = tuple(operation.ended.ref for operation in numbered_operations(trace, run, history.affected[:REFS_MAX]))
+    sentences = [Sentence(f"VIOLATED: {history.summary}", refs)]
+    for cycle in history.cycles:
+        sentences += [Sentence(f"{step.name} is [{step.steps}]. {step.reason}", refs) for step in cycle]
+    return sentences
+
+
+def _violated_claims(claims: Sequence[Claim], history: Verdict | None) -> list[Sentence]:
+    """State the violated claims, except the one about the history, which `_violated_history` tells in more detail."""
+    return [
+        Sentence(f"VIOLATED {claim.reason.removesuffix('.')}.", refs=(), at_s=claim.at_s)
+        for claim in claims
+        if claim.status == "violated" and not claim.waived
+        if history is None or claim.summary != history.summary
+    ]
 
 
 def _fold_repeats(trace: Trace, entries: list[TimedSentence]) -> list[TimedSentence]:

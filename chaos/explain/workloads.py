@@ -37,49 +37,62 @@ def _runs(trace: Trace) -> set[str]:
 
 
 def write_outcomes(trace: Trace, since_hlc: int = 0) -> list[TimedSentence]:
-    """Summarise the outcomes of the writes from `since_hlc` on. Like the metrics, count only the load, if any."""
-    load = {write.sent.text("id") for write in trace.derive(writes) if write.run and write.sent.hlc >= since_hlc}
-    others: set[str] = set()
-    outcome: dict[str, Event] = {}
-    sent: dict[str, Event] = {}
-    was_unknown: set[str] = set()
-    for event in trace.kind("op"):
-        id, phase = event.text("id"), event.get("ph")
-        if event.get("op") not in WRITES or event.hlc < since_hlc:
-            continue
-        if load and id not in load:
-            others.add(id)
-            continue
-        sent.setdefault(id, event)
-        if phase == "info":
-            was_unknown.add(id)
-        known = outcome.get(id)
-        if phase == "ok" and (known is None or known.get("ph") != "ok"):
-            outcome[id] = event
-        elif phase in ("fail", "info"):
-            outcome.setdefault(id, event)
-    if not sent:
+    """Count the writes from `since_hlc` on by their outcome, in one sentence at the end of the trace.
+
+    If a scenario generated load, only its writes are counted, so that the numbers agree with the run's metrics.
+    """
+    load_ids = {write.sent.text("id") for write in trace.derive(writes) if write.run and write.sent.hlc >= since_hlc}
+    events = [event for event in trace.kind("op") if event.get("op") in WRITES and event.hlc >= since_hlc]
+    left_out = {event.text("id") for event in events} - load_ids if load_ids else set()
+    counted = [event for event in events if event.text("id") not in left_out]
+    if not counted:
         return []
-    kinds = Counter(str(event.get("ph")) for event in outcome.values())
-    codes = Counter(e.text("code") or "no code" for e in outcome.values() if e.get("ph") == "fail")
-    rejections = f" ({', '.join(f'{code} {count}' for code, count in sorted(codes.items()))})" if codes else ""
-    provisional = sum(map(is_provisional_ack, outcome.values()))
-    whither = " to Skerry's own API" if trace.kind("member") else ""
-    text = (
-        f"{pluralise(len(sent), 'write')} {'was' if len(sent) == 1 else 'were'} sent{whither}: "
-        f"{kinds['ok']} acknowledged"
-        f"{f' ({provisional} of them provisionally)' if provisional else ''}, "
-        f"{kinds['fail']} rejected{rejections}, {kinds['info']} with an unknown outcome"
-    )
-    resolved = [id for id in was_unknown if outcome.get(id) is not None and outcome[id].get("ph") == "ok"]
-    if resolved:
+
+    # The retries of a write share its ID. It counts as acknowledged if any try was, and otherwise by its first result.
+    # The phases are Jepsen's: "ok" is acknowledged, "fail" is rejected, and "info" is an unknown outcome.
+    sent: dict[str, Event] = {}
+    outcomes: dict[str, Event] = {}
+    acknowledged: set[str] = set()
+    for event in counted:
+        id, phase = event.text("id"), event.get("ph")
+        sent.setdefault(id, event)
+        if phase == "ok" and id not in acknowledged:
+            acknowledged.add(id)
+            outcomes[id] = event
+        elif phase in ("fail", "info"):
+            outcomes.setdefault(id, event)
+
+    # A system under test has clients of its own, whose writes must not be confused with these.
+    destination = " to Skerry's own API" if trace.kind("member") else ""
+    results = list(outcomes.values())
+    text = f"{pluralise(len(sent), 'write was', 'writes were')} sent{destination}: {_outcome_counts(results)}"
+    once_unknown = {event.text("id") for event in counted if event.get("ph") == "info"}
+    if resolved := once_unknown & acknowledged:
         text += f"; {len(resolved)} of the acknowledged writes first had an unknown outcome"
-    if others:
-        text += f". This leaves out {pluralise(len(others), 'write')} outside the load, such as for setup or cleanup"
-    last = max(outcome.values() or sent.values(), key=lambda e: e.hlc)
-    shown = [event for event in outcome.values() if event.get("ph") != "ok"][:10]
-    oks = [event for event in outcome.values() if event.get("ph") == "ok"]
-    return [sentence_at(trace.events[-1], text + ".", [*oks[:1], *oks[-1:], *shown, last], rank=1)]
+    if left_out:
+        text += f". This leaves out {pluralise(len(left_out), 'write')} outside the load, such as for setup or cleanup"
+    last = max(outcomes.values() or sent.values(), key=lambda event: event.hlc)
+    return [sentence_at(trace.events[-1], text + ".", [*_examples(results), last], rank=1)]
+
+
+def _outcome_counts(results: list[Event]) -> str:
+    """Count results in words: ``7 acknowledged, 2 rejected (no-quorum 2), 1 with an unknown outcome``."""
+    phases = Counter(event.text("ph") for event in results)
+    text = f"{phases['ok']} acknowledged"
+    if provisional := sum(map(is_provisional_ack, results)):
+        text += f" ({provisional} of them provisionally)"
+    text += f", {phases['fail']} rejected"
+    codes = Counter(event.text("code") or "no code" for event in results if event.get("ph") == "fail")
+    if codes:
+        text += f" ({', '.join(f'{code} {count}' for code, count in sorted(codes.items()))})"
+    return f"{text}, {phases['info']} with an unknown outcome"
+
+
+def _examples(results: list[Event]) -> list[Event]:
+    """Choose the results to cite: the first and the last acknowledgement, and the first few failures."""
+    successes = [event for event in results if event.get("ph") == "ok"]
+    failures = [event for event in results if event.get("ph") != "ok"]
+    return [*successes[:1], *successes[-1:], *failures[:10]]
 
 
 def moves(trace: Trace) -> list[TimedSentence]:
@@ -322,29 +335,41 @@ def workload_summary(trace: Trace, since_s: float) -> str:
 
 
 def disruption(trace: Trace, since_s: float) -> str:
-    """Summarise the lost nodes and their workloads since a Unix time. Return "" if there were none."""
-    lost = {e.text("node"): e for e in trace.derive(node_changes) if e.get("do") == "lost" and e.t >= since_s}
-    expiries = [e for e in trace.kind("lease") if e.get("do") == "expire" and e.t >= since_s]
-    told = []
-    if fenced := sum(max(0, event.number("fenced")) for event in expiries):
-        told.append(f"{pluralise(fenced, 'workload was', 'workloads were')} fenced")
+    """Summarise the fenced workloads, lost nodes and moved allocations since a Unix time. Return "" without any."""
+    changes = trace.derive(node_changes)
+    lost = {event.text("node") for event in changes if event.get("do") == "lost" and event.t >= since_s}
+    expiries = [event for event in trace.kind("lease") if event.get("do") == "expire" and event.t >= since_s]
+    # A node fences its workloads by itself when its lease expires, whether or not the cluster declares it lost.
+    fenced = sum(max(0, event.number("fenced")) for event in expiries)
+    clauses = []
+    if fenced:
+        clauses.append(f"{pluralise(fenced, 'workload was', 'workloads were')} fenced")
     if lost:
-        told.append(f"{join_some(sorted(lost), NODES_MAX, ', ')} {'was' if len(lost) == 1 else 'were'} declared lost")
-    moved = [
-        (older, newer)
-        for older, newer in (successions(trace) if lost else [])
-        if older.node in lost and older.node != newer.node and newer.started.t >= since_s
-    ]
-    if moved:
-        text = f"{pluralise(len(moved), 'allocation')} moved"
-        if gap := max(max(0, gap_ms(older, newer) or 0) for older, newer in moved):
-            text += f", after up to {duration(gap)} without running"
-        if overlap := max(overlap_ms(older, newer) for older, newer in moved):
-            text += f", and ran twice for up to {duration(overlap)}"
-            if all(older.replaceable for older, newer in moved if overlap_ms(older, newer)):
-                text += ", which on_disconnect: replace allows"
-        told.append(text)
-    return f"Nodes: {'; '.join(told)}." if told else ""
+        verb = "was" if len(lost) == 1 else "were"
+        clauses.append(f"{join_some(sorted(lost), NODES_MAX, ', ')} {verb} declared lost")
+        moved = [
+            (older, newer)
+            for older, newer in successions(trace)
+            if older.node in lost and older.node != newer.node and newer.started.t >= since_s
+        ]
+        if moved:
+            clauses.append(_describe_moved(moved))
+    return f"Nodes: {'; '.join(clauses)}." if clauses else ""
+
+
+def _describe_moved(moved: list[tuple[Attempt, Attempt]]) -> str:
+    """Count the pairs of an attempt and its replacement, with the longest time that neither ran, or that both ran."""
+    longest_gap_ms = max(gap_ms(older, newer) or 0 for older, newer in moved)
+    longest_overlap_ms = max(overlap_ms(older, newer) for older, newer in moved)
+    text = f"{pluralise(len(moved), 'allocation')} moved"
+    if longest_gap_ms > 0:
+        text += f", after up to {duration(longest_gap_ms)} without running"
+    if longest_overlap_ms:
+        text += f", and ran twice for up to {duration(longest_overlap_ms)}"
+        # Two copies at once look like a violation, so say when the job has accepted that.
+        if all(older.replaceable for older, newer in moved if overlap_ms(older, newer)):
+            text += ", which on_disconnect: replace allows"
+    return text
 
 
 def _replacement(node: str, job: str, pairs: list[tuple[Attempt, Attempt]]) -> TimedSentence:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial, reduce
 from itertools import count, groupby, product
@@ -98,6 +98,7 @@ class Engine:
     Attributes:
         proofs: What each fault did to workloads, by the fault's ID.
         delay_s: How long the schedule has stood still while faults waited to begin.
+        untriggered: A description of each fault whose trigger never fired.
     """
 
     def __init__(
@@ -114,6 +115,7 @@ class Engine:
     ) -> None:
         self.proofs: dict[str, Proof] = {}
         self.delay_s = 0.0
+        self.untriggered: list[str] = []
         self.first_leader: str | None = None
         """The leader at the first injection, if that selected replicas by role."""
         self._keep_majority = keep_majority
@@ -122,7 +124,6 @@ class Engine:
         self._admitted: list[_Active] = []
         """Every fault that was not skipped, also after its heal."""
         self._skipped: list[str] = []
-        self._untriggered: list[str] = []
         if members is None and backend.workloads is not None:
             members = MemberWatcher(backend.workloads, (), {}, backend.tracer, run)
         self._members = members
@@ -135,11 +136,16 @@ class Engine:
         self._node_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     @property
+    def active_ids(self) -> Collection[str]:
+        """The IDs of the faults that are being injected, are in effect or are being healed."""
+        return self._active.keys()
+
+    @property
     def unproven(self) -> list[str]:
         """Describe the faults that never began, touched nothing or lapsed. A run with such a fault cannot pass."""
         problems = [problem for proof in self.proofs.values() if (problem := proof.problem)]
         all_skipped = ["every fault was skipped to keep a majority"] if self._skipped and not self.proofs else []
-        return [*problems, *self._untriggered, *all_skipped]
+        return [*problems, *self.untriggered, *all_skipped]
 
     @property
     def notes(self) -> list[str]:
@@ -222,90 +228,18 @@ class Engine:
         Raises:
             SkerryError: A step failed. The faults that are active stay so until `heal_all`.
         """
-        origin_s = _now_s()
-        begun = {at_s: asyncio.Event() for at_s in _by_start(schedule)}
-
-        def tell(at_s: float, text: str) -> None:
-            # The real time, which is later than planned if a role was slow to appear or the machine is busy.
-            say(f"{round(at_s - origin_s, 2):g} s: {text}")
-
-        self._report = lambda text: tell(_now_s(), text)
-
-        async def reach(at_s: float) -> None:
-            await asyncio.sleep(origin_s + at_s - _now_s())
-            for start_s, event in begun.items():
-                if round(at_s - start_s, 6) > 0:
-                    await event.wait()
-            if self.delay_s:
-                await asyncio.sleep(origin_s + at_s + self.delay_s - _now_s())
-
-        async def start_on_time(at_s: float, faults: list[ScheduledFault]) -> None:
-            def postpone_if_late(tolerance_s: float = LATE_S) -> None:
-                if _now_s() > origin_s + at_s + self.delay_s + tolerance_s:
-                    self.delay_s = _now_s() - origin_s - at_s
-
-            await reach(at_s)
-            await asyncio.sleep(0)  # let the heals that are due at the same time begin first
-            started = await start(faults, postpone_if_late)
-            shortest_s = min(fault.end_s for fault in faults) - at_s
-            postpone_if_late(max(LATE_S, INJECTION_SHARE_MAX * shortest_s))
-            begun[at_s].set()
-            await _all(end_on_time(fault) for fault in started)
-
-        async def start(faults: list[ScheduledFault], on_begin: Callable[[], None]) -> list[ScheduledFault]:
-            with _blaming(faults, "injected"):
-                descriptions = await self._inject_together(faults, on_begin)
-            for fault, description in zip(faults, descriptions, strict=True):
-                tell(self._active[fault.id].proof.injecting_s if fault.id in self._active else _now_s(), description)
-            if started := [fault for fault in faults if fault.id in self._active]:
-                on_change(True)
-            return started
-
-        async def start_on_trigger(fault: ScheduledFault, name: str) -> None:
-            assert self._backend.events is not None, "every backend that runs scenarios has a trace"
-            await asyncio.sleep(origin_s + fault.start_s - _now_s())
-            subject = await wait_for_trigger(self._backend.events, TRIGGERS[name], self._run, fault.wait_s)
-            if subject is None:
-                period = f"between {fault.start_s:g} s and {fault.start_s + fault.wait_s:g} s"
-                self._untriggered.append(f"{fault.step.fault} never began: there was no {name} {period}")
-                return
-            tell(_now_s(), f"trigger {name}: {subject}")
-            at_s, duration_s = _now_s() - origin_s, fault.end_s - fault.start_s
-            aimed = ScheduledFault(fault.id, fault.step.aimed_at(subject), at_s, at_s + duration_s)
-            if await start([aimed], lambda: None):
-                await asyncio.sleep(self.proofs[fault.id].began_s + duration_s - _now_s())
-                await end(aimed)
-
-        async def end_on_time(fault: ScheduledFault) -> None:
-            await reach(fault.end_s)
-            for successor in schedule:
-                if self._must_outlast(fault, successor):
-                    await begun[successor.start_s].wait()
-            await end(fault)
-
-        async def end(fault: ScheduledFault) -> None:
-            await self.wait_for_activity(fault.id)
-            with _blaming([fault], "healed"):
-                await self.heal(fault.id)
-                if not self._active:
-                    on_change(False)
-                await self.proofs[fault.id].confirm_starts(self._backend.workloads)
-            tell(_now_s(), self.proofs[fault.id].ending)
-            for line in self.proofs[fault.id].disk_lines:
-                say(line)
-            if self._members is not None and self._members.jobs and self.proofs[fault.id].stopped:
-                await self._members.refresh(probe=False)  # so that a restarted member's uptime counts from now
-
-        timed = [start_on_time(at_s, faults) for at_s, faults in _by_start(schedule).items()]
-        await _all([*timed, *(start_on_trigger(fault, fault.step.on) for fault in schedule if fault.step.on)])
-
-    def _must_outlast(self, fault: ScheduledFault, successor: ScheduledFault) -> bool:
-        """Return whether a hung or failing disk ends just as members are killed. No sync may succeed in between."""
-        if not fault.step.workloads_only or successor.step.on or round(successor.start_s - fault.end_s, 6):
-            return False
-        if self._keep_majority and successor.step.target != fault.step.target:  # the overlap could get it skipped
-            return False
-        return fault.step.definition.stops_syncs and successor.step.definition.effect().is_down
+        runner = _ScheduleRunner(
+            engine=self,
+            backend=self._backend,
+            members=self._members,
+            run_id=self._run,
+            keep_majority=self._keep_majority,
+            schedule=schedule,
+            say=say,
+            on_change=on_change,
+        )
+        self._report = runner.announce
+        await runner.run()
 
     async def inject(self, scheduled: ScheduledFault) -> str:
         """Inject a fault and return a description of it, such as ``partition n1 | n2, n3``.
@@ -313,65 +247,84 @@ class Engine:
         Raises:
             SkerryError: The fault is invalid or unsupported, a selector matches nothing, or the backend failed.
         """
-        return (await self._inject_together([scheduled], lambda: None))[0]
+        return (await self.inject_together([scheduled]))[0]
 
-    async def _inject_together(self, faults: Sequence[ScheduledFault], on_begin: Callable[[], None]) -> list[str]:
-        """Resolve all faults against the same roles, call `on_begin`, and inject them. Return their descriptions."""
+    async def inject_together(
+        self, faults: Sequence[ScheduledFault], on_begin: Callable[[], None] = lambda: None
+    ) -> list[str]:
+        """Inject faults that start at the same time. Return a description of each, including the skipped ones.
+
+        All selectors are resolved before any fault takes effect, so ``leader`` means the same replica in all of them.
+        `on_begin` is called once there is nothing left to wait for, just before the first effect.
+        """
         for scheduled in faults:
             check_fault(scheduled.step, scheduled.id)
             if scheduled.step.on:
                 raise ScenarioInvalid(f"fault {scheduled.id} has a trigger, which only a scenario can wait for")
         self._check_supported(faults)
         if self._keep_majority:
-            # A fault that is being healed still takes its members away, but not for long.
+            # A fault that is being healed still counts against the majority. Wait for it rather than skip a new one.
             await _all(self.heal(id) for id, active in list(self._active.items()) if active.ending.is_set())
+
+        resolved, roles = await self._resolve(faults)
+        if any(fault.step.destroys_replica_data for fault in faults):  # so that a refused one is never traced
+            await self._check_supervised([fault for fault in resolved if not fault.workloads_only])
+        admitted, descriptions = self._admit(resolved, roles.voters)
+        node_faults = [active.fault for active in admitted.values() if active.fault.effect is None]
+        await self._wait_for_heals({node for fault in node_faults for node in fault.nodes})
+
+        on_begin()
+        for stage in _injection_stages([fault for fault in faults if fault.id in admitted]):
+            await _all(self._inject(admitted[fault.id], planned=fault.step.t) for fault in stage)
+        if self._backend.workloads is not None:
+            for active in admitted.values():
+                active.proof.miss(self._backend.workloads.unreached(roles.agents))
+        return descriptions
+
+    async def _resolve(self, faults: Sequence[ScheduledFault]) -> tuple[Sequence[ResolvedFault], Roles]:
+        """Resolve the faults' selectors against the cluster as it is now. Also return the roles that were used."""
         members = await self._current_members(faults)
         selects_by_role = any(uses_leader(scheduled.step) for scheduled in faults)
         roles = await self._status.known_roles(refresh_leader=selects_by_role)
         if selects_by_role and not self.proofs:
             self.first_leader = roles.leader
         matrix = await self._matrix(faults)
-        if repeated := [scheduled.id for scheduled in faults if scheduled.id in self._active]:
-            raise ScenarioInvalid(f"fault {repeated[0]} is already active")
-        current = [active.fault for active in self._active.values()]
-        faulty = tuple(node for fault in current for node in (fault.disabled if fault.is_admin else fault.nodes))
+        for scheduled in faults:
+            if scheduled.id in self._active:
+                raise ScenarioInvalid(f"fault {scheduled.id} is already active")
+        # A selector that has a choice, such as `follower`, prefers the members with the fewest active faults.
+        faulty: list[str] = []
+        for active in self._active.values():
+            faulty += active.fault.disabled if active.fault.is_admin else active.fault.nodes
         jobs = self._members.patterns if self._members is not None else ()
-        resolved = resolve_together(
-            faults, replace(roles, faulty=faulty, members=members, jobs=jobs), matrix, self._rng
-        )
-        if any(fault.step.destroys_replica_data for fault in faults):  # so that a refused one is never traced
-            await self._check_supervised([fault for fault in resolved if not fault.workloads_only])
+        roles = replace(roles, faulty=tuple(faulty), members=members, jobs=jobs)
+        return resolve_together(faults, roles, matrix, self._rng), roles
+
+    def _admit(self, faults: Sequence[ResolvedFault], voters: tuple[str, ...]) -> tuple[dict[str, _Active], list[str]]:
+        """Add faults to the table without applying them. With `keep_majority`, skip any that would leave no majority.
+
+        Returns:
+            The new entries by ID, and a description of each of `faults`.
+        """
         has_system = self._members is not None and bool(self._members.jobs)
-        started: dict[str, _Active] = {}
+        # A member that a command has removed stays away after the heal.
+        removals = [active.fault for active in self._admitted if active.fault.removes]
+        admitted: dict[str, _Active] = {}
         descriptions = []
-        for fault in resolved:
-            if not fault.nodes and not fault.is_admin:
+        for fault in faults:
+            if not fault.nodes and not fault.is_admin:  # it acts on a machine that is not in the cluster yet
                 fault = replace(fault, groups=[(self._simulator.take_spare(),)])
-            together = [*(active.fault for active in (self._active | started).values()), fault]
-            together += [active.fault for active in self._admitted if active.fault.removes]
-            if self._keep_majority and not keeps_majority(together, roles.voters, self._system_members()):
+            others = [active.fault for active in (self._active | admitted).values()]
+            if self._keep_majority and not keeps_majority([*others, fault, *removals], voters, self._system_members()):
                 self._skipped.append(f"skipped to keep a majority: {fault.description}")
                 descriptions.append(self._skipped[-1])
             else:
-                started[fault.id] = _Active(fault, f"{self._run}-{fault.id}", Proof(fault, has_system))
+                admitted[fault.id] = _Active(fault, name=f"{self._run}-{fault.id}", proof=Proof(fault, has_system))
                 descriptions.append(fault.description)
-        self.proofs |= {id: active.proof for id, active in started.items()}
-        self._active |= started
-        self._admitted += started.values()
-        await self._wait_for_heals(
-            {node for active in started.values() if active.fault.effect is None for node in active.fault.nodes}
-        )
-        on_begin()
-        # Faults on workloads go first, because they need the agents that the other faults may stop. Commands
-        # precede those, because they need their allocations.
-        admitted = [fault for fault in faults if fault.id in started]
-        for turn in ((True, True), (False, True), (False, False)):
-            steps = [fault for fault in admitted if (fault.step.is_admin, fault.step.workloads_only) == turn]
-            await _all(self._inject(started[fault.id], fault.step.t) for fault in steps)
-        if self._backend.workloads is not None:
-            for active in started.values():
-                active.proof.miss(self._backend.workloads.unreached(roles.agents))
-        return descriptions
+        self.proofs |= {id: active.proof for id, active in admitted.items()}
+        self._active |= admitted
+        self._admitted += admitted.values()
+        return admitted, descriptions
 
     async def _wait_for_heals(self, nodes: set[str]) -> None:
         """Wait for the heals under way on these nodes. A node takes no new effect until its process has started."""
@@ -391,7 +344,7 @@ class Engine:
         return [member for member in self._members.members if job_of(member.id) in self._members.jobs]
 
     def during(self, since_s: float) -> list[ResolvedFault]:
-        """See `OtherFaults.during`."""
+        """Return the faults that were active at any time since `since_s`, except updates. Implements `OtherFaults`."""
         begun = (active for active in self._admitted if active.proof.injecting_s)
         recent = (active.fault for active in begun if not active.ending.is_set() or active.proof.ended_s >= since_s)
         return [fault for fault in recent if not isinstance(fault.definition, Apply)]
@@ -415,7 +368,7 @@ class Engine:
             active.proof.ended_s = active.proof.ended_s or _now_s()
             await active.activity.end()
         async with active.busy:
-            if self._active.get(id) is not active:
+            if self._active.get(id) is not active:  # a concurrent call has healed it
                 return None
             active.ending.set()
             if active.activity is None:
@@ -435,15 +388,15 @@ class Engine:
     async def heal_all(self) -> list[str]:
         """Heal every active fault, continuing after errors. Return the errors."""
 
-        async def attempt(id: str, description: str) -> list[str]:
+        async def attempt(id: str, description: str) -> str | None:
             try:
                 await self.heal(id)
             except (SkerryError, OSError, TimeoutError) as error:
-                return [f"{description}: {error}"]
-            return []
+                return f"{description}: {error}"
+            return None
 
         failures = await _all([attempt(id, active.fault.description) for id, active in self._active.items()])
-        return [failure for of_fault in failures for failure in of_fault]
+        return [failure for failure in failures if failure is not None]
 
     async def _current_members(self, faults: Sequence[ScheduledFault]) -> tuple[Member, ...]:
         selectors = [selector for fault in faults for selector in fault.step.selectors]
@@ -498,6 +451,7 @@ class Engine:
             await task
 
     async def _apply(self, active: _Active, phase: str) -> None:
+        """Trace a fault, and hand its effect to the part of the backend that controls its kind of target."""
         fault, workloads = active.fault, self._backend.workloads
         active.phase, active.effective_since_s = phase, None
         self._trace_fault(active)
@@ -520,8 +474,9 @@ class Engine:
         active.effective_since_s = _now_s()
 
     async def _undo(self, active: _Active) -> None:
+        """Remove a fault's current effect, collect the evidence of what it did, and trace the heal."""
         fault, healing_s = active.fault, _now_s()
-        if active.phase is None:
+        if active.phase is None:  # it was never applied, or is a flap between two cuts
             return
         traffic: Sequence[LinkTraffic] = ()
         evidence = None
@@ -604,7 +559,8 @@ class Engine:
             await (self._apply(active, f"{active.name}-{number + 1}") if flaps else self._impair(active, active.name))
 
     def _trace_fault(self, active: _Active) -> None:
-        fault, whole = active.fault, active if _flaps(active.fault) else active.parent
+        fault = active.fault
+        whole = active if _flaps(fault) else active.parent  # each cut is traced as a part of its flap
         fields = {
             "node_effect": fault.definition.effect(),
             "action": fault.definition.action(),
@@ -625,6 +581,7 @@ class Engine:
     def _trace_heal(
         self, active: _Active, healing_s: float, traffic: Sequence[LinkTraffic], evidence: Evidence | None
     ) -> None:
+        """Emit a `heal` event for each target. `healing_s` is the loop time at which the heal began."""
         fault = active.fault
         whole_ms = 0 if active.effective_since_s is None else int(1000 * (healing_s - active.effective_since_s))
         fields: dict[str, Any] = {"whole_ms": whole_ms, "healing_ms": int(1000 * (_now_s() - healing_s)) + 1}
@@ -646,6 +603,127 @@ class Engine:
         self._backend.tracer.emit(event, id=f"{active.phase}:{target}", kind=kind, target=target, **fields)
 
 
+@dataclass(kw_only=True)
+class _ScheduleRunner:
+    """Decide when each fault of a schedule begins and ends. See `Engine.run`.
+
+    Times in the schedule count from the creation of this object. A late start increases `Engine.delay_s`, which
+    postpones every later start and heal. Faults with a trigger neither cause nor follow that delay.
+    """
+
+    engine: Engine
+    backend: Backend
+    members: MemberWatcher | None
+    run_id: str
+    keep_majority: bool
+    schedule: Sequence[ScheduledFault]
+    say: Callable[[str], None]
+    on_change: Callable[[bool], None]
+
+    def __post_init__(self) -> None:
+        self._origin_s = _now_s()
+        self._begun = {at_s: asyncio.Event() for at_s in _by_start(self.schedule)}
+        """For each start time, an event that is set once its faults have been injected."""
+
+    async def run(self) -> None:
+        timed = [self._run_timed(at_s, faults) for at_s, faults in _by_start(self.schedule).items()]
+        triggered = [self._run_triggered(fault, fault.step.on) for fault in self.schedule if fault.step.on]
+        await _all([*timed, *triggered])
+
+    def announce(self, text: str, loop_time_s: float | None = None) -> None:
+        """Report an event with its actual time, which can be later than planned. The default is now."""
+        elapsed_s = (_now_s() if loop_time_s is None else loop_time_s) - self._origin_s
+        self.say(f"{round(elapsed_s, 2):g} s: {text}")
+
+    async def _run_timed(self, at_s: float, faults: list[ScheduledFault]) -> None:
+        """Inject the faults that start at `at_s`, and heal each at its end."""
+        await self._wait_until(at_s)
+        await asyncio.sleep(0)  # let the heals that are due at the same time begin first
+        started = await self._start(faults, on_begin=lambda: self._postpone_if_late(at_s, tolerance_s=LATE_S))
+        # The injection itself may have used up much of a short fault's duration.
+        shortest_s = min(fault.end_s for fault in faults) - at_s
+        self._postpone_if_late(at_s, tolerance_s=max(LATE_S, INJECTION_SHARE_MAX * shortest_s))
+        self._begun[at_s].set()
+        await _all(self._end_on_time(fault) for fault in started)
+
+    async def _run_triggered(self, fault: ScheduledFault, trigger: str) -> None:
+        """Inject a fault when its trigger fires, and heal it after its duration."""
+        assert self.backend.events is not None, "every backend that runs scenarios has a trace"
+        await asyncio.sleep(self._origin_s + fault.start_s - _now_s())
+        subject = await wait_for_trigger(self.backend.events, TRIGGERS[trigger], self.run_id, fault.wait_s)
+        if subject is None:
+            period = f"between {fault.start_s:g} s and {fault.start_s + fault.wait_s:g} s"
+            self.engine.untriggered.append(f"{fault.step.fault} never began: there was no {trigger} {period}")
+            return
+        self.announce(f"trigger {trigger}: {subject}")
+        at_s = _now_s() - self._origin_s
+        duration_s = fault.end_s - fault.start_s
+        aimed = ScheduledFault(fault.id, fault.step.aimed_at(subject), start_s=at_s, end_s=at_s + duration_s)
+        if await self._start([aimed], on_begin=lambda: None):
+            await asyncio.sleep(self.engine.proofs[fault.id].began_s + duration_s - _now_s())
+            await self._end(aimed)
+
+    async def _wait_until(self, at_s: float) -> None:
+        """Wait for a time in the schedule, plus the delay that earlier faults have caused."""
+        await asyncio.sleep(self._origin_s + at_s - _now_s())
+        # The delay is known only once all earlier faults have begun.
+        for start_s, begun in self._begun.items():
+            if round(at_s - start_s, 6) > 0:  # rounded, because an end time is a sum of floats
+                await begun.wait()
+        if self.engine.delay_s:
+            await asyncio.sleep(self._origin_s + at_s + self.engine.delay_s - _now_s())
+
+    def _postpone_if_late(self, at_s: float, *, tolerance_s: float) -> None:
+        if _now_s() > self._origin_s + at_s + self.engine.delay_s + tolerance_s:
+            self.engine.delay_s = _now_s() - self._origin_s - at_s
+
+    async def _start(self, faults: list[ScheduledFault], on_begin: Callable[[], None]) -> list[ScheduledFault]:
+        """Inject and announce faults. Return the faults that were not skipped."""
+        with _blaming(faults, "injected"):
+            descriptions = await self.engine.inject_together(faults, on_begin)
+        started = []
+        for fault, description in zip(faults, descriptions, strict=True):
+            if fault.id in self.engine.active_ids:
+                started.append(fault)
+                self.announce(description, self.engine.proofs[fault.id].injecting_s)
+            else:
+                self.announce(description)
+        if started:
+            self.on_change(True)
+        return started
+
+    async def _end_on_time(self, fault: ScheduledFault) -> None:
+        await self._wait_until(fault.end_s)
+        for successor in self.schedule:
+            if self._must_outlast(fault, successor):
+                await self._begun[successor.start_s].wait()
+        await self._end(fault)
+
+    def _must_outlast(self, fault: ScheduledFault, successor: ScheduledFault) -> bool:
+        """Return whether a hung or failing disk ends just as members are killed. No sync may succeed in between."""
+        follows_directly = not successor.step.on and round(successor.start_s - fault.end_s, 6) == 0
+        if not fault.step.workloads_only or not follows_directly:
+            return False
+        if self.keep_majority and successor.step.target != fault.step.target:  # the overlap could get it skipped
+            return False
+        return fault.step.definition.stops_syncs and successor.step.definition.effect().is_down
+
+    async def _end(self, fault: ScheduledFault) -> None:
+        """Heal a fault, wait for the allocations that it took down to start, and announce the outcome."""
+        proof = self.engine.proofs[fault.id]
+        await self.engine.wait_for_activity(fault.id)
+        with _blaming([fault], "healed"):
+            await self.engine.heal(fault.id)
+            if not self.engine.active_ids:
+                self.on_change(False)
+            await proof.confirm_starts(self.backend.workloads)
+        self.announce(proof.ending)
+        for line in proof.disk_lines:
+            self.say(line)
+        if self.members is not None and self.members.jobs and proof.stopped:
+            await self.members.refresh(probe=False)  # so that a restarted member's uptime counts from now
+
+
 @dataclass
 class _Control:
     """Implements `Control`."""
@@ -661,6 +739,18 @@ class _Control:
 
     async def heal(self) -> None:
         await self.engine.heal_parts(self.parent)
+
+
+def _injection_stages(faults: Sequence[ScheduledFault]) -> list[list[ScheduledFault]]:
+    """Group simultaneous faults into stages, so that no fault takes away what a later stage needs.
+
+    Commands go first, because they need their allocations. Faults on workloads follow, because they need the agents
+    that the faults on nodes may stop.
+    """
+    commands = [fault for fault in faults if fault.step.is_admin]
+    on_workloads = [fault for fault in faults if fault.step.workloads_only and not fault.step.is_admin]
+    on_nodes = [fault for fault in faults if not fault.step.workloads_only]
+    return [commands, on_workloads, on_nodes]
 
 
 def _flaps(fault: ResolvedFault) -> bool:
@@ -699,9 +789,8 @@ def _blaming(faults: Sequence[ScheduledFault], action: str) -> Iterator[None]:
     except SkerryError as error:
         kinds = " and ".join(dict.fromkeys(str(scheduled.step.fault) for scheduled in faults))
         message = f"{kinds} at {faults[0].start_s:g} s could not be {action}: {error.message}"
-        raise (SelectorUnresolved if isinstance(error, SelectorUnresolved) else ChaosError)(
-            message, hint=error.hint
-        ) from error
+        error_type = SelectorUnresolved if isinstance(error, SelectorUnresolved) else ChaosError
+        raise error_type(message, hint=error.hint) from error
 
 
 async def _all(work: Iterable[Awaitable[T]]) -> list[T]:

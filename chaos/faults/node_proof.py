@@ -6,7 +6,11 @@ from cluster.faults.effects import ClockReading, NodeAction, NodeEffect, NodeEvi
 
 
 def why_unproven(effect: NodeEffect, action: NodeAction, evidence: NodeEvidence) -> str:
-    """Return why the evidence does not show that the fault took effect, or ""."""
+    """Return why a node's evidence does not show that the fault took effect, or "".
+
+    Each thing that the fault asked for must appear in the evidence. For example, a slow disk tests nothing if the node
+    never synced.
+    """
     if evidence.lapsed:
         return "it was not in place throughout"
     if effect.skews_clock and not evidence.clocks:
@@ -17,9 +21,10 @@ def why_unproven(effect: NodeEffect, action: NodeAction, evidence: NodeEvidence)
         return "it synced nothing"
     if effect.disk_full and not evidence.refused_writes:
         return "it needed no new snapshot or log segment"
-    if effect.powered_off and action == NodeAction() and evidence.unsynced_files is None:
+    is_plain_power_cut = effect.powered_off and action == NodeAction()
+    if is_plain_power_cut and evidence.unsynced_files is None:
         return "its disk did not lose power"
-    if evidence.written_back:
+    if evidence.written_back:  # the power cut could then not reveal a missing sync
         return "Linux's timer or a `sync` on this machine wrote its disk back at or after its last write"
     if (action.wipe and not evidence.erased_files) or (action.flip_bit and not evidence.flipped_bit):
         return "no file was changed"

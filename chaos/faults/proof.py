@@ -77,6 +77,7 @@ class Proof:
         self._on_host: set[str] = set()
         self._members_on_host: set[str] = set()
         self._ends = {end for pair in fault.workload_links for end in pair}
+        """The nodes and allocations at either end of the fault's links between workloads."""
         self._missed: list[str] = []
 
     def add(self, evidence: Evidence) -> None:
@@ -205,37 +206,56 @@ class Proof:
 
     @property
     def problem(self) -> str:
-        """Why the healed fault proves nothing, or ""."""
+        """Why the healed fault proves nothing, or "". A run cannot pass if one of its faults has a problem."""
         if not self.healed:
             return ""
-        if self.is_admin:
+        if self.is_admin:  # a command or an update has no counters, only outcomes
             has_failed = any(outcome.status != "ok" for outcome in self.outcomes) or not self.outcomes
             return f"{self.description} did not succeed" if has_failed else ""
         if failures := failed_starts(self.down):
             return f"after {self.description}, {failures}"
+        return self._node_problem() or self._coverage_problem() or self._disk_problem() or self._count_problem()
+
+    def _node_problem(self) -> str:
+        """Check that a fault on the clocks or disks of replicas or agents took effect."""
         if self.undamaged:
             return f"{self.description} found too little data to damage on {list_names(self.undamaged)}"
+        definition = self._fault.definition
         for node, evidence in sorted(self.nodes.items()):
-            if why := why_unproven(self._fault.definition.effect(), self._fault.definition.action(), evidence):
+            if why := why_unproven(definition.effect(), definition.action(), evidence):
                 return f"{self.description} is not proven for {node}: {why}"
+        # A power cut counts if at least one of its nodes had something to lose.
         if self.nodes and all(evidence.is_idle for evidence in self.nodes.values()):
             return f"{self.description} is not proven for {list_names(sorted(self.nodes))}: {NO_WRITE}"
-        if self._lapse and (self._fault.workloads_only or self._has_system or self.touched):
+        return ""
+
+    def _coverage_problem(self) -> str:
+        """Check that the fault covered all of its workloads, for its whole duration."""
+        workloads_matter = self._fault.workloads_only or self._has_system or self.touched
+        if self._lapse and workloads_matter:
             return self._lapse
-        # A system is ready only if none of its allocations is on such a node.
+        # A system is ready only if none of its allocations is on a node that faults cannot reach.
         if self._ends.intersection(self._missed) and self._fault.workloads_only and not self._has_system:
             return f"{self.description} is incomplete: {self._gap}"
+        return ""
+
+    def _disk_problem(self) -> str:
+        """Check that a fault on the disks of allocations failed on none of them, and affected at least one."""
         for allocation, proof in sorted(self._disks.items()):
             if proof.problem:
                 return f"{self.description} is not proven for {member_name(allocation)}: {proof.problem}"
         if self._disks and not self._proven:
             return self._not_proven_for(sorted(self._disks))
+        return ""
+
+    def _count_problem(self) -> str:
+        """Check that the fault affected some packets, processes or syncs of workloads, if it had to."""
         if self.touched or self._disks:
             return self._not_proven_for(self._unproven_parts)
         if not self._fault.workloads_only:
             if self._has_system and self._ends:
                 return f"{self.description} touched nothing of the system: it affected only control links"
-            return ""
+            return ""  # it tests Skerry itself, and `idle_cuts` judges its control links
         cause = "no packet was sent on its links" if self._fault.effect else "no process was running"
         if self._fault.definition.on_syncs:
             cause = NO_SYNC
@@ -282,6 +302,7 @@ class Proof:
 
     @property
     def _lapse(self) -> str:
+        """How workloads may have escaped the fault, or ""."""
         if self.failure:
             return f"{self.description} was not applied to workloads: {self.failure}"
         if self._members_on_host:
@@ -305,24 +326,34 @@ def idle_cuts(trace: Trace, proofs: Iterable[Proof]) -> tuple[list[str], list[st
         The reasons why the run cannot pass, and notes. An agent uses one replica at a time, so a fault that only cuts
         agents from some of the replicas can meet no traffic by design. It gets a note.
     """
-    arrived: defaultdict[str, Counter[Pair]] = defaultdict(Counter)
-    for fault in trace.derive(fault_intervals):
-        if fault.link_effect.cut or fault.link_effect.loss:
-            for traffic in fault.traffic:
-                if traffic.dropped_bytes is not None:
-                    phase = fault.fault.text("id").partition(":")[0]
-                    arrived[phase][traffic.link] += traffic.dropped_bytes + (traffic.crossed or 0)
+    arrived = _arrived_bytes(trace)
     problems: list[str] = []
     notes: list[str] = []
     replicas = set(trace.voters)
     for proof in proofs:
-        counted = [item for phase in proof.phases for item in arrived[phase].items()]
-        busy = {end for link, size in counted if size for end in link}
-        if counted and not busy and not proof.touched:
-            only_agents = not any(replicas.issuperset(link) for link in proof.control_links)
-            spared = replicas.difference(*proof.control_links)
+        counted = [(link, size) for phase in proof.phases for link, size in arrived[phase].items()]
+        busy_nodes = {node for link, size in counted if size for node in link}
+        idle_nodes = {node for link, _ in counted for node in link} - busy_nodes
+        if counted and not busy_nodes and not proof.touched:
+            cuts_only_agents = not any(replicas.issuperset(link) for link in proof.control_links)
+            spared_replicas = replicas.difference(*proof.control_links)
             text = f"{proof.description} touched nothing: no traffic was sent on its links"
-            (notes if only_agents and spared else problems).append(text)
-        elif note := proof.describe_idle({end for link, _ in counted for end in link} - busy):
+            if cuts_only_agents and spared_replicas:
+                notes.append(text)
+            else:
+                problems.append(text)
+        elif note := proof.describe_idle(idle_nodes):
             notes.append(note)
     return problems, notes
+
+
+def _arrived_bytes(trace: Trace) -> defaultdict[str, Counter[Pair]]:
+    """Return the bytes that arrived at each cut or lossy link, dropped or not, by the names in `Proof.phases`."""
+    arrived: defaultdict[str, Counter[Pair]] = defaultdict(Counter)
+    for interval in trace.derive(fault_intervals):
+        if interval.link_effect.cut or interval.link_effect.loss:
+            for traffic in interval.traffic:
+                if traffic.dropped_bytes is not None:
+                    phase = interval.fault.text("id").partition(":")[0]  # the ID is PHASE:TARGET
+                    arrived[phase][traffic.link] += traffic.dropped_bytes + (traffic.crossed or 0)
+    return arrived

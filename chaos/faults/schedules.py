@@ -32,6 +32,7 @@ SHORT_MS: Final = (50, 1_000)
 """The range of a short fault's duration."""
 DRAWS_MAX: Final = 200
 BY_ROLE_SHARE: Final = 0.4
+"""The share of targets that are a role, such as ``leader``, rather than a fixed member."""
 
 
 class Timing(Struct, frozen=True, kw_only=True):
@@ -99,15 +100,16 @@ class Scope(Struct, frozen=True, kw_only=True):
         return in_order(filter(None, (self.draw_step(rng, kind) for kind in kinds)))
 
     def draw_step(self, rng: Random, kind: str) -> Step | None:
-        """Draw a step with this fault. Return None if none seems to exist."""
+        """Draw the targets, parameters and times of a step with this fault.
+
+        This is rejection sampling: candidates are drawn until `allows` accepts one, so the generator need not know each
+        fault's constraints. Return None if the fault has no targets, or `DRAWS_MAX` candidates were rejected.
+        """
         fault = FAULTS[kind]
         if fault.group == "admin":
             return self._draw_declared(rng, kind)
-        families = [family for family in self.families if fault.acts_on in ("node", family.kind)]
-        if fault.on_disks and fault.on_workloads:
-            families = [*(family for family in families if family.kind != "allocation"), *self.with_disks]
-        escapes_limits = not self.is_unlimited and (fault.is_self_directed or fault.implied_target is not None)
-        if not families or escapes_limits or (fault.is_self_directed and self.keep_majority):
+        families = self._families_for(kind)
+        if not families:
             return None
         agents = tuple(agent for family in self.families if family.kind == "agent" for agent in family.targets)
         weights = [2 if family.kind == "agent" else 3 for family in families]
@@ -119,12 +121,26 @@ class Scope(Struct, frozen=True, kw_only=True):
             selectors = fault.draw_selectors(Draw(rng, family, target, agents, self.keep_majority))
             if selectors is None:
                 continue
+            # An optional parameter keeps its default half of the time.
             names = [name for name in fault.values if name in fault.required or rng.random() < 0.5]
-            values = {name: rng.choice(fault.values[name]) for name in names}
-            step = msgspec.convert({"fault": kind, **self.timing.draw(rng, fault.lasts), **values, **selectors}, Step)
+            parameters = {name: rng.choice(fault.values[name]) for name in names}
+            times = self.timing.draw(rng, fault.lasts)
+            step = msgspec.convert({"fault": kind, **times, **parameters, **selectors}, Step)
             if self.allows(step):
                 return step
         return None
+
+    def _families_for(self, kind: str) -> list[Family]:
+        """Return the families from which a fault's target may be drawn."""
+        fault = FAULTS[kind]
+        # A fault that chooses its own targets could hit members that the user excluded, or too many of them.
+        chooses_targets = fault.is_self_directed or fault.implied_target is not None
+        if (chooses_targets and not self.is_unlimited) or (fault.is_self_directed and self.keep_majority):
+            return []
+        families = [family for family in self.families if fault.acts_on in ("node", family.kind)]
+        if fault.on_disks and fault.on_workloads:
+            return [*(family for family in families if family.kind != "allocation"), *self.with_disks]
+        return families
 
     def _draw_declared(self, rng: Random, kind: str) -> Step | None:
         if not (steps := [step for step in self.declared if step.fault == kind]):

@@ -45,20 +45,27 @@ class Selection:
         self._links = links
         self._is_disjoint = is_disjoint
         self._jobs: list[tuple[JobSelector, list[str]]] = []
+        """The terms that select whole jobs, each with the group that gains the new allocations of those jobs."""
         self._rest: list[tuple[JobSelector, list[str]]] = []
-        parts = [part for selector in selectors for part in parts_of(selector)]
+        """The same for the groups that gain a new allocation only if no term in `_jobs` matches it."""
+        all_parts = [part for selector in selectors for part in parts_of(selector)]
         for selector, group in zip(selectors, self._groups, strict=True):
             members = [member for member in roles.members if member.id in group]
             for part in parts_of(selector):
                 for term in job_selectors([part]):
                     self.targets.setdefault(part, []).extend(member.id for member in members if term.matches(member))
-                job = job_selector(part)
-                if job and not job.index and not job.role:
-                    self._jobs.append((job, group))
-                elif part == "rest":
-                    self._rest += [(JobSelector(part, pattern, "", "", ""), group) for pattern in roles.jobs]
-                elif "/majority" in part and part.replace("/majority", "/minority") in parts:
-                    self._rest += [(term, group) for term in job_selectors([part]) if not term.role]
+                self._add_growth_rule(part, group, all_parts, roles.jobs)
+
+    def _add_growth_rule(self, part: str, group: list[str], all_parts: Sequence[str], jobs: Sequence[str]) -> None:
+        """Record which future allocations, if any, one part of a selector adds to its group."""
+        job = job_selector(part)
+        complements_minority = "/majority" in part and part.replace("/majority", "/minority") in all_parts
+        if job and not job.index and not job.role:
+            self._jobs.append((job, group))
+        elif part == "rest":
+            self._rest += [(JobSelector(part, job=pattern, index="", role="", node=""), group) for pattern in jobs]
+        elif complements_minority:
+            self._rest += [(term, group) for term in job_selectors([part]) if not term.role]
 
     def jobs(self, node: str) -> tuple[str, ...]:
         """See `FaultScope.jobs`."""

@@ -214,11 +214,15 @@ def singled_out(selectors: Iterable[str], roles: Roles) -> list[str]:
         return part in ("leader", "minority") or (bool(_NAMED.fullmatch(part)) and not part.endswith("*"))
 
     parts = [part for selector in selectors for part in parts_of(selector)]
-    named = [node for part in parts if is_specific(part) for node in _part(part, roles, ())]
+    named = [node for part in parts if is_specific(part) for node in _resolve_fixed_part(part, roles, ())]
     # `job:m1` singles out a member of `job:m*/any`, but `job:db` singles out none of `job:db/any`.
-    of_jobs = [member for part in parts if job_selector(part) for member in _part(part, roles, ())]
+    of_jobs = [member for part in parts if job_selector(part) for member in _resolve_fixed_part(part, roles, ())]
     for sample in filter(is_sample, parts):
-        if all(member in of_jobs for term in job_selectors([sample]) for member in _part(term.text, roles, ())):
+        if all(
+            member in of_jobs
+            for term in job_selectors([sample])
+            for member in _resolve_fixed_part(term.text, roles, ())
+        ):
             return named
     return [*named, *of_jobs]
 
@@ -258,7 +262,7 @@ def _union(selector: str, roles: Roles, rng: Random, taken: Sequence[str], picke
             nodes = _pick_followers(1 if part == "follower" else int(part), roles, rng, [*found, *picked])
             picked += nodes
         else:
-            nodes = list(_part(part, roles, taken))
+            nodes = list(_resolve_fixed_part(part, roles, taken))
         found += [node for node in nodes if node not in found]
     return found
 
@@ -300,10 +304,15 @@ def _least_faulty(candidates: Sequence[str], count: int, roles: Roles, rng: Rand
     return rng.sample([node for node in candidates if roles.faulty.count(node) <= faults_max], count)
 
 
-def _part(part: str, roles: Roles, taken: Sequence[str]) -> Sequence[str]:
+def _resolve_fixed_part(part: str, roles: Roles, taken: Sequence[str]) -> Sequence[str]:
+    """Return the nodes or allocations of a selector part that involves no random choice.
+
+    `taken` is what the fault's other selectors have matched, and so what ``rest`` leaves out.
+    """
     if job := job_selector(part):
         return [member.id for member in roles.members if job.matches(member)]
     if part == "rest" and roles.members:
+        # The fault selects allocations, so `rest` does too. Packet rules need an allocation's own address.
         others = (member for member in roles.members if member.id not in taken and member.node not in taken)
         return [member.id for member in others if not member.on_host_network]
     named = _NAMED.fullmatch(part)
@@ -313,7 +322,8 @@ def _part(part: str, roles: Roles, taken: Sequence[str]) -> Sequence[str]:
         raise SelectorUnresolved("there is no leader now")
     leader = roles.leader or ""
     other_voters = [node for node in roles.voters if node != leader]
-    minority = [leader, *other_voters[: max(0, (len(roles.voters) - 1) // 2 - 1)]]
+    minority_size = max(1, (len(roles.voters) - 1) // 2)
+    minority = [leader, *other_voters[: minority_size - 1]]
     nodes_by_keyword: dict[str, Sequence[str]] = {
         "leader": (leader,),
         "followers": roles.followers,

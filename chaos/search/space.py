@@ -65,60 +65,16 @@ class Space:
 
     def __init__(self, scenario: Scenario, limits: Limits, backend: str) -> None:
         self._faults_max = limits.faults_max
-        last_ms = rounded_ms(1000 * parse_seconds(scenario.duration, "duration") * (100 - TAIL_PERCENT) / 100)
-        if last_ms < FIRST_MS + SHORT_MS[1]:
-            raise SearchInvalid(f"{scenario.duration} is too short to search", hint='set duration = "10s" or more')
-        names, count = scenario.cluster.names, scenario.cluster.replicas
-        self._scope = Scope(
-            backend=backend,
-            replicas=tuple(names[:count]),
-            agents=tuple(names[count:]),
-            families=tuple(_families(scenario, limits.targets)),
-            with_disks=_with_disks(scenario, limits),
-            # The system's own timeouts are unknown. So many faults are long, and overlap until any timeout expires.
-            timing=Timing(
-                first_ms=FIRST_MS,
-                last_ms=last_ms,
-                election_ms=SHORT_MS[1] // 2,
-                lease_ms=last_ms,
-                grain_ms=GRAIN_MS,
-                short_share=0 if scenario.system else 0.2,
-                overlap_share=0.3 if scenario.system else 0.6,
-            ),
-            is_unlimited=not limits.targets and scenario.system is None,
-            keep_majority=scenario.keep_majority,
-            keep_replica_data=backend != "sim" and not limits.faults,  # a default search needs no root or new cluster
-            declared=tuple(step for step in scenario.at if step.search),
-        )
+        self._scope = _scope_of(scenario, limits, backend)
         self._has_system = scenario.system is not None
         self._masking = Masking(scenario)
         self.allows = self._scope.allows
-        wanted = [find_fault(kind, "--fault").name for kind in dict.fromkeys(limits.faults or _default_kinds())]
-        if self._has_system:
-            if clocks := [kind for kind in limits.faults if FAULTS[kind].group == "clock"]:
-                raise SearchInvalid(f"{clocks[0]} cannot test a [system]: {ONLY_SKERRY}", hint=ONLY_SKERRY_HINT)
-            wanted = [kind for kind in wanted if FAULTS[kind].group != "clock"]
-            members = [(family.kind, len(family.members)) for family in self._scope.families]
-            if members == [("allocation", 1)] and not limits.faults:  # its clients run inside it, so it has no links
-                wanted = [kind for kind in wanted if FAULTS[kind].group != "network"]
-        elif backend != "sim" and not limits.faults:
-            # A replica's log is preallocated, so a short trial would not meet the fault, and end as unknown.
-            wanted = [kind for kind in wanted if not FAULTS[kind].effect().disk_full]
+        wanted = _wanted_kinds(limits, self._scope, has_system=self._has_system)
+        # A fault is usable if one step can be drawn with it. The fixed seed gives every search the same kinds.
         examples = (self._scope.draw_step(Random(0), kind) for kind in wanted)  # noqa: S311  a dry run
         self.examples = tuple(step for step in examples if step is not None)
         self.kinds = tuple(str(step.fault) for step in self.examples)
-        unusable = [kind for kind in limits.faults if kind not in self.kinds]
-        if unusable and FAULTS[unusable[0]].group == "admin":
-            hint = f'add `search = true` to a step with fault = "{unusable[0]}"'
-            raise SearchInvalid(f"the scenario offers no {unusable[0]} to the search", hint=hint)
-        if unusable or not self.kinds:
-            subject = f"{unusable[0]} cannot" if unusable else "no fault can"
-            given = " with these targets" * bool(limits.targets) + " while keeping a majority" * scenario.keep_majority
-            size = f"{scenario.cluster.replicas} replicas and {scenario.cluster.agents} agents"
-            raise SearchInvalid(
-                f"{subject} be used{given} on the {backend} backend, in a cluster of {size}",
-                hint=f"`skerry chaos faults {unusable[0] if unusable else 'KIND'}` shows what it needs",
-            )
+        _check_usable(self.kinds, scenario, limits, backend)
 
     def draw_schedule(self, rng: Random) -> Schedule:
         """Draw a schedule. Most have as many faults as allowed, because shrinking removes the needless ones."""
@@ -146,13 +102,75 @@ class Space:
         return list(weights.values())
 
 
+def _scope_of(scenario: Scenario, limits: Limits, backend: str) -> Scope:
+    """Return where and when a search may inject faults. Raise SearchInvalid if the scenario leaves no room."""
+    last_ms = rounded_ms(1000 * parse_seconds(scenario.duration, "duration") * (100 - TAIL_PERCENT) / 100)
+    if last_ms < FIRST_MS + SHORT_MS[1]:
+        raise SearchInvalid(f"{scenario.duration} is too short to search", hint='set duration = "10s" or more')
+    names, count = scenario.cluster.names, scenario.cluster.replicas
+    return Scope(
+        backend=backend,
+        replicas=tuple(names[:count]),
+        agents=tuple(names[count:]),
+        families=tuple(_families(scenario, limits.targets)),
+        with_disks=_with_disks(scenario, limits),
+        # The system's own timeouts are unknown. So many faults are long, and overlap until any timeout expires.
+        timing=Timing(
+            first_ms=FIRST_MS,
+            last_ms=last_ms,
+            election_ms=SHORT_MS[1] // 2,
+            lease_ms=last_ms,
+            grain_ms=GRAIN_MS,
+            short_share=0 if scenario.system else 0.2,
+            overlap_share=0.3 if scenario.system else 0.6,
+        ),
+        is_unlimited=not limits.targets and scenario.system is None,
+        keep_majority=scenario.keep_majority,
+        keep_replica_data=backend != "sim" and not limits.faults,  # a default search needs no root or new cluster
+        declared=tuple(step for step in scenario.at if step.search),
+    )
+
+
+def _wanted_kinds(limits: Limits, scope: Scope, *, has_system: bool) -> list[str]:
+    """Return the faults that the user named, or else the default faults that can test something in this scenario."""
+    if limits.faults:
+        named = [find_fault(kind, "--fault").name for kind in dict.fromkeys(limits.faults)]
+        clocks = [kind for kind in named if FAULTS[kind].group == "clock"]
+        if has_system and clocks:
+            raise SearchInvalid(f"{clocks[0]} cannot test a [system]: {ONLY_SKERRY}", hint=ONLY_SKERRY_HINT)
+        return named
+    kinds = [name for name, fault in FAULTS.items() if not fault.breaks_assumptions and not fault.is_self_directed]
+    if has_system:
+        # Clock faults do not reach workloads. A single allocation has no links, because its clients run inside it.
+        is_single = [(family.kind, len(family.members)) for family in scope.families] == [("allocation", 1)]
+        useless_groups = ("clock", "network") if is_single else ("clock",)
+        return [kind for kind in kinds if FAULTS[kind].group not in useless_groups]
+    if scope.backend != "sim":
+        # A replica's log is preallocated, so a short trial would not meet a full disk, and end as unknown.
+        return [kind for kind in kinds if not FAULTS[kind].effect().disk_full]
+    return kinds
+
+
+def _check_usable(usable: Sequence[str], scenario: Scenario, limits: Limits, backend: str) -> None:
+    """Raise SearchInvalid if no fault is usable, or if the user named one that is not."""
+    unusable = next((kind for kind in limits.faults if kind not in usable), None)
+    if unusable and FAULTS[unusable].group == "admin":
+        hint = f'add `search = true` to a step with fault = "{unusable}"'
+        raise SearchInvalid(f"the scenario offers no {unusable} to the search", hint=hint)
+    if unusable or not usable:
+        subject = f"{unusable} cannot" if unusable else "no fault can"
+        conditions = " with these targets" if limits.targets else ""
+        conditions += " while keeping a majority" if scenario.keep_majority else ""
+        size = f"{scenario.cluster.replicas} replicas and {scenario.cluster.agents} agents"
+        raise SearchInvalid(
+            f"{subject} be used{conditions} on the {backend} backend, in a cluster of {size}",
+            hint=f"`skerry chaos faults {unusable or 'KIND'}` shows what it needs",
+        )
+
+
 def _repeats(step: Step, other: Step) -> bool:
     """Return whether both are the same declared step. A second removal or upgrade would only fail."""
     return step.is_admin and replace(step, t=other.t, for_=other.for_) == other
-
-
-def _default_kinds() -> list[str]:
-    return [name for name, fault in FAULTS.items() if not fault.breaks_assumptions and not fault.is_self_directed]
 
 
 def _destroys_data(kind: str) -> bool:
@@ -175,46 +193,67 @@ def _with_disks(scenario: Scenario, limits: Limits) -> tuple[Family, ...]:
 
 
 def _families(scenario: Scenario, selectors: Sequence[str]) -> list[Family]:
-    """Return the families that have targets. By default those are the system's allocations, or else all nodes."""
+    """Expand the ``--target`` selectors into single targets, grouped into replicas, agents and allocations.
+
+    The default is the system's allocations, or all nodes if there is no system. A family without targets is left out.
+    No cluster runs yet, so the members come from the scenario file, and each is written as a selector.
+    """
     size = scenario.cluster
     jobs = scenario.system.bundle(scenario.params).jobs if scenario.system else []
     roles = scenario.system.roles if scenario.system else {}
     replicas = tuple(f"replica:{number + 1}" for number in range(size.replicas))
     agents = tuple(f"agent:{number + 1}" for number in range(size.agents))
     allocations = {job["name"]: [f"job:{job['name']}/{n}" for n in range(job.get("replicas", 1))] for job in jobs}
-    meanings: dict[str, Sequence[str]] = {
-        "replicas": (*replicas, "leader"),
-        "replica:*": (*replicas, "leader"),
-        "agent:*": agents,
-        "leader": ("leader",),
-        **({"follower": ("follower",), "followers": ("follower",)} if size.replicas > 1 else {}),
-        **{selector: (selector,) for selector in (*replicas, *agents)},
-        **{selector.replace(":", ":n"): (selector,) for selector in replicas},
-        **{selector.replace(":", ":a"): (selector,) for selector in agents},
-    }
+    node_targets = _node_targets(replicas, agents)
+
     allowed: list[str] = []
     for selector in selectors or (["job:*"] if jobs else ["replicas", "agent:*"]):
         check_selector(selector, "--target")
         for part in parts_of(selector):
-            targets = [
-                meanings[term] if term in meanings else _of_system(term, allocations, list(roles))
+            # Expanding a term also validates it. Only a sample, such as `(job:a+job:b)/any`, can have several terms.
+            expanded = [
+                node_targets[term] if term in node_targets else _of_system(term, allocations, list(roles))
                 for term in terms_of(part)
             ]
-            allowed += [part] if is_sample(part) else targets[0]
+            # A sample stays whole, because its members are chosen when the fault is injected.
+            allowed += [part] if is_sample(part) else expanded[0]
 
-    def family(kind: MemberKind, members: Sequence[str], prefixes: tuple[str, ...]) -> Family:
-        own = (name for name in dict.fromkeys(allowed) if terms_of(name)[0].startswith(prefixes))
-        own_roles = tuple(name for name in own if name not in members)
-        return Family(kind, tuple(members), tuple(name for name in members if name in allowed), own_roles)
-
+    all_allocations = [member for members in allocations.values() for member in members]
     families = [
-        family("replica", replicas, ("leader", "follower", "replica")),
-        family("agent", agents, ("agent:",)),
-        family("allocation", [member for members in allocations.values() for member in members], ("job:", "role:")),
+        _family("replica", replicas, allowed, prefixes=("leader", "follower", "replica")),
+        _family("agent", agents, allowed, prefixes=("agent:",)),
+        _family("allocation", all_allocations, allowed, prefixes=("job:", "role:")),
     ]
-    if not (families := [family for family in families if family.targets or family.roles]):
+    targeted = [family for family in families if family.targets or family.roles]
+    if not targeted:
         raise SearchInvalid("the targets match nothing in the scenario", hint="check its [cluster] table")
-    return families
+    return targeted
+
+
+def _node_targets(replicas: Sequence[str], agents: Sequence[str]) -> dict[str, Sequence[str]]:
+    """Map each term that selects nodes to the targets that it allows."""
+    return {
+        "replicas": (*replicas, "leader"),
+        "replica:*": (*replicas, "leader"),
+        "agent:*": agents,
+        "leader": ("leader",),
+        **({"follower": ("follower",), "followers": ("follower",)} if len(replicas) > 1 else {}),
+        **{selector: (selector,) for selector in (*replicas, *agents)},
+        # A node may also be given by its ID: `replica:n1` is `replica:1`.
+        **{selector.replace(":", ":n"): (selector,) for selector in replicas},
+        **{selector.replace(":", ":a"): (selector,) for selector in agents},
+    }
+
+
+def _family(kind: MemberKind, members: Sequence[str], allowed: Sequence[str], *, prefixes: tuple[str, ...]) -> Family:
+    """Build a family from the allowed targets that begin with one of `prefixes`."""
+    of_kind = [target for target in dict.fromkeys(allowed) if terms_of(target)[0].startswith(prefixes)]
+    return Family(
+        kind=kind,
+        members=tuple(members),
+        targets=tuple(member for member in members if member in allowed),
+        roles=tuple(target for target in of_kind if target not in members),
+    )
 
 
 def _of_system(term: str, allocations: dict[str, list[str]], roles: Sequence[str]) -> list[str]:

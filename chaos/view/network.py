@@ -258,29 +258,37 @@ def matrix(timeline: Timeline, since_us: int = 0, *, only_workloads: bool = Fals
     Faults that ended before `since_us` add no members, because they belong to earlier runs.
     """
     changes = _changes(timeline)
-    recent = [change for change in changes if change.end >= since_us]
-    impaired = (pair for change in recent for pair in _impaired(change.phase))
-    touched = {name for pair in impaired for name in pair}
-    kinds = {name: "workload" for change in recent for name in change.members.voters}
-    if touched or not kinds:
-        kinds |= {lane.name: "replica" for lane in timeline.lanes if lane.kind == "replica"}
-    kinds |= {name: "both" if name in kinds else "agent" for name in _agents(timeline) if name in touched}
+    kinds = _matrix_members(timeline, [period for period in changes if period.end >= since_us])
     if only_workloads:
         kinds = {name: "workload" for name, kind in kinds.items() if kind in ("workload", "both")}
-    shown = {name: number for number, name in enumerate(list(kinds)[:MATRIX_NODES_MAX])}
-    phases = [
-        MatrixPhase(
-            label=period.label,
-            links=[
-                (shown[a], shown[b], state.cut, _effects(state)[0][0], impairment(state))
-                for (a, b), state in period.links.items()
-                if a in shown and b in shown
-            ],
-        )
-        for period in changes
-    ]
-    members = [(name, kinds[name]) for name in shown]
-    return Matrix(members, len(kinds), [period.start for period in changes], phases)
+    row_of = {name: row for row, name in enumerate(list(kinds)[:MATRIX_NODES_MAX])}
+    return Matrix(
+        members=[(name, kinds[name]) for name in row_of],
+        nodes=len(kinds),
+        x=[period.start for period in changes],
+        phases=[_matrix_phase(period, row_of) for period in changes],
+    )
+
+
+def _matrix_members(timeline: Timeline, periods: Sequence[Period]) -> dict[str, str]:
+    """Return the kind of each member of the matrix, by name. "both" is an agent that also stands for its workloads."""
+    on_impaired_control_links = {name for period in periods for pair in _impaired(period.phase) for name in pair}
+    kinds = {name: "workload" for period in periods for name in period.members.voters}
+    if on_impaired_control_links or not kinds:
+        kinds |= {lane.name: "replica" for lane in timeline.lanes if lane.kind == "replica"}
+    for agent in _agents(timeline):
+        if agent in on_impaired_control_links:  # a cluster can have far more agents than the matrix has rows
+            kinds[agent] = "both" if agent in kinds else "agent"
+    return kinds
+
+
+def _matrix_phase(period: Period, row_of: Mapping[str, int]) -> MatrixPhase:
+    links = []
+    for (source, target), state in period.links.items():
+        if source in row_of and target in row_of:
+            cell_text, _ = _effects(state)[0]  # a cell has room for only one impairment
+            links.append((row_of[source], row_of[target], state.cut, cell_text, impairment(state)))
+    return MatrixPhase(period.label, links)
 
 
 def drawing(phase: Phase, leaders: Collection[str], label: str) -> Markup:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import inspect
 import math
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 
 from markupsafe import Markup
@@ -317,36 +317,47 @@ class Report:
         return list(filter(None, plots))
 
     def _latency(self) -> Plot:
-        def points(found: Iterable[Write]) -> list[Point]:
-            return [(self._s(write.first), write.latency_ms) for write in found]
-
-        acknowledged = [write for write in self._writes if write.acknowledged]
-        sides = sorted({write.side for write in acknowledged})
-        series = [Series("write", points(acknowledged), "dots")]
-        if 1 < len(sides) < COLOURS and all(sides):
-            series = [
-                Series(
-                    f"write via {side}", points(write for write in acknowledged if write.side == side), "dots", f"c{n}"
-                )
-                for n, side in enumerate(sides)
-            ]
-        reads = [
-            (self._s(event) - ms / 1000, ms)
-            for event in self._trace.kind("op")
-            if event.text("ph") == "ok" and event.text("op") not in WRITES
-            if event.text("id").startswith(self._run)
-            and 0 <= self._s(event) <= self.until_s
-            and isinstance(ms := event.get("latency_ms"), int | float)
+        """Plot the latency of every request over time, with the faults and the first violation behind it."""
+        series = [
+            self._failed_writes(phase="info", name="outcome unknown", colour="bad"),
+            self._failed_writes(phase="fail", name="rejected", colour="soft"),
+            *self._acknowledged_writes(),
+            Series("read or lock", self._read_latencies(), style="dots", colour="c5"),
         ]
-        series.append(Series("read or lock", reads, "dots", "c5"))
-        for phase, name, colour in (("fail", "rejected", "soft"), ("info", "outcome unknown", "bad")):
-            found = [write for write in self._first_attempts() if write.ended and write.ended.text("ph") == phase]
-            series.insert(0, Series(f"{name} ({len(found)})", points(found), "crosses", colour))
         note = "Each dot is one request, at the time it was first sent, and includes its retries. Log scale."
-        first = [Span(self._s(at), self._s(at), "first violation", "bad") for _, at in self._violations[:1] if at]
-        least = min((ms for line in series for _, ms in line.points if ms is not None), default=1)
-        axis = Axis(log=True, unit="ms", low=0.1 if least < 0.1 else None)
-        return Plot("Latency", self._axis, axis, series, [*self._faults, *self._visible(first)], note, 200)
+        violation = [Span(self._s(at), self._s(at), "first violation", "bad") for _, at in self._violations[:1] if at]
+        spans = [*self._faults, *self._visible(violation)]
+        # A latency near zero would stretch the logarithmic axis over many empty decades.
+        fastest_ms = min((ms for line in series for _, ms in line.points if ms is not None), default=1)
+        axis = Axis(log=True, unit="ms", low=0.1 if fastest_ms < 0.1 else None)
+        return Plot("Latency", x=self._axis, y=axis, series=series, spans=spans, note=note, height=200)
+
+    def _write_latencies(self, sent: Iterable[Write]) -> list[Point]:
+        return [(self._s(write.first), write.latency_ms) for write in sent]
+
+    def _failed_writes(self, *, phase: str, name: str, colour: str) -> Series:
+        failed = [write for write in self._first_attempts() if write.ended and write.ended.text("ph") == phase]
+        return Series(f"{name} ({len(failed)})", self._write_latencies(failed), style="crosses", colour=colour)
+
+    def _acknowledged_writes(self) -> list[Series]:
+        """Return a series for each side's acknowledged writes, or a single one if the sides are not compared."""
+        acknowledged = [write for write in self._writes if write.acknowledged]
+        by_side = []
+        for number, side in enumerate(_sides_to_compare(acknowledged)):
+            points = self._write_latencies(write for write in acknowledged if write.side == side)
+            by_side.append(Series(f"write via {side}", points, style="dots", colour=f"c{number}"))
+        return by_side or [Series("write", self._write_latencies(acknowledged), style="dots")]
+
+    def _read_latencies(self) -> list[Point]:
+        """Return a point for each of the run's successful requests other than writes."""
+        points: list[Point] = []
+        for event in self._trace.kind("op"):
+            if event.text("ph") != "ok" or event.text("op") in WRITES or not event.text("id").startswith(self._run):
+                continue
+            ended_s, latency_ms = self._s(event), event.get("latency_ms")
+            if 0 <= ended_s <= self.until_s and isinstance(latency_ms, int | float):
+                points.append((ended_s - latency_ms / 1000, latency_ms))
+        return points
 
     def _first_attempts(self) -> list[Write]:
         return [write for write in self._writes if not write.is_retry]
@@ -379,29 +390,45 @@ class Report:
         )
 
     def _availability(self) -> Markup:
-        """Draw the leaders, and when each side's writes were served."""
-        rows = []
-        for name in self._trace.voters:
-            spans = self._visible(
-                Span(self._seconds(bar.start), self._seconds(bar.end), f"term {bar.number}", "c0")
-                for bar in self._leaders
-                if bar.lane == self._timeline.number[name]
-            )
-            rows += [(f"{name} leads", spans)] if spans else []
-        by_side = self._trace.derive(outages_by_side)
-        used = sorted({write.side for write in self._writes if write.side})
-        sides = {"overall": self._trace.derive(outages)} if self._writes else {}
-        sides |= {f"via {side}": by_side[side] for side in used[:SIDES_MAX] if len(used) > 1}
-        for name, found in sides.items():
-            sent = [write for write in self._writes if name in ("overall", f"via {write.side}")]
-            if sent:
-                rows.append((name, _with_service(self._outages(found), self._s(sent[0].sent), self._s(sent[-1].sent))))
-        legend = [("no outage", "good"), ("outage", "bad")] if sides else []
+        """Draw strips that show when each replica led, and when writes were served.
+
+        A side is a group of clients that use the same replicas. Each gets a strip, because a partition can cause an
+        outage for one side while the cluster as a whole stays available.
+        """
+        rows = [*self._leader_rows(), *self._service_rows()]
+        legend = [("no outage", "good"), ("outage", "bad")] if self._writes else []
         groups = self._result.sides if self._result is not None else {}
         note = " ".join(f"Side {side} uses {', '.join(names)}." for side, names in groups.items() if names != (side,))
         if not self._writes:
             rows += [("fault", [span]) for span in self._faults[:SIDES_MAX]]
         return strips("Leadership and availability", self._axis, rows, legend, note) if rows else NOTHING
+
+    def _leader_rows(self) -> Iterator[tuple[str, Sequence[Span]]]:
+        """Yield the label and the terms of each replica that led during the run."""
+        for name in self._trace.voters:
+            terms = self._visible(
+                Span(self._seconds(bar.start), self._seconds(bar.end), f"term {bar.number}", "c0")
+                for bar in self._leaders
+                if bar.lane == self._timeline.number[name]
+            )
+            if terms:
+                yield f"{name} leads", terms
+
+    def _service_rows(self) -> Iterator[tuple[str, Sequence[Span]]]:
+        """Yield the label and the periods of service and outage for all clients, and for each of several sides."""
+
+        def periods(sent: Sequence[Write], down: list[Span]) -> Sequence[Span]:
+            # Availability is known only while clients were writing.
+            return _with_service(down, self._s(sent[0].sent), self._s(sent[-1].sent))
+
+        if self._writes:
+            yield "overall", periods(self._writes, self._outages(self._trace.derive(outages)))
+        sides = sorted({write.side for write in self._writes if write.side})
+        if len(sides) > 1:
+            by_side = self._trace.derive(outages_by_side)
+            for side in sides[:SIDES_MAX]:
+                via_side = [write for write in self._writes if write.side == side]
+                yield f"via {side}", periods(via_side, self._outages(by_side[side]))
 
     def _election_timeout(self) -> Markup:
         """Plot each replica's election timeout, if any of them changed during the run."""
@@ -429,12 +456,16 @@ class Report:
         return figure(Plot("Election timeout", self._axis, Axis(unit="ms"), series, shades, note, 110))
 
     def _by_period(self) -> _PeriodTable:
-        """Tabulate each side's writes between consecutive faults and heals."""
+        """Tabulate each side's writes between consecutive faults and heals.
+
+        The same faults are active throughout a period. A write counts once, in the period in which its first attempt
+        ended, so that a successful retry does not hide a failure.
+        """
         edges = {0, self.until_s, *(edge for span in self._faults for edge in (span.start, span.end))}
         inside = sorted(edge for edge in edges if 0 <= edge <= self.until_s)
+        # Faults that begin together are traced a moment apart. Such a gap gets no row.
         spans = [(start, end) for start, end in pairwise(inside) if end - start >= PERIOD_MIN_S]
-        sides = sorted({write.side for write in self._writes})
-        sides = sides if 1 < len(sides) < COLOURS and all(sides) else []
+        sides = _sides_to_compare(self._writes)
         rows = []
         for start, end in spans[:PERIODS_MAX] if self._writes else ():
             ended = [write for write in self._first_attempts() if write.ended and start < self._s(write.ended) <= end]
@@ -501,6 +532,12 @@ def _misses(metric: str, value: int | None, limit: int | None) -> bool:
 def _quantity(metric: str, value: int | None) -> str:
     unit = {"ms": " ms", "pct": " %"}.get(metric.partition(".")[0].rpartition("_")[2], "")
     return "" if value is None else f"{value:,}{unit}"
+
+
+def _sides_to_compare(sent: Iterable[Write]) -> list[str]:
+    """Return the sides of the writes, or [] if there is only one, there are too many to colour, or a write has none."""
+    sides = sorted({write.side for write in sent})
+    return sides if 1 < len(sides) < COLOURS and all(sides) else []
 
 
 def _count_writes(sent: Sequence[Write]) -> _WriteCounts:

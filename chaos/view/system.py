@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import zip_longest
 
 from markupsafe import Markup
@@ -105,16 +105,8 @@ class SystemReport:
         colours = {role: ROLE_COLOURS[number % len(ROLE_COLOURS)] for number, role in enumerate(self._roles)}
         rows: list[tuple[str, Sequence[Span]]] = []
         for name in names[:LANES_MAX]:
-            ticks = [Span(at_s, at_s, text, "soft", track=1) for at_s, text in self._logs.get(name, ())]
-            own = clients.get(name, [])
-            operations = [self._operation(operation) for operation in own if operation not in affected]
-            marks = [self._affected_mark(operation, axis.high or 0) for operation in own if operation in affected]
-            rows.append((name, self._states(self._changes.get(name, ()), colours, axis.high or 0)))
-            rows += [("↳ log", ticks)] if ticks else []
-            rows += [("↳ client", operations)] if own else []
-            rows += [("↳ affected", marks)] if marks else []
-            cited = self._violation(name, axis.high or 0)
-            rows += [("↳ examples", row) for row in label_rows(cited, Scale(axis, (), LEFT, WIDTH - RIGHT))]
+            rows.append((name, self._states(self._changes.get(name, ()), colours, until_s=axis.high or 0)))
+            rows += self._detail_rows(name, clients.get(name, []), affected, axis)
         outages = [
             Span(self._s(outage.began), self._s(outage.ended), f"outage {duration(outage.duration_ms)}", "bad")
             for outage in self._outages
@@ -129,8 +121,33 @@ class SystemReport:
             note += f" Only the first {LANES_MAX} of {len(names)} allocations are shown."
         return strips("Allocations and clients", axis, rows, legend, note, faults)
 
+    def _detail_rows(
+        self, name: str, operations: Sequence[ClientOperation], affected: set[ClientOperation], axis: Axis
+    ) -> list[tuple[str, Sequence[Span]]]:
+        """Return the labelled rows under an allocation's lane.
+
+        The operations that a violation `affected` get their own row, so that the others do not hide them. The examples
+        that the verdict cites take as many rows as their labels need.
+        """
+        until_s = axis.high or 0
+        rows: list[tuple[str, Sequence[Span]]] = []
+        if log_lines := self._logs.get(name):
+            rows.append(("↳ log", [Span(at_s, at_s, text, "soft", track=1) for at_s, text in log_lines]))
+        if operations:
+            unaffected = [self._operation(operation) for operation in operations if operation not in affected]
+            rows.append(("↳ client", unaffected))
+        marks = [self._affected_mark(operation, until_s) for operation in operations if operation in affected]
+        if marks:
+            rows.append(("↳ affected", marks))
+        examples = self._violation(name, until_s)
+        rows += [("↳ examples", row) for row in label_rows(examples, Scale(axis, (), LEFT, WIDTH - RIGHT))]
+        return rows
+
     def plots(self, axis: Axis, faults: Sequence[Span]) -> list[Markup]:
-        """Plot the latency and throughput of the clients' operations."""
+        """Plot the latency and throughput of the clients' operations, with one series for each outcome.
+
+        An operation appears in the latency plot when it was sent, and counts towards the throughput when it ended.
+        """
         until_s, affected = axis.high or 0, set(self._affected)
         visible = [operation for operation in self.operations if 0 <= self._s(operation.sent) <= until_s]
         if not visible:
@@ -143,26 +160,19 @@ class SystemReport:
 
         buckets = Buckets(0, until_s, len(visible))
         latency, throughput = [], []
-        for outcome, (name, colour, _) in OUTCOMES.items():
-            group = [operation for operation in visible if operation.outcome == outcome]
-            if outcome == "ok":  # reads that go on must not hide an outage of writes
-                writes = [operation for operation in group if operation.is_write]
-                reads = [operation for operation in group if not operation.is_write]
-                parts = [("read", "c0", reads), ("write", colour, writes)]
-            else:
-                parts = [(name, colour, group)]
-            for label, shade, operations in parts:
-                latency.append(Series(label, latencies(operations), "dots" if outcome == "ok" else "crosses", shade))
-                ends_s = [self._s(operation.ended) for operation in operations]
-                rates = buckets.rates([end_s for end_s in ends_s if end_s <= until_s])
-                throughput.append(Series(label, rates, "area" if label == "write" else "steps", shade))
+        for label, colour, operations in _by_outcome(visible):
+            has_succeeded = label in ("read", "write")
+            latency.append(Series(label, latencies(operations), "dots" if has_succeeded else "crosses", colour))
+            ends_s = [self._s(operation.ended) for operation in operations]
+            rates = buckets.rates([end_s for end_s in ends_s if end_s <= until_s])
+            throughput.append(Series(label, rates, "area" if label == "write" else "steps", colour))
         marked = latencies(operation for operation in visible if operation in affected)
         latency.append(Series("affected by the violation", marked, "dots", "bad"))
         latency_note = "Each mark is one operation, at the time it was sent. Log scale."
         rate_note = f"Completed operations per second, in steps of {buckets.width_s:.3g} s."
         return [
-            figure(Plot("Latency", axis, Axis(log=True, unit="ms"), latency, faults, latency_note, 160)),
-            figure(Plot("Throughput", axis, Axis(unit="/s"), throughput, faults, rate_note, 120)),
+            figure(Plot("Latency", axis, Axis(log=True, unit="ms"), latency, faults, latency_note, height=160)),
+            figure(Plot("Throughput", axis, Axis(unit="/s"), throughput, faults, rate_note, height=120)),
         ]
 
     def _affected_mark(self, operation: ClientOperation, until_s: float) -> Span:
@@ -203,3 +213,14 @@ class SystemReport:
             for number, operation in enumerate(self._cited, 1)
             if operation is not None and operation.client == client
         ]
+
+
+def _by_outcome(operations: Sequence[ClientOperation]) -> Iterator[tuple[str, str, list[ClientOperation]]]:
+    """Yield the label, colour and operations of each series."""
+    for outcome, (name, colour, _) in OUTCOMES.items():
+        group = [operation for operation in operations if operation.outcome == outcome]
+        if outcome == "ok":  # reads that go on must not hide an outage of writes
+            yield "read", "c0", [operation for operation in group if not operation.is_write]
+            yield "write", colour, [operation for operation in group if operation.is_write]
+        else:
+            yield name, colour, group
