@@ -259,7 +259,20 @@ def _read_stream(
     raw: bool = False,
     span: range = WHOLE_FILE,
 ) -> tuple[list[LogLine], StreamPosition, bool]:
-    """Return (lines from `position` on, new position, whether the end was reached)."""
+    """Read one chunk of an output file. A file that is missing or not regular counts as empty.
+
+    Args:
+        directory: The attempt's output directory.
+        stream: "stdout" or "stderr".
+        position: Where the previous read ended.
+        lines_max: How many lines to return at most.
+        final: Nothing more will be appended, so trailing bytes without a newline count as a line.
+        raw: Return the bytes as one piece, instead of lines.
+        span: The offsets to which the read is limited, such as those of one run.
+
+    Returns:
+        The lines, the position for the next read, and whether there is nothing more to return for now.
+    """
     try:
         fd = os.open(directory / stream, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
     except OSError:
@@ -268,35 +281,50 @@ def _read_stream(
         info = os.fstat(fd)
         if not stat.S_ISREG(info.st_mode):
             return [], position, True
-        requested = position.offset if position.inode == info.st_ino and position.offset <= info.st_size else 0
-        requested, size = max(requested, span.start), min(info.st_size, span.stop)
+        was_replaced_or_truncated = position.inode != info.st_ino or position.offset > info.st_size
+        requested = max(0 if was_replaced_or_truncated else position.offset, span.start)
+        size = min(info.st_size, span.stop)
         offset = _next_data(fd, requested, info.st_size)
         data = os.pread(fd, max(0, min(CHUNK_BYTES, span.stop - offset)), offset)
         if data and (kept := _next_data(fd, offset, info.st_size)) > offset:  # trimmed meanwhile, so it read as zeros
             data, offset = data[kept - offset :], kept
     finally:
         os.close(fd)
+
     if raw:
         end = offset + len(data)
-        lines = [LogLine(info.st_ctime, stream, "", data, offset - requested)] if end > requested else []
-        return lines, StreamPosition(info.st_ino, end), end >= size
-    if offset > requested:
+        line = LogLine(t=info.st_ctime, stream=stream, text="", data=data, skipped=offset - requested)
+        return [line] if end > requested else [], StreamPosition(info.st_ino, end), end >= size
+
+    if offset > requested:  # a hole was skipped, and it may have ended in the middle of a line
         cut = _partial_line_length(data)
         offset, data = offset + cut, data[cut:]
-    whole = offset + len(data) >= size
+    is_last_chunk = offset + len(data) >= size
     starts = run_starts(str(directory)) if data else {}
     restarts = [offsets[STREAMS.index(stream)] - offset for offsets in starts.values()]
-    pieces, consumed = split_lines(data, final=final and whole, lines_max=lines_max, restarts=restarts)
-    at_end = whole and (consumed == len(data) or (lines_max > len(pieces) and not final))
-    marks = _marks(directory / stream, [offset + piece.end for piece in pieces], info.st_ctime) if pieces else []
-    lines = []
-    for piece, mark in zip(pieces, marks, strict=True):
-        earliest = mark.earliest if mark.latest - mark.earliest > ACCURACY_S else None
-        skipped = 0 if lines else offset - requested
-        lines.append(LogLine(mark.latest, stream, piece.text, b"", skipped, earliest, piece.partial))
-    if not lines:
-        offset = requested  # stay before a hole until there is a line that can report it
+    pieces, consumed = split_lines(data, final=final and is_last_chunk, lines_max=lines_max, restarts=restarts)
+    rest_awaits_newline = len(pieces) < lines_max and not final
+    at_end = is_last_chunk and (consumed == len(data) or rest_awaits_newline)
+    if not pieces:  # stay before a hole until there is a line that can report it
+        return [], StreamPosition(info.st_ino, requested), at_end
+    marks = _marks(directory / stream, [offset + piece.end for piece in pieces], info.st_ctime)
+    lines = _timed_lines(stream, pieces, marks, skipped=offset - requested)
     return lines, StreamPosition(info.st_ino, offset + consumed), at_end
+
+
+def _timed_lines(stream: str, pieces: list[Piece], marks: list[output_times.Mark], *, skipped: int) -> list[LogLine]:
+    """Combine each line with its time. The first one reports the `skipped` bytes before it."""
+    return [
+        LogLine(
+            t=mark.latest,
+            stream=stream,
+            text=piece.text,
+            skipped=skipped if number == 0 else 0,
+            earliest=mark.earliest if mark.latest - mark.earliest > ACCURACY_S else None,
+            partial=piece.partial,
+        )
+        for number, (piece, mark) in enumerate(zip(pieces, marks, strict=True))
+    ]
 
 
 def _marks(path: Path, ends: list[int], changed: float) -> list[output_times.Mark]:

@@ -126,6 +126,7 @@ class Reporter:
         return reports
 
     def _build_message(self, known_index: int, unknown: Sequence[Key]) -> None:
+        """Put the next batch in flight if there is anything new. It repeats the reports of a deferred message."""
         unreported = tuple(key for key in unknown if self._unknown_reported_at.get(key, -1) < known_index)[:UNKNOWN_MAX]
         if not self._queue and not unreported and not self._migrations:
             return
@@ -137,9 +138,12 @@ class Reporter:
         self._number += 1
         self._unknown_reported_at = {key: at for key, at in self._unknown_reported_at.items() if key in unknown}
         self._unknown_reported_at.update(dict.fromkeys(unreported, known_index))
-        steps = tuple(self._migrations.popleft() for _ in range(min(migration.REPORTS_MAX, len(self._migrations))))
-        is_awaited = bool(unreported or steps) or any(report.state == "exited" for report in reports)
+        migration_count = min(migration.REPORTS_MAX, len(self._migrations))
+        migrations = tuple(self._migrations.popleft() for _ in range(migration_count))
+        is_awaited = bool(unreported or migrations) or any(report.state == "exited" for report in reports)
         # A replacement is never deferred, so that no report is repeated in more than one.
         may_defer = self._may_defer and not is_awaited and replaced is None and count <= DEFERRED_REPORTS_MAX
-        self._in_flight = Status(self._number, known_index, reports, unreported, steps, may_defer)
+        self._in_flight = Status(
+            self._number, known_index, reports, unknown=unreported, migrations=migrations, may_defer=may_defer
+        )
         self._sent_at = None

@@ -183,7 +183,9 @@ class Session:
         self._handler = handler
         self._tracer = tracer
         self._sent_ns: dict[int, int] = {}
+        """When each unconfirmed heartbeat was sent, by its number."""
         self._confirmed_ns = 0
+        """When the newest confirmed heartbeat was sent, or at first, when the session began."""
         self._latency_ns = 0
         """The fastest handshake or confirmation of this session. Both wait for a quorum round."""
         self.lease_ms = 0
@@ -313,6 +315,11 @@ class Session:
                     raise BadFrame(f"{self._replica} sent {type(message).__name__} in a session")
 
     async def _heartbeat_loop(self, heartbeat_s: float, configured_timeout_s: float, rng: Rng) -> None:
+        """Send heartbeats. Raise SessionLost if they go unconfirmed, so that another replica can renew the lease.
+
+        A large cluster dictates the interval (`required_interval_s`). To spare its replicas, the agent then starts at a
+        random point of the interval, and omits the usage from most heartbeats.
+        """
         is_spread, usage_due_ns = False, 0.0
         while True:
             required_s = self.required_interval_s
@@ -334,7 +341,8 @@ class Session:
                 interval_s = jitter_s(rng, interval_s)
             elif required_s and silent_s > confirm_timeout_s - interval_s / 2:
                 interval_s /= OVERDUE_DIVISOR
-            is_spread = not await self._timing_changed.wait(interval_s)
+            has_new_timing = await self._timing_changed.wait(interval_s)
+            is_spread = not has_new_timing
 
     async def _status_loop(self) -> None:
         """Send subscriptions and status messages, resending each status until it is committed."""
@@ -361,6 +369,7 @@ class Session:
             raise SessionLost("the taints, problems or address of this node have changed", owner=self._replica)
 
     def _confirm(self, message: HeartbeatConfirmed) -> None:
+        """Handle a confirmation. It counts from when its heartbeat was sent, because it may have been delayed."""
         sent_ns = self._sent_ns.get(message.number)
         if sent_ns is None:
             return
@@ -418,12 +427,13 @@ class Session:
             self._open_probe_requests -= 1
 
     async def _send(self, message: SessionMessage, timeout_s: float = SEND_TIMEOUT_S) -> None:
-        m, lc, hlc = self._tracer.stamp_send()
+        message_id, lamport, hlc = self._tracer.stamp_send()
         if not self._should_trace(message):
-            m = ""
-        data = encode_frame(Frame(m, lc, hlc, message))
-        if m:
-            self._tracer.emit("send", m=m, to=self._replica or self._peer, type=type(message).__name__, bytes=len(data))
+            message_id = ""  # the receiver then does not trace it either
+        data = encode_frame(Frame(message_id, lamport, hlc, message))
+        if message_id:
+            kind = type(message).__name__
+            self._tracer.emit("send", m=message_id, to=self._replica or self._peer, type=kind, bytes=len(data))
         try:
             async with asyncio.timeout(timeout_s):
                 await self._channel.send_bytes(data)
@@ -455,7 +465,7 @@ class Session:
             return not isinstance(message, ExecReply)
         self._heartbeats_sent += 1
         sample = self._tracer.heartbeat_sample
-        return sample > 0 and self._heartbeats_sent % sample == 1 % sample
+        return sample > 0 and (self._heartbeats_sent - 1) % sample == 0
 
 
 def jitter_s(rng: Rng, longest_s: float) -> float:
@@ -627,6 +637,7 @@ class ReplicaRotation:
         return self._advance(fatal=fatal) + jitter_s(self._rng, max(spread_s, retry_after_s))
 
     def _advance(self, *, fatal: bool) -> float:
+        """Move on to the next replica. Return 50 to 100% of a backoff that doubles with each failed round."""
         self._index = (self._index + 1) % len(self._replicas)
         self._rejections += 1 if fatal else 0
         rounds = self._failures // len(self._replicas)
@@ -709,6 +720,7 @@ class Dialer:
         async with self._network.client(connections_max=CONNECTIONS_MAX, reuse=False) as client:
             while True:
                 try:
+                    # This timeout expires only when `hurry` reschedules it.
                     async with asyncio.timeout(None) as self._interrupt:
                         backoff_s = await run_in_task(self._run_session(client, heartbeat_s, confirm_timeout_s))
                         await asyncio.sleep(backoff_s)
@@ -723,8 +735,10 @@ class Dialer:
 
     async def _run_session(self, client: Client, heartbeat_s: float, confirm_timeout_s: float) -> float:
         """Dial and run one session. Return the backoff in seconds before the next one."""
-        address, busy_s = self._rotation.address, self._rotation.spread_s / DIAL_SLACK_DIVISOR
-        slack_s, connect_s = max(self._rotation.slack_s, busy_s), DIAL_TIMEOUT_S + busy_s
+        address = self._rotation.address
+        busy_s = self._rotation.spread_s / DIAL_SLACK_DIVISOR
+        slack_s = max(self._rotation.slack_s, busy_s)
+        connect_s = DIAL_TIMEOUT_S + busy_s
         session: Session | None = None
         try:
             dialing = dial(client, address, self._token, self._handler, self._tracer, slack_s, connect_s=connect_s)

@@ -191,7 +191,7 @@ class ChaosEndpoint:
         return msgspec.structs.replace(report, disks=report.disks | proofs)
 
     async def _allocations(self) -> NodeReport:
-        newest: dict[str, LocalAllocation] = {}
+        """Describe the newest attempt of each allocation on this node, so that the harness can aim its faults."""
         records = await self._table.sandboxer().list()
         pids = [record.pid for record in records if record.pid and record.exit is None]
         listening = await asyncio.to_thread(lambda: set(filter(is_listening, pids)))
@@ -199,31 +199,13 @@ class ChaosEndpoint:
         by_attempt: defaultdict[Key, list[WorkloadRecord]] = defaultdict(list)
         for record in records:
             by_attempt[split_name(record.allocation)[0], record.epoch].append(record)
-        own = [record for record in records if not split_name(record.allocation)[1]]
-        for attempt in sorted(own, key=lambda record: (record.exit is None or record.awaits_restart, record.epoch)):
-            # Probes and clients run in a pod's main container, so its state is the allocation's.
-            main = by_key.get((join_name(attempt.allocation, MAIN), attempt.epoch), attempt)
-            record = main if attempt.exit is None else attempt
-            found = LocalAllocation(
-                attempt.allocation, attempt.epoch, attempt.attempt, attempt.address, "running", restarts=main.restarts
-            )
-            goes_on = attempt.exit is None or attempt.awaits_restart
-            if record.exit is not None and record.exit.reason == events.KILLED and goes_on:
-                # It has no backoff, so its next run is being prepared, and only the fault holds that back.
-                found = msgspec.structs.replace(found, state="starting")
-            elif record.exit is not None:
-                state = "stopped" if record.exit.reason == events.STOPPED else "exited"
-                found = msgspec.structs.replace(found, state=state, is_backing_off=goes_on)
-            elif record.paused or record.state == events.STARTING:
-                found = msgspec.structs.replace(found, state="paused" if record.paused else "starting")
-            elif attempt.address:
-                found = msgspec.structs.replace(found, is_listening=record.pid in listening)
-            probes = _readiness_probes(by_attempt[attempt.allocation, attempt.epoch])
-            newest[attempt.allocation] = msgspec.structs.replace(
-                found,
-                has_probe="readiness" in decode_checks(record.checks).probes,
-                probe_timeout_s=sum(probe.timeout_seconds for _, probe in probes),
-            )
+
+        # A record without a container name is the attempt's own. Later ones in this order replace earlier ones, so a
+        # live attempt wins over one that has ended, and otherwise the higher epoch wins.
+        attempts = [record for record in records if not split_name(record.allocation)[1]]
+        newest: dict[str, LocalAllocation] = {}
+        for attempt in sorted(attempts, key=lambda record: (_is_live(record), record.epoch)):
+            newest[attempt.allocation] = _describe(attempt, by_attempt[attempt.allocation, attempt.epoch], listening)
         for assigned in self._reconciler.running():  # the sandboxer does not know attempts that are being prepared
             if (assigned.allocation, assigned.epoch) not in by_key:
                 # The other nodes must know the address before the first packet, or that packet escapes their faults.
@@ -231,6 +213,7 @@ class ChaosEndpoint:
                 newest[assigned.allocation] = LocalAllocation(
                     assigned.allocation, assigned.epoch, assigned.attempt, address, "starting"
                 )
+
         for name, listed in newest.items():
             not_started = _why_not_started(by_key.get((name, listed.epoch)), by_attempt[name, listed.epoch])
             assignment = self._reconciler.assignment((name, listed.epoch))
@@ -285,6 +268,40 @@ class ChaosEndpoint:
             self._commands -= Counter([allocation])
 
 
+def _is_live(attempt: WorkloadRecord) -> bool:
+    """Return whether an attempt has not exited, or its node will start it again."""
+    return attempt.exit is None or attempt.awaits_restart
+
+
+def _describe(attempt: WorkloadRecord, records: list[WorkloadRecord], listening_pids: set[int]) -> LocalAllocation:
+    """Describe an attempt as the sandboxer knows it. `records` are those of the attempt and of its containers."""
+    # Probes and clients run in a pod's main container, so its state is the allocation's.
+    main_name = join_name(attempt.allocation, MAIN)
+    main = next((record for record in records if record.allocation == main_name), attempt)
+    current = main if attempt.exit is None else attempt
+    allocation = LocalAllocation(
+        id=attempt.allocation,
+        epoch=attempt.epoch,
+        attempt=attempt.attempt,
+        address=attempt.address,
+        state="running",
+        restarts=main.restarts,
+        has_probe="readiness" in decode_checks(current.checks).probes,
+        probe_timeout_s=sum(probe.timeout_seconds for _, probe in _readiness_probes(records)),
+    )
+    if current.exit is not None:
+        if current.exit.reason == events.KILLED and _is_live(attempt):
+            # A fault killed it. That causes no backoff, so only the fault holds its next run back.
+            return msgspec.structs.replace(allocation, state="starting")
+        state = "stopped" if current.exit.reason == events.STOPPED else "exited"
+        return msgspec.structs.replace(allocation, state=state, is_backing_off=_is_live(attempt))
+    if current.paused or current.state == events.STARTING:
+        return msgspec.structs.replace(allocation, state="paused" if current.paused else "starting")
+    if attempt.address:  # on the host's network, an open port could belong to any process
+        return msgspec.structs.replace(allocation, is_listening=current.pid in listening_pids)
+    return allocation
+
+
 def _readiness_probes(records: list[WorkloadRecord]) -> list[tuple[WorkloadRecord, Probe]]:
     """Return each running container that has a readiness probe, with that probe."""
     probes = [(record, decode_checks(record.checks).probes.get("readiness")) for record in records]
@@ -292,14 +309,23 @@ def _readiness_probes(records: list[WorkloadRecord]) -> list[tuple[WorkloadRecor
 
 
 def _why_not_started(attempt: WorkloadRecord | None, records: list[WorkloadRecord]) -> str:
-    """See `LocalAllocation.not_started`. `records` are those of the attempt and of its containers."""
+    """Return why one of an attempt's containers has not been started (again), or "" if all have.
+
+    After a heal, the harness waits for "". A program that exited by itself counts as started: its crash is a finding
+    about the system under test, while a failure to start it is not.
+
+    Args:
+        attempt: The attempt's own record, or None if the sandboxer does not know it yet.
+        records: The records of the attempt and of its containers.
+    """
     preparing = "its node is still preparing it"
     if attempt is not None and attempt.exit is not None and not attempt.awaits_restart:
         end = attempt.exit
         if end.reason in (events.KILLED, events.STOPPED, events.LEASE):
             return "it was stopped or fenced"
         # A failed probe may have been stopping the first run already when the fault hit it.
-        has_run = end.reason in OWN_EXITS and (end.reason != events.UNHEALTHY or any(run.restarts for run in records))
+        may_predate_fault = end.reason == events.UNHEALTHY and not any(record.restarts for record in records)
+        has_run = end.reason in OWN_EXITS and not may_predate_fault
         return "" if has_run else end.detail or f"it ended as {end.reason}"
     if any(record.is_stopping_for_fault for record in records):
         return STILL_STOPPING
@@ -311,7 +337,8 @@ def _why_not_started(attempt: WorkloadRecord | None, records: list[WorkloadRecor
         # A run that is being cleaned up may never have executed its program. Only its exit will tell.
         if record.state == events.STOPPING and not record.stop_reason:
             return "its last run is being cleaned up"
-    return preparing if all(record.is_pod for record in records) else ""
+    has_container = any(not record.is_pod for record in records)
+    return "" if has_container else preparing
 
 
 async def _relay(channel: web.WebSocketResponse, session: ExecSession, timeout_s: float) -> None:

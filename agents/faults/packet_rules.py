@@ -174,14 +174,31 @@ def render(
 
     Base chains are flushed but never replaced, because the kernel drops all queued packets when a hook is removed.
     """
-    chains: dict[str, list[str]] = {name: [] for name in (*_BASE_CHAINS, "relays", "delays")}
+    chains = _chains(faults, relays)  # first, because it names the counters that `_objects` declares
     lines = [f"add table ip {table}", f"add chain ip {table} {QUEUE_CHAIN}"]
     lines += (f"add chain ip {table} {name} {{ type filter hook {hook}; }}" for name, hook in _BASE_CHAINS.items())
+    for active, _ in faults:
+        lines += (f"add {kind} ip {table} {name} {body}" for kind, name, body in _objects(active))
+    for name in chains:
+        lines += (f"add chain ip {table} {name}", f"flush chain ip {table} {name}")
+    lines += (f"add rule ip {table} {name} {rule}" for name, rules in chains.items() for rule in rules)
+    # Deleting a missing object would fail the whole transaction, so each one is added first.
+    for active in healed:
+        for kind, name, body in _objects(active):
+            lines += (f"add {kind} ip {table} {name} {body}", f"delete {kind} ip {table} {name}")
+    return "\n".join(lines) + "\n"
+
+
+def _chains(faults: Sequence[tuple[ActiveFault, list[Route]]], relays: Sequence[str]) -> dict[str, list[str]]:
+    """Return the rules of every chain, by its name. See `_PHASES` for the order in which a packet passes them."""
+    chains: dict[str, list[str]] = {name: [] for name in (*_BASE_CHAINS, "relays", "delays")}
     chains["delays"].append(f"meta mark & {_HELD_MARK} != 0 return")
     # A link from an allocation to its own node does not include the allocation, which may call its own service.
     ends = {end for _, routes in faults for route in routes for end in (route.source, route.target)}
-    if hairpins := sorted(f"{end} . {end}" for end in ends if end.is_local and end.first == end.last):
+    hairpins = sorted(f"{end} . {end}" for end in ends if end.is_local and end.first == end.last)
+    if hairpins:
         chains["forwarded"].append(f"ip saddr . ip daddr {_set(hairpins)} accept")
+    # A fault's chains are entered only while its lease exists, so the kernel ends the fault if the agent dies.
     for phase, caller in _PHASES.items():
         for active, _ in faults:
             chains[f"{phase}_{active.token}"] = []
@@ -194,6 +211,7 @@ def render(
     chains["forwarded"].append("ct state != new jump delays")
     chains["translated"].append("ct state new jump delays")
     for active, routes in faults:
+        # The agent's renewal datagram carries the fault's token as its priority.
         chains["renewals"].append(
             f"ip daddr {RENEWAL_ADDRESS[0]} meta priority {active.token >> 16:x}:{active.token & 0xFFFF:x} "
             f"update @lease_{active.token} {{ meta protocol timeout {active.ttl_ms}ms }} drop"
@@ -202,14 +220,7 @@ def render(
             for phase, rule in _rules(active, route):
                 chains[f"{phase}_{active.token}"].append(rule)
         chains[f"count_relayed_{active.token}"] += _relay_rules(active, routes, relays)
-        lines += (f"add {kind} ip {table} {name} {body}" for kind, name, body in _objects(active))
-    for name in chains:
-        lines += (f"add chain ip {table} {name}", f"flush chain ip {table} {name}")
-    lines += (f"add rule ip {table} {name} {rule}" for name, rules in chains.items() for rule in rules)
-    for active in healed:
-        for kind, name, body in _objects(active):
-            lines += (f"add {kind} ip {table} {name} {body}", f"delete {kind} ip {table} {name}")
-    return "\n".join(lines) + "\n"
+    return chains
 
 
 def _objects(active: ActiveFault) -> Iterator[tuple[str, str, str]]:

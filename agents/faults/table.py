@@ -210,7 +210,11 @@ class FaultTable:
         await asyncio.gather(*(self._apply(client, record, resume=resume) for record in records))
 
     async def _apply(self, client: SandboxClient, record: WorkloadRecord, *, resume: bool) -> None:
-        """Apply all faults to one container. If it is paused, it handles a stop signal only once it is resumed."""
+        """Kill, stop or pause one container as the faults require, and record that as their evidence.
+
+        This is called repeatedly while a fault lasts. With `resume`, a container that no fault pauses is resumed. A
+        paused container handles a stop signal only then.
+        """
         key = (record.allocation, record.epoch)
         kills, restarts, pauses = (self._holding(record, kind) for kind in ("kill", "restart", "pause"))
         count = _count_processes(record.cgroup) if kills or restarts or pauses else 0
@@ -220,19 +224,22 @@ class FaultTable:
                 await client.stop(*key, grace_s=0, reason=events.KILLED)
             elif not record.is_stopping_for_fault:
                 await _stop_gracefully(client, record)
+            was_running_freely = not record.paused and not record.is_stopping_for_fault
             for entry in (*kills, *restarts):
-                entry.lapsed |= entry.is_late and not record.paused and not record.is_stopping_for_fault
+                entry.lapsed |= entry.is_late and was_running_freely
                 entry.touched.setdefault(key, count)
         if pauses:
+            # The sandboxer ends the pause with the last lease, so that a dead agent leaves nothing frozen.
             left_s = max(entry.deadline_s for entry in pauses) - time.monotonic()
             try:
                 await client.pause(*key, max(1, int(left_s * 1000)))
             except SandboxerRefused as error:
-                if error.reason == events.NOT_RUNNING:
+                if error.reason == events.NOT_RUNNING:  # it has exited since it was listed
                     return
                 raise
             for entry in pauses:
-                entry.lapsed |= not record.paused and (entry.is_late or key in entry.touched)
+                should_have_been_paused = entry.is_late or key in entry.touched
+                entry.lapsed |= should_have_been_paused and not record.paused
                 entry.touched.setdefault(key, count)
         elif resume and record.paused:
             await client.pause(*key, 0)

@@ -127,7 +127,7 @@ class _Balanced(NamedTuple):
     frontends: list[_Frontend]
     ready: dict[Key, None]
     last_known: dict[Key, None]
-    """These are in the sample only while `ready` is empty."""
+    """The fallback endpoints, which are in the sample only while `ready` is empty."""
 
 
 class Balancer:

@@ -67,6 +67,12 @@ class Zone:
         """Apply a full set or the next delta."""
         if not update.since:
             self._reset()
+        self._unindex(update)
+        self._catalog.merge(update)
+        self._index(update)
+
+    def _unindex(self, update: CatalogUpdate) -> None:
+        """Remove from the indexes the entries that an update removes or replaces. The catalog must still have them."""
         catalog = self._catalog
         for name in (*update.gone_services, *(service.id for service in update.services)):
             if (old_service := catalog.services.get(name)) is not None:
@@ -82,7 +88,9 @@ class Zone:
             self._docker_names.remove(job, catalog.job(job).docker_names)
             if catalog.job(job).hostname:
                 _unlist(self._jobs_named, _full_name(catalog.job(job)), job)
-        catalog.merge(update)
+
+    def _index(self, update: CatalogUpdate) -> None:
+        """Add an update's jobs, services and endpoints to the indexes."""
         for entry in update.jobs:
             self._docker_names.add(entry.id, entry.docker_names)
             if entry.hostname:

@@ -178,43 +178,56 @@ class Ruleset:
         return update if update.since else CatalogChanges.between(self.catalog, update).as_update(update.index)
 
     def update(self, delta: CatalogUpdate, workloads: Sequence[LocalWorkload]) -> dict[str, list[ConntrackFilter]]:
-        """Apply a delta and the current workloads.
+        """Bring `table` up to date with a catalog delta and the node's current workloads. Does no I/O.
+
+        The kernel translates a flow once, at its first packet. New rules therefore do not redirect existing flows, and
+        the caller must delete the stale ones from conntrack.
 
         Returns:
             By namespace, the conntrack filters for the flows that would otherwise keep going to the wrong place.
         """
+        # These steps look up the entries that the delta replaces, so they precede the merge.
         self._update_nodes(delta)
         for address in delta.gone_gateways:
             self.table.drop("gateways", address)
         for address in filter(is_ipv4, delta.gateways):
             self.table.put("gateways", address)
         stale: defaultdict[str, list[ConntrackFilter]] = defaultdict(list)
-        for key in filter(self.enforcer.is_peer, delta.gone_endpoints):
-            # The address's next owner could continue these flows. TCP connections end with their process.
-            if endpoint := self.catalog.endpoint(key):
-                stale[key[0].partition("/")[0]] += [("-p", "udp", *flow) for flow in flows_of(endpoint.address)]
+        self._find_flows_of_gone_peers(delta, stale)
         if self.node.translates_remote_ports:
             self._update_remote_ports(delta, stale)
         self.catalog.merge(delta)
-        if self.node.translates_remote_ports and (delta.policies or delta.gone_policies or delta.nodes):
+
+        policies_changed = bool(delta.policies or delta.gone_policies)
+        if self.node.translates_remote_ports and (policies_changed or delta.nodes):
             self._translate_remote_ports()
-        before, self._workloads = (
-            self._workloads,
-            {(workload.allocation, workload.epoch): workload for workload in workloads},
-        )
-        changed: defaultdict[str, list[Key]] = defaultdict(list)
+        before = self._workloads
+        self._workloads = {(workload.allocation, workload.epoch): workload for workload in workloads}
         started_or_ended = sorted(before.keys() ^ self._workloads.keys())
-        for key in (*delta.gone_endpoints, *((e.allocation, e.epoch) for e in delta.endpoints), *started_or_ended):
-            changed[key[0].rpartition(".")[0]].append(key)
         if started_or_ended:
             self._publish_host_ports(stale)
-        if started_or_ended or delta.policies or delta.gone_policies or delta.gateways or delta.gone_gateways:
+        if started_or_ended or policies_changed or delta.gateways or delta.gone_gateways:
             self._classify_host_ports()
-        for flow, change in self._balancer.update(delta, changed).items():
-            if change and len(stale[flow.namespace]) < STALE_FLOWS_MAX:
-                stale[flow.namespace] += _removed_flows(flow) if change < 0 else self._missed_flows(flow)
-        self.enforcer.update(delta, changed, workloads)
+
+        # The node knows of its own starts and exits before the catalog does, so they count as changes too.
+        changed_by_job: defaultdict[str, list[Key]] = defaultdict(list)
+        for allocation, epoch in (*_changed_endpoints(delta), *started_or_ended):
+            changed_by_job[allocation.rpartition(".")[0]].append((allocation, epoch))
+        for flow, backends_gained in self._balancer.update(delta, changed_by_job).items():
+            if backends_gained and len(stale[flow.namespace]) < STALE_FLOWS_MAX:
+                stale[flow.namespace] += _removed_flows(flow) if backends_gained < 0 else self._missed_flows(flow)
+        self.enforcer.update(delta, changed_by_job, workloads)
         return {namespace: list(dict.fromkeys(filters)) for namespace, filters in stale.items() if filters}
+
+    def _find_flows_of_gone_peers(self, delta: CatalogUpdate, stale: defaultdict[str, list[ConntrackFilter]]) -> None:
+        """Add to `stale` the UDP flows of the removed endpoints that a network policy names as peers.
+
+        The address's next owner could continue these flows. TCP connections end with their process.
+        """
+        for key in filter(self.enforcer.is_peer, delta.gone_endpoints):
+            if endpoint := self.catalog.endpoint(key):
+                namespace = endpoint.allocation.partition("/")[0]
+                stale[namespace] += [("-p", "udp", *flow) for flow in flows_of(endpoint.address)]
 
     def _update_nodes(self, delta: CatalogUpdate) -> None:
         for name in (*delta.gone_nodes, *(peer.node for peer in delta.nodes)):
@@ -245,8 +258,7 @@ class Ruleset:
         )
 
     def _update_remote_ports(self, delta: CatalogUpdate, stale: defaultdict[str, list[ConntrackFilter]]) -> None:
-        keys = (*delta.gone_endpoints, *((endpoint.allocation, endpoint.epoch) for endpoint in delta.endpoints))
-        before = self._remote_ports(filter(None, map(self.catalog.endpoint, keys)))
+        before = self._remote_ports(filter(None, map(self.catalog.endpoint, _changed_endpoints(delta))))
         after = self._remote_ports(delta.endpoints)
         for entry in (*sorted(before - after), *sorted(after - before)):
             namespace, address, protocol, port, epoch, backend = entry
@@ -505,6 +517,11 @@ def _relies_on_node_addresses(policy: Policy, nodes: Sequence[IPv4Address], clus
             if has_node and (names_published_ports or not has_workloads):
                 return True
     return False
+
+
+def _changed_endpoints(delta: CatalogUpdate) -> tuple[Key, ...]:
+    """Return the keys of the endpoints that a delta removes, adds or replaces."""
+    return (*delta.gone_endpoints, *((endpoint.allocation, endpoint.epoch) for endpoint in delta.endpoints))
 
 
 def _removed_flows(flow: Flow) -> list[ConntrackFilter]:

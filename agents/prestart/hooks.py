@@ -6,6 +6,7 @@ as an image pull does. A stop order cancels them.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
@@ -156,7 +157,12 @@ class Hook(Protocol):
 
 def expand(text: str, env: Mapping[str, str]) -> str:
     """Replace ``$(NAME)`` with its value, as Kubernetes does. Unknown names stay, and ``$$(NAME)`` escapes."""
-    return VARIABLE_REFERENCE.sub(lambda m: m[0][1:] if m[1] else env.get(m[2], m[0]), text)
+
+    def substitute(match: re.Match[str]) -> str:
+        reference, escaped, name = match[0], match[1], match[2]
+        return reference[1:] if escaped else env.get(name, reference)
+
+    return VARIABLE_REFERENCE.sub(substitute, text)
 
 
 def sub_path_of(mount: VolumeMount, launch: Launch) -> str:

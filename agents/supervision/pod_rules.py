@@ -42,9 +42,9 @@ class Member(Struct, frozen=True):
     """One container of a pod, with its newest record."""
 
     name: str
-    """Its name in the job file."""
+    """The container's name in the job file."""
     record_name: str
-    """Its name in the sandboxer, without the allocation."""
+    """The container's name in the sandboxer, without the allocation."""
     container: Container
     record: WorkloadRecord | None
     ended: AllocationState | None

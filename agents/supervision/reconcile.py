@@ -98,18 +98,25 @@ class Reconciler:
     def __init__(self, retained_max: int = EXITED_RETAINED_MAX) -> None:
         self._retained_max = retained_max
         self._seen: tuple[int, int] = (-1, -1)
+        """The highest (generation, index) of any desired set so far."""
         self._partial = False
+        """Whether more pages of the current set are to come."""
         self._assignments: dict[Key, Assignment] = {}
         self._stops: dict[Key, StopOrder] = {}
         self._records: dict[Key, AllocationStatus] = {}
         self._starting: dict[Key, None] = {}
+        """The attempts whose start was issued, but which have no record yet."""
         self._initializing: dict[Key, bool] = {}
         """Adopted attempts that got only as far as their init containers, and whether an init container was running."""
         self._fenced: dict[Key, None] = {}
+        """The attempts whose stop was issued."""
         self._exit_committed: dict[Key, int] = {}
+        """The log index at which each exit was committed. An older set may still assign the attempt."""
         self._retained: dict[Key, AllocationStatus] = {}
+        """The attempts whose exit is committed and whose logs are still kept, oldest first."""
         self._retained_by_namespace: Counter[str] = Counter()
         self._newest: dict[str, int] = {}
+        """The highest epoch of each allocation that has had a record, apart from provisional epochs."""
         self._sequence = 0
         self._registration = 0
         self._undecided: dict[Key, Assignment | None] = {}
@@ -157,7 +164,7 @@ class Reconciler:
 
     def waiting(self) -> list[Assignment]:
         """Return the assignments that have yet to start."""
-        return [item for key, item in self._wanted().items() if self._may_start(key)]
+        return [assignment for key, assignment in self._wanted().items() if self._may_start(key)]
 
     def assignment(self, key: Key) -> Assignment | None:
         """Return the assignment of a live or waiting attempt, if it is known."""
@@ -210,7 +217,10 @@ class Reconciler:
         return ForgetWorkload(*key)
 
     def _wanted(self) -> dict[Key, Assignment]:
-        return {**self._assignments, **{key: item for key, item in self._undecided.items() if item is not None}}
+        return {
+            **self._assignments,
+            **{key: assignment for key, assignment in self._undecided.items() if assignment is not None},
+        }
 
     def storage_requests(self) -> dict[Key, int]:
         """Return the storage request, in bytes, of every attempt that is live or waiting to start."""
@@ -236,17 +246,23 @@ class Reconciler:
             return ()
         if desired.since:
             desired = self._apply_delta(desired)
-        resent = self._report_all_again() if 0 <= self._seen[0] < desired.generation else ()
-        earlier = self._assignments if self._partial and version == self._seen else {}
+        was_cluster_restored = 0 <= self.generation < desired.generation
+        resent = self._report_all_again() if was_cluster_restored else ()
+
+        earlier_pages = self._assignments if self._partial and version == self._seen else {}
+        this_page = {(assignment.allocation, assignment.epoch): assignment for assignment in desired.assignments}
         live = self.live()
-        known = {key: item for key in live if (item := self.assignment(key))}
+        known = {key: assignment for key in live if (assignment := self.assignment(key))}
         self._seen, self._partial = version, desired.more
-        self._assignments = {**earlier, **{(item.allocation, item.epoch): item for item in desired.assignments}}
-        self._unlisted = {key: item for key, item in known.items() if key not in self._assignments}
+        self._assignments = earlier_pages | this_page
+        # An attempt that has left the set keeps running (rule 2), so its assignment is still needed.
+        self._unlisted = {key: assignment for key, assignment in known.items() if key not in self._assignments}
         self._stops = stops_of(desired, live)
         self._registration = desired.registration
         if not self._partial:
             self._prune(desired.index)
+
+        # The cluster may lack the state of newly listed provisional attempts, and of `unsure` ones (rules 6 to 8).
         decided = [key for key in self._undecided if self._is_listed(key)]
         for key in decided:
             del self._undecided[key]
@@ -303,7 +319,7 @@ class Reconciler:
     def _apply_delta(self, delta: Desired) -> Desired:
         """Return the full set that results from applying `delta`."""
         replaced = dict.fromkeys([*delta.gone, *((order.allocation, order.epoch) for order in delta.stops)])
-        kept = [item for key, item in self._assignments.items() if key not in replaced]
+        kept = [assignment for key, assignment in self._assignments.items() if key not in replaced]
         stops = [order for key, order in self._stops.items() if key not in replaced]
         return structs.replace(delta, assignments=(*kept, *delta.assignments), stops=(*stops, *delta.stops))
 
@@ -328,6 +344,7 @@ class Reconciler:
         self._sequence = max(self._sequence, sequence)
         before, self._records = self._records, {}
         self._starting, self._initializing = {}, {}
+        # A stop may have been lost with the connection. Unmarking it makes `plan` issue it again.
         self._fenced = {key: None for key in self._fenced if key not in self._stops and key not in self._local_stops}
         actions: list[Action] = []
         for status in sorted(records, key=lambda record: record.sequence):
@@ -344,8 +361,8 @@ class Reconciler:
                 actions.extend(self._observe(gone))
         known = {**self._records, **self._exit_committed, **self._retained}
         self._initializing = {key: running for key, running in (initialized or {}).items() if key not in known}
-        for key, item in self._undecided.items():
-            if item is None and key not in known and key not in self._initializing:  # it may have run
+        for key, assignment in self._undecided.items():
+            if assignment is None and key not in known and key not in self._initializing:  # it may have run
                 actions += [StopWorkload(*key), *self._observe(self.exit_report(key, ExitReason.LOST, NOT_FOUND))]
         return (*actions, *self._resume_initializing(), *self.plan())
 
@@ -398,10 +415,11 @@ class Reconciler:
         if self._partial:
             return ()
         live = [*(key for key, record in self._records.items() if record.state != EXITED), *self._initializing]
-        unlisted = [key for key in live if key not in self._assignments and key not in self._stops]
+        unlisted = [key for key in live if not self._is_listed(key)]
         return tuple(key for key in sorted(unlisted) if self._is_covered(key))
 
     def _observe(self, status: AllocationStatus) -> tuple[Action, ...]:
+        """Store an attempt's record unless it is stale or follows an exit. Report it if it tells the cluster more."""
         key = (status.allocation, status.epoch)
         before = self._records.get(key)
         if key in self._exit_committed or (before is not None and before.sequence >= status.sequence):
@@ -433,10 +451,14 @@ class Reconciler:
             self._fenced[(stop.allocation, stop.epoch)] = None
         starts: list[StartWorkload] = []
         busy = {allocation: None for allocation, _ in self.live()}
-        for key, item in self._wanted().items():
-            if key[0] not in busy and self._may_start(key) and (key in self._undecided or not self.must_wait(item)):
-                self._starting[key] = busy[key[0]] = None
-                starts.append(self.start_order(item))
+        for key, assignment in self._wanted().items():
+            allocation = key[0]
+            if allocation in busy or not self._may_start(key):  # rules 4 and 3
+                continue
+            if key in self._undecided or not self.must_wait(assignment):
+                self._starting[key] = None
+                busy[allocation] = None
+                starts.append(self.start_order(assignment))
         return (*stops, *starts)
 
     def _must_stop(self, key: Key) -> bool:
@@ -452,7 +474,7 @@ class Reconciler:
     def _prune(self, index: int) -> None:
         """Forget committed exits once a set at or after their commit index no longer lists them."""
         for key in [key for key, at in self._exit_committed.items() if at <= index]:
-            if key not in self._assignments and key not in self._stops:
+            if not self._is_listed(key):
                 del self._exit_committed[key]
                 if self._newest.get(key[0]) == key[1]:
                     del self._newest[key[0]]
@@ -463,6 +485,5 @@ class Reconciler:
     ) -> AllocationStatus:
         """Build an exit report, with unknown exit status, for an exit that the sandboxer will not report."""
         pid, cgroup = (before.pid, before.cgroup) if before is not None else (0, "")
-        return AllocationStatus(
-            key[0], key[1], self._sequence + 1, EXITED, pid, cgroup, Exit(None, None, reason, False, detail)
-        )
+        exit_info = Exit(code=None, signal=None, reason=reason, status_known=False, detail=detail)
+        return AllocationStatus(*key, sequence=self._sequence + 1, state=EXITED, pid=pid, cgroup=cgroup, exit=exit_info)

@@ -81,6 +81,7 @@ RESTART_WAIT_S = 120.0
 TRACED_RETRIES_MAX = 3
 """How many retries of a rejected start get spans. Without a lease, a start is retried indefinitely."""
 _STATES = {"starting": STARTING, "running": RUNNING, "stopping": RUNNING, "exited": EXITED}
+_START_FAILURES = (ExitReason.START_FAILED, ExitReason.NODE_FAULT)
 _REFUSAL_REASONS = {
     events.JOURNAL_FAILED: ExitReason.NODE_FAULT,
     events.STALE_EPOCH: ExitReason.LOST,
@@ -96,7 +97,7 @@ def to_status(record: WorkloadRecord) -> AllocationStatus:
         exit_info = replace(exit_info, detail=exit_info.detail[:DETAIL_CHARS_MAX])
     health = health_of(record)
     state, containers = _STATES[record.state], statuses_of(health)
-    if record.awaits_restart:
+    if record.awaits_restart:  # for the cluster, an attempt keeps running between two runs of its container
         state, exit_info, containers = RUNNING, None, ()
     elif record.is_pod and not health.started and exit_info is None:
         state = STARTING
@@ -242,8 +243,9 @@ class AllocRunner:
                 self._health = HealthMonitor(self._client, tasks, self._clock, self._run_action, self._metrics)
                 self._metrics.forget_readiness()
                 while self._adopted:
-                    self._watch_health(record := self._adopted.pop())
-                    if not split_name(record.allocation)[1]:
+                    record = self._adopted.pop()
+                    self._watch_health(record)
+                    if not split_name(record.allocation)[1]:  # the attempt's own record, not a container's
                         self._note_readiness(record)
                         self._migrator.observe(record)
                         self._supervise(record)
@@ -321,33 +323,12 @@ class AllocRunner:
             await self._prepare_and_start(order, span)
 
     async def _prepare_and_start(self, order: StartWorkload, span: spans.Span) -> None:
+        """Prepare an attempt, ask the sandboxer to start it, and pass the outcome to the reconciler."""
         assignment, began_ns = order.assignment, self._clock.now_ns()
         key = (assignment.allocation, assignment.epoch)
-        self._preparing[key] = asyncio.current_task()  # type: ignore[assignment]
         try:
-            try:
-                await self._start_pacer.wait()
-                if self._collector is not None:  # the scheduler counts the storage of ended attempts as free
-                    requests = self._reconciler.storage_requests
-                    await self._collector.before_start(requests, assignment.requests.storage_bytes)
-                task = assignment.workload.task
-                prepare = partial(self._prepare, assignment, POD if is_pod(task) else task, span)
-                incoming = await self._migrator.admit(assignment, prepare)
-                is_initialized = self._take_over(assignment)
-                for container in () if incoming or is_initialized or is_pod(task) else task.init_containers:
-                    with span.child("init container", {"container": container.name}) as init_span:
-                        if not await self._run_init(order, container, init_span):
-                            return
-                if self._volumes is not None and not is_pod(task):
-                    self._volumes.mark_initialized(assignment)
-                launch = await prepare()
-                launch.spec |= {"incoming": True} if incoming else {}
-                launch.spec |= {} if is_pod(task) else single_run_fields(assignment)
-            finally:
-                self._preparing.pop(key, None)
-                self._progress.pop(key, None)
-                self._initializing.pop(key, None)
-            record = await self._request_start(order, launch)
+            launch = await self._prepare_attempt(order, span)
+            record = None if launch is None else await self._request_start(order, launch)
         except SandboxerRefused as error:
             span.fail(error.reason)
             await self._start_rejected(assignment, error)
@@ -357,20 +338,56 @@ class AllocRunner:
             reason = error.reason if isinstance(error, InitFailed) else reason
             detail = str(error)[:DETAIL_CHARS_MAX]
             span.fail(reason)
-            self._metrics.starts.failures += reason in (ExitReason.START_FAILED, ExitReason.NODE_FAULT)
+            self._metrics.starts.failures += reason in _START_FAILURES
             self.submit(self._reconciler.start_rejected(*key, detail, retry=False, reason=reason))
         else:
-            if record is None:
+            if record is None:  # the agent is shutting down
                 return
-            if record.exit is not None and record.exit.reason in (ExitReason.START_FAILED, ExitReason.NODE_FAULT):
+            if record.exit is not None and record.exit.reason in _START_FAILURES:
                 span.fail(record.exit.reason)
                 self._metrics.starts.failures += 1
             else:
                 self._metrics.starts.durations.observe(self._clock.now_ns() - began_ns)
             self.submit(self._reconciler.observe(to_status(record)))
 
+    async def _prepare_attempt(self, order: StartWorkload, span: spans.Span) -> Launch | None:
+        """Run an attempt's init containers and hooks. Return None if the agent is shutting down.
+
+        A stop order cancels this. For a pod, only the process that holds its network is prepared here, and its
+        `PodSupervisor` later runs all of its containers. Raises the same errors as `_run_init`.
+        """
+        assignment = order.assignment
+        key, task = (assignment.allocation, assignment.epoch), assignment.workload.task
+        self._preparing[key] = asyncio.current_task()  # type: ignore[assignment]
+        try:
+            await self._start_pacer.wait()
+            if self._collector is not None:  # the scheduler counts the storage of ended attempts as free
+                requests = self._reconciler.storage_requests
+                await self._collector.before_start(requests, assignment.requests.storage_bytes)
+            prepare = partial(self._prepare, assignment, POD if is_pod(task) else task, span)
+            # A live migration and a restart in place both continue an attempt whose init containers have run.
+            is_migrating_in = await self._migrator.admit(assignment, prepare)
+            is_initialized = self._take_over(assignment)
+            if not (is_migrating_in or is_initialized or is_pod(task)):
+                for container in task.init_containers:
+                    with span.child("init container", {"container": container.name}) as init_span:
+                        if not await self._run_init(order, container, init_span):
+                            return None
+            if self._volumes is not None and not is_pod(task):
+                self._volumes.mark_initialized(assignment)
+            launch = await prepare()
+            if is_migrating_in:
+                launch.spec["incoming"] = True
+            if not is_pod(task):
+                launch.spec |= single_run_fields(assignment)
+            return launch
+        finally:
+            self._preparing.pop(key, None)
+            self._progress.pop(key, None)
+            self._initializing.pop(key, None)
+
     def _take_over(self, assignment: Assignment) -> bool:
-        """See `Volumes.take_over`."""
+        """Take over the volumes of an attempt that is restarted in place. Return whether they are initialized."""
         return self._volumes is not None and self._volumes.take_over(assignment)
 
     def _expect_restart(self, record: WorkloadRecord) -> None:
@@ -383,7 +400,7 @@ class AllocRunner:
         if self._volumes is None or not keeps_its_place(record.exit, policy):
             return
         ended = TRANSITIONS[AllocationState.RUNNING, exit_event(record.exit)]
-        if should_restart(policy, ended, 1, -1 if assignment is None else assignment.retries):
+        if should_restart(policy, ended, failures=1, backoff_limit=-1 if assignment is None else assignment.retries):
             self._restartable[key] = asyncio.get_running_loop().time()
 
     async def _request_start(self, order: StartWorkload, launch: Launch) -> WorkloadRecord | None:
@@ -425,8 +442,8 @@ class AllocRunner:
                 if started is None:
                     return False
                 self._containers.observe(started)
-                if started.address:  # it may wait for a peer whose policy must first learn this address
-                    self.submit([Report(AllocationStatus(*key, 0, STARTING, 0, "", None, address=started.address))])
+                if started.address:
+                    self._report_address(key, started.address)
             self._initializing[key] = assignment
             self._progress[key] = f"init container {container.name}"
             record = await self._containers.wait(key, name)
@@ -435,6 +452,11 @@ class AllocRunner:
         if record.exit is None or (record.exit.reason, record.exit.code) != (ExitReason.EXITED, 0):
             raise InitFailed(record, confidential=sees_secrets(assignment.workload.task))
         return True
+
+    def _report_address(self, key: Key, address: str) -> None:
+        """Report an address early. An init container may wait for a peer whose network policy must first learn it."""
+        status = AllocationStatus(*key, sequence=0, state=STARTING, pid=0, cgroup="", exit=None, address=address)
+        self.submit([Report(status)])
 
     def _supervise(self, record: WorkloadRecord) -> None:
         """Begin or end the task that restarts an attempt's containers. Call this for each adopted record and event."""
@@ -460,6 +482,7 @@ class AllocRunner:
         return replace(self._reconciler.start_order(assignment or inputs.assignment), generation=inputs.generation)
 
     async def _run_supervisor(self, record: WorkloadRecord, tasks: asyncio.TaskGroup) -> None:
+        """Run the containers of a pod, or restart a single container that has exited."""
         key = (record.allocation, record.epoch)
         while (first_order := self._restart_order(key)) is None:  # noqa: ASYNC110 - only after an agent restart
             await asyncio.sleep(RETRY_S)
@@ -478,7 +501,7 @@ class AllocRunner:
             launch.spec |= fields
             run = await self._request_start(order(), launch)
             if run is not None and run.exit is not None and not record.is_pod:
-                self._metrics.starts.failures += run.exit.reason in (ExitReason.START_FAILED, ExitReason.NODE_FAULT)
+                self._metrics.starts.failures += run.exit.reason in _START_FAILURES
 
         async def is_replaceable() -> bool:
             # A fault can cause a crash loop. Moving the member would erase its data, and the system would be blamed.
@@ -494,12 +517,13 @@ class AllocRunner:
                 await restart_single(record, attempt, self._client)
 
     async def _run_pod(self, record: WorkloadRecord, attempt: SupervisedAttempt, tasks: asyncio.TaskGroup) -> None:
+        """Supervise a pod's containers until its outcome is decided, and then stop the rest of it."""
         key, assignment = (record.allocation, record.epoch), attempt.assignment()
-        if record.address and not health_of(record).started:  # see `_run_init`
-            self.submit([Report(AllocationStatus(*key, 0, STARTING, 0, "", None, address=record.address))])
+        if record.address and not health_of(record).started:
+            self._report_address(key, record.address)
         supervised = assignment
         with suppress(NodeFault):  # the pod's start has already taken the volumes over, so this only asks
-            if self._take_over(assignment):
+            if self._take_over(assignment):  # already initialized, so of the init containers only sidecars run
                 task = assignment.workload.task
                 sidecars = tuple(container for container in task.init_containers if not runs_to_completion(container))
                 workload = replace(assignment.workload, task=replace(task, init_containers=sidecars))
@@ -517,7 +541,7 @@ class AllocRunner:
         outcome = health_of(record).outcome  # an earlier agent may have decided it
         if outcome is None:
             end = await supervisor.run()
-            self._metrics.starts.failures += end.reason in (ExitReason.START_FAILED, ExitReason.NODE_FAULT)
+            self._metrics.starts.failures += end.reason in _START_FAILURES
             outcome = msgspec.to_builtins(replace(end, detail=end.detail[:DETAIL_CHARS_MAX]))
             # Sidecars may take a whole grace period to stop. A deadline or a crash meanwhile must not undo the work.
             await supervisor.report(outcome)
@@ -560,6 +584,7 @@ class AllocRunner:
             launch.assignment = self._reconciler.assignment(key) or launch.assignment
 
     async def _start_rejected(self, assignment: Assignment, error: SandboxerRefused) -> None:
+        """Handle a start that the sandboxer refused: schedule a retry if that may help, or else report an exit."""
         retry = error.retry_may_help and not await self._give_up_on_journal(assignment, error)
         key = (assignment.allocation, assignment.epoch)
         if not retry:
@@ -598,22 +623,24 @@ class AllocRunner:
         self.submit(self._reconciler.plan())
 
     async def _stop(self, allocation: str, epoch: int) -> None:
-        self._retries.pop((allocation, epoch), None)
-        if preparing := self._preparing.pop((allocation, epoch), None):
+        """Stop an attempt at any stage. First cancel the tasks that could start another of its containers."""
+        key = (allocation, epoch)
+        self._retries.pop(key, None)
+        if preparing := self._preparing.pop(key, None):
             preparing.cancel()
-        self._end_supervision((allocation, epoch))
-        self._inputs.discard((allocation, epoch))
+        self._end_supervision(key)
+        self._inputs.discard(key)
         assert self._tasks is not None, "actions run only while connected"
-        await stop_containers((allocation, epoch), self._containers, self._health, self._tasks)
-        await self._health.stop((allocation, epoch))
+        await stop_containers(key, self._containers, self._health, self._tasks)
+        await self._health.stop(key)
         try:
             # no grace period: the sandboxer remembers the workload's own
             record = await self._client.stop(allocation, epoch)
-            for name in self._containers.names((allocation, epoch)):
+            for name in self._containers.names(key):
                 init = await self._client.stop(name, epoch)
                 if init is not None and init.epoch == epoch:
                     self._containers.observe(init)
-                    await self._containers.wait((allocation, epoch), name)  # the exit report frees its capacity
+                    await self._containers.wait(key, name)  # the exit report frees its capacity
         except SandboxerRefused as error:
             log.warning("stop rejected", allocation=allocation, epoch=epoch, code=error.reason, why=error.message)
             return
@@ -669,6 +696,7 @@ class AllocRunner:
             await asyncio.sleep(COLLECT_INTERVAL_S)
 
     async def _enforce_storage(self, volumes: Volumes) -> None:
+        """Periodically evict the attempts whose files exceed their storage or memory limit."""
         loop = asyncio.get_running_loop()
         while True:
             began_s = loop.time()
@@ -679,10 +707,13 @@ class AllocRunner:
             for key, reason in exceeded.items():
                 if key in migrating or key in self._migrator.live():  # its checkpoint is in its directory
                     continue
-                log.warning("storage limit exceeded", allocation=key[0], epoch=key[1], why=reason)
+                allocation, epoch = key
+                log.warning("storage limit exceeded", allocation=allocation, epoch=epoch, why=reason)
+                # While init containers run, the sandboxer knows only them, and not the attempt itself.
+                names = self._containers.live_names(key) if key in self._initializing else [allocation]
                 with suppress(SandboxerRefused):
-                    for name in self._containers.live_names(key) if key in self._initializing else key[:1]:
-                        await self._client.stop(name, key[1], grace_s=0, eviction=reason)
+                    for name in names:
+                        await self._client.stop(name, epoch, grace_s=0, eviction=reason)
             await asyncio.sleep(max(COLLECT_INTERVAL_S, STORAGE_IDLE_FACTOR * (loop.time() - began_s)))
 
     async def _release_memory(self, volumes: Volumes) -> None:
@@ -726,6 +757,7 @@ class AllocRunner:
         return status is not None and bool(status.containers) and not is_pod(assignment.workload.task)
 
     async def _collect_for(self, hook: Hook) -> None:
+        """Periodically let a hook release what it holds for attempts that have ended."""
         while True:
             # Attempts that wait for a retry keep their volumes, which init containers may have filled.
             kept = frozenset(self._reconciler.storage_requests())
@@ -749,6 +781,7 @@ class AllocRunner:
             await asyncio.sleep(usage_s)
 
     async def _relieve_pid_pressure(self, usage: Mapping[str, tuple[int, int, int]]) -> None:
+        """Evict workloads if the node is short of PIDs. `usage` has the (CPU, memory, PIDs) of each container."""
         epochs = dict(self._reconciler.live())
         used, totals = {}, _by_allocation(usage)
         for name in usage:
@@ -757,7 +790,8 @@ class AllocRunner:
                 continue
             _, _, pids = totals[allocation]
             assignment = self._reconciler.assignment((allocation, epochs.get(allocation, 0)))
-            used[name] = pids, pids if assignment is None else assignment.requests.pids
+            requested = pids if assignment is None else assignment.requests.pids
+            used[name] = pids, requested
         for name in pid_pressure.evictions(used, self._pids):
             reason = "the node was short of PIDs, and it used {} with a request of {}".format(*used[name])
             log.warning("evicting a workload", allocation=name, why=reason)

@@ -43,10 +43,22 @@ _BUFFER: Final = struct.Struct("<II")
 """address, length"""
 _EBADF, _EFBIG, _EINVAL, _ETIMEDOUT = 8, 22, 28, 73
 _NEED_FILES: Final = (
-    "fd_pread", "fd_pwrite", "fd_readdir", "path_create_directory", "path_filestat_get", "path_filestat_set_times",
-    "path_link", "path_open", "path_readlink", "path_remove_directory", "path_rename", "path_symlink",
-    "path_unlink_file", "sock_recv", "sock_send",
-)  # fmt: skip
+    "fd_pread",
+    "fd_pwrite",
+    "fd_readdir",
+    "path_create_directory",
+    "path_filestat_get",
+    "path_filestat_set_times",
+    "path_link",
+    "path_open",
+    "path_readlink",
+    "path_remove_directory",
+    "path_rename",
+    "path_symlink",
+    "path_unlink_file",
+    "sock_recv",
+    "sock_send",
+)
 """The calls that take a buffer or a path, and cannot succeed without files or sockets."""
 
 
