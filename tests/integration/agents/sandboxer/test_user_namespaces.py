@@ -158,7 +158,7 @@ async def test_workloads_run_degraded_without_a_user_namespace(
 def test_workloads_run_degraded_if_the_kernel_forbids_user_namespaces(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-S", "-s", str(ROOT / "tests/integration/forbidding_run.py"), str(tmp_path / "node")],
-        env={"PATH": os.environ["PATH"], "PYTHONPATH": f"{ROOT}:{ROOT}/tests/integration/qemu"},
+        env={"PATH": os.environ["PATH"], "PYTHONPATH": str(ROOT)},
         capture_output=True,
         text=True,
         timeout=90,
