@@ -1,7 +1,7 @@
 """The fault schedules that a search may try: the user's limits, and random steps within them.
 
 Schedules are independent of each other. Guiding them by the coverage of earlier trials, and timing their faults with
-triggers, found failures no sooner; chaos/DESIGN.md has the measurements.
+triggers, found failures no sooner.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 The core calls each hook on every entry of `StateStore.features`, in the order of `scheduler.features.registry`. Most
 hooks run inside apply, so they must be deterministic, and should return at once for jobs that do not use the feature.
-`scheduler/features/DESIGN.md` says when each is called.
+`scheduler/features/DESIGN.md` says which run outside apply, and in what order a submission calls them.
 """
 
 from __future__ import annotations
