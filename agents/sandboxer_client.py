@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import dataclasses
 import importlib.util
 import json
 import os
@@ -27,8 +26,9 @@ from msgspec import Struct
 from agents.hardware import gpus
 from agents.health.probes import encode_checks
 from agents.prestart.hooks import POD, Launch, expand
-from agents.sandboxer import protocol
-from agents.sandboxer.events import KILLED, STOPPED, Health
+from agents.sandboxer import messages, protocol
+from agents.sandboxer.events import STOPPED
+from agents.sandboxer.messages import Health, SandboxerHello, Usage, WorkloadEvent, WorkloadRecord
 from cluster.errors import SkerryError
 from cluster.runtime.files import rotate_log
 from scheduler.model.agent_protocol import Assignment
@@ -36,7 +36,7 @@ from scheduler.model.containers.drivers import PROCESS, WASM
 from scheduler.model.containers.task import Task, is_pod, runs_to_completion
 from scheduler.model.provisional import is_provisional
 from scheduler.model.secrets import VARIABLE_REFERENCE
-from scheduler.model.types import Exit, RestartPolicy
+from scheduler.model.types import RestartPolicy
 
 READS_PER_WAKE = 64
 
@@ -45,6 +45,8 @@ CONNECT_TIMEOUT_S = 15.0
 
 REQUEST_TIMEOUT_S = 30.0
 OPTIONS_NAME = "sandboxer.json"
+PYTHON_PATH = os.pathsep.join(str(Path(file).resolve().parents[1]) for file in (__file__, msgspec.__file__))
+"""Where the sandboxer finds Skerry and msgspec."""
 EVENTS_MAX = 65_536
 """Maximum unread events. Beyond this, the connection is closed."""
 
@@ -221,7 +223,7 @@ def options_of_killed(directory: Path) -> SandboxerOptions | None:
 def launch(directory: Path, options: SandboxerOptions) -> str:
     """Launch a detached sandboxer with a minimal environment, and block until it listens.
 
-    ``-S`` keeps site-packages off its path, so it can import only the standard library.
+    ``-S`` keeps the startup hooks of other packages (``.pth`` files) out of the process that forks every workload.
 
     Returns:
         An error message, or "" on success.
@@ -229,7 +231,6 @@ def launch(directory: Path, options: SandboxerOptions) -> str:
     directory.mkdir(parents=True, exist_ok=True)
     with contextlib.suppress(OSError):  # a full disk must not keep the workloads from being adopted
         (directory / OPTIONS_NAME).write_bytes(msgspec.json.encode(options))
-    root = Path(__file__).resolve().parent.parent
     command = [sys.executable, "-S", "-s", "-P", "-m", "agents.sandboxer"]
     command += ["--detach", "--dir", str(directory.resolve())]
     command += ["--node", options.node, "--cluster", options.cluster, "--cgroups", options.cgroups]
@@ -248,7 +249,7 @@ def launch(directory: Path, options: SandboxerOptions) -> str:
         command += ["--open-files", str(options.open_files)]
     if options.revision:
         command += ["--revision", options.revision]
-    environment = {"PATH": os.environ.get("PATH", os.defpath), "PYTHONPATH": str(root), "LANG": "C.UTF-8"}
+    environment = {"PATH": os.environ.get("PATH", os.defpath), "PYTHONPATH": PYTHON_PATH, "LANG": "C.UTF-8"}
     rotate_log(directory / protocol.LOG_NAME, LOG_BYTES_MAX)  # it grows mainly by restarts
     with (directory / protocol.LOG_NAME).open("ab") as log:
         try:
@@ -293,103 +294,6 @@ class SandboxerRefused(SkerryError):
         super().__init__(message, hint=hint, reason=reason, retryable=retryable)
         self.reason = reason
         self.retry_may_help = retryable
-
-
-class SandboxerHello(Struct, frozen=True):
-    """The sandboxer's response to ``hello``: its identity and isolation level."""
-
-    protocol: int
-    incarnation: str
-    pid: int
-    boot_id: str
-    node: str
-    cluster: str
-    isolation: str
-    """For example ``cgroup-v2 + pid,mount,uts,ipc,user namespaces + seccomp + network bridge``, or ``degraded``."""
-    isolation_why: str
-    sequence: int
-    bridge_error: str = ""
-    """Why bridge networking is unavailable, or "" if it works."""
-    uid_base: int = 0
-    """The host UID and GID of a workload's root. 0 if workloads have no range of their own."""
-    controllers: tuple[str, ...] | None = None
-    """The optional cgroup controllers that work: ``cpuset``, ``io``, ``devices``. None in the simulator."""
-    drivers: dict[str, str] = {}
-    """For each driver: "" if it works on this node, or else the reason and what to install."""
-    driver_costs: dict[str, tuple[int, int]] = {}
-    """The start time in milliseconds and the memory in KiB that each driver's smoke run measured."""
-
-
-class WorkloadRecord(Struct, frozen=True):
-    """The sandboxer's record of one attempt. `state` is starting, running, stopping or exited."""
-
-    allocation: str
-    epoch: int
-    attempt: int
-    job: str
-    state: str
-    pid: int
-    """PID on the host, or 0 before the start."""
-    cgroup: str
-    output: str
-    """Directory of the files ``stdout`` and ``stderr``."""
-    sequence: int
-    adopted: bool
-    oom_kills: int
-    started_unix_ms: int
-    exit: Exit | None
-    address: str = ""
-    """The workload's IP address on the node's bridge. Empty without a bridge, and after the exit."""
-    checks: str = ""
-    """The encoded `probes.Checks`. Empty after the exit."""
-    health: Health | None = None
-    """None until the agent has reported one."""
-    migration_method: str = ""
-    """How its driver migrates a running workload, or "" if it cannot."""
-    is_pod: bool = False
-    """Whether it only holds the network of its containers, which have records of their own."""
-    restarts: int = 0
-    """How many runs of the container came before."""
-    history: str = ""
-    """The encoded `restart_rules.History` of those runs."""
-    paused: bool = False
-    """Whether `SandboxClient.pause` has frozen it."""
-    awaits_restart: bool = False
-    """Whether the attempt goes on although its only container has exited. It keeps its `address` meanwhile."""
-    ran_ms: int | None = None
-    """After the exit, how long the run lasted. A sandboxer of 0.1.0 does not say."""
-    stop_reason: str = ""
-    """The first reason for which it was sent its stop signal, if any."""
-
-    @property
-    def is_stopping_for_fault(self) -> bool:
-        """Whether a chaos fault is ending this run."""
-        is_announced = self.health is not None and self.health.fault_stop
-        return self.exit is None and (is_announced or self.stop_reason == KILLED)
-
-
-class WorkloadEvent(Struct, frozen=True):
-    """A change to an attempt. `kind` is started, health, stopping, oom, exited, adopted or finished.
-
-    An attempt is *finished* when it ends while it awaits a restart.
-    """
-
-    kind: str
-    sequence: int
-    record: WorkloadRecord
-
-
-class Usage(Struct, frozen=True):
-    """Resource usage: (cumulative cpu_ns, memory_bytes, pids) per allocation, and the node's (cpu_ns, memory_bytes)."""
-
-    workloads: dict[str, tuple[int, int, int]]
-    node: tuple[int, int]
-    throttling: dict[str, tuple[int, int]] = {}
-    """The cumulative (periods, throttled periods) of each allocation's CPU limit."""
-    stalled_us: dict[str, tuple[int, int, int]] = {}
-    """For how long some process of each allocation has waited for (CPU, memory, I/O)."""
-    node_stalled_us: tuple[int, int, int] = (0, 0, 0)
-    """The same for all workloads together."""
 
 
 class TraceClocks(Protocol):
@@ -450,7 +354,7 @@ def spec_of(assignment: Assignment, generation: int = 0, launch: Launch | None =
         **_names_of(workload.task),
         **({"host_aliases": aliases} if aliases else {}),
         **({} if launch.driver == PROCESS else {"driver": launch.driver}),
-        "mounts": [dataclasses.asdict(mount) for mount in launch.mounts],
+        "mounts": [msgspec.to_builtins(mount) for mount in launch.mounts],
         **({"confidential": True} if launch.secret_variables else {}),
         **({"has_hidden_paths": True} if _has_hidden_paths(launch) else {}),
         "checks": "" if container is POD else encode_checks(workload, container, launch.image_probe),
@@ -574,7 +478,7 @@ class SandboxClient:
         while True:
             client = cls(await open_channel(), clocks)
             try:
-                response = await client._request("hello", protocol=protocol.PROTOCOL_VERSION)
+                response = await client._request(messages.Hello(protocol.PROTOCOL_VERSION))
                 client.hello = msgspec.convert(response, SandboxerHello)
             except SandboxerGone:  # it was shutting down; a retry can launch a new one
                 await client.close()
@@ -604,16 +508,16 @@ class SandboxClient:
                 stale-epoch, spec-changed and bad-request.
         """
         spec = spec_of(assignment, generation, launch)
-        response = await self._request("start", spec=spec, registration=registration)
+        response = await self._request(messages.Start(spec, registration))
         return msgspec.convert(response["record"], WorkloadRecord)
 
     async def renew(self, deadline_ns: int, registration: int) -> None:
         """Extend the node's lease to `deadline_ns` (CLOCK_BOOTTIME). Neither value ever decreases."""
-        await self._request("renew", deadline_ns=deadline_ns, registration=registration)
+        await self._request(messages.Renew(deadline_ns, registration))
 
     async def limit_pids(self, pids: int) -> None:
         """Limit the processes and threads of all workloads together. Raises SandboxerRefused."""
-        await self._request("limit", pids=pids)
+        await self._request(messages.Limit(pids))
 
     async def stop(
         self, allocation: str, epoch: int, grace_s: float | None = None, eviction: str = "", *, reason: str = STOPPED
@@ -625,9 +529,7 @@ class SandboxClient:
         is with the `reason` unhealthy, but not with killed.
         """
         grace_ms = None if grace_s is None else int(grace_s * 1000)
-        response = await self._request(
-            "stop", allocation=allocation, epoch=epoch, grace_ms=grace_ms, eviction=eviction, reason=reason
-        )
+        response = await self._request(messages.Stop(allocation, epoch, grace_ms, eviction, reason))
         record = response["record"]
         return None if record is None else msgspec.convert(record, WorkloadRecord)
 
@@ -660,8 +562,8 @@ class SandboxClient:
         Raises:
             SandboxerRefused: not-running, exec-failed (such as a missing program) or too-many-execs.
         """
-        fields: dict[str, Any] = {"allocation": allocation, "epoch": epoch, "argv": [*argv], "tty": tty, "env": {**env}}
-        return int((await self._cancellable("exec", fds=[*stdio], **fields))["status"])
+        request = messages.Exec(allocation, epoch, argv=tuple(argv), fds=tuple(stdio), tty=tty, env=dict(env))
+        return int((await self._cancellable(request))["status"])
 
     async def pause(self, allocation: str, epoch: int, duration_ms: int) -> None:
         """Freeze an attempt until `duration_ms` from now, or until it is stopped. 0 thaws it.
@@ -669,7 +571,7 @@ class SandboxClient:
         Raises:
             SandboxerRefused: not-running, or bad-request if the node has no freezer.
         """
-        await self._request("pause", allocation=allocation, epoch=epoch, duration_ms=duration_ms)
+        await self._request(messages.Pause(allocation, epoch, duration_ms))
 
     async def migrate(self, allocation: str, epoch: int, action: str, stream: int | None = None) -> int:
         """Carry out a `MigrationStep`, without a timeout. The caller still owns `stream`, which ``resume`` lacks.
@@ -680,39 +582,41 @@ class SandboxClient:
         Raises:
             SandboxerRefused: The step failed. It is retryable while a cancelled step is still ending.
         """
-        fds = {} if stream is None else {"fds": [stream]}
-        response = await self._cancellable("migrate", allocation=allocation, epoch=epoch, action=action, **fds)
+        fds = () if stream is None else (stream,)
+        response = await self._cancellable(messages.Migrate(allocation, epoch, action, fds))
         return int(response["paused_ms"])
 
-    async def _cancellable(self, op: str, **fields: Any) -> dict[str, Any]:
+    async def _cancellable(self, request: messages.Request) -> dict[str, Any]:
         number = self._next_id
         try:
-            return await self._request(op, timeout_s=None, **fields)
+            return await self._request(request, timeout_s=None)
         except asyncio.CancelledError:
             if self._close_reason is None:
-                self._channel.send({"op": "cancel", "id": 0, "request": number})
+                self._channel.send({"id": 0, **msgspec.to_builtins(messages.Cancel(number))})
             raise
 
     async def set_health(self, allocation: str, epoch: int, health: Health) -> None:
         """Store the result of an attempt's probes, unless it is no longer running. A change arrives as an event."""
-        await self._request("health", allocation=allocation, epoch=epoch, **dataclasses.asdict(health))
+        fields = msgspec.structs.asdict(health)
+        del fields["migration"]  # only the sandboxer sets it
+        await self._request(messages.SetHealth(allocation, epoch, **fields))
 
     async def list(self) -> list[WorkloadRecord]:
         """Return every attempt that has not been forgotten."""
-        return msgspec.convert((await self._request("list"))["records"], list[WorkloadRecord])
+        return msgspec.convert((await self._request(messages.List()))["records"], list[WorkloadRecord])
 
     async def usage(self) -> Usage:
         """Return the current resource usage of the running workloads."""
-        response = await self._request("usage")
+        response = await self._request(messages.GetUsage())
         return msgspec.convert(response, Usage)
 
     async def self_test(self, *, thorough: bool) -> str:
         """Return why workloads cannot start, or "". See `SelfTest.run`. Version 0.1.0 raises SandboxerRefused."""
-        return str((await self._request("test", thorough=thorough))["problem"])
+        return str((await self._request(messages.SelfTest(thorough)))["problem"])
 
     async def anonymous_bytes(self, allocation: str, epoch: int) -> int:
         """Return an attempt's memory without files, or 0 if it is not running or the node has no cgroups."""
-        return int((await self._request("anonymous", allocation=allocation, epoch=epoch))["bytes"])
+        return int((await self._request(messages.Anonymous(allocation, epoch)))["bytes"])
 
     async def forget(self, allocation: str, epoch: int) -> None:
         """Delete an exited attempt's record and output, if any. Its epoch stays fenced.
@@ -720,7 +624,7 @@ class SandboxClient:
         Raises:
             SandboxerRefused: The attempt has not exited.
         """
-        await self._request("forget", allocation=allocation, epoch=epoch)
+        await self._request(messages.Forget(allocation, epoch))
 
     async def shutdown(self, stop_workloads: bool) -> None:
         """Shut the sandboxer down.
@@ -728,7 +632,7 @@ class SandboxClient:
         With `stop_workloads`, it first stops all workloads and removes its cgroups, network and socket. Otherwise only
         ``on_disconnect: stop`` workloads die with it.
         """
-        await self._request("shutdown", timeout_s=None, stop_workloads=stop_workloads)
+        await self._request(messages.Shutdown(stop_workloads), timeout_s=None)
 
     async def events(self) -> AsyncIterator[WorkloadEvent]:
         """Yield events in order, starting from when the connection opened. Ends by raising `SandboxerGone`."""
@@ -743,12 +647,14 @@ class SandboxClient:
         """Disconnect. The sandboxer and its workloads keep running."""
         self._disconnect("closed by this agent")
 
-    async def _request(self, op: str, *, timeout_s: float | None = REQUEST_TIMEOUT_S, **fields: Any) -> dict[str, Any]:
+    async def _request(
+        self, request: messages.Request, *, timeout_s: float | None = REQUEST_TIMEOUT_S
+    ) -> dict[str, Any]:
         if self._close_reason is not None:
             raise SandboxerGone(self._close_reason)
         number = self._next_id
         self._next_id += 1
-        message = {"op": op, "id": number, **fields}
+        message = {"id": number, **msgspec.to_builtins(request)}
         if self._clocks is not None:
             _, message["lc"], message["hlc"] = self._clocks.stamp_send()
         future: asyncio.Future[dict[str, Any]] = self._loop.create_future()
@@ -758,7 +664,7 @@ class SandboxClient:
             async with asyncio.timeout(timeout_s):
                 response = await future
         except TimeoutError:
-            raise SandboxerGone(f"the sandboxer did not answer {op} within {timeout_s} s") from None
+            raise SandboxerGone(f"the sandboxer did not answer {message['op']} within {timeout_s} s") from None
         finally:
             self._pending.pop(number, None)
         if not response.get("ok"):
@@ -783,10 +689,10 @@ class SandboxClient:
         if self._clocks is not None and "hlc" in message:
             self._clocks.observe(*msgspec.convert((message.get("lc", 0), message["hlc"]), tuple[int, int]))
         if "ev" in message:
-            record = msgspec.convert(message["record"], WorkloadRecord)
+            event = msgspec.convert(message, WorkloadEvent)
             if self._events.qsize() >= EVENTS_MAX - 1:
                 raise asyncio.QueueFull
-            self._events.put_nowait(WorkloadEvent(str(message["ev"]), int(message["sequence"]), record))
+            self._events.put_nowait(event)
             return
         future = self._pending.get(message.get("re", -1))
         if future is not None and not future.done():

@@ -59,8 +59,8 @@ from agents.health.probes import decode_checks
 from agents.network.addresses import AddressPool
 from agents.sandboxer import events
 from agents.sandboxer.core import OWN_EXITS
+from agents.sandboxer.messages import WorkloadRecord
 from agents.sandboxer.protocol import MAIN, join_name, split_name
-from agents.sandboxer_client import WorkloadRecord
 from agents.supervision.reconcile import RUNNING, Reconciler
 from cluster.errors import BadRequest, BodyTooLarge, ListenFailed, NotFound, SkerryError, TooManyRequests, Unauthorized
 from cluster.http.problems import problem_of, problem_response, refusal_response

@@ -11,13 +11,12 @@ import shutil
 import time
 from collections.abc import Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
 from pathlib import Path
 from typing import Final, Literal, TypeVar
 
 import msgspec
 import structlog
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from agents.errors import FaultFailed
 from agents.faults.protocol import Experiment, ExperimentReport, MemberVolumes
@@ -286,7 +285,7 @@ class Experiments:
         for number, mount in enumerate(launch.mounts):
             if Path(mount.source).is_relative_to(self.directory / "volumes") and mount.target not in copies:
                 data = str(self._disk_for(namespace, Path(mount.source)).data)
-                launch.mounts[number] = replace(mount, source=data)
+                launch.mounts[number] = structs.replace(mount, source=data)
                 places.append(Place("disk", data, mount.sub_path, mount.target, mount.read_only, mount.source))
             elif task.container_volume and mount.source.startswith(MEMORY_PREFIX):  # Compose's tmpfs
                 places.append(Place("discarded", mount.source, mount.sub_path, mount.target, mount.read_only))

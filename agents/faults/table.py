@@ -10,11 +10,12 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from typing import Final
 
 import structlog
+from msgspec import structs
 
 from agents.errors import FaultFailed, FaultHealed
 from agents.faults.packets import PacketFaults
@@ -24,8 +25,9 @@ from agents.prestart.hooks import Launch
 from agents.sandboxer import events
 from agents.sandboxer.cgroups.base import processes
 from agents.sandboxer.cgroups.detect import NoCgroups
+from agents.sandboxer.messages import WorkloadRecord
 from agents.sandboxer.protocol import split_name
-from agents.sandboxer_client import SandboxClient, SandboxerGone, SandboxerRefused, WorkloadRecord
+from agents.sandboxer_client import SandboxClient, SandboxerGone, SandboxerRefused
 from cluster.errors import BadRequest, SkerryError
 from cluster.faults.effects import Pair
 from scheduler.model.agent_protocol import Key
@@ -265,6 +267,6 @@ async def _stop_gracefully(client: SandboxClient, record: WorkloadRecord) -> Non
     health = health_of(record)
     is_old_sandboxer = record.ran_ms is None
     if record.checks and not health.migration and not is_old_sandboxer:
-        await client.set_health(record.allocation, record.epoch, replace(health, ready=False, fault_stop=True))
+        await client.set_health(record.allocation, record.epoch, structs.replace(health, ready=False, fault_stop=True))
     else:
         await client.stop(record.allocation, record.epoch, reason=events.KILLED)

@@ -14,7 +14,8 @@ import aiohttp
 from msgspec import Struct
 
 from agents.health.probes import decode_checks
-from agents.sandboxer_client import SandboxClient, SandboxerRefused, WorkloadRecord
+from agents.sandboxer.messages import WorkloadRecord
+from agents.sandboxer_client import SandboxClient, SandboxerRefused
 from scheduler.model.containers.task import ExecAction, GrpcAction, HttpGetAction, TcpSocketAction
 
 

@@ -9,17 +9,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Final
 
 import structlog
+from msgspec import structs
 
 from agents.health.actions import Action, HttpHook, RunAction
 from agents.health.probes import FAILURE_CHARS_MAX, FAST_INTERVAL_S, Checks, Kind, Prober, decode_checks
 from agents.node.metrics import MetricsTracker
 from agents.sandboxer import events
+from agents.sandboxer.messages import Health, WorkloadRecord
 from agents.sandboxer.protocol import split_name
-from agents.sandboxer_client import SandboxClient, WorkloadRecord
+from agents.sandboxer_client import SandboxClient
 from cluster.runtime.clock import Pacer, WallClock
 from scheduler.model.agent_protocol import Key
 from scheduler.model.containers.task import LifecycleHandler, TcpSocketAction
@@ -36,10 +38,10 @@ CHECKS_PER_ITERATION: Final = 8
 """How many checks one iteration of the event loop begins. Heartbeats run between iterations."""
 
 
-def health_of(record: WorkloadRecord) -> events.Health:
+def health_of(record: WorkloadRecord) -> Health:
     """Return the last known health of an attempt."""
     if record.is_pod:
-        return record.health or events.Health(started=False, ready=False)
+        return record.health or Health(started=False, ready=False)
     return record.health or decode_checks(record.checks).initial_health
 
 
@@ -113,7 +115,7 @@ class HealthMonitor:
             watched.wait_for_turn = wait_for_turn
             self._begin_stop(watched, events.KILLED)
 
-    def _begin_stop(self, watched: _Watched, reason: str, verdict: events.Health | None = None) -> asyncio.Task[None]:
+    def _begin_stop(self, watched: _Watched, reason: str, verdict: Health | None = None) -> asyncio.Task[None]:
         if watched.stopping is None:
             was_ready = health_of(watched.record).ready or reason == events.KILLED  # the fault has made it unready
             watched.stopping = self._tasks.create_task(self._stop(watched, reason, was_ready, verdict))
@@ -121,7 +123,7 @@ class HealthMonitor:
                 watched.probing.cancel()
         return watched.stopping
 
-    async def _stop(self, watched: _Watched, reason: str, was_ready: bool, verdict: events.Health | None) -> None:
+    async def _stop(self, watched: _Watched, reason: str, was_ready: bool, verdict: Health | None) -> None:
         record, checks = watched.record, watched.checks
         if verdict is not None:  # before the stop, so that the exit carries the probe's message
             await self._client.set_health(record.allocation, record.epoch, verdict)
@@ -160,7 +162,7 @@ class HealthMonitor:
             if failure := await self._post_start(record, hook):
                 failure = f"postStart hook failed: {failure}"[:FAILURE_CHARS_MAX]
                 log.warning("unhealthy", allocation=record.allocation, epoch=record.epoch, why=failure)
-                self._begin_stop(watched, events.UNHEALTHY, replace(health, failure=failure))
+                self._begin_stop(watched, events.UNHEALTHY, structs.replace(health, failure=failure))
                 return
             health = watched.checks.unprobed_health
             await self._client.set_health(record.allocation, record.epoch, health)

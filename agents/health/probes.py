@@ -17,7 +17,7 @@ from typing import Final, Literal
 import msgspec
 from msgspec import Struct
 
-from agents.sandboxer.events import Health
+from agents.sandboxer.messages import Health
 from scheduler.model.containers.task import Container, Lifecycle, LifecycleHandler, Probe, is_pod, runs_to_completion
 from scheduler.model.secrets import sees_secrets
 from scheduler.model.types import Workload

@@ -17,7 +17,8 @@ from agents.images.local_registry import LocalRegistry
 from agents.images.pull import DiskFault, ImageConfig, PullFailed, SourceUnavailable, credentials, missing_packages
 from agents.images.store import Image, ImageStore
 from agents.prestart.hooks import Launch, NodeFault, PrestartDelayed, PrestartFailed, sub_path_of
-from agents.sandboxer.spec import GROUPS_MAX, USER_ID_MAX, Mount
+from agents.sandboxer.messages import Mount
+from agents.sandboxer.spec import GROUPS_MAX, USER_ID_MAX
 from cluster.config.settings import ImagesSection
 from scheduler.model.agent_protocol import PROGRESS_CHARS_MAX, Key
 from scheduler.model.containers.images import ImageReference, parse_image

@@ -19,7 +19,8 @@ import structlog
 from agents.migration import transfer
 from agents.sandboxer import events
 from agents.sandboxer.drivers.migration import RECEIVE, RESUME, SEND
-from agents.sandboxer_client import SandboxClient, SandboxerGone, SandboxerRefused, WorkloadRecord
+from agents.sandboxer.messages import WorkloadRecord
+from agents.sandboxer_client import SandboxClient, SandboxerGone, SandboxerRefused
 from cluster.errors import SkerryError
 from scheduler.model.agent_protocol import Assignment, Key
 from scheduler.model.migration import RESTART, WHY_CHARS_MAX, Migration, MigrationReport, Phase, Step

@@ -36,8 +36,8 @@ from agents.network.table import Table
 from agents.prestart.hooks import POD, Launch, NodeFault, PrestartDelayed
 from agents.sandboxer.linux import firewall
 from agents.sandboxer.linux.network import BRIDGE, GATEWAY_OFFSET, HOST, HOST_FALLBACK, NONE, Bridge, tunnel_name
+from agents.sandboxer.messages import Mount
 from agents.sandboxer.protocol import directory_name
-from agents.sandboxer.spec import Mount
 from agents.settings import AgentSettings
 from cluster.runtime.clock import Wakeup
 from cluster.runtime.version import build_version

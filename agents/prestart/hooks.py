@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
-from agents.sandboxer.spec import Mount
+from agents.sandboxer.messages import Mount
 from cluster.telemetry.spans import NO_SPAN, Span
 from scheduler.model.agent_protocol import Assignment, Key
 from scheduler.model.containers.drivers import PROCESS, driver_of

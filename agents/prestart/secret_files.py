@@ -26,8 +26,8 @@ from typing import Final, NamedTuple
 from agents.prestart.hooks import Launch, NodeFault, PrestartFailed, sub_path_of
 from agents.prestart.secrets import ATTEMPT_BYTES_MAX
 from agents.prestart.security_context import apply_security_context
+from agents.sandboxer.messages import Mount
 from agents.sandboxer.protocol import MAIN, directory_name
-from agents.sandboxer.spec import Mount
 from agents.sandboxer.start_errors import is_node_error
 from scheduler.model.agent_protocol import Assignment, Key
 from scheduler.model.containers.task import (

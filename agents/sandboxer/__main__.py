@@ -29,6 +29,7 @@ from agents.sandboxer.journal import Journal
 from agents.sandboxer.linux import syscalls
 from agents.sandboxer.linux.network import Network
 from agents.sandboxer.linux.syscalls import LINUX
+from agents.sandboxer.messages import SandboxerHello
 from agents.sandboxer.output import Outputs
 from agents.sandboxer.runtime import Runtime
 from agents.sandboxer.self_test import SelfTest
@@ -127,21 +128,22 @@ class Sandboxer:
         )
         self._tracer = Tracer(options.node, incarnation[:8], self._journal.trace if trace_files else None)
         core = SandboxCore(clock.convert(recovery.state), self._loop.now_ns())
-        hello = {
-            "protocol": protocol.PROTOCOL_VERSION,
-            "incarnation": incarnation,
-            "pid": os.getpid(),
-            "boot_id": LINUX.boot_id(),
-            "node": options.node,
-            "cluster": options.cluster,
-            "isolation": self._isolation.level,
-            "isolation_why": self._isolation.reason,
-            "bridge_error": self._isolation.bridge_error,
-            "uid_base": self._isolation.uid_base,
-            "controllers": self._isolation.backend.controllers(),
-            "drivers": prober.availability,
-            "driver_costs": prober.costs,
-        }
+        hello = SandboxerHello(
+            protocol=protocol.PROTOCOL_VERSION,
+            incarnation=incarnation,
+            pid=os.getpid(),
+            boot_id=LINUX.boot_id(),
+            node=options.node,
+            cluster=options.cluster,
+            isolation=self._isolation.level,
+            isolation_why=self._isolation.reason,
+            bridge_error=self._isolation.bridge_error,
+            uid_base=self._isolation.uid_base,
+            controllers=tuple(self._isolation.backend.controllers()),
+            drivers=prober.availability,
+            driver_costs=prober.costs,
+            sequence=0,
+        )
         self._network = Network(
             options.cluster,
             options.node,

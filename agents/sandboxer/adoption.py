@@ -13,13 +13,16 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
+
 from agents.sandboxer import core, events, fence, protocol
 from agents.sandboxer.cgroups.base import CgroupBackend
 from agents.sandboxer.drivers.process import PRE_EXEC_NAMES
 from agents.sandboxer.events import NODE_FAULT, ExitStatus, RecoveredAttempt, RecoveredState
 from agents.sandboxer.fence import NO_LEASE, Lease
 from agents.sandboxer.linux.syscalls import LINUX, TICK_NS, ProcessStat
-from agents.sandboxer.spec import PROCESS, SIGTERM, AttemptMeta, Key, fence_scope, merge_old_fences
+from agents.sandboxer.messages import AttemptMeta, Health
+from agents.sandboxer.spec import Key, fence_scope, merge_old_fences
 
 if TYPE_CHECKING:
     from agents.sandboxer.interfaces import Kernel
@@ -68,7 +71,7 @@ class _JournalEntry:
     started_pid: int = 0
     stop_reason: str = ""
     exited: Record | None = None
-    health: events.Health | None = None
+    health: Health | None = None
 
     @property
     def is_restarting(self) -> bool:
@@ -101,7 +104,7 @@ class _JournalState:
         elif kind == "stop":
             attempt.stop_reason = str(record.get("r", events.STOPPED))
         elif kind == "health":
-            attempt.health = events.Health(**record["s"])
+            attempt.health = msgspec.convert(record["s"], Health)
         elif kind == "exited":
             attempt.exited = record
         elif kind == "forget":
@@ -109,30 +112,8 @@ class _JournalState:
 
 
 def meta_from_record(record: Record) -> AttemptMeta:
-    """Inverse of `core.meta_to_record`. Raises KeyError or ValueError for a malformed record."""
-    return AttemptMeta(
-        allocation=str(record["a"]),
-        epoch=int(record["e"]),
-        attempt=int(record["n"]),
-        job=str(record["j"]),
-        grace_ms=int(record["g"]),
-        on_disconnect=str(record["d"]),
-        digest=str(record["h"]),
-        active_deadline_ms=int(record.get("m", 0)),
-        checks=str(record.get("c", "")),
-        stop_signal=int(record.get("s", SIGTERM)),
-        driver=str(record.get("i", PROCESS)),
-        oom_limit_bytes=int(record.get("ol", 0)),
-        priority=int(record.get("op", 0)),
-        is_pod=bool(record.get("is_pod")),
-        awaited=tuple(record.get("awaited", ())),
-        retries=int(record.get("retries", 0)),
-        pod=str(record.get("pod", "")),
-        restarts=int(record.get("restarts", 0)),
-        history=str(record.get("history", "")),
-        restart_on=tuple(record.get("restart_on", ())),
-        address=str(record.get("address", "")),
-    )
+    """Inverse of `core.meta_to_record`. Raises ValueError for a malformed record."""
+    return msgspec.convert(record, AttemptMeta)
 
 
 def encode_identity(meta: AttemptMeta, boot_id: str, processes: dict[str, Any]) -> bytes:

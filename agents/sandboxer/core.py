@@ -29,14 +29,18 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from enum import Enum
-from typing import Any, Final, cast
+from typing import Any, Final
+
+import msgspec
+from msgspec import structs
 
 from agents.sandboxer import events, fence
 from agents.sandboxer.fence import Lease
-from agents.sandboxer.records import ClientRecord, ExitFields, HealthFields, HealthRecord, MetaRecord
-from agents.sandboxer.spec import ANY_ALLOCATION, STOP, AttemptMeta, Key, Spec, fence_scope, merge_old_fences
+from agents.sandboxer.messages import AttemptMeta, Health, Spec, WorkloadRecord
+from agents.sandboxer.spec import ANY_ALLOCATION, STOP, Key, fence_scope, merge_old_fences
+from cluster.runtime.exits import Exit
 
 SIGKILL: Final = 9
 
@@ -99,7 +103,7 @@ class Attempt:
     released: bool = False
     forgotten: bool = False
     """Whether to drop it as soon as its exit is durable."""
-    health: events.Health | None = None
+    health: Health | None = None
     waiters: list[events.Caller] = field(default_factory=list)
     may_restart: bool = True
     """False once its current run is known to be its last."""
@@ -124,31 +128,33 @@ class Attempt:
         return self.health is not None and self.health.fault_stop
 
 
-def client_record(attempt: Attempt) -> ClientRecord:
-    """Return the record that clients see for an attempt."""
+def client_record(attempt: Attempt) -> WorkloadRecord:
+    """Return the record that clients see for an attempt. `Runtime.describe` fills in the paths and the address."""
     meta = attempt.meta
-    return {
-        "allocation": meta.allocation,
-        "epoch": meta.epoch,
-        "attempt": meta.attempt,
-        "job": meta.job,
-        "on_disconnect": meta.on_disconnect,
-        "state": _PUBLIC_STATES.get(attempt.state, attempt.state.value),
-        "pid": attempt.pid,
-        "sequence": attempt.sequence,
-        "adopted": attempt.adopted,
-        "oom_kills": attempt.oom_kills,
-        "started_unix_ms": attempt.unix_ms,
-        "checks": "" if attempt.state is AttemptState.EXITED else meta.checks,
-        "is_pod": meta.is_pod,
-        "restarts": meta.restarts,
-        "history": meta.history,
-        "awaits_restart": attempt.awaits_restart,
-        "ran_ms": attempt.ran_ms,
-        "stop_reason": attempt.stop_reason,
-        "health": _health_fields(attempt.health) if attempt.health else None,
-        "exit": exit_fields(attempt) if attempt.state is AttemptState.EXITED else None,
-    }
+    return WorkloadRecord(
+        allocation=meta.allocation,
+        epoch=meta.epoch,
+        attempt=meta.attempt,
+        job=meta.job,
+        on_disconnect=meta.on_disconnect,
+        state=_PUBLIC_STATES.get(attempt.state, attempt.state.value),
+        pid=attempt.pid,
+        sequence=attempt.sequence,
+        adopted=attempt.adopted,
+        oom_kills=attempt.oom_kills,
+        started_unix_ms=attempt.unix_ms,
+        checks="" if attempt.state is AttemptState.EXITED else meta.checks,
+        is_pod=meta.is_pod,
+        restarts=meta.restarts,
+        history=meta.history,
+        awaits_restart=attempt.awaits_restart,
+        ran_ms=attempt.ran_ms,
+        stop_reason=attempt.stop_reason,
+        health=attempt.health,
+        exit=exit_of(attempt) if attempt.state is AttemptState.EXITED else None,
+        cgroup="",
+        output="",
+    )
 
 
 def exit_reason(attempt: Attempt) -> str:
@@ -186,8 +192,8 @@ def is_restartable(attempt: Attempt) -> bool:
     return (events.SUCCESS if succeeded else events.FAILURE) in attempt.meta.restart_on
 
 
-def exit_fields(attempt: Attempt) -> ExitFields:
-    """Describe an attempt's exit, using the fields of the scheduler's `Exit`."""
+def exit_of(attempt: Attempt) -> Exit:
+    """Describe an attempt's exit, with the reasons for it in `detail`."""
     if attempt.health is not None and attempt.health.outcome is not None and not attempt.awaits_restart:
         return attempt.health.outcome
     status = attempt.status or events.ExitStatus(None, None)
@@ -203,53 +209,35 @@ def exit_fields(attempt: Attempt) -> ExitFields:
     if attempt.oom_kills and attempt.reason != "oom":
         notes.append(f"the OOM killer killed {attempt.oom_kills} of its processes")
     detail = "; ".join(filter(None, (detail, *(note for note in notes if note not in detail))))
-    return {
-        "code": None if failed else status.code,
-        "signal": None if failed else status.signal,
-        "reason": attempt.reason,
-        "status_known": status.known and not failed,
-        "detail": detail,
-    }
+    return Exit(
+        code=None if failed else status.code,
+        signal=None if failed else status.signal,
+        reason=attempt.reason,
+        status_known=status.known and not failed,
+        detail=detail,
+    )
 
 
-def meta_to_record(meta: AttemptMeta) -> MetaRecord:
-    """Encode attempt metadata with the journal's one-letter keys."""
-    record: MetaRecord = {
-        "a": meta.allocation,
-        "e": meta.epoch,
-        "n": meta.attempt,
-        "j": meta.job,
-        "g": meta.grace_ms,
-        "d": meta.on_disconnect,
-        "h": meta.digest,
-        "m": meta.active_deadline_ms,
-        "s": meta.stop_signal,
-        "i": meta.driver,
-        "ol": meta.oom_limit_bytes,
-        "op": meta.priority,
-    }
-    if meta.checks:
-        record["c"] = meta.checks
-    if meta.is_pod:
-        record["is_pod"], record["awaited"], record["retries"] = True, list(meta.awaited), meta.retries
-    if meta.pod:
-        record["pod"], record["restarts"], record["history"] = meta.pod, meta.restarts, meta.history
-    if meta.restart_on:
-        record["restart_on"], record["address"] = list(meta.restart_on), meta.address
-        record["restarts"], record["history"] = meta.restarts, meta.history
-    return record
+def meta_to_record(meta: AttemptMeta) -> dict[str, Any]:
+    """Encode attempt metadata for the journal, without the fields that do not apply to this kind of attempt."""
+    unused = [] if meta.checks else ["c"]
+    if not meta.is_pod:
+        unused += ["is_pod", "awaited", "retries"]
+    if not meta.pod:
+        unused += ["pod"]
+    if not meta.restart_on:
+        unused += ["restart_on", "address"]
+    if not (meta.pod or meta.restart_on):
+        unused += ["restarts", "history"]
+    return {key: value for key, value in msgspec.to_builtins(meta).items() if key not in unused}
 
 
-def _health_fields(health: events.Health) -> HealthFields:
-    fields = cast(HealthFields, asdict(health))
+def health_to_record(key: Key, health: Health) -> dict[str, Any]:
+    """Return the journal record of an attempt's health."""
+    fields = msgspec.to_builtins(health)
     if not health.fault_stop:  # after a downgrade, a sandboxer of 0.1.0 could not read the journal record
         del fields["fault_stop"]
-    return fields
-
-
-def health_to_record(key: Key, health: events.Health) -> HealthRecord:
-    """Return the journal record of an attempt's health."""
-    return {"k": "health", "a": key[0], "e": key[1], "s": _health_fields(health)}
+    return {"k": "health", "a": key[0], "e": key[1], "s": fields}
 
 
 class SandboxCore:
@@ -301,7 +289,7 @@ class SandboxCore:
         """The node's current lease."""
         return self._lease
 
-    def records(self) -> list[ClientRecord]:
+    def records(self) -> list[WorkloadRecord]:
         """Return the client record of every attempt. The runtime adds the cgroup and output paths."""
         # A pending restart may be rolled back without an event, so a new client must see the run before it.
         return [client_record(attempt.last_run or attempt) for attempt in self._all()]
@@ -429,7 +417,7 @@ class SandboxCore:
             effects.append(self._journal({"k": "forget", "a": meta.allocation, "e": meta.epoch}))
         effects.append(self._journal({"k": "intent", **meta_to_record(meta)}))
         if event.spec.incoming:
-            attempt.health = events.Health(started=True, ready=False, migration=events.INCOMING)
+            attempt.health = Health(started=True, ready=False, migration=events.INCOMING)
             effects.append(self._journal(health_to_record(meta.key, attempt.health)))
         attempt.intent_sequence = self._journal_sequence
         return effects
@@ -536,7 +524,7 @@ class SandboxCore:
         attempt = self._attempts.get(event.key)
         if attempt is None or attempt.state is not AttemptState.RUNNING or attempt.migration == event.state:
             return []
-        attempt.health = events.Health(True, event.state not in events.SUSPENDED, migration=event.state)
+        attempt.health = Health(True, event.state not in events.SUSPENDED, migration=event.state)
         return [self._journal(health_to_record(event.key, attempt.health)), self._announce("health", attempt)]
 
     # -- stopping ---------------------------------------------------------------------------------
@@ -708,26 +696,28 @@ class SandboxCore:
         attempt.reason = exit_reason(attempt)
         return [events.Kill(attempt.meta.key), *self._stop_containers(attempt, attempt.meta.grace_ms, now_ns)]
 
-    def _outcome(self, pod: AttemptMeta) -> ExitFields | None:
+    def _outcome(self, pod: AttemptMeta) -> Exit | None:
         """Return the exit that the agent would have stored for a pod whose containers have all finished, or None."""
         exits, restarts = [], 0
         for name in pod.awaited:
             container = self._find((name, pod.epoch))
             if container is None or container.reason not in OWN_EXITS:
                 return None
-            end = exit_fields(container)
-            end["detail"] = ": ".join(filter(None, (f"container {name.rpartition('/')[2].lstrip('.')}", end["detail"])))
-            exits.append(end)
+            end = exit_of(container)
+            short_name = name.rpartition("/")[2].lstrip(".")
+            detail = ": ".join(filter(None, (f"container {short_name}", end.detail)))
+            exits.append(structs.replace(end, detail=detail))
             restarts += container.meta.restarts
-        failed = [end for end in exits if (end["reason"], end["code"]) != ("exited", 0)]
-        if not exits or (failed and not 0 <= pod.retries < restarts + len(failed)):
+        failed = [end for end in exits if (end.reason, end.code) != ("exited", 0)]
+        is_out_of_retries = 0 <= pod.retries < restarts + len(failed)
+        if not exits or (failed and not is_out_of_retries):
             return None
         return (failed or exits)[0]
 
     def _finish_attempt(self, attempt: Attempt) -> list[events.Effect]:
         if (outcome := self._outcome(attempt.meta)) is not None:
-            health = attempt.health or events.Health(started=True, ready=False)
-            attempt.health = replace(health, outcome=health.outcome or outcome)
+            health = attempt.health or Health(started=True, ready=False)
+            attempt.health = structs.replace(health, outcome=health.outcome or outcome)
         if attempt.state is not AttemptState.DRAINING:
             attempt.reason = exit_reason(attempt)
         attempt.state = AttemptState.EXITED
@@ -752,7 +742,7 @@ class SandboxCore:
                 "p": attempt.pid,
                 "t": attempt.unix_ms,
                 "o": attempt.oom_kills,
-                "x": exit_fields(attempt),
+                "x": msgspec.to_builtins(exit_of(attempt)),
                 "ran_ms": attempt.ran_ms,
                 **waiting,
             }

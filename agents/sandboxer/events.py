@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from agents.sandboxer.fence import NO_LEASE, Lease
-from agents.sandboxer.records import ClientRecord, ExitFields
-from agents.sandboxer.spec import SIGTERM, AttemptMeta, Key, Spec
+from agents.sandboxer.spec import SIGTERM, Key
+
+if TYPE_CHECKING:  # the cgroup backends import this module, and must work without msgspec
+    from agents.sandboxer.messages import AttemptMeta, Health, Spec, WorkloadRecord
 
 # Attempt states, as clients see them.
 STARTING: Final = "starting"
@@ -42,9 +44,9 @@ INTERRUPTION: Final = "interruption"
 
 # The states of a running attempt that takes part in a live migration.
 SENDING: Final = "sending"
-"""It may be running or paused."""
+"""The attempt may be running or paused."""
 INCOMING: Final = "incoming"
-"""It has no state yet."""
+"""The attempt has no state yet."""
 PAUSED: Final = "paused"
 RESUMING: Final = "resuming"
 SUSPENDED: Final = (INCOMING, PAUSED, RESUMING)
@@ -78,27 +80,6 @@ class ExitStatus:
     def known(self) -> bool:
         """Whether the exit code or signal is known."""
         return self.code is not None or self.signal is not None
-
-
-@dataclass(frozen=True, slots=True)
-class Health:
-    """The result of an attempt's probes. The agent runs them, and the sandboxer only keeps the result."""
-
-    started: bool
-    """Whether the startup probe has succeeded."""
-    ready: bool
-    failure: str = ""
-    """The last failure of any probe."""
-    migration: str = ""
-    """The attempt's state in a live migration, or "". The sandboxer sets it, and ignores probes meanwhile."""
-    post_start_pending: bool = False
-    """Whether the `postStart` hook has yet to succeed."""
-    containers: str = ""
-    """For a pod, or an attempt that is handed back, the agent's description of its containers."""
-    outcome: ExitFields | None = None
-    """For a pod whose containers have ended it: the exit to report, whatever then ends its own process."""
-    fault_stop: bool = False
-    """Whether a chaos fault has begun a graceful stop. The run then ends as KILLED, even if `preStop` makes it exit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -353,14 +334,14 @@ class Announce:
 
     kind: str
     sequence: int
-    record: ClientRecord
+    record: WorkloadRecord
 
 
 @dataclass(frozen=True, slots=True)
 class Fenced:
     """Trace that an attempt is being stopped because the lease expired."""
 
-    record: ClientRecord
+    record: WorkloadRecord
     deadline_ns: int
 
 
@@ -368,7 +349,7 @@ class Fenced:
 class TimedOut:
     """Trace that an attempt is being stopped because it exceeded its active deadline."""
 
-    record: ClientRecord
+    record: WorkloadRecord
     active_deadline_ms: int
 
 

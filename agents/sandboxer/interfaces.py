@@ -11,7 +11,7 @@ from typing import Any, Protocol
 from agents.sandboxer.events import ExitStatus
 from agents.sandboxer.linux.network import NetworkAttachment
 from agents.sandboxer.linux.syscalls import ProcessStat
-from agents.sandboxer.spec import Spec
+from agents.sandboxer.messages import Spec
 
 
 class Kernel(Protocol):

@@ -15,7 +15,6 @@ from agents.sandboxer.cgroups.base import CgroupBackend
 if TYPE_CHECKING:
     from agents.sandboxer.interfaces import EventLoop
 
-PAUSE_MS_MAX: Final = 600_000
 CHECK_S: Final = 0.1
 
 

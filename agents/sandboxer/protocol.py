@@ -6,23 +6,7 @@ A request is ``{"op": NAME, "id": N, …}``. Its response is ``{"re": N, "ok": t
 `INLINE_BYTES_MAX` is sent as ``{"memfd": SIZE}`` plus a memfd that holds the JSON. Other descriptors that travel with
 a message appear in its field ``fds``.
 
-| op | fields | response |
-| --- | --- | --- |
-| hello | protocol | protocol, incarnation, pid, boot_id, node, cluster, isolation, isolation_why, drivers, sequence |
-| start | spec (see `spec.parse`), registration | record, after exec succeeded or failed |
-| renew | deadline_ns (CLOCK_BOOTTIME), registration | empty |
-| stop | allocation, epoch, grace_ms (null: the workload's) | record or null, at once; an event reports the exit |
-| exec | allocation, epoch, argv, env, tty; three descriptors as stdio | status, when the command has exited |
-| migrate | allocation, epoch, action; a descriptor as the stream | paused_ms, when the step is complete |
-| pause | allocation, epoch, duration_ms | empty; freezes the attempt for that long, and 0 thaws it |
-| cancel | request | empty; cancels that exec or migrate request, as disconnecting does |
-| limit | pids | empty; limits the PIDs of all workloads together |
-| test | thorough | problem: why workloads cannot start, or "" |
-| list | | records |
-| usage | | workloads {allocation: [cpu_ns, memory_bytes, pids]}, node [cpu_ns, memory_bytes], throttling |
-| anonymous | allocation, epoch | bytes: its memory without files |
-| forget | allocation, epoch | empty; deletes an exited attempt's record and output |
-| shutdown | stop_workloads | empty, after the workloads have stopped if that was requested |
+`messages` defines the requests, and the contents of the responses and events.
 """
 
 from __future__ import annotations

@@ -10,6 +10,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
+from msgspec import structs
+
 from agents.sandboxer import adoption, events, fence, protocol, start_errors
 from agents.sandboxer.cgroups.base import CgroupBackend, Limits
 from agents.sandboxer.core import SandboxCore
@@ -19,9 +22,9 @@ from agents.sandboxer.execs import Execs
 from agents.sandboxer.linux import namespaces
 from agents.sandboxer.linux.network import NetworkAttachment, NetworkUnavailable
 from agents.sandboxer.linux.sync_filter import Interception
+from agents.sandboxer.messages import AttemptMeta, Spec, Usage, WorkloadRecord
 from agents.sandboxer.pauses import Pauses
-from agents.sandboxer.records import ClientRecord, DescribedRecord
-from agents.sandboxer.spec import AttemptMeta, Key, Spec
+from agents.sandboxer.spec import Key
 
 if TYPE_CHECKING:
     from agents.sandboxer.interfaces import EventLoop, Journal, Kernel, Network, Outputs, Tracer
@@ -333,38 +336,36 @@ class Runtime:
             self._stepping = False
         self._set_timer()
 
-    def describe(self, record: ClientRecord) -> DescribedRecord:
+    def describe(self, record: WorkloadRecord) -> WorkloadRecord:
         """Add the cgroup and output paths and the IP address to a client record."""
-        key = (record["allocation"], record["epoch"])
+        key = (record.allocation, record.epoch)
         name, meta = protocol.directory_name(*key), self._core.running(key)
         driver = meta and self._drivers.get(meta.driver)
-        able = getattr(driver, "can_migrate", lambda _: True)(record["pid"])
+        able = getattr(driver, "can_migrate", lambda _: True)(record.pid)
         method = getattr(driver, "migration_method", "") if able else ""
-        described: DescribedRecord = {
-            **record,  # type: ignore[typeddict-item]  # mypy expects the optional `paused` here
-            "cgroup": self._backend.path(name),
-            "output": self._outputs.path(name),
-            "address": self._network.address(name) or self._core.kept_address(key),
-            "migration_method": method,
-        }
-        if name in self._pauses:
-            described["paused"] = True
-        return described
+        return structs.replace(
+            record,
+            cgroup=self._backend.path(name),
+            output=self._outputs.path(name),
+            address=self._network.address(name) or self._core.kept_address(key),
+            migration_method=method,
+            paused=name in self._pauses,
+        )
 
-    def usage(self) -> dict[str, object]:
-        """Return the fields of the response to ``usage``, and update the OOM kill order with them."""
+    def usage(self) -> Usage:
+        """Measure the resource usage of the running attempts, and update the OOM kill order with it."""
         names = {key[0]: handle.name for key, handle in self._handles.items() if not handle.main_gone}
         used = {allocation: self._backend.usage(name) for allocation, name in names.items()}
         for key, handle in self._handles.items():
             if names.get(key[0]) == handle.name:
                 self._rank_for_oom(handle, used[key[0]])
-        return {
-            "workloads": used,
-            "stalled_us": {allocation: self._backend.stalled_us(name) for allocation, name in names.items()},
-            "node_stalled_us": self._backend.stalled_us(),
-            "node": (sum(item[0] for item in used.values()), sum(item[1] for item in used.values())),
-            "throttling": {allocation: self._backend.throttling(name) for allocation, name in names.items()},
-        }
+        return Usage(
+            workloads=used,
+            stalled_us={allocation: self._backend.stalled_us(name) for allocation, name in names.items()},
+            node_stalled_us=self._backend.stalled_us(),
+            node=(sum(cpu_ns for cpu_ns, _, _ in used.values()), sum(memory for _, memory, _ in used.values())),
+            throttling={allocation: self._backend.throttling(name) for allocation, name in names.items()},
+        )
 
     def anonymous_bytes(self, key: Key) -> int:
         """Return an attempt's memory without files, or 0 if it has no processes."""
@@ -503,30 +504,30 @@ class Runtime:
                 self._notify(effect)
 
     def _trace(self, effect: events.Announce) -> None:
-        record, health = effect.record, effect.record["health"]
+        record, health = effect.record, effect.record.health
         details: dict[str, object] = {}
         if effect.kind == "exited":
-            details["exit"] = record["exit"]
-        if record["awaits_restart"]:
+            details["exit"] = msgspec.to_builtins(record.exit)
+        if record.awaits_restart:
             details["awaits_restart"] = True
-        if record["restarts"]:
-            details["restarts"] = record["restarts"]
+        if record.restarts:
+            details["restarts"] = record.restarts
         if health and effect.kind == "health":
-            details["ready"] = health["ready"]
-        if health and health["migration"]:
-            details["migration"] = health["migration"]
+            details["ready"] = health.ready
+        if health and health.migration:
+            details["migration"] = health.migration
         if effect.kind == "stopping":
-            details["reason"] = record["stop_reason"]
+            details["reason"] = record.stop_reason
         self._trace_run(RUN_EVENTS[effect.kind], record, **details)
 
-    def _trace_run(self, do: str, record: ClientRecord, **more: Any) -> None:
-        allocation, container = protocol.split_name(record["allocation"])
+    def _trace_run(self, do: str, record: WorkloadRecord, **more: Any) -> None:
+        allocation, container = protocol.split_name(record.allocation)
         if container:  # the cluster did not place it, so it is not a run
             ending = {"allocation": allocation, "container": container, "exit": more["exit"]} if "exit" in more else {}
             self._tracer.emit("note", text=f"container {container} of {allocation}: {do}", **ending)
             return
         described = self.describe(record)
-        fields = {name: described[name] for name in RUN_FIELDS}
+        fields = {name: getattr(described, name) for name in RUN_FIELDS}
         self._tracer.emit("run", do=do, **fields, **more)
 
     def _set_timer(self) -> None:

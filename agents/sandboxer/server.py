@@ -16,28 +16,19 @@ import struct
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, Any, Final
 
-from agents.sandboxer import events, protocol
+import msgspec
+from msgspec import structs
+
+from agents.sandboxer import events, messages, protocol
 from agents.sandboxer.core import SandboxCore
 from agents.sandboxer.drivers import migration
 from agents.sandboxer.fence import LEASE_NS_MAX
 from agents.sandboxer.linux import syscalls
 from agents.sandboxer.loop import Loop
-from agents.sandboxer.pauses import PAUSE_MS_MAX
-from agents.sandboxer.records import ExitFields
+from agents.sandboxer.messages import BadSpec, Health, SandboxerHello, WorkloadEvent
 from agents.sandboxer.runtime import Runtime
-from agents.sandboxer.spec import (
-    ALLOCATION_PATTERN,
-    EPOCH_MAX,
-    GRACE_MS_MAX,
-    BadSpec,
-    parse,
-    parse_command,
-    parse_environment,
-    parse_integer,
-    parse_stored,
-)
 from agents.sandboxer.trace import Tracer
 
 if TYPE_CHECKING:
@@ -48,8 +39,6 @@ FAILURE_CHARS_MAX: Final = 512
 OUTBOX_MAX: Final = 8192
 INBOX_MAX: Final = 8192
 MESSAGES_PER_WAKE: Final = 256
-PIDS_MAX: Final = 4_194_304
-STDIO_COUNT: Final = 3
 _UCRED: Final = struct.Struct("3i")
 
 
@@ -64,7 +53,7 @@ class RequestHandler:
         self,
         loop: EventLoop,
         core: SandboxCore,
-        hello: protocol.Json,
+        hello: SandboxerHello,
         send: Callable[[int, protocol.Json], None],
         self_test: Callable[[bool], str] = lambda _: "",
     ) -> None:
@@ -73,6 +62,23 @@ class RequestHandler:
         self._hello = hello
         self._self_test = self_test
         self._send = send
+        self._handlers: dict[str, tuple[type[messages.Request], Callable[[events.Caller, Any], None]]] = {
+            "start": (messages.Start, self._start),
+            "renew": (messages.Renew, self._renew),
+            "stop": (messages.Stop, self._stop),
+            "exec": (messages.Exec, self._exec),
+            "migrate": (messages.Migrate, self._migrate),
+            "pause": (messages.Pause, self._pause),
+            "cancel": (messages.Cancel, self._cancel),
+            "health": (messages.SetHealth, self._health),
+            "limit": (messages.Limit, self._limit),
+            "test": (messages.SelfTest, self._test),
+            "list": (messages.List, self._list),
+            "usage": (messages.GetUsage, self._usage),
+            "anonymous": (messages.Anonymous, self._anonymous),
+            "forget": (messages.Forget, self._forget),
+            "shutdown": (messages.Shutdown, self._shutdown),
+        }
         self._greeted: dict[int, None] = {}
         self._runtime: Runtime
         self._on_finish: Callable[[events.Finish], None]
@@ -99,15 +105,15 @@ class RequestHandler:
                 self._reject(effect)
             case events.Announce():
                 record = self._runtime.describe(effect.record)
-                message = {"ev": effect.kind, "sequence": effect.sequence, "record": record}
+                message = msgspec.to_builtins(WorkloadEvent(effect.kind, effect.sequence, record))
                 for client in list(self._greeted):
                     self._send(client, dict(message))
             case events.Finish():
                 self._on_finish(effect)
 
-    def respond(self, caller: events.Caller, fields: protocol.Json) -> None:
+    def respond(self, caller: events.Caller, fields: protocol.Json | msgspec.Struct) -> None:
         """Send a success response."""
-        self._send(caller.client, {"re": caller.request, "ok": True, **fields})
+        self._send(caller.client, {"re": caller.request, "ok": True, **msgspec.to_builtins(fields)})
 
     def _reject(self, rejection: events.Reject) -> None:
         fields = {"code": rejection.code, "message": rejection.message, "hint": rejection.hint}
@@ -128,27 +134,11 @@ class RequestHandler:
             return
         if client not in self._greeted:
             raise protocol.ProtocolError("a request before hello")
-        handler = {
-            "start": self._start,
-            "renew": self._renew,
-            "stop": self._stop,
-            "exec": self._exec,
-            "migrate": self._migrate,
-            "pause": self._pause,
-            "cancel": self._cancel,
-            "health": self._health,
-            "limit": self._limit,
-            "test": self._test,
-            "list": self._list,
-            "usage": self._usage,
-            "anonymous": self._anonymous,
-            "forget": self._forget,
-            "shutdown": self._shutdown,
-        }.get(str(op))
         try:
-            if handler is None:
+            if not isinstance(op, str) or op not in self._handlers:
                 raise BadSpec(f"unknown operation {op!r}")
-            handler(caller, message)
+            kind, handler = self._handlers[op]
+            handler(caller, messages.decode(message, kind))
         except BadSpec as error:
             self._reject(events.Reject(caller, events.BAD_REQUEST, str(error), "correct the request", False))
 
@@ -159,99 +149,72 @@ class RequestHandler:
             self._reject(events.Reject(caller, events.PROTOCOL_MISMATCH, text, hint, False))
             return
         self._greeted[caller.client] = None
-        self.respond(caller, {**self._hello, "sequence": self._core.sequence})
+        self.respond(caller, structs.replace(self._hello, sequence=self._core.sequence))
 
-    def _start(self, caller: events.Caller, message: protocol.Json) -> None:
-        registration = parse_integer(message, "registration", 0, EPOCH_MAX) if "registration" in message else 0
-        self._runtime.dispatch(events.StartRequested(caller, parse(message.get("spec")), registration))
+    def _start(self, caller: events.Caller, request: messages.Start) -> None:
+        self._runtime.dispatch(events.StartRequested(caller, messages.parse(request.spec), request.registration))
 
-    def _renew(self, caller: events.Caller, message: protocol.Json) -> None:
-        deadline_ns = parse_integer(message, "deadline_ns", 0, self._loop.now_ns() + LEASE_NS_MAX)
-        registration = parse_integer(message, "registration", 0, EPOCH_MAX)
-        self._runtime.dispatch(events.RenewRequested(caller, deadline_ns, registration))
+    def _renew(self, caller: events.Caller, request: messages.Renew) -> None:
+        if request.deadline_ns > self._loop.now_ns() + LEASE_NS_MAX:
+            raise BadSpec(f"deadline_ns is more than {LEASE_NS_MAX} ns away")
+        self._runtime.dispatch(events.RenewRequested(caller, request.deadline_ns, request.registration))
 
-    def _stop(self, caller: events.Caller, message: protocol.Json) -> None:
-        allocation, epoch = _key(message)
-        use_default = message.get("grace_ms") is None
-        grace_ms = None if use_default else parse_integer(message, "grace_ms", 0, GRACE_MS_MAX)
-        eviction = str(message.get("eviction", ""))[:512]
-        is_known = message.get("reason") in (events.UNHEALTHY, events.KILLED, events.FINISHED)
-        reason = message["reason"] if is_known else events.STOPPED
-        self._runtime.dispatch(events.StopRequested(caller, allocation, epoch, grace_ms, eviction, reason))
+    def _stop(self, caller: events.Caller, request: messages.Stop) -> None:
+        eviction = request.eviction[:FAILURE_CHARS_MAX]
+        is_known = request.reason in (events.UNHEALTHY, events.KILLED, events.FINISHED)
+        reason = request.reason if is_known else events.STOPPED
+        self._runtime.dispatch(events.StopRequested(caller, *request.key, request.grace_ms, eviction, reason))
 
-    def _health(self, caller: events.Caller, message: protocol.Json) -> None:
-        failure = str(message.get("failure", ""))[:FAILURE_CHARS_MAX]
-        started, ready, pending = (message.get(flag) is True for flag in ("started", "ready", "post_start_pending"))
-        outcome = message.get("outcome")
-        if outcome is not None and not (isinstance(outcome, dict) and outcome.keys() == ExitFields.__required_keys__):
-            raise BadSpec("outcome is not an exit")
-        health = events.Health(
-            started,
-            ready,
-            failure,
-            post_start_pending=pending,
-            containers=parse_stored(message, "containers"),
-            outcome=cast(ExitFields | None, outcome),
-            fault_stop=message.get("fault_stop") is True,
-        )
-        self._runtime.dispatch(events.HealthReported(caller, _key(message), health))
+    def _health(self, caller: events.Caller, request: messages.SetHealth) -> None:
+        health = msgspec.convert(request, Health, from_attributes=True)
+        health = structs.replace(health, failure=health.failure[:FAILURE_CHARS_MAX])
+        self._runtime.dispatch(events.HealthReported(caller, request.key, health))
 
-    def _exec(self, caller: events.Caller, message: protocol.Json) -> None:
-        stdio = message.get("fds", ())
-        if len(stdio) != STDIO_COUNT:
-            raise BadSpec("exec needs three descriptors")
-        argv = parse_command(message.get("argv"), "argv")
-        env = parse_environment(message.get("env", {}), "env")
-        self._runtime.exec(caller, _key(message), argv, stdio, bool(message.get("tty")), env)
+    def _exec(self, caller: events.Caller, request: messages.Exec) -> None:
+        request.check()
+        self._runtime.exec(caller, request.key, request.argv, request.fds, request.tty, request.env)
 
-    def _pause(self, caller: events.Caller, message: protocol.Json) -> None:
+    def _pause(self, caller: events.Caller, request: messages.Pause) -> None:
         try:
-            self._runtime.pause(caller, _key(message), parse_integer(message, "duration_ms", 0, PAUSE_MS_MAX))
+            self._runtime.pause(caller, request.key, request.duration_ms)
         except OSError as error:
-            raise BadSpec(f"cannot pause {message['allocation']}: {error}") from None
+            raise BadSpec(f"cannot pause {request.allocation}: {error}") from None
 
-    def _migrate(self, caller: events.Caller, message: protocol.Json) -> None:
-        action, fds = message.get("action"), message.get("fds", ())
-        if action not in migration.ACTIONS or len(fds) != (action != migration.RESUME):
+    def _migrate(self, caller: events.Caller, request: messages.Migrate) -> None:
+        streams = 0 if request.action == migration.RESUME else 1
+        if request.action not in migration.ACTIONS or len(request.fds) != streams:
             raise BadSpec("migrate needs the action send or receive with a descriptor, or resume")
-        self._runtime.migrate(caller, _key(message), action, fds[0] if fds else -1)
+        self._runtime.migrate(caller, request.key, request.action, request.fds[0] if streams else -1)
 
-    def _cancel(self, caller: events.Caller, message: protocol.Json) -> None:
-        target = events.Caller(caller.client, parse_integer(message, "request", 0, EPOCH_MAX))
+    def _cancel(self, caller: events.Caller, request: messages.Cancel) -> None:
+        target = events.Caller(caller.client, request.request)
         self._runtime.execs.cancel(lambda other, _: other == target)
         self.respond(caller, {})
 
-    def _forget(self, caller: events.Caller, message: protocol.Json) -> None:
-        self._runtime.dispatch(events.ForgetRequested(caller, *_key(message)))
+    def _forget(self, caller: events.Caller, request: messages.Forget) -> None:
+        self._runtime.dispatch(events.ForgetRequested(caller, *request.key))
 
-    def _limit(self, caller: events.Caller, message: protocol.Json) -> None:
+    def _limit(self, caller: events.Caller, request: messages.Limit) -> None:
         try:
-            self._runtime.limit_pids(parse_integer(message, "pids", 1, PIDS_MAX))
+            self._runtime.limit_pids(request.pids)
         except OSError as error:
             raise BadSpec(f"cannot limit the PIDs of the node's cgroup: {error}") from None
         self.respond(caller, {})
 
-    def _test(self, caller: events.Caller, message: protocol.Json) -> None:
-        self.respond(caller, {"problem": self._self_test(message.get("thorough") is True)})
+    def _test(self, caller: events.Caller, request: messages.SelfTest) -> None:
+        self.respond(caller, {"problem": self._self_test(request.thorough)})
 
-    def _list(self, caller: events.Caller, message: protocol.Json) -> None:
+    def _list(self, caller: events.Caller, request: messages.List) -> None:
         self.respond(caller, {"records": [self._runtime.describe(record) for record in self._core.records()]})
 
-    def _usage(self, caller: events.Caller, message: protocol.Json) -> None:
+    def _usage(self, caller: events.Caller, request: messages.GetUsage) -> None:
         self.respond(caller, self._runtime.usage())
 
-    def _anonymous(self, caller: events.Caller, message: protocol.Json) -> None:
-        self.respond(caller, {"bytes": self._runtime.anonymous_bytes(_key(message))})
+    def _anonymous(self, caller: events.Caller, request: messages.Anonymous) -> None:
+        self.respond(caller, {"bytes": self._runtime.anonymous_bytes(request.key)})
 
-    def _shutdown(self, caller: events.Caller, message: protocol.Json) -> None:
-        self._runtime.dispatch(events.ShutdownRequested(caller, message.get("stop_workloads") is not False))
-
-
-def _key(message: protocol.Json) -> tuple[str, int]:
-    allocation = message.get("allocation")
-    if not isinstance(allocation, str) or not ALLOCATION_PATTERN.match(allocation):
-        raise BadSpec(f"allocation {allocation!r} is not a valid name")
-    return allocation, parse_integer(message, "epoch", 0, EPOCH_MAX)
+    def _shutdown(self, caller: events.Caller, request: messages.Shutdown) -> None:
+        self._runtime.dispatch(events.ShutdownRequested(caller, request.stop_workloads))
 
 
 @dataclass(slots=True)

@@ -32,8 +32,8 @@ from agents.prestart.hooks import Launch, NodeFault, PrestartFailed, sub_path_of
 from agents.prestart.secret_files import files_of
 from agents.prestart.security_context import apply_security_context
 from agents.sandboxer.linux import mounts, syscalls, uids
+from agents.sandboxer.messages import Mount
 from agents.sandboxer.protocol import MAIN, OUTPUT_DIRECTORY, directory_name, join_name
-from agents.sandboxer.spec import Mount
 from agents.sandboxer.start_errors import is_node_error
 from agents.storage.container_files import IMAGE_VOLUMES, LAYERS, image_volumes, layer_name
 from agents.storage.disk_pressure import FREE_BYTES_MIN

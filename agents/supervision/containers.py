@@ -11,9 +11,9 @@ import asyncio
 import os
 from contextlib import suppress
 
+from agents.sandboxer.messages import WorkloadRecord
 from agents.sandboxer.output import STREAMS
 from agents.sandboxer.protocol import split_name
-from agents.sandboxer_client import WorkloadRecord
 from scheduler.model.agent_protocol import Key
 from scheduler.model.types import ExitReason
 

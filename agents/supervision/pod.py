@@ -12,7 +12,6 @@ container without ending the attempt, and so without stopping the others.
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 from collections.abc import Awaitable, Callable
 from functools import partial
 
@@ -23,7 +22,6 @@ from agents.health.monitor import HealthMonitor
 from agents.health.probes import decode_checks
 from agents.sandboxer import events
 from agents.sandboxer.protocol import join_name
-from agents.sandboxer.records import ExitFields
 from agents.sandboxer_client import SandboxClient
 from agents.supervision import pod_rules
 from agents.supervision.containers import ContainerRecords, InitFailed
@@ -87,11 +85,11 @@ class PodSupervisor:
             for _, task in self._starts.values():
                 task.cancel()
 
-    async def report(self, outcome: ExitFields | None = None) -> list[Member]:
+    async def report(self, outcome: Exit | None = None) -> list[Member]:
         """Store the pod's health and its final exit, if any, in the sandboxer. Return the containers."""
         members = self._members()
         health = pod_rules.pod_health(members, self._handed_back if outcome else "")
-        await self._client.set_health(*self._key, dataclasses.replace(health, outcome=outcome))
+        await self._client.set_health(*self._key, replace(health, outcome=outcome))
         return members
 
     def _members(self) -> list[Member]:

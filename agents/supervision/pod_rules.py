@@ -22,8 +22,8 @@ from msgspec.structs import replace
 
 from agents.health.monitor import health_of
 from agents.sandboxer import events
+from agents.sandboxer.messages import Health, WorkloadRecord
 from agents.sandboxer.protocol import MAIN
-from agents.sandboxer_client import WorkloadRecord
 from agents.supervision.restart_rules import History, end_state, history_after, history_before, should_hand_back
 from scheduler.model.agent_protocol import Assignment
 from scheduler.model.containers.task import Container, InitContainer, runs_to_completion
@@ -203,7 +203,7 @@ def waiting_for(members: list[Member]) -> str:
     return failure or f"container {member.name} is starting"
 
 
-def pod_health(members: list[Member], handed_back: str = "") -> events.Health:
+def pod_health(members: list[Member], handed_back: str = "") -> Health:
     """Return the pod's health. It has `started` once every regular container has been started.
 
     `handed_back` names the container for which the pod is handed back, if any.
@@ -214,7 +214,7 @@ def pod_health(members: list[Member], handed_back: str = "") -> events.Health:
     ready = started and any(member.is_regular for member in needed) and all(member.is_ready for member in needed)
     failure = next(filter(None, (_probe_failure(member) for member in lasting if not member.is_ready)), "")
     statuses = msgspec.json.encode([_status(member, handed_back) for member in lasting]).decode()
-    return events.Health(started, ready, failure, containers=statuses)
+    return Health(started, ready, failure, containers=statuses)
 
 
 def _probe_failure(member: Member) -> str:
@@ -241,6 +241,6 @@ def _status(member: Member, handed_back: str) -> ContainerStatus:
     )
 
 
-def statuses_of(health: events.Health) -> tuple[ContainerStatus, ...]:
+def statuses_of(health: Health) -> tuple[ContainerStatus, ...]:
     """Return the containers in the result of `pod_health`. Any other health has none."""
     return msgspec.json.decode(health.containers, type=tuple[ContainerStatus, ...]) if health.containers else ()

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from agents.health.monitor import health_of
 from agents.sandboxer import events
-from agents.sandboxer_client import WorkloadRecord
+from agents.sandboxer.messages import WorkloadRecord
 from scheduler.model.agent_protocol import Assignment
 from scheduler.model.lifecycle import (
     CRASH_LOOP_EXITS,

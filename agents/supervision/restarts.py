@@ -19,7 +19,8 @@ from msgspec.structs import replace
 
 from agents.prestart.hooks import NodeFault, PrestartFailed
 from agents.sandboxer import events
-from agents.sandboxer_client import SandboxClient, SandboxerRefused, WorkloadRecord
+from agents.sandboxer.messages import Health, WorkloadRecord
+from agents.sandboxer_client import SandboxClient, SandboxerRefused
 from agents.supervision import restart_rules
 from scheduler.model.agent_protocol import Assignment
 from scheduler.model.containers.task import Container
@@ -94,11 +95,11 @@ async def restart_single(record: WorkloadRecord, attempt: SupervisedAttempt, cli
         if failure is None:
             return
 
-    health = events.Health(
+    health = Health(
         started=True,
         ready=False,
         containers=msgspec.json.encode([replace(status, state="exited")]).decode(),
-        outcome=msgspec.to_builtins(failure),
+        outcome=failure,
     )
     await client.set_health(*key, health)
     await client.stop(*key, reason=events.FINISHED)

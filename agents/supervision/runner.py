@@ -13,7 +13,6 @@ from functools import partial
 from operator import add
 from typing import Any, TypeVar, cast
 
-import msgspec
 import structlog
 from msgspec.structs import replace
 
@@ -27,9 +26,10 @@ from agents.prestart.hooks import POD, Hook, Launch, NodeFault, PrestartDelayed,
 from agents.prestart.security_context import apply_security_context
 from agents.reporter import Reporter
 from agents.sandboxer import events
+from agents.sandboxer.messages import WorkloadRecord
 from agents.sandboxer.protocol import join_name, split_name
 from agents.sandboxer.start_errors import is_node_error
-from agents.sandboxer_client import SandboxClient, SandboxerRefused, WorkloadRecord
+from agents.sandboxer_client import SandboxClient, SandboxerRefused
 from agents.storage.disk_pressure import DiskCollector
 from agents.storage.volume_mounts import Volumes
 from agents.supervision.containers import ContainerRecords, InitFailed
@@ -542,7 +542,7 @@ class AllocRunner:
         if outcome is None:
             end = await supervisor.run()
             self._metrics.starts.failures += end.reason in _START_FAILURES
-            outcome = msgspec.to_builtins(replace(end, detail=end.detail[:DETAIL_CHARS_MAX]))
+            outcome = replace(end, detail=end.detail[:DETAIL_CHARS_MAX])
             # Sidecars may take a whole grace period to stop. A deadline or a crash meanwhile must not undo the work.
             await supervisor.report(outcome)
         await stop_containers(key, self._containers, self._health, tasks)

@@ -21,7 +21,7 @@ from http.server import BaseHTTPRequestHandler
 from socket import SHUT_WR, socket
 from typing import Any, Final, Generic, TypeVar
 
-from agents.sandboxer.spec import Function
+from agents.sandboxer.messages import Function
 from agents.wasm import cgi
 from agents.wasm.engine import Instance, Program
 from agents.wasm.types import Directory, Settings, TimedOut, Trapped

@@ -21,11 +21,13 @@ from dataclasses import replace
 from functools import partial
 from typing import Final, NoReturn
 
+from msgspec import structs
+
 from agents.sandboxer.drivers import process
 from agents.sandboxer.drivers.base import SpawnConfig
 from agents.sandboxer.drivers.wasm import receive
 from agents.sandboxer.linux import filesystem, syscalls
-from agents.sandboxer.spec import Mount
+from agents.sandboxer.messages import Mount
 from agents.wasm.engine import Engine, Program
 from agents.wasm.function import FunctionServer
 from agents.wasm.types import Directory, InvalidModule, Trapped
@@ -47,7 +49,7 @@ Run = Callable[[SpawnConfig, socket.socket, int, int], NoReturn]
 def sandbox_of(config: SpawnConfig) -> SpawnConfig:
     """Return the sandbox to run a module in. It has no RLIMIT_AS, because wasmtime reserves 4 GiB per memory."""
     image = (Mount(config.rootfs, IMAGE, read_only=True),) if config.rootfs else ()
-    task = replace(config.task, working_dir=None)
+    task = structs.replace(config.task, working_dir=None)
     return replace(config, task=task, mounts=(*image, *config.mounts), address_space_bytes=0)
 
 

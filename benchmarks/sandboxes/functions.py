@@ -20,7 +20,8 @@ from pathlib import Path
 from typing import Any
 
 from agents.sandboxer.drivers.probing import tree_memory_kib
-from agents.sandboxer.spec import TESTING, Function
+from agents.sandboxer.messages import Function
+from agents.sandboxer.spec import TESTING
 from agents.sandboxer_client import SandboxerOptions, launch
 from agents.wasm.engine import Engine
 from agents.wasm.function import FunctionServer

@@ -20,8 +20,8 @@ from typing import Any
 from agents.prestart.hooks import Launch
 from agents.sandboxer.drivers.microvm import disk
 from agents.sandboxer.drivers.microvm.precopy import Qmp
+from agents.sandboxer.messages import WorkloadRecord
 from agents.sandboxer.output import WORK
-from agents.sandboxer_client import WorkloadRecord
 from skerry.errors import UsageError
 from testbed.polling import eventually
 from testbed.sandboxer.rig import Rig, assignment

@@ -7,16 +7,18 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from msgspec import structs
+
 from agents.agent import Agent
 from agents.network.addresses import AddressPool
 from agents.sandboxer.adoption import Verdict
-from agents.sandboxer.core import Attempt, SandboxCore, exit_fields
+from agents.sandboxer.core import Attempt, SandboxCore, exit_of
 from agents.sandboxer.events import STOPPED, Effect
 from agents.sandboxer.fence import Lease
 from agents.sandboxer.linux.syscalls import ProcessStat
-from agents.sandboxer.records import ExitFields
+from agents.sandboxer.messages import WorkloadRecord
 from agents.sandboxer.spec import STOP
-from agents.sandboxer_client import SandboxClient, WorkloadRecord
+from agents.sandboxer_client import SandboxClient
 from agents.supervision.restart_rules import History, single_run_fields
 from agents.supervision.restarts import RETRY_S, SupervisedAttempt, restart_single
 from chaos.mutations.registry import mutation
@@ -27,7 +29,7 @@ from scheduler.leases.table import LeaseHolder, LeaseTable, LeaseTiming, _Entry
 from scheduler.model.agent_protocol import Assignment, Desired, HeartbeatConfirmed, Key, StopOrder, ValuesRequest
 from scheduler.model.pins import ObjectPin
 from scheduler.model.secrets import Need, Values
-from scheduler.model.types import Workload
+from scheduler.model.types import Exit, Workload
 from scheduler.sessions import secrets
 from scheduler.state.store import StateStore
 from scheduler.state.tables.secrets import ObjectRow
@@ -150,7 +152,7 @@ def wall_ns(clock: Clock) -> int:
     return _wall_clocks[id(clock)][1].now_ns()
 
 
-_exit_fields = exit_fields
+_exit_of = exit_of
 _order_stop = SandboxCore._order_stop
 
 
@@ -185,17 +187,17 @@ def identify_by_pid(stat: ProcessStat | None, ticks: int, in_group: Callable[[],
 
 @mutation(
     "invented-exit-status",
-    replaces="agents.sandboxer.core:exit_fields",
+    replaces="agents.sandboxer.core:exit_of",
     role="sandboxer",
     checker="exit-status-accurate",
     lesson="if an unobserved exit is reported as a success, the job is never retried",
 )
-def exit_as_success(attempt: Attempt) -> ExitFields:
+def exit_as_success(attempt: Attempt) -> Exit:
     """Report an unknown exit status as 0."""
-    fields = _exit_fields(attempt)
-    if not fields["status_known"] and fields["reason"] not in ("start-failed", "node-fault"):
-        fields |= {"code": 0, "status_known": True}
-    return fields
+    end = _exit_of(attempt)
+    if not end.status_known and end.reason not in ("start-failed", "node-fault"):
+        return structs.replace(end, code=0, status_known=True)
+    return end
 
 
 @mutation(

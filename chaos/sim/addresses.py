@@ -12,7 +12,7 @@ from agents.network.overlay import NodeCatalog
 from agents.network.subscription import Subscription
 from agents.prestart.hooks import Launch
 from agents.sandboxer.linux.network import NetworkAttachment, VethConfig
-from agents.sandboxer.spec import Spec
+from agents.sandboxer.messages import Spec
 from cluster.telemetry.trace import Tracer
 from scheduler.engine.rules.resources import format_port, port_key
 from scheduler.model.agent_protocol import Key, ProbeReply, ProbeRequest

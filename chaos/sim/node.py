@@ -17,7 +17,8 @@ from agents.health.actions import Action
 from agents.logs import Chunk, Cursor
 from agents.node.data_dir import DataDir
 from agents.sandboxer.linux.syscalls import TICK_NS
-from agents.sandboxer_client import CONNECT_TIMEOUT_S, SandboxClient, SandboxerUnavailable, WorkloadRecord
+from agents.sandboxer.messages import WorkloadRecord
+from agents.sandboxer_client import CONNECT_TIMEOUT_S, SandboxClient, SandboxerUnavailable
 from agents.settings import AgentSettings
 from agents.storage.local_volume_inventory import LocalVolumes
 from chaos.sim.addresses import NetworkFiles, SimNodeNetwork

@@ -25,6 +25,7 @@ from agents.sandboxer.journal import (
     parse,
     torn_bytes,
 )
+from agents.sandboxer.messages import SandboxerHello
 from agents.sandboxer.runtime import Runtime
 from agents.sandboxer.server import RequestHandler
 from chaos.sim.addresses import SimBridge
@@ -426,18 +427,19 @@ class SimSandboxer:
         self._handler.attach(self._runtime, self._finish)
         self._runtime.start()
 
-    def _hello(self, incarnation: str) -> dict[str, Any]:
-        return {
-            "protocol": protocol.PROTOCOL_VERSION,
-            "drivers": {"process": ""},
-            "incarnation": incarnation,
-            "pid": 1,
-            "boot_id": self._kernel.boot_id,
-            "node": self.node,
-            "cluster": self.cluster,
-            "isolation": "simulated",
-            "isolation_why": "",
-        }
+    def _hello(self, incarnation: str) -> SandboxerHello:
+        return SandboxerHello(
+            protocol=protocol.PROTOCOL_VERSION,
+            drivers={"process": ""},
+            incarnation=incarnation,
+            pid=1,
+            boot_id=self._kernel.boot_id,
+            node=self.node,
+            cluster=self.cluster,
+            isolation="simulated",
+            isolation_why="",
+            sequence=0,
+        )
 
     def _finish(self, finish: events.Finish) -> None:
         groups = self._kernel.groups

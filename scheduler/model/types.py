@@ -16,6 +16,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType, field
 from msgspec.structs import replace
 
 from cluster.config.quantities import UnitError
+from cluster.runtime.exits import Exit as Exit  # defined there because the sandboxer cannot import this package
 from scheduler.model.batch import BACKOFF_LIMIT_MAX as BACKOFF_LIMIT_MAX
 from scheduler.model.batch import NO_BATCH_RULES, BatchRules
 from scheduler.model.containers.task import NAME_PATTERN as NAME_PATTERN
@@ -772,16 +773,6 @@ class ExitReason(StrEnum):
     """The node stopped it because its liveness or startup probe failed."""
     KILLED = "killed"
     """A chaos fault killed it. This uses up no retry, and its restart has no backoff."""
-
-
-class Exit(Struct, frozen=True, gc=False):
-    """How a workload exited. `code` and `signal` are None unless `status_known`."""
-
-    code: int | None
-    signal: int | None
-    reason: str
-    status_known: bool
-    detail: str = ""
 
 
 class ContainerStatus(Struct, frozen=True, gc=False):

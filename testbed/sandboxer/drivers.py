@@ -8,8 +8,8 @@ from pathlib import Path
 
 from agents.prestart.hooks import Launch
 from agents.sandboxer.drivers.microvm import disk
+from agents.sandboxer.messages import WorkloadRecord
 from agents.sandboxer.protocol import split_name
-from agents.sandboxer_client import WorkloadRecord
 from testbed import wasm
 from testbed.sandboxer.rig import Rig, assignment
 

@@ -18,8 +18,9 @@ from typing import Any
 from agents.prestart.hooks import Launch
 from agents.sandboxer.cgroups import detect
 from agents.sandboxer.linux import uids
-from agents.sandboxer.spec import TESTING, Mount
-from agents.sandboxer_client import SandboxClient, SandboxerGone, SandboxerOptions, WorkloadEvent, WorkloadRecord
+from agents.sandboxer.messages import Mount, WorkloadEvent, WorkloadRecord
+from agents.sandboxer.spec import TESTING
+from agents.sandboxer_client import SandboxClient, SandboxerGone, SandboxerOptions
 from cluster.runtime import linux_fds
 from scheduler.model.agent_protocol import NO_CAPACITY, Assignment
 from scheduler.model.containers.task import Task

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from agents.sandboxer.spec import Mount
+from agents.sandboxer.messages import Mount
 from testbed.clusters.replicas import ReplicaProcess
 from testbed.sandboxer.rig import VISIBLE, Rig
 from tests.support.sandboxer.decoys import Decoys, guarded

@@ -19,6 +19,7 @@ from agents import provisional, sandboxer_client
 from agents.images.store import Image
 from agents.network.policy import LocalWorkload
 from agents.node import data_dir
+from agents.sandboxer.messages import SandboxerHello, Usage, WorkloadRecord
 from agents.supervision import restart_inputs, restart_rules
 from raft import messages
 from raft.storage import identity, segments
@@ -60,7 +61,7 @@ ROOTS: dict[str, tuple[Any, ...]] = {
         members.MembersRequest, MemberList, relay.PeerRequest, relay.PeerResponse,
     ),
     "agents": (agent_protocol.Frame, JobMetrics),
-    "sandboxers": (sandboxer_client.SandboxerHello, sandboxer_client.WorkloadRecord, sandboxer_client.Usage),
+    "sandboxers": (SandboxerHello, WorkloadRecord, Usage),
     "results": results._RESULT_TYPES,
     "provisional journals": (journal.Checkpoint, fork.Entry),
     "agent files": (

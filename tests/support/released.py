@@ -24,7 +24,8 @@ import msgspec
 from msgspec import Struct, inspect, msgpack, structs
 
 from agents.node.data_dir import IDENTITY_NAME, DataDir
-from agents.sandboxer import adoption, events, journal, protocol
+from agents.sandboxer import adoption, journal, protocol
+from agents.sandboxer.messages import Health
 from cluster.runtime.compat import patch_asyncio_timeout
 from cluster.runtime.disk import RealDisk
 from cluster.runtime.rng import SystemRng
@@ -179,7 +180,7 @@ def _facts(state: FSM) -> Any:
 def _attempts(data: bytes) -> Any:
     state = adoption._replay(journal.parse(data).records)
     attempts = {allocation: dataclasses.asdict(entry) for (allocation, _), entry in state.attempts.items()}
-    return json.loads(json.dumps({"floors": state.floors, "attempts": attempts}))
+    return json.loads(json.dumps({"floors": state.floors, "attempts": attempts}, default=structs.asdict))
 
 
 def _random_struct(kind: type[Struct], random: Random) -> Struct:
@@ -234,7 +235,7 @@ async def _record_agent(directory: Path) -> Files:
         client = await rig.connect()
         for name in ("running", "stopped", "forgotten"):
             await client.start(assignment(f"default/{name}.0", "/bin/sleep", "600"))
-        await client.set_health("default/running.0", 1, events.Health(started=True, ready=True))
+        await client.set_health("default/running.0", 1, Health(started=True, ready=True))
         for name in ("stopped", "forgotten"):
             await client.stop(f"default/{name}.0", 1)
             await rig.exited(f"default/{name}.0")

@@ -7,7 +7,8 @@ from typing import Any, TypeVar
 
 from agents.sandboxer import events
 from agents.sandboxer.core import SandboxCore
-from agents.sandboxer.spec import AttemptMeta, Spec, parse
+from agents.sandboxer.messages import AttemptMeta, Spec, parse
+from cluster.runtime.exits import Exit
 
 MS = 1_000_000
 CALLER = events.Caller(1, 1)
@@ -71,12 +72,12 @@ class Driver:
         self.step(events.Executed(card.key))
         return card
 
-    def end(self, card: AttemptMeta, status: events.ExitStatus, oom_kills: int = 0) -> dict[str, Any]:
+    def end(self, card: AttemptMeta, status: events.ExitStatus, oom_kills: int = 0) -> Exit:
         self.step(events.MainExited(card.key, status, oom_kills))
         effects = self.step(events.CgroupEmpty(card.key))
         [announced] = [effect for effect in of(effects, events.Announce) if effect.kind == "exited"]
-        ended: dict[str, Any] = announced.record["exit"]
-        return ended
+        assert announced.record.exit is not None
+        return announced.record.exit
 
 
 def of(effects: list[events.Effect], kind: type[Kind]) -> list[Kind]:

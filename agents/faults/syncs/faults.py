@@ -17,9 +17,9 @@ from agents.faults.syncs.protocol import Response, Rule
 from agents.faults.table import FaultTable, processes_in
 from agents.prestart.hooks import POD, Launch, NodeFault
 from agents.sandboxer import events
+from agents.sandboxer.messages import WorkloadRecord
 from agents.sandboxer.protocol import split_name
 from agents.sandboxer.spec import OCI, PROCESS
-from agents.sandboxer_client import WorkloadRecord
 from scheduler.model.agent_protocol import Key
 
 NOT_INTERCEPTED: Final = "was started without the filter for its syncs, which only the process and oci drivers support"

@@ -15,7 +15,7 @@ from typing import Protocol, runtime_checkable
 from agents.sandboxer.cgroups.base import Limits
 from agents.sandboxer.linux import network
 from agents.sandboxer.linux.sync_filter import Interception
-from agents.sandboxer.spec import ROOT, Mount, Task, User
+from agents.sandboxer.messages import ROOT, Mount, Task, User
 
 UNLIMITED = Limits(0, 0, 0)
 

@@ -21,7 +21,7 @@ from agents.sandboxer.drivers.runtime_spec import Mount as RuntimeMount
 from agents.sandboxer.drivers.runtime_spec import RuntimeConfig, SeccompProfile, SyscallRule
 from agents.sandboxer.linux import cgroup_view, etc, mounts, rlimits, seccomp, syscalls
 from agents.sandboxer.linux.uids import BLOCK_SIZE
-from agents.sandboxer.spec import Ulimit
+from agents.sandboxer.messages import Ulimit
 
 DIRECTORY: Final = "/tmp"  # noqa: S108 - a private mount point
 ROOTFS: Final = f"{DIRECTORY}/rootfs"

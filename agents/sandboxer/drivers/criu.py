@@ -25,13 +25,16 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
+from msgspec import structs
+
 from agents.sandboxer.cgroups.base import Limits
 from agents.sandboxer.drivers import bundle, checkpoint, migration, monitor, oci, process
 from agents.sandboxer.drivers.base import Child, ExecConfig, SpawnConfig
 from agents.sandboxer.drivers.probing import Host
 from agents.sandboxer.linux import syscalls
 from agents.sandboxer.linux.uids import BLOCK_SIZE
-from agents.sandboxer.spec import OCI, Ulimit
+from agents.sandboxer.messages import Ulimit
+from agents.sandboxer.spec import OCI
 
 REPLACES: Final = OCI
 SMOKE_MIGRATES: Final = True
@@ -69,7 +72,7 @@ class CriuDriver:
         """See `Driver.spawn`."""
         is_tied_to_node = config.devices or config.task.realtime or config.syncs
         if config.own_network and config.pod_pidfd < 0 and not is_tied_to_node:
-            task = replace(config.task, working_dir=config.task.working_dir or "/")
+            task = structs.replace(config.task, working_dir=config.task.working_dir or "/")
             return self._monitored.spawn(replace(config, task=task))
         if config.incoming:
             raise OSError("CRIU cannot restore a workload with the host network, devices or a real-time reservation")

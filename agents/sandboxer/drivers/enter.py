@@ -24,10 +24,12 @@ from collections.abc import Callable
 from dataclasses import astuple, dataclass, fields
 from typing import Final, NoReturn
 
+from msgspec import structs
+
 from agents.sandboxer.drivers.base import ExecConfig
 from agents.sandboxer.linux import rlimits, syscalls
 from agents.sandboxer.linux.sync_filter import Interception
-from agents.sandboxer.spec import Ulimit, User
+from agents.sandboxer.messages import Ulimit, User
 from cluster.runtime import linux_fds
 
 CONTEXT_FD: Final = 63
@@ -59,7 +61,9 @@ class Context:
 
     def encode(self) -> bytes:
         """Return the context as JSON."""
-        return json.dumps({field.name: getattr(self, field.name) for field in fields(self)}, default=astuple).encode()
+        values = {field.name: getattr(self, field.name) for field in fields(self)}
+        values["user"] = structs.astuple(self.user)
+        return json.dumps(values, default=astuple).encode()
 
     @classmethod
     def decode(cls, data: bytes) -> Context:

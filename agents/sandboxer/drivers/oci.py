@@ -26,6 +26,8 @@ import subprocess
 from dataclasses import dataclass, replace
 from typing import Final, NoReturn
 
+from msgspec import structs
+
 from agents.sandboxer.drivers import bundle, enter, process
 from agents.sandboxer.drivers.base import ExecConfig, SpawnConfig
 from agents.sandboxer.drivers.probing import Host
@@ -33,7 +35,7 @@ from agents.sandboxer.linux import cgroup_view, identity, network, rlimits, sysc
 from agents.sandboxer.linux.namespaces import GO, SyncSocket
 from agents.sandboxer.linux.netlink import Netlink
 from agents.sandboxer.linux.uids import BLOCK_SIZE
-from agents.sandboxer.spec import ROOT
+from agents.sandboxer.messages import ROOT
 from cluster.runtime import linux_fds
 
 RUNC_TIMEOUT_S: Final = 30
@@ -107,7 +109,7 @@ class OciDriver:
         """See `Driver.spawn`."""
         config = replace(
             config,
-            task=replace(config.task, working_dir=config.task.working_dir or "/"),
+            task=structs.replace(config.task, working_dir=config.task.working_dir or "/"),
             env={"HOSTNAME": config.hostname, **config.env},
         )
         context = process.context_of(config).encode()

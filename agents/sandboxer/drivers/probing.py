@@ -23,7 +23,8 @@ from typing import Final
 from agents.sandboxer.drivers import migration, process
 from agents.sandboxer.drivers.base import Child, Driver, SpawnConfig, WarmsUp
 from agents.sandboxer.linux import syscalls
-from agents.sandboxer.spec import INSTALL, OCI, PROCESS, TESTING, Task
+from agents.sandboxer.messages import Task
+from agents.sandboxer.spec import INSTALL, OCI, PROCESS, TESTING
 
 MODULES: Final = {
     OCI: "agents.sandboxer.drivers.oci",

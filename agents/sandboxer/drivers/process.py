@@ -34,8 +34,8 @@ from agents.sandboxer.drivers.base import ExecConfig, SpawnConfig
 from agents.sandboxer.linux import etc, filesystem, identity, namespaces, network, rlimits, seccomp, syscalls
 from agents.sandboxer.linux.namespaces import GO, SyncSocket
 from agents.sandboxer.linux.netlink import Netlink
+from agents.sandboxer.messages import ROOT, User
 from agents.sandboxer.output import TEMPORARY
-from agents.sandboxer.spec import ROOT, User
 from cluster.runtime import linux_fds
 
 _INIT_BASE_ADDRESS: Final = 0x40_0000

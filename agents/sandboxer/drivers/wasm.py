@@ -20,7 +20,8 @@ from agents.sandboxer.drivers import process
 from agents.sandboxer.drivers.base import ExecConfig, SpawnConfig
 from agents.sandboxer.drivers.probing import Host, Unavailable
 from agents.sandboxer.linux import syscalls
-from agents.sandboxer.spec import INSTALL, Task
+from agents.sandboxer.messages import Task
+from agents.sandboxer.spec import INSTALL
 from cluster.runtime import linux_fds
 
 FORK_SERVER: Final = "agents.wasm.forkserver"

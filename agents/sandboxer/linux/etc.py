@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from typing import Final
 
-from agents.sandboxer.spec import User
+from agents.sandboxer.messages import User
 
 NSSWITCH: Final = "passwd: files\ngroup: files\nhosts: files dns\nservices: files\nprotocols: files\n"
 ACCOUNT: Final = "skerry"

@@ -15,8 +15,8 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from agents.sandboxer.linux import mounts, syscalls
+from agents.sandboxer.messages import Mount
 from agents.sandboxer.output import TEMPORARY, VAR_TEMPORARY
-from agents.sandboxer.spec import Mount
 
 SCRATCH: Final = "/scratch"
 """Where a workload sees its attempt's working directory."""

@@ -6,7 +6,8 @@ import os
 from collections.abc import Iterable
 
 from agents.sandboxer.linux import syscalls
-from agents.sandboxer.spec import CAPABILITIES, User
+from agents.sandboxer.messages import User
+from agents.sandboxer.spec import CAPABILITIES
 
 
 def capability_mask(names: Iterable[str]) -> int:

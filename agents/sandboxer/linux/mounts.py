@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from typing import Final
 
 from agents.sandboxer.linux import syscalls
-from agents.sandboxer.spec import Mount
+from agents.sandboxer.messages import Mount
 
 MEMORY_PREFIX: Final = f"{os.path.realpath('/dev/shm')}/skerry-"  # noqa: S108 - only compared
 """How the paths begin under which agents keep secrets and ``emptyDir`` volumes in memory."""

@@ -22,7 +22,7 @@ from typing import Any, Final
 
 from agents.sandboxer.linux import firewall, syscalls
 from agents.sandboxer.linux.netlink import Interface, Netlink, Route
-from agents.sandboxer.spec import Spec
+from agents.sandboxer.messages import Spec
 
 WORKLOAD_INTERFACE: Final = "eth0"
 OWNER_PREFIX: Final = "skerry "

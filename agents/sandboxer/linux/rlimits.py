@@ -11,7 +11,8 @@ import os
 import resource
 from collections.abc import Iterable
 
-from agents.sandboxer.spec import RLIMITS, Ulimit
+from agents.sandboxer.messages import Ulimit
+from agents.sandboxer.spec import RLIMITS
 
 
 def granted(wanted: Ulimit) -> Ulimit:

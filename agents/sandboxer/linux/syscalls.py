@@ -11,11 +11,13 @@ import struct
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from agents.sandboxer.events import ExitStatus
-from agents.sandboxer.spec import Realtime
 from cluster.runtime import linux_fds
+
+if TYPE_CHECKING:  # the cgroup backends import this module, and must work without msgspec
+    from agents.sandboxer.messages import Realtime
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -122,7 +124,8 @@ def reserve_cpu(pid: int, realtime: Realtime) -> None:
     Raises:
         OSError: The kernel refused. `strerror` says why.
     """
-    times_ns = (1000 * time_us for time_us in (realtime.runtime_us, realtime.deadline_us, realtime.period_us))
+    deadline_us = realtime.deadline_us or realtime.period_us
+    times_ns = (1000 * time_us for time_us in (realtime.runtime_us, deadline_us, realtime.period_us))
     attributes = _SCHED_ATTR.pack(_SCHED_ATTR.size, _SCHED_DEADLINE, _SCHED_FLAG_RESET_ON_FORK, 0, 0, *times_ns)
     call = _SYS_SCHED_SETATTR.get(os.uname().machine, -1)
     if _libc.syscall(ctypes.c_long(call), ctypes.c_long(pid), attributes, ctypes.c_long(0)) < 0:

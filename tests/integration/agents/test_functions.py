@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from agents.sandboxer.spec import Function
+from agents.sandboxer.messages import Function
 from agents.wasm.engine import Engine, FilterEngine
 from agents.wasm.function import FunctionServer
 from agents.wasm.types import Settings, TimedOut, Trapped

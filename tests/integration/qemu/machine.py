@@ -22,6 +22,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from testbed.sandboxer.guest_kernel import KERNEL_PACKAGE, cache, run
 
 PACKAGES = ("qemu-system-x86", "busybox-static", "cpio", "python3-minimal", "libpython3.11-stdlib")
@@ -50,6 +52,7 @@ MODULES = (
     "agents/__init__.py",
     "agents/entrypoint.py",
     "cluster/faults/fault_file.py",
+    "cluster/runtime/exits.py",
     "cluster/runtime/linux_fds.py",
     "testbed/sandboxer/blocking_client.py",
 )
@@ -155,11 +158,23 @@ def libraries(files: Iterable[Path]) -> list[Path]:
     return sorted({Path(path) for path in re.findall(r"(/\S+) \(0x", listed)})
 
 
+def msgspec_package() -> Path:
+    """Return a build of msgspec that `PYTHON` can load. It is downloaded once if the tests run on another version."""
+    if sys.version_info[:2] == (3, 11):
+        return Path(msgspec.__file__).parent
+    target = cache() / f"msgspec-{msgspec.__version__}"
+    if not target.exists():
+        options = ["--python-version", "3.11", "--only-binary", ":all:", "--target", str(target)]
+        run([sys.executable, "-m", "pip", "install", *options, f"msgspec=={msgspec.__version__}"])
+    return target / "msgspec"
+
+
 def copy_sandboxer(target: Path) -> None:
     """Copy the sandboxer, a client, the container's entry point and their imports outside the standard library."""
     root = Path(__file__).resolve().parents[3]
     bytecode = shutil.ignore_patterns("__pycache__")
     shutil.copytree(root / "agents/sandboxer", target / "agents/sandboxer", ignore=bytecode)
+    shutil.copytree(msgspec_package(), target / "msgspec", ignore=bytecode)
     for name in MODULES:
         (target / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(root / name, target / name)
@@ -171,6 +186,7 @@ def overlay(target: Path) -> None:
     with tempfile.TemporaryDirectory() as directory:
         place = Path(directory, "skerry")
         copy_sandboxer(place)
+        install(libraries(place.glob("msgspec/*.so")), Path(directory))
         (place / "tests").mkdir()
         for name in ("conformance.py", "container_case.py", "criu_case.py"):
             shutil.copy(here.with_name(name), place / "tests")

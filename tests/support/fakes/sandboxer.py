@@ -8,7 +8,8 @@ from types import SimpleNamespace
 from typing import Any
 
 from agents.sandboxer.linux.syscalls import LINUX
-from agents.sandboxer_client import SandboxerGone, SandboxerRefused, Usage, WorkloadEvent, WorkloadRecord
+from agents.sandboxer.messages import Usage, WorkloadEvent, WorkloadRecord
+from agents.sandboxer_client import SandboxerGone, SandboxerRefused
 from scheduler.model.agent_protocol import Assignment
 from scheduler.model.types import Exit
 

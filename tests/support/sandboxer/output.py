@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from agents.sandboxer_client import WorkloadRecord
+from agents.sandboxer.messages import WorkloadRecord
 from testbed.sandboxer.rig import Rig, assignment
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from agents.prestart.hooks import POD, Launch
-from agents.sandboxer_client import WorkloadRecord
+from agents.sandboxer.messages import WorkloadRecord
 from scheduler.model.types import Exit
 from testbed.polling import eventually
 from testbed.sandboxer.drivers import output, request_start

@@ -7,7 +7,8 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
-from agents.sandboxer_client import SandboxClient, WorkloadRecord
+from agents.sandboxer.messages import WorkloadRecord
+from agents.sandboxer_client import SandboxClient
 from agents.settings import AgentSettings
 from chaos.sim.effects import EffectStore
 from chaos.sim.node import SimNode

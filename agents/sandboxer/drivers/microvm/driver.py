@@ -29,8 +29,9 @@ from agents.sandboxer.drivers.probing import Host, Unavailable
 from agents.sandboxer.linux import firewall, syscalls
 from agents.sandboxer.linux.netlink import Netlink
 from agents.sandboxer.linux.network import WORKLOAD_INTERFACE, VethConfig
+from agents.sandboxer.messages import Task, User
 from agents.sandboxer.output import OOM_KILLS
-from agents.sandboxer.spec import INSTALL, Task, User
+from agents.sandboxer.spec import INSTALL
 from cluster.runtime import linux_fds
 
 KVM, TCG = "kvm", "tcg"

@@ -1,7 +1,7 @@
 """Live migration of a microVM with QEMU's pre-copy (Clark et al., "Live Migration of Virtual Machines", NSDI 2005).
 
 QEMU copies the memory while the guest runs, and then the pages that have changed, pass after pass. It pauses the guest
-once the rest can be sent within the downtime limit. The sandboxer imports only the standard library, so this module
+once the rest can be sent within the downtime limit. The sandboxer has no QEMU client library, so this module
 speaks QMP (QEMU's ``docs/interop/qmp-spec``) itself.
 """
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from agents.sandboxer_client import PYTHON_PATH
 from tests.support.budget import sample
 from tests.support.sandboxer.decoys import Decoys
 
@@ -20,7 +21,7 @@ ROOT = next(path for path in Path(__file__).resolve().parents if (path / "pyproj
 @pytest.mark.parametrize("kind", sample(["hybrid", "v1"], in_ci=["hybrid"]))
 def test_the_conformance_suite_passes_on_this_machine(kind: str, tmp_path: Path, other_cgroups: Decoys) -> None:
     command = [sys.executable, "-S", "-s", str(ROOT / "tests/integration/qemu/conformance.py"), kind, str(tmp_path)]
-    environment = {"PATH": os.environ["PATH"], "PYTHONPATH": str(ROOT)}
+    environment = {"PATH": os.environ["PATH"], "PYTHONPATH": PYTHON_PATH}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=110)
     assert done.returncode == 0, done.stdout[-4000:] + done.stderr[-2000:]
     summary = json.loads(done.stdout.splitlines()[-1].removeprefix("CONFORMANCE "))

@@ -19,7 +19,7 @@ import pytest
 from agents.sandboxer import journal, protocol
 from agents.sandboxer.cgroups import base
 from agents.sandboxer.linux import syscalls
-from agents.sandboxer_client import SandboxerGone, SandboxerRefused
+from agents.sandboxer_client import PYTHON_PATH, SandboxerGone, SandboxerRefused
 from cluster.runtime import linux_fds
 from testbed.polling import eventually
 from testbed.sandboxer.rig import CLUSTER, Rig, alive, assignment, children, trees
@@ -413,7 +413,7 @@ async def launch_dying(rig: Rig, step: str) -> None:
         "--cluster",
         CLUSTER,
     ]
-    environment = {"PATH": os.environ["PATH"], "PYTHONPATH": str(ROOT)}
+    environment = {"PATH": os.environ["PATH"], "PYTHONPATH": PYTHON_PATH}
     with (rig.directory / "dying.log").open("ab") as log:
         done = await asyncio.to_thread(
             subprocess.run, command, env=environment, stdout=log, stderr=subprocess.STDOUT, timeout=30

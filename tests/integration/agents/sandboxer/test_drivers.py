@@ -15,8 +15,9 @@ import pytest
 from msgspec.structs import replace
 
 from agents.prestart.hooks import Launch
+from agents.sandboxer.messages import WorkloadRecord
 from agents.sandboxer.protocol import split_name
-from agents.sandboxer_client import SandboxerRefused, WorkloadRecord
+from agents.sandboxer_client import SandboxerRefused
 from cluster.errors import SkerryError
 from scheduler.model.containers import drivers
 from scheduler.model.containers.task import Realtime

@@ -14,7 +14,8 @@ from msgspec.structs import replace
 
 from agents.prestart.hooks import Launch
 from agents.sandboxer.execs import EXECS_PER_ATTEMPT_MAX
-from agents.sandboxer_client import SandboxerRefused, WorkloadRecord
+from agents.sandboxer.messages import WorkloadRecord
+from agents.sandboxer_client import SandboxerRefused
 from scheduler.model.containers.task import Ulimit
 from testbed.polling import eventually
 from testbed.sandboxer.rig import Rig, assignment

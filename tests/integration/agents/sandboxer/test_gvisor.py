@@ -15,8 +15,7 @@ import pytest_asyncio
 
 from agents.prestart.hooks import Launch
 from agents.sandboxer.drivers import checkpoint
-from agents.sandboxer.spec import Mount
-from agents.sandboxer_client import WorkloadRecord
+from agents.sandboxer.messages import Mount, WorkloadRecord
 from testbed.polling import eventually
 from testbed.sandboxer.rig import Rig, assignment, children
 

@@ -11,7 +11,7 @@ from agents.sandboxer import journal as journal_file
 from agents.sandboxer.core import meta_to_record
 from agents.sandboxer.journal import COMPACT_BYTES, Journal
 from agents.sandboxer.loop import Loop
-from agents.sandboxer.spec import AttemptMeta
+from agents.sandboxer.messages import AttemptMeta
 
 ATTEMPTS = 5000
 

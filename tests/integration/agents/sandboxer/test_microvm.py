@@ -17,7 +17,8 @@ import pytest_asyncio
 from agents.prestart.hooks import Launch
 from agents.sandboxer.drivers.microvm import disk
 from agents.sandboxer.drivers.microvm.precopy import Qmp
-from agents.sandboxer_client import SandboxerRefused, WorkloadRecord
+from agents.sandboxer.messages import WorkloadRecord
+from agents.sandboxer_client import SandboxerRefused
 from testbed.polling import eventually
 from testbed.sandboxer.rig import Rig, assignment, children
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from agents.prestart.hooks import Launch
-from agents.sandboxer.spec import Mount
+from agents.sandboxer.messages import Mount
 from testbed.sandboxer.rig import Rig, assignment
 from tests.support.sandboxer.marks import both_drivers
 from tests.support.sandboxer.output import read_output

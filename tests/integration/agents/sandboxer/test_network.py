@@ -15,7 +15,7 @@ import pytest
 from agents.prestart.hooks import Launch
 from agents.sandboxer.linux.netlink import Netlink
 from agents.sandboxer.linux.network import Bridge, bridge_name
-from agents.sandboxer_client import WorkloadRecord
+from agents.sandboxer.messages import WorkloadRecord
 from testbed.sandboxer.rig import CLUSTER, Rig, assignment
 
 pytestmark = pytest.mark.root

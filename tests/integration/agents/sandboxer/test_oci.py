@@ -15,8 +15,8 @@ import msgspec
 import pytest
 
 from agents.prestart.hooks import Launch
-from agents.sandboxer.spec import Mount
-from agents.sandboxer_client import SandboxerGone, WorkloadRecord
+from agents.sandboxer.messages import Mount, WorkloadRecord
+from agents.sandboxer_client import SandboxerGone
 from testbed.polling import eventually
 from testbed.sandboxer.rig import Rig, assignment, children, command_name
 

@@ -7,10 +7,10 @@ import contextlib
 import os
 from pathlib import Path
 
-import msgspec
 import pytest
 
-from agents.sandboxer.events import FINISHED, Health
+from agents.sandboxer.events import FINISHED
+from agents.sandboxer.messages import Health
 from agents.sandboxer_client import SandboxerRefused
 from scheduler.model.types import Exit
 from testbed.polling import eventually
@@ -52,7 +52,7 @@ async def test_containers_have_their_own_limits_and_the_pod_reports_its_outcome(
     assert alive(large.pid)
 
     outcome = Exit(3, None, "exited", True, "container failing")
-    await node.client.set_health(pod.allocation, 1, Health(True, False, outcome=msgspec.to_builtins(outcome)))
+    await node.client.set_health(pod.allocation, 1, Health(True, False, outcome=outcome))
     await node.client.stop(pod.allocation, 1, reason=FINISHED)
     assert await exit_of(node, pod.allocation) == outcome
     assert not any(alive(record.pid) for record in (pod, large))

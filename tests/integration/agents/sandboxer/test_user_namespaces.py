@@ -16,7 +16,8 @@ import pytest
 
 from agents.sandboxer.cgroups import base
 from agents.sandboxer.linux import uids
-from agents.sandboxer_client import WorkloadRecord
+from agents.sandboxer.messages import WorkloadRecord
+from agents.sandboxer_client import PYTHON_PATH
 from testbed.polling import eventually
 from testbed.sandboxer.rig import Rig, assignment, trees
 from tests.support.sandboxer.output import output_of, read_output

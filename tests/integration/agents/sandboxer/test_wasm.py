@@ -18,8 +18,7 @@ import pytest_asyncio
 import wasmtime
 
 from agents.prestart.hooks import Launch
-from agents.sandboxer.spec import Mount
-from agents.sandboxer_client import WorkloadRecord
+from agents.sandboxer.messages import Mount, WorkloadRecord
 from testbed import wasm
 from testbed.polling import eventually
 from testbed.sandboxer.rig import Rig, alive, assignment, children, command_name

@@ -14,7 +14,8 @@ import pytest
 
 from agents.sandboxer import protocol
 from agents.sandboxer.cgroups import base, detect
-from agents.sandboxer_client import SandboxClient, SandboxerRefused, SandboxerUnavailable, WorkloadRecord
+from agents.sandboxer.messages import WorkloadRecord
+from agents.sandboxer_client import SandboxClient, SandboxerRefused, SandboxerUnavailable
 from cluster.runtime import linux_fds
 from testbed.polling import eventually
 from testbed.sandboxer.rig import CLUSTER, Rig, alive, assignment, children, trees

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from agents.faults.endpoint import _why_not_started
-from agents.sandboxer_client import WorkloadRecord
+from agents.sandboxer.messages import WorkloadRecord
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ import pytest
 from agents.hardware import cpus, gpus
 from agents.node.metrics import MetricsTracker
 from agents.prestart.hooks import Launch, PrestartFailed
-from agents.sandboxer import spec
+from agents.sandboxer import messages
 from agents.sandboxer.cgroups.kernel import format_cpu_list, oom_rank, oom_score_adj, parse_cpu_list
 from agents.sandboxer_client import spec_of
 from scheduler.api.endpoints.usage import render_node_metrics
@@ -90,11 +90,11 @@ def test_a_bad_topology_file_is_rejected(gpu: str, tmp_path: Path) -> None:
 
 
 async def test_cuda_is_told_uuids_or_positions_among_the_visible_devices() -> None:
-    async def started(*assigned: int) -> spec.Spec:
+    async def started(*assigned: int) -> messages.Spec:
         launch = Launch.of(Assignment("default/web.0", 1, 1, job().workload, assigned))
         listed = (gpus.Gpu(("/dev/a",)), gpus.Gpu(("/dev/b",)), gpus.Gpu(("/dev/c",), "GPU-c"))
         await gpus.GpuDevices(gpus.GpuTopology("x", listed, ("/dev/null", "/dev/missing"))).prestart(launch)
-        return spec.parse(spec_of(launch.assignment, launch=launch))
+        return messages.parse(spec_of(launch.assignment, launch=launch))
 
     two, none = await started(1, 2), await started()
     assert two.agent_env["CUDA_VISIBLE_DEVICES"] == "0,GPU-c"

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from agents.health.probes import Checks, Kind, Prober
-from agents.sandboxer.events import Health
+from agents.sandboxer.messages import Health
 from scheduler.model.containers.task import Probe, TcpSocketAction
 
 

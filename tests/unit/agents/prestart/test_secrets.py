@@ -17,7 +17,7 @@ from agents.prestart.downward import DownwardApi
 from agents.prestart.hooks import Launch, PrestartFailed, sub_path_of
 from agents.prestart.secret_files import SecretFiles
 from agents.prestart.secrets import SecretsHook
-from agents.sandboxer import spec
+from agents.sandboxer import messages
 from agents.sandboxer_client import spec_of
 from agents.storage import file_updates
 from agents.storage.file_updates import FileUpdater
@@ -91,7 +91,7 @@ def test_spec_digest_and_program_name_do_not_depend_on_a_secret() -> None:
     specs = []
     for value in (b"one", b"two"):
         launch = prepare(launch_of(env={"P": PASSWORD}, command=["$(P)", "$(P)"]), {"db": {"password": value}})
-        specs.append(spec.parse(spec_of(launch.assignment, launch=launch)))
+        specs.append(messages.parse(spec_of(launch.assignment, launch=launch)))
     assert specs[0].task.command == ("$(P)", "one")
     assert specs[0].meta == specs[1].meta
 

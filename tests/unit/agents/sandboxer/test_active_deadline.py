@@ -12,6 +12,7 @@ from agents.sandboxer import adoption, events, protocol
 from agents.sandboxer.cgroups.base import Limits
 from agents.sandboxer.cgroups.detect import NoCgroups
 from agents.sandboxer.core import meta_to_record
+from cluster.runtime.exits import Exit
 from tests.support.sandboxer_driver import CALLER, MS, Driver, of, spec
 
 SIGNALLED = events.ExitStatus(None, 15)
@@ -37,12 +38,12 @@ def test_deadline_sends_sigterm_then_sigkill_and_reports_timeout() -> None:
 
 def test_exit_before_the_deadline_is_normal_and_exit_after_it_is_a_timeout() -> None:
     driver = Driver()
-    assert driver.end(driver.running(**BOUND), events.ExitStatus(0, None))["reason"] == "exited"
+    assert driver.end(driver.running(**BOUND), events.ExitStatus(0, None)).reason == "exited"
     assert driver.core.next_deadline_ns() is None
     card = driver.running(**BOUND, epoch=6)
     driver.step(events.Tick(), after_ms=5000)
     ended = driver.end(card, events.ExitStatus(0, None))
-    assert (ended["reason"], ended["code"]) == ("timeout", 0)
+    assert (ended.reason, ended.code) == ("timeout", 0)
 
 
 def test_already_stopping_attempt_keeps_its_reason_and_grace() -> None:
@@ -51,7 +52,7 @@ def test_already_stopping_attempt_keeps_its_reason_and_grace() -> None:
     driver.step(events.StopRequested(CALLER, card.allocation, card.epoch, 60_000), after_ms=4000)
     assert not driver.step(events.Tick(), after_ms=1000)
     assert driver.core.next_deadline_ns() == 64_000 * MS
-    assert driver.end(card, SIGNALLED)["reason"] == "stopped"
+    assert driver.end(card, SIGNALLED).reason == "stopped"
 
 
 def test_stop_after_the_deadline_keeps_reason_timeout() -> None:
@@ -60,7 +61,7 @@ def test_stop_after_the_deadline_keeps_reason_timeout() -> None:
     driver.step(events.Tick(), after_ms=5000)
     driver.step(events.StopRequested(CALLER, card.allocation, card.epoch, 100))
     assert driver.core.next_deadline_ns() == 5100 * MS, "a stop may shorten the grace"
-    assert driver.end(card, SIGNALLED)["reason"] == "timeout"
+    assert driver.end(card, SIGNALLED).reason == "timeout"
 
 
 @pytest.mark.parametrize(("began_ms", "state"), [(-4000, "running"), (-4001, "stopping"), (-90_000, "stopping")])
@@ -68,7 +69,7 @@ def test_the_next_sandboxer_counts_from_the_same_start(began_ms: int, state: str
     found = events.RecoveredAttempt(CARD, 100, 0, None, 0, started_ns=began_ms * MS)
     driver = Driver(events.RecoveredState({}, (found,)))
     driver.step(events.Tick(), after_ms=999)
-    assert driver.core.records()[0]["state"] == state
+    assert driver.core.records()[0].state == state
 
 
 @pytest.mark.parametrize("status", [None, events.ExitStatus(None, None, "unseen")], ids=["runs", "ended"])
@@ -81,8 +82,8 @@ def test_timeout_in_progress_survives_a_sandboxer_restart(status: events.ExitSta
         driver.step(events.MainExited(CARD.key, SIGNALLED, 0))
     driver.step(events.CgroupEmpty(CARD.key))
     [record] = driver.core.records()
-    assert (record["exit"]["reason"], record["exit"]["status_known"]) == ("timeout", status is None)
-    assert WORDS in record["exit"]["detail"]
+    assert (record.exit.reason, record.exit.status_known) == ("timeout", status is None)
+    assert WORDS in record.exit.detail
 
 
 def test_deadline_reason_and_detail_survive_restarts(tmp_path: Path) -> None:
@@ -103,4 +104,4 @@ def test_deadline_reason_and_detail_survive_restarts(tmp_path: Path) -> None:
     driver.step(events.CgroupEmpty(CARD.key))
     exited = of(driver.effects, events.AppendJournal)[-1].record
     recall = adoption.rebuild(groups, [*records, exited], "boot")
-    assert Driver(recall.state).core.records()[0]["exit"] == exited["x"], "the words are not said twice"
+    assert Driver(recall.state).core.records()[0].exit == Exit(**exited["x"]), "the words are not said twice"

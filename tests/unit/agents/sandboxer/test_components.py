@@ -23,8 +23,8 @@ from agents.sandboxer.cgroups.detect import NoCgroups
 from agents.sandboxer.core import meta_to_record
 from agents.sandboxer.drivers import process
 from agents.sandboxer.linux import syscalls
+from agents.sandboxer.messages import AttemptMeta, BadSpec, parse
 from agents.sandboxer.output import Outputs
-from agents.sandboxer.spec import AttemptMeta, BadSpec, parse
 from cluster.runtime import linux_fds
 
 SPEC: dict[str, Any] = {

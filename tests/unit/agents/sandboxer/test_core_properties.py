@@ -10,7 +10,8 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from agents.sandboxer import events
 from agents.sandboxer.core import SandboxCore
-from agents.sandboxer.spec import Key, parse
+from agents.sandboxer.messages import parse
+from agents.sandboxer.spec import Key
 from tests.support.budget import examples
 
 MS = 1_000_000
@@ -61,12 +62,12 @@ class Node(RuleBasedStateMachine):
                 self.spawned.append(key)
                 self.alive[key] = True
             case events.TimedOut():
-                key = (effect.record["allocation"], effect.record["epoch"])
+                key = (effect.record.allocation, effect.record.epoch)
                 assert self.alive[key], "timed out although it had ended"
                 assert ACTIVE_DEADLINE_MS_MAX[key[1] % 3], "timed out although it may run for ever"
                 assert self.now_ms - self.began_ms[key] >= ACTIVE_DEADLINE_MS_MAX[key[1] % 3], "timed out too early"
             case events.Announce() if effect.kind == "exited":
-                key = (effect.record["allocation"], effect.record["epoch"])
+                key = (effect.record.allocation, effect.record.epoch)
                 assert not self.alive.get(key), "an exit was announced of what still runs"
                 assert key not in self.exited, "two exits of one attempt"
                 self.exited[key] = effect.sequence
@@ -169,9 +170,7 @@ class Node(RuleBasedStateMachine):
     def wait(self, elapsed_ms: int) -> None:
         self.now_ms += elapsed_ms
         self.step(events.Tick())
-        running = {
-            (record["allocation"], record["epoch"]) for record in self.core.records() if record["state"] == "running"
-        }
+        running = {(record.allocation, record.epoch) for record in self.core.records() if record.state == "running"}
         for key in running & set(self.began_ms):
             bound_ms = ACTIVE_DEADLINE_MS_MAX[key[1] % 3]
             assert not bound_ms or self.now_ms - self.began_ms[key] < bound_ms, "it runs on after its time"

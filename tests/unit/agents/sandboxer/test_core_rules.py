@@ -9,8 +9,10 @@ import pytest
 
 from agents.sandboxer import events
 from agents.sandboxer.core import EXITED_MAX
-from agents.sandboxer.spec import PROVISIONAL_BASE, parse
+from agents.sandboxer.messages import parse
+from agents.sandboxer.spec import PROVISIONAL_BASE
 from agents.sandboxer_client import spec_of
+from cluster.runtime.exits import Exit
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.agent_protocol import Assignment
 from tests.support.sandboxer_driver import CALLER, MS, Driver, of, refusal, spec
@@ -31,7 +33,7 @@ def test_a_start_is_answered_once_the_program_runs() -> None:
     driver.step(events.Spawned(spec().meta.key, 100, 7))
     [reply] = of(driver.step(events.Executed(spec().meta.key)), events.Reply)
     assert reply.caller == CALLER
-    assert (reply.fields["record"]["state"], reply.fields["record"]["pid"]) == ("running", 100)
+    assert (reply.fields["record"].state, reply.fields["record"].pid) == ("running", 100)
 
 
 def test_failed_start_does_not_show_a_variable_in_the_name_of_the_program() -> None:
@@ -40,8 +42,8 @@ def test_failed_start_does_not_show_a_variable_in_the_name_of_the_program() -> N
     driver.step(events.StartRequested(CALLER, started))
     driver.step(events.StartFailed(started.meta.key, "executing '/opt/7391/run': No such file or directory"))
     [reply] = of(driver.step(events.CgroupEmpty(started.meta.key)), events.Reply)
-    assert reply.fields["record"]["exit"]["detail"].startswith("no such file")
-    assert "7391" not in reply.fields["record"]["exit"]["detail"]
+    assert reply.fields["record"].exit.detail.startswith("no such file")
+    assert "7391" not in reply.fields["record"].exit.detail
 
 
 def test_the_same_start_twice_is_one_workload() -> None:
@@ -73,7 +75,7 @@ def test_provisional_epoch_fences_and_stops_only_itself() -> None:
     for epoch in (high, 5, high - 1):
         card = driver.running(epoch=epoch)
         assert not of(driver.step(events.StopRequested(CALLER, "default/web.0", high + 1, 0)), events.Kill)
-        assert driver.end(card, events.ExitStatus(0, None))["reason"] == "exited"
+        assert driver.end(card, events.ExitStatus(0, None)).reason == "exited"
     driver.step(events.ForgetRequested(CALLER, "default/web.0", high))
     for epoch in (high, high + 1):
         assert refusal(driver.step(events.StartRequested(CALLER, spec(epoch=epoch)))) == "stale-epoch"
@@ -111,7 +113,7 @@ def test_a_stop_before_the_spawn_cancels_it() -> None:
     [intent] = of(driver.step(events.StartRequested(CALLER, spec())), events.AppendJournal)
     effects = driver.step(events.StopRequested(events.Caller(2, 2), "default/web.0", 5, 1000))
     [announced] = of(effects, events.Announce)
-    assert (announced.kind, announced.record["exit"]["reason"]) == ("exited", "stopped")
+    assert (announced.kind, announced.record.exit.reason) == ("exited", "stopped")
     assert not of(driver.step(events.Journaled(intent.sequence)), events.Spawn)
 
 
@@ -125,7 +127,7 @@ def test_a_stop_terminates_then_kills_after_the_grace() -> None:
     assert not of(driver.step(events.Tick(), 999), events.Kill)
     assert of(driver.step(events.Tick(), 1), events.Kill)
     assert of(driver.step(events.Tick(), 1000), events.Kill), "it is killed again if something is left"
-    assert driver.end(card, events.ExitStatus(None, 9))["reason"] == "stopped"
+    assert driver.end(card, events.ExitStatus(None, 9)).reason == "stopped"
 
 
 def test_stop_affects_only_its_allocation_and_no_later_epoch() -> None:
@@ -171,7 +173,7 @@ def test_stop_of_an_exited_attempt_only_returns_its_record() -> None:
     driver.end(card, events.ExitStatus(0, None))
     (answer,) = driver.step(events.StopRequested(CALLER, *card.key, 0))
     assert isinstance(answer, events.Reply)
-    assert answer.fields["record"]["exit"]["code"] == 0
+    assert answer.fields["record"].exit.code == 0
 
 
 def test_an_exit_is_announced_only_when_no_process_is_left() -> None:
@@ -212,8 +214,8 @@ def test_exit_reason_is_derived_from_status_and_oom_kills(
 ) -> None:
     driver = Driver()
     ended = driver.end(driver.running(), status, oom_kills)
-    assert (ended["reason"], ended["code"], ended["signal"], ended["status_known"]) == expected
-    assert ("OOM killer" in ended["detail"]) == (oom_kills > 0 and ended["reason"] != "oom")
+    assert (ended.reason, ended.code, ended.signal, ended.status_known) == expected
+    assert ("OOM killer" in ended.detail) == (oom_kills > 0 and ended.reason != "oom")
 
 
 def test_oom_kills_the_whole_workload_and_is_announced_once() -> None:
@@ -223,7 +225,7 @@ def test_oom_kills_the_whole_workload_and_is_announced_once() -> None:
     assert [effect.kind for effect in of(effects, events.Announce)] == ["oom"]
     assert of(effects, events.Kill)
     assert not of(driver.step(events.OomKilled(card.key, 1)), events.Announce)
-    assert driver.end(card, events.ExitStatus(None, 9), 1)["reason"] == "oom"
+    assert driver.end(card, events.ExitStatus(None, 9), 1).reason == "oom"
 
 
 def test_failed_start_has_a_reason_and_no_exit_status() -> None:
@@ -233,13 +235,13 @@ def test_failed_start_has_a_reason_and_no_exit_status() -> None:
     driver.step(events.StartFailed(spec().meta.key, "executing 'x': No such file or directory"))
     driver.step(events.MainExited(spec().meta.key, events.ExitStatus(127, None), 0))
     [reply] = of(driver.step(events.CgroupEmpty(spec().meta.key)), events.Reply)
-    assert reply.fields["record"]["exit"] == {
-        "code": None,
-        "signal": None,
-        "reason": "start-failed",
-        "status_known": False,
-        "detail": "executing 'x': No such file or directory",
-    }
+    assert reply.fields["record"].exit == Exit(
+        code=None,
+        signal=None,
+        reason="start-failed",
+        status_known=False,
+        detail="executing 'x': No such file or directory",
+    )
 
 
 def test_a_broken_journal_refuses_starts_and_lets_stops_through() -> None:
@@ -285,7 +287,7 @@ def test_exited_records_are_bounded() -> None:
     driver = Driver()
     for epoch in range(1, EXITED_MAX + 4):
         driver.end(driver.running(epoch=epoch), events.ExitStatus(0, None))
-    epochs = [record["epoch"] for record in driver.core.records()]
+    epochs = [record.epoch for record in driver.core.records()]
     assert epochs == list(range(4, EXITED_MAX + 4))
 
 
@@ -319,10 +321,10 @@ def survivor(**more: Any) -> events.RecoveredAttempt:
 def test_recovered_running_attempt_is_adopted_and_its_epoch_fenced() -> None:
     driver = Driver(events.RecoveredState({}, (survivor(),)))
     [record] = driver.core.records()
-    assert (record["state"], record["adopted"], record["pid"]) == ("running", True, 7)
+    assert (record.state, record.adopted, record.pid) == ("running", True, 7)
     assert [effect.kind for effect in of(driver.effects, events.Announce)] == ["adopted"]
     [reply] = of(driver.step(events.StartRequested(CALLER, spec())), events.Reply)
-    assert reply.fields["record"]["pid"] == 7
+    assert reply.fields["record"].pid == 7
     assert driver.core.floor("default/web.0") == 5
 
 
@@ -330,20 +332,20 @@ def test_recovered_attempt_without_status_is_lost_and_its_processes_killed() -> 
     driver = Driver(events.RecoveredState({}, (survivor(status=events.ExitStatus(None, None, "unseen")),)))
     assert of(driver.effects, events.Kill)
     driver.step(events.CgroupEmpty(spec().meta.key))
-    assert driver.core.records()[0]["exit"] == {
-        "code": None,
-        "signal": None,
-        "reason": "lost",
-        "status_known": False,
-        "detail": "unseen",
-    }
+    assert driver.core.records()[0].exit == Exit(
+        code=None,
+        signal=None,
+        reason="lost",
+        status_known=False,
+        detail="unseen",
+    )
 
 
 def test_recovered_attempt_keeps_its_journaled_exit_and_releases_its_cgroup() -> None:
     driver = Driver(
         events.RecoveredState({}, (survivor(status=events.ExitStatus(3, None), reason="exited", recorded=True),))
     )
-    assert driver.core.records()[0]["exit"]["code"] == 3
+    assert driver.core.records()[0].exit.code == 3
     assert of(driver.effects, events.Release)
     assert not of(driver.effects, events.AppendJournal)
 
@@ -359,7 +361,7 @@ def test_start_that_the_node_could_not_make_is_a_node_fault() -> None:
     driver.step(events.StartRequested(CALLER, spec()))
     driver.step(events.StartFailed(spec().meta.key, "No space left on device", node_fault=True))
     [reply] = of(driver.step(events.CgroupEmpty(spec().meta.key)), events.Reply)
-    assert reply.fields["record"]["exit"]["reason"] == "node-fault"
+    assert reply.fields["record"].exit.reason == "node-fault"
 
 
 @pytest.mark.parametrize(
@@ -377,4 +379,4 @@ def test_workload_that_a_migration_destroys_is_lost(state: str, status: events.E
     driver.step(events.MigrationChanged(key, state))
     driver.step(events.MainExited(key, status, 0))
     [exited] = of(driver.step(events.CgroupEmpty(key)), events.Announce)
-    assert exited.record["exit"]["reason"] == reason
+    assert exited.record.exit.reason == reason

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from agents.sandboxer import events, fence
 from agents.sandboxer.fence import Lease
-from agents.sandboxer.spec import AttemptMeta
+from agents.sandboxer.messages import AttemptMeta
 from tests.support.sandboxer_driver import CALLER, MS, Driver, of, refusal, spec
 
 SIGNALLED = events.ExitStatus(None, 15)
@@ -73,7 +73,7 @@ def test_at_the_deadline_stop_workloads_get_sigterm_and_at_the_end_of_their_grac
     assert driver.core.next_deadline_ns() == 1400 * MS
     assert of(driver.step(events.Tick(), after_ms=400), events.Kill)
     ended = driver.end(card, SIGNALLED)
-    assert (ended["reason"], ended["signal"], ended["status_known"]) == ("lease", 15, True)
+    assert (ended.reason, ended.signal, ended.status_known) == ("lease", 15, True)
 
 
 def test_late_timer_still_kills_at_deadline_plus_grace() -> None:
@@ -106,7 +106,7 @@ def test_late_renewal_does_not_save_expired_workloads() -> None:
     driver.now_ms = 1200  # the process was stopped meanwhile: the renewal is read before the timer
     effects = renew(driver, 5000, registration=2)
     assert of(effects, events.Terminate) == [events.Terminate(card.key)]
-    assert driver.end(card, SIGNALLED)["reason"] == "lease"
+    assert driver.end(card, SIGNALLED).reason == "lease"
     assert of(driver.step(events.StartRequested(CALLER, strict(epoch=9), 2)), events.Spawn), "the next may run"
 
 
@@ -116,11 +116,11 @@ def test_expiry_cancels_a_start_that_waits_for_its_journal_and_the_epoch_stays_f
     [intent] = of(driver.step(events.StartRequested(CALLER, strict(), 1)), events.AppendJournal)
     effects = driver.step(events.Tick(), after_ms=1000)
     [announced] = of(effects, events.Announce)
-    assert announced.record["exit"]["reason"] == "lease"
+    assert announced.record.exit.reason == "lease"
     assert not of(driver.step(events.Journaled(intent.sequence)), events.Spawn)
     renew(driver, 5000)
     record = of(driver.step(events.StartRequested(CALLER, strict(), 1)), events.Reply)[0].fields["record"]
-    assert record["state"] == "exited"
+    assert record.state == "exited"
 
 
 def test_intent_durable_after_the_deadline_spawns_nothing() -> None:
@@ -138,7 +138,7 @@ def test_start_fenced_just_before_exec_exits_with_reason_lease() -> None:
     driver.step(events.StartFenced(card.key), after_ms=1000)
     effects = driver.step(events.CgroupEmpty(card.key))
     [announced] = [effect for effect in of(effects, events.Announce) if effect.kind == "exited"]
-    assert announced.record["exit"]["reason"] == "lease"
+    assert announced.record.exit.reason == "lease"
 
 
 def test_stop_before_expiry_keeps_its_reason_but_is_killed_by_the_lease_deadline() -> None:
@@ -148,7 +148,7 @@ def test_stop_before_expiry_keeps_its_reason_but_is_killed_by_the_lease_deadline
     driver.step(events.StopRequested(CALLER, card.allocation, card.epoch, 60_000))
     driver.step(events.Tick(), after_ms=1000)
     assert driver.core.next_deadline_ns() == 1200 * MS
-    assert driver.end(card, SIGNALLED)["reason"] == "stopped"
+    assert driver.end(card, SIGNALLED).reason == "stopped"
 
 
 def test_expired_lease_needs_no_more_ticks() -> None:
@@ -162,15 +162,15 @@ def test_expired_lease_needs_no_more_ticks() -> None:
 def test_new_sandboxer_enforces_the_saved_deadline(kept_ms: int, state: str) -> None:
     survivor = events.RecoveredAttempt(strict().meta, 100, 0, None, 0)
     driver = Driver(events.RecoveredState({}, (survivor,), Lease(kept_ms * MS, 1)))
-    assert driver.core.records()[0]["state"] == "running"
+    assert driver.core.records()[0].state == "running"
     driver.step(events.Tick(), after_ms=1000)
-    assert driver.core.records()[0]["state"] == state
+    assert driver.core.records()[0].state == state
 
 
 def test_a_new_sandboxer_that_finds_no_lease_ends_stop_workloads_at_once() -> None:
     survivor = events.RecoveredAttempt(strict().meta, 100, 0, None, 0)
     driver = Driver(events.RecoveredState({}, (survivor,)))
-    assert driver.core.records()[0]["state"] == "stopping"
+    assert driver.core.records()[0].state == "stopping"
     assert of(driver.effects, events.Terminate) == [events.Terminate(survivor.meta.key)]
 
 

@@ -17,9 +17,11 @@ from agents.sandboxer.drivers.process import PRE_EXEC_NAME
 from agents.sandboxer.fence import Lease
 from agents.sandboxer.journal import Record, encode_record, parse, torn_bytes
 from agents.sandboxer.linux.syscalls import ProcessStat
+from agents.sandboxer.messages import Health
 from agents.sandboxer.protocol import MAIN
 from agents.sandboxer.spec import PROVISIONAL_BASE
 from agents.sandboxer_client import spec_of
+from cluster.runtime.exits import Exit
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.agent_protocol import Assignment
 from scheduler.model.types import RestartPolicy
@@ -161,15 +163,15 @@ def test_fences_are_bounded_and_no_fenced_epoch_starts(bases: tuple[int, ...], m
 @pytest.mark.parametrize("boot_id", ["", "boot-2"])
 def test_outcome_of_a_pod_survives_crashes_before_its_exit(boot_id: str) -> None:
     nothing_runs: Any = SimpleNamespace(names=list)
-    outcome: Any = {"code": 0, "signal": None, "reason": "exited", "status_known": True, "detail": "container main"}
+    outcome = Exit(code=0, signal=None, reason="exited", status_known=True, detail="container main")
     node = Driver()
     pod = node.running(is_pod=True)
-    node.step(events.HealthReported(CALLER, pod.key, events.Health(True, False, outcome=outcome)))
+    node.step(events.HealthReported(CALLER, pod.key, Health(True, False, outcome=outcome)))
     written = [effect.record for effect in of(node.effects, events.AppendJournal)]
     compacted = rebuild(nothing_runs, written, boot_id).records
     node = Driver(rebuild(nothing_runs, compacted, boot_id).state)
     node.step(events.CgroupEmpty(pod.key))
-    assert [record["exit"] for record in node.core.records()] == [outcome]
+    assert [record.exit for record in node.core.records()] == [outcome]
 
 
 @pytest.mark.parametrize("interruption", ["reboot", "lease"])
@@ -203,6 +205,6 @@ def test_pod_that_finished_without_an_agent_is_not_reported_as_interrupted(
     for exiting in (*containers, pod):
         node.step(events.MainExited(exiting.key, events.ExitStatus(None, 9), 0))
         node.step(events.CgroupEmpty(exiting.key))
-    [end] = [record["exit"] for record in node.core.records() if record["is_pod"]]
+    [end] = [record.exit for record in node.core.records() if record.is_pod]
     assert end is not None
-    assert (end["code"], end["reason"] == "exited") == (expected, expected is not None)
+    assert (end.code, end.reason == "exited") == (expected, expected is not None)

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from agents.prestart.hooks import Launch, NodeFault, PrestartFailed
 from agents.prestart.security_context import apply_security_context
 from agents.sandboxer.linux.mounts import open_source
-from agents.sandboxer.spec import Mount
+from agents.sandboxer.messages import Mount
 from agents.storage import volume_mounts
 from agents.storage.disk_pressure import FREE_BYTES_MIN
 from agents.storage.volume_mounts import Volumes

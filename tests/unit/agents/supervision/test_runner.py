@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from agents.node.metrics import MetricsTracker
 from agents.prestart.hooks import NodeFault, PrestartDelayed, PrestartFailed
 from agents.reporter import Reporter
-from agents.sandboxer_client import WorkloadRecord
+from agents.sandboxer.messages import WorkloadRecord
 from agents.supervision.reconcile import Reconciler
 from agents.supervision.runner import STEPS_PER_ITERATION, AllocRunner
 from scheduler.model.agent_protocol import NO_CAPACITY, Key

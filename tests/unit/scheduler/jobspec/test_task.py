@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from agents.sandboxer import spec as sandboxer
+from agents.sandboxer import messages
 from agents.sandboxer_client import spec_of
 from scheduler.errors import JobFileError
 from scheduler.jobspec.resolve import resolve_object
@@ -47,8 +47,8 @@ def test_task_reaches_the_sandboxer_as_written() -> None:
 @pytest.mark.parametrize("fields", [{"workingDir": "srv"}, {"fromANewerVersion": 1}])
 def test_sandboxer_rejects_invalid_and_unknown_task_fields(fields: dict[str, Any]) -> None:
     request = start_request(PLAIN)
-    with pytest.raises(sandboxer.BadSpec, match=next(iter(fields))):
-        sandboxer.parse(request | {"task": request["task"] | fields})
+    with pytest.raises(messages.BadSpec, match=next(iter(fields))):
+        messages.parse(request | {"task": request["task"] | fields})
 
 
 def test_only_jobs_that_use_a_field_need_its_version() -> None:
