@@ -15,7 +15,7 @@ from typing import Any, Final
 from agents.errors import SessionLost
 from agents.prestart.downward import DownwardApi
 from agents.prestart.hooks import Launch, PrestartFailed, expand
-from agents.sandboxer.spec import ENVIRONMENT_MAX, STRING_BYTES_MAX
+from agents.sandboxer.messages import ENVIRONMENT_MAX, STRING_BYTES_MAX
 from agents.supervision.slots import SharedSlots
 from scheduler.model.agent_protocol import Key, PinnedRequest, ValuesReply, ValuesRequest
 from scheduler.model.batch import INDEX_VARIABLE

@@ -36,6 +36,7 @@ AMOUNT_MAX: Final = 1 << 60
 GRACE_MS_MAX: Final = 24 * 3600 * 1000
 ACTIVE_DEADLINE_MS_MAX: Final = 1 << 40
 PAUSE_MS_MAX: Final = 600_000
+ENVIRONMENT_MAX: Final = 1024
 STRING_BYTES_MAX: Final = 128 << 10
 """The kernel's limit on one argument (MAX_ARG_STRLEN, 32 pages)."""
 _MAY_CHANGE: Final = ("priority", "retries", "restart_on", "history", "has_hidden_paths", "sync_gate")
@@ -53,7 +54,7 @@ Cpu = Annotated[int, Meta(ge=0, lt=CPUS_MAX)]
 AbsolutePath = Annotated[str, Meta(pattern="^/")]
 Command = Annotated[tuple[str, ...], Meta(min_length=1, max_length=1024)]
 VariableName = Annotated[str, Meta(pattern=r"^[^=]+\Z")]
-Environment = Annotated[dict[VariableName, str], Meta(max_length=1024)]
+Environment = Annotated[dict[VariableName, str], Meta(max_length=ENVIRONMENT_MAX)]
 Device = Annotated[str, Meta(pattern=DEVICE_PATTERN.pattern)]
 Devices = Annotated[tuple[Device, ...], Meta(max_length=512)]
 Stored = Annotated[str, Meta(max_length=16 << 10)]

@@ -51,6 +51,11 @@ def test_pidfds_and_memfds_work_on_a_portable_build(start: str) -> None:
     subprocess.run([sys.executable, "-c", f"{PORTABLE_BUILD}\n{start}\n{USE}"], check=True, timeout=60)
 
 
+def test_container_setup_needs_only_the_standard_library() -> None:
+    command = [sys.executable, "-S", "-E", "-c", "import agents.entrypoint, agents.sandboxer.cgroups.detect"]
+    subprocess.run(command, cwd=Path(__file__).parents[4], check=True, timeout=60)
+
+
 def test_output_is_copied_where_posix_spawn_lacks_setsid(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     real_spawn, pids = os.posix_spawn, []
 

@@ -83,6 +83,33 @@ def test_a_wrong_field_is_named(field: str, value: object) -> None:
         parse({**SPEC, field: value} if field in SPEC else {**SPEC, "task": {**SPEC["task"], field: value}})
 
 
+@pytest.mark.parametrize(
+    ("field", "value"),
+    [
+        ("allocation", "default/web.0\n"),
+        ("capabilities", ["SYS_ADMIN"]),
+        ("devices", ["/dev/../etc/shadow"]),
+        ("denied_devices", ["/dev/null"] * 513),
+        ("user", {"uid": 65_536}),
+        ("user", {"groups": [-1]}),
+        ("mounts", [{"source": "relative", "target": "/data"}]),
+        ("mounts", [{"source": "/data", "target": "/data", "sub_path": "a\0"}]),
+        ("agent_env", {"\ud800": "a"}),
+        ("hostname", "é" * (64 << 10)),
+        ("checks", "x" * (17 << 10)),
+        ("address", "10.0.0.256"),
+        ("rootfs", "/image"),
+        ("layer", "relative"),
+        ("io", [1, 2]),
+        ("cpus", [4096]),
+    ],
+    ids=lambda value: ascii(value)[:20],
+)
+def test_spec_outside_the_limits_is_rejected(field: str, value: object) -> None:
+    with pytest.raises(BadSpec, match=field):
+        parse({**SPEC, field: value})
+
+
 @pytest.mark.parametrize("value", [None, [], "spec", 5])
 def test_a_specification_is_an_object(value: object) -> None:
     with pytest.raises(BadSpec):
