@@ -562,8 +562,8 @@ class SandboxClient:
         Raises:
             SandboxerRefused: not-running, exec-failed (such as a missing program) or too-many-execs.
         """
-        request = messages.Exec(allocation, epoch, argv=tuple(argv), fds=tuple(stdio), tty=tty, env=dict(env))
-        return int((await self._cancellable(request))["status"])
+        request = messages.Exec(allocation, epoch, argv=tuple(argv), tty=tty, env=dict(env))
+        return int((await self._cancellable(request, stdio))["status"])
 
     async def pause(self, allocation: str, epoch: int, duration_ms: int) -> None:
         """Freeze an attempt until `duration_ms` from now, or until it is stopped. 0 thaws it.
@@ -583,13 +583,13 @@ class SandboxClient:
             SandboxerRefused: The step failed. It is retryable while a cancelled step is still ending.
         """
         fds = () if stream is None else (stream,)
-        response = await self._cancellable(messages.Migrate(allocation, epoch, action, fds))
+        response = await self._cancellable(messages.Migrate(allocation, epoch, action), fds)
         return int(response["paused_ms"])
 
-    async def _cancellable(self, request: messages.Request) -> dict[str, Any]:
+    async def _cancellable(self, request: messages.Request, fds: Sequence[int]) -> dict[str, Any]:
         number = self._next_id
         try:
-            return await self._request(request, timeout_s=None)
+            return await self._request(request, fds=fds, timeout_s=None)
         except asyncio.CancelledError:
             if self._close_reason is None:
                 self._channel.send({"id": 0, **msgspec.to_builtins(messages.Cancel(number))})
@@ -648,13 +648,15 @@ class SandboxClient:
         self._disconnect("closed by this agent")
 
     async def _request(
-        self, request: messages.Request, *, timeout_s: float | None = REQUEST_TIMEOUT_S
+        self, request: messages.Request, *, fds: Sequence[int] = (), timeout_s: float | None = REQUEST_TIMEOUT_S
     ) -> dict[str, Any]:
         if self._close_reason is not None:
             raise SandboxerGone(self._close_reason)
         number = self._next_id
         self._next_id += 1
         message = {"id": number, **msgspec.to_builtins(request)}
+        if fds:
+            message["fds"] = list(fds)
         if self._clocks is not None:
             _, message["lc"], message["hlc"] = self._clocks.stamp_send()
         future: asyncio.Future[dict[str, Any]] = self._loop.create_future()

@@ -57,6 +57,8 @@ VariableName = Annotated[str, Meta(pattern=r"^[^=]+\Z")]
 Environment = Annotated[dict[VariableName, str], Meta(max_length=ENVIRONMENT_MAX)]
 Device = Annotated[str, Meta(pattern=DEVICE_PATTERN.pattern)]
 Devices = Annotated[tuple[Device, ...], Meta(max_length=512)]
+Descriptors = tuple[Any, ...]
+"""The transport fills these in, because they travel beside the JSON. In the simulator, they are objects."""
 Stored = Annotated[str, Meta(max_length=16 << 10)]
 """Text that the sandboxer writes to its journal."""
 
@@ -546,12 +548,14 @@ class Exec(AttemptRequest, frozen=True):
     """Run a command inside an attempt, with `fds` as its stdio. The response has its exit ``status``."""
 
     argv: Command
-    fds: Annotated[tuple[int, ...], Meta(min_length=3, max_length=3)]
+    fds: Descriptors = ()
     tty: bool = False
     env: Environment = {}
 
     def check(self) -> None:
-        """Raise BadSpec unless the kernel can accept the command and its environment."""
+        """Raise BadSpec unless the kernel can accept the command, its stdio and its environment."""
+        if len(self.fds) != 3:
+            raise BadSpec("exec needs three descriptors")
         if not self.argv[0]:
             raise BadSpec("argv names no program")
         _check_strings(self.argv, "argv")
@@ -562,7 +566,7 @@ class Migrate(AttemptRequest, frozen=True):
     """Carry out a step of a live migration, whose stream is in `fds`. The response has ``paused_ms``."""
 
     action: str
-    fds: tuple[int, ...] = ()
+    fds: Descriptors = ()
 
 
 class Pause(AttemptRequest, frozen=True):

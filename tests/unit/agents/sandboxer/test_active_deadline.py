@@ -33,7 +33,7 @@ def test_deadline_sends_sigterm_then_sigkill_and_reports_timeout() -> None:
     assert driver.core.next_deadline_ns() == 5500 * MS
     assert of(driver.step(events.Tick(), after_ms=400), events.Kill)
     ended = driver.end(card, events.ExitStatus(None, 9))
-    assert ended == {"code": None, "signal": 9, "reason": "timeout", "status_known": True, "detail": WORDS}
+    assert ended == Exit(code=None, signal=9, reason="timeout", status_known=True, detail=WORDS)
 
 
 def test_exit_before_the_deadline_is_normal_and_exit_after_it_is_a_timeout() -> None:
