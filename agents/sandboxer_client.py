@@ -309,37 +309,25 @@ class TraceClocks(Protocol):
 
 
 def spec_of(assignment: Assignment, generation: int = 0, launch: Launch | None = None) -> dict[str, Any]:
-    """Build the ``spec`` of a start request, with the fencing token unless the epoch is provisional."""
+    """Build the fields of the `messages.Spec` that starts one container, or the pod that holds the containers.
+
+    `launch` has the results of the prestart hooks. The sandboxer recognises a repeated start by a digest of these
+    fields, also after an upgrade of the agent. Optional fields are therefore left out unless the job uses them.
+    """
     workload = assignment.workload
-    token = {"SKERRY_FENCING_TOKEN": f"{generation}:{assignment.epoch}"}
-    if is_provisional(assignment.epoch):
-        token = {"SKERRY_PROVISIONAL": "1"}
     launch = launch or Launch.of(assignment)
-    # The program's name appears in error messages, so it cannot refer to a secret.
-    public = {name: value for name, value in launch.env.items() if name not in launch.secret_variables}
-    container, amounts = launch.container, launch.amounts()
-    # The deadline of a pod covers all runs of its containers.
-    has_deadline = container is POD or not is_pod(workload.task)
-    aliases = "".join(
-        "\t".join((alias.ip, *alias.hostnames)) + "\n" for alias in workload.task.host_aliases if alias.hostnames
-    )
-    task = {
-        "command": [expand(argument, launch.env if at else public) for at, argument in enumerate(launch.argv)],
-        "env": launch.env,
-        "terminationGracePeriodSeconds": workload.task.termination_grace_period_seconds,
-        "activeDeadlineSeconds": workload.task.active_deadline_seconds if has_deadline else None,
-        "workingDir": launch.working_dir,
-        "realtime": msgspec.to_builtins(workload.task.realtime) if isinstance(container, Task) else None,
-        "function": _function_of(launch),
-        "dockerenv": True if workload.task.docker_names else None,
-        "ulimits": {limit.name: [limit.soft, limit.hard] for limit in workload.task.ulimits} or None,
-    }
-    return {
+    amounts = launch.amounts()
+    io_limits = msgspec.structs.astuple(amounts.limits.io)
+    if is_provisional(assignment.epoch):  # such an epoch is not ordered with others, so it cannot fence anything
+        token = {"SKERRY_PROVISIONAL": "1"}
+    else:
+        token = {"SKERRY_FENCING_TOKEN": f"{generation}:{assignment.epoch}"}
+    spec: dict[str, Any] = {
         "allocation": assignment.allocation,
         "epoch": assignment.epoch,
         "attempt": assignment.attempt,
         "job": f"{workload.namespace}/{workload.job}",
-        "task": {name: value for name, value in task.items() if value is not None},
+        "task": _task_of(workload.task, launch),
         "agent_env": {**gpus.environment(launch.gpu_names or launch.gpus), **token},
         "cpu_millicores": amounts.limits.cpu_millicores,
         "memory_bytes": amounts.limits.memory_bytes,
@@ -348,26 +336,55 @@ def spec_of(assignment: Assignment, generation: int = 0, launch: Launch | None =
         "memory_request_bytes": amounts.memory_bytes,
         "priority": assignment.priority,
         "cpus": list(assignment.cpus),
-        "io": list(io) if any(io := msgspec.structs.astuple(amounts.limits.io)) else [],
+        "io": list(io_limits) if any(io_limits) else [],
         "on_disconnect": workload.on_disconnect,
         "network": workload.network,
         **_names_of(workload.task),
-        **({"host_aliases": aliases} if aliases else {}),
-        **({} if launch.driver == PROCESS else {"driver": launch.driver}),
         "mounts": [msgspec.to_builtins(mount) for mount in launch.mounts],
-        **({"confidential": True} if launch.secret_variables else {}),
-        **({"has_hidden_paths": True} if _has_hidden_paths(launch) else {}),
-        "checks": "" if container is POD else encode_checks(workload, container, launch.image_probe),
-        **(_pod_fields(assignment) if container is POD else {}),
-        **launch.spec,
-        **_stop_signal_of(launch),
     }
+    if launch.driver != PROCESS:
+        spec["driver"] = launch.driver
+    if launch.secret_variables:
+        spec["confidential"] = True  # keeps the command and the environment out of the digest
+    if _has_hidden_paths(launch):
+        spec["has_hidden_paths"] = True
+    if launch.container is POD:
+        spec |= {"checks": "", **_pod_fields(assignment)}
+    else:
+        spec["checks"] = encode_checks(workload, launch.container, launch.image_probe)
+    # The hooks may override any field, but the job's stop signal wins over the one that a hook took from the image.
+    return spec | launch.spec | _stop_signal_of(launch)
+
+
+def _task_of(task: Task, launch: Launch) -> dict[str, Any]:
+    """Return the fields of the `messages.Task`, with the variables in the command expanded."""
+    # The program's name appears in error messages, so it cannot refer to a secret.
+    public_env = {name: value for name, value in launch.env.items() if name not in launch.secret_variables}
+    command = [expand(word, public_env if index == 0 else launch.env) for index, word in enumerate(launch.argv)]
+    # The deadline of a pod covers all runs of its containers.
+    has_deadline = launch.container is POD or not is_pod(task)
+    is_main_container = isinstance(launch.container, Task)
+    fields = {
+        "command": command,
+        "env": launch.env,
+        "terminationGracePeriodSeconds": task.termination_grace_period_seconds,
+        "activeDeadlineSeconds": task.active_deadline_seconds if has_deadline else None,
+        "workingDir": launch.working_dir,
+        "realtime": msgspec.to_builtins(task.realtime) if is_main_container else None,
+        "function": _function_of(launch),
+        "dockerenv": True if task.docker_names else None,
+        "ulimits": {limit.name: [limit.soft, limit.hard] for limit in task.ulimits} or None,
+    }
+    return {name: value for name, value in fields.items() if value is not None}
 
 
 def _names_of(task: Task) -> dict[str, str]:
-    """Return the hostname and domain that the job has chosen."""
+    """Return the hostname, the domain and the lines of ``/etc/hosts`` that the job has chosen."""
     docker = task.docker_names
     names = {"hostname": docker.hostname, "domain": docker.domainname} if docker else {"hostname": task.hostname}
+    names["host_aliases"] = "".join(
+        "\t".join((alias.ip, *alias.hostnames)) + "\n" for alias in task.host_aliases if alias.hostnames
+    )
     return {key: name for key, name in names.items() if name}
 
 
@@ -397,13 +414,17 @@ def _shared_of(assignment: Assignment) -> list[int]:
     """
     workload, shared = assignment.workload, assignment.workload.task.pod_resources
     cpu_millicores = workload.limits.cpu_millicores if shared and shared.limits.cpu else 0
-    own = {amount.name: amount.limits.memory_bytes for amount in workload.amounts}
-    stages, sidecars_bytes = [workload.limits.memory_bytes], 0
-    for container in () if shared and shared.limits.memory else workload.task.init_containers:
-        limit = own.get(container.name, own[""])
-        stages.append(limit and sidecars_bytes + limit)  # an init container may need more than all later ones
-        sidecars_bytes += 0 if runs_to_completion(container) else limit
-    return [cpu_millicores, max(stages) if all(stages) else 0, assignment.requests.cpu_millicores]
+    own_limits = {amount.name: amount.limits.memory_bytes for amount in workload.amounts}
+    # Each init container runs beside the sidecars before it, and that stage may need more than all later ones.
+    stage_limits, sidecars_bytes = [workload.limits.memory_bytes], 0
+    if not (shared and shared.limits.memory):
+        for container in workload.task.init_containers:
+            limit = own_limits.get(container.name, own_limits[""])
+            stage_limits.append(sidecars_bytes + limit if limit else 0)
+            if not runs_to_completion(container):
+                sidecars_bytes += limit
+    memory_bytes = max(stage_limits) if all(stage_limits) else 0  # one unlimited stage makes the pod unlimited
+    return [cpu_millicores, memory_bytes, assignment.requests.cpu_millicores]
 
 
 def _stop_signal_of(launch: Launch) -> dict[str, int]:

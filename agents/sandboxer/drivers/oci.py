@@ -142,7 +142,10 @@ class OciDriver:
             context.env["HOME"] = _home_directory(context.user.uid)
 
     def _launch(self, config: SpawnConfig, context: bytes, parent: int, pipes: tuple[int, int, int]) -> NoReturn:
-        """Run as the launcher."""
+        """Run as the launcher, whose steps the module docstring lists.
+
+        It writes the PIDs to the pipe `created`, waits on `gate`, and writes an error to `report`.
+        """
         created, gate, report = pipes
         shared = self._shared
         try:
@@ -153,30 +156,7 @@ class OciDriver:
             kept = (config.stdout, config.stderr, config.pod_pidfd, shared.null_fd, shared.init_fd)
             syscalls.close_all_but(*pipes, *config.cgroup_fds, *kept)
             init_pid, sync = self._start_init(config, context, parent)
-            stdout, stderr = (start_copier(fd, config.uid_base) for fd in (config.stdout, config.stderr))
-            rlimits.report_lowered(config.task.ulimits, stderr)
-            if config.syncs is not None:  # inherited, because runc 1.1 cannot make a notification uninterruptible
-                config.syncs.begin("runtime")
-            cgroups = cgroup_view.directories(config.cgroup_fds)
-            cgroup_view.make_readable(cgroups)
-            config = process.join_pod(config)
-            enter_namespaces(config)
-            bundle.write(config, init_pid, cgroups)
-            process.set_rlimits(shared, 0)
-            syscalls.set_oom_score(process.oom_score(config.memory_request_bytes))
-            pid_file = f"{bundle.DIRECTORY}/pid"
-            options = ("--bundle", bundle.DIRECTORY, "--pid-file", pid_file, "--no-new-keyring")
-            self.run("create", *options, stdout=stdout, stderr=stderr)
-            os.close(stdout)
-            os.close(stderr)
-            with open(pid_file, "rb") as file:
-                pid = int(file.read())
-            try:
-                if all(limit.name != "data" for limit in config.task.ulimits):  # undo `_limit_runc`
-                    resource.prlimit(pid, resource.RLIMIT_DATA, resource.getrlimit(resource.RLIMIT_DATA))
-                _redirect_init_fds(pid)
-            except (ProcessLookupError, FileNotFoundError):  # runc create does not notice that its child has died
-                raise OSError("runc crashed, perhaps because the image's /etc/group is huge; see the logs") from None
+            pid = self._create(config, init_pid)
             for fd in config.cgroup_fds:  # only now, so that runc itself does not count against the limits
                 os.write(fd, b"%d" % pid)
             if config.task.realtime:
@@ -191,6 +171,34 @@ class OciDriver:
         finally:
             os._exit(0)
 
+    def _create(self, config: SpawnConfig, init_pid: int) -> int:
+        """Write the bundle and run ``runc create``. Return the PID of the container, which has not started yet."""
+        stdout, stderr = (start_copier(fd, config.uid_base) for fd in (config.stdout, config.stderr))
+        rlimits.report_lowered(config.task.ulimits, stderr)
+        if config.syncs is not None:  # inherited, because runc 1.1 cannot make a notification uninterruptible
+            config.syncs.begin("runtime")
+        cgroups = cgroup_view.directories(config.cgroup_fds)
+        cgroup_view.make_readable(cgroups)
+        config = process.join_pod(config)
+        enter_namespaces(config)
+        bundle.write(config, init_pid, cgroups)
+        process.set_rlimits(self._shared, address_space_bytes=0)
+        syscalls.set_oom_score(process.oom_score(config.memory_request_bytes))
+        pid_file = f"{bundle.DIRECTORY}/pid"
+        options = ("--bundle", bundle.DIRECTORY, "--pid-file", pid_file, "--no-new-keyring")
+        self.run("create", *options, stdout=stdout, stderr=stderr)
+        os.close(stdout)
+        os.close(stderr)
+        with open(pid_file, "rb") as file:
+            pid = int(file.read())
+        try:
+            if all(limit.name != "data" for limit in config.task.ulimits):  # undo `_limit_runc`
+                resource.prlimit(pid, resource.RLIMIT_DATA, resource.getrlimit(resource.RLIMIT_DATA))
+            _redirect_init_fds(pid)
+        except (ProcessLookupError, FileNotFoundError):  # runc create does not notice that its child has died
+            raise OSError("runc crashed, perhaps because the image's /etc/group is huge; see the logs") from None
+        return pid
+
     def _start_init(self, config: SpawnConfig, context: bytes, parent: int) -> tuple[int, SyncSocket]:
         """Start init through a helper. Its user namespace must own the PID namespace, or runc cannot mount /proc."""
         sync = SyncSocket()
@@ -202,7 +210,7 @@ class OciDriver:
                 syscalls.unshare(syscalls.CLONE_NEWUSER | syscalls.CLONE_NEWPID)
                 if init_pid := os.fork():
                     sync.send(b"%d" % init_pid)
-                elif sync.receive():
+                elif sync.receive():  # init waits here until the launcher has mapped its IDs
                     identity.become(ROOT, ())
                     process.run_init(self._shared, replace(config, uid_base=0), parent, helper, sync, context=context)
             except OSError as error:

@@ -27,7 +27,7 @@ import warnings  # noqa: F401 - os.execvpe imports it, when the standard library
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from stat import S_ISDIR
-from typing import Final, NoReturn
+from typing import Final, NamedTuple, NoReturn
 
 from agents.sandboxer.drivers import enter
 from agents.sandboxer.drivers.base import ExecConfig, SpawnConfig
@@ -201,36 +201,12 @@ def run_main(
     """
     progress = _SetupProgress(config.task.command[0])
     try:
-        if sync is None:
+        if sync is None:  # there is no init whose death would kill this process
             if config.die_with_parent:
                 _die_with_parent(parent, helper)
         else:
             sync.as_main()
-        os.setsid()
-        os.umask(0o022)
-        if config.syncs is not None:
-            progress.step = "connecting to the sync gate"
-            config.syncs.begin("main")
-        progress.step = "joining its cgroups"
-        for fd in config.cgroup_fds:
-            os.write(fd, b"0")
-        syscalls.set_oom_score(oom_score(config.memory_request_bytes))
-        if shared.features.namespaces:
-            _enter_namespaces(config, progress)
-        else:
-            progress.step = "setting up its file system"
-            _check_needs_no_mounts(config)
-            os.chdir(config.directory)
-        progress.step = "setting limits"
-        set_rlimits(shared, config.address_space_bytes)
-        progress.step = "opening its files"
-        for fd, source in zip(STDIO, (shared.null_fd, config.stdout, config.stderr), strict=True):
-            os.dup2(source, fd, inheritable=True)
-        reset_signals()
-        syscalls.set_name(PRE_EXEC_NAME)
-        if config.task.realtime:  # as late as privileges allow, because the reservation also throttles the setup
-            progress.step = "reserving real-time CPU"
-            syscalls.reserve_cpu(0, config.task.realtime)
+        _set_up_sandbox(shared, config, progress)
         if sync is not None and config.uid_base:
             progress.step = "entering its user namespace"
             namespaces.join_userns(sync, config.uid_base)
@@ -241,25 +217,13 @@ def run_main(
         _drop_privileges(shared.features, config)
         if sync is None and config.die_with_parent:  # a change of user clears PDEATHSIG
             _die_with_parent(parent, -1)
+        # The sandboxer opens the gate once it has recorded the PIDs. EOF means that it gave up or died.
         if os.read(gate, 1) != b"g":
             os._exit(FAILED_STATUS)
         if sync is not None:
-            sync.send(GO)
+            sync.send(GO)  # init may now exec its own binary
         os.write(report, EXEC_MARK)
-        if config.task.working_dir:  # after dropping privileges, so that the workload's own permissions apply
-            progress.step = f"entering workingDir {config.task.working_dir[:200]!r}"
-            os.chdir(config.task.working_dir)
-        if config.is_pod:
-            syscalls.set_name("skerry-pod")
-            exec_init(shared.init_fd)
-        if program is not None:
-            progress.step = "starting its runtime"
-            program(report)
-        progress.step = "setting its ulimits"  # last, because the setup may need more than they allow
-        rlimits.report_lowered(config.task.ulimits, STDIO[2])
-        rlimits.apply(config.task.ulimits)
-        progress.step = f"executing {config.task.command[0]!r}"
-        os.execvpe(config.task.command[0], config.task.command, config.env)  # noqa: S606
+        _exec_workload(shared, config, progress, report, program)
     except BaseException as error:
         with contextlib.suppress(OSError):
             os.write(report, json.dumps({"why": progress.failure(error)}).encode()[:REPORT_BYTES_MAX])
@@ -267,6 +231,55 @@ def run_main(
             os.read(gate, 1)
     finally:
         os._exit(FAILED_STATUS)
+
+
+def _set_up_sandbox(shared: SharedResources, config: SpawnConfig, progress: _SetupProgress) -> None:
+    """Give this process its cgroups, namespaces, limits and stdio, while it still has the sandboxer's privileges."""
+    os.setsid()
+    os.umask(0o022)
+    if config.syncs is not None:
+        progress.step = "connecting to the sync gate"
+        config.syncs.begin("main")
+    progress.step = "joining its cgroups"
+    for fd in config.cgroup_fds:
+        os.write(fd, b"0")  # 0 stands for the process that writes
+    syscalls.set_oom_score(oom_score(config.memory_request_bytes))
+    if shared.features.namespaces:
+        _enter_namespaces(config, progress)
+    else:
+        progress.step = "setting up its file system"
+        _check_needs_no_mounts(config)
+        os.chdir(config.directory)
+    progress.step = "setting limits"
+    set_rlimits(shared, config.address_space_bytes)
+    progress.step = "opening its files"
+    for fd, source in zip(STDIO, (shared.null_fd, config.stdout, config.stderr), strict=True):
+        os.dup2(source, fd, inheritable=True)
+    reset_signals()
+    syscalls.set_name(PRE_EXEC_NAME)
+    if config.task.realtime:  # as late as privileges allow, because the reservation also throttles the setup
+        progress.step = "reserving real-time CPU"
+        syscalls.reserve_cpu(0, config.task.realtime)
+
+
+def _exec_workload(
+    shared: SharedResources, config: SpawnConfig, progress: _SetupProgress, report: int, program: Program | None
+) -> NoReturn:
+    """Become the workload: the idle process of a pod, another driver's `program`, or else the command."""
+    if config.task.working_dir:  # after dropping privileges, so that the workload's own permissions apply
+        progress.step = f"entering workingDir {config.task.working_dir[:200]!r}"
+        os.chdir(config.task.working_dir)
+    if config.is_pod:
+        syscalls.set_name("skerry-pod")
+        exec_init(shared.init_fd)
+    if program is not None:
+        progress.step = "starting its runtime"
+        program(report)
+    progress.step = "setting its ulimits"  # last, because the setup may need more than they allow
+    rlimits.report_lowered(config.task.ulimits, STDIO[2])
+    rlimits.apply(config.task.ulimits)
+    progress.step = f"executing {config.task.command[0]!r}"
+    os.execvpe(config.task.command[0], config.task.command, config.env)  # noqa: S606
 
 
 @dataclass(slots=True)
@@ -462,6 +475,14 @@ class Child:
                 _kill_and_reap(fd)
 
 
+class _Pipes(NamedTuple):
+    """The pipe ends that a new main process has to use or close."""
+
+    gate_read: int
+    gate_write: int
+    report_write: int
+
+
 class ProcessDriver:
     """Fork workloads. Use one instance per sandboxer, from a single thread.
 
@@ -493,19 +514,22 @@ class ProcessDriver:
         gate_read, gate_write = os.pipe2(os.O_CLOEXEC)
         report_read, report_write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         context = context_of(replace(config, directory=home))
-        child = Child(0, -1, 0, -1, report_read, gate_write, context.encode())
+        child = Child(
+            pid=0, pidfd=-1, init_pid=0, init_pidfd=-1, report=report_read, gate=gate_write, context=context.encode()
+        )
         parent, self._program = self._sandboxer or os.getpid(), program
         self._helper = os.getpid() if self._sandboxer else -1
+        # A child must not run the sandboxer's signal handlers. It unblocks the signals in `reset_signals`.
         blocked = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
-        main = (gate_read, gate_write, report_write)
+        pipes = _Pipes(gate_read, gate_write, report_write)
         try:
             if self._features.rootless:
-                self._fork_in_user_namespace(config, parent, child, main)
+                self._fork_in_user_namespace(config, parent, child, pipes)
             elif self._features.namespaces:
                 syscalls.unshare(syscalls.CLONE_NEWPID)
-                self._fork(config, parent, child, main)
+                self._fork(config, parent, child, pipes)
             else:
-                self._fork_main(config, parent, child, main)
+                self._fork_main(config, parent, child, pipes)
             if child.init_pid:
                 child.init_pidfd = linux_fds.pidfd_open(child.init_pid)
             child.pidfd = linux_fds.pidfd_open(child.pid)
@@ -514,6 +538,7 @@ class ProcessDriver:
             raise
         finally:
             if self._features.namespaces and not self._features.rootless and not self._sandboxer:
+                # Undo the unshare, or the sandboxer's next child would join this workload's PID namespace.
                 syscalls.setns(self._own_namespace, syscalls.CLONE_NEWPID)
             signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
             os.close(gate_read)
@@ -524,31 +549,35 @@ class ProcessDriver:
         """See `Driver.exec`."""
         return enter.start(config, lambda context: restrict(self.shared, context))
 
-    def _fork(self, config: SpawnConfig, parent: int, child: Child, main: tuple[int, int, int]) -> None:
+    def _fork(self, config: SpawnConfig, parent: int, child: Child, pipes: _Pipes) -> None:
         """Fork init, then main, into the newly unshared PID namespace."""
         sync = SyncSocket()
         try:
             child.init_pid = os.fork()
             if child.init_pid == 0:
                 run_init(self.shared, config, parent, self._helper, sync, context=child.context)
-            self._fork_main(config, parent, child, main, sync)
+            self._fork_main(config, parent, child, pipes, sync)
         finally:
             sync.close()
 
     def _fork_main(
-        self, config: SpawnConfig, parent: int, child: Child, main: tuple[int, int, int], sync: SyncSocket | None = None
+        self, config: SpawnConfig, parent: int, child: Child, pipes: _Pipes, sync: SyncSocket | None = None
     ) -> None:
-        gate_read, gate_write, report_write = main
         child.pid = os.fork()
         if child.pid == 0:
-            os.close(gate_write)
+            os.close(pipes.gate_write)
             run_main(
-                self.shared, config, parent, gate_read, report_write, sync, helper=self._helper, program=self._program
+                self.shared,
+                config,
+                parent,
+                pipes.gate_read,
+                pipes.report_write,
+                sync,
+                helper=self._helper,
+                program=self._program,
             )
 
-    def _fork_in_user_namespace(
-        self, config: SpawnConfig, parent: int, child: Child, main: tuple[int, int, int]
-    ) -> None:
+    def _fork_in_user_namespace(self, config: SpawnConfig, parent: int, child: Child, pipes: _Pipes) -> None:
         """Fork init and main through a helper process that enters a user namespace (rootless mode)."""
         read, write = os.pipe2(os.O_CLOEXEC)
         helper = os.fork()
@@ -560,7 +589,7 @@ class ProcessDriver:
                     config = join_pod(config)
                 namespaces.enter_rootless_userns(config.user.uid, config.user.gid)
                 syscalls.unshare(syscalls.CLONE_NEWPID)
-                self._fork(config, parent, child, main)
+                self._fork(config, parent, child, pipes)
                 os.write(write, json.dumps({"init": child.init_pid, "pid": child.pid}).encode())
             except BaseException as error:
                 if child.init_pid:

@@ -23,15 +23,32 @@ SCRATCH: Final = "/scratch"
 SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - a mount point
 SYSTEM_DIRECTORIES: Final = ("/usr", "/bin", "/sbin", "/lib*", "/opt", "/sys")
 _ETC: Final = (
-    "alternatives", "ld.so.cache", "ld-musl-*", "ssl", "pki", "ca-certificates", "crypto-policies", "localtime",
-    "os-release", "services", "protocols", "mime.types", "fonts", "java*",
-)  # fmt: skip
+    "alternatives",
+    "ld.so.cache",
+    "ld-musl-*",
+    "ssl",
+    "pki",
+    "ca-certificates",
+    "crypto-policies",
+    "localtime",
+    "os-release",
+    "services",
+    "protocols",
+    "mime.types",
+    "fonts",
+    "java*",
+)
 _DEVICES: Final = ("null", "zero", "full", "random", "urandom", "tty")
 _DIRECTORIES: Final = ("etc", "dev", "dev/shm", "dev/pts", "dev/mqueue", "proc", "run", "tmp", "var", "var/tmp")
 _LINKS: Final = {
-    "dev/fd": "/proc/self/fd", "dev/stdin": "/proc/self/fd/0", "dev/stdout": "/proc/self/fd/1",
-    "dev/stderr": "/proc/self/fd/2", "dev/ptmx": "pts/ptmx", "var/run": "../run", "var/lock": "../run",
-}  # fmt: skip
+    "dev/fd": "/proc/self/fd",
+    "dev/stdin": "/proc/self/fd/0",
+    "dev/stdout": "/proc/self/fd/1",
+    "dev/stderr": "/proc/self/fd/2",
+    "dev/ptmx": "pts/ptmx",
+    "var/run": "../run",
+    "var/lock": "../run",
+}
 _READONLY_PROC_PATHS: Final = ("sys", "sysrq-trigger", "irq", "bus", "fs")
 """Paths under /proc to make read-only. UID 0 owns them, and so can write them without any capability."""
 _NO_PRIVILEGES: Final = syscalls.MS_NOSUID | syscalls.MS_NODEV

@@ -26,9 +26,12 @@ GATEWAY: Final = "169.254.77.1"
 """Every guest has the same addresses, so a migration does not change its network. See `driver.connect`."""
 MODULES: Final = ("virtio_mmio", "virtio_console", "virtio_blk", "virtio_net", "squashfs", "overlay")
 _LINKS: Final = {
-    "fd": "/proc/self/fd", "stdin": "/proc/self/fd/0", "stdout": "/proc/self/fd/1", "stderr": "/proc/self/fd/2",
+    "fd": "/proc/self/fd",
+    "stdin": "/proc/self/fd/0",
+    "stdout": "/proc/self/fd/1",
+    "stderr": "/proc/self/fd/2",
     "ptmx": "pts/ptmx",
-}  # fmt: skip
+}
 _RUN: Final = """\
 fail() {{ echo "failed $1" >&3; exit 127; }}
 mkdir -p /etc && cd /etc && rm -f hostname hosts resolv.conf
