@@ -50,7 +50,7 @@ def test_in_a_container_on_cgroup_v2_an_agent_gets_limits_once_the_container_is_
 def test_the_scheduler_picks_the_cpus_that_the_suite_pins_from_the_machines_topology(
     booted: tuple[dict[str, Any] | None, str], tmp_path: Path
 ) -> None:
-    """The machine has only the standard library, so the agent's discovery runs on a copy of its sysfs."""
+    """The machine lacks the agent's dependencies, so its discovery runs on a copy of its sysfs."""
     found = re.search(r"^SYSFS (.*)$", booted[1], re.MULTILINE)
     assert found is not None, booted[1][-4000:]
     for name, text in json.loads(found[1]).items():
