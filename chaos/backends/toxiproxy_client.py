@@ -95,7 +95,6 @@ def _reason(response: Any) -> str:
 
 
 _requests = _Requests()
-_api.requests = _requests
 
 
 def _error_text(error: Exception) -> str:
@@ -216,6 +215,7 @@ class ToxiproxyClient:
 
         def in_thread() -> Result:
             self._server.update_api_consumer(self._host, self._port)
+            _api.requests = _requests
             _requests.prepare(self._token, self._timeout_s)
             return function()
 
