@@ -130,7 +130,7 @@ class RunningAllocations:
                 self._destinations[allocation, reported_epoch] = state == "running"
             elif state == "unready":
                 self.probed[allocation] = epoch
-                running_epoch, _node = self.running.get(job, {}).get(allocation, (0, ""))
+                running_epoch, _node = self.running.get(job, {}).get(allocation, (None, ""))
                 if running_epoch == epoch:
                     del self.running[job][allocation]
             elif state == "running" and not is_stopped and not is_replaced:

@@ -15,6 +15,7 @@ from chaos.checkers.runner import check_trace
 from chaos.checkers.scheduler.policies import RunningAllocations
 from chaos.explain.summary import explain_trace
 from chaos.trace.events import Event, Trace, trace_of
+from scheduler.model.provisional import PROVISIONAL_BASE
 from tests.support.budget import sample
 from tests.support.traces.builder import ALL, Line, TraceBuilder
 from tests.support.traces.forgeries import FORGERIES as OLDER
@@ -1133,6 +1134,13 @@ def test_preempting_a_migrations_destination_does_not_use_the_budget(preempted_o
     ):
         made.append_and_commit(ALL, [change])
     assert (finding(made, "disruption-budget").ok is not False) == is_valid
+
+
+def test_unready_report_of_an_attempt_that_was_never_adopted_is_ignored() -> None:
+    made = full_run()
+    report = ["default/other.0", PROVISIONAL_BASE + 99, 1, "unready"]
+    made.append_and_commit(ALL, [("status", {"node": "a1", "reports": [report]})])
+    assert finding(made, "disruption-budget").ok
 
 
 def test_subnet_and_addresses_of_a_removed_node_may_be_used_again() -> None:
