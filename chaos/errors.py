@@ -35,6 +35,13 @@ class SearchStopped(ChaosError):
     outcome = "unknown"
 
 
+class ResponseInvalid(ChaosError):
+    """A replica reported success, but the chaos tools cannot decode its response."""
+
+    code = "response-invalid"
+    outcome = "unknown"
+
+
 class FaultUnsupported(ChaosError):
     """The backend cannot inject this kind of fault."""
 

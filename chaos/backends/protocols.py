@@ -7,19 +7,22 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import Any, Literal, Protocol
+from typing import Any, Literal, Protocol, TypeVar
 
-from msgspec import Struct
+from msgspec import Struct, ValidationError
 
 from agents.capture.protocol import CaptureBatch, CaptureRequest
 from agents.faults.protocol import DiskProof, Experiment, ExperimentReport, ProcessFault
 from chaos.backends.simulator import Simulator
+from chaos.errors import ResponseInvalid
 from chaos.faults.links import LinkMatrix
 from chaos.trace.events import Event
 from cluster.faults.effects import LinkEffect, LinkTraffic, NodeAction, NodeEffect, NodeEvidence, Pair
+from cluster.serialization.responses import convert_response
 
 FAILURES_SHOWN_MAX = 12
 
+T = TypeVar("T")
 ProcessState = Literal["running", "paused", "stopped"]
 AllocationState = Literal["starting", "running", "paused", "exited"]
 
@@ -43,10 +46,41 @@ class NoResponse(ConnectionError):
 
 
 class ApiResponse(Struct, frozen=True):
-    """An API response. `document` is the decoded JSON body."""
+    """An API response. `document` is the parsed JSON body."""
 
     status: int
     document: Any
+
+    def decode(self, returns: type[T]) -> T:
+        """Return the body of a successful response as its struct.
+
+        Raises:
+            ResponseInvalid: The body has another shape. Treating it as empty could make a check pass by mistake.
+        """
+        try:
+            return convert_response(self.document, returns)
+        except ValidationError as error:
+            message = f"a replica's response is not a valid {returns.__name__}: {error}"
+            raise ResponseInvalid(message, hint="use the same release of Skerry as the cluster") from None
+
+    @property
+    def error_code(self) -> str:
+        """The code of an error response, or else the HTTP status."""
+        return self._problem_field("code")
+
+    @property
+    def error_detail(self) -> str:
+        """The message of an error response, or else the HTTP status."""
+        return self._problem_field("detail")
+
+    @property
+    def error_phase(self) -> str:
+        """How a history records a write with this error: ``fail`` if it was definitely not applied, else ``info``."""
+        return "fail" if self._problem_field("outcome") == "not-done" else "info"
+
+    def _problem_field(self, name: str) -> str:
+        problem = self.document if isinstance(self.document, dict) else {}
+        return str(problem.get(name, self.status))
 
 
 class AgentEndpoint(Struct, frozen=True):

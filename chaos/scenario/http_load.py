@@ -7,12 +7,14 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+from chaos.backends import paths
 from chaos.backends.protocols import Api, Emitter, Gateway
 from chaos.faults.steps import ScheduledFault
 from chaos.scenario.cluster_status import StatusReader, until
 from chaos.scenario.load import is_set_within
 from chaos.scenario.schema import CRASH_LEAD_S, HttpLoad, parse_seconds
 from chaos.verdict.claims import Claim, Status
+from scheduler.model.responses.services import ServiceResponse
 
 READY_TIMEOUT_S = 120.0
 """Includes pulling the service's image."""
@@ -50,15 +52,15 @@ class HttpLoadGenerator:
     async def deploy(self) -> str:
         """Start the service and wait until the gateway reaches it. Return why that failed, or ""."""
         body = {"job": self._spec, "request_id": f"{self._run}.http"}
-        error = await self._write("POST", "/v1/jobs", body)
-        if error := error or await self._write("PUT", f"/v1/routes/{self.job}", self._route):
+        error = await self._write("POST", paths.JOBS, body)
+        if error := error or await self._write("PUT", paths.join(paths.ROUTES, self.job), self._route):
             return f"the service of load.http was rejected: {error}"
         status, replicas, last = StatusReader(self._api), self._spec.get("replicas", 1), "its allocations are not ready"
 
         async def ready() -> bool:
             nonlocal last
-            service = await status.get(f"/v1/services/{self.job}")
-            if service is None or service["ready"] < replicas:
+            service = await status.get(paths.join(paths.SERVICES, self.job), ServiceResponse)
+            if service is None or service.ready < replicas:
                 return False
             error = await self._gateway.get(self._host, self._load.path, self._timeout_s)
             last = f"GET {self._load.path} gave {error}"
@@ -126,12 +128,12 @@ class HttpLoadGenerator:
 
         async def is_right() -> bool:
             nonlocal last
-            job = await status.get(f"/v1/jobs/{self.job}")
+            job = await status.job(self.job)
             if job is None:
                 return False
-            restarts, ready = job["restarts"], job["counts"]["ready"]
-            last = f"{restarts} restart(s) for {self._crashes} exit(s), and {ready} of {job['replicas']} servers ready"
-            return (restarts, ready) == (self._crashes, job["replicas"])
+            restarts, ready = job.restarts, job.counts.ready
+            last = f"{restarts} restart(s) for {self._crashes} exit(s), and {ready} of {job.replicas} servers ready"
+            return (restarts, ready) == (self._crashes, job.replicas)
 
         if is_counted := await until(is_right, REPORT_TIMEOUT_S):
             say(last)
@@ -139,8 +141,11 @@ class HttpLoadGenerator:
 
     async def remove(self) -> bool:
         """Try to remove the route and stop the service. Return whether both are gone."""
-        error = await self._write("DELETE", f"/v1/routes/{self.job}", None)
-        return not (error or await self._write("POST", f"/v1/jobs/{self.job}/stop", {"request_id": f"{self._run}.end"}))
+        error = await self._write("DELETE", paths.join(paths.ROUTES, self.job), None)
+        return not (
+            error
+            or await self._write("POST", paths.join(paths.JOBS, self.job, "stop"), {"request_id": f"{self._run}.end"})
+        )
 
     async def _write(self, method: str, path: str, body: Any) -> str:
         """Send an idempotent write to one replica after another. Return the error, or ""."""
@@ -150,9 +155,9 @@ class HttpLoadGenerator:
                 response = await self._gateway.write(replica, method, path, body, WRITE_TIMEOUT_S)
             except ConnectionError:
                 continue
-            if response.status < 300 or response.document.get("code") == "no-such-job":
+            if response.status < 300 or response.error_code == "no-such-job":
                 return ""
-            error = str(response.document.get("detail", response.status))
+            error = response.error_detail
             if response.status < 500:
                 break
         return error

@@ -11,8 +11,10 @@ import asyncio
 import itertools
 import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
+from chaos.backends import paths
 from chaos.backends.protocols import Api, Emitter, NoResponse, NotSent
 from chaos.history.recorder import Recorder
 from chaos.scenario.clients import LockClient
@@ -21,6 +23,7 @@ from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED
 from cluster.serialization.encoding import without_defaults
 from scheduler.model.containers.task import GRACE_DEFAULT_S
 from scheduler.model.provisional import is_provisional
+from scheduler.model.responses.jobs import JobDetail, JobWriteResponse
 
 RESOLVE_TIMEOUT_S = 10.0
 """Time allowed for resolving unknown outcomes after the last heal."""
@@ -138,11 +141,12 @@ class LoadGenerator:
         """Read the job that was written last, which a stale replica is most likely to get wrong."""
         key = self._last_written
         if self._load.timestamp_reads:  # the replica traces the result
-            path = f"/v1/jobs/{key}/version?at_us={time.time_ns() // 1000}"
-            await self._call(client.replica, path, None, self._timeout_s)
+            path = paths.join(paths.JOBS, key, "version", at_us=time.time_ns() // 1000)
+            with suppress(NotSent, NoResponse):
+                await self._api.request(client.replica, path, body=None, timeout_s=self._timeout_s)
             return
         complete = client.invoke(f"{self._run}.{client.replica}.read{turn}", "read", key)
-        phase, value, code = await self._call(client.replica, f"/v1/jobs/{key}", None, self._timeout_s)
+        phase, value, code = await self._call(client.replica, paths.join(paths.JOBS, key), None, self._timeout_s)
         if phase == "ok" or code == "no-such-job":
             complete("ok", {"version": value.get("version", 0)}, code)  # the replica traces the index that it read at
         else:
@@ -169,7 +173,7 @@ class LoadGenerator:
         self._unanswered[request] = key
         phase = "info"  # also if the call is cancelled
         try:
-            phase, value, code = await self._call(client.replica, "/v1/jobs", body, self._timeout_s)
+            phase, value, code = await self._call(client.replica, paths.JOBS, body, self._timeout_s)
         finally:
             if phase == "info":
                 self._late_writes_end_s = asyncio.get_running_loop().time() + LATE_WRITE_S
@@ -186,20 +190,22 @@ class LoadGenerator:
             self.unknown.setdefault(request, (key, client))
 
     async def _call(self, replica: str, path: str, body: dict[str, Any] | None, timeout_s: float) -> Outcome:
+        """Make one attempt to write a job or, without a body, to read it."""
         try:
             response = await self._api.request(replica, path, body=body, timeout_s=timeout_s)
         except NotSent:
             return "fail", {}, "unreachable"
         except NoResponse as error:
             return "info", {}, error.code
-        document = response.document
-        if not isinstance(document, dict):
+        if not isinstance(response.document, dict):
             return "info", {}, "not-understood"
-        if response.status in (200, 201) and isinstance(document.get("index"), int):
-            value = {"index": document["index"], "version": document.get("version", 0)}
-            return "ok", value | ({"provisional": True} if document.get("provisional") else {}), ""
-        phase = "fail" if document.get("outcome") == "not-done" else "info"
-        return phase, {}, str(document.get("code", response.status))
+        if response.status not in (200, 201):
+            return response.error_phase, {}, response.error_code
+        job = response.decode(JobDetail) if body is None else response.decode(JobWriteResponse)
+        value = {"index": job.index, "version": job.version}
+        if job.provisional:
+            value["provisional"] = True
+        return "ok", value, ""
 
     async def resolve_unknown(self) -> int:
         """Retry every request with an unknown outcome. Return how many remain unknown."""
@@ -223,7 +229,7 @@ class LoadGenerator:
             await self._finish_submissions(replica)
             for key in sorted(self._to_stop):
                 body = {"request_id": f"{self._jobs[key]['name']}.stop"}
-                phase, _, code = await self._call(replica, f"/v1/jobs/{key}/stop", body, STOP_TIMEOUT_S)
+                phase, _, code = await self._call(replica, paths.join(paths.JOBS, key, "stop"), body, STOP_TIMEOUT_S)
                 if phase != "ok" and code != "no-such-job":
                     break
                 self._to_stop.remove(key)
@@ -243,7 +249,7 @@ class LoadGenerator:
             if key not in self._to_stop:
                 continue
             body = {"job": self._jobs[key], "request_id": request}
-            phase, _, _ = await self._call(replica, "/v1/jobs", body, STOP_TIMEOUT_S)
+            phase, _, _ = await self._call(replica, paths.JOBS, body, STOP_TIMEOUT_S)
             if phase != "ok":
                 return
             del self._unanswered[request]

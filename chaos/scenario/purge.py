@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
+from chaos.backends import paths
 from chaos.backends.protocols import Api
 from chaos.scenario.cluster_status import REQUEST_TIMEOUT_S, StatusReader, until
 from scheduler.model.types import run_names
@@ -20,15 +21,17 @@ async def purge_jobs(api: Api, jobs: Collection[str]) -> bool:
 
     async def purge_through(replica: str) -> bool:
         nonlocal is_supported
-        if (listed := await status.get_all("jobs", replica=replica)) is None:
+        if (listed := await status.jobs(replica)) is None:
             return False
-        left = [job["job"] for job in listed["jobs"] if job["job"] in own]
+        left = [job.job for job in listed if job.job in own]
         for job in left:
             try:
-                response = await api.request(replica, f"/v1/jobs/{job}/purge", body={}, timeout_s=REQUEST_TIMEOUT_S)
+                response = await api.request(
+                    replica, paths.join(paths.JOBS, job, "purge"), body={}, timeout_s=REQUEST_TIMEOUT_S
+                )
             except ConnectionError:
                 break
-            if response.status == 404 or response.document.get("code") == "not-upgraded":  # a replica runs 0.1.0
+            if response.status == 404 or response.error_code == "not-upgraded":  # a replica runs 0.1.0
                 is_supported = False
                 break
         return not left

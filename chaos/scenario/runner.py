@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from chaos.backends.leases import BY_HAND, EXPIRED
 from chaos.backends.protocols import Backend, LiveBackend, failed_starts
 from chaos.checkers.runner import check_trace
-from chaos.errors import FaultUnsupported, SelectorUnresolved
+from chaos.errors import FaultUnsupported, ResponseInvalid, SelectorUnresolved
 from chaos.faults.engine import Engine
 from chaos.faults.proof import Proof, idle_cuts
 from chaos.faults.selectors import Roles, needs_leader, resolve_groups
@@ -129,6 +129,15 @@ class Run:
 
     async def execute(self) -> None:
         """Execute the scenario. `evaluate_run` computes the verdict afterwards."""
+        try:
+            await self._execute()
+        except* ResponseInvalid as group:
+            error: Exception = group
+            while isinstance(error, ExceptionGroup):  # each task group adds a level
+                error = error.exceptions[0]
+            self.unknowns.append(str(error))
+
+    async def _execute(self) -> None:
         status = await until(self._status.steady, STEADY_TIMEOUT_S)
         if status is None:
             self.unknowns.append(
@@ -152,7 +161,7 @@ class Run:
             if self.disturbance:
                 self.unknowns.append("the scenario was not started")
                 return
-        self._say(f"{self._scenario.name}: steady; {status['leader']} leads term {status['term']}")
+        self._say(f"{self._scenario.name}: steady; {status.leader} leads term {status.term}")
         try:
             if self.system is not None and not await self.system.start():
                 return

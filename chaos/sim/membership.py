@@ -8,6 +8,7 @@ from collections.abc import Coroutine
 from itertools import cycle
 from typing import Any, Final
 
+from chaos.backends import paths
 from chaos.backends.protocols import Api, NoResponse, NotSent
 from chaos.sim.cluster import SimCluster
 from chaos.sim.configs import peer_address
@@ -36,7 +37,9 @@ class Membership:
         """Ask the leader once to transfer its leadership, to any voter by default. The outcome does not matter."""
         body = {"to": to} if to else {}
         with contextlib.suppress(NotSent, NoResponse):
-            await self._api.request(leader, "/v1/members/transfer", body=body, timeout_s=MEMBERSHIP_TIMEOUT_S)
+            await self._api.request(
+                leader, paths.join(paths.MEMBERS, "transfer"), body=body, timeout_s=MEMBERSHIP_TIMEOUT_S
+            )
 
     async def settled(self, within_s: float) -> bool:
         """Return whether all queued changes finished within this time."""
@@ -55,11 +58,11 @@ class Membership:
         self._last = asyncio.get_running_loop().create_task(after())
 
     async def _join(self, name: str, learner: bool) -> None:
-        await self._request("/v1/members", {"id": name, "address": peer_address(name), "learner": learner})
+        await self._request(paths.MEMBERS, {"id": name, "address": peer_address(name), "learner": learner})
         self._cluster.add_replica(name)
 
     async def _leave(self, name: str) -> None:
-        await self._request(f"/v1/members/{name}/remove", {})
+        await self._request(paths.join(paths.MEMBERS, name, "remove"), {})
         self._cluster.power_off(name)
 
     async def _request(self, path: str, body: dict[str, Any]) -> None:
@@ -70,6 +73,6 @@ class Membership:
             except (NotSent, NoResponse):
                 await asyncio.sleep(MEMBERSHIP_RETRY_S)
                 continue
-            if response.status == 200 or response.document["code"] == "no-such-member":
+            if response.status == 200 or response.error_code == "no-such-member":
                 return
             await asyncio.sleep(MEMBERSHIP_RETRY_S)

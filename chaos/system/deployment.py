@@ -10,8 +10,10 @@ from collections.abc import AsyncIterator, Collection
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
-from chaos.backends.protocols import LiveApi, NoResponse, NotSent, Workloads
+from chaos.backends import paths
+from chaos.backends.protocols import ApiResponse, LiveApi, NoResponse, NotSent, Workloads
 from chaos.errors import ChaosError
 from chaos.explain.sentence import pluralise
 from chaos.faults.parameters import DURATION_S_MAX
@@ -28,7 +30,9 @@ from scheduler.explain.reasons import describe_exit
 from scheduler.jobspec.manifest import Bundle, Resource
 from scheduler.jobspec.resolve import job_from_object
 from scheduler.model.containers.task import GRACE_DEFAULT_S
-from scheduler.model.types import Exit
+from scheduler.model.responses.allocations import Allocation
+from scheduler.model.responses.jobs import JobDetail, JobWriteResponse
+from scheduler.model.responses.volumes import VolumeList
 
 WRITE_TIMEOUT_S: Final = 10.0
 READY_COMMAND_TIMEOUT_S: Final = 10.0
@@ -44,11 +48,11 @@ LAST_LINES: Final = 5
 """Of an allocation that crashed. The cause is often not in the very last line."""
 
 _COLLECTIONS: Final = {
-    "Service": "services",
-    "NetworkPolicy": "network-policies",
-    "Route": "routes",
-    "Secret": "secrets",
-    "ConfigMap": "config-maps",
+    "Service": paths.SERVICES,
+    "NetworkPolicy": paths.NETWORK_POLICIES,
+    "Route": paths.ROUTES,
+    "Secret": paths.SECRETS,
+    "ConfigMap": paths.CONFIG_MAPS,
 }
 _SKERRY_FAILED: Final = "Skerry could not run or observe the system"
 _DATA_KINDS: Final = ("Secret", "ConfigMap")
@@ -109,11 +113,11 @@ class Deployment:
         # The resources go first, so that no job starts without its network policies.
         writes = [self._put(resource) for resource in self._resources.values()]
         for number, job in enumerate(self.jobs.values()):
-            writes.append(("POST", "/v1/jobs", {"job": job, "request_id": f"{self._namespace}-system-{number}"}))
+            writes.append(("POST", paths.JOBS, {"job": job, "request_id": f"{self._namespace}-system-{number}"}))
         return await self._write_all(writes)
 
     def _put(self, resource: Resource) -> Write:
-        path = f"/v1/{_COLLECTIONS[resource.kind]}/{self._namespace}/{resource.name}"
+        path = paths.join(_COLLECTIONS[resource.kind], self._namespace, resource.name)
         if resource.kind in _DATA_KINDS:
             return "POST", path, {"data": msgspec.to_builtins(resource.body)}
         return "PUT", path, resource.specification() | {"namespace": self._namespace}
@@ -138,13 +142,14 @@ class Deployment:
                 continue
             self.submitted.setdefault(id, {0: spec})  # a write without a response may have created it
             body = {"job": spec, "request_id": f"{self._namespace}-update-{next(self._update_numbers)}"}
-            response, error = await self._write(("POST", "/v1/jobs", body))
-            if error:
+            reply, error = await self._write(("POST", paths.JOBS, body))
+            if reply is None:
                 return jobs, f"could not be applied: {error}"
-            if response["outcome"] != "unchanged":
+            response = reply.decode(JobWriteResponse)
+            if response.outcome != "unchanged":
                 jobs.append(id)
-                self.jobs[id] = self.submitted[id][response["version"]] = spec
-                self.rollouts.versions[id] = response["version"]
+                self.jobs[id] = self.submitted[id][response.version] = spec
+                self.rollouts.versions[id] = response.version
         reloads_data = any(job.get("config_updates") == "live" for job in self.jobs.values())
         if jobs or kinds.difference(() if reloads_data else _DATA_KINDS):
             return jobs, ""
@@ -309,37 +314,37 @@ class Deployment:
         for id, spec in list(self.jobs.items()):
             if id in emptied or (jobs and id not in jobs):
                 continue
-            job = await self._status.get(f"/v1/jobs/{id}")
+            job = await self._status.job(id)
             if job is None:
                 return Obstacle(f"no replica returned the job {spec['name']}", _SKERRY_FAILED)
             self._handed_back.pop(id, None)
-            if job["counts"]["backing_off"]:
-                self._handed_back[id] = sum(allocation["attempt"] for allocation in job["allocations"])
-            if job["state"] == "complete" and id in self.servers:
+            if job.counts.backing_off:
+                self._handed_back[id] = sum(allocation.attempt for allocation in job.allocations)
+            if job.state == "complete" and id in self.servers:
                 return Obstacle(f"{spec['name']} has exited with 0, and its restart policy does not start it again")
-            if job["state"] == "complete":
+            if job.state == "complete":
                 continue
             if spec.get("kind") == "batch":
-                if job["state"] != "scheduled":
-                    return Obstacle(f"the batch job {spec['name']} is {job['state']}, not complete")
+                if job.state != "scheduled":
+                    return Obstacle(f"the batch job {spec['name']} is {job.state}, not complete")
                 continue
-            for allocation in job["allocations"]:
-                is_surplus = id in self.rollouts.versions and allocation["id"] not in wanted
-                has_left = is_surplus and allocation["state"] not in ALIVE and not allocation["waiting"]
-                if has_left or allocation["id"] in self.removed:
+            for allocation in job.allocations:
+                is_surplus = id in self.rollouts.versions and allocation.id not in wanted
+                has_left = is_surplus and allocation.state not in ALIVE and not allocation.waiting
+                if has_left or allocation.id in self.removed:
                     continue
-                is_ready = allocation["ready"]
-                if recovery and allocation["node"] and allocation["id"] in probed:
+                is_ready = allocation.ready
+                if recovery and allocation.node and allocation.id in probed:
                     to_probe.append((allocation, job, recovery))
                     # A Compose service gets traffic while it is unhealthy, so it need not wait for its next interval.
                     if spec.get("docker_names"):
-                        is_ready = allocation["state"] == "running"
-                if allocation["node"] and not (is_ready and allocation["id"] in running):
+                        is_ready = allocation.state == "running"
+                if allocation.node and not (is_ready and allocation.id in running):
                     return await self._describe(allocation, job)
                 if command := self._system.ready_command(spec["name"]):
-                    commands[allocation["id"]] = command
-            if sum(bool(allocation["node"]) for allocation in job["allocations"]) < job["replicas"]:
-                text = f"the job {spec['name']} is not placed: {job.get('reason') or job['state']}"
+                    commands[allocation.id] = command
+            if sum(bool(allocation.node) for allocation in job.allocations) < job.replicas:
+                text = f"the job {spec['name']} is not placed: {job.reason or job.state}"
                 return Obstacle(text, _SKERRY_FAILED)
         reasons = await asyncio.gather(
             *(self._run_ready_command(id, command) for id, command in commands.items()),
@@ -347,54 +352,56 @@ class Deployment:
         )
         return next(filter(None, reasons), not_listening)
 
-    async def _describe(self, allocation: Json, job: Json) -> Obstacle:
+    async def _describe(self, allocation: Allocation, job: JobDetail) -> Obstacle:
         """Say why an allocation is not ready."""
-        if self._workloads.unreached([allocation["node"]]):
-            text = f"{allocation['id']} is on {allocation['node']}, where no chaos endpoint responds"
+        if self._workloads.unreached([allocation.node]):
+            text = f"{allocation.id} is on {allocation.node}, where no chaos endpoint responds"
             return Obstacle(text, _SKERRY_FAILED)
-        details = [allocation.get("probe_failure"), job.get("progress", {}).get(allocation["id"])]
-        if ended := next(
-            (attempt["exit"] for attempt in (allocation, *allocation["previous"]) if attempt["exit"]), None
-        ):
-            details.append(f"last exit: {describe_exit(msgspec.convert(ended, Exit))}")
+        details = [allocation.probe_failure, (job.progress or {}).get(allocation.id)]
+        if ended := next((attempt.exit for attempt in (allocation, *allocation.previous) if attempt.exit), None):
+            details.append(f"last exit: {describe_exit(ended)}")
             if lines := await last_lines(self._status, allocation, LAST_LINES):
                 details.append(f"last output: {' | '.join(excerpt(line.encode()) for line in lines)}")
-        text = "; ".join([f"{allocation['id']} {await self._describe_state(allocation)}", *filter(None, details)])
-        is_unplaced = job["counts"]["waiting"] > job["counts"]["backing_off"] and allocation["waiting"]
+        text = "; ".join([f"{allocation.id} {await self._describe_state(allocation)}", *filter(None, details)])
+        is_unplaced = job.counts.waiting > job.counts.backing_off and allocation.waiting
         # A node that shuts down stops its workloads, and one without a restart policy then stays down.
-        is_lost = allocation["state"] in ("lost", "stopped") or await self._has_missing_volume(allocation["node"])
+        is_lost = allocation.state in ("lost", "stopped") or await self._has_missing_volume(allocation.node)
         return Obstacle(text, _SKERRY_FAILED if is_unplaced or is_lost else "")
 
-    async def _describe_state(self, allocation: Json) -> str:
+    async def _describe_state(self, allocation: Allocation) -> str:
         """Ask the node, because the replicas list an attempt as running while its process exits and restarts."""
         member = next(
-            (candidate for candidate in await self._workloads.allocations() if candidate.id == allocation["id"]), None
+            (candidate for candidate in await self._workloads.allocations() if candidate.id == allocation.id), None
         )
         if member is None:
-            return f"is {allocation['state']} and not ready"
+            return f"is {allocation.state} and not ready"
         restarts = f", after {pluralise(member.restarts, 'restart')}" if member.restarts else ""
         if member.is_backing_off:
             return f"is in a crash loop{restarts}" if restarts else "has exited and waits for its restart"
         return ("has exited" if member.state == "exited" else f"is {member.state} and not ready") + restarts
 
+    async def _volumes(self) -> VolumeList | None:
+        return await self._status.get(paths.join(paths.VOLUMES, namespace=self._namespace), VolumeList)
+
     async def _has_missing_volume(self, node: str) -> bool:
         """Return whether a node has lost files of the system. It does not start a member without them."""
-        listed = await self._status.get(f"/v1/volumes?namespace={self._namespace}") or {}
-        return any((volume["node"], volume["state"]) == (node, "missing") for volume in listed.get("volumes", ()))
+        listed = await self._volumes()
+        volumes = listed.volumes if listed else []
+        return any((volume.node, volume.state) == (node, "missing") for volume in volumes)
 
-    async def _run_probe(self, allocation: Json, job: Json, wait: Wait) -> Obstacle | None:
+    async def _run_probe(self, allocation: Allocation, job: JobDetail, wait: Wait) -> Obstacle | None:
         # The wait may end before the probe's own timeout.
-        unfinished = Obstacle(f"the readiness probe has not finished in {allocation['id']}")
+        unfinished = Obstacle(f"the readiness probe has not finished in {allocation.id}")
         timer = asyncio.get_running_loop().call_later(SLOW_PROBE_S, wait.report, unfinished)
         try:
-            failure = await self._workloads.probe(allocation["id"])
+            failure = await self._workloads.probe(allocation.id)
         except ChaosError as error:
-            return Obstacle(f"the readiness probe could not run in {allocation['id']}: {error}", _SKERRY_FAILED)
+            return Obstacle(f"the readiness probe could not run in {allocation.id}: {error}", _SKERRY_FAILED)
         finally:
             timer.cancel()
         if not failure:
             return None
-        return await self._describe(allocation | {"probe_failure": f"readiness probe failed: {failure}"}, job)
+        return await self._describe(replace(allocation, probe_failure=f"readiness probe failed: {failure}"), job)
 
     async def _run_ready_command(self, allocation: str, command: str) -> Obstacle | None:
         try:
@@ -415,21 +422,22 @@ class Deployment:
 
     async def _try_to_remove(self) -> bool:
         stops: list[Write] = [
-            ("POST", f"/v1/jobs/{id}/stop", {"request_id": f"{self._namespace}-stop-{number}"})
+            ("POST", paths.join(paths.JOBS, id, "stop"), {"request_id": f"{self._namespace}-stop-{number}"})
             for number, id in enumerate(self.submitted)
         ]
         if await self._write_all(stops, missing_ok=True) or not await self._status.exited(self.submitted.keys()):
             return False
-        if (listed := await self._status.get(f"/v1/volumes?namespace={self._namespace}")) is None:
+        if (listed := await self._volumes()) is None:
             return False
         writes: list[Write] = [
-            ("POST", f"/v1/volumes/{self._namespace}/{volume['name']}/remove", None) for volume in listed["volumes"]
+            ("POST", paths.join(paths.VOLUMES, self._namespace, volume.name, "remove"), None)
+            for volume in listed.volumes
         ]
         for resource in self._resources.values():
-            path = f"/v1/{_COLLECTIONS[resource.kind]}/{self._namespace}/{resource.name}"
+            path = paths.join(_COLLECTIONS[resource.kind], self._namespace, resource.name)
             is_data = resource.kind in _DATA_KINDS
             writes.append(("POST", f"{path}/remove", {"force": True}) if is_data else ("DELETE", path, None))
-        return not await self._write_all(writes, missing_ok=True) and "next_token" not in listed
+        return not await self._write_all(writes, missing_ok=True) and not listed.next_token
 
     async def _write_all(self, writes: list[Write], *, missing_ok: bool = False) -> str:
         """Send the writes in order. Stop at the first that fails, and return its error."""
@@ -439,8 +447,8 @@ class Deployment:
                 return error
         return ""
 
-    async def _write(self, write: Write, *, missing_ok: bool = False) -> tuple[Json, str]:
-        """Send a write to one replica after another. Return the response, and the error or ""."""
+    async def _write(self, write: Write, *, missing_ok: bool = False) -> tuple[ApiResponse | None, str]:
+        """Send a write to one replica after another. Return (response, "") on success, and otherwise (None, error)."""
         method, path, body = write
         error = "no replica responded"
         for replica in self._api.replicas:
@@ -449,8 +457,8 @@ class Deployment:
             except ConnectionError:
                 continue
             if reply.status < 300 or (missing_ok and reply.status == 404):
-                return reply.document, ""
-            error = str(reply.document.get("detail", reply.status))
+                return reply, ""
+            error = reply.error_detail
             if reply.status < 500:
                 break
-        return {}, error
+        return None, error

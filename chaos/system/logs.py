@@ -14,8 +14,11 @@ from collections.abc import AsyncIterator, Callable, Collection
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from chaos.backends import paths
 from chaos.scenario.cluster_status import StatusReader
 from chaos.system.log_limits import Log, Omission, OutputLine, shorten
+from scheduler.model.responses.allocations import Allocation, Attempt
+from scheduler.model.responses.logs import Line, LogPage
 
 POLL_S: Final = 2.0
 FINISH_TIMEOUT_S: Final = 15.0
@@ -119,56 +122,55 @@ class LogCollector:
     async def _poll(self, pages_max: int) -> None:
         async with asyncio.TaskGroup() as tasks:
             for id in list(self._jobs):
-                job = await self._status.get(f"/v1/jobs/{id}")
+                job = await self._status.job(id)
                 if job is None:
                     continue
                 self.unlisted_jobs.discard(id)
-                attempts = [attempt for newest in job["allocations"] for attempt in (newest, *newest["previous"])]
+                attempts = [attempt for newest in job.allocations for attempt in (newest, *newest.previous)]
                 for attempt in reversed(attempts):
-                    spec = self._spec_at(id, attempt.get("version", 0))
+                    spec = self._spec_at(id, attempt.version)
                     others = [other["name"] for other in (*spec.get("initContainers", ()), *spec.get("containers", ()))]
-                    for container in ("", *others) if attempt["node"] else ():
+                    for container in ("", *others) if attempt.node else ():
                         log, progress = self._track(attempt, container)
                         if not progress.has_ended:
                             tasks.create_task(self._read(log, progress, attempt, others, pages_max))
 
-    def _track(self, attempt: Json, container: str) -> tuple[Log, _Progress]:
-        log = self._logs.setdefault((attempt["id"], container), Log(attempt["id"], container))
-        unread = _Progress(attempt["attempt"], attempt["placed_ms"] / 1000)
-        return log, self._progress.setdefault(log, {}).setdefault(attempt["epoch"], unread)
+    def _track(self, attempt: Attempt, container: str) -> tuple[Log, _Progress]:
+        log = self._logs.setdefault((attempt.id, container), Log(attempt.id, container))
+        unread = _Progress(attempt.attempt, attempt.placed_ms / 1000)
+        return log, self._progress.setdefault(log, {}).setdefault(attempt.epoch, unread)
 
-    async def _read(self, log: Log, progress: _Progress, attempt: Json, others: list[str], pages_max: int) -> None:
+    async def _read(self, log: Log, progress: _Progress, attempt: Attempt, others: list[str], pages_max: int) -> None:
         async with self._readers:
-            for status in attempt.get("containers", ()):
-                container = status["name"] if status["name"] in others else ""
-                exits = status["restarts"]
+            for status in attempt.containers:
+                container = status.name if status.name in others else ""
+                exits = status.restarts
                 if container == log.container and exits > progress.exits:
-                    last_run = await _tail(self._status, _path(log, "previous=true"), 1)
-                    log.exits_s += [line["t"] for line in last_run]
+                    last_run = await _tail(self._status, _path(log, previous="true"), 1)
+                    log.exits_s += [line.t for line in last_run]
                     progress.exits = exits
-            async for page in _pages(self._status, _path(log, f"epoch={attempt['epoch']}"), progress.cursor, pages_max):
-                for line in page["lines"]:
+            async for page in _pages(self._status, _path(log, epoch=attempt.epoch), progress.cursor, pages_max):
+                for line in page.lines:
                     self._add(log, progress, line)
                 # A flooded stream falls behind the other. A stream that is absent from a page had no more lines.
-                if page["current"]:
+                if page.current:
                     progress.read_until_s = max(progress.last_line_s.values(), default=0.0)
-                elif page["lines"]:
-                    progress.read_until_s = min(progress.last_line_s[line["stream"]] for line in page["lines"])
-                progress.cursor, progress.is_current = page["cursor"], page["current"]
+                elif page.lines:
+                    progress.read_until_s = min(progress.last_line_s[line.stream] for line in page.lines)
+                progress.cursor, progress.is_current = page.cursor, page.current
                 # A node also calls a log ended if the attempt has yet to start.
-                progress.has_ended = bool(page["ended"] and attempt["exit"])
+                progress.has_ended = bool(page.ended and attempt.exit)
                 if self._lines_added > LINES_MAX:
                     self._shorten()
 
-    def _add(self, log: Log, progress: _Progress, line: Json) -> None:
-        stream, text, at = line["stream"], line["text"], line["t"]
-        if line.get("skipped"):
+    def _add(self, log: Log, progress: _Progress, line: Line) -> None:
+        stream, text, at = line.stream, line.text, line.t
+        if line.skipped:
             since_s = min(at, progress.last_line_s.get(stream, progress.placed_s))
             log.entries.append(Omission(progress.number, since_s, at, why_unread=f"the node had trimmed {stream}"))
         if len(text) > LINE_LENGTH_MAX:
             text = f"{text[:LINE_LENGTH_MAX]} [skerry: {len(text) - LINE_LENGTH_MAX} more characters]"
-        earliest = line.get("earliest")
-        log.entries.append(OutputLine(log.allocation, progress.number, stream, log.prefix + text, at, earliest))
+        log.entries.append(OutputLine(log.allocation, progress.number, stream, log.prefix + text, at, line.earliest))
         progress.last_line_s[stream] = at
         self._lines_added += 1
 
@@ -177,14 +179,14 @@ class LogCollector:
         self._lines_added = 0
 
 
-async def last_lines(status: StatusReader, allocation: Json, count: int) -> list[str]:
+async def last_lines(status: StatusReader, allocation: Allocation, count: int) -> list[str]:
     """Return the last lines of an allocation's main container, also if it has just been restarted."""
-    log = Log(allocation["id"], "")
-    earlier = [] if allocation["waiting"] else allocation["previous"][:1]
-    lines: list[Json] = []
+    log = Log(allocation.id, "")
+    earlier = [] if allocation.waiting else allocation.previous[:1]
+    lines: list[Line] = []
     for attempt in (*earlier, allocation):
-        lines += await _tail(status, _path(log, f"epoch={attempt['epoch']}"), count)
-    return [line["text"] for line in lines[-count:]]
+        lines += await _tail(status, _path(log, epoch=attempt.epoch), count)
+    return [line.text for line in lines[-count:]]
 
 
 def _unread(attempts: Collection[_Progress]) -> list[Omission]:
@@ -205,24 +207,23 @@ def _unread(attempts: Collection[_Progress]) -> list[Omission]:
     return omissions
 
 
-def _path(log: Log, selection: str) -> str:
-    container = f"&container={log.container}" if log.container else ""
-    return f"/v1/logs/{log.allocation}?{selection}{container}&lines_max={PAGE_LINES}"
+def _path(log: Log, **selection: str | int) -> str:
+    return paths.join(paths.LOGS, log.allocation, **selection, container=log.container, lines_max=PAGE_LINES)
 
 
-async def _tail(status: StatusReader, path: str, count: int) -> list[Json]:
-    lines = deque[Json](maxlen=count)
+async def _tail(status: StatusReader, path: str, count: int) -> list[Line]:
+    lines = deque[Line](maxlen=count)
     async for page in _pages(status, path, "", PAGES_MAX):
-        lines.extend(page["lines"])
+        lines.extend(page.lines)
     return list(lines)
 
 
-async def _pages(status: StatusReader, path: str, cursor: str, pages_max: int) -> AsyncIterator[Json]:
+async def _pages(status: StatusReader, path: str, cursor: str, pages_max: int) -> AsyncIterator[LogPage]:
     for _ in range(pages_max):
-        page = await status.get(f"{path}&cursor={cursor}" if cursor else path)
-        if page is None or page["errors"]:
+        page = await status.get(f"{path}&cursor={cursor}" if cursor else path, LogPage)
+        if page is None or page.errors:
             return
         yield page
-        if page["current"]:
+        if page.current:
             return
-        cursor = page["cursor"]
+        cursor = page.cursor

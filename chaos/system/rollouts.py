@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
+from chaos.backends import paths
 from chaos.scenario.cluster_status import StatusReader
 from chaos.system.waiting import Obstacle
 from chaos.trace.members import member_name
+from scheduler.model.responses.jobs import JobHistory
 
 ALIVE: Final = ("placed", "running", "stopping")
 """The states of an attempt that has not ended."""
@@ -51,36 +53,36 @@ class Rollouts:
     async def _check(self, id: str) -> Obstacle | None:
         name, version = member_name(id), self.versions[id]
         unknown = Obstacle(f"no replica returned the rollout of {name}", "Skerry could not observe the system")
-        job = await self._status.get(f"/v1/jobs/{id}")
-        if job is None or job["rollout"] is None:
+        job = await self._status.job(id)
+        if job is None or job.rollout is None:
             return unknown
-        rollout, counts = job["rollout"], job["counts"]
-        if job["version"] > version and id not in self.rolled_back:
-            if (history := await self._status.get(f"/v1/jobs/{id}/history")) is None:
+        rollout, counts = job.rollout, job.counts
+        if job.version > version and id not in self.rolled_back:
+            if (history := await self._status.get(paths.join(paths.JOBS, id, "history"), JobHistory)) is None:
                 return unknown
-            if any(revision["rolled_back_from"] for revision in history["revisions"]):
+            if any(revision.rolled_back_from for revision in history.revisions):
                 self.rolled_back[id] = f"the new version of {name} did not become ready, and was rolled back"
-        if job["state"] in ("complete", "failed", "scheduled"):  # readiness judges these
+        if job.state in ("complete", "failed", "scheduled"):  # readiness judges these
             return None
-        alive = [allocation for allocation in job["allocations"] if allocation["state"] in ALIVE]
-        new = [allocation for allocation in alive if allocation.get("version", 0) >= rollout["revision"]]
-        self._seen_ready.update((allocation["id"], version) for allocation in new if allocation["ready"])
+        alive = [allocation for allocation in job.allocations if allocation.state in ALIVE]
+        new = [allocation for allocation in alive if allocation.version >= rollout.revision]
+        self._seen_ready.update((allocation.id, version) for allocation in new if allocation.ready)
         self.crashing.discard(id)
-        if any(allocation["restarts"] > 1 and not allocation["ready"] for allocation in new):
+        if any(allocation.restarts > 1 and not allocation.ready for allocation in new):
             self.crashing.add(id)
         if id not in self.rolled_back:
             self.unplaced.discard(id)
-            if counts["waiting"] > counts["backing_off"] or counts["placed"] or counts["stopping"]:
+            if counts.waiting > counts.backing_off or counts.placed or counts.stopping:
                 self.unplaced.add(id)
-        is_settled = counts["ready"] + counts["complete"] >= job["replicas"] >= len(alive) and not counts["stopping"]
-        if rollout["phase"] in ("done", "canary") and is_settled and job["kind"] != "batch":
+        is_settled = counts.ready + counts.complete >= job.replicas >= len(alive) and not counts.stopping
+        if rollout.phase in ("done", "canary") and is_settled and job.kind != "batch":
             self._ended.add((id, version))
             if alive and not new:
                 self._unreplaced.add(id)
             return None
-        ready = sum(allocation["ready"] for allocation in new)
-        text = f"{ready} of {job['replicas']} allocations of {name} are ready with the new version"
-        if ready >= job["replicas"]:
+        ready = sum(allocation.ready for allocation in new)
+        text = f"{ready} of {job.replicas} allocations of {name} are ready with the new version"
+        if ready >= job.replicas:
             text = f"the rollout of {name} waits for minReadySeconds, or for an allocation to stop"
         text = f"{name} is being rolled back" if id in self.rolled_back else text
         return Obstacle(text, "Skerry was still replacing them" if id in self.unplaced else "")

@@ -14,9 +14,12 @@ from chaos.backends.protocols import ApiResponse, LiveBackend, MachineFault, Not
 from chaos.backends.support import POWER_EFFECTS
 from chaos.faults.links import LinkMatrix
 from cluster.faults.effects import LinkEffect, NodeEffect, NodeEvidence, Pair
+from scheduler.model.responses.jobs import JobWriteResponse
+from scheduler.model.responses.status import StatusResponse
 from skerry.lab.dev.machine import NOT_DISPOSABLE
 from skerry.lab.ui.access import login_token
 from skerry.lab.ui.server import Dashboard
+from tests.support.fakes.responses import document_of
 from tests.support.traces.emits import validate
 
 API_TOKEN = "the-api-token"
@@ -66,9 +69,12 @@ class FakeCluster:
         if self.processes[replica] != "running":
             raise NotSent("unreachable")
         if body is not None:
-            return ApiResponse(200, {"job": "default/web", "version": 1, "index": len(self.requests)})
+            return ApiResponse(
+                200, document_of(JobWriteResponse, job="default/web", version=1, index=len(self.requests))
+            )
         if route == "/v1/status":
-            return ApiResponse(200, self.views[replica])
+            view = {"node_counts": {"total": len(self.views[replica]["nodes"])}} | self.views[replica]
+            return ApiResponse(200, document_of(StatusResponse, **view))
         if route in self.documents:
             return ApiResponse(200, self.documents[route])
         if route in ("/v1/pools", "/v1/sites", "/v1/scheduler"):

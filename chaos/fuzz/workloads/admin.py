@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
+from chaos.backends import paths
 from chaos.backends.protocols import Api, NoResponse, NotSent
 from chaos.faults.engine import Engine
 from chaos.faults.steps import ScheduledFault
@@ -70,7 +71,7 @@ class BackupWorkload:
             try:
                 async with asyncio.timeout(BACKUP_TIMEOUT_S):
                     replica = self._replicas[(first + attempt) % len(self._replicas)]
-                    data = b"".join([chunk async for chunk in self._open_stream(replica, "/v1/backup")])
+                    data = b"".join([chunk async for chunk in self._open_stream(replica, paths.BACKUP)])
             except (OSError, EOFError):
                 data = b""
             if data:
@@ -128,7 +129,7 @@ class NodeLossWorkload:
 
     async def _report(self, node_loss: NodeLoss) -> None:
         body: dict[str, Any] = {} if node_loss.removed else {"put": [{"key": OUT_OF_SERVICE, "effect": "NoExecute"}]}
-        path = f"/v1/nodes/{node_loss.node}/{'remove' if node_loss.removed else 'taints'}"
+        path = paths.join(paths.NODES, node_loss.node, "remove" if node_loss.removed else "taints")
         for replica in cycle(self._api.replicas):
             try:
                 response = await self._api.request(replica, path, body=body, timeout_s=NODE_LOSS_TIMEOUT_S)

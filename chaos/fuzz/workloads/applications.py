@@ -10,14 +10,16 @@ from base64 import b64encode
 from itertools import count
 from typing import Any, Final
 
-from chaos.backends.protocols import Api, NoResponse, NotSent
+from chaos.backends import paths
+from chaos.backends.protocols import Api, ApiResponse, NoResponse, NotSent
 from chaos.fuzz.plan import ApplicationStep
 from chaos.fuzz.report import Failure
 from chaos.fuzz.workloads.isolation import JOB
+from scheduler.model.responses.secrets import ObjectValuesResponse
 
 CHECKER: Final = "application-ownership"
 NAMESPACE: Final = "applied"
-FOREIGN_PATH: Final = f"/v1/config-maps/{NAMESPACE}/foreign"
+FOREIGN_PATH: Final = paths.join(paths.CONFIG_MAPS, NAMESPACE, "foreign")
 STEP_S: Final = 0.5
 TIMEOUT_S: Final = 1.0
 
@@ -40,33 +42,39 @@ class ApplicationWorkload:
                 await asyncio.gather(*(self._send(*_request(step, position)) for position, step in pair))
                 await self._check()
             else:
-                exists = "version" in await self._send(FOREIGN_PATH, {"data": _data("user")})
+                response = await self._send(FOREIGN_PATH, {"data": _data("user")})
+                exists = response is not None and response.status in (200, 201)
             await asyncio.sleep(STEP_S)
 
     async def _check(self) -> None:
-        document = await self._send(f"{FOREIGN_PATH}/values")
-        is_lost = document.get("code") == "no-such-object" or document.get("data", _data("user")) != _data("user")
+        response = await self._send(paths.join(FOREIGN_PATH, "values"))
+        if response is None:
+            return
+        if response.status == 200:
+            is_lost = response.decode(ObjectValuesResponse).data != {"author": b"user"}
+        else:
+            is_lost = response.error_code == "no-such-object"
         if is_lost and not self.failures:
             detail = "an application changed or removed a config map that it neither created nor adopted"
             self.failures.append(Failure(CHECKER, detail))
 
-    async def _send(self, path: str, body: Any = None) -> Any:
-        """Return the response's document, or an empty one without a response."""
+    async def _send(self, path: str, body: Any = None) -> ApiResponse | None:
+        """Return the next replica's response, or None if there is none."""
         replica = self._api.replicas[next(self._turns) % len(self._api.replicas)]
         try:
             response = await self._api.request(replica, path, body=body, timeout_s=TIMEOUT_S)
         except (NotSent, NoResponse):
-            return {}
+            return None
         assert response.status not in (400, 500), f"{path}: {response.document}"
-        return response.document
+        return response
 
 
 def _request(step: ApplicationStep, number: int) -> tuple[str, dict[str, Any]]:
     if not step.objects:
-        return f"/v1/applications/{NAMESPACE}/{step.application}/remove", {}
+        return paths.join(paths.APPLICATIONS, NAMESPACE, step.application, "remove"), {}
     names = {"kind": "config-map", "namespace": NAMESPACE}
     job = JOB | {"namespace": NAMESPACE, "name": "idle", "replicas": 0}
-    return "/v1/apply", {
+    return paths.APPLY, {
         "request_id": f"{NAMESPACE}.{number}",
         "application": f"{NAMESPACE}/{step.application}",
         "prune": True,

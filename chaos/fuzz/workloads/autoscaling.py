@@ -7,6 +7,7 @@ from contextlib import suppress
 from itertools import count
 from typing import Any, Final
 
+from chaos.backends import paths
 from chaos.backends.protocols import Api, NoResponse, NotSent
 from chaos.fuzz.plan import AUTOSCALED_LEVEL_MS, AutoscaledLoad
 
@@ -58,9 +59,9 @@ class AutoscalingWorkload:
                 for gateway in ("g1",) if load.silent_ms[0] <= at_ms < load.silent_ms[1] else ("g1", "g2"):
                     services = [{"service": f"default/{JOB}", "requests": requests}] if requests else []
                     report = {"gateway": gateway, "interval_ms": REPORT_MS, "services": services}
-                    group.create_task(self._post("/v1/traffic", report))
+                    group.create_task(self._post(paths.TRAFFIC, report))
                 await asyncio.sleep(REPORT_MS / 1000)
-        await self._post("/v1/gateways/g2/remove", {})
+        await self._post(paths.join(paths.GATEWAYS, "g2", "remove"), {})
 
     async def _edit(self, load: AutoscaledLoad) -> None:
         """Change the job so often that some change is committed between a decision and its command."""
@@ -71,7 +72,7 @@ class AutoscalingWorkload:
 
     async def _submit(self, load: AutoscaledLoad, number: int) -> None:
         job = job_file(cpu=load.cpu, deadline_s=600 + number)
-        await self._post("/v1/jobs", {"job": job, "request_id": f"{JOB}.{number}"})
+        await self._post(paths.JOBS, {"job": job, "request_id": f"{JOB}.{number}"})
 
     async def _post(self, path: str, body: dict[str, Any]) -> None:
         replica = self._api.replicas[next(self._turns) % len(self._api.replicas)]

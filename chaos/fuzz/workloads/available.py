@@ -7,7 +7,8 @@ import contextlib
 from collections.abc import Callable
 from typing import Any, Final
 
-from chaos.backends.protocols import Api, Emitter, NoResponse, NotSent
+from chaos.backends import paths
+from chaos.backends.protocols import Api, ApiResponse, Emitter, NoResponse, NotSent
 from chaos.faults.engine import Engine
 from chaos.faults.steps import ScheduledFault
 from chaos.fuzz.splits import AvailableLoad, Interruption
@@ -15,6 +16,7 @@ from chaos.fuzz.workloads.clients import RETRY_S, should_retry, traced_call
 from chaos.fuzz.workloads.generator import Call
 from chaos.sim.cluster import SimCluster
 from cluster.runtime.clock import Wakeup
+from scheduler.model.responses.tokens import TokenCreatedResponse
 
 MERGE_WAIT_S: Final = 15.0
 MERGE_POLL_S: Final = 0.02
@@ -68,18 +70,20 @@ class AvailableWorkload:
             await traced_call(api, self._trace, call, replicas[replicas.index(call.replica) - 1])
 
     async def _issue_and_revoke(self, revoke_s: float) -> None:
-        if (issued := await self._post("/v1/tokens", {"name": "editor", "scope": "submit"})) is not None:
-            self._holder = self._with_token(issued["token"])
+        response = await self._post(paths.TOKENS, {"name": "editor", "scope": "submit"})
+        if response is not None:
+            issued = response.decode(TokenCreatedResponse)
+            self._holder = self._with_token(issued.token)
             await asyncio.sleep(revoke_s - asyncio.get_running_loop().time())
-            await self._post(f"/v1/tokens/{issued['id']}/revoke", {})
+            await self._post(paths.join(paths.TOKENS, issued.id, "revoke"), {})
 
-    async def _post(self, path: str, body: dict[str, Any]) -> Any:
+    async def _post(self, path: str, body: dict[str, Any]) -> ApiResponse | None:
         """Return the first successful response of any replica, or None."""
         for replica in self._api.replicas:
             with contextlib.suppress(NotSent, NoResponse):
                 response = await self._api.request(replica, path, body=body, timeout_s=1.0)
                 if response.status in (200, 201):
-                    return response.document
+                    return response
         return None
 
     async def _interrupt(self, planned: Interruption) -> None:

@@ -14,12 +14,16 @@ from collections.abc import Callable
 from itertools import product
 from typing import Any, Final, Protocol
 
-from chaos.backends.protocols import Api, Emitter, NoResponse, NotSent
+from msgspec import Struct
+
+from chaos.backends import paths
+from chaos.backends.protocols import Api, ApiResponse, Emitter, NoResponse, NotSent
 from chaos.fuzz.plan import FailoverProbe
 from chaos.fuzz.workloads.generator import CLIENT_TIMEOUT_MS, PASSWORD, Call, qualified_name
 from chaos.fuzz.workloads.job_fields import CONFIG_KEY
 from chaos.history.recorder import Recorder
 from chaos.sim.profile import EVICTING_TAINT, SPECIAL_TAINT
+from scheduler.model.responses.jobs import JobDetail, JobList, JobWriteResponse
 
 RETRY_S: Final = 0.5
 ATTEMPTS_MAX: Final = 4
@@ -162,7 +166,7 @@ async def _send(api: Api, call: Call, replica: str) -> Outcome:
         return "fail", {}, "unreachable"
     except NoResponse as error:
         return "info", {}, error.code
-    return classify_response(call, response.status, response.document)
+    return classify_response(call, response)
 
 
 def key_of(call: Call) -> str:
@@ -183,70 +187,92 @@ def request_of(call: Call) -> tuple[str, dict[str, Any] | None]:
     match call.kind:
         case "submit":
             condition = {} if call.expected is None else {"expected_version": call.expected}
-            return "/v1/jobs", {"job": call.job, "request_id": call.request, **condition}
+            return paths.JOBS, {"job": call.job, "request_id": call.request, **condition}
         case "stop" | "restart":
-            return f"/v1/jobs/{qualified_name(call.target)}/{call.kind}", {"request_id": call.request}
+            return paths.join(paths.JOBS, qualified_name(call.target), call.kind), {"request_id": call.request}
         case "rollback":
             body = {"version": call.limit or None, "request_id": call.request}
-            return f"/v1/jobs/{qualified_name(call.target)}/rollback", body
+            return paths.join(paths.JOBS, qualified_name(call.target), "rollback"), body
         case "scale":
-            return f"/v1/jobs/{qualified_name(call.target)}/scale", {"replicas": call.limit, "request_id": call.request}
+            return paths.join(paths.JOBS, qualified_name(call.target), "scale"), {
+                "replicas": call.limit,
+                "request_id": call.request,
+            }
         case "promote":
-            return f"/v1/jobs/{qualified_name(call.target)}/promote", {"version": call.limit or PROMOTED}
+            return paths.join(paths.JOBS, qualified_name(call.target), "promote"), {"version": call.limit or PROMOTED}
         case "read":
-            return f"/v1/jobs/{qualified_name(call.target)}", None
+            return paths.join(paths.JOBS, qualified_name(call.target)), None
         case "list":
-            return "/v1/jobs", None
+            return paths.JOBS, None
         case "put-secret":
             data = {"password": _PASSWORD, "unused": _PASSWORD, call.request: ""}  # so that each call is a change
-            return f"/v1/secrets/default/{call.target}", {"data": data}
+            return paths.join(paths.SECRETS, "default", call.target), {"data": data}
         case "put-config":
             value = b64encode(call.request.encode()).decode()
-            return f"/v1/config-maps/default/{call.target}", {"data": {CONFIG_KEY: value}}
+            return paths.join(paths.CONFIG_MAPS, "default", call.target), {"data": {CONFIG_KEY: value}}
         case "quota":
-            return f"/v1/namespaces/{call.target}", {"put": {"allocations": str(call.limit)}}
+            return paths.join(paths.NAMESPACES, call.target), {"put": {"allocations": str(call.limit)}}
         case "share":
-            return f"/v1/namespaces/{call.target}", {"put": {"jobs": str(call.limit), "replicas": str(3 * call.limit)}}
+            return paths.join(paths.NAMESPACES, call.target), {
+                "put": {"jobs": str(call.limit), "replicas": str(3 * call.limit)}
+            }
         case "unquota":
-            return f"/v1/namespaces/{call.target}/remove", {}
+            return paths.join(paths.NAMESPACES, call.target, "remove"), {}
         case "overcommit":
-            return f"/v1/pools/{call.target}", {"overcommit": {"cpu": str(call.limit)}}
+            return paths.join(paths.POOLS, call.target), {"overcommit": {"cpu": str(call.limit)}}
         case "rebalance":
-            return f"/v1/pools/{call.target}", {"rebalance": call.policy}
+            return paths.join(paths.POOLS, call.target), {"rebalance": call.policy}
         case "reset-overcommit":
-            return f"/v1/pools/{call.target}/remove", {}
+            return paths.join(paths.POOLS, call.target, "remove"), {}
         case "transfer-leader":
-            return "/v1/members/transfer", {"to": call.target}
+            return paths.join(paths.MEMBERS, "transfer"), {"to": call.target}
         case "drain" if call.live:
-            return f"/v1/nodes/{call.target}/drain?live=true", {}
+            return paths.join(paths.NODES, call.target, "drain", live="true"), {}
         case "label":
-            return f"/v1/nodes/{call.target}/labels", {"put": {"touched": "yes"}}
+            return paths.join(paths.NODES, call.target, "labels"), {"put": {"touched": "yes"}}
         case "taint" | "untaint" | "evict" | "unevict":
             taint = SPECIAL_TAINT if call.kind.endswith("taint") else EVICTING_TAINT
             key, _, rest = taint.partition("=")
             value, _, effect = rest.partition(":")
             if call.kind in ("taint", "evict"):
-                return f"/v1/nodes/{call.target}/taints", {"put": [{"key": key, "value": value, "effect": effect}]}
-            return f"/v1/nodes/{call.target}/taints", {"remove": [{"key": key, "effect": effect}]}
-    return f"/v1/nodes/{call.target}/{call.kind}", {}
+                return paths.join(paths.NODES, call.target, "taints"), {
+                    "put": [{"key": key, "value": value, "effect": effect}]
+                }
+            return paths.join(paths.NODES, call.target, "taints"), {"remove": [{"key": key, "effect": effect}]}
+    return paths.join(paths.NODES, call.target, call.kind), {}
 
 
-def classify_response(call: Call, status: int, document: Any) -> Outcome:
+class _OperatorWriteResponse(Struct, frozen=True):
+    """The fields that the history takes from the various responses to operators. Not every response has them."""
+
+    index: int = 0
+    version: int = 0
+
+
+def classify_response(call: Call, response: ApiResponse) -> Outcome:
     """Classify a response as `ok`, `fail` or `info`."""
-    if not isinstance(document, dict):
+    if not isinstance(response.document, dict):
         return "info", {}, "not-understood"
-    if status == 200 and call.kind == "list" and document.get("provisional"):  # it omits the strong jobs
-        return "fail", {}, "no-quorum"
-    if status == 200 and call.kind == "list":
-        found = (listed for listed in document["jobs"] if listed["job"] == qualified_name(call.target))
-        return "ok", {"version": next(found, {"version": 0})["version"]}, ""
-    if status in (200, 201):
-        version = {"version": document.get("version", 0)}
-        return "ok", version if call.kind == "read" else {"index": document.get("index", 0), **version}, ""
-    code = str(document.get("code", status))
     if call.kind in ("read", "list"):
+        return _classify_read(call, response)
+    if response.status not in (200, 201):
+        return response.error_phase, {}, response.error_code
+    written = response.decode(JobWriteResponse) if call.kind in JOB_WRITES else response.decode(_OperatorWriteResponse)
+    return "ok", {"index": written.index, "version": written.version}, ""
+
+
+def _classify_read(call: Call, response: ApiResponse) -> Outcome:
+    """A missing job reads as version 0. A read has no effect, so any other error is a definite failure."""
+    if response.status != 200:
+        code = response.error_code
         return ("ok", {"version": 0}, code) if code == "no-such-job" else ("fail", {}, code)
-    return ("fail" if document.get("outcome") == "not-done" else "info"), {}, code
+    if call.kind == "read":
+        return "ok", {"version": response.decode(JobDetail).version}, ""
+    listed = response.decode(JobList)
+    if listed.provisional:  # it omits the strong jobs
+        return "fail", {}, "no-quorum"
+    versions = {job.job: job.version for job in listed.jobs}
+    return "ok", {"version": versions.get(qualified_name(call.target), 0)}, ""
 
 
 class CallExecutor(Protocol):

@@ -6,6 +6,7 @@ import asyncio
 from contextlib import suppress
 from typing import Any, Final
 
+from chaos.backends import paths
 from chaos.backends.protocols import Api, NoResponse, NotSent
 
 NAMESPACE: Final = "guarded"
@@ -38,8 +39,8 @@ class IsolationWorkload:
 
 def _request(step: str, request_id: str) -> tuple[str, dict[str, Any]]:
     if step == "stop":
-        return f"/v1/jobs/{NAMESPACE}/weak/stop", {"request_id": request_id}
+        return paths.join(paths.JOBS, NAMESPACE, "weak", "stop"), {"request_id": request_id}
     if step in ("submit", "auto"):
         job = JOB | {"runtimeClassName": "auto"} if step == "auto" else JOB
-        return "/v1/jobs", {"job": job, "request_id": request_id}
-    return f"/v1/namespaces/{NAMESPACE}", {"minimum_isolation": step}
+        return paths.JOBS, {"job": job, "request_id": request_id}
+    return paths.join(paths.NAMESPACES, NAMESPACE), {"minimum_isolation": step}

@@ -7,6 +7,7 @@ from contextlib import suppress
 from itertools import count
 from typing import Any, Final
 
+from chaos.backends import paths
 from chaos.backends.protocols import Api, NoResponse, NotSent
 from chaos.fuzz.plan import MIGRATED_JOBS, MigrationCall
 
@@ -45,12 +46,14 @@ class MigrationWorkload:
 
     async def _submit(self, name: str) -> None:
         for _ in range(SUBMISSIONS_MAX):
-            if await self._post("/v1/jobs", {"job": job_file(name), "request_id": name}):
+            if await self._post(paths.JOBS, {"job": job_file(name), "request_id": name}):
                 return
 
     async def _migrate(self, call: MigrationCall) -> None:
         await asyncio.sleep(call.at_ms / 1000)
-        await self._post(f"/v1/migrations/{call.allocation}", {"node": call.node, "timeout_ms": call.timeout_ms})
+        await self._post(
+            paths.join(paths.MIGRATIONS, call.allocation), {"node": call.node, "timeout_ms": call.timeout_ms}
+        )
 
     async def _post(self, path: str, body: dict[str, Any]) -> bool:
         replica = self._api.replicas[next(self._turns) % len(self._api.replicas)]

@@ -7,19 +7,24 @@ extracts it again. Requests are not retried, and each goes to the next replica.
 from __future__ import annotations
 
 import asyncio
-from base64 import b64decode, b64encode
+from base64 import b64encode
 from collections.abc import Callable, Mapping
 from itertools import count
 from typing import Any, Final
 
 from msgspec import Struct
 
-from chaos.backends.protocols import NoResponse, NotSent
+from chaos.backends import paths
+from chaos.backends.protocols import ApiResponse, NoResponse, NotSent
 from chaos.fuzz.oracles.resources import REMOVED, Operation
 from chaos.fuzz.plan import ResourceUse
 from chaos.fuzz.workloads.job_fields import LABELS, SITE
 from chaos.sim.cluster import SimApi, SimCluster
-from scheduler.model.features.sites import HOUR_MS
+from scheduler.model.features.sites import HOUR_MS, SiteList
+from scheduler.model.responses.nodes import NodeResponse
+from scheduler.model.responses.profiles import SchedulerResponse
+from scheduler.model.responses.secrets import ObjectValuesResponse
+from scheduler.model.responses.services import NetworkPolicyResponse, RouteResponse, ServiceResponse
 
 TIMEOUT_S: Final = 2.0
 NAME: Final = "kept"
@@ -43,24 +48,26 @@ class Resource(Struct, frozen=True):
     """Returns the request that stores a number, given that number and the Unix time in milliseconds."""
     remove: Request
     read_path: str
-    number_in: Callable[[Any], int]
-    """Extracts the number from a response. Raises LookupError or TypeError if the resource is absent from it."""
+    number_in: Callable[[ApiResponse], int]
+    """Extracts the number from a successful response. Returns `REMOVED` if the resource is absent from it."""
     values: int = 1_000
     """How many different numbers it can hold, from 1 on."""
 
 
-def _object(kind: str) -> Resource:
-    path = f"/v1/{kind}/default/{NAME}"
+def _object(collection: str) -> Resource:
+    path = paths.join(collection, "default", NAME)
     return Resource(
         lambda number, _: Request("POST", path, {"data": {"number": b64encode(b"%d" % number).decode()}}),
         Request("POST", f"{path}/remove", {}),
         f"{path}/values",
-        lambda response: int(b64decode(response["data"]["number"])),
+        lambda response: int(response.decode(ObjectValuesResponse).data["number"]),
     )
 
 
-def _named(kind: str, fields: Callable[[int], dict[str, Any]], number_in: Callable[[Any], int]) -> Resource:
-    path = f"/v1/{kind}/default/{NAME}"
+def _named(
+    collection: str, fields: Callable[[int], dict[str, Any]], number_in: Callable[[ApiResponse], int]
+) -> Resource:
+    path = paths.join(collection, "default", NAME)
     return Resource(
         lambda number, _: Request("PUT", path, {"name": NAME, **fields(number)}),
         Request("DELETE", path),
@@ -79,12 +86,12 @@ def _put_site(number: int, now_ms: int) -> Request:
     """Store a latency, and a forecast that makes flexible jobs wait for the next hour in every other version."""
     hours_ms = [now_ms - now_ms % HOUR_MS + hour * HOUR_MS for hour in range(3)]
     forecast = {"times_ms": hours_ms, "grams_per_kwh": [500, 100, 100] if number % 2 else [100, 500, 500]}
-    return Request("POST", f"/v1/sites/{SITE}", {"latency_ms": {"south": number}, "forecast": forecast})
+    return Request("POST", paths.join(paths.SITES, SITE), {"latency_ms": {"south": number}, "forecast": forecast})
 
 
 def _put_node_facts(number: int, now_ms: int) -> Request:
     facts = {"site": SITE, "price": {"per_hour": number}, "power": {"watts": [50, 200]}}
-    return Request("POST", "/v1/node-facts", {"nodes": [NODE], "facts": facts})
+    return Request("POST", paths.NODE_FACTS, {"nodes": [NODE], "facts": facts})
 
 
 def _put_policy(number: int, now_ms: int) -> Request:
@@ -92,54 +99,81 @@ def _put_policy(number: int, now_ms: int) -> Request:
     values = [float(action == number % 4) for action in range(4)]
     table = {"kind": "q-table", "bins": [{"feature": "load", "edges": [0.5]}], "values": [values, values]}
     model = {"interval_seconds": number, "alpha": 1, "beta": 1, "function": table}
-    return Request("POST", "/v1/scheduler/policy", {"model": model})
+    return Request("POST", paths.join(paths.SCHEDULER, "policy"), {"model": model})
+
+
+def _allowed_port(response: ApiResponse) -> int:
+    rules = response.decode(NetworkPolicyResponse).spec.ingress
+    port = rules[0].ports[0] if rules else REMOVED
+    assert isinstance(port, int), "the workload stores only port numbers"
+    return port
+
+
+def _site_latency(response: ApiResponse) -> int:
+    sites = response.decode(SiteList).sites
+    return int(sites[0].latency_ms.get("south", REMOVED)) if sites else REMOVED
+
+
+def _node_price(response: ApiResponse) -> int:
+    price = response.decode(NodeResponse).price
+    return int(price.per_hour) if price else REMOVED
+
+
+def _profile_number(response: ApiResponse) -> int:
+    profile = response.decode(SchedulerResponse).namespaces.get("default")
+    return PROFILES.index(profile) + 1 if profile else REMOVED
+
+
+def _policy_interval(response: ApiResponse) -> int:
+    policy = response.decode(SchedulerResponse).learned
+    return policy.interval_seconds if policy else REMOVED
 
 
 RESOURCES: Final[Mapping[str, Resource]] = {
-    "config-map": _object("config-maps"),
-    "secret": _object("secrets"),
-    "service": _named("services", _service, lambda response: response["ports"][0]["port"]),
+    "config-map": _object(paths.CONFIG_MAPS),
+    "secret": _object(paths.SECRETS),
+    "service": _named(paths.SERVICES, _service, lambda response: response.decode(ServiceResponse).ports[0].port),
     "route": _named(
-        "routes",
+        paths.ROUTES,
         lambda number: {"backends": [{"service": NAME, "weight": number}]},
-        lambda response: response["spec"]["backends"][0].get("weight", 1),
+        lambda response: response.decode(RouteResponse).spec.backends[0].weight,
     ),
     "network-policy": _named(
-        "network-policies",
+        paths.NETWORK_POLICIES,
         lambda number: {"selector": {"matchLabels": LABELS}, "ingress": [{"ports": [number]}]},
-        lambda response: response["spec"]["ingress"][0]["ports"][0],
+        _allowed_port,
     ),
     "site": Resource(
         _put_site,
-        Request("POST", f"/v1/sites/{SITE}/remove", {}),
-        "/v1/sites",
-        lambda response: response["sites"][0]["latency_ms"]["south"],
+        Request("POST", paths.join(paths.SITES, SITE, "remove"), {}),
+        paths.SITES,
+        _site_latency,
     ),
     "node-facts": Resource(
         _put_node_facts,
-        Request("POST", "/v1/node-facts", {"nodes": [NODE], "clear": True}),
-        f"/v1/nodes/{NODE}",
-        lambda response: response["price"]["per_hour"],
+        Request("POST", paths.NODE_FACTS, {"nodes": [NODE], "clear": True}),
+        paths.join(paths.NODES, NODE),
+        _node_price,
     ),
     "profile": Resource(
-        lambda number, _: Request("POST", "/v1/scheduler", {"namespace": "default", "profile": PROFILES[number - 1]}),
-        Request("POST", "/v1/scheduler", {"namespace": "default"}),
-        "/v1/scheduler",
-        lambda response: PROFILES.index(response["namespaces"]["default"]) + 1,
+        lambda number, _: Request("POST", paths.SCHEDULER, {"namespace": "default", "profile": PROFILES[number - 1]}),
+        Request("POST", paths.SCHEDULER, {"namespace": "default"}),
+        paths.SCHEDULER,
+        _profile_number,
         values=len(PROFILES),
     ),
     "learned-policy": Resource(
         _put_policy,
-        Request("POST", "/v1/scheduler/policy/mode", {"mode": "off"}),
-        "/v1/scheduler",
-        lambda response: response["learned"]["interval_seconds"],
+        Request("POST", paths.join(paths.SCHEDULER, "policy", "mode"), {"mode": "off"}),
+        paths.SCHEDULER,
+        _policy_interval,
         values=4,
     ),
 }
 ACTIONS: Final = {
-    "activate": Request("POST", "/v1/scheduler/policy/mode", {"mode": "active"}),
-    "adopt": Request("POST", f"/v1/volumes/default/{NAME}/adopt?unknown_on={NODE}", {}),
-    "discard": Request("POST", f"/v1/volumes/default/{NAME}/remove", {}),
+    "activate": Request("POST", paths.join(paths.SCHEDULER, "policy", "mode"), {"mode": "active"}),
+    "adopt": Request("POST", paths.join(paths.VOLUMES, "default", NAME, "adopt", unknown_on=NODE), {}),
+    "discard": Request("POST", paths.join(paths.VOLUMES, "default", NAME, "remove"), {}),
 }
 """The steps that do not change the number in any register."""
 
@@ -197,26 +231,26 @@ class ResourceWorkload:
 
     async def _read(self, name: str) -> None:
         resource = RESOURCES[name]
-        phase, document = await self._send(Request("GET", resource.read_path))
-        if phase == "ok" or document.get("code", "").startswith("no-such-"):
-            try:
-                number = resource.number_in(document)
-            except (LookupError, TypeError):
-                number = REMOVED
-            self.histories[name].append(Operation("read", number))
+        phase, response = await self._send(Request("GET", resource.read_path))
+        if response is None:
+            return
+        if phase == "ok":
+            self.histories[name].append(Operation("read", resource.number_in(response)))
+        elif response.error_code.startswith("no-such-"):
+            self.histories[name].append(Operation("read", REMOVED))
 
-    async def _send(self, request: Request) -> tuple[str, Any]:
-        """Return the phase (`ok`, `fail` or `info`) and the response."""
+    async def _send(self, request: Request) -> tuple[str, ApiResponse | None]:
+        """Return the phase (`ok`, `fail` or `info`) and the response, if there was one."""
         replica = self._api.replicas[next(self._turns) % len(self._api.replicas)]
         try:
             response = await self._api.request(
                 replica, request.path, body=request.body, timeout_s=TIMEOUT_S, method=request.method
             )
         except NotSent:
-            return "fail", {}
+            return "fail", None
         except NoResponse:
-            return "info", {}
+            return "info", None
         if response.status in (200, 201):
-            return "ok", response.document
+            return "ok", response
         assert response.status != 400, f"{request} is invalid: {response.document}"
-        return "fail" if response.document.get("outcome") == "not-done" else "info", response.document
+        return response.error_phase, response

@@ -7,11 +7,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
+from chaos.backends import paths
 from chaos.backends.protocols import Api, Emitter, NoResponse, NotSent
 from chaos.fuzz.plan import Transaction
 from chaos.fuzz.workloads.clients import RETRY_S
 from chaos.fuzz.workloads.generator import CLIENT_TIMEOUT_MS
 from chaos.history.recorder import Complete, Recorder
+from scheduler.model.responses.jobs import AtomicResponse, JobWriteResponse
 
 ATTEMPTS_MAX: Final = 3
 TIMEOUT_S: Final = CLIENT_TIMEOUT_MS / 1000
@@ -59,7 +61,7 @@ class TransactionWorkload:
 
     async def _read(self, job: str, at_us: int, replica: int) -> None:
         with suppress(NotSent, NoResponse):
-            path = f"/v1/jobs/default/{job}/version?at_us={at_us}"
+            path = paths.join(paths.JOBS, "default", job, "version", at_us=at_us)
             await self._api.request(self._replica(replica), path, body=None, timeout_s=TIMEOUT_S)
 
     async def _submit(self, transaction: Transaction, expected: dict[str, int], replica: int) -> str:
@@ -73,28 +75,28 @@ class TransactionWorkload:
             value: dict[str, Any] = {"expected": expected[name]} if name in expected else {}
             complete[name] = recorder.invoke(request, "submit", key, atomic=list(keys.values()), **value)
         jobs = [{"job": _job(name, request), "expected_version": expected.get(name, -1)} for name in keys]
-        phase, document = await self._send(replica, {"jobs": jobs, "request_id": request})
-        results = {result["job"]: result for result in document.get("jobs", ())}
+        phase, results, code = await self._send(replica, {"jobs": jobs, "request_id": request})
         for name, key in keys.items():
-            value = {field: results[key][field] for field in ("index", "version", "timestamp_us") if key in results}
-            complete[name](phase, value, document.get("code", ""))
-            if key in results:
-                self._versions[name] = results[key]["version"]
+            value = {}
+            if result := results.get(key):
+                value = {"index": result.index, "version": result.version, "timestamp_us": result.timestamp_us}
+                self._versions[name] = result.version
+            complete[name](phase, value, code)
         return phase
 
-    async def _send(self, replica: int, body: dict[str, Any]) -> tuple[str, dict[str, Any]]:
+    async def _send(self, replica: int, body: dict[str, Any]) -> tuple[str, dict[str, JobWriteResponse], str]:
+        """Return the phase, the result for each job by its ID, and the error code."""
         try:
             response = await self._api.request(
-                self._replica(replica), "/v1/jobs/atomic", body=body, timeout_s=TIMEOUT_S
+                self._replica(replica), paths.join(paths.JOBS, "atomic"), body=body, timeout_s=TIMEOUT_S
             )
         except NotSent:
-            return "fail", {"code": "unreachable"}
+            return "fail", {}, "unreachable"
         except NoResponse as error:
-            return "info", {"code": error.code}
-        document = response.document if isinstance(response.document, dict) else {}
-        if "jobs" in document:
-            return "ok", document
-        return ("fail" if document.get("outcome") == "not-done" else "info"), document
+            return "info", {}, error.code
+        if response.status in (200, 201):
+            return "ok", {result.job: result for result in response.decode(AtomicResponse).jobs}, ""
+        return response.error_phase, {}, response.error_code
 
 
 def _job(name: str, request: str) -> dict[str, Any]:

@@ -11,6 +11,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
+from chaos.backends import paths
 from chaos.fuzz.plan import Watch
 from chaos.fuzz.report import Failure
 from chaos.trace.events import Trace
@@ -60,7 +61,7 @@ class EventWatcher:
             await asyncio.sleep(RECONNECT_S)
 
     async def _read(self, replica: str) -> None:
-        chunks = self._open_stream(replica, f"/v1/events?since={self.ranges[-1].until}")
+        chunks = self._open_stream(replica, paths.join(paths.EVENTS, since=self.ranges[-1].until))
         while True:
             async with asyncio.timeout(IDLE_TIMEOUT_S):
                 chunk = await anext(chunks, b"")

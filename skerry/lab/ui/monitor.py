@@ -24,6 +24,7 @@ from chaos.scenario.cluster_status import StatusReader
 from cluster.errors import OutcomeUnknown, SkerryError
 from cluster.faults.effects import LinkEffect
 from cluster.sharding import SPACE, position, ring_of
+from scheduler.model.responses.status import StatusResponse
 from scheduler.replication.health import UNREACHABLE
 from skerry.errors import ApiError, Unreachable
 
@@ -162,7 +163,12 @@ class Monitor(StatusReader):
     def _current_views(self) -> dict[str, Document]:
         return {id: view for id, view in self._live_views().items() if self._age_s(id) < CURRENT_S}
 
-    async def status(self) -> Document | None:
+    async def status(self) -> StatusResponse | None:
+        """Return `best_view` as a struct."""
+        view = await self.best_view()
+        return None if view is None else ApiResponse(200, view).decode(StatusResponse)
+
+    async def best_view(self) -> Document | None:
         """Return the best view of a replica that responds."""
         await self._refresh(WAIT_S)
         views = self._current_views() or self._live_views()
@@ -270,7 +276,7 @@ class Monitor(StatusReader):
             OutcomeUnknown: A write was sent, but not answered.
             ApiError: The replica rejected the request.
         """
-        best = await self.status()
+        best = await self.best_view()
         if best is None:
             raise Unreachable("no replica responds", hint="heal the cluster, or check that it is running")
         replica, timeout_s = best["answered_by"], READ_TIMEOUT_S if body is None else WRITE_TIMEOUT_S

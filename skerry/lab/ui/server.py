@@ -304,7 +304,7 @@ class Dashboard(_Pages):
 
     async def _ring(self, _: web.Request) -> Any:
         status = await self._monitor.status()
-        return ring_document(tuple(status["shard_owners"]) if status else ())
+        return ring_document(status.shard_owners if status else ())
 
     def _read(self, template: str) -> Callable[[web.Request], Awaitable[Any]]:
         """Return a handler that forwards a read. Stale reads work without a quorum and cost Raft nothing."""

@@ -18,6 +18,7 @@ from chaos.scenario.results import RunResult, write_result
 from cluster.faults.effects import LinkEffect
 from scheduler.model.features.autoscaling import AutoscalingStatus, Decision, ForecastStatus, MetricStatus, Point
 from scheduler.model.networking.routes import Backend, Match, RouteSpec
+from scheduler.model.responses.status import StatusResponse
 from skerry.lab.dev.control import DevCluster
 from skerry.lab.ui.access import login_token
 from skerry.lab.ui.server import Dashboard
@@ -25,6 +26,7 @@ from testbed.browser import PageLog, chromium, load, press, shows, tab, type_key
 from testbed.clusters.isolated_cluster import isolated_cluster
 from tests.support.clusters.large_cluster import get, large_replica
 from tests.support.dashboard import TOKEN, FakeCluster, dashboard
+from tests.support.fakes.responses import document_of
 
 pytestmark = pytest.mark.browser
 
@@ -342,7 +344,8 @@ class LargeCluster(FakeCluster):
         response = await get(self.replica, path)
         self.largest_bytes, document = max(self.largest_bytes, len(response.body)), json.loads(response.body)
         if path.startswith("/v1/status"):
-            document = self.views[replica] | {key: document[key] for key in ("nodes", "node_counts", "next_token")}
+            view = document_of(StatusResponse, **self.views[replica])
+            document = view | {key: document[key] for key in ("nodes", "node_counts", "next_token")}
         return ApiResponse(response.status, document)
 
 

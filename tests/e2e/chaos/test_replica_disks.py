@@ -95,12 +95,13 @@ class Lab:
         """Return the acknowledged jobs that any of the replicas does not list."""
         lost = set()
         for replica in self._api.replicas:
-            listed = await eventually(lambda replica=replica: self.status.get_all("jobs", replica=replica))
-            lost |= self.acknowledged - {job["job"] for job in listed["jobs"]}
+            listed = await eventually(lambda replica=replica: self.status.jobs(replica))
+            lost |= self.acknowledged - {job.job for job in listed}
         return lost
 
     async def has_three_voters(self) -> bool:
-        return (await self.status.status() or {}).get("survives") == 1 and await self.status.converged("n1")
+        status = await self.status.status()
+        return status is not None and status.survives == 1 and await self.status.converged("n1")
 
 
 @contextlib.asynccontextmanager

@@ -38,6 +38,8 @@ from chaos.sim.world import ProcessHost, SimHost, World
 from chaos.trace.coverage import COVERAGE_POINTS
 from chaos.trace.events import trace_of
 from cluster.faults.effects import LinkEffect, NodeAction, Pair
+from scheduler.model.responses.members import MemberList
+from scheduler.model.responses.nodes import NodeList
 from testbed.polling import eventually
 from tests.support.faults.network_effects import LINK_EFFECTS, MEASUREMENTS, measure, network_faults
 from tests.support.faults.probes import PORT, REPLICAS, FixedRoles, ProbedNetwork, scheduled
@@ -271,9 +273,9 @@ async def capacity_changes(lab: Lab) -> None:
     async with lab.fault(f"{ON_AGENT}; cpu = 1234"):
         await eventually(lambda: "agent" not in lab.running_parts(), "the agent to stop")
     await lab.recovers()
-    nodes = await lab.status.get("/v1/nodes")
+    nodes = await lab.status.get("/v1/nodes", NodeList)
     assert nodes is not None
-    assert nodes["nodes"][0]["capacity"]["cpu_millicores"] == 1234
+    assert nodes.nodes[0].capacity["cpu_millicores"] == 1234
 
 
 async def power_fails(lab: Lab, *, everywhere: bool) -> None:
@@ -401,9 +403,9 @@ async def leader_is_isolated_in_a_transfer(lab: Lab) -> None:
 async def member_joins_and_leaves(lab: Lab) -> None:
     async def members() -> tuple[int, int]:
         await asyncio.sleep(5)
-        listed = await lab.status.get("/v1/members")
+        listed = await lab.status.get("/v1/members", MemberList)
         assert listed is not None
-        return len(listed["members"]), len(lab.cluster.views([lab.cluster.leader() or ""])[0].voters)
+        return len(listed.members), len(lab.cluster.views([lab.cluster.leader() or ""])[0].voters)
 
     for role, voters in (("voter", 4), ("learner", 3)):
         async with lab.fault(f'role = "{role}"'):

@@ -20,7 +20,9 @@ from chaos.faults.steps import ScheduledFault
 from chaos.scenario.cluster_status import StatusReader
 from chaos.scenario.schema import fault_schedule, parse_scenario
 from cluster.faults.effects import Pair
+from scheduler.model.responses.status import ReadinessResponse, StatusResponse
 from testbed.polling import eventually
+from tests.support.fakes.responses import document_of
 from tests.support.traces.emits import validate
 
 REPLICAS = ("n1", "n2", "n3", "n4", "n5")
@@ -68,7 +70,7 @@ class FixedRoles:
     async def request(self, replica: str, path: str, *, body: Any = None, timeout_s: float) -> ApiResponse:
         rows = [{"id": name, "role": "leader" if name == "n1" else "follower"} for name in REPLICAS]
         status = {"available": True, "leader": "n1", "term": 1, "replicas": rows, "nodes": [{"id": AGENT}]}
-        return ApiResponse(200, status)
+        return ApiResponse(200, document_of(ReadinessResponse if path == "/readyz" else StatusResponse, **status))
 
 
 class _End(asyncio.Protocol):

@@ -16,7 +16,9 @@ from chaos.sim.cluster import SimApi
 from chaos.sim.scenarios import run_scenario
 from chaos.trace.attempts import attempts
 from chaos.trace.reader import read_trace
+from scheduler.model.responses.jobs import JobWriteResponse
 from skerry.cli import main
+from tests.support.fakes.responses import document_of
 
 SPLIT = 'fault = "partition", groups = ["replica:n1", "replica:n2", "replica:n3"]'
 KILL_ALL = 'fault = "kill", target = "replicas"'
@@ -42,7 +44,7 @@ def run(tmp_path_factory):
 
 async def lose_a_write(api, replica, path, *, body=None, timeout_s):
     if path == "/v1/jobs" and body and body["request_id"].endswith(".n1.3"):
-        return ApiResponse(200, {"index": 2, "version": 1})
+        return ApiResponse(200, document_of(JobWriteResponse, index=2, version=1))
     return await REAL_ASK(api, replica, path, body=body, timeout_s=timeout_s)
 
 

@@ -6,12 +6,15 @@ import msgspec
 import pytest
 
 from chaos.backends.protocols import ApiResponse, NoResponse, NotSent
+from chaos.errors import ResponseInvalid
 from chaos.fuzz.workloads.clients import Clients, classify_response, request_of
 from chaos.fuzz.workloads.generator import Call
+from scheduler.model.responses.jobs import JobList, JobWriteResponse
+from tests.support.fakes.responses import document_of
 from tests.support.traces.emits import validate
 from tests.support.virtual_loop import run_virtually
 
-OK = ApiResponse(201, {"index": 7, "version": 1})
+OK = ApiResponse(201, document_of(JobWriteResponse, index=7, version=1))
 SUBMIT = Call(10, "submit", "j1", "j1.1", "n2", {"name": "j1"})
 
 
@@ -102,9 +105,9 @@ def test_list_call_reads_one_job_from_the_listing():
     call = msgspec.structs.replace(SUBMIT, kind="list")
     listed = {"jobs": [{"job": "team/j1", "version": 4}, {"job": "default/j1", "version": 2}]}
     assert request_of(call) == ("/v1/jobs", None)
-    assert classify_response(call, 200, listed) == ("ok", {"version": 2}, "")
-    assert classify_response(call, 200, {"jobs": []}) == ("ok", {"version": 0}, "")
-    assert classify_response(call, 503, {"code": "no-quorum"}) == ("fail", {}, "no-quorum")
+    assert classify_response(call, ApiResponse(200, document_of(JobList, **listed))) == ("ok", {"version": 2}, "")
+    assert classify_response(call, ApiResponse(200, document_of(JobList))) == ("ok", {"version": 0}, "")
+    assert classify_response(call, ApiResponse(503, {"code": "no-quorum"})) == ("fail", {}, "no-quorum")
 
 
 def test_unknown_outcome_can_be_resolved_later():
@@ -149,7 +152,7 @@ def test_a_doubled_call_is_made_twice_under_one_id():
     ],
 )
 def test_response_classification(kind, status, document, phase):
-    assert classify_response(Call(0, kind, "j1", "j1.1", "n1"), status, document)[0] == phase
+    assert classify_response(Call(0, kind, "j1", "j1.1", "n1"), ApiResponse(status, document))[0] == phase
 
 
 def test_taints_and_their_removal_name_the_same_taint():
@@ -157,3 +160,9 @@ def test_taints_and_their_removal_name_the_same_taint():
     _, removed = request_of(Call(0, "untaint", "a1", "op", "n1"))
     assert path == "/v1/nodes/a1/taints"
     assert put["put"][0]["key"] == removed["remove"][0]["key"]
+
+
+@pytest.mark.parametrize("kind", ["submit", "read", "list"])
+def test_response_without_its_fields_is_not_a_success(kind):
+    with pytest.raises(ResponseInvalid):
+        classify_response(Call(0, kind, "j1", "j1.1", "n1"), ApiResponse(200, {}))

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from types import SimpleNamespace
 
 import pytest
 
+from chaos.backends.protocols import ApiResponse
 from chaos.errors import ScenarioInvalid
 from chaos.scenario.http_load import HttpLoadGenerator
 from chaos.scenario.schema import fault_schedule, load_scenario
+from scheduler.model.responses.jobs import JobDetail
+from tests.support.fakes.responses import document_of
 from tests.support.virtual_loop import run_virtually
 
 
@@ -26,7 +28,7 @@ class Cluster:
         return "" if path == "/crash" or float(path.rpartition("/")[2]) > self._delay_s else "status 404"
 
     async def request(self, replica, path, timeout_s):
-        return SimpleNamespace(status=200, document=self._job)
+        return ApiResponse(200, document_of(JobDetail, **self._job))
 
 
 @pytest.mark.parametrize(

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
+from chaos.backends.protocols import ApiResponse
 from chaos.scenario.load import LoadGenerator
 from chaos.scenario.schema import parse_scenario
 from scheduler.api.common import WRITE_S
+from scheduler.model.responses.jobs import JobWriteResponse
+from tests.support.fakes.responses import document_of
 from tests.support.virtual_loop import run_virtually
 
 
@@ -22,12 +24,12 @@ class SlowReplica:
         self.requests: list[tuple[str, str]] = []
         self.has_request = asyncio.Event()
 
-    async def request(self, replica: str, path: str, *, body: dict[str, Any], timeout_s: float) -> SimpleNamespace:
+    async def request(self, replica: str, path: str, *, body: dict[str, Any], timeout_s: float) -> ApiResponse:
         self.requests.append((path.rpartition("/")[2], body["request_id"]))
         if not self.has_request.is_set():
             self.has_request.set()
             await asyncio.Event().wait()
-        return SimpleNamespace(status=200, document={"index": len(self.requests)})
+        return ApiResponse(200, document_of(JobWriteResponse, index=len(self.requests)))
 
 
 def test_submission_in_flight_is_completed_before_its_job_is_stopped() -> None:

@@ -6,6 +6,8 @@ import pytest
 
 from chaos.backends.protocols import ApiResponse, NotSent
 from chaos.scenario.purge import purge_jobs
+from scheduler.model.responses.jobs import JobList
+from tests.support.fakes.responses import document_of
 from tests.support.virtual_loop import run_virtually
 
 
@@ -22,7 +24,7 @@ class Replicas:
         if replica == "n1":
             raise NotSent("unreachable")
         if body is None:
-            return ApiResponse(200, {"jobs": [{"job": job} for job in self.jobs]})
+            return ApiResponse(200, document_of(JobList, jobs=[{"job": job} for job in self.jobs]))
         if self.refusals:
             return self.refusals.pop()
         self.jobs.remove(path.removeprefix("/v1/jobs/").removesuffix("/purge"))

@@ -43,6 +43,12 @@ from chaos.verdict.stalls import now_s
 from chaos.view.junit import write_run_junit
 from cluster.faults.effects import LinkEffect
 from cluster.telemetry.trace import file_tracer
+from scheduler.model.responses.jobs import JobDetail, JobList, JobWriteResponse
+from scheduler.model.responses.logs import LogPage
+from scheduler.model.responses.nodes import NodeList
+from scheduler.model.responses.status import ReadinessResponse, StatusResponse
+from scheduler.model.responses.volumes import VolumeList
+from tests.support.fakes.responses import document_of
 from tests.support.virtual_loop import run_virtually
 
 IDS = ("c1/db.0", "c1/db.1")
@@ -84,15 +90,19 @@ class Cluster:
     async def request(self, replica, path, *, body=None, timeout_s, method=""):
         if method:
             self.writes.append(path)
-        allocation = {"node": "a1", "ready": True, "attempt": 0, "epoch": 1, "waiting": False, "previous": []}
-        allocation |= {"state": "running", "exit": None, "placed_ms": 0}
-        document = {"available": True, "leader": "n1", "term": 1, "nodes": [{"id": "a1"}], "jobs": []}
-        document |= {"allocations": [allocation | {"id": id} for id in IDS]}
-        document |= {"volumes": [{"name": "data", "node": "a1", "state": "ready"}]}
-        document |= {"state": "running", "counts": {"waiting": 0, "backing_off": 0}}
-        lines = self.log[int(path.partition("cursor=")[2] or 0) :]
-        document |= {"lines": lines, "cursor": str(len(self.log)), "current": True, "ended": False, "errors": {}}
-        return ApiResponse(200, document | {"replicas": 2 if "/jobs/" in path else []})
+        return ApiResponse(200, self.read(path) if body is None else document_of(JobWriteResponse))
+
+    def read(self, path):
+        if path.startswith("/v1/jobs/"):
+            allocations = [{"id": id, "node": "a1", "ready": True, "epoch": 1, "state": "running"} for id in IDS]
+            return document_of(JobDetail, state="running", replicas=2, allocations=allocations)
+        if path.startswith("/v1/logs/"):
+            lines = self.log[int(path.partition("cursor=")[2] or 0) :]
+            return document_of(LogPage, lines=lines, cursor=str(len(self.log)), current=True)
+        if path.startswith("/v1/volumes"):
+            return document_of(VolumeList, volumes=[{"name": "data", "node": "a1", "state": "ready"}])
+        returns = {"/v1/jobs": JobList, "/v1/nodes": NodeList, "/readyz": ReadinessResponse}.get(path, StatusResponse)
+        return document_of(returns, available=True, leader="n1", term=1, nodes=[{"id": "a1"}])
 
     async def faults(self):
         return []
@@ -555,6 +565,17 @@ def test_cancelled_run_removes_the_system(run, moment):
     cluster.hook = lambda *_: cancel() if moment == "fault" and cluster.killed else None
     with pytest.raises(asyncio.CancelledError):
         run(cluster, PROGRAM, KILL)
+
+
+@pytest.mark.parametrize("prefix", ["/v1/jobs/", "/v1/logs/"])
+def test_response_that_does_not_decode_makes_the_run_inconclusive(run, prefix):
+    class Garbling(Cluster):
+        def read(self, path):
+            return {} if self.is_healed and path.startswith(prefix) else super().read(path)
+
+    result = run(Garbling(), SET, KILL)
+    assert result.verdict == "unknown"
+    assert "response is not a valid" in " ".join(result.reasons)
 
 
 def test_check_command_does_not_replace_the_model(run):
@@ -1229,8 +1250,9 @@ def test_member_is_not_blamed_if_its_node_stopped_it_or_lost_its_files(run, stat
     class Down(Cluster):
         async def request(self, replica, path, **options):
             response = await super().request(replica, path, **options)
-            if self.is_healed:
+            if self.is_healed and "allocations" in response.document:
                 response.document["allocations"][1] |= {"ready": False, "state": state}
+            if self.is_healed and "volumes" in response.document:
                 response.document["volumes"][0] |= {"state": volume}
             return response
 
@@ -1335,7 +1357,8 @@ def test_only_a_compose_service_recovers_before_its_next_regular_probe(run, tmp_
     class StaysUnready(Cluster):
         async def request(self, *arguments, **options):
             response = await super().request(*arguments, **options)
-            response.document["allocations"][1]["ready"] = not self.is_healed
+            if "allocations" in response.document:
+                response.document["allocations"][1]["ready"] = not self.is_healed
             return response
 
     (tmp_path / "db.yaml").write_text(f"name: db\nreplicas: 2\ncommand: [db]\n{fields}")

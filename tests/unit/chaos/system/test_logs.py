@@ -6,18 +6,24 @@ from urllib.parse import parse_qsl
 
 import pytest
 
+from chaos.backends.protocols import ApiResponse
+from chaos.scenario.cluster_status import StatusReader
 from chaos.system import logs
+from tests.support.fakes.responses import document_of
 from tests.support.virtual_loop import run_virtually
 
 
-class Cluster:
+class Cluster(StatusReader):
     """Each line's text is its time."""
 
     def __init__(self, *attempts):
         self.attempts = list(attempts)
         self.trimmed_before = self.hanging_epoch = self.previous_run = None
 
-    async def get(self, path):
+    async def get(self, path, returns):
+        return ApiResponse(200, document_of(returns, **await self.fields(path))).decode(returns)
+
+    async def fields(self, path):
         if path.startswith("/v1/jobs"):
             common = {"id": "run/db.0", "node": "a1", "exit": None}
             common["containers"] = [{"name": "main", "restarts": int(bool(self.previous_run))}]
@@ -32,7 +38,9 @@ class Cluster:
         if epoch == self.hanging_epoch:
             await asyncio.Event().wait()
         times = (self.attempts[epoch - 1] if epoch else self.previous_run)[start : start + 50]
-        lines = [{"stream": "stdout", "text": str(at), "t": at, "skipped": at == self.trimmed_before} for at in times]
+        lines = [
+            {"stream": "stdout", "text": str(at), "t": at, "skipped": int(at == self.trimmed_before)} for at in times
+        ]
         ended = not lines and epoch < len(self.attempts)
         return {"lines": lines, "cursor": str(start + len(lines)), "current": not lines, "ended": ended, "errors": {}}
 
@@ -86,8 +94,8 @@ def test_lines_that_cannot_be_read_are_marked(attempts, trouble, expected):
 
 def test_recent_line_of_one_stream_does_not_hide_the_unread_lines_of_the_other(monkeypatch):
     class Flooding(Cluster):
-        async def get(self, path):
-            response = await super().get(path)
+        async def fields(self, path):
+            response = await super().fields(path)
             response.get("lines", []).append({"stream": "stderr", "text": "900", "t": 900})
             return response
 
