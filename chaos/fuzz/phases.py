@@ -19,6 +19,7 @@ from chaos.fuzz.faults import step_on
 from chaos.fuzz.oracles import convergence
 from chaos.fuzz.oracles.affinity import affinity_model
 from chaos.fuzz.oracles.catalogs import CatalogOracle
+from chaos.fuzz.oracles.placement import check_placement
 from chaos.fuzz.oracles.progress import check_progress
 from chaos.fuzz.oracles.restarts import check_restarts
 from chaos.fuzz.oracles.revisions import Settled
@@ -219,7 +220,7 @@ class Phases:
             lambda: convergence.check_sessions([*views, *cluster.views(left)], agents),
             lambda: convergence.check_acknowledged_writes(state, self._clients.acknowledged, self._clients.job_files()),
             lambda: convergence.check_no_transient_attempts(state, agents),
-            lambda: convergence.check_placement(state, agents, cluster.wall_ms(), self._affinity),
+            lambda: check_placement(state, agents, cluster.wall_ms(), self._affinity),
             lambda: convergence.check_lost_nodes(state),
             lambda: convergence.check_replicas_equal(views),
         ]

@@ -6,7 +6,7 @@ The rules are reimplemented here from the job files, independently of the schedu
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from msgspec import Struct
@@ -43,29 +43,38 @@ class AffinityModel(Struct, frozen=True):
 
     def violation(self, job: str, node: str, placed: Sequence[Placement]) -> str:
         """Return the rule that one more allocation of `job` on `node` would violate, or "" if there is none."""
-        return next(self._violations(job, node, placed), "")
-
-    def _violations(self, job: str, node: str, placed: Sequence[Placement]) -> Iterator[str]:
         if not self._has_node_affinity(job, node):
-            yield "the node does not match its node affinity"
-            return
+            return "the node does not match its node affinity"
+        if problem := self.anti_affinity_violation(job, node, placed):
+            return problem
+        if not self._has_pod_affinity(job, node, placed):
+            return "no allocation there satisfies its pod affinity"
+        for rule in self.files.get(job, {}).get("topologySpreadConstraints", ()):
+            if rule["whenUnsatisfiable"] == HARD:
+                skew = self._skew(rule, job, node, placed)
+                if skew > rule["maxSkew"]:
+                    return f"its skew over {rule['topologyKey']} would be {skew}"
+        return ""
+
+    def anti_affinity_violation(self, job: str, node: str, placed: Sequence[Placement]) -> str:
+        """Like `violation`, for anti-affinity alone. The terms of the placed jobs count as well as the job's own."""
         for term in self._terms(job, "podAntiAffinity"):
             for other, place in placed:
                 if self._selects(term, job, other) and self._same_domain(term, node, place):
-                    yield f"it has anti-affinity to {other} on {place}"
+                    return f"it has anti-affinity to {other} on {place}"
         for other, place in placed:
             for term in self._terms(other, "podAntiAffinity"):
                 if self._selects(term, other, job) and self._same_domain(term, node, place):
-                    yield f"{other} on {place} has anti-affinity to it"
-        if near := self._terms(job, "podAffinity"):
-            selected = [place for other, place in placed if all(self._selects(term, job, other) for term in near)]
-            is_first = not selected and all(self._selects(term, job, job) for term in near)
-            satisfied = (any(self._same_domain(term, node, place) for place in selected) for term in near)
-            if not is_first and not all(satisfied):
-                yield "no allocation there satisfies its pod affinity"
-        for rule in self.files.get(job, {}).get("topologySpreadConstraints", ()):
-            if rule["whenUnsatisfiable"] == HARD and (skew := self._skew(rule, job, node, placed)) > rule["maxSkew"]:
-                yield f"its skew over {rule['topologyKey']} would be {skew}"
+                    return f"{other} on {place} has anti-affinity to it"
+        return ""
+
+    def _has_pod_affinity(self, job: str, node: str, placed: Sequence[Placement]) -> bool:
+        terms = self._terms(job, "podAffinity")
+        peer_nodes = [place for other, place in placed if all(self._selects(term, job, other) for term in terms)]
+        if not peer_nodes:
+            # The first allocation of a job that selects itself may go anywhere, or the job could never start.
+            return all(self._selects(term, job, job) for term in terms)
+        return all(any(self._same_domain(term, node, place) for place in peer_nodes) for term in terms)
 
     def _skew(self, rule: Mapping[str, Any], job: str, node: str, placed: Sequence[Placement]) -> int:
         """Return the skew after placing `job` on `node`. With fewer than `minDomains` domains, the minimum is 0."""

@@ -11,26 +11,19 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from math import inf
 from typing import Any, Final, Protocol
 
-from msgspec import UNSET
-
-from chaos.fuzz.oracles.affinity import NO_AFFINITY, AffinityModel
 from chaos.fuzz.workloads.generator import EXCLUSIVE_LABELS, NEVER_READY, PASSWORD, Call, plan_name, qualified_name
 from chaos.fuzz.workloads.job_fields import LABELS
 from chaos.sim.os.kernel import Workload
 from chaos.sim.profile import EVICTING_TAINT, SPECIAL_TAINT, NodeProfile
 from scheduler.fsm import FSM
-from scheduler.model.containers.task import has_local_volumes
 from scheduler.model.migration import BatchState
 from scheduler.model.provisional import is_provisional
 from scheduler.model.resources import capacity_fields
 from scheduler.model.types import NO_CRON, OUT_OF_SERVICE, AllocationState, NodeState, RestartPolicy, format_taint
-from scheduler.state.estimates import NEVER
-from scheduler.state.holds import HoldKind, respected_by
 from scheduler.state.moves import LIVE_DRAIN
 from scheduler.state.snapshot import restore_store
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord
-from scheduler.state.tables.nodes import Registration
 from scheduler.state.tables.volumes import claims_of
 
 AttemptKey = tuple[str, int]
@@ -178,130 +171,6 @@ def _can_finish(file: Mapping[str, Any]) -> bool:
     return "schedule" not in file and not always_restarts
 
 
-def check_placement(state: FSM, reachable: Collection[str], now_ms: int, affinity: AffinityModel = NO_AFFINITY) -> str:
-    """Check that no allocation or gang is pending although reachable nodes could run it.
-
-    Capacity that could be freed by preemption counts as available.
-    """
-    store = state.store
-    placed = [
-        (store.job_of(row).id, node) for node, slot in store.nodes.slot_of.items() for row in store.nodes.rows[slot]
-    ]
-    for record in state.store.jobs:
-        for node in sorted(reachable) if record.is_system and not record.stopped else ():
-            entry = state.registration(node)
-            if entry and store.nodes.slot_of[node] not in record.ordinal_on and _fits(state, record, entry, node):
-                return f"the system job {record.id} has no allocation for {node}"
-        if record.stopped or not len(record.pending):
-            continue
-        due = record.pending.next_due_ms()
-        if not record.pending.ready_count() and (due is None or due > now_ms):
-            continue  # all its pending allocations are in backoff
-        needed = len(record.pending) if record.spec.gang else 1
-        held = store.restart_holds.quota_held_against(record, next(iter(record.pending.ready()), NONE))
-        if state.store.namespaces.shortfalls(record.namespace, record.usage, needed, held=held):
-            continue
-        entries = {node: state.registration(node) for node in sorted(reachable)}
-        feasible: list[str] = []
-        for node, entry in entries.items():
-            members = [(record.id, other) for other in feasible] if record.spec.gang else []
-            fits = entry is not None and _fits(state, record, entry, node)
-            if fits and not affinity.violation(record.id, node, placed + members):
-                feasible.append(node)
-        if len(feasible) >= needed:
-            return f"{record.id} is pending, but fits on {', '.join(feasible)}"
-    return ""
-
-
-def _fits(state: FSM, record: JobRecord, entry: Registration, node: str) -> bool:
-    """Return whether a node could run one more allocation of a job, according to the documented rules."""
-    if not entry.is_schedulable:
-        return False
-    if record.spec.pool not in (entry.pool, "all"):
-        return False
-    ordinal = record.ordinal_on.get(state.store.nodes.slot_of[node])
-    if ordinal is not None and ordinal not in record.pending.ready():
-        return False
-    if has_local_volumes(record.spec.workload.task) and all(
-        state.store.volumes.rule(claims_of(record.spec.workload, ordinal)).objection(node)
-        for ordinal in record.pending.ready()
-    ):
-        return False
-    labels = entry.all_labels()
-    if any(labels.get(key) != value for key, value in record.spec.node_selector):
-        return False
-    for taint in entry.all_taints():
-        if taint.effect != "PreferNoSchedule" and not any(
-            (not toleration.key or toleration.key == taint.key)
-            and (toleration.operator == "Exists" or toleration.value == taint.value)
-            and toleration.effect in ("", taint.effect)
-            and toleration.seconds is UNSET
-            for toleration in record.spec.tolerations
-        ):
-            return False
-    slot, attempts = state.store.nodes.slot_of[node], state.store.attempts
-    if _is_held(state, record, slot) or slot in state.excluded_nodes(record):
-        return False
-    if record.needs_address and state.store.nodes.free_addresses(slot) == 0:  # no job preempts for an address
-        return False
-    used, devices = Counter[str](), Counter[int]()
-    if not _has_exclusive_cpus(state, record, slot):
-        return False
-    for row in _unpreemptible(state, record, slot):
-        if not set(record.ports).isdisjoint(attempts.ports.get(row, ())):
-            return False
-        used.update(capacity_fields(attempts.need(row)))
-        if (held := attempts.gpus.get(row)) is not None:
-            devices.update(dict.fromkeys(held.devices, held.thousandths))
-    have, gpu = capacity_fields(entry.capacity), record.spec.gpu_thousandths
-    free = sum(devices[device] + min(gpu, 1000) <= 1000 for device in range(entry.gpus.count))
-    offered = have | capacity_fields(state.store.nodes.offered(entry))
-    return 1000 * free >= gpu and all(
-        need <= have.get(name, 0) and used[name] + need <= offered.get(name, 0)
-        for name, need in capacity_fields(record.need).items()
-    )
-
-
-def _is_held(state: FSM, record: JobRecord, slot: int) -> bool:
-    """Return whether a hold may keep the job off a node for long. A nomination ends when its victims have exited."""
-    holds = state.store.holds
-    for reservation in holds.reservations():
-        is_binding = reservation.job is not record and reservation.job.spec.priority >= record.spec.priority
-        if is_binding and any(hold.slot == slot for hold in reservation.holds):
-            return True
-    if holds.bookings_on(slot, NEVER, holds.outranking(record)):
-        return True
-    restarts, ordinal = state.store.restart_holds, next(iter(record.pending.ready()), NONE)
-    respected = [hold for on_node in restarts.active().values() for hold in respected_by(record, ordinal, on_node)]
-    if any(hold.slot == slot for hold in respected) or slot in restarts.repelled(record, respected):
-        return True
-    return any(hold.kind is HoldKind.GANG and job is not record for job, hold in holds.nominations_on(slot))
-
-
-def _has_exclusive_cpus(state: FSM, record: JobRecord, slot: int) -> bool:
-    """Return whether some set of NUMA nodes that the node's policy allows has the job's exclusive CPUs."""
-    cpus, count = state.store.nodes.entries[slot].cpus, record.spec.exclusive_cpus
-    if not cpus.cores or not count:
-        return True
-    held = {cpu for row in _unpreemptible(state, record, slot) for cpu in state.store.attempts.cpus.get(row, ())}
-    sizes = Counter(numa for numa, threads in cpus.cores for _ in threads)
-    free = Counter(numa for numa, threads in cpus.cores for cpu in threads if cpu not in held)
-    fewest = next((n for n in range(1, len(sizes)) if sum(size for _, size in sizes.most_common(n)) >= count), None)
-    span = {"single-numa-node": 1, "restricted": fewest}.get(cpus.policy)
-    return sum(left for _, left in free.most_common(span)) >= count
-
-
-def _unpreemptible(state: FSM, record: JobRecord, slot: int) -> list[int]:
-    """Return the attempts on a node that this job cannot preempt."""
-    store, staying = state.store, list[int]()
-    for row in sorted(store.nodes.rows[slot]):
-        other = store.job_of(row)
-        important = other.spec.priority >= record.spec.priority or record.spec.preemption == "Never"
-        if important or record.spec.gang or other.spec.available_min:
-            staying.append(row)
-    return staying
-
-
 def check_processes(state: FSM, processes: Mapping[str, Collection[AttemptKey]]) -> str:
     """Check that every process belongs to a live attempt on its node, and every running attempt has a process.
 
@@ -443,7 +312,7 @@ def check_out_of_service(state: FSM) -> str:
 def check_lost_nodes(state: FSM) -> str:
     """Check that the `stop` and `replace` allocations on lost nodes were replaced or requeued.
 
-    `check_placement` relies on the scheduler's own queue, so it cannot see an allocation that never entered it.
+    `oracles.placement` relies on the scheduler's own queue, so it cannot see an allocation that never entered it.
     """
     store = state.store
     for node, slot in sorted(store.nodes.slot_of.items()):

@@ -10,6 +10,7 @@ from chaos.fuzz.oracles import convergence
 from chaos.fuzz.oracles.affinity import REQUIRED, AffinityModel, check_affinity
 from chaos.fuzz.oracles.catalogs import CatalogOracle
 from chaos.fuzz.oracles.clocks import check_cluster_time
+from chaos.fuzz.oracles.placement import check_placement
 from chaos.fuzz.workloads.generator import EXCLUSIVE_LABELS, Call
 from chaos.fuzz.workloads.job_fields import LABELS
 from chaos.fuzz.workloads.watch import EventRange, check_watch
@@ -30,6 +31,8 @@ from scheduler.model.types import (
     Toleration,
     UpdatePolicy,
 )
+from scheduler.state.holds import BookedNode, Hold, HoldKind, Holds, Reservation
+from scheduler.state.restart_holds import RestartHolds
 from tests.support.scheduler.scheduler_world import STOPPED, SchedulerWorld, job
 from tests.support.traces.builder import TraceBuilder
 
@@ -148,10 +151,10 @@ def test_finished_or_stopped_job_may_be_garbage_collected():
 def test_pending_allocation_that_fits_is_reported():
     world = SchedulerWorld("a1", cpu=250)
     world.submit(job("web", replicas=3))
-    assert "fits on" in convergence.check_placement(world.state, ["a1"], world.now_ms)
-    assert convergence.check_placement(world.state, [], world.now_ms) == "", "nobody can reach it"
+    assert "fits on" in check_placement(world.state, ["a1"], world.now_ms)
+    assert check_placement(world.state, [], world.now_ms) == "", "nobody can reach it"
     world.schedule()
-    assert convergence.check_placement(world.state, ["a1"], world.now_ms) == "", "two fit, the third is explained"
+    assert check_placement(world.state, ["a1"], world.now_ms) == "", "two fit, the third is explained"
 
 
 def test_preemptible_capacity_counts_unless_a_budget_protects_it():
@@ -160,10 +163,10 @@ def test_preemptible_capacity_counts_unless_a_budget_protects_it():
         world.submit(job("low", priority=-1, available_min=kept))
         world.schedule()
         world.submit(job("equal", priority=-1))
-        assert convergence.check_placement(world.state, ["a1"], world.now_ms) == ""
+        assert check_placement(world.state, ["a1"], world.now_ms) == ""
         world.submit(job("high", priority=5))
-        assert found in convergence.check_placement(world.state, ["a1"], world.now_ms)
-        assert bool(convergence.check_placement(world.state, ["a1"], world.now_ms)) == bool(found)
+        assert found in check_placement(world.state, ["a1"], world.now_ms)
+        assert bool(check_placement(world.state, ["a1"], world.now_ms)) == bool(found)
 
 
 def test_gpu_request_may_be_pending_while_gpus_are_in_use():
@@ -171,7 +174,7 @@ def test_gpu_request_may_be_pending_while_gpus_are_in_use():
     world.register("a1", gpus=Gpus(1, "x"))
     for name, asks, found in (("half", 500, True), ("whole", 1000, False), ("rest", 500, True), ("late", 500, False)):
         world.submit(job(name, gpu_thousandths=asks))
-        assert bool(convergence.check_placement(world.state, ["a1"], world.now_ms)) == found, name
+        assert bool(check_placement(world.state, ["a1"], world.now_ms)) == found, name
         world.schedule()
 
 
@@ -179,12 +182,12 @@ def test_cordons_selectors_and_taints_justify_pending_allocations():
     world = SchedulerWorld("a1")
     world.cordon("a1")
     world.submit(job("web"))
-    assert convergence.check_placement(world.state, ["a1"], world.now_ms) == ""
+    assert check_placement(world.state, ["a1"], world.now_ms) == ""
     world.cordon("a1", "ready")
-    assert convergence.check_placement(world.state, ["a1"], world.now_ms)
+    assert check_placement(world.state, ["a1"], world.now_ms)
     elsewhere = SchedulerWorld("a1")
     elsewhere.submit(job("web", node_selector=(("zone", "moon"),), tolerations=(Toleration("x", "Exists"),)))
-    assert convergence.check_placement(elsewhere.state, ["a1"], elsewhere.now_ms) == ""
+    assert check_placement(elsewhere.state, ["a1"], elsewhere.now_ms) == ""
 
 
 def running(world):
@@ -361,12 +364,66 @@ def test_processes_must_satisfy_their_node_constraints(file, wrong):
     assert bool(found) == bool(wrong)
 
 
+def check_after_scheduling(world):
+    world.schedule()
+    return check_placement(world.state, ["a1"], world.now_ms)
+
+
+def test_restart_hold_justifies_a_pending_allocation_only_until_the_restart(monkeypatch):
+    world = SchedulerWorld("a1", cpu=200)
+    world.submit(job("db"))
+    world.schedule()
+    world.runs("default/db.0")
+    world.ends("default/db.0")
+    world.submit(job("web", replicas=2))
+    assert check_after_scheduling(world) == ""
+    assert len(world.state.store.jobs.get("default/web").pending) == 1
+
+    world = SchedulerWorld("a1", cpu=200)
+    world.submit(job("db"))
+    world.schedule()
+    store = world.state.store
+    store.holds.keep_for_restart(store.jobs.get("default/db"), 0, store.nodes.slot_of["a1"])
+    monkeypatch.setattr(RestartHolds, "is_awaited", lambda *_: True)  # the bug: a placed allocation keeps its hold
+    world.submit(job("web"))
+    assert "default/web is pending" in check_after_scheduling(world)
+
+
+@pytest.mark.parametrize(("versions_behind", "is_reported"), [(0, False), (1, True)])
+def test_outdated_reservation_does_not_excuse_itself(monkeypatch, versions_behind, is_reported):
+    monkeypatch.setattr(Holds, "_is_current", lambda *_: True)  # the bug: an update does not end a reservation
+    world = SchedulerWorld("a1", cpu=200)
+    world.submit(job("running"))
+    world.schedule()
+    world.submit(job("large", cpu_millicores=200))
+    world.submit(job("web"))
+    store = world.state.store
+    large, slot = store.jobs.get("default/large"), store.nodes.slot_of["a1"]
+    hold = Hold(HoldKind.RESERVATION, slot, 0, large.version - versions_behind, store.nodes.entries[slot].generation)
+    store.holds.reserve(Reservation(large, (hold,)))
+    assert bool(check_after_scheduling(world)) == is_reported
+    assert len(store.jobs.get("default/web").pending) == 1
+
+
+@pytest.mark.parametrize(("priority", "is_reported"), [(0, False), (1, True)])
+def test_booking_of_a_lower_priority_does_not_excuse_itself(monkeypatch, priority, is_reported):
+    monkeypatch.setattr(Holds, "outranking", lambda *_: lambda number: True)  # the bug: bookings bind every job
+    world = SchedulerWorld("a1", cpu=200)
+    world.submit(job("running"))
+    world.schedule()
+    world.submit(job("large", cpu_millicores=200))
+    world.submit(job("web", priority=priority))
+    store = world.state.store
+    store.holds.book(store.jobs.get("default/large"), [BookedNode(store.nodes.slot_of["a1"], world.now_ms, 1)])
+    assert bool(check_placement(world.state, ["a1"], world.now_ms)) == is_reported
+
+
 def test_quota_justifies_a_pending_gang():
     world = SchedulerWorld("a1", "a2")
     world.submit(job("gang", replicas=2, gang=True))
-    assert "default/gang is pending" in convergence.check_placement(world.state, ["a1", "a2"], world.now_ms)
+    assert "default/gang is pending" in check_placement(world.state, ["a1", "a2"], world.now_ms)
     world.apply(commands.SetNamespace("default", {"allocations": 1}, (), 0, world.now_ms))
-    assert convergence.check_placement(world.state, ["a1", "a2"], world.now_ms) == ""
+    assert check_placement(world.state, ["a1", "a2"], world.now_ms) == ""
 
 
 def test_port_conflicts_justify_pending_allocations():
@@ -374,9 +431,9 @@ def test_port_conflicts_justify_pending_allocations():
     world.submit(job("web", ports=(8080,)))
     world.schedule()
     world.submit(job("other", ports=(8080,)))
-    assert convergence.check_placement(world.state, ["a1"], world.now_ms) == ""
+    assert check_placement(world.state, ["a1"], world.now_ms) == ""
     world.submit(job("third", ports=(8081,)))
-    assert "default/third is pending" in convergence.check_placement(world.state, ["a1"], world.now_ms)
+    assert "default/third is pending" in check_placement(world.state, ["a1"], world.now_ms)
 
 
 def test_node_record_must_match_agent_and_operator_requests():
