@@ -93,6 +93,7 @@ class ProxyLinks:
         for name, proxy in proxies.items():
             if (pair := parse_pair(name)) is None:
                 continue
+            # The downstream is a link of its own only if the other end never dials, as from a replica to an agent.
             carried = {"upstream": pair}
             if proxy_name(pair[::-1]) not in proxies:
                 carried["downstream"] = pair[::-1]
@@ -128,7 +129,7 @@ class ProxyLinks:
                 await self._client.add_fault(fault, calls, lease)
             else:
                 await self._client.add_toxics(calls)
-        except BaseException:
+        except BaseException:  # some toxics may be in place, also after a cancellation
             await self.heal(fault)
             raise
 

@@ -17,7 +17,7 @@ PROCESS_EFFECTS: Final = ("killed", "stopped", "paused")
 CLOCK_EFFECTS: Final = ("clock_offset_ms", "clock_drift_ppm")
 SYNC_EFFECTS: Final = ("sync_latency_ms", "disk_hung", "disk_full", "fail_write")
 POWER_EFFECTS: Final = ("powered_off", "flip_bit", "wipe")
-"""These destroy data, so only the replicas of a temporary cluster take them."""
+"""The effects that destroy data. Only the replicas of a temporary cluster take them."""
 _ON_MACHINES: Final = (*PROCESS_EFFECTS, *CLOCK_EFFECTS, *SYNC_EFFECTS, *POWER_EFFECTS)
 
 ON_NODES: Final = {

@@ -11,6 +11,7 @@ import os
 import statistics
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -68,37 +69,38 @@ def _part(directory: Path, start: int, seeds: int) -> Report:
 
 
 def merge_reports(parts: Sequence[Report]) -> Report:
-    """Merge campaign reports. Each median is the median of the parts' medians."""
+    """Merge campaign reports. Each median is the median of the parts' medians, as reports keep no samples."""
     sometimes = _sums(part.sometimes for part in parts)
     compared = [part.compared for part in parts if part.compared is not None]
-    names, seeds = parts[0].ranges, sum(part.seeds for part in parts)
+    differing_seeds = tuple(seed for check in compared for seed in check.differing)
+    seeds = sum(part.seeds for part in parts)
+    never_reached = tuple(name for name, count in sometimes.items() if not count)
+    medians, ranges = {}, {}
+    for name in parts[0].ranges:
+        medians[name] = statistics.median(part.medians[name] for part in parts)
+        lows, highs = zip(*(part.ranges[name] for part in parts), strict=True)
+        ranges[name] = (min(lows), max(highs))
     return Report(
         seeds=seeds,
         failures=tuple(failed for part in parts for failed in part.failures),
         unknown=_sums(part.unknown for part in parts),
         sometimes=sometimes,
-        weak=tuple(name for name, count in sometimes.items() if not count) if seeds >= WEAK_FROM_SEEDS else (),
+        weak=never_reached if seeds >= WEAK_FROM_SEEDS else (),  # a short campaign misses situations by chance
         events=sum(part.events for part in parts),
         steps=sum(part.steps for part in parts),
         virtual_s=sum(part.virtual_s for part in parts),
         wall_s=sum(part.wall_s for part in parts),
-        medians={name: statistics.median(part.medians[name] for part in parts) for name in names},
-        ranges={
-            name: (min(part.ranges[name][0] for part in parts), max(part.ranges[name][1] for part in parts))
-            for name in names
-        },
+        medians=medians,
+        ranges=ranges,
         transports=_sums(part.transports for part in parts),
-        compared=DeterminismCheck(
-            sum(c.seeds for c in compared), tuple(seed for c in compared for seed in c.differing)
-        ),
+        compared=DeterminismCheck(seeds=sum(check.seeds for check in compared), differing=differing_seeds),
     )
 
 
 def _sums(counts: Iterable[dict[str, int]]) -> dict[str, int]:
-    total: dict[str, int] = {}
-    for campaign_counts in counts:
-        for name, count in campaign_counts.items():
-            total[name] = total.get(name, 0) + count
+    total = Counter[str]()
+    for part_counts in counts:
+        total.update(part_counts)
     return dict(sorted(total.items()))
 
 

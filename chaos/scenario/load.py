@@ -99,7 +99,7 @@ class LoadGenerator:
         ]
         self._started_s = asyncio.get_running_loop().time()
         self._trace.emit(
-            "note", text=LOAD_STARTED, run=self._run, sides={s: list(replicas) for s, replicas in sides.items()}
+            "note", text=LOAD_STARTED, run=self._run, sides={side: list(replicas) for side, replicas in sides.items()}
         )
         async with asyncio.TaskGroup() as tasks:
             for number, client in enumerate(self._clients):
@@ -118,12 +118,13 @@ class LoadGenerator:
         loop = asyncio.get_running_loop()
         clients = len(self._clients)
         period = clients / per_second
+        # Stagger the clients, so that their requests are spread evenly.
         due = loop.time() + period * number / clients
         turn = 0
         async with asyncio.TaskGroup() as requests:
             in_flight: set[asyncio.Task[None]] = set()
             while not await is_set_within(stop, due - loop.time()):
-                due = max(due + period, loop.time())
+                due = max(due + period, loop.time())  # do not catch up in a burst after a stall
                 turn += 1
                 if len(in_flight) < INFLIGHT_MAX:
                     task = requests.create_task(request(self._clients[number], turn, turn * clients + number))
@@ -167,6 +168,7 @@ class LoadGenerator:
                 await self._submit(request, key, clients[turn % len(clients)])
 
     async def _submit(self, request: str, key: str, client: Recorder) -> None:
+        """Make one attempt to submit the job `key`, and track the outcome for retries and for the cleanup."""
         self._to_stop.add(key)
         complete = client.invoke(request, "submit", key, retry=request in self.unknown)
         body = {"job": self._jobs[key], "request_id": request}
@@ -178,6 +180,7 @@ class LoadGenerator:
             if phase == "info":
                 self._late_writes_end_s = asyncio.get_running_loop().time() + LATE_WRITE_S
         complete(phase, value, code)
+        # A rejected retry says nothing about an earlier attempt, which may still be applied.
         if phase == "ok" or (phase == "fail" and request not in self.unknown):
             self._unanswered.pop(request, None)
         if phase == "ok":

@@ -23,7 +23,7 @@ from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED, Write, load_note, mea
 
 
 def _faults(trace: Trace, run: str) -> list[Event]:
-    return [e for e in trace.kind("fault") if e.text("id").startswith(f"{run}-")]
+    return [event for event in trace.kind("fault") if event.text("id").startswith(f"{run}-")]
 
 
 def _requests(trace: Trace, run: str, phase: str, op: str = "submit") -> dict[str, Event]:
@@ -67,9 +67,14 @@ def metrics(trace: Trace, run: str) -> dict[str, int | None]:
     """The metrics of one scenario run. A metric with nothing to measure is None, never 0."""
     acks = list(_requests(trace, run, "ok").values())
     start = _start_ms(trace, run)
-    elected = [e for e in _elections(trace) if start is not None and e.ms >= start]
+    elected = [event for event in _elections(trace) if start is not None and event.ms >= start]
     provisional = [ack for ack in acks if is_provisional_ack(ack)]
-    lost = [e for e in lost_writes(trace) if e.text("id").startswith(f"{run}.") and not is_provisional_ack(e)]
+    # A provisional write has no committed log index, so `dropped_requests` judges those instead.
+    lost = [
+        event
+        for event in lost_writes(trace)
+        if event.text("id").startswith(f"{run}.") and not is_provisional_ack(event)
+    ]
     lost += dropped_requests(trace, provisional)
     return {
         **_write_metrics(trace, run, None),
@@ -97,7 +102,7 @@ def metrics(trace: Trace, run: str) -> dict[str, int | None]:
 
 def _merge_metrics(trace: Trace, run: str, provisional: Sequence[Event]) -> dict[str, int | None]:
     """Count the provisional acknowledgements, and the merges' decisions about the load's jobs."""
-    decisions = [e.text("do") for e in trace.derive(merge_decisions) if _belongs_to_run(e.text("job"), run)]
+    decisions = [event.text("do") for event in trace.derive(merge_decisions) if _belongs_to_run(event.text("job"), run)]
     counts = {
         "acked_provisional": len(provisional),
         "merge_conflicts": decisions.count("conflict") + decisions.count("rejected"),
@@ -191,8 +196,10 @@ def _leader_write_latencies_s(trace: Trace, run: str) -> list[float]:
     found = []
     for first, ack in _completed(trace, run):
         changes = roles.get(first.text("replica"), [])
-        before, after = (bisect_right(changes, end.t, key=lambda change: change.t) for end in (first, ack))
-        if 0 < before == after and changes[before - 1].get("role") == "leader" and not ack.get("retry"):
+        changes_before_send = bisect_right(changes, first.t, key=lambda change: change.t)
+        changes_before_ack = bisect_right(changes, ack.t, key=lambda change: change.t)
+        was_leader = changes_before_send > 0 and changes[changes_before_send - 1].get("role") == "leader"
+        if was_leader and changes_before_ack == changes_before_send and not ack.get("retry"):
             found.append(ack.t - first.t)
     return found
 
@@ -233,9 +240,8 @@ def _writable_ms(trace: Trace, attempts: Sequence[Write], healed_ms: int) -> int
     resumed_ms = min((at_ms for at_ms in acks_ms if at_ms >= healed_ms), default=None)
     if resumed_ms is None:
         return None
-    return max(
-        [healed_ms, *(outage.until_ms for outage in outages_of(trace, attempts) if outage.until_ms <= resumed_ms)]
-    )
+    outage_ends_ms = [outage.until_ms for outage in outages_of(trace, attempts) if outage.until_ms <= resumed_ms]
+    return max([healed_ms, *outage_ends_ms])
 
 
 def _replacement_metrics(trace: Trace, run: str) -> dict[str, int | None]:
@@ -257,7 +263,7 @@ def _elections(trace: Trace) -> list[Event]:
     for event in trace.kind("role"):
         if event.get("role") == "leader":
             terms.setdefault(event.number("term"), event)
-    return sorted(terms.values(), key=lambda e: e.hlc)
+    return sorted(terms.values(), key=lambda event: event.hlc)
 
 
 def _elect_ms(trace: Trace, start_ms: int | None) -> int | None:

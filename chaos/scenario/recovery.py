@@ -95,7 +95,7 @@ def _delayed_starts(trace: Trace, healed_ms: int, is_own: Callable[[str], bool])
     found = attempts(trace)
     return [
         min(
-            (interval.start_ms for interval in found.get(allocation, ()) if interval.start_ms >= since_ms),
+            (attempt.start_ms for attempt in found.get(allocation, ()) if attempt.start_ms >= since_ms),
             default=healed_ms,
         )
         for allocation, since_ms in waiting_since.items()

@@ -21,6 +21,7 @@ from chaos.errors import FaultUnsupported, ResponseInvalid, SelectorUnresolved
 from chaos.faults.engine import Engine
 from chaos.faults.proof import Proof, idle_cuts
 from chaos.faults.selectors import Roles, needs_leader, resolve_groups
+from chaos.history.jepsen import Verdict
 from chaos.scenario.cluster_status import StatusReader, until
 from chaos.scenario.expectations import budget_claim, invariant_claims
 from chaos.scenario.http_load import HttpLoadGenerator
@@ -138,30 +139,9 @@ class Run:
             self.unknowns.append(str(error))
 
     async def _execute(self) -> None:
-        status = await until(self._status.steady, STEADY_TIMEOUT_S)
-        if status is None:
-            self.unknowns.append(
-                f"the cluster was not healthy within {STEADY_TIMEOUT_S:g} s before the first fault; "
-                "if an earlier run left faults behind, run `skerry chaos heal`"
-            )
+        roles = await self._wait_for_cluster()
+        if roles is None:
             return
-        await until(self._large_enough, REGISTRATION_TIMEOUT_S)
-        roles = await self._status.roles()
-        if (size_error := _too_small(self._scenario.cluster, roles)) is not None:
-            self.unknowns.append(size_error + (", or --backend sim" if "sim" in self._scenario.backends else ""))
-            return
-        try:
-            self._sides = _resolve_sides(self._scenario.load.sides, roles, self._side_rng)
-        except SelectorUnresolved as error:
-            self.unknowns.append(f"load.sides could not be resolved: {error}")
-            return
-        if self._live is not None:
-            self._live.tracer.emit("note", text=WATCH_BEGAN, run=self.id)
-            self.disturbance = await active_fault(self._live)
-            if self.disturbance:
-                self.unknowns.append("the scenario was not started")
-                return
-        self._say(f"{self._scenario.name}: steady; {status.leader} leads term {status.term}")
         try:
             if self.system is not None and not await self.system.start():
                 return
@@ -188,6 +168,34 @@ class Run:
                 self._live.tracer.emit("note", text=WATCH_ENDED, run=self.id)
             await _uninterrupted(self._clean_up())
 
+    async def _wait_for_cluster(self) -> Roles | None:
+        """Wait for a healthy cluster and resolve the sides. If the run cannot start, note why and return None."""
+        status = await until(self._status.steady, STEADY_TIMEOUT_S)
+        if status is None:
+            self.unknowns.append(
+                f"the cluster was not healthy within {STEADY_TIMEOUT_S:g} s before the first fault; "
+                "if an earlier run left faults behind, run `skerry chaos heal`"
+            )
+            return None
+        await until(self._large_enough, REGISTRATION_TIMEOUT_S)
+        roles = await self._status.roles()
+        if (size_error := _too_small(self._scenario.cluster, roles)) is not None:
+            self.unknowns.append(size_error + (", or --backend sim" if "sim" in self._scenario.backends else ""))
+            return None
+        try:
+            self._sides = _resolve_sides(self._scenario.load.sides, roles, self._side_rng)
+        except SelectorUnresolved as error:
+            self.unknowns.append(f"load.sides could not be resolved: {error}")
+            return None
+        if self._live is not None:
+            self._live.tracer.emit("note", text=WATCH_BEGAN, run=self.id)
+            self.disturbance = await active_fault(self._live)
+            if self.disturbance:
+                self.unknowns.append("the scenario was not started")
+                return None
+        self._say(f"{self._scenario.name}: steady; {status.leader} leads term {status.term}")
+        return roles
+
     def _check_sides(self, leader: str | None) -> None:
         """Make the run inconclusive if `leader`, by which the sides were chosen, was replaced before any fault."""
         at_fault = self._engine.first_leader
@@ -209,6 +217,7 @@ class Run:
                     tasks.create_task(self._http.run(stop))
                     tasks.create_task(self._http.crash_servers(fault_schedule(self._scenario), stop, self._say))
                 if await self._faults():
+                    # The engine may have started the timers already. See `_faults`.
                     if not self._recoveries:
                         self._time_recovery(is_faulty=False)
                     for name, waiting in self._recoveries.items():
@@ -251,6 +260,7 @@ class Run:
         return True
 
     async def _heal_shielded(self) -> None:
+        """Heal every fault, even if the run is being cancelled, so that the cluster is not left broken."""
         healing = asyncio.ensure_future(self._engine.heal_all())
         try:
             async with asyncio.timeout(HEAL_TIMEOUT_S):
@@ -390,52 +400,40 @@ def ended_early(trace: Trace, run: str) -> list[str]:
 
 
 def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunResult:
-    """Compute the result of a finished run. `where` is the location of its trace."""
+    """Compute the result of a finished run. `where` is the location of its trace.
+
+    The verdict follows from claims: the defaults, those decided during the run, and the scenario's ``[expect]``. A
+    violation with a cause outside the tested system is *excused*, which makes it undecided but never a pass.
+    """
+    expect = scenario.expect
     checked = check_trace(trace)
     measured = metrics(trace, run.id)
-    reached = sometimes(trace, run.id)
-    expect = scenario.expect
-    if run.system is not None:
-        of_system = system_sometimes(trace, run.id)
-        if scenario.load.per_second:  # the scenario tests Skerry too, so the shared names keep their meaning
-            reached = of_system | reached
-        else:
-            expected = {name: reached[name] for name in expect.sometimes if name in reached}
-            reached = expected | {name: is_met or reached.get(name, False) for name, is_met in of_system.items()}
-    stall = run.stalls.describe_if_severe(*run.load_s)
-    started, ended = (load_note(trace, run.id, text) for text in (LOAD_STARTED, LOAD_STOPPED))
+    reached = _coverage(scenario, trace, run)
 
-    unstarted = next(filter(None, (failed_starts(proof.down) for proof in run.proofs)), "")
-    unhealed = next((f"a fault was {claim.summary}" for claim in run.claims if claim.name == HEALED), "")
-    if run.system is not None:
-        unhealed = unhealed or run.system.lost_agent
-    history, defaults = run.system.judge(trace, stall, unhealed or unstarted) if run.system else (None, [])
+    # The possible excuses. Each is a description, or "".
+    stall = run.stalls.describe_if_severe(*run.load_s)
+    unhealed = _unhealed_fault(run)
     disturbance = run.disturbance or foreign_fault(trace, run.id)
+
+    history, defaults = _judge_system(trace, run, stall=stall, unhealed=unhealed, disturbance=disturbance)
     if disturbance:
-        defaults = [claim.excused(disturbance) for claim in defaults]
         defaults.append(Claim(UNDISTURBED, "validity", "undecided", disturbance))
-        if history is not None and history.ok is False:
-            history = replace(history, ok=None)
     idle, idle_by_design = idle_cuts(trace, run.proofs)
     if run.proofs or run.unproven:
-        unexercised = run.system.unexercised(run.proofs, trace) if run.system else []
-        problems = [*run.unproven, *ended_early(trace, run.id), *idle, *unexercised]
-        summary = "each fault that began took effect" + (", and met client operations" if scenario.clients else "")
-        defaults.append(validity_claim(EXERCISED, summary, problems))
-    defaults += filter(None, [steps_claim(trace, run.id)])
+        defaults.append(_exercised_claim(scenario, trace, run, idle))
+    if steps := steps_claim(trace, run.id):
+        defaults.append(steps)
     claims = [replace(claim, waived=claim.name in expect.waive) for claim in defaults]
 
     # With clients, `linearizable` is about their register, and not about Skerry's own API.
     required = set(expect.always) - set(scenario.clients.claims if scenario.clients else ())
     claims += [*run.claims, *invariant_claims(checked, required, stall)]
-    recoveries = {"recovery_ms": recovery(trace, run.id), **client_recoveries(trace, run.id)}
-    for name, limit in expect.budget.items():
-        budget = budget_claim(name, limit, measured.get(name), recoveries.get(name), run.stalls, run.load_s)
-        claims.append(budget.excused(disturbance or failed_step(trace, run.id)))
+    claims += _budget_claims(scenario, trace, run, measured, disturbance)
     for name in expect.sometimes:
         problems = [] if reached.get(name) else [f"the run never reached: {name}"]
         claims.append(validity_claim(name, "the run reached this", problems))
     claims.append(validity_claim(HARNESS, "Skerry was able to run the scenario", run.unknowns))
+    # Liveness is promised only once all faults have ended, whereas safety must hold regardless.
     claims = [claim.excused(unhealed or disturbance) if claim.kind == "liveness" else claim for claim in claims]
     claims = [
         with_moment(claim, trace, run.id, checked.invariants, is_budget=claim.name in expect.budget) for claim in claims
@@ -445,9 +443,10 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
         measured = {
             name: value for name, value in measured.items() if name.startswith("client_") or name in expect.budget
         }
+    started, ended = load_note(trace, run.id, LOAD_STARTED), load_note(trace, run.id, LOAD_STOPPED)
     return RunResult(
         scenario=scenario.name,
-        verdict="unknown",
+        verdict="unknown",  # `with_claims` sets the verdict and the reasons
         reasons=(),
         invariants=checked.invariants,
         sometimes=reached,
@@ -468,3 +467,56 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
         notes=tuple(dict.fromkeys([*run.notes, *idle_by_design])),
         differences=run.system.differences if run.system else (),
     ).with_claims(claims)
+
+
+def _coverage(scenario: Scenario, trace: Trace, run: Run) -> dict[str, bool]:
+    """Return which `sometimes` conditions the run reached. Some names apply both to Skerry and to a system."""
+    by_skerry = sometimes(trace, run.id)
+    if run.system is None:
+        return by_skerry
+    by_system = system_sometimes(trace, run.id)
+    if scenario.load.per_second:  # the scenario tests Skerry too, so the shared names keep their meaning
+        return by_system | by_skerry
+    expected = {name: by_skerry[name] for name in scenario.expect.sometimes if name in by_skerry}
+    return expected | {name: is_met or by_skerry.get(name, False) for name, is_met in by_system.items()}
+
+
+def _unhealed_fault(run: Run) -> str:
+    """Describe a fault that the harness could not heal, or an agent that stayed dead. Otherwise return ""."""
+    for claim in run.claims:
+        if claim.name == HEALED:  # this claim exists only if healing failed
+            return f"a fault was {claim.summary}"
+    return run.system.lost_agent if run.system else ""
+
+
+def _judge_system(
+    trace: Trace, run: Run, *, stall: str, unhealed: str, disturbance: str
+) -> tuple[Verdict | None, list[Claim]]:
+    """Return the verdict on the history of the run's ``[system]``, if it has one, and the claims about it."""
+    if run.system is None:
+        return None, []
+    unstarted = next(filter(None, (failed_starts(proof.down) for proof in run.proofs)), "")
+    history, claims = run.system.judge(trace, stall, unhealed or unstarted)
+    # Another client's fault may be one that the system was never meant to survive.
+    if disturbance and history is not None and history.ok is False:
+        history = replace(history, ok=None)
+    return history, [claim.excused(disturbance) for claim in claims]
+
+
+def _exercised_claim(scenario: Scenario, trace: Trace, run: Run, idle: list[str]) -> Claim:
+    """Claim that the faults took effect, without which a pass proves nothing. `idle` describes cuts without traffic."""
+    unexercised = run.system.unexercised(run.proofs, trace) if run.system else []
+    problems = [*run.unproven, *ended_early(trace, run.id), *idle, *unexercised]
+    summary = "each fault that began took effect" + (", and met client operations" if scenario.clients else "")
+    return validity_claim(EXERCISED, summary, problems)
+
+
+def _budget_claims(
+    scenario: Scenario, trace: Trace, run: Run, measured: Mapping[str, int | None], disturbance: str
+) -> list[Claim]:
+    claims = []
+    recoveries = {"recovery_ms": recovery(trace, run.id), **client_recoveries(trace, run.id)}
+    for name, limit in scenario.expect.budget.items():
+        budget = budget_claim(name, limit, measured.get(name), recoveries.get(name), run.stalls, run.load_s)
+        claims.append(budget.excused(disturbance or failed_step(trace, run.id)))
+    return claims

@@ -10,6 +10,7 @@ import os
 import re
 import tomllib
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from importlib import resources
 from itertools import pairwise
 from pathlib import Path
@@ -450,13 +451,12 @@ def _check_judgeable(clients: Clients, system: System, check: str | None, source
 
 
 def _with_system(scenario: Scenario, source: str, confined: bool) -> Scenario:
-    """Validate ``[system]`` and ``[clients]``, and make the system's paths absolute."""
+    """Validate ``[system]`` and ``[clients]``, and return the scenario with absolute paths and a number of agents.
+
+    With `confined`, the scenario came over the network and may not use files outside its directory.
+    """
     system, clients = scenario.system, scenario.clients
-    for step in (step for step in scenario.at if step.fault in FAULTS and FAULTS[step.fault or ""].on_disks):
-        for selector in job_selectors(step.selectors):
-            if system is None or selector.text.count(":") > 1:
-                message = f"{source}: {step.fault} acts only on the jobs of [system], and not on {selector.text}"
-                raise ScenarioInvalid(message, hint="list the job's file in system.files")
+    _check_disk_targets(scenario, source)
     if system is None:
         if clients is not None or scenario.expect.check is not None:
             raise ScenarioInvalid(f"{source}: [clients] and expect.check need a [system] table")
@@ -475,13 +475,37 @@ def _with_system(scenario: Scenario, source: str, confined: bool) -> Scenario:
     parse_seconds(system.start_period, f"{source}: system.start_period")
     steps = (replace(step, file=_job_file(step.file, source, confined)) if step.file else step for step in scenario.at)
     scenario = replace(scenario, system=system, at=tuple(steps))
-    if len(applied := {step.file for step in scenario.at if step.file}) > APPLIED_FILES_MAX:
+    _check_system_files(scenario, system, source, confined)
+    if clients is not None:
+        clients.check(source)
+        if not 0 < parse_rate(clients.rate, f"{source}: clients.rate") <= CLIENT_RATE_MAX:
+            raise ScenarioInvalid(f"{source}: clients.rate must be above 0/s and at most {CLIENT_RATE_MAX}/s")
+    cluster = scenario.cluster if scenario.cluster.agents else replace(scenario.cluster, agents=SYSTEM_AGENTS)
+    return replace(scenario, cluster=cluster)
+
+
+def _check_disk_targets(scenario: Scenario, source: str) -> None:
+    """Reject a disk fault on a job that the scenario has not deployed itself, because it could destroy real data."""
+    disk_steps = (step for step in scenario.at if step.fault in FAULTS and FAULTS[step.fault or ""].on_disks)
+    for step in disk_steps:
+        for selector in job_selectors(step.selectors):
+            names_namespace = selector.text.count(":") > 1
+            if scenario.system is None or names_namespace:
+                message = f"{source}: {step.fault} acts only on the jobs of [system], and not on {selector.text}"
+                raise ScenarioInvalid(message, hint="list the job's file in system.files")
+
+
+def _check_system_files(scenario: Scenario, system: System, source: str, confined: bool) -> None:
+    """Read the files of the system and of the steps, and check that they define each job that the scenario names."""
+    applied = {step.file for step in scenario.at if step.file}
+    if len(applied) > APPLIED_FILES_MAX:
         raise ScenarioInvalid(f"{source}: the steps apply more than {APPLIED_FILES_MAX} files")
     # A Compose file can read any file or variable of this machine, and run a build.
     if confined and replace(system, files=(*system.files, *applied)).compose_files():
         raise ScenarioInvalid(f"{source}: a Compose file is not allowed here", hint="use `skerry chaos run`")
     bundles = scenario.bundles()
     _check_builds(bundles, source)
+    # `setup` runs before any step, so only `ready` and the selectors may name a job that a step adds.
     jobs = [job["name"] for job in bundles[""].jobs]
     all_jobs = list(dict.fromkeys(job["name"] for bundle in bundles.values() for job in bundle.jobs))
     for name, commands, known in (("ready", system.ready, all_jobs), ("setup", system.setup, jobs)):
@@ -492,12 +516,6 @@ def _with_system(scenario: Scenario, source: str, confined: bool) -> Scenario:
         hint = f'name the job in which it runs, as in setup.{jobs[0]} = "..."'
         raise ScenarioInvalid(f"{source}: system.setup is ambiguous, because the system has several jobs", hint=hint)
     _check_system_selectors(scenario, all_jobs, list(system.roles), source)
-    if clients is not None:
-        clients.check(source)
-        if not 0 < parse_rate(clients.rate, f"{source}: clients.rate") <= CLIENT_RATE_MAX:
-            raise ScenarioInvalid(f"{source}: clients.rate must be above 0/s and at most {CLIENT_RATE_MAX}/s")
-    cluster = scenario.cluster if scenario.cluster.agents else replace(scenario.cluster, agents=SYSTEM_AGENTS)
-    return replace(scenario, system=system, cluster=cluster)
 
 
 def _check_builds(bundles: Mapping[str, Bundle], source: str) -> None:
@@ -645,56 +663,75 @@ def _check_expect(scenario: Scenario, source: str) -> None:
         parse_seconds(limit, f"{source}: expect.eventually.{name}")
 
 
+@dataclass(slots=True)
+class _FaultTimes:
+    """A fault step while the schedule is being read. `end_s` is None until something ends the fault."""
+
+    step: Step
+    start_s: float
+    end_s: float | None = None
+
+
 def fault_schedule(scenario: Scenario, source: str = "scenario") -> list[ScheduledFault]:
     """Return all faults with their end times, sorted by start. Raise ScenarioInvalid if the schedule is invalid."""
-    if not (duration := parse_seconds(scenario.duration, f"{source}: duration")):
+    duration_s = parse_seconds(scenario.duration, f"{source}: duration")
+    if not duration_s:
         raise ScenarioInvalid(f"{source}: duration must be longer than zero")
-    starts: dict[str, tuple[float, Step]] = {}
-    ends: dict[str, float] = {}
-    for number, step in enumerate(scenario.at, 1):
-        where = f"{source}: at[{number - 1}]"
-        at = parse_seconds(step.t, f"{where}.t")
-        if at > duration:
+    faults: dict[str, _FaultTimes] = {}
+    for position, step in enumerate(scenario.at):
+        where = f"{source}: at[{position}]"
+        at_s = parse_seconds(step.t, f"{where}.t")
+        if at_s > duration_s:
             raise ScenarioInvalid(f"{where}: t = {step.t} is after the end of the scenario ({scenario.duration})")
         if (step.fault is None) == (step.heal is None):
             raise ScenarioInvalid(f"{where}: set either fault or heal")
-        if step.fault is not None:
-            id = step.id or f"f{number}"
-            if id in starts:
-                raise ScenarioInvalid(f"{where}: id {id!r} is used twice")
-            check_fault(step, where)
-            _check_fits_scenario(step, scenario, where)
-            starts[id] = (at, step)
-            if step.for_ is not None:
-                ends[id] = at + parse_seconds(step.for_, f"{where}.for")
-            elif step.definition.ends_by_itself:
-                ends[id] = at
+        if step.fault is None:
+            _apply_heal(step, at_s, faults, where)
             continue
-        if step.on is not None or step.within is not None:
-            raise ScenarioInvalid(f"{where}: a heal step cannot have a trigger", hint="give the fault a `for` instead")
-        begun = [id for id, (start, _) in starts.items() if start < at]
-        healed = begun if step.heal == "*" else [step.heal or ""]
-        for id in healed:
-            if id not in starts:
-                raise ScenarioInvalid(f"{where}: heal names {id!r}, and no earlier fault has that id")
-            if starts[id][1].on is not None:
-                hint = "a fault with a trigger ends after its `for`; heal the other faults by their ids"
-                raise ScenarioInvalid(f"{where}: heal cannot end {id!r}, which may not have started yet", hint=hint)
-            ends[id] = min(at, ends.get(id, at))
-    for id, (start, step) in starts.items():
-        if step.for_ is None and step.definition.ends_by_itself:
-            continue
-        if id not in ends:
-            raise ScenarioInvalid(
-                f"{source}: fault {id!r} never ends", hint='set for = "5s", or add a later heal step with its id'
-            )
-        if not start < ends[id] <= duration:
-            raise ScenarioInvalid(f"{source}: fault {id!r} must end after it starts and before the scenario ends")
-    found = [
-        ScheduledFault(id, step, start, ends[id], _wait_s(step, duration - ends[id], f"{source}: fault {id!r}"))
-        for id, (start, step) in starts.items()
-    ]
-    return sorted(found, key=lambda fault: fault.start_s)
+        id = step.id or f"f{position + 1}"
+        if id in faults:
+            raise ScenarioInvalid(f"{where}: id {id!r} is used twice")
+        check_fault(step, where)
+        _check_fits_scenario(step, scenario, where)
+        faults[id] = _FaultTimes(step, at_s)
+        if step.for_ is not None:
+            faults[id].end_s = at_s + parse_seconds(step.for_, f"{where}.for")
+        elif step.definition.ends_by_itself:
+            faults[id].end_s = at_s
+
+    # Any later step may heal a fault, so the ends can be checked only now.
+    ends_s = {id: _checked_end_s(fault, duration_s, f"{source}: fault {id!r}") for id, fault in faults.items()}
+    schedule = []
+    for id, fault in faults.items():
+        trigger_wait_s = _wait_s(fault.step, spare_s=duration_s - ends_s[id], where=f"{source}: fault {id!r}")
+        schedule.append(ScheduledFault(id, fault.step, fault.start_s, ends_s[id], trigger_wait_s))
+    return sorted(schedule, key=lambda scheduled: scheduled.start_s)
+
+
+def _apply_heal(step: Step, at_s: float, faults: Mapping[str, _FaultTimes], where: str) -> None:
+    """End the fault that a heal step names, or with ``*`` all that have begun. A heal never prolongs a fault."""
+    if step.on is not None or step.within is not None:
+        raise ScenarioInvalid(f"{where}: a heal step cannot have a trigger", hint="give the fault a `for` instead")
+    begun = [id for id, fault in faults.items() if fault.start_s < at_s]
+    healed = begun if step.heal == "*" else [step.heal or ""]
+    for id in healed:
+        fault = faults.get(id)
+        if fault is None:
+            raise ScenarioInvalid(f"{where}: heal names {id!r}, and no earlier fault has that id")
+        if fault.step.on is not None:
+            hint = "a fault with a trigger ends after its `for`; heal the other faults by their ids"
+            raise ScenarioInvalid(f"{where}: heal cannot end {id!r}, which may not have started yet", hint=hint)
+        fault.end_s = at_s if fault.end_s is None else min(at_s, fault.end_s)
+
+
+def _checked_end_s(fault: _FaultTimes, duration_s: float, where: str) -> float:
+    """Return when a fault ends. That must be within the run, so that the recovery can be judged."""
+    if fault.end_s is None:
+        raise ScenarioInvalid(f"{where} never ends", hint='set for = "5s", or add a later heal step with its id')
+    is_one_off = fault.step.for_ is None and fault.step.definition.ends_by_itself
+    if not is_one_off and not fault.start_s < fault.end_s <= duration_s:
+        raise ScenarioInvalid(f"{where} must end after it starts and before the scenario ends")
+    return fault.end_s
 
 
 def _wait_s(step: Step, spare_s: float, where: str) -> float:

@@ -68,24 +68,36 @@ class FinalReads:
         agreed_s = 0.0
         while True:
             # A round is never cut short: the number of keys is the harness's choice, not the system's.
-            is_last, open_before = deadline.has_passed, len(self._open)
+            is_last = deadline.has_passed
+            open_before = len(self._open)
             await asyncio.gather(*map(self._read_open_keys, pool.readers))
-            obstacles = [self._compare(key) for key in list(self._open)]
+            obstacles = [self._compare(key) for key in list(self._open)]  # closes the keys that are final
             obstacle = next(filter(None, obstacles), None) or self._lagging_poller()
             if obstacle is None and not self._open:
                 return self._agreed(agreed_s)
             if obstacle is None and all(self._agreements[key] for key in self._open):
-                continue
+                continue  # the members agree, so run the confirming rounds without a pause
             self._wait.report(obstacle or Obstacle("the members agree, but lack some writes"))
-            if is_last or any(reader.defects >= DEFECTS_MAX for reader in pool.readers):
-                break
-            results = (result for key in self._open for result in self._compared.get(key, {}).values())
-            values = sum(len(result) if isinstance(result, list) else 1 for result in results)
-            await asyncio.sleep(min(deadline.remaining_s, max(pause_s, values / VALUES_PER_S_MAX)))
-            pause_s = PAUSE_S_MIN if len(self._open) < open_before else min(1.5 * pause_s, PAUSE_S_MAX)
-            agreed_s = deadline.elapsed_s
+            has_broken_client = any(reader.defects >= DEFECTS_MAX for reader in pool.readers)
+            if is_last or has_broken_client:
+                return self._give_up(obstacle, timed_out=is_last)
+            await asyncio.sleep(min(deadline.remaining_s, max(pause_s, self._values_per_round() / VALUES_PER_S_MAX)))
+            has_progressed = len(self._open) < open_before
+            pause_s = PAUSE_S_MIN if has_progressed else min(1.5 * pause_s, PAUSE_S_MAX)
+            agreed_s = deadline.elapsed_s  # if the next rounds agree, their own duration is not the system's delay
+
+    def _values_per_round(self) -> int:
+        results = (result for key in self._open for result in self._compared.get(key, {}).values())
+        return sum(len(result) if isinstance(result, list) else 1 for result in results)
+
+    def _give_up(self, obstacle: Obstacle | None, *, timed_out: bool) -> Claim:
+        """Return the claim after the deadline or a client's failure, and set `why_not_final` and `affected`.
+
+        `obstacle` is None if the members agree with each other, but all lack some writes.
+        """
+        deadline = self._wait.deadline
         is_changing = now_s() - self._changed_s < deadline.elapsed_s / 2
-        if not is_last or any(key not in self._compared for key in self._open):
+        if not timed_out or any(key not in self._compared for key in self._open):
             self.why_not_final = "not every member could be read"
         elif is_changing or not self._shows_last_write():  # a starved system may only be behind
             self.why_not_final = deadline.excuse
@@ -102,7 +114,7 @@ class FinalReads:
         shown = list(writes.values())[:WRITES_SHOWN]
         ops = [op for call in shown for op in (call.invocation, call.completion) if op is not None]
         claim = replace(claim, evidence=tuple(" | ".join(row) for row in operation_rows(ops)))
-        return claim.excused("" if is_last else "a client does not work")
+        return claim.excused("" if timed_out else "a client does not work")
 
     def _disputed_writes(self) -> dict[int, Call]:
         """Return the writes whose values only some of the members and pollers returned, by their numbers."""

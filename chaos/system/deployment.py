@@ -7,6 +7,7 @@ import contextlib
 import itertools
 from collections import defaultdict
 from collections.abc import AsyncIterator, Collection
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 import msgspec
@@ -43,9 +44,9 @@ PAUSE_S_MAX: Final = 120.0
 RESTARTS_EXCUSED: Final = 3
 """A member that needs more restarts during one wait is in a crash loop, and its backoffs count."""
 REMOVE_TIMEOUT_S: Final = 30.0
-"""In addition to the jobs' grace period."""
+"""The time for the removal, in addition to the jobs' grace period."""
 LAST_LINES: Final = 5
-"""Of an allocation that crashed. The cause is often not in the very last line."""
+"""How many lines to show of an allocation that crashed. The cause is often not in the very last line."""
 
 _COLLECTIONS: Final = {
     "Service": paths.SERVICES,
@@ -61,6 +62,24 @@ Json = dict[str, Any]
 Incarnations = dict[str, tuple[int, int]]
 Write = tuple[str, str, Any]
 """The method, path and body of an idempotent API request."""
+
+
+@dataclass(slots=True)
+class _ReadinessCheck:
+    """The state of one call of `Deployment.why_not_ready`. The sets hold allocation IDs.
+
+    Attributes:
+        wanted: The members that the jobs ask for, and that no step has removed.
+        running: The members that run according to their agents.
+        to_probe: The members whose readiness probes must run again.
+        commands, probes: The `ready` commands and the probes to run if nothing else is wrong.
+    """
+
+    wanted: set[str]
+    running: set[str]
+    to_probe: set[str]
+    commands: dict[str, str] = field(default_factory=dict)
+    probes: list[tuple[Allocation, JobDetail]] = field(default_factory=list)
 
 
 class Deployment:
@@ -296,70 +315,87 @@ class Deployment:
         return always_restarts or job_of(allocation) in self.servers
 
     async def why_not_ready(self, recovery: Wait | None = None, jobs: Collection[str] = ()) -> Obstacle | None:
-        """Check the readiness of the system, or of some of its `jobs`, once.
+        """Check the readiness of the system, or of some of its `jobs`, once. Return the first obstacle, or None.
 
         During a `recovery`, it also runs the readiness probes, because their last results may predate the heal. With
         Docker's defaults, a service that hangs stays healthy for three minutes.
         """
-        commands = {}
-        to_probe = []
         not_listening = await self._why_not_listening()  # first, so that the checks below see an exit that ends it
         # The replicas learn of a kill or pause late or never, so the agents are asked too.
-        running = {member.id: member for member in await self._workloads.allocations() if member.state == "running"}
-        probed = {member.id for member in running.values() if member.has_any_probe}
-        self._probed.update(job_of(member.id) for member in running.values() if member.has_probe)
-        self._had_open_port.update(member.id for member in running.values() if member.is_listening)
-        wanted = self.allocations - self.removed
-        emptied = set(map(job_of, self.removed)) - set(map(job_of, wanted))
-        for id, spec in list(self.jobs.items()):
-            if id in emptied or (jobs and id not in jobs):
-                continue
-            job = await self._status.job(id)
-            if job is None:
-                return Obstacle(f"no replica returned the job {spec['name']}", _SKERRY_FAILED)
-            self._handed_back.pop(id, None)
-            if job.counts.backing_off:
-                self._handed_back[id] = sum(allocation.attempt for allocation in job.allocations)
-            if job.state == "complete" and id in self.servers:
-                return Obstacle(f"{spec['name']} has exited with 0, and its restart policy does not start it again")
-            if job.state == "complete":
-                continue
-            if spec.get("kind") == "batch":
-                if job.state != "scheduled":
-                    return Obstacle(f"the batch job {spec['name']} is {job.state}, not complete")
-                continue
-            for allocation in job.allocations:
-                is_surplus = id in self.rollouts.versions and allocation.id not in wanted
-                has_left = is_surplus and allocation.state not in ALIVE and not allocation.waiting
-                if has_left or allocation.id in self.removed:
-                    continue
-                is_ready = allocation.ready
-                if recovery and allocation.node and allocation.id in probed:
-                    to_probe.append((allocation, job, recovery))
-                    # A Compose service gets traffic while it is unhealthy, so it need not wait for its next interval.
-                    if spec.get("docker_names"):
-                        is_ready = allocation.state == "running"
-                if allocation.node and not (is_ready and allocation.id in running):
-                    return await self._describe(allocation, job)
-                if command := self._system.ready_command(spec["name"]):
-                    commands[allocation.id] = command
-            if sum(bool(allocation.node) for allocation in job.allocations) < job.replicas:
-                text = f"the job {spec['name']} is not placed: {job.reason or job.state}"
-                return Obstacle(text, _SKERRY_FAILED)
-        reasons = await asyncio.gather(
-            *(self._run_ready_command(id, command) for id, command in commands.items()),
-            *itertools.starmap(self._run_probe, to_probe),
+        running = [member for member in await self._workloads.allocations() if member.state == "running"]
+        self._probed.update(job_of(member.id) for member in running if member.has_probe)
+        self._had_open_port.update(member.id for member in running if member.is_listening)
+        check = _ReadinessCheck(
+            wanted=self.allocations - self.removed,
+            running={member.id for member in running},
+            to_probe={member.id for member in running if recovery and member.has_any_probe},
         )
-        return next(filter(None, reasons), not_listening)
+        emptied_jobs = set(map(job_of, self.removed)) - set(map(job_of, check.wanted))
+        for id, spec in list(self.jobs.items()):  # a step may add a job meanwhile
+            if id in emptied_jobs or (jobs and id not in jobs):
+                continue
+            if obstacle := await self._why_job_not_ready(id, spec, check):
+                return obstacle
+        # Commands and probes can be slow, so they run last, and concurrently.
+        slow_checks = [self._run_ready_command(id, command) for id, command in check.commands.items()]
+        if recovery:
+            slow_checks += [self._run_probe(allocation, job, recovery) for allocation, job in check.probes]
+        return next(filter(None, await asyncio.gather(*slow_checks)), not_listening)
+
+    async def _why_job_not_ready(self, id: str, spec: Json, check: _ReadinessCheck) -> Obstacle | None:
+        """A batch job is ready once it is complete, and a service once all its members are placed and ready."""
+        job = await self._status.job(id)
+        if job is None:
+            return Obstacle(f"no replica returned the job {spec['name']}", _SKERRY_FAILED)
+        self._handed_back.pop(id, None)
+        if job.counts.backing_off:  # `pausing` tells one backoff from the next by this sum
+            self._handed_back[id] = sum(allocation.attempt for allocation in job.allocations)
+        if job.state == "complete" and id in self.servers:
+            return Obstacle(f"{spec['name']} has exited with 0, and its restart policy does not start it again")
+        if job.state == "complete":
+            return None
+        if spec.get("kind") == "batch":
+            if job.state != "scheduled":  # a periodic job never completes
+                return Obstacle(f"the batch job {spec['name']} is {job.state}, not complete")
+            return None
+        for allocation in job.allocations:
+            is_surplus = id in self.rollouts.versions and allocation.id not in check.wanted
+            has_left = is_surplus and allocation.state not in ALIVE and not allocation.waiting
+            if has_left or allocation.id in self.removed:
+                continue
+            if obstacle := await self._why_member_not_ready(allocation, job, spec, check):
+                return obstacle
+        placed = sum(bool(allocation.node) for allocation in job.allocations)
+        if placed < job.replicas:
+            return Obstacle(f"the job {spec['name']} is not placed: {job.reason or job.state}", _SKERRY_FAILED)
+        return None
+
+    async def _why_member_not_ready(
+        self, allocation: Allocation, job: JobDetail, spec: Json, check: _ReadinessCheck
+    ) -> Obstacle | None:
+        """Judge a placed member by its reported state, and add its probe and `ready` command to `check`."""
+        is_ready = allocation.ready
+        if allocation.node and allocation.id in check.to_probe:
+            check.probes.append((allocation, job))
+            # A Compose service gets traffic while it is unhealthy, so it need not wait for its next interval.
+            if spec.get("docker_names"):
+                is_ready = allocation.state == "running"
+        if allocation.node and not (is_ready and allocation.id in check.running):
+            return await self._describe(allocation, job)
+        if command := self._system.ready_command(spec["name"]):
+            check.commands[allocation.id] = command
+        return None
 
     async def _describe(self, allocation: Allocation, job: JobDetail) -> Obstacle:
         """Say why an allocation is not ready."""
+        assert allocation.node, "only placed allocations are described"
         if self._workloads.unreached([allocation.node]):
             text = f"{allocation.id} is on {allocation.node}, where no chaos endpoint responds"
             return Obstacle(text, _SKERRY_FAILED)
         details = [allocation.probe_failure, (job.progress or {}).get(allocation.id)]
-        if ended := next((attempt.exit for attempt in (allocation, *allocation.previous) if attempt.exit), None):
-            details.append(f"last exit: {describe_exit(ended)}")
+        exits = [attempt.exit for attempt in (allocation, *allocation.previous) if attempt.exit]
+        if exits:
+            details.append(f"last exit: {describe_exit(exits[0])}")
             if lines := await last_lines(self._status, allocation, LAST_LINES):
                 details.append(f"last output: {' | '.join(excerpt(line.encode()) for line in lines)}")
         text = "; ".join([f"{allocation.id} {await self._describe_state(allocation)}", *filter(None, details)])
@@ -370,9 +406,8 @@ class Deployment:
 
     async def _describe_state(self, allocation: Allocation) -> str:
         """Ask the node, because the replicas list an attempt as running while its process exits and restarts."""
-        member = next(
-            (candidate for candidate in await self._workloads.allocations() if candidate.id == allocation.id), None
-        )
+        members = await self._workloads.allocations()
+        member = next((member for member in members if member.id == allocation.id), None)
         if member is None:
             return f"is {allocation.state} and not ready"
         restarts = f", after {pluralise(member.restarts, 'restart')}" if member.restarts else ""

@@ -44,7 +44,7 @@ from chaos.system.generated import GENERATORS, GeneratorPool
 from chaos.system.log_limits import OutputLine
 from chaos.system.logs import LogCollector
 from chaos.system.pool import PROCESSES_MAX
-from chaos.system.schema import System
+from chaos.system.schema import Clients, System
 from chaos.system.waiting import Obstacle, Wait
 from chaos.trace.events import Trace
 from chaos.trace.members import OBSERVATION_ENDED, member_name
@@ -253,25 +253,24 @@ class SystemExperiment:
         return True
 
     async def run(self, stop: asyncio.Event, healed: asyncio.Event, proofs: Callable[[], Iterable[Proof]]) -> None:
-        """Run the clients until `stop` is set. Once `healed` is set too, wait for recovery and convergence."""
+        """Run the clients until `stop` is set. Once `healed` is set too, wait for recovery and convergence.
+
+        `proofs` returns the record of each fault so far. The resulting claims are kept for `judge`.
+        """
         self._proofs = proofs
         pool, done = self._pool, asyncio.Event()
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self.members.run(done))
             if pool is not None:
                 await pool.run(stop, lambda: any(proofs()))
+            # Pollers outlast the load, because convergence requires that they receive every entry.
             polling = tasks.create_task(pool.keep_polling()) if isinstance(pool, ClientPool) else None
             await healed.wait()
             if pool is not None and not pool.processes:
                 self.unknowns.append("the steps removed every member that had clients; widen clients.per")
                 done.set()
                 return
-            impaired = {allocation for proof in proofs() for allocation in proof.impaired} - self._possible_tasks
-            self._deployment.identify_servers(
-                {*self._incarnations, *self.changes.added}, {*self._allocations, *impaired}
-            )
-            if pool is not None:
-                pool.count_serving(min((proof.began_s for proof in proofs() if proof.began_s), default=math.inf))
+            self._set_recovery_goal()
             self._claims.append(await self._with_changes(await self._recover()))
             if pool is not None and self._clients is not None and self._clients.has_final_phase:
                 self._claims.append(await self._converge(pool))
@@ -280,17 +279,37 @@ class SystemExperiment:
             done.set()
         if pool is not None:
             self.unknowns += await pool.problems()
-            for proof in (proof for proof in proofs() if proof.began_s):
-                times_s = (proof.injecting_s, proof.began_s, proof.ended_s, proof.healed_s)
-                self._faults += nemesis_ops(proof.description, [pool.time_ns(at_s) for at_s in times_s if at_s])
-                if proof.outcomes:
-                    results = "; ".join(outcome.text for outcome in proof.outcomes)
-                    self._faults[-1] = replace(self._faults[-1], value=f"{proof.description}: {results}")
+            self._add_faults_to_history(pool)
         self._tracer.emit("note", text=OBSERVATION_ENDED, run=self._run)
         if any(claim.status != "held" for claim in self._claims):
-            for member in await self._workloads.allocations():
-                if member.is_stale and member.id.startswith(f"{self._run}/"):
-                    self.lost_agent = f"Skerry's agent on {member.node}, which runs {member.id}, does not respond"
+            await self._look_for_lost_agent()  # which would make the failure Skerry's, and not the system's
+
+    def _set_recovery_goal(self) -> None:
+        """Determine which jobs must run again, and how many members must serve: as many as before the faults."""
+        proofs = list(self._proofs())
+        impaired = {allocation for proof in proofs for allocation in proof.impaired} - self._possible_tasks
+        self._deployment.identify_servers(
+            running={*self._incarnations, *self.changes.added}, called={*self._allocations, *impaired}
+        )
+        if self._pool is not None:
+            first_fault_s = min((proof.began_s for proof in proofs if proof.began_s), default=math.inf)
+            self._pool.count_serving(first_fault_s)
+
+    def _add_faults_to_history(self, pool: ClientPool | GeneratorPool) -> None:
+        """Record the faults that began as Jepsen's nemesis operations, for the exported history."""
+        for proof in self._proofs():
+            if not proof.began_s:
+                continue
+            times_s = (proof.injecting_s, proof.began_s, proof.ended_s, proof.healed_s)
+            self._faults += nemesis_ops(proof.description, [pool.time_ns(at_s) for at_s in times_s if at_s])
+            if proof.outcomes:
+                results = "; ".join(outcome.text for outcome in proof.outcomes)
+                self._faults[-1] = replace(self._faults[-1], value=f"{proof.description}: {results}")
+
+    async def _look_for_lost_agent(self) -> None:
+        for member in await self._workloads.allocations():
+            if member.is_stale and member.id.startswith(f"{self._run}/"):
+                self.lost_agent = f"Skerry's agent on {member.node}, which runs {member.id}, does not respond"
 
     async def _with_changes(self, recovered: Claim) -> Claim:
         """Return the claim about the recovery in the light of what the steps have changed."""
@@ -438,20 +457,31 @@ class SystemExperiment:
         if not self._claims:  # the run never began
             return None, []
         exits = MemberExits(trace, self._run, self._deployment.jobs, self._deployment.servers)
+        # The system is not blamed for what Skerry did to it: such a violation becomes undecided.
         excuse = exits.interference() or unhealed
         claims = [exits.claim(stall, self._logs.is_complete)]
         claims += [claim.excused(excuse or exits.awaited_repair()) for claim in self._claims]
         claims = [claim.excused(self._disk_limit) for claim in claims]
         if self._clients is None or self._pool is None:
             return None, claims
-        if self._clients.model == "custom":
+        if self._clients.model == "custom":  # the user's command judges the history, so only report its gaps
             why_not_final = self._why_reads_not_final if self._clients.has_final_phase else ""
             if gap := excuse or self._disk_limit or why_not_final:
                 claims.append(Claim(COMPLETE_HISTORY, "validity", "undecided", gap))
             return None, claims
-        model = MODELS[self._clients.model](self._clients.options)
-        options = replace(self._clients.options, has_final_reads=True)
-        history = check_history(self._pool.history, self._clients.model, options)
+        history, history_claim = self._judge_history(self._clients, self._pool.history, trace, exits, unhealed)
+        # Also mark the writes on which the members disagreed, which the model may have accepted.
+        if any(other.name == CONVERGED and other.status == "violated" for other in claims):
+            history = replace(history, affected=tuple(sorted({*history.affected, *self._disputed_writes})))
+        return history, [history_claim, *claims]
+
+    def _judge_history(
+        self, clients: Clients, ops: list[Op], trace: Trace, exits: MemberExits, unhealed: str
+    ) -> tuple[Verdict, Claim]:
+        """Check the clients' operations against their model. Excuse a violation only by what could have caused it."""
+        model = MODELS[clients.model](clients.options)
+        options = replace(clients.options, has_final_reads=True)
+        history = check_history(ops, clients.model, options)
         if history.anomaly == "divergence":  # nothing is lost, and `converged` judges the member that lags
             history = Verdict(True, history.model, model.describe_pass(Counter(history.counts)), counts=history.counts)
         operations = tuple(" | ".join(row) for row in operation_rows(history.operations))
@@ -459,21 +489,22 @@ class SystemExperiment:
         if affected := numbered_operations(trace, self._run, history.affected):
             first = min(affected, key=lambda operation: operation.ended.hlc)
             claim = replace(claim, at_s=first.ended.t, member=first.client)
-        if not history.counts.get("unexpected"):  # an earlier eviction can take data with it, but cannot invent any
+        if history.counts.get("unexpected"):
+            # An eviction cannot invent data, but a step that failed halfway through a restore can.
+            claim = claim.excused(failed_step(trace, self._run, began_by_s=claim.at_s or math.inf))
+        else:
+            # An eviction before the violation may have taken data with it.
             violated_s = max((op.time or 0 for op in history.operations), default=0) / 1e9
             claim = claim.excused(exits.interference(until_s=violated_s) or self._disk_limit)
-        else:  # but half of a restore can
-            claim = claim.excused(failed_step(trace, self._run, began_by_s=claim.at_s or math.inf))
-        if history.ok is False and self._clients.may_be_ephemeral:
-            if_ephemeral = check_history(self._pool.history, "lock", replace(options, ephemeral=True))
+        if history.ok is False and clients.may_be_ephemeral:
+            # The scenario does not say whether a closed connection frees the lock, so both readings must fail.
+            if_ephemeral = check_history(ops, "lock", replace(options, ephemeral=True))
             claim = claim.excused("" if if_ephemeral.ok is False else MAYBE_EPHEMERAL)
-        if history.anomaly == "loss":
+        if history.anomaly == "loss":  # a write is lost only if the last reads were final and all members were back
             claim = claim.excused(self._why_reads_not_final or unhealed)
         if claim.status == "undecided":
             history = replace(history, ok=None, summary=claim.summary, affected=())
-        if any(other.name == CONVERGED and other.status == "violated" for other in claims):
-            history = replace(history, affected=tuple(sorted({*history.affected, *self._disputed_writes})))
-        return history, [claim, *claims]
+        return history, claim
 
     def export_traffic(self, directory: Path) -> list[str]:
         """Write the packets into the run's directory, and return notes on their gaps. This can take seconds of CPU."""

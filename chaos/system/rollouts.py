@@ -9,7 +9,8 @@ from chaos.backends import paths
 from chaos.scenario.cluster_status import StatusReader
 from chaos.system.waiting import Obstacle
 from chaos.trace.members import member_name
-from scheduler.model.responses.jobs import JobHistory
+from scheduler.model.responses.allocations import Allocation
+from scheduler.model.responses.jobs import JobDetail, JobHistory
 
 ALIVE: Final = ("placed", "running", "stopping")
 """The states of an attempt that has not ended."""
@@ -51,12 +52,14 @@ class Rollouts:
         return next((f"the strategy of {name} replaced no allocation; use RollingUpdate" for name in names), "")
 
     async def _check(self, id: str) -> Obstacle | None:
+        """Read one job and record the progress of its rollout. Return what the rollout waits for, or None."""
         name, version = member_name(id), self.versions[id]
         unknown = Obstacle(f"no replica returned the rollout of {name}", "Skerry could not observe the system")
         job = await self._status.job(id)
         if job is None or job.rollout is None:
             return unknown
         rollout, counts = job.rollout, job.counts
+        # A version that no step submitted may come from an automatic rollback.
         if job.version > version and id not in self.rolled_back:
             if (history := await self._status.get(paths.join(paths.JOBS, id, "history"), JobHistory)) is None:
                 return unknown
@@ -67,22 +70,33 @@ class Rollouts:
         alive = [allocation for allocation in job.allocations if allocation.state in ALIVE]
         new = [allocation for allocation in alive if allocation.version >= rollout.revision]
         self._seen_ready.update((allocation.id, version) for allocation in new if allocation.ready)
-        self.crashing.discard(id)
-        if any(allocation.restarts > 1 and not allocation.ready for allocation in new):
-            self.crashing.add(id)
-        if id not in self.rolled_back:
-            self.unplaced.discard(id)
-            if counts.waiting > counts.backing_off or counts.placed or counts.stopping:
-                self.unplaced.add(id)
-        is_settled = counts.ready + counts.complete >= job.replicas >= len(alive) and not counts.stopping
+        self._note_causes_of_delay(id, job, new)
+        has_enough_ready = counts.ready + counts.complete >= job.replicas
+        has_leftovers = len(alive) > job.replicas or counts.stopping > 0
+        is_settled = has_enough_ready and not has_leftovers
+        # Canaries wait for a promotion, so the rollout goes no further. A batch job ends only by completing.
         if rollout.phase in ("done", "canary") and is_settled and job.kind != "batch":
             self._ended.add((id, version))
             if alive and not new:
                 self._unreplaced.add(id)
             return None
         ready = sum(allocation.ready for allocation in new)
-        text = f"{ready} of {job.replicas} allocations of {name} are ready with the new version"
-        if ready >= job.replicas:
+        if id in self.rolled_back:
+            text = f"{name} is being rolled back"
+        elif ready >= job.replicas:
             text = f"the rollout of {name} waits for minReadySeconds, or for an allocation to stop"
-        text = f"{name} is being rolled back" if id in self.rolled_back else text
-        return Obstacle(text, "Skerry was still replacing them" if id in self.unplaced else "")
+        else:
+            text = f"{ready} of {job.replicas} allocations of {name} are ready with the new version"
+        excuse = "Skerry was still replacing them" if id in self.unplaced else ""
+        return Obstacle(text, excuse)
+
+    def _note_causes_of_delay(self, id: str, job: JobDetail, new: list[Allocation]) -> None:
+        """Update `crashing` and `unplaced`, which tell whether the program or Skerry is holding up the rollout."""
+        counts = job.counts
+        self.crashing.discard(id)
+        if any(allocation.restarts > 1 and not allocation.ready for allocation in new):
+            self.crashing.add(id)
+        if id not in self.rolled_back:  # after a rollback, keep what was true when the new version failed
+            self.unplaced.discard(id)
+            if counts.waiting > counts.backing_off or counts.placed or counts.stopping:
+                self.unplaced.add(id)

@@ -415,27 +415,37 @@ def check_job_specs(state: FSM, processes: Mapping[str, Mapping[AttemptKey, Work
     for node, running in sorted(processes.items()):
         for key, program in sorted(running.items()):
             record, file = state.store.jobs.get(_job_of(key)), _file_of(key, files)
-            # A rollout that waits for capacity, or for a revision that is never ready, keeps its surge allocations.
-            is_stuck = file is not None and NEVER_READY in file["command"]
-            surge = record.rollout.surge if record is not None and (len(record.pending) or is_stuck) else 0
-            is_surplus = file is not None and int(key[0].rpartition(".")[2]) >= file.get("replicas", inf) + surge
-            # `oracles.progress` checks the scale-down of an ordered service, which may have to wait.
-            if file is not None and is_surplus and file.get("podManagementPolicy") != "OrderedReady":
-                return f"{key[0]} of epoch {key[1]} runs on {node}, but its job file specifies {file['replicas']}"
-            if (
-                record is None
-                or file is None
-                or "strategy" in file
-                or file.get("labels") == LABELS
-                or len(record.pending)
-                or _has_failed_attempt(state, record)
-            ):
+            if file is None:
                 continue
-            env = {name: program.env.get(name) for name in file.get("env", {})}
+            allocation, epoch = key
+            subject = f"{allocation} of epoch {epoch} runs on {node}"
+            if _is_surplus(allocation, record, file):
+                return f"{subject}, but its job file specifies {file['replicas']}"
+            if record is None or _may_run_older_revision(state, record, file):
+                continue
+            # A value that is not a string refers to a secret, and the fuzzer's secrets all hold the same password.
             wanted = {name: text if isinstance(text, str) else PASSWORD for name, text in file.get("env", {}).items()}
-            if (list(program.command), env) != (list(file["command"]), wanted):
-                return f"{key[0]} of epoch {key[1]} runs on {node} as {program.command} with {env}, unlike its job file"
+            env = {name: program.env.get(name) for name in wanted}
+            if list(program.command) != list(file["command"]) or env != wanted:
+                return f"{subject} as {program.command} with {env}, unlike its job file"
     return ""
+
+
+def _is_surplus(allocation: str, record: JobRecord | None, file: Mapping[str, Any]) -> bool:
+    """Return whether an allocation is beyond the job file's replica count, and should have stopped by now."""
+    if file.get("podManagementPolicy") == "OrderedReady":  # its scale-down may have to wait; see `oracles.progress`
+        return False
+    # A rollout that waits for capacity, or for a revision that is never ready, keeps its surge allocations.
+    is_never_ready = NEVER_READY in file["command"]
+    surge = record.rollout.surge if record is not None and (len(record.pending) or is_never_ready) else 0
+    ordinal = int(allocation.rpartition(".")[2])
+    replicas: float = file.get("replicas", inf)
+    return ordinal >= replicas + surge
+
+
+def _may_run_older_revision(state: FSM, record: JobRecord, file: Mapping[str, Any]) -> bool:
+    has_combined_features = file.get("labels") == LABELS
+    return "strategy" in file or has_combined_features or len(record.pending) > 0 or _has_failed_attempt(state, record)
 
 
 def check_periodic_runs(state: FSM, files: JobFiles, now_ms: int) -> str:

@@ -36,18 +36,21 @@ def _current_rows(state: FSM, record: JobRecord) -> list[int]:
 
 
 def _check_batch(state: FSM, record: JobRecord, now_ms: int) -> str:
+    """Describe a batch job that runs on after its end or timeout, or uses too little parallelism. Else return ""."""
     if record.spec.workload.kind != "batch":
         return ""
     attempts, rules, rows = state.store.attempts, record.spec.batch, _current_rows(state, record)
-    wanted = [row for row in rows if attempts.is_live(row) and not attempts.stop_index[row]]
+    unstopped = [row for row in rows if attempts.is_live(row) and not attempts.stop_index[row]]
     if record.progress.outcome is not None:
-        return f"still has work after {record.progress.outcome}" if wanted or len(record.pending) else ""
-    if rules.job_timeout_seconds and wanted:
+        return f"still has work after {record.progress.outcome}" if unstopped or len(record.pending) else ""
+    if rules.job_timeout_seconds and unstopped:
         first_ms = min(attempts.placed_ms[row] for row in rows)
         if now_ms > first_ms + 1_000 * rules.job_timeout_seconds + LATE_MS:
             return f"has been active for {now_ms - first_ms} ms, beyond its timeout"
+    # One success means that a work queue is empty. The other workers may finish, but no new one starts.
     if rules.work_queue and any(attempts.state(row) is AllocationState.COMPLETE for row in rows):
         return "" if record.live else "has not ended"
+    # A pending allocation counts towards the parallelism, even during its backoff.
     active = {attempts.ordinal[row] for row in rows if attempts.is_live(row)}
     active |= {*record.pending.ready(), *record.pending.in_backoff()}
     untried = set(range(record.replicas)) - {attempts.ordinal[row] for row in rows} - active

@@ -80,7 +80,8 @@ def check_restarts(state: FSM, *, check_backoff: bool = True) -> str:
 def _history(state: FSM, record: JobRecord, ordinal: int) -> tuple[list[AttemptRecord], bool]:
     """Return the attempts of the current revision and run, oldest first, and whether the list is complete.
 
-    The list begins at the newest adopted attempt, if there is one.
+    The list begins at the newest adopted attempt, if there is one. That is an attempt which was placed without a
+    quorum and merged later, so its predecessors are unknown.
     """
     attempts = state.store.attempts
     chain: list[int] = []
@@ -91,27 +92,31 @@ def _history(state: FSM, record: JobRecord, ordinal: int) -> tuple[list[AttemptR
     adopted = next((row for row in rows if is_provisional(attempts.epoch[row])), None)
     if adopted is not None:
         rows = rows[: rows.index(adopted) + 1]
-    exits = {row: attempts.exits.get(row) for row in rows}
-    faults = [row for row, end in exits.items() if end and end.reason == ExitReason.NODE_FAULT]
-    failed = [row for row in rows if attempts.state(row) is AllocationState.FAILED and row not in faults]
-    history = [
-        AttemptRecord(
-            attempts.epoch[row],
-            attempts.state(row),
-            attempts.stop_index[row],
-            attempts.placed_ms[row],
-            attempts.started_ms[row],
-            attempts.ended_ms[row],
-            attempts.failures[row] - (row in failed) if row == adopted else 0,
-            row in faults,
-            0 if row == adopted else sum(container.failures for container in attempts.containers.get(row, ())),
-            _weight(record, attempts.exit_codes(row)),
-            any(container.is_handed_back for container in attempts.containers.get(row, ())),
-        )
-        for row in reversed(rows)
-    ]
-    is_first = len(chain) > 0 and attempts.attempt[chain[-1]] == 1
-    return history, adopted is not None or len(rows) < len(chain) or is_first
+    history = [_attempt_record(state, record, row, is_adopted=row == adopted) for row in reversed(rows)]
+    # The state keeps only the last few attempts. Nothing is missing if it reaches back to where the counting began.
+    reaches_first_attempt = len(chain) > 0 and attempts.attempt[chain[-1]] == 1
+    reaches_older_revision = len(rows) < len(chain)
+    return history, adopted is not None or reaches_older_revision or reaches_first_attempt
+
+
+def _attempt_record(state: FSM, record: JobRecord, row: int, *, is_adopted: bool) -> AttemptRecord:
+    attempts = state.store.attempts
+    ended, containers = attempts.exits.get(row), attempts.containers.get(row, ())
+    is_node_fault = ended is not None and ended.reason == ExitReason.NODE_FAULT
+    own_failures = int(attempts.state(row) is AllocationState.FAILED and not is_node_fault)
+    return AttemptRecord(
+        epoch=attempts.epoch[row],
+        state=attempts.state(row),
+        stopped_index=attempts.stop_index[row],
+        placed_ms=attempts.placed_ms[row],
+        started_ms=attempts.started_ms[row],
+        ended_ms=attempts.ended_ms[row],
+        inherited_failures=attempts.failures[row] - own_failures if is_adopted else 0,
+        node_fault=is_node_fault,
+        container_failures=0 if is_adopted else sum(container.failures for container in containers),
+        weight=_weight(record, attempts.exit_codes(row)),
+        handed_back=any(container.is_handed_back for container in containers),
+    )
 
 
 def _weight(record: JobRecord, exit_codes: list[int]) -> int:
@@ -123,18 +128,24 @@ def _weight(record: JobRecord, exit_codes: list[int]) -> int:
 def _check_history(
     record: JobRecord, ordinal: int, history: list[AttemptRecord], *, complete: bool, check_backoff: bool
 ) -> str:
-    count, policy, limit = RestartCounters(history[0].inherited_failures), record.policy, record.spec.backoff_limit
+    """Replay an allocation's attempts. Describe a restart that was forbidden, too early or missing, or return "".
+
+    Unless the history is `complete`, the failures are undercounted, so the decision after the last one is not judged.
+    """
+    count = RestartCounters(failures=history[0].inherited_failures)
+    policy, limit = record.policy, record.spec.backoff_limit  # a negative limit allows any number of failures
     if record.spec.workload.kind == "batch":  # the checker `batch-limits` covers the limit for the whole job
         per_index = record.spec.batch.backoff_limit_per_index
         limit = -1 if per_index is None else per_index
     for before, after in pairwise(history):
         if before.stopped_index == after.epoch:  # replaced because its node was lost
             continue
-        if before.stopped_index:
+        if before.stopped_index:  # a requested stop resets the backoff, and only a batch job keeps its failures
             count = RestartCounters(count.failures if record.spec.workload.kind == "batch" else 0)
             continue
         count = _update_counters(count, before)
-        if before.handed_back and not 0 <= limit < count.failures:
+        is_over_limit = 0 <= limit < count.failures
+        if before.handed_back and not is_over_limit:  # its node has already waited for the backoff
             continue
         if not before.node_fault and not _should_restart(policy, before.state, count.failures, limit):
             return f"was restarted after {count.failures} failures (limit {limit}, last state {before.state.value})"
@@ -146,13 +157,13 @@ def _check_history(
     if last.state in LIVE:
         return ""
     count = _update_counters(count, last)
-    expected = (
+    is_restart_due = (
         last.stopped_index > 0
         or last.node_fault
         or last.handed_back
         or _should_restart(policy, last.state, count.failures, limit)
     )
-    if pending == expected or not complete:
+    if pending == is_restart_due or not complete:
         return ""
     verdict = "is pending a restart" if pending else "was not restarted"
     return f"{verdict} after {count.failures} failures (limit {limit}, last state {last.state.value})"

@@ -183,7 +183,10 @@ def key_of(call: Call) -> str:
 
 
 def request_of(call: Call) -> tuple[str, dict[str, Any] | None]:
-    """Return the (path, body) of a call. A body of None means GET."""
+    """Return the (path, body) of a call. A body of None means GET.
+
+    `call.limit` is the call's one number: a version, a replica count, a quota or an overcommit ratio.
+    """
     match call.kind:
         case "submit":
             condition = {} if call.expected is None else {"expected_version": call.expected}
@@ -226,6 +229,12 @@ def request_of(call: Call) -> tuple[str, dict[str, Any] | None]:
             return paths.join(paths.POOLS, call.target, "remove"), {}
         case "transfer-leader":
             return paths.join(paths.MEMBERS, "transfer"), {"to": call.target}
+    return _node_request(call)
+
+
+def _node_request(call: Call) -> tuple[str, dict[str, Any]]:
+    """Return the (path, body) of an operator's call about a node. `evict` adds a taint that evicts allocations."""
+    match call.kind:
         case "drain" if call.live:
             return paths.join(paths.NODES, call.target, "drain", live="true"), {}
         case "label":

@@ -260,7 +260,7 @@ class Workload:
     pod: Workload | None = None
     """The pod that it is a container of. The trace shows it as part of the pod, which is empty only without it."""
     container: str = ""
-    """Its name in that pod, as the sandboxer has it."""
+    """The container's name in that pod, as the sandboxer has it."""
 
 
 class Kernel:
