@@ -115,6 +115,7 @@ async def _execute(client: SandboxClient, record: WorkloadRecord, command: Seque
 
     def read() -> None:
         with contextlib.suppress(BlockingIOError):
+            # Output beyond the limit is read and discarded, so that the command does not block on a full pipe.
             output.extend(os.read(reader, PIPE_BYTES)[: OUTPUT_BYTES_MAX - len(output)])
 
     try:
@@ -137,7 +138,8 @@ async def _execute(client: SandboxClient, record: WorkloadRecord, command: Seque
     text = _printable(output.decode(errors="replace"))
     if text and confidential:
         text = "output withheld, because the job uses secrets"
-    return f"the command exited with code {code}{f': {text}' if text else ''}" if code else ""
+    detail = f": {text}" if text else ""
+    return f"the command exited with code {code}{detail}" if code else ""
 
 
 def _printable(text: str) -> str:

@@ -116,6 +116,7 @@ class HealthMonitor:
             self._begin_stop(watched, events.KILLED)
 
     def _begin_stop(self, watched: _Watched, reason: str, verdict: Health | None = None) -> asyncio.Task[None]:
+        """Return the task that stops an attempt, and start it if there is none. The first reason wins."""
         if watched.stopping is None:
             was_ready = health_of(watched.record).ready or reason == events.KILLED  # the fault has made it unready
             watched.stopping = self._tasks.create_task(self._stop(watched, reason, was_ready, verdict))
@@ -124,10 +125,12 @@ class HealthMonitor:
         return watched.stopping
 
     async def _stop(self, watched: _Watched, reason: str, was_ready: bool, verdict: Health | None) -> None:
+        """Wait for the shutdown delay, run the `preStop` hook, and stop the attempt with the remaining grace period."""
         record, checks = watched.record, watched.checks
         if verdict is not None:  # before the stop, so that the exit carries the probe's message
             await self._client.set_health(record.allocation, record.epoch, verdict)
         grace_s: float = checks.grace_s
+        # The delay lets other nodes stop sending traffic to an attempt that was ready.
         if was_ready and grace_s:
             await asyncio.sleep(checks.shutdown_delay_s)
         if checks.pre_stop or watched.wait_for_turn:
@@ -138,7 +141,8 @@ class HealthMonitor:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(grace_s - (self._clock.now_ns() - began_ns) / 1e9):
                         await watched.wait_for_turn()
-            grace_s = max(grace_s - (self._clock.now_ns() - began_ns) / 1e9, min(grace_s, GRACE_LEFT_S_MIN))
+            spent_s = (self._clock.now_ns() - began_ns) / 1e9
+            grace_s = max(grace_s - spent_s, min(grace_s, GRACE_LEFT_S_MIN))
         await self._client.stop(record.allocation, record.epoch, grace_s, reason=reason)
 
     async def _run_hook(self, record: WorkloadRecord, hook: LifecycleHandler, timeout_s: float | None) -> str:
@@ -157,6 +161,7 @@ class HealthMonitor:
         return await self._run_hook(record, hook, None)
 
     async def _probe(self, watched: _Watched) -> None:
+        """Run the `postStart` hook if it is still due, and then the probes, until the attempt must stop."""
         record, health = watched.record, health_of(watched.record)
         if health.post_start_pending and (hook := watched.checks.post_start):
             if failure := await self._post_start(record, hook):
@@ -166,9 +171,11 @@ class HealthMonitor:
                 return
             health = watched.checks.unprobed_health
             await self._client.set_health(record.allocation, record.epoch, health)
+        # The attempt may be older than this agent, so its age comes from the wall clock.
         age_ns = max(0, self._clock.wall_ns() - watched.record.started_unix_ms * 1_000_000)
         started_ns = self._clock.now_ns() - age_ns
         prober = Prober(watched.checks, health, age_ns / 1e9)
+        # A loop ends when the active probes change, as they do when the startup probe succeeds.
         while kinds := prober.active():
             loops = [self._tasks.create_task(self._repeat(watched, prober, kind, started_ns)) for kind in kinds]
             try:
@@ -178,6 +185,7 @@ class HealthMonitor:
                     loop.cancel()
 
     async def _repeat(self, watched: _Watched, prober: Prober, kind: Kind, started_ns: int) -> None:
+        """Run one probe for as long as it is active, and store each change of health in the sandboxer."""
         record, probe = watched.record, watched.checks.probes[kind]
 
         def age_s() -> float:

@@ -58,13 +58,13 @@ class Checks(Struct, frozen=True, omit_defaults=True):
     @property
     def initial_health(self) -> Health:
         """The health of an attempt that has just begun to run."""
-        return Health(False, False, post_start_pending=True) if self.post_start else self.unprobed_health
+        return Health(started=False, ready=False, post_start_pending=True) if self.post_start else self.unprobed_health
 
     @property
     def unprobed_health(self) -> Health:
         """The health of an attempt that is past its `postStart` hook, and has not been probed."""
         started = "startup" not in self.probes
-        return Health(started, started and "readiness" not in self.probes)
+        return Health(started=started, ready=started and "readiness" not in self.probes)
 
 
 def encode_checks(workload: Workload, container: Container, image_probe: Probe | None) -> str:
@@ -107,8 +107,9 @@ class _ProbeState:
     first_s: float
     due_s: float
     fast: bool
-    """Whether it is waiting for its first success."""
+    """Whether the probe runs more often than its period, because it is waiting for its first success."""
     counts_from_s: float = 0.0
+    """While `fast`, a check that begins before this time does not count towards the failure threshold."""
     successes: int = 0
     failures: int = 0
 
@@ -156,15 +157,18 @@ class Prober:
             state.successes, state.failures, state.fast = state.successes + 1, 0, False
         elif state.fast:
             interval_s = min(interval_s, max(FAST_INTERVAL_S, FAST_INTERVAL_SHARE * (began_s - state.first_s)))
-        if failure and (not state.fast or began_s >= state.counts_from_s):
+        failure_counts = not state.fast or began_s >= state.counts_from_s
+        if failure and failure_counts:
             state.successes, state.failures = 0, state.failures + 1
             state.counts_from_s = began_s + probe.period_seconds
         state.due_s = min(began_s + interval_s, state.counts_from_s) if state.fast else began_s + interval_s
         if state.failures >= probe.failure_threshold:
-            self._passing, self.failed = False, self.failed or kind != "readiness"
+            self._passing = False
+            self.failed = self.failed or kind != "readiness"  # a readiness probe never stops the attempt
         elif kind == "readiness" and state.successes >= probe.success_threshold:
             self._passing = True
-        if failure and (self.failed or not state.fast or now_s - state.first_s >= QUIET_START_S):
+        is_quiet_start = state.fast and now_s - state.first_s < QUIET_START_S
+        if failure and (self.failed or not is_quiet_start):
             self._failure = f"{kind} probe failed: {failure}"[:FAILURE_CHARS_MAX]
         if kind == "startup" and not failure:
             self._started = True
@@ -172,24 +176,29 @@ class Prober:
         return self._report(now_s)
 
     def _begin(self, now_s: float) -> None:
+        """Schedule the startup probe or, once the attempt has started, the other probes."""
         self._states = {}
         for kind, probe in self._probes.items():
-            if (kind == "startup") is not self._started:
+            is_active = kind != "startup" if self._started else kind == "startup"
+            if is_active:
                 first_s = max(now_s, probe.initial_delay_seconds)
                 fast = kind == "startup" or (kind == "readiness" and not self._passing)
-                self._states[kind] = _ProbeState(first_s, first_s, fast)
+                self._states[kind] = _ProbeState(first_s=first_s, due_s=first_s, fast=fast)
         if "readiness" not in self._probes:
             self._passing = self._started
 
     def _report(self, now_s: float) -> Health | None:
+        """Return the current health if it is worth a log entry, or None."""
         before = self._reported
         ready = self._passing and not self.failed and now_s >= self._hold_until_s
         if ready and not before.ready:
             self._ready_since_s = now_s
         elif before.ready and not ready:
             self._flaps = 1 if now_s - self._ready_since_s >= FLAPS_RESET_S else min(self._flaps + 1, 16)
+            # Successive flaps keep the attempt unready for 0, 2, 6, 14, ... seconds.
             self._hold_until_s = now_s + min(2**self._flaps - 2, HOLD_S_MAX)
         elif not self.failed and self._started == before.started:
+            # At most the failure message has changed.
             if self._failure == before.failure or now_s < self._message_from_s:
                 return None
             self._message_from_s = now_s + MESSAGE_INTERVAL_S
