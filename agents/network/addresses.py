@@ -46,7 +46,8 @@ class AddressPool:
         self.subnet = subnet
         self._addresses = {str(subnet[offset]): "" for offset in range(FIRST_OFFSET, subnet.num_addresses - 1)}
         used = {address: owner for address, owner in self._free.items() if address in self._addresses}
-        self._free = {address: "" for address in self._addresses if address not in used} | used
+        never_used = {address: "" for address in self._addresses if address not in used}
+        self._free = never_used | used  # in the order in which they are handed out
         for address in self._held.values():
             self._free.pop(address, None)
 
@@ -67,7 +68,8 @@ class AddressPool:
         if not self._free:
             raise NodeFault(f"all {len(self._addresses)} addresses of the node's subnet {self.subnet} are in use")
         previous = (address for address, owner in self._free.items() if owner == key[0])
-        address = self._held[key] = next(previous, next(iter(self._free)))
+        longest_free = next(iter(self._free))
+        address = self._held[key] = next(previous, longest_free)
         del self._free[address]
         return address
 

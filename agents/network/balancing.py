@@ -73,7 +73,7 @@ class _Sample:
         self._rng = Random(seed)  # noqa: S311 - it only spreads load
 
     def add(self, key: Key) -> list[Key]:
-        """Add a key if it is new. Return it if it is in the sample, and the key that has left the sample for it."""
+        """Add a key if it is new. Return the keys to refresh: this one if it is sampled, and any that it displaced."""
         chosen, spare = self.chosen, self._spare
         if key in spare.number_of:
             return []
@@ -172,9 +172,9 @@ class Balancer:
         }
         sizes = {namespace: self._sample_size(namespace) for namespace in map(_namespace_of, rebuilt)}
         for name, service in rebuilt.items():
-            self._frontend_count[_namespace_of(name)] += _count_frontends(service) - _count_frontends(
-                self._remove(name)
-            )
+            previous = self._remove(name)
+            self._frontend_count[_namespace_of(name)] += _count_frontends(service) - _count_frontends(previous)
+        # The services of a namespace share its budget, so a new sample size rebuilds all of them.
         for namespace, size in sizes.items():
             if size != self._sample_size(namespace):
                 rebuilt |= {name: self._remove(name) for name in list(self._services[namespace])}
@@ -214,15 +214,18 @@ class Balancer:
             if not self._services_of[job]:
                 del self._services_of[job]
         for frontend in balanced.frontends:
+            # Removing the last backend first avoids renumbering the others.
             self._set_targets(frontend, dict.fromkeys(reversed(frontend.slots.keys)))
         return balanced.service
 
     def _refresh(self, balanced: _Balanced, keys: Iterable[Key]) -> None:
+        """Update a service's sample and backends, after the endpoints with these keys may have changed."""
         service, sample, frontends, ready, last_known = balanced
         changed, was_fallback = list(keys), not ready
         for key in changed:
             self._classify(balanced, key)
         fallback = not ready
+        # The last known endpoints join when the last ready one leaves, and leave when one is ready again.
         if fallback != was_fallback:
             changed += last_known
         touched: list[Key] = []
@@ -240,6 +243,7 @@ class Balancer:
             self._set_targets(frontend, targets)
 
     def _classify(self, balanced: _Balanced, key: Key) -> None:
+        """Record whether an endpoint of the service is ready, last known or neither."""
         balanced.ready.pop(key, None)
         balanced.last_known.pop(key, None)
         endpoint = self._catalog.endpoint(key)
@@ -251,6 +255,7 @@ class Balancer:
             balanced.ready[key] = None
 
     def _set_targets(self, frontend: _Frontend, targets: Mapping[Key, Target | None]) -> None:
+        """Add or replace backends of a frontend. A target of None removes the backend."""
         slots, count_before = frontend.slots, len(frontend.slots.keys)
         for key, target in targets.items():
             old = frontend.targets.get(key)
@@ -259,6 +264,7 @@ class Balancer:
             if old is not None:
                 self._flows[Flow(frontend.namespace, frontend.protocol, frontend.number, old)] -= 1
                 del frontend.targets[key]
+                # The last backend moves into the gap, and the element with its old number is deleted.
                 self._write_backend(frontend, slots.remove(key))
                 self._write_backend(frontend, len(slots.keys))
             if target is not None:

@@ -118,12 +118,13 @@ class Zone:
         if docker_addresses:
             records = Records(docker_addresses)
         elif docker_addresses is not None and len(labels) == 1:
-            records = None
+            records = None  # a Compose service has this name, but no address that the caller may see
         elif labels[-2:] == DOMAIN.split("."):
             records = self._lookup_in_domain(labels[:-2])
         elif labels[4:] == ["in-addr", "arpa"] and self._is_ours(address := ".".join(reversed(labels[:4]))):
             records = self._reverse(address, caller)
         else:
+            # Try the names that the search list would have made of a short name.
             in_own_namespace = [*labels, namespace]
             without_svc = labels[:-1] if labels[-1:] == ["svc"] else labels
             lookups = (self._lookup(name) for name in (in_own_namespace, without_svc) if len(name) > 1)
@@ -180,6 +181,7 @@ class Zone:
         return parsed in IPv4Network(SERVICE_RANGE) or (network is not None and parsed in IPv4Network(network.range))
 
     def _reverse(self, address: str, caller: LocalWorkload | None) -> Records | None:
+        """Return the PTR record of a virtual IP or a workload's address, or None if the address is unused."""
         if (service := self._service_at.get(address)) is not None:
             return Records(ptr=[f"{service.name}.{service.namespace}.svc.{DOMAIN}."])
         if not (endpoints := self._at_address.get(address)):
@@ -194,7 +196,9 @@ class Zone:
         return Records(ptr=[f"{name}.svc.{DOMAIN}."])
 
     def _lookup_in_domain(self, labels: list[str]) -> Records | None:
+        """Look up the labels that precede ``cluster.local``. None means that the name does not exist."""
         match labels:
+            # A parent name must exist, because NXDOMAIN would deny all names below it too (RFC 8020).
             case [] | ["svc"] | ["pod"] | [_, "pod"]:
                 return Records()
             case [namespace, "svc"]:
@@ -307,6 +311,7 @@ def _unlist(index: dict[str, list[T]], key: str, item: T) -> None:
 
 
 def _response(query: dns.message.Message, found: Records | None) -> dns.message.Message:
+    """Build an authoritative response with the records of the requested type, or NXDOMAIN if `found` is None."""
     question = query.question[0]
     response = dns.message.make_response(query, recursion_available=True)
     response.flags |= dns.flags.AA

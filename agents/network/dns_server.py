@@ -73,6 +73,7 @@ class DnsServer:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def _spawn(self, client: str, work: Coroutine[Any, Any, None]) -> bool:
+        """Run `work` as a task for a client. If a limit is reached, discard it and return False."""
         namespace = self._namespace_of(client)
         if (
             len(self._tasks) >= TASKS_MAX
@@ -103,6 +104,7 @@ class DnsServer:
             if IPv4Address(peer[0]) not in self._clients or (query := _parse(wire)) is None:
                 continue
             events = self._prepare(query, peer[0]) if query.question else ()
+            # A client at its task limit is answered at once, from a catalog that may be behind.
             if not events or not self._spawn(peer[0], self._respond_after(events, query, wire, peer)):
                 self._respond(query, wire, peer)
 
@@ -158,6 +160,7 @@ class DnsServer:
                     await writer.drain()
 
     def _answer(self, query: dns.message.Message, client: str, size: int) -> bytes | None:
+        """Return the encoded response, truncated to `size` bytes, or None if the query must be forwarded."""
         if query.opcode() != dns.opcode.QUERY or len(query.question) != 1:
             return _error(query, dns.rcode.REFUSED)
         response = self._resolve(query, client)
@@ -171,14 +174,17 @@ class DnsServer:
             with contextlib.suppress(OSError, EOFError):
                 async with asyncio.timeout(UPSTREAM_TIMEOUT_S):
                     response = await ask(server, wire)
+                # The header has 12 bytes. It starts with the ID, and its fourth byte ends with the response code.
                 failed = len(response) < 12 or response[3] & 0xF in (dns.rcode.SERVFAIL, dns.rcode.REFUSED)
-                if response[:2] == wire[:2] and not failed:
+                has_same_id = response[:2] == wire[:2]
+                if has_same_id and not failed:
                     return response
         return _error(query, dns.rcode.SERVFAIL)
 
 
 def _parse(wire: bytes) -> dns.message.Message | None:
     """Return a query, or None. Name compression makes a message with many records slow to parse (RFC 1035, 4.1.4)."""
+    # Bytes 4 to 11 of the header hold the record counts of the four sections.
     records = sum(int.from_bytes(wire[offset : offset + 2]) for offset in range(4, 12, 2))
     if len(wire) > QUERY_BYTES_MAX or records > 2:  # the question and EDNS
         return None

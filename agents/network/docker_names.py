@@ -62,6 +62,7 @@ class NameIndex:
         return owners
 
     def _exact(self, namespace: str, name: str) -> Iterator[Owner]:
+        """Yield the owners of a name without a network: whole jobs, and then allocations if it ends in a number."""
         for job, network in self._owners.get((namespace, name), ()):
             yield Owner(job, network)
         stem = name.rstrip(string.digits)

@@ -68,6 +68,7 @@ class CatalogWriter:
 
     def append(self, delta: CatalogUpdate) -> None:
         """Append a delta. The snapshot must have no overlay. Raises OSError."""
+        # A failed write may leave half a record. The room then stays 0, which forces a snapshot.
         room_bytes, self._room_bytes, record = self._room_bytes, 0, _framed(delta)
         with open(os.open(self._path, os.O_WRONLY | os.O_APPEND), "wb") as file:
             file.write(record)
@@ -103,6 +104,7 @@ class CatalogReader:
         return self._offset != before
 
     def _read_record(self, file: BinaryIO, size: int) -> bool:
+        """Apply the next record, or return False if it is incomplete. The first record is the snapshot."""
         start = self._offset + _LENGTH_BYTES
         length = int.from_bytes(os.pread(file.fileno(), _LENGTH_BYTES, self._offset))
         if start + length > size:  # it is still being written

@@ -68,6 +68,7 @@ async def probe_forwarding(rules: Ruleset, used: Collection[str], host_rules: st
     finally:
         await asyncio.to_thread(_remove, sender)
     entered = await _counters(rules, BEFORE_FIREWALL)
+    # A path whose packets never reached the firewall, for example for lack of a route, was not tested.
     return {path: passed[path] > passed_before[path] for path in PATHS if entered[path] > entered_before[path]}
 
 
@@ -123,5 +124,6 @@ def _packet(source: str, target: str, protocol: int, port: int) -> bytes:
         segment = with_checksum(segment + pseudo_header, offset=16)[: len(segment)]
     else:
         segment = struct.pack("!HHH2x", _SOURCE_PORT, port, 8)  # UDP's checksum is optional
+    # Version 4 with a 20-byte header, the total length, the TTL and the protocol.
     header = struct.pack("!BxH4xBB2x", 0x45, 20 + len(segment), 64, protocol) + addresses
     return with_checksum(header, offset=10) + segment

@@ -76,6 +76,7 @@ def probe_conntrack() -> str:
 
 
 def _ask_netfilter(message_type: int) -> bytes:
+    """Send netfilter a netlink request without attributes, and return the response."""
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER) as link:
         link.settimeout(1.0)
         link.send(struct.pack("=IHHII4x", 20, message_type, 1, 0, 0))
@@ -114,7 +115,7 @@ def _nested(attributes: bytes, path: Sequence[int]) -> Iterator[bytes]:
         if kind & 0x3FFF == path[0]:  # the top two bits are flags
             value = attributes[offset + 4 : offset + length]
             yield from _nested(value, path[1:]) if path[1:] else [value]
-        offset += length + -length % 4
+        offset += length + -length % 4  # attributes are padded to four bytes
 
 
 def uplinks() -> tuple[str, ...]:
@@ -158,6 +159,7 @@ async def open_firewall(interfaces: Sequence[str], *, allowed: bool) -> str:
         await asyncio.to_thread(Path(firewall.state_path(prefix, firewall.OPENED)).write_text, tool)
         for rule in firewall.accept_rules(prefix):
             try:
+                # -C fails if the rule is missing, so no rule is appended twice.
                 await run(tool, "-w", "-C", *rule)
             except OSError:
                 await run(tool, "-w", "-A", *rule)

@@ -28,7 +28,7 @@ _LINE_BYTES_MAX: Final = 1 << 20
 
 
 class LookupReporter:
-    """The DNS server's side."""
+    """Reports the topics of queries to the agent. It runs in the DNS server."""
 
     def __init__(self, socket_path: str) -> None:
         self._socket_path = socket_path

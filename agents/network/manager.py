@@ -121,13 +121,14 @@ class NodeNetwork:
         self._resolver_exits = 0
         """How many checks in a row have found the DNS server dead."""
         self._generation = 0
+        """The last nftables generation that is accounted for. Any other means that the table must be checked."""
         self._firewall_changed = True
         self._is_blocked = False
         """Whether the host's firewall has dropped every test packet."""
         self._uplinks: tuple[str, ...] = ()
         self._stale_flows: dict[str, deque[ConntrackFilter]] = {}
+        """The conntrack entries to delete, by namespace. The namespaces take turns."""
         self._has_stale_flows = Wakeup()
-        """By namespace. The namespaces take turns."""
         self._thread = ThreadPoolExecutor(1, "network")
         self._incomplete_until_s = 0.0
         self._lock = asyncio.Lock()
@@ -392,6 +393,7 @@ class NodeNetwork:
             self._changed.set()
 
     def _check_host_fallback(self, assignment: Assignment) -> None:
+        """Raise NodeFault if a workload may not use the host network in place of the missing bridge."""
         mode = assignment.workload.network
         workload = LocalWorkload(assignment.allocation, assignment.epoch, "", labels=assignment.labels)
         if mode != HOST and policies_of(self.catalog, workload, self.catalog.policies.values()):
@@ -461,12 +463,14 @@ class NodeNetwork:
                 self._failure = ""
 
     async def _apply(self) -> None:
+        """Write the current catalog and workloads to the files, the nftables table and the tunnel. Raises OSError."""
         await self._save_workloads()
         own, network = self.catalog.nodes.get(self._settings.node), self.catalog.network
         if own is not None and network is not None:
             await self._set_up(network, IPv4Network(own.subnet))
         if self._rules is None or self._tunnel is None:
             return
+        # Workloads may have started or exited during the awaits above.
         rules, workloads = self._rules, await self._save_workloads()
         update = self._catalogs.take_update()
         await self._save_catalog(update)  # first, so that the next agent does not go back to older rules
@@ -526,6 +530,7 @@ class NodeNetwork:
         )
 
     async def _write_table(self, rules: Ruleset) -> None:
+        """Send the table's changes to the kernel, or the whole table if the kernel's copy is in doubt."""
         was_current, self._is_table_current = self._is_table_current, False
         if was_current:
             try:
@@ -636,6 +641,7 @@ class NodeNetwork:
         self._changed.set()
 
     async def _check_table(self, table: Table) -> None:
+        """Schedule a rewrite of the table if the kernel's copy has too few or too many objects."""
         if not self._is_table_current:
             return
         with_elements = table.element_count <= LISTED_ELEMENTS_MAX
@@ -697,6 +703,7 @@ class NodeNetwork:
         if chains and self._rules is not None and self._is_table_current:
             used = {workload.address for workload in self.workloads}
             passed = await probe_forwarding(self._rules, used, "".join(chain.table_rules for chain in chains))
+        # If there is a firewall but no path could be tested, the next check tries again.
         self._firewall_changed |= bool(chains) and not passed
         dropped = " or ".join(path for path in passed if not passed[path])
         if chains and self._rules is None and await host.blocking_chains(self._bridge.name):
@@ -710,6 +717,7 @@ class NodeNetwork:
         self._is_blocked = bool(passed) and not any(passed.values())
 
     async def _delete_stale_flows(self) -> None:
+        """Delete the queued conntrack entries in round-robin order, so that no namespace can starve the others."""
         while True:
             while self._stale_flows:
                 namespace = next(iter(self._stale_flows))

@@ -86,6 +86,7 @@ class NodeCatalog:
         return self._combine()
 
     def _combine(self) -> bool:
+        """Recompute `current`. Always return True, which callers pass on as "may have changed"."""
         self._changes = None
         self.current = self.committed if self.overlay is None else self.committed.combined(self.overlay)
         return True

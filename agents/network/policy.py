@@ -94,7 +94,7 @@ class _Selection(NamedTuple):
 
 @dataclass
 class _Peers:
-    """The set of a selection."""
+    """The nftables set that holds the addresses of the endpoints in a selection."""
 
     name: str
     selection: _Selection
@@ -137,7 +137,7 @@ class Enforcer:
         self._selecting: defaultdict[str, dict[str, Policy]] = defaultdict(dict)
         """The policies with a selector, by namespace and ID."""
         self._labels: dict[str, dict[str, str]] = {}
-        """By the ID of each job with endpoints."""
+        """The labels of each job that has endpoints, by job ID."""
         self._jobs_with: defaultdict[tuple[str, str], dict[str, None]] = defaultdict(dict)
         self._peers_in: defaultdict[str, dict[str, _Peers]] = defaultdict(dict)
         """The sets by the namespace that they select from, and their name."""
@@ -178,6 +178,7 @@ class Enforcer:
             if is_relabelled and job in local_jobs:
                 outdated.add(job.partition("/")[0])
         for name, namespace in self._namespaces.items():
+            # A truncated set is rebuilt only once a quarter of the budget is free, and not at every removal.
             has_room = namespace.spent < self._budget * 3 // 4
             if has_room and any(peers.is_truncated for peers in namespace.peers.values()):
                 outdated.add(name)
@@ -229,6 +230,7 @@ class Enforcer:
                     self._set_peer(peers, key, self._catalog.endpoint(key) if is_selected else None)
 
     def _set_peer(self, peers: _Peers, key: Key, endpoint: Endpoint | None) -> None:
+        """Replace an endpoint's element in a set, as far as the budget allows. None removes the element."""
         if (old := peers.element_of.pop(key, None)) is not None:
             peers.owner.spent -= 1
             peers.users[old] -= 1
@@ -245,7 +247,7 @@ class Enforcer:
             peers.is_truncated = True
 
     def _candidates(self, selection: _Selection) -> list[Collection[str]]:
-        """Return groups of few jobs that together include all jobs of a selection."""
+        """Return the jobs that may match a selection, from the label index that yields the fewest."""
         required = [
             (requirement.key, requirement.values)
             for requirement in selection.requirements
@@ -283,6 +285,7 @@ class Enforcer:
         return peers.name
 
     def _spend(self, namespace: _Namespace, cost: int) -> bool:
+        """Charge `cost` to a namespace's budget. If it does not fit, mark the namespace incomplete and return False."""
         if namespace.spent + cost > self._budget:
             namespace.is_incomplete = True
             return False
@@ -303,13 +306,16 @@ class Enforcer:
                 restricting = [policy for policy in policies if getattr(policy, direction) is not None]
                 if not restricting:
                     continue
-                kind = direction, tuple(policy.id for policy in restricting), ports if direction == INGRESS else ()
+                # Workloads with the same policies share a chain. Ingress rules can also name the workload's own ports.
+                own_ports = ports if direction == INGRESS else ()
+                kind = direction, tuple(policy.id for policy in restricting), own_ports
                 if kind not in chain_of:
                     rules = (rule for policy in restricting for rule in getattr(policy, direction))
                     lines = (line for rule in rules for line in self._lines(namespace, old, direction, rule, workload))
                     chain_of[kind] = self._chain(namespace, old, lines)
                 self._table.put(direction, workload.address, f"jump {chain_of[kind]}")
                 namespace.entries.append((direction, workload.address))
+        # `_chain` and `_peers` have taken everything that they reused out of `old`.
         for chain in old.chains.values():
             self._table.drop_chain(chain)
         for peers in old.peers.values():

@@ -93,7 +93,7 @@ class _Pinger:
             probe_socket.settimeout(REPLY_S_MAX)
 
     def measure(self, mtu: int) -> PeerPath:
-        """Return what passes, within `PROBE_MS`."""
+        """Return whether the peer is reachable, and the largest packet that reaches it. Takes at most `PROBE_MS`."""
         name, began_s = self._peer.node, time.monotonic()
         deadline_s = began_s + PROBE_MS / 1000 - 2 * TRIES * REPLY_S_MAX  # the last size may take that long
         try:
@@ -152,5 +152,6 @@ class _Pinger:
 
 def with_checksum(data: bytes, offset: int) -> bytes:
     """Put the Internet checksum (RFC 1071) into the two zero bytes at `offset`."""
+    # 2**16 is 1 modulo 0xFFFF, so the remainder of the whole number is the ones' complement sum of its words.
     checksum = -int.from_bytes(data + bytes(len(data) % 2)) % 0xFFFF
     return data[:offset] + checksum.to_bytes(2) + data[offset + 2 :]

@@ -109,7 +109,8 @@ class Tunnel:
         """Apply a delta, after which the catalog has `nodes`. After an error, write all entries. Raises OSError."""
         if self._is_current and not delta.nodes and not delta.gone_nodes:
             return
-        index, self._is_current = self._index if self._is_current else 0, False
+        index = self._index if self._is_current else 0
+        self._is_current = False  # until every change below has succeeded
         with contextlib.closing(Netlink()) as netlink:
             if index:
                 for name in (*delta.gone_nodes, *(peer.node for peer in delta.nodes)):
@@ -124,12 +125,14 @@ class Tunnel:
         """Return whether the node's routes are all there. If not, the next `update` writes the tunnel's again."""
         has_range = any(route.metric == bridge.route_metric for route in routes)
         has_subnet = any(route.destination == self._node.subnet for route in routes)
-        if sum(route.index == self._index and not route.is_local for route in routes) < len(self._peers):
+        tunnel_routes = sum(route.index == self._index and not route.is_local for route in routes)
+        if tunnel_routes < len(self._peers):
             self._is_current = False
             return False
         return has_range and has_subnet
 
     def _write_all(self, netlink: Netlink, peers: list[NodeSubnet]) -> int:
+        """Route exactly these peers through the device. Return the device's index, or 0 if none is needed."""
         self._peers, self._nodes_at = {}, Counter()
         existing = next((interface for interface in netlink.interfaces() if interface.name == self._name), None)
         if existing is None and not peers:
@@ -139,6 +142,7 @@ class Tunnel:
                 f"node {peers[0].node} is on another machine, and cannot reach this one at {self._node.address}: "
                 "set agent.address"
             )
+        # The alias records the address and port that the device was created with. If they differ, it is replaced.
         identity = f"{self._node.address}:{self._node.network.vxlan_port}"
         if existing is not None and existing.alias not in ("", identity):
             netlink.remove(existing.index)

@@ -55,7 +55,7 @@ pass for its node by calling a host port, at any address of another node.
 """
 FIRST_UNPRIVILEGED_PORT: Final = 1024
 STALE_FLOWS_MAX: Final = 1024
-"""For each namespace."""
+"""How many conntrack deletions may be queued for each namespace."""
 TUNNEL_PRIORITY: Final = 0x534B << 16
 """Tells the tunnel's packets from packets that a workload on the host network writes to a UDP socket.
 
@@ -148,6 +148,7 @@ class Ruleset:
         self._remote_backends: defaultdict[str, set[tuple[int, str]]] = defaultdict(set)
         """The (epoch, backend) of each attempt with a host port. An attempt may be listed beside its successor."""
         self._ours, self._tunnel = f'"{table.name}-*"', f'"{tunnel_name(node.cluster)}"'
+        # The VNI is the 24 bits that begin 96 bits after the start of the UDP header.
         self._is_vxlan = f"udp dport {node.network.vxlan_port} @th,96,24 {node.vni}"
         self._balancer = Balancer(table, self.catalog, node.name, node.namespace_entries, self._find_target)
         not_reserved = (f"{{0}} & {node.subnet.hostmask} != 0.0.0.{offset}" for offset in range(FIRST_OFFSET))
@@ -264,9 +265,13 @@ class Ruleset:
             namespace, address, protocol, port, epoch, backend = entry
             key = f"{address} . {protocol} . {port}"
             backends = self._remote_backends[key]
-            (backends.add if entry in after else backends.discard)((epoch, backend))
+            if entry in after:
+                backends.add((epoch, backend))
+            else:
+                backends.discard((epoch, backend))
             if backends:
-                self.table.put("remote_ports", key, max(backends)[1])
+                _, newest_backend = max(backends)
+                self.table.put("remote_ports", key, newest_backend)
             else:
                 del self._remote_backends[key]
                 self.table.drop("remote_ports", key)
@@ -296,6 +301,7 @@ class Ruleset:
         self.table.set_elements("host_ports", wanted)
 
     def _classify_host_ports(self) -> None:
+        """List the host ports that are closed at the node's other addresses, and the ports that are internal."""
         bound, internal = {}, {}
         # Replicas of 0.1.0 list no gateways. Closing the ports before they are all upgraded would cut the gateways off.
         knows_gateways = LOCAL_GATEWAY in self.catalog.gateways
@@ -325,6 +331,7 @@ class Ruleset:
         return [("-p", "udp", "--dport", str(flow.port), "--reply-port-src", str(flow.port))]
 
     def _find_target(self, endpoint: Endpoint, port: ServicePort) -> Target | None:
+        """Return the address and port at which this node reaches an endpoint's service port, or None."""
         node = self.node
         has_exited = endpoint.node == node.name and (endpoint.allocation, endpoint.epoch) not in self._workloads
         if has_exited or not is_ipv4(endpoint.address):
@@ -341,6 +348,7 @@ class Ruleset:
     # The fixed chains.
 
     def _add_source_checks(self) -> None:
+        """Add the chains that drop spoofed source addresses and forged tunnel packets."""
         table, cluster_range = self.table, self.node.network.range
         table.put_chain(
             "from_workload",
@@ -387,6 +395,7 @@ class Ruleset:
         )
 
     def _add_translations(self) -> None:
+        """Add the NAT chains: DNAT for DNS, virtual IPs and published ports, and SNAT so that replies return here."""
         table, node, ours = self.table, self.node, self._ours
         # A full set misses addresses, but has enough of them to make the node subscribe to everything.
         table.put_set(USED_SERVICES, f"type ipv4_addr; size {TOPICS_MAX + 1}; flags dynamic,timeout; timeout {KEPT_S}s")
@@ -432,12 +441,14 @@ class Ruleset:
         )
 
     def _add_filters(self) -> None:
+        """Add the chains that lead to the network policies, and that refuse virtual IPs without a backend."""
         table, node = self.table, self.node
         cluster_range = node.network.range
         table.put_chain("refuse", "meta l4proto tcp reject with tcp reset", "reject")
         outside = f"ip saddr != @nodes ip saddr != {cluster_range}"
         table.put_chain(
             "to_workload",
+            # The nodes' own connections and the configured HTTP gateways are exempt from ingress rules.
             f"ip saddr {cluster_range} ip saddr & {node.subnet.hostmask} == 0.0.0.{GATEWAY_OFFSET} accept",
             f"ip saddr @nodes {_TCP_OR_UDP} th sport >= {MASQUERADED_PORTS.stop} accept",
             *(f"{outside} ip saddr {IPv4Network(gateway, strict=False)} accept" for gateway in node.http_gateways),

@@ -25,7 +25,7 @@ class Table:
         self._sets: dict[str, str] = {}
         self._chains: dict[str, _Chain] = {}
         self._elements: dict[str, dict[str, str]] = {}
-        # The state in the kernel of whatever has been touched since. None means absent.
+        # The kernel's version of each object that was touched since the last script. None means absent.
         self._old_sets: dict[str, str | None] = {}
         self._old_chains: dict[str, _Chain | None] = {}
         self._old_elements: defaultdict[str, dict[str, str | None]] = defaultdict(dict)
@@ -91,6 +91,7 @@ class Table:
         self._old_sets, self._old_chains = dict.fromkeys(self._sets), dict.fromkeys(self._chains)
         self._old_elements = defaultdict(dict, {name: dict.fromkeys(keys) for name, keys in self._elements.items()})
         table = f"table inet {self.name}\n"
+        # Deleting a missing table is an error, but adding an existing one is not.
         return f"add {table}delete {table}add {table}{self.take_changes()}"
 
     def take_changes(self) -> str:
