@@ -159,7 +159,7 @@ async def test_workloads_run_degraded_without_a_user_namespace(
 def test_workloads_run_degraded_if_the_kernel_forbids_user_namespaces(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-S", "-s", str(ROOT / "tests/integration/forbidding_run.py"), str(tmp_path / "node")],
-        env={"PATH": os.environ["PATH"], "PYTHONPATH": str(ROOT)},
+        env={"PATH": os.environ["PATH"], "PYTHONPATH": PYTHON_PATH},
         capture_output=True,
         text=True,
         timeout=90,
