@@ -312,7 +312,7 @@ def spec_of(assignment: Assignment, generation: int = 0, launch: Launch | None =
     """Build the fields of the `messages.Spec` that starts one container, or the pod that holds the containers.
 
     `launch` has the results of the prestart hooks. The sandboxer recognises a repeated start by a digest of these
-    fields, also after an upgrade of the agent. Optional fields are therefore left out unless the job uses them.
+    fields, and keeps it across upgrades. Optional fields are therefore left out unless the job uses them.
     """
     workload = assignment.workload
     launch = launch or Launch.of(assignment)
