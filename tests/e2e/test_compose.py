@@ -44,7 +44,7 @@ AGENTS = ("a1", "a2", "a3", "a4")
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[ComposeCluster]:
-    """Built, up, and down again: nothing of it may be left, whatever the tests did."""
+    """Build and start the cluster. Afterwards, remove it and check that it left nothing behind."""
     made = ComposeCluster()
     made.build()
     ids: list[str] = []
@@ -539,7 +539,7 @@ def test_extra_agent_enrols_with_the_join_token(cluster: ComposeCluster) -> None
 
 
 def test_an_agent_killed_outright_leaves_no_cgroup_behind(cluster: ComposeCluster) -> None:
-    """Last of all: its workloads run when it dies, and then everything goes down with others running."""
+    """This test runs last. It kills an agent with running workloads, and leaves other workloads for the teardown."""
     node = cluster.json("job", "show", "ticker")["allocations"][0]["node"]
     container = cluster.container(node)
     assert cgroups_of(container)

@@ -39,7 +39,7 @@ def end(pids: list[int]) -> None:
 
 
 def alive(pid: int) -> bool:
-    """Whether the process still runs; one that only waits to be reaped does not."""
+    """Return whether the process still runs. A zombie does not."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
     except OSError:
@@ -47,7 +47,7 @@ def alive(pid: int) -> bool:
 
 
 def command(pid: int) -> list[bytes]:
-    """The words of its command line."""
+    """Return the arguments of a process's command line."""
     return Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
 
 
@@ -174,7 +174,7 @@ def test_stop_reports_a_hung_sandboxer_and_succeeds_on_retry(tmp_path):
         for descriptor in descriptors:
             linux_fds.pidfd_send_signal(descriptor, signal.SIGCONT)
     assert "the workloads of a1, whose" in message
-    cluster.run("dev", "stop")  # which finds nobody if the first one was heard after all
+    cluster.run("dev", "stop")  # it has nothing to stop if the first request was handled late
     for descriptor in descriptors:
         assert select.select([descriptor], [], [], 10)[0]
         os.close(descriptor)

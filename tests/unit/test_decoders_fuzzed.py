@@ -75,7 +75,7 @@ def fuzz(make: Make, take: Take, allowed: tuple[type[BaseException], ...]) -> No
 
 
 def decoders() -> Iterator[tuple[str, Any]]:
-    """Whatever decodes, by the name of its module and its own."""
+    """Yield every module-level decoder with its qualified name."""
     for package in (raft, cluster, scheduler, agents):
         for found in pkgutil.walk_packages(package.__path__, package.__name__ + "."):
             module = importlib.import_module(found.name)
@@ -94,7 +94,7 @@ def test_decoder_accepts_or_rejects_corrupt_input(name: str) -> None:
     fuzz(lambda random: example(decoder.type, random, json=json), decoder.decode, DECODE_ERRORS)
 
 
-# -- and what stands in front of them --------------------------------------------------------------
+# -- parsers that wrap the decoders ----------------------------------------------------------------
 
 
 def frame_of_a_link(random: Random) -> bytes:
@@ -173,11 +173,11 @@ def test_undecodable_input_raises_our_own_error(name: str) -> None:
     fuzz(*FRONTS[name])
 
 
-# -- read, and still nonsense ----------------------------------------------------------------------
+# -- input that decodes but is invalid -------------------------------------------------------------
 
 
 def test_arbitrary_entry_leaves_the_state_usable() -> None:
-    """An exception here would end all replicas at once, and again at every start."""
+    """An exception here would crash all replicas at once, and again at every restart."""
     state = FSM()
 
     def apply(data: bytes) -> None:
@@ -203,7 +203,7 @@ def test_command_with_invalid_job_is_rejected(field: str, value: object) -> None
 
 
 def test_replica_handles_any_message_or_raises_protocol_violation() -> None:
-    """Also repeated and out of order; whoever is linked is believed, so what it says may still do harm."""
+    """Messages are also duplicated and reordered. Authenticated peers are trusted, so this does not check safety."""
     decoder = msgspec.msgpack.Decoder(Message)
     names = ("n1", "n2", "n3")
 

@@ -1,4 +1,4 @@
-"""The demo tells only what happened. These tests run it with a script in place of ``skerry``."""
+"""The demo reports only events that happened. These tests run it with a script in place of ``skerry``."""
 
 from __future__ import annotations
 

@@ -47,13 +47,13 @@ async def page(browser: str) -> AsyncIterator[Page]:
         log = PageLog(opened)
         yield opened
         assert log.errors == []
-        # from a file, and nothing else: no request leaves the page
+        # the page is loaded from a file, and makes no other request
         assert [url for url in log.requests if not url.startswith(("file://", "data:", "about:"))] == []
 
 
 @pytest.fixture
 def written(tmp_path: Path) -> Callable[..., str]:
-    """Writes a trace's page; returns its address."""
+    """Write the page of a trace, and return its URL."""
 
     def write(trace: Trace, result: RunResult | None = None) -> str:
         file = tmp_path / "page.html"
@@ -64,7 +64,7 @@ def written(tmp_path: Path) -> Callable[..., str]:
 
 
 async def _place(page: Page, kind: str, test: str = "true") -> tuple[int, float, float]:
-    """(event, x, y on the screen) of the first event of a kind for which `test` of `e` holds."""
+    """Return (event, screen x, screen y) for the first event `e` of a kind that satisfies the expression `test`."""
     found = await page.evaluate(f"""(() => {{
       const {{ run, view, layout }} = skerry;
       for (let e = 0; e < run.count; e++) {{

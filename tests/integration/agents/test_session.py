@@ -57,7 +57,7 @@ def settings_for(directory: Path, *replicas: FakeReplica, **changes) -> AgentSet
 
 
 class Running:
-    """An agent at work in this process."""
+    """An agent that runs in the test's process."""
 
     def __init__(self, task: asyncio.Task[None], stop: asyncio.Event) -> None:
         self.task = task
@@ -437,7 +437,7 @@ async def test_with_stop_workloads_on_exit_all_exits_are_committed_before_the_ag
 
 
 async def test_stop_workloads_on_exit_taints_the_node_first(tmp_path, replica, monkeypatch):
-    """Else what ends is placed there again, and waits for a node that is gone."""
+    """Otherwise the stopped allocations would be placed on this node again, and wait there after it has gone."""
     told = []
     shutdown = MemoryClient.shutdown
 
@@ -597,7 +597,7 @@ async def test_a_thousand_exits_are_all_committed_in_their_order(tmp_path, repli
         await replica.until(lambda: len(box.forgotten) == 1000 - EXITED_RETAINED_MAX)
     heard = {
         report.sequence: report for status in replica.statuses for report in status.reports
-    }  # a slow answer: twice
+    }  # a report is sent twice if its acknowledgement is slow
     for n in (0, 999):
         states = [report.state for report in heard.values() if report.allocation == f"default/many.{n}"]
         assert states == ["running", "exited"]

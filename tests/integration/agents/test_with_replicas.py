@@ -34,7 +34,7 @@ class Small:
         return await self.cluster.submit(name, via=self.via, command=["/bin/sh", "-c", script], **spec)
 
     async def allocation(self, name: str, holds: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
-        """The first allocation of a job, once it is as wanted."""
+        """Wait until a job's first allocation meets the condition, and return it."""
         last: dict[str, Any] = {}
 
         async def probe() -> dict[str, Any] | None:

@@ -56,7 +56,7 @@ def shell(script: str, *, epoch: int = 50, allocation: str = ALLOCATION, grace_s
 
 
 async def order(replica: FakeReplica, *assignments: Assignment) -> None:
-    """Wait for the session and send this set."""
+    """Wait for the agent's session, and send it this desired set."""
     await replica.until(lambda: replica.connected)
     replica.assignments = list(assignments)
     await replica.push()
@@ -143,7 +143,7 @@ async def test_a_stop_order_stops_it(node, replica):
 
 
 async def wait_for_line(replica: FakeReplica, text: str) -> str:
-    """The cursor behind the line `text`."""
+    """Return the log cursor after the line `text`."""
     cursor = ""
     for _ in range(100):
         reply = await replica.read_logs(ALLOCATION, cursor, wait_ms=500)

@@ -24,7 +24,7 @@ ALLOCATION = "default/web.0"
 
 
 class BrokenAgent(AgentProcess):
-    """Started by the public command, with a break."""
+    """An agent that is started through the CLI, with a mutation."""
 
     breaks: tuple[str, ...] = ()
 
@@ -68,7 +68,7 @@ async def _runs(replica: FakeReplica, name: str) -> None:
 
 
 async def _ran_into_an_empty_set(agent: BrokenAgent, replica: FakeReplica) -> None:
-    """The agent runs a workload, then gets a set that does not name it, and then works on."""
+    """Have the agent run a workload, and then send it a desired set that omits the workload."""
     agent.start()
     await replica.until(lambda: replica.connected)
     replica.assignments = [_web(50)]
@@ -76,7 +76,7 @@ async def _ran_into_an_empty_set(agent: BrokenAgent, replica: FakeReplica) -> No
     await _runs(replica, ALLOCATION)
     replica.assignments = [_web(60, "default/other.0")]
     await replica.push()
-    await _runs(replica, "default/other.0")  # so the set was taken in
+    await _runs(replica, "default/other.0")  # so the agent has processed the set
 
 
 async def test_mutated_agent_stops_unlisted_allocation_and_checker_reports_it(agent, replica, tmp_path):

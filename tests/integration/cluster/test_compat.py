@@ -49,7 +49,7 @@ def python_3_11_2() -> str:
 
 @pytest.mark.parametrize("python", [sys.executable, python_3_11_2], ids=["this", "system"])
 def test_timeout_after_a_failed_task_group_raises_timeout_error(python: object) -> None:
-    """Taken for a cancellation, it ended an agent's dialling for good, without a word."""
+    """Regression: the timeout was mistaken for a cancellation, and the agent silently stopped reconnecting."""
     program = python() if callable(python) else str(python)
     ran = subprocess.run(
         [program, "-c", PROGRAM], capture_output=True, text=True, timeout=60, check=True,

@@ -75,7 +75,7 @@ WRONG_CALLS: list[tuple[str, str, Any, int]] = [
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[ReplicaCluster]:
-    """One replica for tests that cannot harm it, if it is any good."""
+    """One replica, shared by the tests whose input should not harm it."""
     async with ReplicaCluster(tmp_path_factory.mktemp("shared"), 1) as made:
         await made.start()
         await made.formed()
@@ -144,7 +144,7 @@ async def test_a_gigabyte_is_refused_early_on_both_ports(shared: ReplicaCluster)
                 async with shared.http.post(url, data=endless(), headers=headers) as response:
                     assert response.status in (404, 405, 413)
         except aiohttp.ClientError:
-            pass  # hung up while we were still sending: as good an answer
+            pass  # closing the connection during the upload is a valid rejection too
     declared = {**headers, "Content-Length": str(1 << 30)}
     lines = ["POST /v1/jobs HTTP/1.1", "Host: x", *(f"{key}: {value}" for key, value in declared.items()), "", ""]
     reader, writer = await asyncio.open_connection("127.0.0.1", shared.api_ports["n1"])

@@ -43,7 +43,7 @@ async def test_no_write_is_lost_or_duplicated_when_the_leader_dies(tmp_path: Pat
 
 
 async def test_change_whose_response_was_lost_takes_effect_once(tmp_path: Path) -> None:
-    """It is committed, and taken back by somebody else before it is asked again: then it must not come back."""
+    """Another client reverts the committed change before the retry. The retry must not apply it again."""
     async with ReplicaCluster(tmp_path) as cluster:
         await cluster.start()
         await cluster.whole(timeout_s=30)

@@ -17,7 +17,7 @@ from testbed.clusters.replicas import ProblemResponse, ReplicaCluster
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[ReplicaCluster]:
-    """For tests that break nothing."""
+    """A cluster shared by the tests that inject no faults."""
     async with ReplicaCluster(tmp_path_factory.mktemp("shared")) as made:
         await made.start()
         await made.whole()
@@ -132,7 +132,7 @@ async def test_requests_in_flight_at_leader_death_succeed_or_report_unknown_outc
     assert acked <= set(jobs), "nothing acknowledged is lost"
     assert not refused & set(jobs), "what was said not to be done was not done"
     for name, outcome in outcomes.items():
-        if outcome == "unknown":  # asked again with the same id it is resolved
+        if outcome == "unknown":  # a retry with the same request ID resolves the outcome
             again = await cluster.submit(name, via=follower)
             assert again["version"] == 1
     assert len(await cluster.jobs(follower)) == len(

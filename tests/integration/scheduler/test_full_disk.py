@@ -36,7 +36,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[ReplicaCluster]:
 
 
 def fill(path: Path) -> None:
-    """Somebody else's file takes all the room that is left."""
+    """Fill the disk with an unrelated file."""
 
     def write() -> None:
         with path.open("wb", buffering=0) as file:
@@ -48,7 +48,7 @@ def fill(path: Path) -> None:
 
 
 async def refusal(cluster: ReplicaCluster, name: str) -> ProblemResponse | None:
-    """Submit a large job; what the API says against it."""
+    """Submit a large job, and return the API's error, if any."""
     try:
         await cluster.submit(name, via="n1", env={"TEXT": "x" * 16_000})
     except ProblemResponse as error:

@@ -79,7 +79,7 @@ class Field:
         return sorted(found, key=lambda event: event["hlc"])
 
     async def run_event(self, do: str, allocation: str, epoch: int) -> dict[str, Any]:
-        """The node's own word; its journal child writes it shortly after."""
+        """Wait for a `run` event of the node. The sandboxer's journal process writes it with a short delay."""
 
         async def probe() -> dict[str, Any] | None:
             found = [
@@ -167,7 +167,7 @@ async def test_silent_node_fences_its_workload_before_the_replacement_starts(fie
         gaps[how] = (started["t"] - exited["t"]) * 1000
         assert gaps[how] > 0, f"{how}: both ran for {-gaps[how]:.0f} ms"
         assert not alive(old["pid"])
-        # What is kept runs on, is unknown to the cluster, and is not replaced.
+        # The `keep` workload continues. Its state in the cluster is unknown, and it is not replaced.
         kept = loose[old["node"]]
         assert alive(kept["pid"])
         rows = {row["id"]: row for row in await field.job("loose")}
@@ -175,7 +175,7 @@ async def test_silent_node_fences_its_workload_before_the_replacement_starts(fie
         assert (await field.nodes())[old["node"]] == "lost"
         told = await field.cluster.call("GET", "/v1/explain/default/loose", via="n1")
         assert "its node is lost; on_disconnect keep" in told["reason"]
-        # Its node comes back: the same process is adopted, and the fenced one's booking is free.
+        # When the node returns, the same process is adopted, and the fenced workload's capacity is freed.
         await field.bring_back(how, old["node"])
         rows_back = await field.until("loose", lambda rows: all(row["state"] == "running" for row in rows))
         assert {row["pid"] for row in rows_back} == {row["pid"] for row in loose.values()}

@@ -24,7 +24,7 @@ def client_of(cluster: ReplicaCluster) -> Client:
 
 
 async def command_under_lock(cluster: ReplicaCluster, *arguments: str) -> asyncio.subprocess.Process:
-    """``skerry lock acquire …`` as a person types it."""
+    """Run ``skerry lock acquire …``."""
     environ = os.environ | {
         "SKERRY_ADDRESS": ",".join(cluster.url(name) for name in cluster.names),
         "SKERRY_TOKEN": cluster.api_token,

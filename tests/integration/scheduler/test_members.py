@@ -33,7 +33,7 @@ class JoiningProcess(ReplicaProcess):
 
 
 class GrowingCluster(ReplicaCluster):
-    """It begins with n1 alone, and is asked at whoever is a member."""
+    """A cluster that starts with n1 alone, and sends requests to its current members."""
 
     async def join(self, name: str, *, via: str, observer: bool = False) -> None:
         """Start a new machine, and wait until it is a voter or an observer."""
@@ -51,7 +51,8 @@ class GrowingCluster(ReplicaCluster):
         async def has_joined() -> bool:
             process = self.replicas[name].process
             if process is not None and process.returncode is not None:
-                await self.replicas[name].start()  # refused while its forerunner was heard just now; as a manager would
+                # Rejected if its predecessor was just seen; restart it as systemd would.
+                await self.replicas[name].start()
             member = (await self.members(via)).get(name, {})
             return member.get("role") in roles and member["store"] != before
 
@@ -63,7 +64,7 @@ class GrowingCluster(ReplicaCluster):
         return {member["id"]: member for member in answer["members"]}
 
     async def remove(self, name: str, *, via: str) -> None:
-        """As an operator does it: an end that was not seen is asked for again."""
+        """Remove a member, and retry until the removal is confirmed."""
 
         async def gone() -> bool:
             try:
@@ -79,7 +80,7 @@ class GrowingCluster(ReplicaCluster):
 
     @asynccontextmanager
     async def writes(self) -> AsyncIterator[list[str]]:
-        """Submit jobs all the while, at whoever is a member; yields the acknowledged ones."""
+        """Submit jobs continuously through the current members. Yield the acknowledged jobs."""
         acknowledged: list[str] = []
         over = False
 
@@ -92,7 +93,7 @@ class GrowingCluster(ReplicaCluster):
                     try:
                         await self.submit(f"w{number}", via=via)
                     except (ProblemResponse, aiohttp.ClientError, OSError, TimeoutError):
-                        continue  # the same request id is asked again elsewhere
+                        continue  # retried on another replica with the same request ID
                     acknowledged.append(f"default/w{number}")
                     break
 
@@ -164,7 +165,7 @@ async def test_a_removed_replica_that_is_started_again_stays_removed(cluster: Gr
         await cluster.join(name, via="n1")
     await cluster.remove("n2", via="n1")
     assert await cluster.replicas["n2"].exited() == 1
-    await cluster.replicas["n2"].start()  # as a manager does, with replica.join where it was
+    await cluster.replicas["n2"].start()  # as systemd would, with replica.join still set
     assert await cluster.replicas["n2"].exited() == 1
     assert cluster.replicas["n2"].said().count("code=removed") == 2
     assert sorted(await cluster.members("n1")) == ["n1", "n3"]

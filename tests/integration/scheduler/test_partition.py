@@ -1,4 +1,4 @@
-"""A leader cut off from the majority: it never answers success, and nothing acknowledged is lost."""
+"""A leader that is cut off from the majority acknowledges no write, and no acknowledged write is lost."""
 
 from __future__ import annotations
 

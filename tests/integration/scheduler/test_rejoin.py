@@ -28,7 +28,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[ReplicaCluster]:
 
 
 def events(directory: Path, node: str, kind: str) -> list[dict[str, Any]]:
-    """A node's events of one kind, over all its lives, in order; a line that is being written is left out."""
+    """Return a node's events of one kind from all its incarnations, in order. Skip an incomplete line."""
     found = []
     for path in sorted((directory / "trace").glob(f"{node}-*.jsonl"), key=lambda path: path.stat().st_mtime):
         for line in path.read_text().split("\n")[:-1]:
@@ -39,7 +39,7 @@ def events(directory: Path, node: str, kind: str) -> list[dict[str, Any]]:
 
 
 def configurations(directory: Path, node: str) -> list[str]:
-    """The configurations that counted on a node, in its own words, without stores."""
+    """Return the configurations that a replica traced as active, without store IDs."""
     notes = [event["text"] for event in events(directory, node, "note")]
     return [
         re.sub(r"^configuration \d+: |:[0-9a-f]{4}", "", text) for text in notes if text.startswith("configuration")
@@ -57,7 +57,7 @@ async def has_all(cluster: ReplicaCluster, name: str, jobs: set[str]) -> bool:
 
 
 def incarnation(directory: Path, node: str) -> str:
-    """Of its newest process."""
+    """Return the incarnation ID of the node's newest process."""
     return max((directory / "trace").glob(f"{node}-*.jsonl"), key=lambda path: path.stat().st_mtime).stem.split("-")[1]
 
 

@@ -59,7 +59,7 @@ async def agent(cluster: ReplicaCluster) -> AsyncIterator[AgentProcess]:
 
 
 async def running(cluster: ReplicaCluster, job: str, *, via: str) -> dict[str, Any]:
-    """The job's allocation, once it runs."""
+    """Wait until the job's allocation runs, and return it."""
 
     async def probe() -> dict[str, Any] | None:
         try:
@@ -118,7 +118,7 @@ async def test_restored_cluster_adopts_known_stops_unknown_and_restarts_exited_w
 
     await cluster.until(started_again, 30.0)
     await cluster.submit("new", via="n1", **strict)
-    new = await running(cluster, "new", via="n1")  # a strict workload starts only under a lease of its registration
+    new = await running(cluster, "new", via="n1")  # a `stop` workload starts only under a lease of its registration
     assert new["epoch"] > later["epoch"]
     members = await cluster.call("GET", "/v1/members", via="n1")
     assert members["generation"] == told["generation"] > 1

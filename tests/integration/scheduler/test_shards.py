@@ -23,7 +23,7 @@ async def keep_session(agent: FakeAgent, cluster: ReplicaCluster) -> None:
         name = cluster.names[attempt % len(cluster.names)]
         try:
             await agent.connect(cluster.link_ports[name], cluster.link_token)
-        except Exception:  # a replica that is down or not ready: the next one
+        except Exception:  # this replica is down or not ready, so try the next
             await asyncio.sleep(0.1)
             continue
         agent.goodbye = ""

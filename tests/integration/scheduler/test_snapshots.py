@@ -1,4 +1,4 @@
-"""Snapshots of the real state by real processes: catching up past a compacted log, restarting, running on."""
+"""A real replica catches up from a snapshot after the log was compacted, and restarts from it."""
 
 from __future__ import annotations
 

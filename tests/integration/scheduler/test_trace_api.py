@@ -33,7 +33,7 @@ async def get(cluster: ReplicaCluster, path: str, token: str | None = None) -> t
 
 async def test_fetched_trace_matches_the_files_and_fetching_resumes(cluster: ReplicaCluster, tmp_path: Path) -> None:
     source, out = tmp_path / "trace", tmp_path / "fetched"
-    # the torn tail of a process that was killed: never given
+    # The API never serves the incomplete last line of a killed process.
     torn = source / "a9-0badcafe.jsonl"
     torn.write_bytes(b'{"i":1}\n{"i":2}\n{"i":3')
     (source / "notes.txt").write_text("not a trace")

@@ -112,7 +112,7 @@ def _is_sound(report: Report) -> None:
     assert report.violated is None, f"{report.violated}: {report.why}\n" + "\n".join(report.path)
 
 
-# -- it finds bugs -------------------------------------------------------------------------------
+# -- mutations are caught ------------------------------------------------------------------------
 
 
 def _forgotten_vote(patch: pytest.MonkeyPatch) -> None:
@@ -219,7 +219,7 @@ def test_new_core_field_changes_the_fingerprint() -> None:
 
 
 class Real:
-    """Three cores under their own names with clocks that run, moved by the same events."""
+    """Three real cores with fixed names and running clocks, which receive the same events as the model."""
 
     def __init__(self) -> None:
         self.now = dict.fromkeys(STORES, 0)
@@ -246,7 +246,7 @@ class Real:
         self.cores[name] = Core(config, recovered, LongestRng(), self.now[name])
 
     def do(self, name: str, event: str, other: str = "", message: Message | None = None) -> list[tuple[str, Message]]:
-        """Let it happen; returns what left."""
+        """Apply an event to a core, and return the messages that it sent."""
         core = self.cores[name]
         state, replication = core._state, core._replication
         match event:
@@ -314,7 +314,7 @@ _NAMES = tuple(STORES)
 
 @pytest.mark.soak
 def test_random_walk_matches_three_real_cores() -> None:
-    """Copying, freezing, mirroring, looking up and taking time out change nothing that a core decides."""
+    """State copies, symmetry reduction, caching and the abstraction of time change no decision of a core."""
     reached: Counter[str] = Counter()
     search = Search("walks", WALKS)
     for seed in range(24):
@@ -341,7 +341,7 @@ def _walk(search: Search, random: Random, reached: Counter[str], script: tuple[s
 
 
 def _do_the_same(table: StateSpace, real: Real, move: Move, outcome: Outcome) -> None:
-    """The real core lets the same messages go."""
+    """Apply a move to the real core, and check that it sends the same messages as the model."""
     who, _, (event, far, number) = move
     messages = table.member_states.messages
     left = real.do(
@@ -357,7 +357,10 @@ _LIKELY = {"receive": 12, "persist": 12, "lost": 0.5, "crash": 0.2, "crash after
 
 
 def _needs_young_clock(real: Real, who: int, event: str) -> bool:
-    """What a clock that runs may forbid: to stand with a write that hangs, to beat when no majority answered lately."""
+    """Return whether a running clock may prevent the event.
+
+    A core does not campaign with a hung write, or send heartbeats without recent responses from a majority.
+    """
     core = real.cores[_NAMES[who]]
     state, replication = core._state, core._replication
     if event == "timeout":
@@ -379,7 +382,7 @@ def _agree(table: StateSpace, ring: tuple[int, int, int], real: Real) -> None:
 
 
 def test_shortest_path_replays_on_three_real_cores(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The names in a path are consistent: replayed line by line, its end shows the bug."""
+    """A path names the replicas consistently, so replaying it line by line reproduces the bug."""
     mutations.commit_of_an_earlier_term(monkeypatch)
     report = explore("figure-8", SCOPES["figure-8"], 200_000)
     search = Search("again", SCOPES["figure-8"])

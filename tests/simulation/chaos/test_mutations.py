@@ -80,7 +80,7 @@ def test_mutation_is_caught_by_its_checker_and_seed_is_clean_without_it(name: st
 @pytest.mark.soak
 def test_unregistered_minority_quorum_bug_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(quorum, "majority", lambda voters: max(1, voters // 2))
-    # In seed 0 either of two parted states is agreed on by such a majority: leaders hand over to each other for ever.
+    # In seed 0, two diverged states each have such a "majority", so leadership is transferred back and forth forever.
     assert {"elected-by-quorum", "commit-by-quorum", "election-safety"} & _violated(range(2, SEEDS_MAX))
 
 
@@ -129,7 +129,7 @@ def test_forged_envelope_is_caught_if_relays_are_trusted() -> None:
 
 
 def _violated(seeds: Iterable[int], *breaks: str) -> set[str]:
-    """What is violated in the first of the seeds in which anything is."""
+    """Return the violated invariants of the first seed that violates any."""
     with runner(breaks) as run:
         for seed in seeds:
             plan = draw_plan(seed, "direct", available=False)

@@ -37,7 +37,7 @@ AT_LEAST = {
 
 
 class Watched:
-    """A cluster whose replicas' standings are counted."""
+    """A cluster that counts the changes in its replicas' consistency status."""
 
     def __init__(self, seed: int, sometimes: Counter[str]) -> None:
         self.sometimes = sometimes
@@ -65,7 +65,7 @@ class Watched:
                 self.sometimes["given up by a leader"] += replica.core.role is Role.LEADER
 
     def wrong(self) -> list[str]:
-        """Whose state is not what was committed."""
+        """Return the replicas whose state differs from the committed log."""
         replicas = self.cluster.replicas.values()
         return [one.name for one in replicas if any(entry.data.startswith(ROT) for entry in one.applied)]
 
@@ -87,7 +87,7 @@ class Watched:
         cluster.check()
 
     def _rot(self) -> None:
-        """Something that one replica has applied is something else from now on."""
+        """Corrupt an applied entry in one replica's state."""
         replica = self._victim()
         place = self.random.randrange(len(replica.applied))
         entry = replica.applied[place]
@@ -101,11 +101,11 @@ class Watched:
         return self.random.choice(leading if leading and self.random.randrange(2) else replicas)
 
     def _well(self) -> bool:
-        """Everybody is up with a state that may be used, and has the same; the load goes on."""
+        """Return whether all replicas are up, with usable and equal states. The load continues meanwhile."""
         self.evaluate()
         self._looks += 1
         if self._looks % 32:
-            return False  # looking through the states takes longer than a step
+            return False  # comparing the states takes longer than a step
         replicas = list(self.cluster.replicas.values())
         wrong = self.wrong()
         for one in replicas:

@@ -15,7 +15,7 @@ CHUNKS = 10
 
 
 def crash_point(seed: int, *, lying: bool = False) -> PowerCluster:
-    """Load a cluster, cut its power (of one replica or of all) in the middle of a disk operation, restart, look."""
+    """Under load, cut the power of one or all replicas during a disk operation. Then restart and check them."""
     cluster = PowerCluster(seed, torn=bool(seed % 3))
     cluster.run(lambda: len(cluster.acknowledged) >= 10, "load")
     if lying:
@@ -50,7 +50,7 @@ def test_without_the_sync_acknowledged_writes_are_lost() -> None:
 
 
 def crash_points_in_a_row(seed: int, count: int) -> None:
-    """As `crash_point`, but the power goes again before everything is up, also while stores are opened."""
+    """Like `crash_point`, but cut the power again during recovery, including while stores are opened."""
     cluster = PowerCluster(seed, torn=bool(seed % 2))
     cluster.run(lambda: len(cluster.acknowledged) >= 20, "load")
     for _ in range(count):

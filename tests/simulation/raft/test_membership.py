@@ -33,7 +33,7 @@ AT_LEAST = {
 
 
 class Operated(World):
-    """Somebody removes replicas, takes them in again, and has them learn or vote."""
+    """A schedule that also removes replicas, adds them again, and changes their roles."""
 
     def run(self, chaos_ns: int = 3_000 * MS) -> int:
         self._schedule(50 * MS, "operator")
@@ -85,7 +85,7 @@ class Operated(World):
             self._schedule(20 * MS, "restart", node)
 
     def _missing(self) -> int:
-        """While a change is under way nobody else may be lost: fewer voters survive less."""
+        """Allow no further disk loss during a membership change, because fewer voters tolerate fewer failures."""
         known = [node.core.configuration for node in self.nodes.values()]
         if any(
             configuration is not None and (configuration.outgoing or configuration != self.invariants.configuration)

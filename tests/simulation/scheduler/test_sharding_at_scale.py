@@ -21,7 +21,7 @@ KILLED_S, BACK_S = 6.0, 9.0
 
 
 class Run:
-    """What one run showed."""
+    """The results of one run."""
 
     def __init__(self, cluster: ShardCluster) -> None:
         self.cluster = cluster
@@ -40,7 +40,7 @@ class Run:
 
 
 async def scenario(killed: str, seed: int) -> Run:
-    """Three replicas place jobs that keep coming; one of them dies amid it and comes back."""
+    """Place a stream of jobs with three replicas, while one of them is killed and restarted."""
     cluster = ShardCluster(3, NODES, seed)
     run = Run(cluster)
     cluster.start(*cluster.names)

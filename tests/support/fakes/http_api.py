@@ -17,7 +17,7 @@ Answer = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 @asynccontextmanager
 async def replica(answer: Answer) -> AsyncIterator[str]:
-    """An API on a port of the kernel's choice that answers every call with `answer`."""
+    """An API on an ephemeral port that handles every request with `answer`."""
     app = web.Application()
     app.router.add_route("*", "/{path:.*}", answer)
     runner = web.AppRunner(app, shutdown_timeout=0.1)

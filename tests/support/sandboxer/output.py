@@ -13,7 +13,7 @@ def read_output(record: WorkloadRecord) -> str:
 
 
 async def output_of(rig: Rig, allocation: str, *command: str, network: str = "none", code: int | None = 0) -> str:
-    """Run a program to its end and return what it said."""
+    """Run a program until it exits, and return its output."""
     record = await rig.client.start(assignment(allocation, *command, network=network, memory=256 << 20, pids=100))
     ended = await rig.exited(allocation)
     said = read_output(record)

@@ -78,7 +78,7 @@ PROFILES = ("", "spread", "binpack", "balanced", "fragmentation", "another-packa
 
 
 class RandomCommands(RuleBasedStateMachine):
-    """One history."""
+    """A random history of commands."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -162,7 +162,7 @@ class RandomCommands(RuleBasedStateMachine):
 
     @rule(name=st.sampled_from([*REQUESTS, "allocations"]), most=st.integers(0, 900), remove=st.booleans())
     def limit(self, name: str, most: int, remove: bool) -> None:
-        """The quota of everybody's namespace changes; what runs there stays."""
+        """Change the quota of the jobs' namespace. Running allocations are not affected."""
         most = most % 7 if name == "allocations" else most
         held = dict(self.cache)
         put, gone = ({}, (name,)) if remove else ({name: most}, ())
@@ -174,7 +174,7 @@ class RandomCommands(RuleBasedStateMachine):
     @rule(pool=st.sampled_from(["default", "gpu"]), cpu=st.sampled_from([None, 100, 150, 333]),
           memory=st.sampled_from([None, 100, 120, 200]), remove=st.booleans())  # fmt: skip
     def overcommit(self, pool: str, cpu: int | None, memory: int | None, remove: bool) -> None:
-        """Nodes offer more, or less, than they did; what is placed stays."""
+        """Change the capacity that nodes offer. Placed allocations are not affected."""
         held, before = dict(self.cache), self.percent[pool]
         command = commands.RemovePool(pool, self.now_ms) if remove else commands.SetPool(pool, cpu, memory, self.now_ms)
         assert not self.apply(command).code
@@ -183,7 +183,7 @@ class RandomCommands(RuleBasedStateMachine):
 
     @rule(namespace=st.sampled_from(["", "default"]), profile=st.sampled_from(PROFILES))
     def choose(self, namespace: str, profile: str) -> None:
-        """New work is placed by another profile, perhaps one that this replica lacks; what is placed stays."""
+        """Change the scheduling profile, perhaps to one that this replica lacks. Placed allocations stay."""
         held = dict(self.cache)
         assert not self.apply(commands.SetProfile(namespace, profile, self.now_ms)).code
         assert self.cache == held
@@ -256,7 +256,7 @@ class RandomCommands(RuleBasedStateMachine):
 
     @rule(name=jobs)
     def start(self, name: str) -> None:
-        """The time of a job that runs by the clock has come."""
+        """Start a run of a periodic job."""
         run = commands.Run(f"default/{name}", self.state.job_version(f"default/{name}"), self.now_ms)
         self.seen.update(fields["phase"] for _, fields in self.apply(commands.StartRuns((run,), self.now_ms)).changes)
 
@@ -269,7 +269,7 @@ class RandomCommands(RuleBasedStateMachine):
 
     @rule(node=nodes, limit=st.integers(1, 6))
     def plan_blindly(self, node: str, limit: int) -> None:
-        """Place pending allocations on one node, whether they fit or not, or on another."""
+        """Propose pending allocations for one node, with fallback nodes, whether they fit or not."""
         entry = self.state.registration(node)
         spares = tuple((name, 1) for name in NODES[: limit % 3])
         items = pending(self.state, self.now_ms, limit=limit)
@@ -310,7 +310,7 @@ class RandomCommands(RuleBasedStateMachine):
 
     @rule(node=nodes, name=jobs, ordinal=st.integers(0, 5), epoch=st.integers(1, 60), exited=st.booleans())
     def report_anything(self, node: str, name: str, ordinal: int, epoch: int, exited: bool) -> None:
-        key = (f"default/{name}.{ordinal}", min(epoch, self.state.index))  # nobody knows an epoch that is to come
+        key = (f"default/{name}.{ordinal}", min(epoch, self.state.index))  # no node can know a future epoch
         if key in self.cache and self.cache[key]["node"] == node:
             return
         self.sequence += 1
@@ -341,7 +341,7 @@ class RandomCommands(RuleBasedStateMachine):
 
     @rule()
     def restart(self) -> None:
-        """What was frozen earlier has not changed since; what is frozen now can be read back."""
+        """Check that the previous frozen state is unchanged, and that a new snapshot can be restored."""
         if self.held is not None:
             frozen, before = self.held
             assert b"".join(frozen.chunks()) == before
@@ -363,7 +363,7 @@ class RandomCommands(RuleBasedStateMachine):
 
     @rule()
     def evict(self) -> None:
-        """What tolerates a taint for a time leaves when that is over, and none of it is left then."""
+        """Evict the allocations whose tolerations have expired, and check that no eviction is still due."""
         slots = list(self.state.store.nodes.evicting)
         command, _ = attributes.eviction_due(self.state.store, self.now_ms, slots)
         if command is not None:

@@ -17,10 +17,10 @@ WEB = "default/web"
 
 
 class RolloutWorld(SchedulerWorld):
-    """A world whose nodes do what they are told at once, and whose leader looks after rollouts."""
+    """A world whose nodes follow their orders at once, and whose leader advances rollouts."""
 
     def evaluate(self) -> Any:
-        """Propose what is due, as the leader does; returns the command."""
+        """Propose the rollout steps that are due, as the leader does, and return the command."""
         command, _ = rollout_due(self.state.store, self.now_ms)
         if command is not None:
             self.apply(command)
@@ -28,14 +28,14 @@ class RolloutWorld(SchedulerWorld):
         return command
 
     def restart(self) -> None:
-        """The state is read back from a snapshot, and is the same."""
+        """Restore the state from a snapshot, and check that it is unchanged."""
         before = whole(self.state)
         frozen = b"".join(self.state.freeze().chunks())
         self.state.restore(self.state.index, self.state.term, [frozen])
         assert whole(self.state) == before
 
     def nodes_act(self, *, broken: str = "") -> None:
-        """Nodes end what they shall stop and start what they shall run; the program `broken` ends by itself."""
+        """Stop and start attempts as the nodes would. The program `broken` exits by itself."""
         self.schedule()
         for node in list(self.state.store.nodes.names):
             assigned, stops = self.state.desired_for(node)
@@ -54,7 +54,7 @@ class RolloutWorld(SchedulerWorld):
             self.now_ms += 1_000
 
     def versions(self) -> dict[str, str]:
-        """What runs, by allocation, as the nodes are told."""
+        """Return the version of each running allocation, according to the nodes' assignments."""
         told = {}
         for node in self.state.store.nodes.names:
             for one in self.state.desired_for(node)[0]:

@@ -26,5 +26,5 @@ class TracedWorld(SchedulerWorld):
         return result
 
     def finding(self, rule: str) -> Finding:
-        """What a rule says of it so far."""
+        """Return a checker's finding for the trace so far."""
         return CHECKERS[rule](Trace(self.events))

@@ -17,7 +17,7 @@ DEADLINE_S = 60
 
 
 class SimReplicas:
-    """One cluster, and somebody outside who calls it and breaks it."""
+    """A simulated cluster, and an external client that sends requests and injects faults."""
 
     def __init__(self, world: World, cluster: SimCluster, api: SimApi) -> None:
         self.world = world
@@ -43,12 +43,12 @@ class SimReplicas:
         raise AssertionError("it never held")
 
     async def leader(self, among: tuple[str, ...] = NAMES) -> str:
-        """Whom all of these follow."""
+        """Wait until these replicas follow one leader, and return its ID."""
         await self.until(lambda: not check_leader(self.cluster.views(among), len(among)))
         return str(self.cluster.views(among)[0].leader)
 
     async def alike(self) -> None:
-        """All three have applied the same, to the same effect."""
+        """Wait until all three replicas have applied the same entries and have equal states."""
         await self.until(
             lambda: len(self.cluster.views(NAMES)) == 3 and not check_replicas_equal(self.cluster.views(NAMES))
         )

@@ -51,7 +51,7 @@ def commit_without_quorum(made: TraceBuilder) -> None:
 
 
 def commit_removed(made: TraceBuilder) -> None:
-    """The acknowledged r3 of index 6 loses its commit, everywhere."""
+    """Remove the commit of the acknowledged request r3, at index 6, from every replica's trace."""
     for line in made.lines("commit"):
         if line["first"] < 6 <= line["index"]:
             line["first"] = 7
@@ -60,7 +60,7 @@ def commit_removed(made: TraceBuilder) -> None:
 
 
 def last_commit_removed(made: TraceBuilder) -> None:
-    """The last acknowledged write leaves no trace but its answer."""
+    """Remove the commit of the last acknowledged write, but keep its response."""
     last = len(made.hashes) - 1
     made.remove(lambda line: line["k"] in ("commit", "apply", "job") and line["index"] == last)
 

@@ -25,7 +25,7 @@ def test_every_kind_of_step_is_timed_once_and_by_itself() -> None:
         loop.call_later(0, work.append, 4)
         loop.call_at(loop.time() + 0.002, lambda: (work.append(5), done.set()))
         await done.wait()
-        Reader().data_received(bytes(6))  # within a step, as when a connection takes up what it held back
+        Reader().data_received(bytes(6))  # nested in a step, as when a connection processes buffered data
 
     steps.time_protocol(Reader)
     with asyncio.Runner(loop_factory=steps.new_loop) as runner:

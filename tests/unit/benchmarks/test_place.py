@@ -1,4 +1,4 @@
-"""The measurement of placement runs, on a cluster small enough for a test."""
+"""Run the placement benchmark on a small cluster."""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ AGENTS = [name for name, service in SERVICES.items() if service["command"] == "s
 
 @pytest.mark.parametrize("agent", AGENTS)
 def test_an_agent_starts_after_the_replicas_and_is_stopped_before_them(agent: str) -> None:
-    """Started alone, as when ports are taken, it turns unhealthy; stopped last, it cannot tell what it ended."""
+    """Without the replicas, a starting agent becomes unhealthy, and a stopping agent cannot report its exits."""
     assert {"n1", "n2", "n3", "proxy"} <= set(SERVICES[agent]["depends_on"])
 
 

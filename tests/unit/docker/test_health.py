@@ -1,4 +1,4 @@
-"""The health check that keeps watching."""
+"""The long-running health check of the containers."""
 
 from __future__ import annotations
 

@@ -169,7 +169,7 @@ def test_play_matches_the_reference_result(told: str) -> None:
 
 
 def plays_told() -> dict[str, list[Step]]:
-    """The plays of `plays.txt`: commands, and below them what must be known of a replica then."""
+    """Parse `plays.txt`, in which each command is followed by the replicas' expected state."""
     plays: dict[str, list[Step]] = {}
     for line in (Path(__file__).parents[2] / "peers" / "plays.txt").read_text().splitlines():
         if line.startswith("# "):
@@ -207,7 +207,7 @@ def test_recorded_play_matches_the_reference_steps(name: str, steps: list[Step])
 @pytest.mark.parametrize(
     ("among", "expected", "told"),
     [
-        # two of the three old voters suffice there; here it takes both of the new ones
+        # In the peer, two of the three old voters suffice. Skerry needs both new voters.
         ([1, 2], {"1": {"role": "follower", "lead": 0, "commit": 6, "config": "voters=(2 3)"}}, COUNTS_AT_ONCE),
         ([1, 2], {"2": {"commit": 6, "config": "voters=(2 3)"}}, COUNTS_AT_ONCE),
         ([], {"1": {"role": "leader", "lead": 1, "commit": 6}}, STEPS_DOWN),
@@ -228,8 +228,8 @@ def test_difference_is_intended_only_if_its_cause_is_visible(among: list[int], e
 @pytest.mark.parametrize(
     ("change", "among", "expected"),
     [
-        ("l2", [1], {"1": {"config": "voters=(1 2)", "commit": 5}}),  # here the one voter that stays suffices
-        ("v3", [1, 3], {"3": {"term": 0, "lead": 0, "commit": 4}}),  # here who joins gets the change itself
+        ("l2", [1], {"1": {"config": "voters=(1 2)", "commit": 5}}),  # in Skerry, the remaining voter suffices
+        ("v3", [1, 3], {"3": {"term": 0, "lead": 0, "commit": 4}}),  # Skerry sends the change to the new member
     ],
 )
 def test_difference_in_change_timing_is_intended_only_if_its_cause_is_visible(

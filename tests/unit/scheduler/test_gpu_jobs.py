@@ -172,7 +172,7 @@ def test_node_with_fewer_gpus_keeps_its_allocations_and_gets_no_more() -> None:
 
 
 def check(state: FSM) -> None:
-    """No device has more on it than there is of it, and what is free is what nobody holds."""
+    """No device is overallocated, and its free capacity is exactly the unallocated part."""
     store, booked = state.store, Counter[tuple[int, int]]()
     for slot, rows in enumerate(store.nodes.rows):
         for row in rows:

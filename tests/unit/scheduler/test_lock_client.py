@@ -70,7 +70,8 @@ def test_a_lock_is_lost_a_ttl_after_the_last_confirmed_renewal_was_sent() -> Non
             await hold(cluster.lock(), 100)
         return now() - began
 
-    # opened at 0; renewed at 2, confirmed at 2.5; the next is sent at 4 and never answered; then it tries to say so
+    # The session opens at 0 s. The renewal at 2 s is confirmed at 2.5 s, and the one at 4 s gets no response. After the
+    # TTL, the client tries to notify the cluster.
     assert TTL_S + 2 <= run_virtually(main()) <= TTL_S + 2 + 1.01
 
 
@@ -96,7 +97,7 @@ def test_lock_is_not_reentrant() -> None:
                 await hold(lock, 1)
             await asyncio.sleep(3 * TTL_S)
             assert lock.left_s > 0
-        await asyncio.sleep(3 * TTL_S)  # nothing that was left over cancels this
+        await asyncio.sleep(3 * TTL_S)  # no leftover cancellation interrupts this
 
     run_virtually(main())
 

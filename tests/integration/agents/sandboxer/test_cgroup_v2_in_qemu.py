@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.qemu, pytest.mark.timeout(600)]
 
 @pytest.fixture(scope="module")
 def booted() -> tuple[dict[str, Any] | None, str]:
-    """One boot for all that is asked of it: (the suite's summary, the console)."""
+    """Boot the machine once for all tests, and return the suite's summary and the console output."""
     missing = machine.missing_tools()
     assert not missing, f"apt-get install --no-install-recommends {' '.join(missing)}"
     return machine.boot(BOOT_S_MAX, images=SOAK)  # in CI, test_conformance.py runs that case on the host

@@ -40,7 +40,7 @@ async def test_contended_cpu_is_shared_in_proportion_to_requests(rig: Rig) -> No
 
 
 async def test_workload_above_its_memory_request_is_oom_killed_first(rig: Rig) -> None:
-    """Though another uses more: that was booked for it."""
+    """The other workload uses more memory, but stays within its request."""
     hold = "x = b'x' * (90 << 20); print('has it', flush=True); import time; time.sleep(99)"
     within = await rig.client.start(
         assignment("default/within.0", "python3", "-c", hold, memory=0, booked=Capacity(1, MACHINE_BYTES * 9 // 10, 9))

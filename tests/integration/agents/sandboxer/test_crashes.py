@@ -160,7 +160,7 @@ async def test_fences_and_exits_outlive_the_sandboxer(rig: Rig) -> None:
     record = await rig.exited("default/c.0", 40)
     await eventually(lambda: not os.path.exists(record.cgroup), "its exit is durable")
     await rig.client.forget("default/c.0", 40)
-    await rig.client.start(assignment("default/d.0", "true", epoch=50))  # what was journalled before it is durable
+    await rig.client.start(assignment("default/d.0", "true", epoch=50))  # all earlier journal records are durable
     await rig.kill_sandboxer()
     await rig.connect()
     ended = (await rig.exited("default/a.0", 20)).exit
@@ -283,7 +283,7 @@ async def test_starts_wait_for_a_broken_journal_and_stops_do_not(rig: Rig) -> No
     running = await rig.client.start(assignment("default/w.0", "sleep", "100"))
     path = rig.directory / protocol.JOURNAL_NAME
     (path).rename(rig.directory / "aside")
-    path.mkdir()  # the child that comes next cannot open it
+    path.mkdir()  # the next journal process cannot open it
     [child] = [pid for pid in children(rig.client.hello.pid) if syscalls.process_stat(pid).name == "skerry-journal"]  # type: ignore[union-attr]
     linux_kill(linux_fds.pidfd_open(child))
 
@@ -322,7 +322,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 
 
 def fill(disk: Path, log: Path) -> None:
-    """Take all room, also what is left in the last page of the log."""
+    """Use up all free space, including the rest of the log's last page."""
     with log.open("ab") as file:
         file.write(b"\n" * (-log.stat().st_size % mmap.PAGESIZE))
     with (disk / "rubbish").open("wb", buffering=0) as file, contextlib.suppress(OSError):
@@ -340,7 +340,7 @@ async def test_on_a_full_disk_nothing_starts_and_everything_can_be_stopped(
     fill(small_disk, rig.directory / protocol.LOG_NAME)
 
     async def start_many() -> None:
-        for epoch in range(1, 100):  # the journal's last page has room for some
+        for epoch in range(1, 100):  # the journal's last page has space for a few records
             await rig.client.start(assignment("default/new.0", "true", epoch=epoch))
             await rig.exited("default/new.0", epoch)
 

@@ -65,7 +65,7 @@ async def test_sandboxer_paused_past_the_deadline_fences_before_applying_a_renew
     try:
         await eventually(lambda: now_ns() > deadline_ns, "the lease ran out")
         renewal = asyncio.ensure_future(rig.client.renew(now_ns() + 30_000_000_000, 6))
-        await asyncio.sleep(0)  # it is in the socket when the sandboxer goes on
+        await asyncio.sleep(0)  # the renewal is in the socket when the sandboxer resumes
     finally:
         os.kill(rig.client.hello.pid, signal.SIGCONT)
     await renewal

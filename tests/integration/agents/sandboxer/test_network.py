@@ -41,7 +41,7 @@ def ip(*arguments: str) -> None:
 
 @pytest.fixture
 def bystanders() -> Iterator[None]:
-    """Somebody else's interfaces, one with a name like ours, and packet filter: all the same afterwards."""
+    """Check that unrelated interfaces and firewall rules stay unchanged. One interface has a name like Skerry's."""
     names = [f"guard{os.getpid() % 10_000}", f"skguard{os.getpid() % 10_000}"]
 
     def state() -> list[str]:

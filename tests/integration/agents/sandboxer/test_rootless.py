@@ -20,7 +20,7 @@ NOBODY = 65534
 
 @pytest.fixture
 def public() -> Iterator[Path]:
-    """A directory that nobody may read, with the sandboxer's code."""
+    """A copy of the sandboxer's code, in a directory that the user ``nobody`` can read."""
     with tempfile.TemporaryDirectory(prefix="skerry-public-") as name:
         directory = Path(name)
         directory.chmod(0o755)

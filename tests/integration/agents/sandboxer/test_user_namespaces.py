@@ -33,13 +33,13 @@ def status_of(pid: int) -> dict[str, str]:
 
 
 def owner_of(record: WorkloadRecord, name: str = "") -> tuple[int, int]:
-    """(user, mode) of something in its working directory, or of that."""
+    """Return (UID, mode) of a file in the workload's working directory, or by default of the directory itself."""
     found = Path(record.output, "work", name).stat()
     return found.st_uid, stat.S_IMODE(found.st_mode)
 
 
 def user_of(record: WorkloadRecord) -> int:
-    """The one user, and group, that the process is by the host's word."""
+    """Return the process's UID on the host, which must equal its GID."""
     fields = status_of(record.pid)
     numbers = {*fields["Uid"].split(), *fields["Gid"].split()}
     assert fields["Groups"].strip() == ""

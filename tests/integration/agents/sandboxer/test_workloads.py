@@ -215,7 +215,7 @@ async def test_a_workload_that_ignores_sigterm_is_killed_after_its_grace(rig: Ri
     record = await rig.client.start(assignment("default/deaf.0", "/bin/sh", "-c", script))
     await eventually(lambda: "up" in output(record), "it runs")
     began = time.monotonic()
-    await rig.client.stop("default/deaf.0", 1, 0.4)  # shorter than its own
+    await rig.client.stop("default/deaf.0", 1, 0.4)  # shorter than the workload's own grace period
     ended = (await rig.exited("default/deaf.0")).exit
     assert ended is not None
     assert (ended.signal, ended.reason) == (9, "stopped")

@@ -203,7 +203,8 @@ async def test_blackhole_drops_bytes_already_buffered_in_the_proxy(world: World)
     status, _ = await world.call("POST", "/proxies/n1~n2/toxics", body)
     assert status == 200
     at_cut = world.registry.get("n1~n2").counters["upstream"].forwarded
-    await world.call("DELETE", "/proxies/n1~n2/toxics/bandwidth_upstream")  # releases what it held: into nothing
+    # The cut discards the bytes that this toxic releases.
+    await world.call("DELETE", "/proxies/n1~n2/toxics/bandwidth_upstream")
     streams[1].write(b"more")
     counters = world.registry.get("n1~n2").counters["upstream"]
 

@@ -28,7 +28,7 @@ PAIRS = [("n1", "n2"), ("n2", "n1"), ("n1", "n3"), ("n3", "n1"), ("a1", "n1")]
 
 class Nothing:
     def emit(self, kind: str, /, **fields: object) -> None:
-        """Forget it."""
+        """Discard the event."""
 
 
 async def serve(registry: Registry, token: str | None = None) -> tuple[web.AppRunner, str]:
@@ -150,7 +150,7 @@ def free_port() -> int:
 
 
 async def first_answer(client: ToxiproxyClient, running: asyncio.Task[int]) -> dict[str, bool]:
-    """The proxies that are there when the process begins to serve."""
+    """Wait until the proxy process responds, and return its proxies."""
     async with asyncio.timeout(10):
         while not running.done():
             try:

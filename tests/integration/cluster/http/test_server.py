@@ -26,7 +26,7 @@ READER = Access(Scope.READ)
 
 
 class Thing(Struct, forbid_unknown_fields=True, omit_defaults=True):
-    """Something to store."""
+    """A request body."""
 
     name: Annotated[str, Meta(max_length=20)]
     count: Annotated[int, Meta(ge=1)] = 1
@@ -34,7 +34,7 @@ class Thing(Struct, forbid_unknown_fields=True, omit_defaults=True):
 
 
 class Color(Enum):
-    """What only a query speaks of."""
+    """An enum that only a query parameter uses."""
 
     RED = "red"
 
@@ -48,7 +48,7 @@ class Window(Struct, frozen=True):
 
 
 class Things:
-    """One application on a kernel-given port."""
+    """An HTTP application on an ephemeral port."""
 
     def __init__(self) -> None:
         self.raises: Exception | None = None
@@ -128,7 +128,7 @@ def auth(token: str = SUBMIT) -> dict[str, str]:
 
 
 async def problem(answer: aiohttp.ClientResponse) -> dict[str, Any]:
-    """The problem document, with everything one must have."""
+    """Return the problem document, after checking its required fields."""
     assert answer.content_type == "application/problem+json"
     document = json.loads(await answer.read())
     assert document["status"] == answer.status
@@ -369,7 +369,7 @@ async def test_openapi_lists_every_route_with_schemas_and_errors():
     for name in re.findall(r'"\$ref": "([^"]*)"', json.dumps(document)):
         place = document
         for step in name.removeprefix("#/").split("/"):
-            place = place[step]  # or whoever makes a client of it fails
+            place = place[step]  # a dangling reference would break client generators
     assert {"Problem", "Thing"} <= set(document["components"]["schemas"])
 
 

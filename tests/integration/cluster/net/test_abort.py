@@ -11,7 +11,7 @@ from cluster.net.tcp import _reset
 
 
 def test_unsent_data_never_arrives_after_an_abort() -> None:
-    """It is asked again on another one; a partition may have held it up for a minute."""
+    """The request is retried on another connection, so the original must not arrive after a partition heals."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         near = socket.create_connection(server.getsockname())
         far, _ = server.accept()

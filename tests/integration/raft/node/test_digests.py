@@ -18,7 +18,7 @@ SMALL = {"digest_every": EVERY, "snapshot_chunk_bytes": 2000}
 
 
 async def go_wrong(cluster: DriverCluster, replica: Replica, what: bytes = b"wrong") -> None:
-    """Memory rots: a command that was applied has left something else behind."""
+    """Corrupt the in-memory result of an applied command."""
     machine = replica.machine
     await cluster.until(lambda: b"0" in machine.commands, "it to apply something")
     place = next(place for place, entry in enumerate(machine.entries) if entry.data == b"0")
@@ -49,7 +49,7 @@ def digests(replica: Replica) -> dict[int, str]:
 
 
 async def all_the_same(cluster: DriverCluster) -> None:
-    """Everybody is well, and has the same state."""
+    """Wait until all replicas are healthy and have the same state."""
 
     def same() -> bool:
         states = [replica.machine.entries for replica in cluster.replicas.values()]
@@ -103,12 +103,12 @@ async def test_diverged_follower_refetches_state_from_leader() -> None:
 
 
 async def test_follower_acknowledges_entries_during_refetch() -> None:
-    """With the third replica away, every commit needs the one whose state is wrong."""
+    """While the third replica is down, every commit needs the diverged follower."""
     async with DriverCluster(config=SMALL) as cluster:
         leader = await cluster.leader()
         await write(cluster, 8)
         wrong, third = cluster.followers(leader)
-        leader.machine.gate.clear()  # the snapshot that it will want is not written yet
+        leader.machine.gate.clear()  # the snapshot that the follower will request is not written yet
         await go_wrong(cluster, wrong)
         await write(cluster, EVERY)
         await cluster.until(lambda: wrong.driver.consistency is ConsistencyStatus.DIVERGED, "the judgement")

@@ -117,7 +117,7 @@ async def test_writes_that_pile_up_become_one_frame() -> None:
         follower.disk.gate.clear()
         before, steps = follower.store.frames, follower.driver.counters.steps
         last = 0
-        for number in range(7):  # each of its own iteration and its own Append; a window takes eight
+        for number in range(7):  # one loop iteration and one Append each; the in-flight window holds eight
             last = (await leader.driver.propose(b"%d" % number, timeout_s=5)).index
         await cluster.until(lambda: follower.driver.core.last_index >= last, "the entries in memory")
         assert follower.driver.counters.steps - steps >= 7, "the loop goes on while the disk hangs"

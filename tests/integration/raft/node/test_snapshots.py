@@ -21,7 +21,7 @@ SMALL = {
 
 
 async def write(leader: Replica, count: int, *, tag: str = "w", size: int = 100) -> list[bytes]:
-    """So many commands, a few dozen at a time."""
+    """Propose commands in batches of a few dozen."""
     data = [f"{tag}{number:06d}".encode().ljust(size, b".") for number in range(count)]
     for start in range(0, count, 40):
         await asyncio.gather(*[leader.driver.propose(one, timeout_s=15) for one in data[start : start + 40]])

@@ -173,7 +173,7 @@ async def test_a_restarted_peer_is_reached_again_within_a_quarter_second():
             return len(two.heard) > heard
 
         await eventually(arrived, "a message arrives at the restarted peer")
-        assert loop.time() - started < 0.75  # 190 ms of jittered pause at most; the rest is for a loaded machine
+        assert loop.time() - started < 0.75  # the backoff is at most 190 ms; the rest allows for a busy machine
 
 
 async def test_the_trace_pairs_every_send_with_its_recv(tmp_path):

@@ -47,7 +47,7 @@ class Target:
 
 
 async def send_hello(member: Member, text: str, token: str = TOKEN) -> tuple[int, dict]:
-    """Dial with this hello; the refusal's status and document."""
+    """Connect with this hello, and return the status and the problem document of the rejection."""
     headers = {
         "Skerry-Hello": text,
         "Authorization": f"Bearer {token}",
@@ -172,7 +172,7 @@ async def test_garbage_frames_close_the_link_and_nothing_else(garbage):
     async with Target() as member, aiohttp.ClientSession() as http:
         ws = await open_link(member, http)
         await ws.send_bytes(garbage)
-        async with asyncio.timeout(3):  # at once, not by the sweep of silent links
+        async with asyncio.timeout(3):  # at once, not by the idle timeout
             end = await ws.receive()
         assert end.type in (aiohttp.WSMsgType.CLOSE, aiohttp.WSMsgType.CLOSED, aiohttp.WSMsgType.ERROR)
         await ws.close()
@@ -196,7 +196,7 @@ async def raw(member: Member, data: bytes) -> tuple[asyncio.StreamReader, asynci
 
 
 async def ended(reader: asyncio.StreamReader) -> bytes:
-    """What the other side still says, until it closes."""
+    """Read from the peer until it closes the connection."""
     async with asyncio.timeout(8):
         try:
             return await reader.read(-1)

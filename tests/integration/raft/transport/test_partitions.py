@@ -11,11 +11,11 @@ from testbed.polling import eventually
 from tests.support.budget import sample
 from tests.support.clusters.transport_cluster import Member, append, both_up, pair
 
-HEAL_S = 0.8  # 300 ms are promised on a quiet machine; tests share theirs
+HEAL_S = 0.8  # 300 ms on an idle machine, but tests share the CPUs
 
 
 async def flows(source: Member, target: Member, base: int) -> None:
-    """Wait until a fresh message of `source` arrives at `target`; sends one each turn."""
+    """Send new messages from `source` until one arrives at `target`."""
     number = base
 
     def arrived() -> bool:
@@ -28,7 +28,7 @@ async def flows(source: Member, target: Member, base: int) -> None:
 
 
 async def lost(source: Member, target: Member, relay_swallows, base: int) -> None:
-    """Send until the cut has swallowed something new."""
+    """Send until the cut has dropped more bytes."""
     before = relay_swallows()
 
     def swallowed() -> bool:
@@ -53,7 +53,7 @@ async def test_a_cut_of_one_direction_leaves_the_other_open():
         relays["n2~n1"].cut(forward=False, backward=True)
         await lost(one, two, lambda: relays["n1~n2"].forward_bytes_swallowed, 5000)
         await flows(two, one, 100)
-        await wait_s(3.5)  # beyond every time-out for proof: the open direction must not be given up
+        await wait_s(3.5)  # longer than every liveness timeout; the open direction must survive
         await flows(two, one, 10_000)
         assert 5000 not in two.indexes("n1")
 
@@ -110,7 +110,7 @@ async def test_requests_into_a_partition_end_as_unknown_and_soon():
         with pytest.raises(PeerUnreachable) as caught:
             await one.links.request("n2", "propose", b"", timeout_s=30)
         assert caught.value.outcome == "unknown"
-        assert loop.time() - started < 6.0  # three seconds without proof, not thirty
+        assert loop.time() - started < 6.0  # the link times out after 3 s, long before the request
         assert two.served == []
 
 

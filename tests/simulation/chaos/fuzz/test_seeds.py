@@ -84,7 +84,7 @@ print(json.dumps([result.digest, result.events, result.failures == ()]))
 
 
 def elsewhere(seed: int, transport: str, hash_seed: str) -> tuple[str, int, bool]:
-    """(digest, events, clean) of a seed in a process of its own."""
+    """Run a seed in a subprocess, and return (digest, events, clean)."""
     done = subprocess.run(
         [sys.executable, "-c", SCRIPT, str(seed), transport],
         env={**os.environ, "PYTHONHASHSEED": hash_seed}, cwd=ROOT, stdout=subprocess.PIPE, check=True, timeout=120,

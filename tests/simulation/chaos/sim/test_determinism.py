@@ -19,7 +19,7 @@ TRAFFIC = [f"{policy}/{transport}" for policy in ("fifo", "random", "pct") for t
 
 
 def elsewhere(hash_seed: str, names: list[str]) -> dict[str, dict[str, Any]]:
-    """What a process of its own finds."""
+    """Run the named simulations in a subprocess with this hash seed, and return their results."""
     environment = {
         **os.environ,
         "PYTHONHASHSEED": hash_seed,

@@ -17,7 +17,7 @@ SECOND = 10**9
 
 
 def working(heard: list[tuple[int, Any]], count: int, work: Callable[[ProcessHost, int], Any]) -> Any:
-    """A process with one worker that does `work` for 0 … count − 1; the loop hears each result, then "ended"."""
+    """Start a process whose worker runs `work` for 0 … count − 1. The loop receives each result, and then "ended"."""
 
     async def main(host: ProcessHost) -> None:
         loop = asyncio.get_running_loop()
@@ -130,7 +130,7 @@ def test_crash_leaves_work_undone_or_done_but_unreported() -> None:
 
 
 def survivors(torn: bool, crash: Callable[[SimHost], None], seed: int) -> list[bytes]:
-    """What the next process finds of "old", which was synced, and of "new", which was not."""
+    """Return the data that the next process reads. "old" was synced, and "new" was not."""
     found: list[bytes] = []
 
     async def writes(host: ProcessHost) -> None:

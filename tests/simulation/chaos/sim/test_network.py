@@ -176,7 +176,7 @@ def test_data_sent_to_a_dead_process_triggers_a_reset(kind: type[Pair]) -> None:
     with World(5) as world:
         pair = kind(world)
         pair.start()
-        world.network.impair("cut", [("b", "a")], CUT)  # its machine's word of the end is lost
+        world.network.impair("cut", [("b", "a")], CUT)  # the peer is never notified of the close
         pair.processes["b"].crash()
         pair.serve()  # another process on the same port knows nothing of the connection
         world.network.heal("cut")
@@ -274,7 +274,7 @@ def test_overlapping_faults_heal_independently(kind: type[Pair]) -> None:
 
 
 def dialled(world: World, seconds: float, timeout_s: float | None = None) -> tuple[float, Any]:
-    """Dial b from a; (milliseconds until it ended, error or the end); (−1, None) if it did not within `seconds`."""
+    """Connect from a to b. Return (elapsed ms, error or endpoint), or (−1, None) if it takes longer than `seconds`."""
 
     ended: list[tuple[float, Any]] = []
 
@@ -413,7 +413,7 @@ def test_loopback_connection_has_no_loss() -> None:
 
 @pytest.mark.parametrize("policy", ["fifo", "random", "pct"])
 def test_tasks_started_by_a_protocol_run_before_connection_lost(policy: Any) -> None:
-    """aiohttp's server relies on it, and in asyncio's own order it is so."""
+    """asyncio runs them in this order, and aiohttp's server relies on it."""
 
     class Started(asyncio.Protocol):
         def connection_made(self, transport: asyncio.BaseTransport) -> None:

@@ -32,7 +32,7 @@ def silence() -> Iterator[None]:
 
 
 def placed(cluster: SimCluster, name: str, *command: str, **more: Any) -> tuple[int, str]:
-    """(epoch, node) of the one allocation of a new job, once it runs."""
+    """Submit a job, wait until its only allocation runs, and return (epoch, node)."""
     cluster.submit(name, *command, **more)
     [(_, epoch, node)] = cluster.until(
         lambda: [workload for workload in cluster.running() if workload[0] == f"default/{name}.0"]
@@ -149,7 +149,7 @@ def test_node_with_a_full_disk_keeps_its_allocations_and_gets_no_new_ones() -> N
         old = placed(cluster, "old", *FOREVER)
         full = cluster.nodes[old[1]]
         full.host.disks.fill()
-        cluster.submit("new", *FOREVER, replicas=4)  # some of it goes there before anybody knows
+        cluster.submit("new", *FOREVER, replicas=4)  # some are placed there before the full disk is detected
         cluster.until(lambda: len(cluster.running()) == 5)
         assert full.running() == [("default/old.0", old[0])]
         full.host.disks.free()
@@ -160,7 +160,7 @@ def test_node_with_a_full_disk_keeps_its_allocations_and_gets_no_new_ones() -> N
 
 
 def overlaps_ms(world: World) -> int:
-    """For how long two processes of one allocation ran, by the kernels' word."""
+    """Return how long two processes of one allocation overlapped, according to the simulated kernels."""
     total = 0
     by_name: dict[str, list[tuple[int, int]]] = {}
     for allocation, _, begin, end in truth_spans(world):

@@ -32,7 +32,7 @@ def silence() -> Iterator[None]:
 
 
 def three_replicas(seed: int) -> Profile:
-    """A drawn profile cut down to three replicas and no agent."""
+    """Return a random profile, reduced to three replicas and no agents."""
     profile = next(found for found in map(draw_profile, range(seed, seed + 50)) if found.replica_names == NAMES)
     return msgspec.structs.replace(profile, agents=(), nodes=())
 
@@ -40,7 +40,7 @@ def three_replicas(seed: int) -> Profile:
 def run(
     seed: int, story: Callable[[SimReplicas], Awaitable[Any]], transport: Transport = "direct", policy: Any = "random"
 ) -> Any:
-    """What `story` returns, in a world of its own; nothing may have gone wrong unheard."""
+    """Run `story` in a new world and return its result. Fail on any unhandled error."""
     profile = three_replicas(seed)
     with World(seed, policy=policy, transport=transport) as world:
 
@@ -242,7 +242,7 @@ def test_both_transports_reach_the_same_state() -> None:
 
 
 def test_an_idle_cluster_costs_little() -> None:
-    """Seeds of a campaign last half a minute, and most of that is waiting."""
+    """A fuzzer run simulates half a minute, and the cluster is idle for most of it."""
 
     def steps(seconds: float) -> int:
         async def story(bed: SimReplicas) -> World:
@@ -256,7 +256,7 @@ def test_an_idle_cluster_costs_little() -> None:
 
 
 def test_replacing_every_member_under_faults_loses_no_acknowledged_write() -> None:
-    """Six changes of the voters, and all the while links lose packets, and whoever leads is killed and comes back."""
+    """Change the voters six times, while links lose packets and each leader is killed and restarted."""
 
     async def story(bed: SimReplicas) -> None:
         cluster, asked, over = bed.cluster, [], False
@@ -296,5 +296,5 @@ def test_replacing_every_member_under_faults_loses_no_acknowledged_write() -> No
 
 
 def voters(cluster: SimCluster, at: str) -> tuple[str, ...]:
-    """Who votes, as one replica has it."""
+    """Return the voters, according to one replica."""
     return next((view.voters for view in cluster.views([at])), ())

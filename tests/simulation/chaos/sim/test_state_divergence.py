@@ -39,7 +39,7 @@ def leader_of(world: World) -> str:
 
 
 def breaks_on(monkeypatch: pytest.MonkeyPatch) -> dict[str, bool]:
-    """The submissions named `odd…` are applied in another way by the replicas in the result."""
+    """The replicas in the returned collection apply submissions named `odd…` differently from the others."""
     odd: dict[str, bool] = {}
     original = job_lifecycle.submit
 
@@ -76,7 +76,7 @@ def test_diverged_state_is_replaced_and_its_agents_reconnect_elsewhere(
         world.run_for(1.0)  # every agent has its session
         first = leader_of(world)
         followers = sorted((len(told(world, name, "conn")), name) for name in REPLICAS if name != first)
-        wrong = first if whose == "the leader's" else followers[-1][1]  # who holds most sessions
+        wrong = first if whose == "the leader's" else followers[-1][1]  # the replica with the most sessions
         odd[wrong] = True
         cluster.submit("odd", *FOREVER)
         world.run_for(0.5)  # followers apply after the answer

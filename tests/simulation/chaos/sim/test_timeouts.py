@@ -12,7 +12,7 @@ from chaos.sim.world import World
 
 
 async def ended_by(delays: list[float | None], sleep_s: float) -> int | None:
-    """Which of these nested time-outs, the outermost first, ends a sleep; None if it ends by itself."""
+    """Return which of the nested timeouts (outermost first) interrupts a sleep, or None if none does."""
     if not delays:
         await asyncio.sleep(sleep_s)
         return None

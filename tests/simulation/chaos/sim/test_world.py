@@ -30,7 +30,7 @@ async def forever() -> None:
 
 
 async def echo_server(host: ProcessHost) -> None:
-    """Answers POST / with what it got, and every message on /ws likewise."""
+    """An echo server for POST / and for WebSocket messages on /ws."""
 
     async def post(request: web.Request) -> web.Response:
         return web.Response(text=f"got {await request.text()}")

@@ -26,7 +26,7 @@ def test_random_histories_keep_the_invariants() -> None:
 
 
 def _step(walk: RandomCommands, rng: random.Random) -> None:
-    """One action, weighted so that work is placed, ends and is refused about equally often."""
+    """Take one random action. Placements, exits and rejections are about equally likely."""
     node, name = rng.choice(NODES), rng.choice(JOBS)
     match rng.choices(range(20), weights=(1, 3, 1, 6, 6, 8, 1, 1, 3, 1, 1, 1, 1, 1, 1, 3, 2, 2, 1, 4))[0]:
         case 0:

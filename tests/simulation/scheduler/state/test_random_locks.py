@@ -22,7 +22,7 @@ STEPS = 400
 
 
 class Walk:
-    """Two states that get the same commands, one of them replaced by what it was frozen as now and then."""
+    """Two states that apply the same commands. One of them is sometimes restored from its snapshot."""
 
     def __init__(self, seed: int) -> None:
         self.rng = Random(seed)
@@ -95,13 +95,13 @@ class Walk:
             assert result.code == "lock-not-held"
 
     def submit(self) -> None:
-        """Whatever a session asks takes effect once, not only locks."""
+        """Submit a job. A session deduplicates all its requests, not only those for locks."""
         self.jobs += 1
         self.ask(commands.SubmitJob(job("x", env={"N": str(self.jobs)}), f"r{self.jobs}", -1, self.now_ms))
         assert self.state.job_version("default/x") == self.jobs
 
     def again(self) -> None:
-        """An old request comes once more: it gets its first answer, and changes nothing."""
+        """Retry an old request. It must get its first response and change nothing."""
         if not self.asked:
             return
         once, first = self.rng.choice(self.asked)

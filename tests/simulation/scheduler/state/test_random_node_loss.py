@@ -23,7 +23,7 @@ from tests.support.scheduler.state_queries import unknown_attempts_on
 
 
 class RandomLosses(RandomCommands):
-    """One history with losses."""
+    """A random history that includes node losses."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -94,7 +94,7 @@ class RandomLosses(RandomCommands):
     @precondition(lambda self: self.cache)
     @rule(pick=st.integers(0, 10**6), end=st.sampled_from((None, *ENDS)), old=st.booleans())
     def report(self, pick: int, end: Exit | None, old: bool) -> None:
-        """What a lost node says counts only once it is back."""
+        """A lost node's reports are accepted only after it has registered again."""
         allocation, epoch = sorted(self.cache)[pick % len(self.cache)]
         node = self.cache[allocation, epoch]["node"]
         self.sequence += 1

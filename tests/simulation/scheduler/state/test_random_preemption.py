@@ -41,7 +41,7 @@ REST_MAX = 200
 
 
 class Cluster(SchedulerWorld):
-    """One history; a twin of the state has a long-lived planner."""
+    """A random history. A second copy of the state has a long-lived planner."""
 
     def __init__(self, seed: int, *, ruled: bool = False) -> None:
         self.rng = Random(seed)
@@ -77,7 +77,7 @@ class Cluster(SchedulerWorld):
         )  # fmt: skip
 
     def any_rules(self) -> PlacementRules:
-        """Now and then the job has to be near or apart from another one, or spread."""
+        """Sometimes give the job an affinity, an anti-affinity or a spread constraint."""
         pick = self.rng.choice
         term = PodAffinityTerm(pick(("skerry/node", "zone")), LabelSelector({JOB_LABEL: pick(JOBS)}))
         evenly = SpreadConstraint("zone", label_selector=LabelSelector({JOB_LABEL: pick(JOBS)}))
@@ -88,7 +88,7 @@ class Cluster(SchedulerWorld):
         return pick((NO_RULES, *self.ruled * (*rules, rules[0], PlacementRules(spread=(evenly,)))))
 
     def place(self) -> bool:
-        """What is drafted is accepted, if it is not lost before; of a gang that lost some of its room it is asked."""
+        """Make a plan, and usually apply it. Without placement rules, apply may reject only an incomplete gang."""
         absent = [self.rng.choice(NODES)] if self.rng.random() < 0.1 else []
         made = make_plan(self.state, self.now_ms, absent=absent).placements
         assert made == self.remembering.plan(self.now_ms, absent=absent).placements
@@ -99,7 +99,7 @@ class Cluster(SchedulerWorld):
         return bool(made)
 
     def run(self) -> bool:
-        """Everything that is to run does."""
+        """Report all assigned attempts as running."""
         waits = [name for name in self.told(0) if self.state_of(name) != "running"]
         for name in waits:
             self.runs(name)
@@ -110,20 +110,20 @@ class Cluster(SchedulerWorld):
             self.ends(self.rng.choice(there), self.rng.choice((OK, BAD)))
 
     def leave(self) -> bool:
-        """Everything that is to stop has."""
+        """Report all stopping attempts as exited."""
         leaving = self.told(1)
         for name in leaving:
             self.ends(name, STOPPED)
         return bool(leaving)
 
     def told(self, which: int) -> list[str]:
-        """What nodes that are not lost are to run (0) or to stop (1), where that is the newest of its allocation."""
+        """Return the attempts that nodes must run (0) or stop (1). Omit lost nodes and superseded attempts."""
         nodes = [node for node in NODES if not self.state.store.nodes.entry(node).lost_index]
         orders = [order for node in nodes for order in self.state.desired_for(node)[which]]
         return [order.allocation for order in orders if self.formatted(order.allocation).epoch == order.epoch]
 
     def look_after(self) -> bool:
-        """The leader goes on with rollouts and drains, and keeps room for who has waited long."""
+        """Advance rollouts and drains, and reserve capacity for starving jobs, as the leader does."""
         due = [
             deployment.rollout_due(self.state.store, self.now_ms)[0],
             reservation.reservation_due(self.state.store, self.now_ms),
@@ -137,7 +137,7 @@ class Cluster(SchedulerWorld):
         self.now_ms += self.rng.choice((1_000, 11_000, 40_000))
 
     def change_node(self) -> None:
-        """One is lost, or is back with less, or drained, or all offer more or less."""
+        """Lose, resize or drain a node, or change the overcommit factors."""
         node = self.rng.choice(NODES)
         match self.rng.randrange(5):
             case 0:
@@ -150,7 +150,7 @@ class Cluster(SchedulerWorld):
                 self.overcommit(cpu=self.rng.choice((100, 150, 300)))
 
     def read_back(self) -> None:
-        """A state that is read back is the same, and what is drafted from it is accepted, too."""
+        """Check that a state restored from a snapshot is equal, and that its plans are accepted too."""
         copy = FSM()
         copy.restore(self.state.index, self.state.term, [b"".join(self.state.freeze().chunks())])
         assert whole(copy) == whole(self.state)
@@ -159,7 +159,7 @@ class Cluster(SchedulerWorld):
         assert self.ruled or {refusal.code for refusal in refused} <= {"gang-incomplete"}
 
     def comes_to_rest(self) -> bool:
-        """Whether nothing changes any more once nobody asks for anything."""
+        """Return whether the state stops changing once there are no more requests."""
         for node in NODES:
             self.register(node, cpu=1500, gpus=Gpus(2, "x"))
         rounds = ([self.place(), self.run(), self.leave(), self.look_after()] for _ in range(REST_MAX))
@@ -167,7 +167,7 @@ class Cluster(SchedulerWorld):
 
 
 @pytest.mark.parametrize("ruled", [False, True])
-@pytest.mark.parametrize("seed", [*seeds(8), 1165])  # the last one once found a draft that was refused
+@pytest.mark.parametrize("seed", [*seeds(8), 1165])  # 1165 once found a rejected plan
 def test_preemption_causes_no_rejections_or_invariant_violations(seed: int, ruled: bool) -> None:
     cluster = Cluster(seed, ruled=ruled)
     acts = (

@@ -393,7 +393,7 @@ def test_recorded_exits_and_fences_survive_compaction_and_forgotten_ones_do_not(
     records += [{"k": "forget", "a": "default/old.0", "e": 8}, {"k": "fence", "a": "default/f.0", "e": 3}, {"k": "?"}]
     records.append({"k": "fence", "a": "default/f.0", "e": 1 << 52})
     floors = {"default/web.0": 5, "default/old.0": 8, "default/f.0": 3, f"default/f.0@{1 << 52}": 1 << 52}
-    for _ in range(2):  # what is written back says the same again
+    for _ in range(2):  # the compacted journal must give the same state
         recall = adoption.rebuild(groups, records, BOOT)
         [survivor] = recall.state.attempts
         assert survivor.recorded

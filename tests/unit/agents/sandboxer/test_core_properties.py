@@ -199,7 +199,7 @@ class Node(RuleBasedStateMachine):
             if self.finished and not self.pending:
                 break
         if sys.exc_info()[0] is not None:
-            return  # the step that failed says why
+            return  # the failed step has already reported the error
         assert self.finished, "a shutdown never finished"
         assert not self.open, "a request was never answered"
 

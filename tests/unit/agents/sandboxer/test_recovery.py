@@ -125,7 +125,7 @@ def test_journal_truncated_anywhere_keeps_whole_records_and_accepts_appends() ->
     )
 )
 def test_fences_survive_any_number_of_restarts(deeds: list[tuple[bool, str, int] | None]) -> None:
-    """`deeds` are starts and stops of epochs; None: all processes die, and the next sandboxer compacts the journal."""
+    """Each step starts or stops an epoch. At None, all processes die and the next sandboxer compacts the journal."""
     nothing_runs: Any = SimpleNamespace(names=list)
     node, compacted = Driver(), list[Record]()
     for deed in [*deeds, None, None]:

@@ -16,7 +16,7 @@ MACHINES = pytest.mark.parametrize("machine", seccomp.MACHINES)
 
 
 def verdict(machine: str, number: int, *arguments: int, arch: int | None = None, code: bytes | None = None) -> int:
-    """What the kernel would do with this call."""
+    """Return the filter's verdict for this system call."""
     code = code or seccomp.assemble(machine)
     assert code is not None
     program = list(struct.iter_unpack("<HBBI", code))

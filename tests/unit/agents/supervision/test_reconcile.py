@@ -253,7 +253,7 @@ def test_records_of_ended_attempts_are_kept_for_their_logs_and_then_forgotten_ol
     assert forgotten == [ForgetWorkload("default/job.0", 1), ForgetWorkload("default/job.1", 2)]
 
 
-# --- any order of anything -------------------------------------------------------------------------
+# --- arbitrary event orders ------------------------------------------------------------------------
 
 ALLOCATIONS = ("default/a.0", "default/b.0")
 keys = st.tuples(st.sampled_from(ALLOCATIONS), st.integers(1, 4))
@@ -264,7 +264,7 @@ steps = st.lists(st.one_of(sets, events, st.just(("reconnect",))), max_size=40)
 
 
 class Sandboxer:
-    """What a real one guarantees: an attempt runs once, sequences grow, ended stays ended."""
+    """A model of the sandboxer: an attempt runs once, sequence numbers increase, and an exit is final."""
 
     def __init__(self) -> None:
         self.records: dict[tuple[str, int], AllocationStatus] = {}

@@ -19,7 +19,7 @@ class Timer:
 
 
 class Bench:
-    """Timers, the outlet and the host in one."""
+    """A harness for one toxic, which fakes its timers, its output and its host."""
 
     def __init__(self, type: str, **attributes: int) -> None:
         self.now = 0.0

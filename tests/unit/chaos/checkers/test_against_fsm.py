@@ -31,7 +31,7 @@ RULES = (
 
 
 def lived(seed: int) -> TracedWorld:
-    """Jobs come, run, end, are repeated, and are forgotten."""
+    """Jobs are submitted, run, exit, are retried and are garbage collected."""
     rng, world = Random(seed), TracedWorld("a1", "a2", cpu=2000)
     for turn in range(40):
         name = f"j{rng.randrange(6)}"
@@ -63,7 +63,7 @@ def test_real_state_machine_passes_the_checkers(seed: int) -> None:
 
 
 def test_node_allocated_beyond_its_overcommit_limit_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whatever it offers in truth: nobody told the trace that it is more."""
+    """The checker uses the overcommit factor in the trace, not the capacity that the state machine computes."""
 
     def filled(told: bool) -> Finding:
         world = TracedWorld("a1", cpu=200)
@@ -92,7 +92,7 @@ def test_attempt_numbers_restart_after_scaling_down_and_up() -> None:
 
 
 def test_stop_caused_by_a_job_update_is_not_a_preemption() -> None:
-    """Whoever needs the room waits for it, and takes nothing from the disruption budget."""
+    """The higher-priority job waits for the stopping attempts, and does not use the disruption budget."""
     world = TracedWorld("a1", cpu=200)
     world.submit(job("low", replicas=2, available_min=1))
     world.schedule()

@@ -37,7 +37,7 @@ Forge = Callable[[TraceBuilder], None]
 
 
 def finding(made: TraceBuilder, name: str) -> Finding:
-    """Of one checker, over the trace as a simulator hands it over: whole."""
+    """Return one checker's finding for a lossless trace, like a simulator's."""
     return CHECKERS[name](trace_of(records(made)))
 
 
@@ -231,7 +231,7 @@ def minority_elects(made: TraceBuilder) -> None:
 
 
 def vote_after_election(made: TraceBuilder) -> None:
-    """Counted before it was durable."""
+    """An entry counts towards a commit before it is durable."""
     leads = first(made, "role", "n2", role="leader", term=2)
     for node in ("n1", "n3"):
         made.remove(lambda line, node=node: line["k"] == "vote" and line["n"] == node and line["term"] == 2)  # type: ignore[misc]
@@ -245,7 +245,7 @@ def leader_overwrites(made: TraceBuilder) -> None:
 
 
 def incomplete_leader(made: TraceBuilder) -> None:
-    """n2 was elected without the last entry that the term before had committed."""
+    """n2 is elected without the last entry that was committed in the previous term."""
     leads = first(made, "role", "n2", role="leader", term=2)
     before = [line for line in made.lines("append", "n2") if line["hlc"] < leads["hlc"]][-1]
     made.remove(lambda line: line is before)
@@ -259,7 +259,7 @@ def no_pre_vote(made: TraceBuilder) -> None:
 
 
 def helps_to_depose(made: TraceBuilder) -> None:
-    """n3 hears its leader and would vote for n1 a moment later."""
+    """n3 offers its vote to n1 just after a message from its leader."""
     follows = last(made, "role", "n1", leader="n2")
     heard = {"type": "append", "term": 2, "index": 9, "fr": "n2", "m": "n2/z/1", "bytes": 9}
     for number in range(4):
@@ -277,7 +277,7 @@ def handed_to_who_lacks_entries(made: TraceBuilder) -> None:
 
 
 def successor_refused(made: TraceBuilder) -> None:
-    """It was chosen, stands, and a voter would rather keep the leader that chose."""
+    """A voter rejects the target of a leadership transfer, because of leader stickiness."""
     stands = first(made, "role", made.leader, role="candidate", term=made.term)
     answer = {"type": "vote-reply", "term": made.term - 1, "pre": False, "granted": False}
     made.insert(made.leader, "recv", stands, m="n3/loyal/2", fr="n3", bytes=9, **answer)
@@ -305,14 +305,14 @@ def another_configuration(made: TraceBuilder) -> None:
 
 
 def configuration_that_was_replaced(made: TraceBuilder) -> None:
-    """A leader goes on by a change of its own, at whose index the others have committed something else."""
+    """A leader uses a configuration at whose index the other replicas have committed a different entry."""
     stores = {node: f"{node:0>32}" for node in ALL}
     made.emit(made.leader, "note", text="one", index=len(made.hashes), voters=stores, learners={}, lease_ms=2)
     made.append_and_commit(ALL)
 
 
 def snapshot_without_configuration(made: TraceBuilder) -> None:
-    """n3's second life begins with a snapshot that does not bring its members."""
+    """n3 restarts from a snapshot that lacks the configuration."""
     life = made.lives["n3"]
     made.remove(lambda line: line["inc"] == life.inc and line["k"] == "note" and "voters" in line)
     index = len(made.hashes) - 1
@@ -406,7 +406,7 @@ def stale_owner(made: TraceBuilder) -> None:
 
 
 def confirmed_when_deposed(made: TraceBuilder) -> None:
-    """n1 confirms in term 1, received long after the others had gone on to term 2."""
+    """n1 confirms a renewal in term 1, although it received it long after the others had moved to term 2."""
     after = [line for line in made.lines("append", "n3") if line["term"] == 2][3]
     made.insert(
         "n1", "lease", after, do="confirm", node="n1", number=0, deadline_ns=0, term=1, nodes=[["a1", 0]], waited_us=0,
@@ -415,7 +415,7 @@ def confirmed_when_deposed(made: TraceBuilder) -> None:
 
 
 def confirmed_when_cut_off(made: TraceBuilder) -> None:
-    """n1 confirms 800 ms after the partition began, before anybody else was elected."""
+    """n1 confirms a renewal 800 ms after the partition began, before another leader is elected."""
     cut = first(made, "fault", "client", kind="partition")
     confirm = made.insert(
         "n1", "lease", cut, do="confirm", node="n1", number=0, deadline_ns=0, term=1, nodes=[["a1", 0]], waited_us=0,
@@ -441,7 +441,7 @@ def lost_early(made: TraceBuilder) -> None:
 
 
 def lost_after_election(made: TraceBuilder) -> None:
-    """Another leader does not give nodes the time to find it."""
+    """A new leader declares a node lost before the node has had time to reconnect."""
     made.elect("n3", ALL)
     made.ms += 200
     lose(made, number=0, silent_ms=200)
@@ -635,7 +635,7 @@ def rows_kept(made: TraceBuilder) -> None:
 
 
 def held_by_two(made: TraceBuilder) -> None:
-    """The first holder gives the lock back after the second one had it."""
+    """The first holder releases the lock after the second one has acquired it."""
     late = last(made, "op", "n1", id="k2.acquire", ph="ok")
     for phase, after in (("invoke", 1), ("ok", 2)):
         line = first(made, "op", "n1", id="k1.release", ph=phase)
@@ -649,7 +649,7 @@ def session_cut_short(made: TraceBuilder) -> None:
 
 
 def session_ended_by_a_new_leader(made: TraceBuilder) -> None:
-    """Half of the session's time after its election."""
+    """A new leader expires a session only half a TTL after its election."""
     line = first(made, "session", made.leader, do="open")
     elected = made.insert(made.leader, "role", line, role="leader", term=made.term, leader=made.leader, why="")
     elected["hlc"] += (LEASE_MS // 2) << 16
@@ -746,7 +746,7 @@ def evicted_early(made: TraceBuilder) -> None:
 
 
 def voted_without_its_log(made: TraceBuilder) -> None:
-    """It learns since a later index than it has."""
+    """A learner is promoted before its log has reached the entry that added it."""
     for line in made.lines("note"):
         if line.get("learners"):
             line["index"] += 1
@@ -1152,7 +1152,7 @@ def test_subnet_and_addresses_of_a_removed_node_may_be_used_again() -> None:
 
 
 def test_deadline_counts_from_the_latest_start() -> None:
-    """A node that lost its disk knows of no end, and starts the same attempt again."""
+    """A node that lost its disk has no record of the exit, and starts the same attempt again."""
     made = full_run()
     deadline_restarted(made)
     assert finding(made, "active-deadline").ok is False
@@ -1264,7 +1264,7 @@ def test_scale_down_after_a_rollout_without_surge_keeps_the_remaining_allocation
 
 
 def test_late_configuration_event_does_not_turn_a_voter_back_into_a_learner() -> None:
-    """They get the configurations between with one message."""
+    """A lagging follower receives the intermediate configurations in one message."""
     made = full_run()
     notes = made.lines("note", made.leader)
     learns, votes = next(pair for pair in pairwise(notes) if pair[0].get("learners"))
@@ -1289,7 +1289,7 @@ def test_renewal_numbers_of_an_earlier_agent_incarnation_are_ignored() -> None:
 
 @pytest.mark.parametrize("value", sample([None, 7, "x", [[]], [["x", None]], {"x": [1]}], in_ci=[[["x", None]]]))
 def test_wrongly_typed_field_crashes_no_checker_or_narrator(value: Any) -> None:
-    """A trace may come from anywhere."""
+    """A trace is untrusted input."""
     good = trace_of(records(full_run()))
     for name in sorted({name for event in good for name in event.raw}):
         spoiled = [
@@ -1303,7 +1303,7 @@ def test_every_checker_has_a_forgery_that_it_finds() -> None:
     assert {name for _, name in (*FORGERIES, *OLDER)} == set(CHECKERS)
 
 
-# -- blind: without its evidence a checker claims nothing -------------------------------------------
+# -- without its evidence, a checker reports unknown ------------------------------------------------
 
 EVIDENCE: dict[str, Callable[[Line], bool]] = {
     "election-safety": lambda line: line["k"] == "role",
@@ -1440,7 +1440,7 @@ def test_checker_reports_unknown_without_evidence(name: str) -> None:
 
 @pytest.mark.parametrize("election_ms", [300, 306])
 def test_partitioned_leader_is_checked_for_any_election_timeout(election_ms: int) -> None:
-    """A time-out added to the seconds since 1970 is rounded, some down: those once had nobody judged."""
+    """Regression: adding some timeouts to a Unix time rounded down, and the checker then examined no leader."""
     made = full_run()
     for line in made.lines("store"):
         line["election_ms"] = election_ms

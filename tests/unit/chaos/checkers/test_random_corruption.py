@@ -26,7 +26,7 @@ def _good(name: str) -> TraceBuilder:
 
 
 def good(name: str) -> TraceBuilder:
-    """A copy that may be spoiled."""
+    """Return a copy of the valid trace, for a test to corrupt."""
     return copy.deepcopy(_good(name))
 
 
@@ -36,12 +36,12 @@ def some(rng: Random, made: TraceBuilder, kind: str, **wanted: object) -> Line:
 
 
 def other_hash(rng: Random, line: Line) -> None:
-    """The event tells of another log, from its first index on."""
+    """Make the event describe a different log, from its first index on."""
     line["ph"] = f"{rng.getrandbits(64):016x}"
     line["marks"] = [[index, line["ph"]] for index, _ in line.get("marks", [])]
 
 
-# -- each spoils one thing, anywhere -----------------------------------------------------------------
+# -- corruptions at a random position ----------------------------------------------------------------
 
 
 def another_commit(rng: Random, made: TraceBuilder) -> None:
@@ -112,7 +112,7 @@ def freed_before_its_end(rng: Random, made: TraceBuilder) -> None:
 
 
 def runs_twice(rng: Random, made: TraceBuilder) -> None:
-    """An attempt's end moves behind the next one's beginning."""
+    """An attempt exits after its successor has started."""
     ends = [line for line in made.lines("run") if line["do"] in ("emptied", "exit") and line["attempt"] == 1]
     last = max(line["hlc"] for line in made.lines())
     for line in ends:
@@ -120,7 +120,7 @@ def runs_twice(rng: Random, made: TraceBuilder) -> None:
 
 
 def answered_backwards(rng: Random, made: TraceBuilder) -> None:
-    """A read tells of an index that is too old."""
+    """A read returns a stale index."""
     read = some(rng, made, "op", op="read", ph="ok")
     read["value"]["index"] = rng.randint(1, read["value"]["index"] - 1)
 
@@ -145,7 +145,7 @@ def lower_token(rng: Random, made: TraceBuilder) -> None:
 
 
 def lost_sooner(rng: Random, made: TraceBuilder) -> None:
-    """What a loss owes is more than what passed."""
+    """A node is declared lost before its lease, grace period and margin have passed."""
     lost = some(rng, made, "lease", do="lost")
     lost[rng.choice(("lease_ms", "grace_ms", "delta_ms"))] += 4_000
 

@@ -14,7 +14,7 @@ REST = ["n1", "n2"]
 
 
 def installed(made: TraceBuilder, node: str, index: int) -> None:
-    """A replica takes a snapshot up to `index` for its whole log."""
+    """A replica replaces its whole log with a snapshot at `index`."""
     ph, term = made.hashes[index], made.terms[index]
     made.emit(node, "disk", op="snapshot-install", index=index, ph=ph, bytes=100, us=10)
     made.emit(
@@ -32,7 +32,7 @@ def installed(made: TraceBuilder, node: str, index: int) -> None:
 
 
 def run() -> TraceBuilder:
-    """n3 is away while work is done, is brought back by a snapshot, restarts through one, and goes on."""
+    """n3 misses some entries, catches up from a snapshot, restarts from a snapshot, and continues."""
     made = TraceBuilder()
     for number, node in enumerate((*ALL, "a1", "client")):
         made.start(node, f"{number:08x}")
@@ -65,12 +65,12 @@ def test_valid_run_with_snapshots_passes(tmp_path: Path) -> None:
 
 
 def other_log(made: TraceBuilder) -> None:
-    """The snapshot stands for another log."""
+    """The snapshot covers a different log."""
     made.lines("disk", "n3")[0]["ph"] = "f" * 16
 
 
 def gap_behind_it(made: TraceBuilder) -> None:
-    """An entry right behind the snapshot is never applied."""
+    """The first entry after the snapshot is never applied."""
     index = made.lines("disk", "n3")[0]["index"] + 1
     life = next(life for life in made.all if life.node == "n3")
     life.lines = [line for line in life.lines if not (line["k"] in ("apply", "commit") and line["first"] == index)]
@@ -79,18 +79,18 @@ def gap_behind_it(made: TraceBuilder) -> None:
 
 
 def going_back(made: TraceBuilder) -> None:
-    """A snapshot is installed that is older than what was applied."""
+    """A replica installs a snapshot that is older than its applied index."""
     made.lines("disk", "n3")[0]["index"] = 1
     made.lines("disk", "n3")[0]["ph"] = made.hashes[1]
 
 
 def no_snapshot_after_all(made: TraceBuilder) -> None:
-    """The index was jumped over, and no snapshot says why."""
+    """A replica skips indexes without installing a snapshot."""
     made.remove(lambda line: line["k"] == "disk" and line["n"] == "n3")
 
 
 def lost_behind_it(made: TraceBuilder) -> None:
-    """What was acknowledged behind the snapshot is missing on the replica that took it."""
+    """A write that was acknowledged after the snapshot is missing on the replica that installed it."""
     for line in made.lines("job", "n3"):
         if line["request_id"] == "r3":
             line["request_id"] = "another"
@@ -114,7 +114,7 @@ def test_forged_trace_is_detected(forge: Callable[[TraceBuilder], None], names: 
 
 
 def refetched(made: TraceBuilder, node: str, index: int) -> None:
-    """The node's state is replaced by a snapshot of `index`, and what came after is applied again."""
+    """The replica restores a snapshot at `index`, and applies the later entries again."""
     last = len(made.hashes) - 1
     common = ("i", "t", "n", "inc", "lc", "hlc", "k")
     again = [line for line in made.lines(node=node) if line["k"] in ("node", "job", "place") and line["index"] > index]

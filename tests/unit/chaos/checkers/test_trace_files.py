@@ -72,7 +72,7 @@ def test_a_second_leader_is_named_with_both_leaders_events(tmp_path: Path) -> No
 @pytest.mark.parametrize("node", ALL)
 @pytest.mark.parametrize("lost", [1, 2, 3, 5, 8])
 def test_the_lost_tail_of_a_killed_replica_raises_no_alarm(node: str, lost: int, tmp_path: Path) -> None:
-    """SIGKILL takes the last events with it; the first life of n3, or the end of another's trace."""
+    """SIGKILL loses the last events: those of n3's first incarnation, or the end of another replica's trace."""
     made = good_run()
     life = next(life for life in made.all if life.node == node)
     if life is made.lives[node]:  # killed at the very end of the run
@@ -94,7 +94,7 @@ def test_incomplete_last_line_marks_the_trace_as_truncated(cut: int, tmp_path: P
 
 
 def upgraded(made: TraceBuilder, node: str) -> None:
-    """This replica runs a program that tells more of a job, and works out digests in its own way."""
+    """Make a replica look like another version, which traces more job fields and computes digests differently."""
     for life in made.all:
         life.lines[0]["revision"] = "2" if life.node == node else "1"
     for line in made.lines("job", node):
@@ -143,7 +143,7 @@ def test_a_quorum_whose_appends_were_dropped_is_undecided(tmp_path: Path) -> Non
 
 
 def test_a_cut_off_leaders_own_entry_at_a_committed_index_is_no_loss(tmp_path: Path) -> None:
-    """n1 appended alone at an index that the majority then committed otherwise; later it takes theirs."""
+    """Only n1 has its entry. The majority commits another at that index, which later overwrites n1's."""
     made = good_run()
     index = made.lines("commit", "n2")[4]["index"]
     stepped = next(line for line in made.lines("role", "n1") if line["role"] == "follower")
@@ -346,7 +346,10 @@ def test_a_majority_side_alone_proves_its_commits(tmp_path: Path) -> None:
 
 
 def test_overwritten_log_without_a_mark_counts_towards_a_commit() -> None:
-    """n1 had 35 of a deposed leader, then took 22 to 53 in one piece, and its leader's own disk was slower."""
+    """n1 has 35 entries from a deposed leader, and then appends entries 22 to 53 in one batch.
+
+    The new leader's own disk is slower, so the commit depends on n1.
+    """
     told = [
         ("n1", 1, "append", {"first": 1, "index": 35, "ph": "a" * 16}),
         ("n2", 1, "role", {"role": "follower"}),
@@ -361,7 +364,7 @@ def test_overwritten_log_without_a_mark_counts_towards_a_commit() -> None:
 
 
 def test_truncated_file_is_not_lossless_and_causes_no_violation() -> None:
-    """The simulator's files say that they hold all; a copy that ended too early does not."""
+    """The simulator marks its trace files as lossless, but a truncated copy is not."""
     told = [
         ("n1", 1, "append", {"first": 1, "index": 1, "ph": "a" * 16}),
         ("n2", 1, "append", {"first": 1, "index": 2, "ph": "b" * 16}),
@@ -398,7 +401,7 @@ def test_commit_with_a_huge_index_range_is_checked_quickly(tmp_path: Path) -> No
 def test_entry_on_a_stalled_disk_is_dated_by_its_leaders_step_down(
     before: str, stepped_down_s: int, holds: bool | None
 ) -> None:
-    """And nobody has to wait for a lease of its own."""
+    """A leader also need not wait for its own earlier lease."""
     told = [
         (1, "note", {"voters": {"n1": "a"}, "lease_ms": 6000}),
         (2, "role", {"role": "leader", "term": 3}),

@@ -1,4 +1,4 @@
-"""Every outage and fault is told, and a cause is named only if the trace supports it."""
+"""Every outage and fault is reported, and a cause is named only if the trace supports it."""
 
 from __future__ import annotations
 

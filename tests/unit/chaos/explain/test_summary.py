@@ -177,7 +177,7 @@ def test_faults_are_reported_without_counters(tmp_path: Path) -> None:
 
 
 def _cut_off_leader() -> TraceBuilder:
-    """n1 leads, is cut off with an entry that nobody else has, stands for election in vain, and comes back."""
+    """The leader n1 is cut off with an unreplicated entry, campaigns without success, and rejoins."""
     made = TraceBuilder()
     for number, node in enumerate((*ALL, "a1", "client")):
         made.start(node, f"{number:08x}")

@@ -19,7 +19,7 @@ SUBMIT = Call(10, "submit", "j1", "j1.1", "n2", {"name": "j1"})
 
 
 class Api:
-    """Answers from a list."""
+    """Returns scripted responses."""
 
     replicas = ("n1", "n2", "n3")
 

@@ -16,7 +16,7 @@ ONE = "default/one.0"
 
 
 def lived(seed: int) -> str:
-    """What is wrong with a world in which work fails, finishes, gets lost and is changed, at any time."""
+    """Return the oracle's findings for a random history of failures, completions, losses and job updates."""
     rng, world = Random(seed), SchedulerWorld("a1", "a2")
     for _ in range(100):
         world.now_ms += rng.choice((0, 300, 1_100, 4_000, 70_000))

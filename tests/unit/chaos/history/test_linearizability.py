@@ -17,7 +17,7 @@ SMALL = 1_500
 
 @pytest.mark.parametrize("kind", MODELS)
 def test_the_search_agrees_with_trying_every_order(kind: str) -> None:
-    """Small histories, honest and spoiled, with calls that nobody got an answer to."""
+    """Use small histories, both valid and corrupted, that include calls without a response."""
     verdicts = {True: 0, False: 0}
     for seed in range(SMALL):
         rng = Random(f"{kind}:{seed}")

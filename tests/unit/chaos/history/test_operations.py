@@ -11,7 +11,7 @@ from chaos.trace.events import Event, Trace
 
 
 def told(*calls: tuple[str, float, str, str, dict[str, Any]]) -> Trace:
-    """(who, seconds, request, phase, more)."""
+    """Each operation is (node, seconds, request, phase, further fields)."""
     events = []
     for number, (node, t, request, phase, more) in enumerate(calls, 1):
         fields = {"id": request, "ph": phase, "op": "submit", "key": "default/a", "value": {}, **more}

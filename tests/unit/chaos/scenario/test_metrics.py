@@ -13,7 +13,7 @@ from tests.support.traces.builder import ALL, TraceBuilder, good_run
 
 
 def run_of(name: str = "c1") -> TraceBuilder:
-    """The good run under a scenario's names."""
+    """Return `good_run`, with a scenario run's prefix on its request and fault IDs."""
     made = good_run()
     for line in made.lines("op"):
         line["id"] = f"{name}.{line['id']}"

@@ -19,7 +19,7 @@ SECOND = 1_000_000_000
 
 
 class FrozenLoop:
-    """A loop's clock and nothing else."""
+    """A fake event loop that has only a clock."""
 
     def __init__(self) -> None:
         self.now = 0

@@ -67,7 +67,7 @@ def test_random_policy_picks_ready_tasks_uniformly() -> None:
 
 
 def orders(policy: Policy, seeds: range) -> set[tuple[int, ...]]:
-    """In which orders five tasks of a world run that wake at the same moment."""
+    """Return the orders in which a world runs five tasks that wake at the same moment."""
     found = set()
     for seed in seeds:
         ran: list[int] = []

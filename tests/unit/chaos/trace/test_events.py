@@ -32,7 +32,7 @@ def test_in_memory_records_are_lossless(tmp_path: Path) -> None:
 
 
 class _Falling(Rule):
-    """A number never falls."""
+    """A rule that reports a decreasing number."""
 
     name = "falling"
     empty_reason = "no number"

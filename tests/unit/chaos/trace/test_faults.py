@@ -55,7 +55,7 @@ def test_replicas_are_separated_only_if_no_relay_connects_them(relays, cut_from,
 
 
 def test_fault_is_fully_effective_only_while_all_links_are_cut() -> None:
-    """A round that got through while a partition was being made is no proof against anybody."""
+    """A quorum round that succeeds while a partition is still being applied is not a violation."""
     mended = heal(900, "f")
     mended.raw |= {"whole_ms": 500, "healing_ms": 100}
     (found,) = fault_intervals(Trace([fault(100, "f", "isolate", "n1"), mended]))

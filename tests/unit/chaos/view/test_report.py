@@ -21,7 +21,7 @@ def _result(verdict: str = "pass", **fields: Any) -> RunResult:
 
 
 def _text(made: SyntheticRun, result: RunResult | None = None) -> str:
-    """What a reader sees."""
+    """Return the visible text."""
     page = Report(made.line(), result, result.invariants if result else ()).html("demo")
     return " ".join(html.unescape(re.sub(r"<title>.*?</title>|<[^>]*>", " ", page)).split())
 

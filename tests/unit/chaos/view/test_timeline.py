@@ -40,7 +40,7 @@ def run(tmp_path: Path) -> Trace:
 
 
 def _decoded(raw: dict[str, Any]) -> list[Any]:
-    """What the page's script makes of a column."""
+    """Decode a column as the page's script does."""
     if "d" in raw:
         found, total = [], 0
         for value in raw["d"]:
@@ -66,7 +66,7 @@ def test_lanes_are_replicas_then_agents_then_callers_then_proxies_in_natural_ord
 
 
 def test_client_that_also_injects_faults_keeps_a_client_lane():
-    """One process of a simulated scenario does both."""
+    """In a simulated scenario, one process both sends requests and injects faults."""
     made = SyntheticRun()
     made.at(1, "client", "op", ph="invoke", id="r", op="submit", key="default/x")
     made.at(2, "client", "fault", id="f", kind="cut", target="n1", **on_links("n1~n2"))
@@ -244,7 +244,7 @@ _json = st.recursive(
 
 
 def _as_page_reads(value: Any) -> Any:
-    """Whole numbers beyond a double are text on the page."""
+    """Integers that are too large for a double become strings on the page."""
     if isinstance(value, dict):
         return {key: _as_page_reads(element) for key, element in value.items()}
     if isinstance(value, list):

@@ -32,7 +32,7 @@ class Window(Struct, frozen=True):
 
 
 class Wire(asyncio.Transport):
-    """What a client at the other end sends and gets."""
+    """The client's side of a fake connection."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -71,7 +71,7 @@ class Wire(asyncio.Transport):
 
     def _alive(self) -> None:
         if self.ended:
-            raise RuntimeError("the handler is closed")  # as uvloop says before the protocol hears of the end
+            raise RuntimeError("the handler is closed")  # uvloop reports this before it calls connection_lost
 
     def _deliver(self) -> None:
         while self._sent and not self._paused and not self.ended:
@@ -79,7 +79,7 @@ class Wire(asyncio.Transport):
 
 
 class Served:
-    """An application behind connections without sockets."""
+    """An HTTP application that is served over in-memory connections."""
 
     def __init__(self, limits: ListenLimits | None = None) -> None:
         self.entered = 0
@@ -135,13 +135,13 @@ class Served:
 
 
 async def turns() -> None:
-    """Let everything happen that needs no time."""
+    """Run all callbacks that are ready."""
     for _ in range(40):
         await asyncio.sleep(0)
 
 
 def answers(got: bytes) -> list[tuple[int, bytes]]:
-    """Status and body of each."""
+    """Return the status and body of each response."""
     found = []
     while got:
         head, _, rest = got.partition(b"\r\n\r\n")
@@ -263,12 +263,12 @@ async def test_idle_connections_are_closed_but_active_ones_are_not() -> None:
 
 
 def put(lines: bytes, body: bytes = BODY) -> bytes:
-    """With these lines in its head."""
+    """Return a PUT request with these header lines."""
     return PUT + lines + b"\r\n" + body
 
 
 def get(target: bytes, lines: bytes = b"") -> bytes:
-    """With these lines in its head."""
+    """Return a GET request with these header lines."""
     return b"GET %s HTTP/1.1\r\nHost: x\r\n%s\r\n" % (target, lines)
 
 

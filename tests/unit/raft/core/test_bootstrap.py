@@ -111,7 +111,10 @@ def test_request_with_mismatched_store_id_is_ignored() -> None:
 
 
 def test_response_to_a_previous_store_does_not_trigger_bootstrap() -> None:
-    """The others were empty when they said so; the cluster was founded meanwhile, and the founder's disk was lost."""
+    """The responses that report empty stores are stale.
+
+    Since then, the first voter has bootstrapped the cluster and lost its disk.
+    """
     table = ManualCluster(logs=dict(EMPTY))
     _ask_all(table)
     table.deliver(lambda sender, to, message: sender == "n1")
@@ -187,7 +190,7 @@ def test_store_missing_from_its_configuration_does_not_campaign() -> None:
 
 @pytest.mark.parametrize("retired", ["n1", "n2"])
 def test_replacement_for_corrupt_store_does_not_bootstrap(retired: str) -> None:
-    """Three empty stores, one of which had a log: that would found a second cluster over the first."""
+    """One of the three empty stores replaces a store that had a log. Bootstrapping would create a second cluster."""
     table = ManualCluster(logs=dict(EMPTY))
     table.config = {"may_bootstrap": False}
     table.start(retired)

@@ -79,7 +79,7 @@ def test_joint_quorum_matches_counting_each_half() -> None:
 
 
 def test_consecutive_configurations_have_overlapping_quorums() -> None:
-    """Whatever is agreed without a store in common would be agreed twice (§6, Figure 10)."""
+    """Two disjoint quorums could make conflicting decisions (§6, Figure 10)."""
     joint = replace_store(THREE, "n3", D)
     learning = leave_joint(joint)
     returning = promote(learning, "n3")

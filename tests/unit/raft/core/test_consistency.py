@@ -55,7 +55,7 @@ def told(table: ManualCluster, kind: type) -> dict[str, list[Any]]:
 
 
 def applied(table: ManualCluster, count: int) -> int:
-    """So many commands are committed and applied everywhere; returns the last index."""
+    """Commit and apply commands on every replica, and return the last index."""
     table.propose("n1", *[b"%d" % number for number in range(count)])
     table.settle()
     table.beat("n1")
@@ -70,7 +70,7 @@ def snapshot_of(table: ManualCluster, name: str, index: int) -> Snapshot:
     return Snapshot(table[name].describe_snapshot(index), 100, 7)
 
 
-# -- judging ---------------------------------------------------------------------------------------
+# -- comparing digests -----------------------------------------------------------------------------
 
 
 def test_equal_digests_change_nothing() -> None:
@@ -163,7 +163,7 @@ def test_digest_of_replaced_store_is_ignored() -> None:
 
 
 def test_digests_of_different_algorithms_are_not_compared() -> None:
-    """During an upgrade: another program cuts and encodes the same state differently."""
+    """During an upgrade, another version may split and encode the same state differently."""
     table = led()
     digested(table, n1="f0:aa", n2="f1:bb", n3="f0:aa")
     table.settle()
@@ -264,11 +264,11 @@ def test_diverged_leader_retries_transfer_after_election_timeout() -> None:
     assert again
 
 
-# -- getting another state -------------------------------------------------------------------------
+# -- refetching the state --------------------------------------------------------------------------
 
 
 def diverged_follower(table: ManualCluster) -> None:
-    """n3 has a wrong state, and has stopped using it."""
+    """n3's state has diverged, and n3 has stopped using it."""
     digested(table, n1=A, n2=A, n3=B)
     table.settle(("n1", "n2", "n3"))
     table.step("n3", StateDropped(table.now))
@@ -303,7 +303,10 @@ def test_leader_takes_snapshot_if_needed_and_sends_it_alongside_entries() -> Non
 
 
 def test_leader_appends_noop_to_get_a_newer_snapshot() -> None:
-    """An idle cluster, and the wrong snapshot is of its very last entry: a restart must find the right one first."""
+    """The cluster is idle, and the diverged snapshot is at its last index.
+
+    The correct snapshot must be newer, so that a restart loads it first.
+    """
     table = led()
     last = applied(table, 4)
     for name in ("n1", "n3"):
@@ -391,7 +394,7 @@ def test_refetch_transfer_ends_when_requests_stop() -> None:
 
 
 def test_skipped_digest_is_computed_on_request_if_still_current() -> None:
-    """It restarted, or installed a snapshot of that very index."""
+    """A replica skips a digest if it restarted, or installed a snapshot at exactly that index."""
     table = led()
     last = applied(table, 4)
     digested(table, last, n1=A)
@@ -402,7 +405,7 @@ def test_skipped_digest_is_computed_on_request_if_still_current() -> None:
 
 
 def test_halted_cluster_compares_at_the_applied_index() -> None:
-    """The third has no digest of the index at which two differ: only a new comparison can show who is right."""
+    """The third replica has no digest at the index where two differ, so only a new comparison can break the tie."""
     table = led()
     last = applied(table, 4)
     digested(table, last - 2, n1=A, n2=B)

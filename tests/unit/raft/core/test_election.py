@@ -101,7 +101,7 @@ def test_a_pre_vote_changes_no_term_anywhere() -> None:
 
 
 def test_returning_replica_does_not_depose_the_leader() -> None:
-    """A replica cut off for long tries and tries, and has raised no term when it is back."""
+    """A partitioned replica repeats its pre-vote, so its term has not risen when it returns."""
     table = ManualCluster()
     table.elect("n1")
     for _ in range(60):
@@ -251,7 +251,7 @@ def test_higher_term_in_any_reply_makes_candidate_or_leader_step_down() -> None:
 
 
 def test_newer_term_in_rejected_pre_vote_is_adopted() -> None:
-    """Or a replica with a short log and a high term would never let the others elect."""
+    """Otherwise a replica with a short log and a high term could block every election."""
     table = ManualCluster(hard={"n3": HardState(6, None)}, logs={"n1": [1, 1], "n2": [1, 1]})
     table.now = 2 * T
     table.tick("n1")
@@ -290,7 +290,7 @@ def test_a_candidate_follows_whoever_won_its_term() -> None:
 
 
 def test_a_new_leader_opens_its_term_with_a_no_op() -> None:
-    """§8, and §5.4.2: nothing earlier commits without it."""
+    """Entries of earlier terms commit only with an entry of the current term (§5.4.2, §8)."""
     table = ManualCluster(logs={name: [1, 1, 1] for name in ("n1", "n2", "n3")})
     table.elect("n1")
     entry = table["n1"].log.entry(4)
@@ -319,7 +319,7 @@ def test_leader_sends_four_heartbeats_per_timeout() -> None:
 
 
 def test_unknown_candidate_gets_a_vote_but_its_own_vote_is_ignored() -> None:
-    """Dissertation §4.1: who missed a change must not stand in the way of those who made it."""
+    """Dissertation §4.1: a replica that missed a membership change must not block the new members' election."""
     table = ManualCluster()
     table.now = 2 * T
     table.receive("n9", "n1", VoteRequest(2, 99, 1, False, False))
@@ -353,7 +353,7 @@ def test_unanswered_pre_candidate_does_not_block_another() -> None:
     table.now = 2 * T
     table.tick("n2")
     table.take()
-    for _ in range(2):  # the first question meets n2's own, for all that n2 knows
+    for _ in range(2):  # n2 takes the first pre-vote for one that is concurrent with its own
         table.tick("n1")
         for _ in range(6):
             table.deliver(lambda sender, to, message: "n3" not in (sender, to))

@@ -40,7 +40,7 @@ LEASE = 4 * T
 
 
 def led(**config: Any) -> ManualCluster:
-    """n1 leads, everything is committed, and no lease lasts."""
+    """n1 leads, all entries are committed, and no lease is valid."""
     table = ManualCluster(lease_ns=LEASE, **config)
     table.elect("n1")
     pass_time(table, 3 * LEASE)
@@ -51,7 +51,7 @@ def led(**config: Any) -> ManualCluster:
 
 
 def pass_time(table: ManualCluster, for_ns: int, leader: str = "n1") -> None:
-    """The leader beats, and everybody answers."""
+    """Send a heartbeat and deliver all responses."""
     end = table.now + for_ns
     while table.now < end:
         table.tick(leader, min(table.now + T // 4, end))
@@ -82,11 +82,11 @@ def test_lease_starts_when_the_committed_entry_was_appended() -> None:
 
 
 def test_lease_is_not_renewed_while_the_disk_is_full() -> None:
-    """What room there is belongs to terms and votes; the others are asked instead."""
+    """The remaining space is reserved for terms and votes, so the read uses a quorum round instead."""
     table = led()
     core = table["n1"]
     last = core.last_index
-    for name in ("n3", "n2", "n1"):  # otherwise it would hand over
+    for name in ("n3", "n2", "n1"):  # otherwise n1 would transfer leadership
         table.step(name, SpaceChanged(table.now, Space.LOW))
         table.beat("n1")
         table.settle()
@@ -232,7 +232,7 @@ def test_follower_reads_fail_or_move_when_the_leader_changes() -> None:
 
 
 class Drifting(ManualCluster):
-    """Every replica has a clock of its own; pauses, cuts, restarts and hand-overs while there are writes and reads."""
+    """Replicas with independent clocks, which serve writes and reads during pauses, cuts, restarts and transfers."""
 
     def __init__(self, seed: int) -> None:
         self.random = random = Random(seed)
@@ -269,7 +269,7 @@ class Drifting(ManualCluster):
             for name in self.names:
                 if self.paused.get(name, 0) > self.now:
                     continue
-                if self.paused.pop(name, 0) or random.random() < 0.3:  # a question is there before any message
+                if self.paused.pop(name, 0) or random.random() < 0.3:  # the read precedes any message
                     read(self, name)
                 if self.clock(name, self.now) >= self[name].next_deadline_ns():
                     self.step(name, Tick(0))

@@ -13,7 +13,7 @@ from tests.support.raft.manual_cluster import ManualCluster, T, store_of
 
 
 def pass_time(table: ManualCluster, *, beats: int = 1, until: Callable[[], bool] = lambda: False) -> None:
-    """Beats of the leader; a replica that waits to be taken in asks at each."""
+    """Run heartbeat rounds. A joining replica repeats its request in each."""
     for _ in range(beats):
         if until():
             return
@@ -25,7 +25,7 @@ def pass_time(table: ManualCluster, *, beats: int = 1, until: Callable[[], bool]
 
 
 def ask(table: ManualCluster, leader: str, change: Change) -> list[MembersChanged | ChangeRefused]:
-    """Ask the leader for a change; returns the answers."""
+    """Request a membership change from the leader, and return the responses."""
     before = len(table.effects[leader])
 
     def answers() -> list[MembersChanged | ChangeRefused]:
@@ -40,7 +40,7 @@ def ask(table: ManualCluster, leader: str, change: Change) -> list[MembersChange
 
 
 def arrive(table: ManualCluster, name: str) -> None:
-    """A replica that no configuration names begins with an empty disk; it knows the others' names."""
+    """Start a replica that is in no configuration. It has an empty disk, and knows its peers' IDs."""
     table.names = tuple(sorted({*table.names, name}))
     table.effects[name] = []
     table.wipe(name, store_of(name))
@@ -136,7 +136,7 @@ def test_a_removed_leader_leads_until_the_others_have_committed_it() -> None:
 
 
 def test_reinvited_initial_replica_joins_without_join_setting() -> None:
-    """With an empty disk it asks whether the others are empty, too, and must hear that they are a cluster."""
+    """With an empty disk, the replica tries to bootstrap. It must learn that the cluster already exists."""
     table = ManualCluster()
     table.elect("n1")
     ask(table, "n1", RemoveMember("n3"))
@@ -164,7 +164,7 @@ def test_removal_commit_is_resent_to_removed_replica() -> None:
 
 
 def test_removed_store_is_ignored() -> None:
-    """Dissertation §4.2.3: it does not know that it was removed, and goes on asking for votes."""
+    """Dissertation §4.2.3: the replica does not know that it was removed, and keeps requesting votes."""
     table = ManualCluster(may_bootstrap=False)
     table.elect("n1")
     table.names = ("n1", "n2")

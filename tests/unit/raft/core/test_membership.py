@@ -53,7 +53,7 @@ def formed(*later: Configuration, names: tuple[str, ...] = ("n1", "n2", "n3")) -
 
 
 def pass_time(table: ManualCluster, *names: str, beats: int = 1, until: Callable[[], bool] = lambda: False) -> None:
-    """Beats of the leader among `names`; an asking replica asks at each."""
+    """Run heartbeat rounds among `names`. A joining replica repeats its request in each."""
     for _ in range(beats):
         if until():
             return
@@ -68,7 +68,7 @@ def history(table: ManualCluster, name: str) -> list[Configuration | None]:
     return [effect.configuration for effect in table.seen(name, Reconfigured)]
 
 
-# -- the way back ----------------------------------------------------------------------------------
+# -- rejoining -------------------------------------------------------------------------------------
 
 
 def test_a_wiped_replica_comes_back_as_learner_and_then_as_voter() -> None:
@@ -104,7 +104,7 @@ def test_two_remaining_voters_can_commit_the_joint_configuration() -> None:
 
 
 def test_replacement_needs_repeated_requests_and_a_silent_old_store() -> None:
-    """A late message of a disk that is gone, or a second process under a live one's id, changes nothing."""
+    """Neither a delayed message from a lost store nor a second process with a live replica's ID has an effect."""
     table = ManualCluster()
     table.elect("n1")
     table.now += 2 * T
@@ -112,7 +112,7 @@ def test_replacement_needs_repeated_requests_and_a_silent_old_store() -> None:
     assert table["n1"].configuration == FOUNDED
     table.tick("n1", table.now)
     table.settle()
-    for _ in range(12):  # the old store answers all the while
+    for _ in range(12):  # the old store keeps responding
         table.now += T // 4
         table.receive("n3", "n1", JoinRequest(D), D)
         table.tick("n1", table.now)
@@ -152,7 +152,7 @@ def test_one_change_at_a_time_and_none_before_the_own_term_has_committed() -> No
         if table["n1"].role is not Role.LEADER:
             break
         table.receive("n3", "n1", JoinRequest(D), D)
-        table.receive("n2", "n1", AppendReply(table["n1"].term, False, 10**6, 0, 10**6, 0))  # in contact, behind
+        table.receive("n2", "n1", AppendReply(table["n1"].term, False, 10**6, 0, 10**6, 0))  # reachable, but lagging
         table.tick("n1", table.now)
         table.sync("n1")
         table.take()
@@ -211,11 +211,11 @@ def test_the_stores_of_a_configuration_are_admitted_without_entry_1() -> None:
     assert [mail[2] for mail in table.take()] == [Admission(D)]
 
 
-# -- what counts -----------------------------------------------------------------------------------
+# -- quorums ---------------------------------------------------------------------------------------
 
 
 def _led(table: ManualCluster) -> Core:
-    """n1 leads, everything so far is committed by all; what follows is answered by hand."""
+    """n1 leads, and all replicas have committed its log. The test sends all further responses."""
     table.elect("n1")
     pass_time(table)
     table.take()
@@ -368,7 +368,7 @@ def test_wiping_the_new_voter_does_not_block_the_joint_configuration() -> None:
     assert table["n1"].configuration == again
 
 
-# -- appended, truncated, left ---------------------------------------------------------------------
+# -- appending, truncating and leaving a configuration ---------------------------------------------
 
 
 def test_a_configuration_counts_when_it_is_appended_and_no_longer_when_it_is_truncated() -> None:

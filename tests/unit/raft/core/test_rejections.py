@@ -76,7 +76,7 @@ def test_a_full_log_is_counted_in_bytes_too() -> None:
     assert {code for _, code, _ in _codes(effects)} == {"log-full"}
 
 
-# -- what no correct peer sends -----------------------------------------------------------------
+# -- protocol violations ------------------------------------------------------------------------
 
 
 def _command(term: int, index: int) -> Entry:
@@ -105,7 +105,7 @@ def test_invalid_append_is_a_protocol_violation_and_changes_nothing(message: App
 
 
 def test_entry_1_is_a_configuration_or_a_protocol_violation() -> None:
-    """Without one a replica belongs to no cluster, and can describe no snapshot."""
+    """Without a configuration, a replica belongs to no cluster and cannot take a snapshot."""
     table = ManualCluster()
     with pytest.raises(ProtocolViolation):
         table.receive("n2", "n1", Append(2, 0, 0, 0, 1, (Entry(2, 1, COMMAND, b"x"),)))

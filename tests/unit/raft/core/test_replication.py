@@ -58,7 +58,7 @@ def test_figure_7_repair_takes_one_rejection_per_term(follower: str, refusals: i
 
 
 def test_an_acknowledgement_of_an_earlier_term_proves_nothing() -> None:
-    """What it was for may have been overwritten since, though this replica led then, too."""
+    """The acknowledged entry may have been overwritten since, even if the same replica led that term."""
     table = ManualCluster()
     table.elect("n1", ("n1", "n2"))
     core = table["n1"]
@@ -278,7 +278,7 @@ def test_a_deposed_leader_is_told_the_newer_term() -> None:
 
 
 def test_a_follower_commits_only_what_the_message_proved_to_match() -> None:
-    """§5.3: min(leader's commit index, last new entry): what lies behind it here may still conflict."""
+    """§5.3: commit min(leader's commit index, last new entry), because later local entries may still conflict."""
     table = ManualCluster(logs={"n2": [1, 1, 1, 1]})
     table.receive("n1", "n2", Append(1, 2, 1, 4, 0, ()))
     assert table["n2"].commit_index == 2

@@ -10,7 +10,7 @@ from tests.support.raft.manual_cluster import MS, ManualCluster, T
 
 
 def timed(table: ManualCluster, **writes_ms: int) -> None:
-    """A period ends everywhere; followers say so with their next answers."""
+    """End a measurement period on every replica. Followers report the result in their next responses."""
     for name, took_ms in writes_ms.items():
         if name != "n1":
             table.step(name, WritesTimed(table.now, took_ms * MS))

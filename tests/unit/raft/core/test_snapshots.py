@@ -36,7 +36,7 @@ def snapshot_of(table: ManualCluster, name: str, index: int) -> Snapshot:
 
 
 def compacted(*, tail: int = 0, log: int = 6) -> ManualCluster:
-    """n1 leads and has compacted all it committed; n3 was away from the start."""
+    """n1 leads and has compacted all committed entries. n3 has been down from the start."""
     table = ManualCluster(logs={"n3": None}, snapshot_catchup_entries=tail)
     table.elect("n1", among=("n1", "n2"))
     table.propose("n1", *[b"x"] * log)
@@ -55,7 +55,7 @@ def apply_all(table: ManualCluster, name: str) -> None:
 
 
 def behind(*, own: list[int], **config: int) -> tuple[ManualCluster, Snapshot]:
-    """n1 leads term 1's successor with its log compacted; n2's log has the terms `own`."""
+    """n1 leads term 2 with a compacted log. n2's entries have the terms in `own`."""
     table = ManualCluster(logs={"n1": [1] * 8, "n2": own, "n3": [1] * 8}, snapshot_catchup_entries=0, **config)
     table.elect("n1", among=("n1", "n3"))
     apply_all(table, "n1")
@@ -313,7 +313,10 @@ def test_chunks_are_rate_limited() -> None:
 
 
 def test_a_snapshot_slower_than_the_log_still_arrives() -> None:
-    """The log outruns each snapshot on its way; more of it is kept for each next one, until one is in time."""
+    """The log is compacted past each snapshot during its transfer.
+
+    The leader retains more entries for each retry, until the follower catches up.
+    """
     table, _ = behind(own=[1, 1], snapshot_entries=1)
     leader, arrived = table["n1"], 0
     table.receive("n2", "n1", AppendReply(2, False, 8, 0, 3, 0))
@@ -322,7 +325,7 @@ def test_a_snapshot_slower_than_the_log_still_arrives() -> None:
         assert arrived < 8, "it never ends"
         sent = leader.progress["n2"].snapshot
         assert sent is not None
-        for _ in range(20):  # entries, a snapshot each, while that one is on its way
+        for _ in range(20):  # append and compact while the snapshot is in transit
             table.propose("n1", b"x")
             table.settle(among=("n1", "n3"))
             apply_all(table, "n1")

@@ -81,7 +81,7 @@ def test_follower_timeout_adapts_to_heartbeat_gaps(adaptive: ManualCluster) -> N
 
 def test_heartbeat_interval_is_a_quarter_of_the_shortest_timeout(adaptive: ManualCluster) -> None:
     table, beats = adaptive, []
-    for _ in range(4):  # a round trip of 90 ms, also silent for as long
+    for _ in range(4):  # 90 ms for each round trip, and between heartbeats
         table.now += 90 * MS
         table.tick("n1", table.now)
         table.deliver()
@@ -121,7 +121,7 @@ def test_replies_delayed_by_an_outage_are_ignored(adaptive: ManualCluster) -> No
 
 
 def test_reply_resent_after_an_outage_does_not_raise_the_timeout(adaptive: ManualCluster) -> None:
-    """Links that flap did: each cut taught a little more, until nobody stood for election between two of them."""
+    """Regression: each cut of a flapping link raised the timeout, until no replica campaigned between two cuts."""
     table = adaptive
     for waited_ms, took_ms in ((25, 1), (350, 225), (25, 1), (25, 1)):
         table.now += waited_ms * MS

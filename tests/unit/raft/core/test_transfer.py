@@ -38,7 +38,7 @@ def test_up_to_date_voter_gets_timeout_now_and_becomes_leader() -> None:
 
 
 def test_transfer_bypasses_leader_stickiness() -> None:
-    """Two steps after a heartbeat nobody would grant an ordinary vote; the successor says that it is one."""
+    """Just after a heartbeat, no voter would grant an ordinary vote. The target marks its request as a transfer."""
     table = led()
     table.beat("n1")
     table.settle()
@@ -167,7 +167,7 @@ def test_target_with_hung_disk_does_not_campaign() -> None:
 
 
 def test_the_successor_with_a_log_behind_is_refused_by_the_others() -> None:
-    """Nothing of safety rests on the leader's judgement: told too early, it is simply not elected."""
+    """Safety does not depend on the leader's choice: a target that gets TimeoutNow too early loses the election."""
     table = led()
     table.propose("n1", b"x")
     table.settle(("n1", "n3"))
@@ -199,7 +199,7 @@ def test_configuration_does_not_change_during_transfer() -> None:
 
 
 def test_refetch_request_appends_nothing_during_transfer() -> None:
-    """The successor would lack it, and lose."""
+    """The transfer's target would lack the new entry, and lose the election."""
     table = led()
     table.settle()
     hand_over(table, "n1", "n2")

@@ -204,7 +204,7 @@ def test_leader_with_hung_write_steps_down_and_does_not_campaign() -> None:
 
 
 def test_a_sole_voter_stays_though_its_write_hangs_also_with_learners() -> None:
-    """Nobody could take its place."""
+    """No other replica could become the leader."""
     alone = Configuration("c" * 32, 1, {"n1": store_of("n1")}, {"n2": store_of("n2")}, observers=("n2",))
     table = ManualCluster(("n1", "n2"))
     for name in table.names:
@@ -244,7 +244,7 @@ def test_leader_with_hung_write_steps_down_on_time_and_stops_heartbeats() -> Non
 
 
 def test_late_reply_confirms_no_read_after_disk_timeout() -> None:
-    """The answers of the round come before the timer: whichever is first, the read is not confirmed."""
+    """The round's responses arrive before the timer fires. The read must not be confirmed in this order either."""
     table = ManualCluster()
     table.elect("n1")
     table.propose("n1", b"a")

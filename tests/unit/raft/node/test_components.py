@@ -114,7 +114,7 @@ def test_deadlines_are_never_early_and_at_most_two_buckets_late() -> None:
     calls.expire(due)
     assert isinstance(box.respond, OutcomeUnknown)
     assert calls.next_deadline_ns() is None
-    calls.applied_entry(1, 1, None)  # its fate comes too late and finds nobody
+    calls.applied_entry(1, 1, None)  # the result arrives after the call has expired
 
 
 def test_call_resolves_when_its_index_is_applied() -> None:
@@ -190,7 +190,7 @@ def test_a_histogram_counts_every_duration() -> None:
 
 
 class Timers:
-    """An event loop's timers, by hand."""
+    """Fake event loop timers that the test fires."""
 
     def __init__(self, clock: Clock) -> None:
         self.clock = clock

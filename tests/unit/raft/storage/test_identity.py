@@ -185,4 +185,4 @@ def test_a_copy_on_the_real_disk_is_noticed(tmp_path: Path) -> None:
     with pytest.raises(StoreCloned):
         opened(RealDisk(tmp_path / "b"))
     (tmp_path / "a").rename(tmp_path / "c")
-    opened(RealDisk(tmp_path / "c")).close()  # moved is not copied
+    opened(RealDisk(tmp_path / "c")).close()  # a moved directory is not a copy

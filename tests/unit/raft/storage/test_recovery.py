@@ -54,7 +54,7 @@ def filled(disk: FaultyDisk, count: int = 6, *, size: int = 100) -> LogStore:
 
 
 class Model:
-    """What a log store must hold."""
+    """A model of the log store's expected contents."""
 
     def __init__(self) -> None:
         self.hard_state = HardState(0, None)

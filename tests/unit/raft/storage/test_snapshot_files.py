@@ -186,7 +186,7 @@ def test_power_cut_between_receiving_a_snapshot_and_resetting_the_log_loses_noth
 
 
 def work(store: LogStore) -> Iterator[str]:
-    """A life of snapshots, a step at a time."""
+    """Append entries, write snapshots and delete old files. Yield after each step."""
     for index in (60, 120, 180):
         for first in range(index - 59, index, 10):
             store.append(HardState(1, "n1"), entries(first, first + 9))
@@ -284,7 +284,7 @@ def test_restarted_receiver_resumes_after_the_intact_prefix() -> None:
 def test_partial_file_is_deleted_after_a_disk_full_error(
     operation: Operation, after: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """After a failed sync the kernel may have dropped what it could not write: a later sync says nothing of it."""
+    """After a failed sync the kernel may drop the unwritten pages, and a later sync would not report that."""
     monkeypatch.setattr(snapshot_files, "SYNC_EVERY_BYTES", 500)
     giver, snapshot = source()
     disk = FaultyDisk(Random(3))

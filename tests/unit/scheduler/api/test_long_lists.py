@@ -40,7 +40,7 @@ def _services(world: SchedulerWorld) -> Any:
 
 
 def _asked(work: Callable[[], Awaitable[dict[str, Any]]], between: Callable[[int], object]) -> dict[str, Any]:
-    """The answer; `between` is called with each turn that others have meanwhile."""
+    """Return the result of `work`, and call `between` each time it yields to the event loop."""
 
     async def main() -> dict[str, Any]:
         answer = asyncio.ensure_future(work())

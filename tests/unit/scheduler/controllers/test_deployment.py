@@ -31,7 +31,7 @@ def test_many_rollouts_advance_in_batches_and_none_is_skipped() -> None:
 
     submit("old")
     run()
-    submit("new")  # which replaces the first of each at once
+    submit("new")  # this replaces each job's first allocation at once
     for name in names:
         world.ends(f"default/{name}.0", STOPPED)
     run()

@@ -46,7 +46,7 @@ def taint(world: SchedulerWorld, *put: Taint, remove: Any = ()) -> None:
 
 
 def looks(world: SchedulerWorld, after_s: float = 0.0) -> str:
-    """The leader looks `after_s` later, and has done what is due; returns the allocation's state then."""
+    """Advance the clock by `after_s`, apply the evictions that are due, and return the allocation's state."""
     world.now_ms += round(1000 * after_s)
     command, _ = eviction_due(world.state.store, world.now_ms, list(world.state.store.nodes.evicting))
     if command is not None:
@@ -96,7 +96,7 @@ def test_first_matching_toleration_and_first_expiring_taint_apply() -> None:
 
 
 def test_new_allocations_avoid_nodes_that_would_evict_them() -> None:
-    """It would be stopped there again and again, as long as there is no room elsewhere."""
+    """Otherwise the allocation would be placed and evicted repeatedly while no other node has capacity."""
     world = SchedulerWorld("a1")
     taint(world, GONE)
     world.submit(job(tolerations=(stays(30), stays(UNSET))))
@@ -111,7 +111,7 @@ def test_new_allocations_avoid_nodes_that_would_evict_them() -> None:
 
 
 def test_old_allocation_uses_the_tolerations_of_its_revision() -> None:
-    """Else a rolling update would stop everything at once."""
+    """Otherwise a rolling update would stop all allocations at once."""
     rolling = resolve_object(
         {"name": "web", "command": ["/bin/sleep", "9"], "strategy": {"rollingUpdate": {"maxUnavailable": 1}}}
     ).update
@@ -135,7 +135,7 @@ def test_old_allocation_uses_the_tolerations_of_its_revision() -> None:
     ],
 )
 def test_allocation_awaiting_rollout_is_evicted_by_its_own_revision(before: Any, now: Any, leaves_s: Any) -> None:
-    """A canary may stand for days: what runs beside it must not stay on a node that is to be empty."""
+    """A canary may wait for days. Meanwhile, allocations of the old revision must still leave a tainted node."""
     canary = resolve_object({"name": "web", "command": ["/bin/sleep", "9"], "strategy": {"canary": 1}}).update
     world = running(*before, replicas=2)
     world.submit(job(tolerations=now, replicas=2, update=canary))
@@ -161,7 +161,7 @@ def test_a_rollback_does_not_make_a_taint_older_than_it_is() -> None:
 
 
 def test_stopping_allocation_on_an_out_of_service_node_is_replaced() -> None:
-    """It will never report its exit, and is told to stop only once."""
+    """The node will never report the exit, and the stop is ordered only once."""
     world = running(stays(30, ""))
     taint(world, GONE)
     assert looks(world, 30) == "stopping"
@@ -216,7 +216,7 @@ def test_controller_evicts_only_the_expired_allocation() -> None:
 
 
 def test_idle_controller_wakes_when_a_node_is_tainted() -> None:
-    """Else what has a second stays for as long as nobody would have looked."""
+    """Otherwise an allocation with a one-second toleration would stay until the controller's next pass."""
     world, told = running(stays(1)), list[commands.Command]()
 
     async def wait() -> None:
@@ -245,7 +245,7 @@ def test_idle_controller_wakes_when_a_node_is_tainted() -> None:
 
 
 class Pod:
-    """The rule as Kubernetes' documentation words it, over one node's taints and the moments at which they came."""
+    """Compare with the rule in the Kubernetes documentation, for one node whose taints are added at various times."""
 
     def __init__(self, tolerations: tuple[Toleration, ...], placed_ms: int) -> None:
         self.tolerations, self.placed_ms = tolerations, placed_ms

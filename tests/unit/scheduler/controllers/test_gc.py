@@ -26,7 +26,7 @@ class Log:
 
 
 class Direct:
-    """Consensus of one, which refuses the first `refusals` proposals."""
+    """A fake single-replica log that rejects the first `refusals` proposals."""
 
     def __init__(self, world: SchedulerWorld, refusals: int = 0) -> None:
         self.world = world

@@ -91,17 +91,17 @@ def test_zone_inside_the_schedule_hints_at_the_time_zone_field() -> None:
 
 
 class Clocked(SchedulerWorld):
-    """A world in which minutes come."""
+    """A world whose clock advances a minute at a time."""
 
     def minute(self) -> list[str]:
-        """The next minute begins: what the state says of it."""
+        """Advance one minute, request the scheduled run, and return the phases of the resulting events."""
         self.now_ms += MINUTE_MS
         version = self.state.job_version("default/web")
         result = self.apply(StartRuns((Run("default/web", version, self.now_ms),), self.now_ms))
         return [fields["phase"] for kind, fields in result.changes if kind == "roll"]
 
     def leader_looks(self) -> list[int]:
-        """A new leader looks for what is due and has it begun: when each run should have been."""
+        """Start the due runs as a new leader would, and return their scheduled times."""
         due: list[int] = []
 
         async def propose(data: bytes, *, timeout_s: float) -> None:

@@ -51,7 +51,10 @@ def holder_after(world: SchedulerWorld, wait_ms: int, delay_ms: int = 0) -> str:
 
 
 def busy(world: SchedulerWorld, *, reserves: bool, steps: int = 100) -> tuple[int | None, int]:
-    """Small batches come and end all the time; when the large job runs (seconds), and how many small ones ended."""
+    """Run a stream of small batch jobs.
+
+    Return the second at which the large job starts, and the number of small jobs that finished.
+    """
     rng, planner, ended = random.Random(1), Planner(world.state), 0
     small(world, replicas=250)
     while placements := planner.plan(world.now_ms).placements:
@@ -83,7 +86,7 @@ def test_gang_does_not_starve_behind_a_stream_of_small_jobs():
 
 @pytest.fixture
 def held() -> SchedulerWorld:
-    """a1 is kept for `large`: two of four parts are free there, and a2 is full of services."""
+    """a1 is reserved for `large` and is half free. a2 is full of services."""
     world = SchedulerWorld("a1", "a2", cpu=1000)
     world.submit(job("fixed", cpu_millicores=1000, node_selector=(("skerry/node", "a2"),)))
     small(world, replicas=4)
@@ -131,7 +134,7 @@ def test_stopping_the_job_releases_its_reservation(held):
 
 
 def test_planning_terminates_during_a_reservation(held):
-    """Who needs a port is looked at again whenever anything changes, and that is no change."""
+    """Jobs that need a port are retried after every change, so a planning pass must not count as a change."""
     for number in range(3):
         small(held, f"equal{number}", ports=(80,))
     planner = Planner(held.state)
@@ -158,7 +161,7 @@ def test_reservation_ends_when_a_higher_priority_service_takes_the_node(held):
 
 @pytest.mark.parametrize("gang", [False, True])
 def test_nomination_wins_over_a_later_reservation(gang: bool) -> None:
-    """The reservation counts on what is left beside it."""
+    """The reservation gets only the capacity that the nomination leaves."""
     world = SchedulerWorld("a1", cpu=1000)
     world.submit(job("etl", kind="batch", cpu_millicores=500, priority=1))
     world.submit(job("low", cpu_millicores=400))
@@ -357,7 +360,7 @@ def test_gpus_are_reserved_too():
 
 
 def test_no_reservation_on_infeasible_nodes():
-    """On an overcommitted node that is too small for it by itself, or in another pool than its own."""
+    """The node is in another pool, or is overcommitted and physically too small for the job."""
     world = SchedulerWorld("a1", cpu=1000)
     world.overcommit(cpu=200)
     small(world, replicas=8)
@@ -372,7 +375,7 @@ def test_no_reservation_on_infeasible_nodes():
 
 
 def test_no_gang_reservation_on_an_overallocated_node() -> None:
-    """A pool's factor was lowered while services ran by it."""
+    """The pool's overcommit factor was lowered while services used the extra capacity."""
     world = SchedulerWorld("a1", "a2", cpu=1000)
     world.overcommit(cpu=150)
     world.submit(job("fixed", replicas=3, cpu_millicores=500, node_selector=(("skerry/node", "a1"),)))

@@ -19,7 +19,7 @@ ALL = ("n1", "n2", "n3")
 
 
 class Bench:
-    """A keeper over one state, whose following replicas the test sets."""
+    """A shard controller on one state. The test sets which followers are live."""
 
     def __init__(self) -> None:
         self.world = SchedulerWorld("a1")

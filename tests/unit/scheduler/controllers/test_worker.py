@@ -39,7 +39,7 @@ class Draft:
 
 
 class Engine:
-    """Places whatever waits on node a1."""
+    """Places all pending allocations on node a1."""
 
     def __init__(self, *waiting: str) -> None:
         self.waiting = {(name, 1) for name in waiting}
@@ -58,7 +58,7 @@ class Engine:
 
 
 class Log:
-    """What the placer proposed, and the test's answers."""
+    """Records the worker's proposals, to which the test responds."""
 
     def __init__(self, engine: Engine) -> None:
         self.engine = engine
@@ -235,7 +235,7 @@ async def test_found_placements_are_not_delayed_by_a_long_unschedulable_queue(st
     log, drafted = Log(engine), engine.plan
 
     def draft(**options: Any) -> Draft:
-        return Draft(drafted(**options).placements, more=log.plans.empty())  # there is always more to look at
+        return Draft(drafted(**options).placements, more=log.plans.empty())  # the queue never empties
 
     engine.plan = draft  # type: ignore[method-assign]
     start(placer_for(engine, log, clock))

@@ -65,13 +65,13 @@ USUAL = ((50, 300, 4), (500, 1000, 2), (0, 2000, 1), (0, 9000, 1))
 
 
 def turns_from(ask: Ask, slot: int, count: int) -> int:
-    """How far the search, that begins where the allocation's id says, has to go to this node."""
+    """Return the node's distance from the start of the search, which the allocation ID determines."""
     start = (zlib.crc32(ask.allocation.encode()) * 0x9E3779B1 % 2**32) * count // 2**32
     return (slot - start) % count
 
 
 def puts_up_with(ask: Ask, taint: Taint) -> bool:
-    """Kubernetes' rule, written out; of what is tolerated for a time new work keeps away."""
+    """Apply Kubernetes' toleration rule. New allocations avoid a taint that they tolerate only for a time."""
     for toleration in ask.tolerations:
         same_effect = toleration.effect in ("", taint.effect)
         same_key = toleration.key in ("", taint.key)
@@ -109,7 +109,7 @@ def first_failing(node: Node, ask: Ask) -> str | None:
 
 
 def devices_for(left: list[int], gpu: int) -> list[int] | None:
-    """Whole ones from the first on; for a share the device that has least left after it."""
+    """Choose whole GPUs in index order, and the best-fitting device for a fractional request."""
     if gpu >= 1000:
         whole = [device for device, free in enumerate(left) if free == 1000]
         return whole[: gpu // 1000] if len(whole) >= gpu // 1000 else None
@@ -123,7 +123,7 @@ def without(left: list[int], gpu: int) -> list[int]:
 
 
 def useless(cpu: int, left: list[int], devices_max: int) -> int:
-    """Idle GPU that the usual work could not use, summed over that work."""
+    """Sum, over the typical requests, the idle GPU capacity that each could not use."""
     total = 0
     for need, gpu, often in USUAL:
         least = min(gpu, 1000)
@@ -134,7 +134,7 @@ def useless(cpu: int, left: list[int], devices_max: int) -> int:
 
 
 def weigh(nodes: list[Node], node: Node, ask: Ask) -> tuple[int, int]:
-    """Everything that speaks for a node, and the sum of all weights."""
+    """Return the node's weighted score, and the sum of the weights."""
     free = []
     for capacity, used, need in list(zip(node.capacity, node.used, ask.need, strict=True))[:2]:
         whole = min(capacity, 1 << 46)
@@ -189,7 +189,7 @@ def taken(node: Node) -> list[int]:
 
 
 def columns(rows: Iterable[Sequence[int]], width: int) -> list[Int64s]:
-    """By resource, of any number of nodes."""
+    """Transpose one row per node into one column per resource. There may be no rows."""
     return list(np.array(list(rows), dtype=np.int64).reshape(-1, width).T)
 
 
@@ -227,7 +227,7 @@ def devices(nodes: list[Node]) -> Int64s:
 
 
 def place_all(world: ClusterView, requests: list[tuple[str, PlacementRequest]]) -> list[Decision]:
-    """Decide in order, each seeing the bookings of those before."""
+    """Place the requests in order. Each placement uses up capacity for the later ones."""
     table, made = ScoreTable(world), []
     for job, request in requests:
         made.append(decide(table, job, request))

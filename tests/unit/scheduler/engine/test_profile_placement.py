@@ -30,14 +30,14 @@ def world_by(profile: str, *nodes: str, namespace: str = "") -> SchedulerWorld:
 
 
 def used(world: SchedulerWorld, name: str, namespace: str = "default") -> int:
-    """On how many nodes a job is."""
+    """Return the number of nodes that have an allocation of the job."""
     shown = world.state.job(f"{namespace}/{name}")
     assert shown is not None
     return len(dict.fromkeys(item.node for item in shown.allocations))
 
 
 def given_away(profile: str, seed: int) -> int:
-    """Thousandths of GPUs that 40 nodes of two kinds have given away once hardly anything more fits."""
+    """Fill 40 nodes of two kinds almost completely, and return the allocated GPUs in thousandths."""
     world, rng = world_by(profile), Random(seed)
     for number in range(40):
         cpu, gpus = ((64_000, 2), (96_000, 8))[number % 2]

@@ -36,7 +36,7 @@ RACKS = {"a": "cold", "b": "cold", "c": "warm", "d": ""}
 
 
 class Cool:
-    """Takes no warm rack, and of the others the one with the most memory left for each core."""
+    """A plugin that filters out warm racks, and prefers the node with the largest share of free memory."""
 
     def filter(self, nodes: Nodes, work: Work) -> Mask:
         return (nodes.label("rack") != "warm") | (work.labels.get("heat") == "any")
@@ -103,7 +103,7 @@ def test_submission_planned_by_a_replica_that_has_not_seen_the_plugin_places_not
 
 
 def test_job_rejected_by_a_plugin_blocks_no_other_in_a_long_queue() -> None:
-    """It may look at labels: others that ask for the same may pass."""
+    """A plugin can read labels, so it may accept another job with the same requests."""
     world = world_with(Cool())
     for name, labels in (("x", ()), ("y", ()), ("z", (("heat", "any"),))):
         world.submit(job(name, node_selector=(("skerry/node", "c"),), rules=PlacementRules(labels=labels)))
@@ -232,7 +232,7 @@ class Log:
 
 
 def test_installed_packages_bring_profiles(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As an installer lays them out; what cannot be used is left out, and said."""
+    """The packages are laid out as an installer would. Unusable profiles are skipped and reported."""
     (tmp_path / "cool_racks.py").write_text("def score(nodes, free, work):\n    return free['cpu'] * 0 + 7\n")
     about = tmp_path / "cool_racks-1.0.dist-info"
     about.mkdir()

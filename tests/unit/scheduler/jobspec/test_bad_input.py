@@ -460,7 +460,7 @@ NEAR_WEB = {REQUIRED: [{"topologyKey": "zone", "labelSelector": WEB}]}
 
 
 def rows(*asked: str) -> list[dict[str, Any]]:
-    """``disk In a,b`` and the like."""
+    """Parse a selector requirement such as ``disk In a,b``."""
     parts = [text.split() for text in asked]
     return [
         {"key": key, "operator": operator, "values": "".join(rest).split(",") if rest else []}

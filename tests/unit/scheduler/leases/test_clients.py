@@ -28,7 +28,7 @@ class Committed:
 
 
 class Leader:
-    """A keeper over a state whose log commits at once; `term` is the driver's."""
+    """A session lease manager on a state whose log commits at once. `term` is the Raft driver's term."""
 
     leader = "n1"
 
@@ -62,7 +62,7 @@ class Leader:
         return await self.read_index(timeout_s=timeout_s)
 
     async def wait_applied(self, index: int, *, timeout_s: float) -> None:
-        """All is."""
+        """Return at once, because every entry is already applied."""
 
     def open(self) -> str:
         session: str = self.world.apply(commands.OpenSession(TTL_MS, "", 0)).session

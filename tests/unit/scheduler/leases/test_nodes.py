@@ -50,12 +50,12 @@ class Trace:
         return "", 0, 0
 
     def observe(self, lc: int, hlc: int) -> None:
-        """No clocks here."""
+        """Ignore the received clocks."""
 
 
 class Quiet:
     def warning(self, event: str, **fields: Any) -> None:
-        """Nobody reads."""
+        """Discard the log message."""
 
     info = error = warning
 
@@ -66,7 +66,7 @@ class Committed:
 
 
 class Bench:
-    """A keeper over a state whose log is the test; rounds and proposals wait while they are held."""
+    """A node lease manager with a fake log. The test can block its quorum rounds and proposals."""
 
     def __init__(self, *nodes: str, timing: LeaseTiming = RULES) -> None:
         self.world = SchedulerWorld(*nodes)
@@ -123,7 +123,7 @@ class Bench:
 
     def pass_ms(self, ms: int) -> None:
         self.now_ns += ms * MS_NS
-        self.keeper._woken.set()  # the clock is the test's, so the keeper's own timer does not know
+        self.keeper._woken.set()  # the manager's timer does not follow the test's clock
 
     @asynccontextmanager
     async def leading(self) -> AsyncIterator[None]:

@@ -45,7 +45,7 @@ class Sent:
 
 @st.composite
 def histories(draw: st.DrawFn) -> tuple[list[Sent], int, list[int], int, int, int]:
-    """Renewals, the second election, moments of judging, two clock rates (ppm off), the grace."""
+    """Draw renewals, the second election's time, expiry check times, two clock drifts (ppm) and a grace period."""
     ms = st.integers(0, 4_000)
     renewals, now = [], 0
     for _ in range(draw(st.integers(1, 12))):
@@ -69,7 +69,7 @@ def test_no_node_is_declared_lost_while_a_workload_of_its_lease_may_run(
         return real * (1_000_000 + leader_ppm) // 1_000_000
 
     def over_at(sent: Sent) -> int:
-        """Real time at which the node has ended everything of the lease that this renewal gave, δ not counted."""
+        """Return the true time by which the node has fenced its workloads after this renewal, without the margin."""
         return sent.at + -(-(RULES.lease_ns + grace) * 1_000_000 // (1_000_000 + node_ppm))
 
     events = [(sent.received, 0, sent) for sent in renewals] + [(sent.round_end, 1, sent) for sent in renewals]
@@ -80,7 +80,7 @@ def test_no_node_is_declared_lost_while_a_workload_of_its_lease_may_run(
     noted: dict[Sent, LeaseTable] = {}
     granted: list[Sent] = []
     for at, kind, sent in timeline:
-        if kind == 2:  # the majority has voted: the former leader's rounds find none any more
+        if kind == 2:  # a new leader is elected, so the old leader's rounds get no quorum
             leader = LeaseTable(RULES, leader_clock(at))
             leader.inherit(NODE)
         elif sent is None:
@@ -100,7 +100,7 @@ def test_no_node_is_declared_lost_while_a_workload_of_its_lease_may_run(
         )
 
 
-# --- one rule a test ------------------------------------------------------------------------------
+# --- one test per rule ----------------------------------------------------------------------------
 
 
 def test_node_is_lost_after_lease_drift_grace_and_margin() -> None:
@@ -152,7 +152,7 @@ def test_node_that_returns_before_the_next_check_can_renew_and_be_lost_again() -
     made = table()
     (overdue,) = made.check_expiry(20 * S, no_grace).lost
     made.begin_loss(overdue, 20 * S)
-    made.registered(LeaseHolder("a1", "other", 9), 21 * S)  # the loss was applied in between, and nobody looked
+    made.registered(LeaseHolder("a1", "other", 9), 21 * S)  # the loss was applied between two checks
     assert made.receive("a1", "other", 1, 22 * S)
     assert made.confirm("a1", "other") is not None
     assert lost(made, 40 * S) == ["a1"]

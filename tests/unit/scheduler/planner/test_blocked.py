@@ -41,7 +41,7 @@ class Queue:
         self.planner = Planner(self.world.state)
 
     def rest(self, **options: Any) -> list[str]:
-        """Place what fits; which jobs these were of."""
+        """Place all allocations that fit, and return their jobs."""
         placed = list[str]()
         for _ in range(1000):
             made = self.planner.plan(self.world.now_ms, limit=20, **options)
@@ -98,7 +98,7 @@ def test_anti_affine_job_does_not_represent_other_jobs() -> None:
 
 @pytest.mark.usefixtures("any_length")
 def test_freed_gpu_unblocks_jobs() -> None:
-    """Amounts are the same: a placement in flight has come to nothing."""
+    """An in-flight placement is abandoned, which frees a GPU but no other resource."""
     queue = Queue()
     queue.world.register("a1", gpus=Gpus(1, "m"))
     for name in ("x", "y", "z"):
@@ -152,7 +152,7 @@ def test_blocked_jobs_do_not_slow_down_others() -> None:
 
 @pytest.mark.parametrize("count", [100, 2 * LONG_QUEUE_JOBS])
 def test_equivalent_jobs_are_tried_as_one(count: int) -> None:
-    """Room for one of them has one placed, and the others are not all looked at."""
+    """When there is capacity for one job, the planner places it without evaluating all the others."""
     queue = Queue(*(job(f"x{number}", cpu_millicores=1000) for number in range(count)))
     with (
         patch("scheduler.planner.repack.NODES_MAX", 0),
@@ -167,7 +167,7 @@ def test_equivalent_jobs_are_tried_as_one(count: int) -> None:
 
 @pytest.mark.usefixtures("any_length")
 def test_failed_gang_attempts_do_not_unblock_each_other() -> None:
-    """Devices that one had booked for a moment sent the other to look again, for ever."""
+    """Regression: each gang briefly held GPUs and released them, which requeued the other gang forever."""
     queue = Queue(*(job(name, replicas=6, gpu_thousandths=1000, gang=True) for name in ("x", "y")), cpu=4000)
     queue.world.register("a1", gpus=Gpus(2, "m"))
     queue.world.register("b1", gpus=Gpus(2, "m"))
@@ -183,7 +183,7 @@ def test_changed_gang_is_requeued() -> None:
 
 
 def test_blocked_jobs_are_not_scanned_without_a_relevant_change() -> None:
-    """There may be tens of thousands, each of a kind of its own, and somebody asks with every applied entry."""
+    """There may be tens of thousands of distinct blocked jobs, and the planner runs after every applied entry."""
     world, looked = SchedulerWorld(), 0
     blocked = BlockedEvals(world.state, lambda _: "now", lambda record: record.number)
 

@@ -131,7 +131,7 @@ class Twins:
         self.both(lambda world: world.submit(spec))
 
     def plan(self, count: int) -> None:
-        """Both draft everything that fits; the first `count` placements are proposed."""
+        """Plan on both states, and propose the first `count` placements."""
         flying = {(made.allocation, made.attempt): made for plan in self.in_flight for made in plan}
         found = [
             planner.plan(world.now_ms, in_flight=flying, absent=tuple(self.absent))
@@ -254,7 +254,7 @@ OTHER_DEVICES = [
 @settings(max_examples=examples(150), deadline=None)
 @given(st.lists(gpu_steps, min_size=10, max_size=50))
 def test_gpu_caches_change_no_decision(history: list[tuple[str, Any]]) -> None:
-    """Where each booking of a device changes what the others are worth."""
+    """With the fragmentation profile, allocating one device changes the score of the others."""
     twins = Twins()
     for node in NODES:
         twins.both(lambda world, node=node: world.register(node, cpu=3000, gpus=Gpus(4, "x")))
@@ -265,7 +265,7 @@ def test_gpu_caches_change_no_decision(history: list[tuple[str, Any]]) -> None:
 
 
 def test_node_is_rescored_when_another_device_is_assigned() -> None:
-    """One allocation has ended, and another decider's has its processors and memory, but not its GPUs."""
+    """An allocation exits. Another replica's placement takes its CPU and memory, but not its GPUs."""
     world = SchedulerWorld()
     world.register("a", gpus=Gpus(2, "x"))
     world.submit(job("old", gpu_thousandths=500))
@@ -284,10 +284,10 @@ def test_node_is_rescored_when_another_device_is_assigned() -> None:
 
 
 class LongQueue(Twins):
-    """Twins of which only one keeps its planner."""
+    """Two equal states, of which only one keeps its planner."""
 
     def plan(self, count: int) -> None:
-        """Draft until nothing more is found, and have all of it committed."""
+        """Plan and commit until no more allocations can be placed."""
         for _ in range(DRAFTS_MAX):
             made = self.kept.plan(self.worlds[0].now_ms, limit=count, absent=tuple(self.absent))
             self.both(lambda world, made=made: made.placements and world.plan(*made.placements))

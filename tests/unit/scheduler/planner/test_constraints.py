@@ -338,7 +338,7 @@ def test_job_that_drops_its_rules_is_no_longer_indexed() -> None:
 
 
 def test_one_plan_is_checked_against_what_it_has_placed_itself() -> None:
-    """Also where the check had counted before: by then there was nothing of either job."""
+    """This includes domains that were counted before the plan had placed either job there."""
     world = zones(**FOUR)
     web = {"labels": {"app": "web"}, "affinity": neighbours("podAntiAffinity", "web")}
     world.submit(spec("other", replicas=2, labels={"app": "other"}, affinity=neighbours("podAntiAffinity", "web")))

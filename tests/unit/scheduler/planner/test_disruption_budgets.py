@@ -22,7 +22,7 @@ from tests.support.scheduler.scheduler_world import BAD, STOPPED, SchedulerWorld
 
 
 def guarded(*nodes: str, replicas: int, needed: int, name: str = "low", **changes: Any) -> SchedulerWorld:
-    """Nodes of 1000m with two running allocations each, of which so many have to run on."""
+    """Return nodes of 1000m with two running allocations each, under a disruption budget."""
     world = SchedulerWorld(*nodes, cpu=1000)
     world.submit(job(name, replicas=replicas, cpu_millicores=500, available_min=needed, **changes))
     act(world)
@@ -36,7 +36,7 @@ def act(world: SchedulerWorld) -> None:
 
 
 def act_on_nodes(world: SchedulerWorld) -> None:
-    """What shall stop ends, what is placed runs."""
+    """Report stopping attempts as exited, and placed attempts as running."""
     for node in list(world.state.store.nodes.names):
         assigned, stops = world.state.desired_for(node)
         for stop in stops:
@@ -234,10 +234,10 @@ def test_rollout_continues_while_a_drain_is_blocked_by_the_budget() -> None:
 
 
 class Random(SchedulerWorld):
-    """A small world in which everything happens to jobs with budgets."""
+    """A small cluster that applies random operations to jobs with disruption budgets."""
 
     def keeps(self, command: Any) -> None:
-        """Apply what the cluster decides by itself; it takes no job below its budget."""
+        """Apply one of the scheduler's own decisions, and check that it violates no disruption budget."""
         before = self.standing()
         assert not getattr(self.apply(command), "refused", ())
         for name, now in self.standing().items():
@@ -279,7 +279,7 @@ jobs = st.lists(
 
 
 def could_go(world: SchedulerWorld, name: str, *, whatever_budgets_say: bool = False) -> bool:
-    """Whether on some node less important work could make room for the job and keep to all budgets: every way tried."""
+    """Return whether preemption on some node could fit the job within all budgets, by brute force."""
     store = world.state.store
     for slot, rows in enumerate(store.nodes.rows):
         priority = store.jobs.by_id[name].spec.priority

@@ -163,7 +163,7 @@ def test_newly_advertised_resource_unblocks_its_job() -> None:
 
 
 def test_unused_resource_names_free_their_slots() -> None:
-    """Replicas that started at different times count them in different places, and decide and refuse alike."""
+    """Replicas that started at different times use different slots for a name, but must make the same decisions."""
     world = SchedulerWorld()
     for number in range(NAMES_MAX // 16):
         world.register(f"a{number}", extended={f"x.io/r{number}-{index}": 1 for index in range(16)})

@@ -20,7 +20,7 @@ def live(world: SchedulerWorld, namespace: str) -> int:
 
 
 def fill(world: SchedulerWorld, limit: int) -> None:
-    """Draft and apply until nothing is placed any more, `limit` placements at most at a time."""
+    """Plan and apply, at most `limit` placements at a time, until nothing more is placed."""
     planner = Planner(world.state)
     while placements := planner.plan(world.now_ms, limit=limit).placements:
         assert world.plan(*placements).refused == ()
@@ -61,7 +61,10 @@ def test_contended_capacity_is_divided_by_weight():
     limit=st.integers(1, 20),
 )
 def test_namespace_with_the_lowest_weighted_share_is_served_first(weights, shapes, limit):
-    """Shares are of what each has most of; while everybody finds room, the last one of each came at the smallest."""
+    """A share is that of the dominant resource.
+
+    While all requests fit, each placement goes to the namespace with the lowest share.
+    """
     world, whole = SchedulerWorld("a1", "a2", cpu=1200, memory=1200), 2400
     per_namespace = {}
     for number, weight in enumerate(weights):

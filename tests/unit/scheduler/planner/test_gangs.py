@@ -249,7 +249,7 @@ def test_gang_larger_than_a_plan_is_rejected() -> None:
 
 
 def in_racks(*sizes: int, cpu: int = 1000) -> SchedulerWorld:
-    """A world of so many nodes in each rack, with two GPUs each."""
+    """Return a world with the given number of nodes in each rack. Each node has two GPUs."""
     world = SchedulerWorld()
     for node in [f"r{rack}n{number}" for rack, size in enumerate(sizes) for number in range(size)]:
         world.register(node, cpu=cpu, gpus=Gpus(2, "A100"))
@@ -258,7 +258,7 @@ def in_racks(*sizes: int, cpu: int = 1000) -> SchedulerWorld:
 
 
 def near_each_other(name: str, replicas: int, *, apart: str = "", **changes: Any) -> ResolvedJob:
-    """A gang that has to be in one rack, and each on its own in a domain of `apart`."""
+    """Return a gang that must share one rack, with at most one member in each domain of `apart`."""
     own = LabelSelector({"skerry/job": name})
     rules = PodAffinityRules((PodAffinityTerm("rack", own),), (PodAffinityTerm(apart, own),) if apart else ())
     return job(name, replicas=replicas, gang=True, rules=PlacementRules(pod_affinity=rules), **changes)
@@ -330,7 +330,7 @@ def in_zones() -> SchedulerWorld:
 
 
 def racks_taken(world: SchedulerWorld, name: str, replicas: int, **fields: Any) -> set[str]:
-    """Where a gang goes that takes a node a member, and prefers one zone and one rack."""
+    """Return the placement of a gang that needs a whole node per member, and prefers one zone and one rack."""
     own = {"labelSelector": {"matchLabels": {"skerry/job": name}}}
     terms = [{"weight": 1, "podAffinityTerm": {"topologyKey": key, **own}} for key in ("zone", "rack")]
     fields |= {"affinity": {"podAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": terms}}}

@@ -164,7 +164,7 @@ def test_scores_and_amounts_do_not_overflow() -> None:
 
 
 def test_jobs_waiting_for_the_first_node_are_evaluated_once() -> None:
-    """Each draft looked at the same few again, and asked for another at once: a core spun until a node came."""
+    """Regression: each pass evaluated the same jobs and requested another pass, until a node registered."""
     world = SchedulerWorld()
     for number in range(40):
         world.submit(job(f"j{number}"))
@@ -174,7 +174,7 @@ def test_jobs_waiting_for_the_first_node_are_evaluated_once() -> None:
 
 
 def test_failed_gang_attempt_does_not_wake_gpu_jobs() -> None:
-    """Each of two had the other look again: a core spun until something else changed."""
+    """Regression: two gangs requeued each other in a busy loop."""
     world = SchedulerWorld()
     for node in ("a1", "b1"):
         world.register(node, gpus=Gpus(2, "m"))
@@ -196,7 +196,7 @@ def test_unschedulable_jobs_are_cheap_when_nothing_can_be_preempted() -> None:
 
 
 def test_abandoned_placement_wakes_jobs_that_need_its_gpu() -> None:
-    """No amount of anything else changes then."""
+    """Abandoning this placement frees no resource other than the GPU."""
     world = SchedulerWorld()
     world.register("a1", gpus=Gpus(1, "m"))
     world.submit(job(replicas=2, cpu_millicores=0, memory_bytes=0, pids=0, gpu_thousandths=1000))

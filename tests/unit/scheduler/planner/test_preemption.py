@@ -139,7 +139,7 @@ def test_a_job_that_may_not_preempt_waits() -> None:
 
 @pytest.mark.parametrize(("cpu", "leave"), [(750, 3), (1000, None)])
 def test_job_does_not_preempt_workloads_it_has_affinity_to(cpu: int, leave: int | None) -> None:
-    """It could not go there without them, and would have them stopped again and again."""
+    """The job cannot be placed there without its victims, so it would preempt them repeatedly."""
     world = full("a1", "a2")
     term = PodAffinityTerm("skerry/node", LabelSelector({"skerry/job": "low"}))
     world.submit(
@@ -155,7 +155,7 @@ def test_job_does_not_preempt_workloads_it_has_affinity_to(cpu: int, leave: int 
 
 
 def test_two_jobs_do_not_preempt_each_others_affinity_targets() -> None:
-    """Each would count on who leaves for the other."""
+    """Each placement's affinity would depend on the victim of the other."""
     world = SchedulerWorld("a1", "a2", cpu=1000)
     for node in ("a1", "a2"):
         world.apply(SetNodeLabels(node, {"zone": "x"}, (), world.now_ms))
@@ -335,7 +335,7 @@ def test_whole_gpu_is_freed_by_preempting_all_its_shares() -> None:
 
 
 def lower_could_go(world: SchedulerWorld, name: str) -> bool:
-    """Whether some node had room for one more of a job, were all less important work gone."""
+    """Return whether another allocation of the job would fit on some node without its lower-priority workloads."""
     store = world.state.store
     priority = store.jobs.by_id[name].spec.priority
     lower = [[row for row in rows if store.attempts.priority[row] < priority] for rows in store.nodes.rows]
@@ -343,7 +343,7 @@ def lower_could_go(world: SchedulerWorld, name: str) -> bool:
 
 
 def is_needed(world: SchedulerWorld, made: Placement, plan: Sequence[Placement]) -> bool:
-    """Whether without any one of the victims' stops there would be no room; of a gang, for all of it on the node."""
+    """Return whether every victim is necessary. For a gang, all its members on the node must fit."""
     store, slot, name = (
         world.state.store,
         world.state.store.nodes.slot_of[made.node],
@@ -413,7 +413,7 @@ def test_preemption_ends_without_needless_victims_or_inversion(
 
 
 def keeping(name: str, other: str, key: str = "skerry/node", **changes: Any) -> Any:
-    """A job that has to be apart from another one."""
+    """Return a job with anti-affinity to another job."""
     term = PodAffinityTerm(key, LabelSelector({JOB_LABEL: other}))
     return job(name, rules=PlacementRules(pod_affinity=PodAffinityRules(required_anti=(term,))), **changes)
 

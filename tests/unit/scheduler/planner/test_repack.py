@@ -18,7 +18,7 @@ Task = tuple[int, int, int]
 
 
 def optimum(nodes: list[tuple[int, int]], tasks: list[Task]) -> int:
-    """The largest worth that fits, by branch and bound over all arrangements."""
+    """Return the value of the optimal placement, by branch and bound."""
     order = sorted(tasks, key=lambda task: (-task[0], task[1] / 8 + task[2] / 16))
     rest = [sum(task[0] for task in order[first:]) for first in range(len(order) + 1)]
     left, best = [list(node) for node in nodes], 0
@@ -45,7 +45,7 @@ def optimum(nodes: list[tuple[int, int]], tasks: list[Task]) -> int:
 
 
 def gap(rng: Random) -> float:
-    """Share of the optimum that one random world's draft misses."""
+    """Return the fraction by which the plan for one random cluster falls short of the optimum."""
     nodes = [(rng.choice((4, 8, 16)), rng.choice((8, 16, 32))) for _ in range(rng.randint(2, 4))]
     tasks, world = list[Task](), SchedulerWorld()
     for number, (cores, memory) in enumerate(nodes):

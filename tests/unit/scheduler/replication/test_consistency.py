@@ -120,7 +120,7 @@ async def test_only_requests_that_use_the_state_are_rejected() -> None:
         except StateDiverged:
             assert StateDiverged in route.errors, f"{route.path} tells so in its description"
         except (AttributeError, TypeError):
-            served.append(route.path)  # it went on to work with what is not there
+            served.append(route.path)  # the handler ran, and failed on the missing request
         else:
             served.append(route.path)
     others = [path for path in served if not path.startswith("/v1/members")]

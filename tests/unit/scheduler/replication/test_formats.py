@@ -58,7 +58,7 @@ def test_incompatible_format_changes_are_reported(now: str, problem: str) -> Non
 
 
 def test_recorded_commands_keep_their_effect() -> None:
-    """Else replicas of two programs would differ from the first such command on, and refuse all writes in the end."""
+    """Otherwise replicas of two versions would diverge at that command, and eventually halt writes."""
     kept = recorded.read()
     assert kept.format == FORMAT, f"{ADVICE}, then run python -m tests.support.recorded"
     for number, history in enumerate(kept.histories):
@@ -68,7 +68,7 @@ def test_recorded_commands_keep_their_effect() -> None:
 
 
 def _commands(history: recorded.History, wrong: int) -> list[commands.Command]:
-    """One of these did not do what it did."""
+    """Return the commands that lead up to the mismatched digest. One of them has changed its effect."""
     return [commands.decode(data) for data in history.log[wrong * recorded.EVERY : (wrong + 1) * recorded.EVERY]]
 
 

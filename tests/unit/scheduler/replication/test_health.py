@@ -47,7 +47,7 @@ def test_a_single_replica_is_healthy_alone() -> None:
 
 
 def test_learner_does_not_count_towards_quorum() -> None:
-    """n3 lost its disk: until it votes again, n1 and n2 are all there is, whether it is a voter by name or not."""
+    """n3 lost its disk. Until it can vote again, only n1 and n2 count, even if it is still listed as a voter."""
     for voters in (("n1", "n2", "n3"), ("n1", "n2")):
         leading = replace(row("n1", "leader"), voter_sets=(voters,))
         found = quorum_health([leading, row("n2"), row("n3", "learner")])

@@ -34,7 +34,7 @@ class Replica:
 
 
 class Wire:
-    """Keeps what it should carry."""
+    """A fake transport that records requests and never delivers them."""
 
     def __init__(self) -> None:
         self.kept: list[bytes] = []

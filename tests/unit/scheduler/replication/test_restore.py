@@ -66,7 +66,7 @@ def backup(tmp_path: Path) -> Path:
 
 
 def reopened(directory: Path) -> tuple[Configuration, FSM, int]:
-    """What a replica finds in a directory: its configuration, its state, its term."""
+    """Return the configuration, state and term that a replica recovers from a directory."""
     store = LogStore.open(RealDisk(directory), node_id="n1", cluster_name="reef", rng=SeededRng(2))
     try:
         found = store.recovered

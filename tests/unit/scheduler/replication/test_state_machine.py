@@ -74,7 +74,7 @@ def test_undecodable_entry_is_rejected_and_the_next_is_applied(data: bytes) -> N
 
 
 def test_exception_in_apply_is_traced_and_raised() -> None:
-    """What it changed half must neither be served nor frozen."""
+    """A partly updated state must not be served or written to a snapshot."""
 
     class Tripping(FSM):
         def apply(self, index: int, term: int, data: bytes) -> Any:

@@ -14,7 +14,7 @@ from tests.support.virtual_loop import run_virtually
 
 
 class StuckChannel:
-    """Takes so many messages, then no byte more; says nothing."""
+    """A connection that accepts a limited number of messages and then blocks. Its agent sends nothing."""
 
     def __init__(self, room: int) -> None:
         self.room = room

@@ -1,4 +1,4 @@
-"""Subnets of nodes, the addresses that agents report, and what the catalog makes of them."""
+"""Subnets of nodes, the addresses that agents report, and the resulting catalog entries."""
 
 from __future__ import annotations
 

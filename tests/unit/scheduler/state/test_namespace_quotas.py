@@ -59,7 +59,7 @@ def test_a_lower_quota_stops_nothing_and_keeps_new_work_waiting():
 
 
 def test_a_refusal_names_the_same_quota_after_a_snapshot():
-    """Sessions remember answers, so replicas have to give the same one."""
+    """Sessions store responses in the replicated state, so all replicas must give the same response."""
     world, copy = SchedulerWorld("a1"), FSM()
     limited(world, cpu=100, allocations=1)
     frozen = world.state.freeze()

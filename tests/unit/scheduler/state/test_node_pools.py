@@ -32,13 +32,13 @@ def pooled(**nodes: str) -> SchedulerWorld:
 
 
 def on(world: SchedulerWorld, name: str = "web") -> list[str]:
-    """Where the allocations of a job are."""
+    """Return the nodes of a job's allocations."""
     shown = world.state.job(f"default/{name}")
     assert shown is not None
     return [allocation.node for allocation in shown.allocations]
 
 
-# -- whatever pools, factors and jobs: the promises ---------------------------------------------------
+# -- properties for any pools, factors and jobs -------------------------------------------------------
 
 
 factors = st.tuples(st.sampled_from([100, 133, 150, 200, 1000]), st.sampled_from([100, 120, 150, 200]))
@@ -49,7 +49,7 @@ asks = st.tuples(
 
 
 class Model:
-    """What nodes have and what is on them, counted by the test itself."""
+    """An independent model of each node's capacity and allocations."""
 
     def __init__(self, sizes: list[tuple[str, int, int, int]]) -> None:
         self.world = SchedulerWorld()
@@ -68,7 +68,7 @@ class Model:
         self.factor[pool] = factor
 
     def fits(self, node: str, job: str) -> bool:
-        """Whether one more of a job fits."""
+        """Return whether one more allocation of the job fits."""
         pool, ask = self.asked[job]
         if pool not in (self.pool[node], "all"):
             return False
@@ -80,7 +80,7 @@ class Model:
         return True
 
     def place(self) -> None:
-        """Draft and apply: each placement is right by this count, and nothing more would have fitted."""
+        """Plan and apply. Check against the model that each placement fits, and that no other would."""
         made = self.world.schedule()
         assert made.refused == (), "apply knows what the draft knew"
         for name, _, _ in made.placed:
@@ -175,7 +175,7 @@ def test_job_may_wait_for_an_empty_pool_but_not_an_unknown_one() -> None:
 
 
 def test_spreading_looks_at_the_nodes_of_the_jobs_own_pool() -> None:
-    """Else the node of another pool, where nothing of it can be, would keep it from filling its own."""
+    """Otherwise an empty node in another pool would count towards the skew, and block the job in its own pool."""
     world = pooled(a1="default", b1="batch")
     evenly = SpreadConstraint("skerry/node", label_selector=LabelSelector({"skerry/job": "web"}))
     world.submit(job(replicas=3, rules=PlacementRules(spread=(evenly,))))
@@ -199,7 +199,7 @@ def test_node_that_changes_pool_keeps_its_allocations_but_gets_no_more() -> None
 
 
 def test_single_request_cannot_exceed_physical_capacity() -> None:
-    """Two may share a processor in turns; one that needs two gets no second one from overcommit."""
+    """Overcommit lets two allocations share a CPU, but cannot give one allocation more CPUs than the node has."""
     world = pooled(a1="default")
     world.overcommit(cpu=300)
     world.submit(job(cpu_millicores=1500))

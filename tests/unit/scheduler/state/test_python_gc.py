@@ -25,7 +25,7 @@ class Deaf:
 
 
 def walked() -> int:
-    """Objects that the collector knows; twice, as it lets go of a tuple only when what is in it is let go."""
+    """Count the objects that the GC tracks. Collect twice, because a tuple is untracked only after its contents."""
     gc.collect()
     gc.collect()
     return len(gc.get_objects())

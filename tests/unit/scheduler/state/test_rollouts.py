@@ -216,7 +216,7 @@ def test_affine_allocations_leave_a_drained_rack_together_or_not_at_all() -> Non
 def test_a_leader_whose_clock_is_behind_moves_no_more_at_a_time() -> None:
     cluster = deployed(ready_ms=0)
     cluster.cordon("a1", "draining")
-    cluster.now_ms -= 3_600_000  # to this leader all have yet to begin
+    cluster.now_ms -= 3_600_000  # by this leader's clock, all start times are in the future
     assert cluster.evaluate() is not None
     assert cluster.running() == 3
 
@@ -338,7 +338,7 @@ def test_allocations_of_a_dropped_revision_are_stopped() -> None:
 
 @pytest.mark.parametrize("seed", seeds(12, in_ci=3))
 def test_any_submission_sequence_converges_within_max_unavailable(seed: int) -> None:
-    """Random sizes, revisions, canaries, drains and restarts; a state that was read back decides the same."""
+    """Use random sizes, revisions, canaries, drains and restarts. A restored state must make the same decisions."""
     rng = Random(seed)
     replicas, room, canary = rng.randint(2, 9), rng.randint(1, 3), rng.randint(0, 1)
     cluster = deployed(replicas, unavailable_max=room, canary=canary)

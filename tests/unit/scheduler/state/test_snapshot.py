@@ -19,7 +19,7 @@ from tests.support.scheduler.state_views import whole
 
 
 def busy() -> SchedulerWorld:
-    """Every section holds something."""
+    """Return a world with data in every snapshot section."""
     world = SchedulerWorld("a1", "a2", "a3")
     world.submit(job(replicas=5, ports=(80,)))
     world.submit(job("api", replicas=3, node_selector=(("disk", "ssd"),)))
@@ -71,7 +71,7 @@ def test_an_empty_state_can_be_read_back() -> None:
 
 
 def test_restored_and_original_state_stay_equal_under_later_commands() -> None:
-    """Rows are numbered, and jobs served, the same from then on."""
+    """Both states assign the same row numbers, and schedule jobs in the same order."""
     world = busy()
     again = SchedulerWorld()
     again.state = read_back(world.state, b"".join(world.state.freeze().chunks()))
@@ -88,7 +88,7 @@ def test_restored_and_original_state_stay_equal_under_later_commands() -> None:
 
 
 def test_rows_freed_by_a_reboot_are_used_again_in_one_order_everywhere() -> None:
-    """On the node the younger attempt has the lower row, which only one that lived on could tell."""
+    """The node's newer attempt has the lower row. A replica that was restored from a snapshot cannot know that."""
     world = SchedulerWorld("a1")
     for name in ("x", "y"):
         world.submit(job(name))
@@ -160,7 +160,7 @@ def test_damage_anywhere_is_noticed_and_changes_nothing() -> None:
         except (ValueError, SnapshotTooNew, SnapshotTooOld):
             refused += 1
             assert (again.index, list(again.store.jobs)) == (0, [])
-        else:  # compressed zeros can be said in another way
+        else:  # zeros have more than one compressed encoding
             assert whole(again) == whole(world.state)
     assert refused > len(data) // 41 * 0.6
     for length in (0, 3, 4, 100, len(data) // 2, len(data) - 1):

@@ -291,7 +291,7 @@ def test_unchecked_invariants_are_listed_in_one_paragraph(capsys):
 
 
 class Logs(FakeClient):
-    """A client whose output comes in three answers, without that of one allocation; the last has nothing new."""
+    """A client that returns logs in three pages, of which the last is empty. One allocation is unreachable."""
 
     async def logs(self, name: str, *, cursor: str, lines_max: int, wait_ms: int, **_: Any) -> LogPage:
         number = int(cursor or 0)
@@ -328,7 +328,7 @@ def test_a_cell_of_a_table_stays_on_its_line(capsys):
 
 
 class Chatty(FakeClient):
-    """A client of a workload that has always written one more line when it is asked; 50 were there at first."""
+    """A client whose workload starts with 50 log lines, and has one more at every request."""
 
     async def logs(self, name: str, *, cursor: str, lines_max: int, wait_ms: int, **_: Any) -> LogPage:
         number = int(cursor or 0)
@@ -347,7 +347,7 @@ def test_logs_without_follow_stop_at_the_current_end(tail, first):
 
 
 class CutOff(Logs):
-    """The same, but the node is out of reach for two calls from `first` on."""
+    """Like its base class, but the node is unreachable for two requests from `first` on."""
 
     def __init__(self, first: int) -> None:
         self.calls = -first
@@ -371,7 +371,7 @@ def test_logs_follow_survives_a_temporarily_unreachable_node(monkeypatch, capsys
 
 
 class Waiting(FakeClient):
-    """A client of a cluster where a job waits for ever."""
+    """A client of a cluster in which a job stays pending."""
 
     async def submit(self, body: Any, **options: Any) -> JobWriteResponse:
         return fake_response(JobWriteResponse, {"job": "default/web", "index": 7})
@@ -449,7 +449,7 @@ def test_wait_continues_until_ready_or_rolled_back(state, phase, ready, strategy
 
 
 class Ended(FakeClient):
-    """A client of a cluster where the job has ended, as it is in the file."""
+    """A client of a cluster in which the submitted job is unchanged and has already finished."""
 
     async def submit(self, body: Any, **options: Any) -> JobWriteResponse:
         return fake_response(
@@ -464,7 +464,7 @@ def test_resubmitting_a_finished_batch_reports_that_nothing_runs(capsys):
 
 
 class GoneBack(FakeClient):
-    """A client of a cluster where the second version of a job stalled: the third one is the first again."""
+    """A client of a cluster in which version 2 of a job stalled, and version 3 is the rollback to version 1."""
 
     async def submit(self, body: Any, **options: Any) -> JobWriteResponse:
         return fake_response(JobWriteResponse, {"job": "default/web", "index": 7, "version": 2})

@@ -17,7 +17,7 @@ CALLS = 3_000
 
 
 class SlowCluster(Client):
-    """A client of replicas that answer a hundred calls a second, whoever still waits for them."""
+    """A client of replicas that process 100 requests per second, including abandoned ones."""
 
     def __init__(self) -> None:
         super().__init__("n1:1, n2:1, n3:1", token="t", timeout_s=10.0)

@@ -88,7 +88,7 @@ async def test_rejection_is_reported_in_preference_to_a_connection_error(unused_
         replica(refuses) as address,
         Client([address, f"http://127.0.0.1:{unused_tcp_port}"], token="t", timeout_s=1.05) as client,
     ):
-        for _ in range(3):  # whoever was asked last
+        for _ in range(3):  # regardless of which replica was tried last
             with pytest.raises(ApiError, match="no majority"):
                 await client.cluster.status()
 

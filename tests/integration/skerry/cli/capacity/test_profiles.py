@@ -43,7 +43,7 @@ async def test_a_profile_is_chosen_for_the_cluster_a_namespace_and_a_job(
             return printed.err if code else printed.out
 
         async def used(name: str, more: str = "") -> int:
-            """On how many nodes the job's three allocations are."""
+            """Return the number of nodes that have one of the job's three allocations."""
             await skerry("run", file(name, more), "--no-wait")
             while True:
                 shown = json.loads(await skerry("job", "show", name, "-o", "json"))

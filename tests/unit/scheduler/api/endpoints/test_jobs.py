@@ -25,7 +25,7 @@ from tests.support.scheduler.scheduler_world import OK, STOPPED, SchedulerWorld,
 
 
 def jobs(world: SchedulerWorld, barrier: Callable[[], object] = lambda: None, outcome: str = "replaced") -> JobHandlers:
-    """Of a replica with this state, whose proposals are granted; `barrier` happens before a read is confirmed."""
+    """Return job handlers for this state, whose proposals all succeed. `barrier` runs before a read is confirmed."""
     index = world.state.index + 1
 
     async def propose(command: Command, *, timeout_s: float) -> Applied:

@@ -10,7 +10,7 @@ from scheduler.state.results import LockResult
 
 
 class JoiningReplica:
-    """It learns of which generation the cluster is with the log, for which a barrier waits."""
+    """A replica that learns the cluster's generation from the log, and so only after a read barrier."""
 
     def __init__(self) -> None:
         self.known = 0

@@ -162,7 +162,7 @@ def first_failing(nodes: list[Node], node: Node, job: Job) -> str | None:
 
 
 def liking(nodes: list[Node], node: Node, job: Job) -> int:
-    """Weights of what is near, in both directions."""
+    """Sum the weights of the matching preferred affinity and anti-affinity terms, in both directions."""
     total = 0
     for other in nodes:
         for _, new in other.work_dir:
@@ -338,7 +338,7 @@ def test_full_node_does_not_affect_preference_normalization() -> None:
     jobs = [Job("new", IncomingWorkload("p", {"app": "new"}, wish.pod_affinity), wish)]
     jobs += [Job(app, new, PlacementRules()) for app, new in kinds.items()]
     nodes = [Node(f"n{number}", {"zone": str(number)}, False) for number in range(3)]
-    nodes[0].work_dir = [("disliked", kinds["disliked"])] * 1000  # as much as it holds, and by far the worst
+    nodes[0].work_dir = [("disliked", kinds["disliked"])] * 1000  # full, and with by far the worst score
     nodes[1].work_dir = [("liked", kinds["liked"])] + [("any", kinds["any"])] * 500
     table, asked = ScoreTable(world_of(nodes, jobs)), request_of(nodes, jobs[0], 0)
     with table.cache.counting_assumed():

@@ -1,4 +1,4 @@
-"""What `skerry doctor` makes of the agents' pings, the firewall and the routes."""
+"""The findings of `skerry doctor` for the agents' pings, the firewall and the routes."""
 
 from __future__ import annotations
 

@@ -17,7 +17,7 @@ from tests.support.fakes.client import FakeClient
 
 
 class Client(FakeClient):
-    """A cluster that answers the second time."""
+    """A fake cluster that responds only to the second attempt."""
 
     def __init__(self, *_: Any, **__: Any) -> None:
         self.asked = 0

@@ -25,7 +25,7 @@ def result(plan, failures=(), unknown=()):
 
 @pytest.fixture
 def seeds(monkeypatch):
-    """Runs that are made up: what fails is chosen by seed."""
+    """Fake runs, whose seed determines whether they fail."""
     failing, unknown, ran = {}, {}, []
 
     def made_up(plan, digest):

@@ -124,14 +124,14 @@ def test_limits_of_v1_and_v2_are_read_from_the_kernels_files(tmp_path):
 
 
 def test_killed_replica_is_not_listed_as_running():
-    """Whoever ends the cluster is told who was started by hand and runs on."""
+    """Stopping the cluster lists the manually started processes that are still running."""
     replicas = [{"id": "n1", "role": "unreachable", "state": "ok"}, {"id": "n2", "role": "candidate", "state": "ok"}]
     nodes = [{"id": "a1", "session": None}, {"id": "a2", "session": "s"}]
     assert running_ids(fake_response(StatusResponse, {"replicas": replicas, "nodes": nodes})) == ["n2", "a2"]
 
 
 def test_detached_cluster_does_not_overwrite_the_users_log_file(tmp_path):
-    """Who runs ``skerry chaos run … --out run > run.log`` reads both there."""
+    """``skerry chaos run … --out run > run.log`` redirects its own output to that file."""
     mine = tmp_path / "run.log"
     mine.write_text("mine")
     with pytest.raises(DevError, match="did not start"):

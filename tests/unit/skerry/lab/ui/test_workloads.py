@@ -1,4 +1,4 @@
-"""What the dashboard makes of the API's responses about jobs and nodes, and how it forwards writes."""
+"""How the dashboard summarises the API's responses about jobs and nodes, and how it forwards writes."""
 
 from __future__ import annotations
 

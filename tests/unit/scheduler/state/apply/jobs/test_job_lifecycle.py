@@ -235,7 +235,7 @@ def test_invalid_command_is_rejected_identically_on_every_replica() -> None:
 
 
 def test_command_for_a_deleted_object_stops_no_replica() -> None:
-    """What applies to one of them applies to all, at the same entry."""
+    """An exception in apply would stop all replicas at the same entry."""
     gone, end = "default/gone.0", commands.AllocationStatus("default/gone.0", 1, 1, "exited", 0, "", BAD)
     late: tuple[commands.Command, ...] = (
         commands.StopJob("default", "gone", "r", 1),

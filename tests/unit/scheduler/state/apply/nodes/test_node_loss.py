@@ -218,7 +218,7 @@ def test_stop_is_sent_at_once_to_a_returned_node_that_has_not_reported() -> None
 
 def test_a_strict_job_of_a_lost_node_that_was_never_strict_is_not_replaced() -> None:
     made = world()
-    made.submit(job(on_disconnect="stop"))  # the attempt that runs is still of the shape that is kept
+    made.submit(job(on_disconnect="stop"))  # the running attempt still has `on_disconnect: keep`
     made.lose(node_of(made))
     assert made.schedule().placed == ()
 
@@ -247,7 +247,7 @@ def test_repeatedly_lost_allocation_keeps_capacity_on_every_node() -> None:
     assert made.schedule().placed[0][1] == 8
 
 
-# --- who may take a node's id ---------------------------------------------------------------------
+# --- reuse of a node ID ---------------------------------------------------------------------------
 
 
 def test_another_directory_is_refused_until_the_node_is_lost() -> None:
@@ -290,7 +290,7 @@ def test_a_new_sandboxer_gets_no_work_until_the_former_ones_lease_has_run_out() 
 def test_a_new_sandboxer_of_a_node_that_was_lost_meanwhile_gets_work_at_once() -> None:
     made = strict()
     node = node_of(made)
-    made.register(node, incarnation="i2")  # would have to wait for the lease of the first
+    made.register(node, incarnation="i2")  # it would have to wait for the first lease to expire
     made.lose(node)
     made.register(node, incarnation="i3")
     made.submit(job("more", node_selector=(("skerry/node", node),)))
@@ -365,7 +365,7 @@ def test_removed_node_disappears_and_its_allocations_are_placed_elsewhere() -> N
     assert remove(made, node).outcome == "removed"
     assert (made.state.registration(node), made.state.node(node)) == (None, None)
     assert [shown.id for shown in made.state.nodes()] == [other(node)]
-    made.now_ms += 60_000  # it is an attempt that was lost, and the next one backs off
+    made.now_ms += 60_000  # the attempt was lost, so the next one has a backoff
     [(allocation, attempt, _)] = made.schedule().placed
     assert (allocation, attempt, node_of(made)) == (WEB, 2, other(node))
     said = explain(made.state, "default/web", made.now_ms)
@@ -407,7 +407,7 @@ def test_removed_node_does_not_block_topology_spread() -> None:
 
 @pytest.mark.parametrize("gpu", [0, 1000])
 def test_in_flight_placement_to_a_removed_node_blocks_nothing(gpu: int) -> None:
-    """Of a plan whose leader is gone, nobody knows for a while whether it will be applied."""
+    """After a leader fails, the outcome of its plan is unknown for a while."""
     made = SchedulerWorld("a2")
     made.register("a1", gpus=Gpus(1, "x"))
     made.submit(job(node_selector=(("skerry/node", "a1"),), gpu_thousandths=gpu))
