@@ -479,6 +479,7 @@ class SystemExperiment:
         self, clients: Clients, ops: list[Op], trace: Trace, exits: MemberExits, unhealed: str
     ) -> tuple[Verdict, Claim]:
         """Check the clients' operations against their model. Excuse a violation only by what could have caused it."""
+        assert clients.model != "custom", "only the user's command can judge a custom history"
         model = MODELS[clients.model](clients.options)
         options = replace(clients.options, has_final_reads=True)
         history = check_history(ops, clients.model, options)

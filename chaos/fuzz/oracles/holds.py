@@ -4,8 +4,7 @@ The scheduler is free to choose the node of a hold, so the stored rows are read 
 force, and which jobs must respect it, is worked out here. If the oracle asked `Holds` or `RestartHolds`, a hold that
 wrongly blocks a job would excuse itself.
 
-The model errs towards excusing. A hold covers its whole node, and a booking binds all jobs of its priority whatever
-their namespaces' shares.
+The model errs towards excusing: a hold covers its whole node, and no job is expected to backfill.
 """
 
 from __future__ import annotations
@@ -15,6 +14,7 @@ from collections import Counter
 from msgspec import Struct
 
 from chaos.fuzz.oracles.node_fit import has_room, suits
+from scheduler.engine.usage import dominant_share
 from scheduler.model.types import NodeState
 from scheduler.state.holds import Hold, HoldKind
 from scheduler.state.store import StateStore
@@ -97,13 +97,26 @@ class HoldModel:
                 parts = (part for owner, part in self._stored if owner is holder and part.kind is hold.kind)
                 return outranks and all(self._is_current(holder, part) for part in parts)
             case HoldKind.BOOKING:
-                return outranks and not holder.stopped and not job.spec.is_available
+                return outranks and not holder.stopped and not self._is_exempt_from_booking(job, holder)
             case HoldKind.GANG:  # planners leave it alone, whatever the priorities
                 store = self._store
                 staying = [row for row in store.nodes.rows[hold.slot] if not store.attempts.stop_index[row]]
                 is_usable = self._has_quota(holder) and has_room(store, holder, hold.slot, staying)
                 return is_usable and self._is_current(holder, hold)
         return False  # a nomination is no excuse, because it ends when its victims have exited
+
+    def _is_exempt_from_booking(self, job: JobRecord, holder: JobRecord) -> bool:
+        """An available job ignores bookings. Within one priority, so does a job whose namespace has a smaller share."""
+        if job.spec.is_available:
+            return True
+        has_deadline = job.number in self._store.holds.due_ms
+        if has_deadline or job.spec.priority != holder.spec.priority:
+            return False
+        return self._share(job.namespace) < self._share(holder.namespace)
+
+    def _share(self, namespace: str) -> int:
+        namespaces, capacity = self._store.namespaces, self._store.holds.total_capacity()
+        return dominant_share(namespaces.usage.of(namespace), capacity, namespaces.get(namespace).weight)
 
     def _is_current(self, holder: JobRecord, hold: Hold) -> bool:
         node = self._store.nodes.entries[hold.slot]

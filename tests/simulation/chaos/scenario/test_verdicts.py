@@ -17,6 +17,7 @@ from chaos.sim.scenarios import run_scenario
 from chaos.trace.attempts import attempts
 from chaos.trace.reader import read_trace
 from scheduler.model.responses.jobs import JobWriteResponse
+from scheduler.model.types import Exit
 from skerry.cli import main
 from tests.support.fakes.responses import document_of
 
@@ -216,7 +217,7 @@ async def fail_to_start(api, replica, path, **options):
     answer = await REAL_ASK(api, replica, path, **options)
     if path.startswith("/v1/jobs/"):
         for allocation in answer.document.get("allocations", ()):
-            allocation.update(state="failed", exit={"reason": "start-failed"})
+            allocation.update(state="failed", exit=document_of(Exit, reason="start-failed"))
     return answer
 
 
