@@ -73,7 +73,7 @@ class AssumedWorkloads:
                     for slot, number in counts.items():
                         sums[counter.domain(slot)] += number * weight
         total: Int64s = counter.sums + sums
-        total[-1] = 0
+        total[-1] = 0  # nodes without a domain were added at index -1, but count nowhere
         return total
 
     def _validate_cache(self) -> bool:
@@ -123,11 +123,13 @@ class AssumeCache:
         self._read, self._resizes = (
             (view.capacities.changes.end, view.capacities.resizes) if view.capacities else (0, 0)
         )
+        """The position in the state's change log, and the state's number of resizes, at the last `sync`."""
         self._present: Mask | None = None
         """The last mask passed to `sync`. The same object means no change."""
         self._gpus = view.gpus
         """Free GPUs in the applied state."""
         self._gpus_left: Int64s | None = None
+        """Free GPUs less the assumptions. None if they must be computed again."""
         self._gpus_reported: Int64s | None = None
         """Free GPUs at the last call of `gpus`."""
         self._on_gpus: dict[int, Assumption] = {}
@@ -224,7 +226,8 @@ class AssumeCache:
         return True
 
     def _update_node(self, slot: int, used: list[int], *, ready: bool) -> None:
-        before, had, total = self._used[slot], self._free_of[slot], self._sizes[slot]
+        """Set a node's usage, which includes its assumptions, and recompute everything that follows from it."""
+        used_before, free_before, total = self._used[slot], self._free_of[slot], self._sizes[slot]
         self._used[slot] = list(used)
         for left, size, now in zip(self._left_of, total, used, strict=True):
             left[slot] = size - now
@@ -232,7 +235,7 @@ class AssumeCache:
         is_schedulable = ready and self.view.present.item(slot)
         free, skew = scores.free_of(total, used) if is_schedulable else (scores.NO_FIT, scores.NO_SKEW)
         self._free_of[slot], self._skew_of[slot] = free, skew
-        self.gains += free > had or any(map(lt, used, before))
+        self.gains += free > free_before or any(map(lt, used, used_before))
         self.log.append(slot)
 
     def assume(self, assumption: Assumption, sign: int = 1) -> None:
@@ -243,7 +246,7 @@ class AssumeCache:
             if amount:
                 used[resource] = now = used[resource] + sign * amount
                 left_of[resource][slot] = total[resource] - now
-        if self._free_of[slot] != scores.NO_FIT:
+        if self._free_of[slot] != scores.NO_FIT:  # an unschedulable node must stay unschedulable
             self._free_of[slot], self._skew_of[slot] = scores.free_of(total, used)
         self.log.append(slot)
         self._track(assumption, sign)
@@ -327,6 +330,7 @@ class AssumeCache:
 
     def _track_gpus(self, assumption: Assumption, sign: int) -> None:
         if sign < 0:
+            # Later assumptions may now get other devices, so the free GPUs must be computed again.
             del self._on_gpus[id(assumption)]
             self._gpus_left = None
             return

@@ -73,7 +73,9 @@ class NodeCapacities:
         """Return whether a node with these extended resources stays within `NAMES_MAX`. Unused names do not count."""
         if len(dict.fromkeys((*self.resources[EXTENDED_FROM:], *names))) <= NAMES_MAX:
             return True
-        return len(dict.fromkeys((*names, *(self.resources[position] for position in self._in_use(slot))))) <= NAMES_MAX
+        # Finding the unused names scans all nodes, so it is done only when the limit is in the way.
+        names_in_use = (self.resources[position] for position in self._in_use(slot))
+        return len(dict.fromkeys((*names, *names_in_use))) <= NAMES_MAX
 
     def track_resources(self, names: Collection[str]) -> None:
         """Start tracking these extended resources, reusing the positions of unused names."""
@@ -128,6 +130,7 @@ class NodeCapacities:
         for want, total, used in zip(need, self.allocatable[slot], in_use, strict=True):
             if want > total - used:
                 return False
+        # With overcommit, the sum may exceed the physical capacity, but a single request may not.
         return not any(map(gt, need, self.largest[slot]))
 
 

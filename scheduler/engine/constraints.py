@@ -98,9 +98,8 @@ def anti_affinity_filters(
 ) -> list[DomainFilter]:
     """Return the filters of required pod anti-affinity, in both directions."""
     context = _affinity_context(nodes_meta, workloads)
-    return pod_affinity.anti_affinity_filters(request.incoming, context) + pod_affinity.existing_anti_affinity_filters(
-        request.incoming, context
-    )
+    own_filters = pod_affinity.anti_affinity_filters(request.incoming, context)
+    return own_filters + pod_affinity.existing_anti_affinity_filters(request.incoming, context)
 
 
 def node_preference_scores(nodes_meta: NodeMetadata, request: PlacementRequest, unit: int) -> dict[str, Int64s]:
@@ -148,16 +147,16 @@ def _spread_nodes(nodes_meta: NodeMetadata, request: PlacementRequest) -> topolo
     labels, count = nodes_meta.topology.labels, len(nodes_meta)
     return topology_spread.SpreadNodes(
         nodes_meta.topology,
-        lambda: (
+        matching=lambda: (
             node_affinity_mask(nodes_meta, request)
             & nodes_meta.topology.cached_mask(
                 ("pool", request.pool), lambda: taints.in_pool(request.pool, labels, count)
             )
             & taints.selector_mask(request.selector, labels, count)
         ),
-        lambda: taints.tolerated_mask(request.tolerations, nodes_meta.taints, count),
-        request.rules,
-        (request.pool, tuple(request.selector), tuple(request.tolerations)),
+        tolerable=lambda: taints.tolerated_mask(request.tolerations, nodes_meta.taints, count),
+        rules=request.rules,
+        admission=(request.pool, tuple(request.selector), tuple(request.tolerations)),
     )
 
 

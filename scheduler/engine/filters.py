@@ -108,6 +108,7 @@ def verdicts(view: ClusterView, request: PlacementRequest, used: ByResource) -> 
     if request.exclusive_cpus:
         passes.append(cpus_free(view, request.exclusive_cpus))
     found = np.full(len(view), FITS, dtype=np.uint8)
+    # Backwards, so that the first filter that a node fails overwrites the later ones.
     for position in range(len(passes) - 1, -1, -1):
         found[~passes[position]] = position
     return found

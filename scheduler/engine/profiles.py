@@ -68,6 +68,7 @@ def _balance(batch: NodeBatch, request: PlacementRequest) -> ScoreParts:
 
 
 def _unfragmented(batch: NodeBatch, request: PlacementRequest) -> ScoreParts:
+    """Score nodes by the GPU fragmentation that the request would add. No change scores half of `UNIT`."""
     assert batch.gpus is not None, "another profile is used if no node has GPUs"
     assert batch.fragmentation is not None, "a batch with GPUs has a fragmentation model"
     left = np.maximum(batch.gpus, 0)
@@ -96,6 +97,7 @@ BINPACK: Final = Profile(
     _most_allocated,
     local_bonus=84,
     packs=True,
+    # `free` is `NO_FIT` on an unschedulable node. Plain negation would make that the best node.
     dynamic_total=lambda free, skew, requested: -np.abs(free),
     static_total=lambda requested: 2 * FREE_WEIGHT * UNIT + requested,
 )
@@ -106,7 +108,7 @@ BALANCED: Final = Profile(
     _balance,
     local_bonus=36,
     dynamic_total=lambda free, skew, requested: -2 * FREE_WEIGHT * np.abs(skew - requested),
-    static_total=lambda requested: 2 * FREE_WEIGHT * UNIT + 0 * requested,
+    static_total=lambda requested: 2 * FREE_WEIGHT * UNIT + 0 * requested,  # the same constant for every node
 )
 FRAGMENTATION: Final = Profile(
     "fragmentation",

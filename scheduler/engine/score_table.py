@@ -109,6 +109,7 @@ class ScoreTable:
     def row_for(self, request: PlacementRequest) -> _ClassRow:
         """Return the up-to-date row for a request."""
         need, rules, profile = request.need, request.rules, profiles.profile_of(self.view, request)
+        # Requests with the same key share the result of `_compute_static`, so the key must cover all its inputs.
         static_key = (
             request.pool,
             profile.name,
@@ -123,6 +124,7 @@ class ScoreTable:
             None if request.shard is None or constraints.needs_all_nodes(rules) else request.shard[0],
             request.image if request.image in self.view.images else "",
         )
+        # Removing the row and inserting it again keeps the least recently used row first.
         entry = self._rows.pop((need, static_key), None)
         if entry is None:
             self.rows_built += 1
@@ -204,9 +206,8 @@ class ScoreTable:
             return entry.row.item(slot)
         if entry.capacity_filtered and not cache.fits(slot, entry.need):
             return NO_FIT
-        return entry.base.item(slot) + int(
-            dynamic_total(cache.free.item(slot), cache.skew.item(slot), entry.skew.item(slot))
-        )
+        dynamic = dynamic_total(cache.free.item(slot), cache.skew.item(slot), entry.skew.item(slot))
+        return entry.base.item(slot) + int(dynamic)
 
     def refresh_node(self, entry: _ClassRow, slot: int) -> int:
         """Update and return one entry of a row that was current before the last assumption, which was on `slot`."""
@@ -227,18 +228,20 @@ class ScoreTable:
 def _sizes(capacity: Int64s) -> tuple[Int64s, Int64s]:
     """Return the distinct (CPU, memory) sizes and each node's size index. This saves expensive divisions."""
     (_, cpu), (_, memory) = (np.unique(amounts, return_inverse=True) for amounts in capacity[:2])
+    # `cpu` and `memory` are ranks among the distinct amounts, so this gives each distinct pair its own number.
     _, first, size_of = np.unique(cpu * len(memory) + memory, return_index=True, return_inverse=True)
     return capacity[:2, first], size_of
 
 
 def _compute_static(view: ClusterView, request: PlacementRequest) -> _StaticScores:
+    """Evaluate the filters and scores that do not depend on free capacity, for all nodes."""
     feasible = np.full(len(view), not request.needs_unknown_resource(view))
     for passes in filters.static_masks(view, request):
         feasible &= passes
     profile = profiles.profile_of(view, request)
-    base = (scores.JOB_SPREAD_MAX if profile.spreads else 0) + profile.weights["untainted"] * scores.untainted(
-        view, request
-    )
+    # Jobs share rows, so every node gets the full job-spread score here. `NodePicker` subtracts a job's penalties.
+    job_spread = scores.JOB_SPREAD_MAX if profile.spreads else 0
+    base = job_spread + profile.weights["untainted"] * scores.untainted(view, request)
     preferred = constraints.node_preference_scores(filters.node_metadata(view), request, scores.UNIT)
     preferred |= profiles.image_locality(view, request) | profiles.measured_load(view, request)
     for scorer in view.scorers:

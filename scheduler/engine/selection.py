@@ -30,7 +30,7 @@ _SETUP_COST = 2
 _RULES_COST, _ADJUST_COST, _NEW_ROW_COST, _SMALL_CLUSTER_NODES = 3, 5, 8, 1_000
 """The costs, in decisions, of evaluating workload rules, adjusting a whole row and building a new row.
 
-They apply only to clusters with more than `_SMALL` nodes.
+They apply only to clusters with more than `_SMALL_CLUSTER_NODES` nodes.
 """
 _TRIES: Final = 8
 """Checking this many nodes one by one is cheaper than filtering all."""
@@ -139,6 +139,7 @@ class NodePicker:
         if not self._count:
             return None
         slot = self._best(allocation)
+        # The best node usually has room, so the capacity of all nodes is checked only when it does not.
         if (
             slot is not None
             and not self._entry.capacity_filtered
@@ -195,8 +196,11 @@ class NodePicker:
         row, domain_filters = self._entry.row, self._filters
         for domain_filter in domain_filters:
             passing = np.flatnonzero(domain_filter.passes)
-            if _FEW * len(passing) < len(domain_filter.passes) and not domain_filter.passes.item(-1):
+            is_selective = _FEW * len(passing) < len(domain_filter.passes)
+            # The last entry stands for the nodes without a domain, which `_best_in` cannot list.
+            if is_selective and not domain_filter.passes.item(-1):
                 return self._best_in(domain_filter, passing.tolist(), start)
+        # Many nodes pass, so one of the next best probably does. The whole row is filtered only if none of them does.
         row = row.copy()
         for _ in range(_TRIES):
             slot = scores.first_best(row, start)
@@ -219,7 +223,8 @@ class NodePicker:
         if not len(nodes):
             return None
         row = self._entry.row[nodes]
-        best = scores.first_best(row, int(np.searchsorted(nodes, start)) % len(nodes))
+        start_in_nodes = int(np.searchsorted(nodes, start)) % len(nodes)
+        best = scores.first_best(row, start_in_nodes)
         return nodes.item(best) if row.item(best) > FIT_THRESHOLD else None
 
     def _workload_filters(self) -> Sequence[DomainFilter]:
@@ -285,6 +290,7 @@ class NodePicker:
         if row is None or self._readjusts:
             self._row = None
             return
+        # Only this node has changed, so the adjusted row is patched. The job's ports are now taken there.
         if self._request.ports or total < FIT_THRESHOLD or (self._cpus and not self._has_cpus(slot)):
             total = NO_FIT
         elif self._spreads:
@@ -319,6 +325,7 @@ class NodePicker:
             row = row.copy()
             for slot, count in peers.items():
                 row[slot] = row.item(slot) - self._peer_penalty(slot, count)
+        # The penalty is not linear, so the penalty of the committed attempts is replaced by that of all attempts.
         for slot, count in assumed.items():
             before = peers.get(slot, 0)
             row[slot] = row.item(slot) + self._peer_penalty(slot, before) - self._peer_penalty(slot, before + count)
@@ -333,6 +340,7 @@ class NodePicker:
         return scores.peer_penalty(peers) + self._entry.static.local_bonus.item(slot) if peers else 0
 
     def _with_gpus(self, row: Int32s) -> Int32s:
+        """Return the row with `NO_FIT` where the GPUs do not fit, and with the gpu-packing score added."""
         view = replace(self._table.view, gpus=self._table.cache.gpus())
         row = np.where(filters.gpu_free(view, self._request.gpu_thousandths), row, np.int32(NO_FIT))
         return (
@@ -342,6 +350,7 @@ class NodePicker:
         )
 
     def _with_workload_rules(self, row: Int32s) -> Int32s:
+        """Return the row with the filters and the scores of pod affinity and topology spread applied."""
         row = _filtered(row, self._filters)
         if not constraints.has_workload_preferences(self._request.rules):
             return row
@@ -362,7 +371,6 @@ class NodePicker:
 def _filtered(row: Int32s, domain_filters: Sequence[DomainFilter]) -> Int32s:
     """Return the row with `NO_FIT` where a filter fails, or the row itself if there are no filters."""
     for domain_filter in domain_filters:
-        row = np.minimum(
-            row, np.where(domain_filter.passes, _NO_LIMIT, NO_FIT).astype(np.int32)[domain_filter.domain_of]
-        )
+        ceiling_by_domain = np.where(domain_filter.passes, _NO_LIMIT, NO_FIT).astype(np.int32)
+        row = np.minimum(row, ceiling_by_domain[domain_filter.domain_of])
     return row

@@ -130,7 +130,8 @@ def stranded_shares(offered: Sequence[Int64s], allocated: Sequence[Int64s], allo
     """
     used = np.array(allocated, dtype=float)
     free = np.maximum(np.array(offered, dtype=float) - used, 0)
-    too_full = (free < used.sum(axis=1, keepdims=True) / max(allocations, 1)).any(axis=0)
+    average_request = used.sum(axis=1, keepdims=True) / max(allocations, 1)
+    too_full = (free < average_request).any(axis=0)
     return [float(per_node[too_full].sum() / max(per_node.sum(), 1)) for per_node in free]
 
 

@@ -80,7 +80,7 @@ class CpuPool(Struct, frozen=True, gc=False):
         return tuple(before - after for before, after in zip(self.free, left, strict=True))
 
     def after(self, *requests: int) -> CpuPool:
-        """Return the pool after the requests, in order. One that does not fit yet waits for CPUs, and leaves none."""
+        """Return the pool after the requests, in order. A request that does not fit yet claims all free CPUs."""
         pool = self
         for count in requests:
             taken = pool.split(count) if pool.fits(count) else pool.free
@@ -113,11 +113,13 @@ def pick_threads(cores: Sequence[Sequence[int]], held: Collection[int], count: i
     picked: list[int] = []
     rest: list[list[int]] = []
     for threads, core in sorted(zip(free, cores, strict=True), key=lambda pair: -len(pair[0])):
-        if len(threads) == len(core) <= count - len(picked):
+        is_whole_core = len(threads) == len(core)
+        if is_whole_core and len(core) <= count - len(picked):
             picked += threads
         else:
             rest.append(threads)
-    return picked + [cpu for threads in sorted(rest, key=len) for cpu in threads][: count - len(picked)]
+    fullest_cores_first = [cpu for threads in sorted(rest, key=len) for cpu in threads]
+    return picked + fullest_cores_first[: count - len(picked)]
 
 
 class CpuCapacity:

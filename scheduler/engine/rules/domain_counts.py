@@ -223,7 +223,7 @@ class WorkloadIndex:
             self._groups[job] = group
             return False
         if old is not None:
-            if old.counts:
+            if old.counts:  # its workloads were counted under the old labels and rules
                 self._drop_counters()
             self.drop(job)
         self._groups[job] = group
@@ -348,7 +348,7 @@ class WorkloadIndex:
         """
         found = self.cached_counter(query.name, domain_of)
         if found is None:
-            if query.name in self._counters:
+            if query.name in self._counters:  # it was built for an older topology
                 self._drop_counters()
             found = self._build_counter(query, domain_of, None if counted is None else counted())
         return found
@@ -359,6 +359,7 @@ class WorkloadIndex:
         return found if found is not None and found.domain_of is domain_of else None
 
     def _build_counter(self, query: CountQuery, domain_of: Int64s, counted: Mask | None) -> DomainCounter:
+        """Count the existing workloads for a query, and register the counter so that later changes update it."""
         counter = DomainCounter(query, domain_of, counted)
         if self._cells + len(counter.sums) > CELLS_MAX or len(self._counters) >= COUNTERS_MAX:
             self._drop_counters()
@@ -466,6 +467,7 @@ class RunningFilters:
             if domain_filter.limit_for is None:
                 domain_filter.passes[domain] = count <= domain_filter.limit
             else:
+                # A spread limit rises with the emptiest domain, so other domains may pass again.
                 domain_filter.passes[:-1] = sums[:-1] <= domain_filter.limit_for(sums)
 
 

@@ -112,6 +112,7 @@ def best_connected(gpus: Gpus, idle: Sequence[int], count: int, near: Collection
     If there are more than `_SETS_MAX` sets, only the sets that grow greedily from each GPU are compared.
     """
     weights = link_weights(gpus)[np.ix_(idle, idle)]
+    # Each row of `chosen` is a candidate set, with a 1 for each idle GPU in it.
     if comb(len(idle), count) <= _SETS_MAX:
         sets = np.array(list(combinations(range(len(idle)), count)))
         chosen = np.zeros((len(sets), len(idle)), dtype=np.int64)
@@ -122,9 +123,10 @@ def best_connected(gpus: Gpus, idle: Sequence[int], count: int, near: Collection
             added = np.where(chosen, -1, gain).argmax(axis=1)
             chosen[np.arange(len(idle)), added] = 1
             gain += weights[added]
+    # The total weight of the links within each set, and within the GPUs that it leaves.
     inside, rest = (sum_devices((subset @ weights) * subset) for subset in (chosen, 1 - chosen))
     nearby = chosen @ np.array([gpus.places[device][0] in near for device in idle], dtype=np.int64)
-    best = chosen[np.lexsort((-rest, -nearby, -inside))[0]]
+    best = chosen[np.lexsort((-rest, -nearby, -inside))[0]]  # `lexsort` sorts by its last key first
     return tuple(idle[position] for position in np.flatnonzero(best).tolist())
 
 
@@ -209,10 +211,12 @@ class GpuCapacity:
         """Allocate GPUs on a node where they fit. Every replica picks the same devices.
 
         Idle GPUs are interchangeable for planners, so only this step uses the topology. See `best_connected`.
-        `unclaimed` is what holds leave free of each device. A share goes there if it can, as planners assume.
+        `unclaimed` is the free part of each device that no hold reserves. A share goes there if it fits, because
+        planners assume so.
         """
         free = self._free[slot]
-        held = assign(unclaimed if thousandths < WHOLE and fits_node(unclaimed, thousandths) else free, thousandths)
+        share_fits_unclaimed = thousandths < WHOLE and fits_node(unclaimed, thousandths)
+        held = assign(unclaimed if share_fits_unclaimed else free, thousandths)
         if gpus.places and free[held.devices[0]] == WHOLE:
             idle = np.flatnonzero(free == WHOLE).tolist()
             held = GpuShare(best_connected(gpus, idle, len(held.devices), near), held.thousandths)
@@ -242,7 +246,7 @@ class FragmentationModel:
     on its free share and the node's free CPU, so it is precomputed.
 
     Args:
-        kinds: (millicores, thousandths of a GPU, count) for each request size.
+        demand: (millicores, thousandths of a GPU, count) for each request size.
         devices: The largest number of GPUs on any node.
     """
 
@@ -250,6 +254,8 @@ class FragmentationModel:
         self.tasks = sum(count for *_, count in demand)
         fitting = [kind for kind in demand if 0 < kind[1] <= devices * WHOLE]
         self._levels = np.unique(np.array([cpu for cpu, *_ in fitting], dtype=np.int64))
+        # Both tables count tasks, with a row for each distinct CPU request. Row 0 is for nodes with too little CPU for
+        # any task. The columns of `one` are shares of one GPU, and the columns of `several` are numbers of GPUs.
         one = np.zeros((len(self._levels) + 1, _WIDTH), dtype=np.int64)
         several = np.zeros((len(self._levels) + 1, devices + 1), dtype=np.int64)
         for cpu, thousandths, count in fitting:
@@ -274,9 +280,8 @@ class FragmentationModel:
             gpus_free: free thousandths, with shape (nodes, devices).
         """
         row = np.searchsorted(self._levels, cpu_free, side="right")
-        usable = sum_devices(self._usable_single(row, gpus_free)) + self._usable_multi(
-            row, sum_devices(gpus_free == WHOLE)
-        )
+        idle_devices = sum_devices(gpus_free == WHOLE)
+        usable = sum_devices(self._usable_single(row, gpus_free)) + self._usable_multi(row, idle_devices)
         return sum_devices(gpus_free) * self.tasks - usable
 
     def gradient(self, cpu_free: Int64s, gpus_free: Int64s, cpu: int, thousandths: int, step: int) -> Int64s:
@@ -287,7 +292,7 @@ class FragmentationModel:
         after = self.fragmented(cpu_free - cpu, after_placing(gpus_free, thousandths))
         added = after - self.fragmented(cpu_free, gpus_free)
         size = step * max(self.tasks, 1)
-        steps: Int64s = (2 * added + size) // (2 * size)
+        steps: Int64s = (2 * added + size) // (2 * size)  # rounds to the nearest step
         return steps
 
     def _usable_single(self, row: Int64s, free: Int64s) -> Int64s:

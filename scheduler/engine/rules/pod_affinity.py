@@ -56,13 +56,14 @@ def term_matches(
 
 
 def _covers(term: PodAffinityTerm, owner: str, namespace: str, namespace_labels: Namespaces) -> bool:
+    """Return whether a term declared in namespace `owner` applies to the workloads of `namespace`."""
     if not term.namespaces and term.namespace_selector is None:
         return namespace == owner
     if namespace in term.namespaces:
         return True
     chosen = () if term.namespace_selector is None else term.namespace_selector.requirements()
     if not chosen:
-        return term.namespace_selector is not None
+        return term.namespace_selector is not None  # an empty selector matches all namespaces, a missing one none
     its_labels = namespace_labels(namespace)
     return its_labels is not None and matches(chosen, its_labels)
 
@@ -75,6 +76,7 @@ def affinity_filters(new: IncomingWorkload, context: AffinityContext) -> list[Do
     """
     found = _matching_domains(new, context)
     if _is_first(new, context, found):
+        # Every entry passes but the last, which stands for the nodes without a domain.
         found = [(domain_of, np.arange(len(occupied)) < len(occupied) - 1) for domain_of, occupied in found]
     return [DomainFilter(domain_of, occupied) for domain_of, occupied in found]
 

@@ -67,9 +67,8 @@ def match_requirement(requirement: Requirement, topology: Topology) -> Mask:
         bound = whole_number(requirement.values[0]) or 0
         return is_number & (numbers > bound if operator == "Gt" else numbers < bound)
     listed = np.zeros(len(topology), dtype=bool)
-    listed[[slot for value in dict.fromkeys(requirement.values) for slot in topology.labels.get((key, value), ())]] = (
-        True
-    )
+    slots = [slot for value in dict.fromkeys(requirement.values) for slot in topology.labels.get((key, value), ())]
+    listed[slots] = True
     return listed if operator == "In" else ~listed
 
 
@@ -141,10 +140,12 @@ class Topology:
         if kept is None:
             order = np.argsort(domain_of, kind="stable")
             ends = np.searchsorted(domain_of[order], np.arange(int(domain_of.max(initial=-1)) + 1))
+            # The first part holds the nodes without a domain. Keeping `domain_of` prevents the reuse of its `id`.
             kept = self._members[id(domain_of)] = domain_of, np.split(order, ends)[1:]
+        _, nodes_by_domain = kept
         if len(chosen) == 1:
-            return kept[1][chosen[0]]
-        return np.sort(np.concatenate([kept[1][domain] for domain in chosen] or [np.zeros(0, dtype=np.int64)]))
+            return nodes_by_domain[chosen[0]]
+        return np.sort(np.concatenate([nodes_by_domain[domain] for domain in chosen] or [np.zeros(0, dtype=np.int64)]))
 
     def values(self, key: str) -> NDArray[np.str_]:
         """Return each node's value for a label key, or "" if it has none."""

@@ -18,6 +18,7 @@ from scheduler.model.types import SpreadConstraint, matches
 
 HOSTNAME: Final = "kubernetes.io/hostname"
 _FIXED: Final = 1 << 32
+"""The number 1 in the fixed-point arithmetic of `spread_score`."""
 
 
 class SpreadNodes:
@@ -109,20 +110,19 @@ def spread_score(
     total = np.zeros(len(nodes.topology), dtype=np.int64)
     for constraint, domain_of in zip(constraints, topologies, strict=True):
         if constraint.topology_key == HOSTNAME:
-            matches_in_domain = workloads.sums(
-                workloads.get_counter(_query("hosts", constraint, namespace, nodes), nodes.topology.per_node())
-            )[:-1]
-            size = int(scored.sum())
+            counter = workloads.get_counter(_query("hosts", constraint, namespace, nodes), nodes.topology.per_node())
+            matches_in_domain = workloads.sums(counter)[:-1]
+            domain_count = int(scored.sum())
         else:
 
             def counted(constraint: SpreadConstraint = constraint) -> Mask:
                 return _eligible(constraint, nodes) & inside
 
-            matches_in_domain = workloads.sums(
-                workloads.get_counter(_query("soft", constraint, namespace, nodes), domain_of, counted)
-            )[domain_of]
-            size = int(np.count_nonzero(np.bincount(domain_of[scored] + 1)))
-        total += np.where(domain_of >= 0, matches_in_domain * _weight(size) + (constraint.max_skew - 1) * _FIXED, 0)
+            counter = workloads.get_counter(_query("soft", constraint, namespace, nodes), domain_of, counted)
+            matches_in_domain = workloads.sums(counter)[domain_of]
+            domain_count = int(np.count_nonzero(np.bincount(domain_of[scored] + 1)))
+        penalty = matches_in_domain * _weight(domain_count) + (constraint.max_skew - 1) * _FIXED
+        total += np.where(domain_of >= 0, penalty, 0)
     return total // _FIXED, scored
 
 
