@@ -1,6 +1,6 @@
 """Placement test cases for details that are easy to get wrong, one rule or part of a rule per case.
 
-As in `placement_cases`, the results are derived by hand from the Kubernetes documentation.
+As in `cases`, the results are derived by hand from the Kubernetes documentation.
 """
 
 from __future__ import annotations

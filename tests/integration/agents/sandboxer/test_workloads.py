@@ -319,7 +319,7 @@ async def test_a_workload_inherits_no_descriptor_no_ignored_signal_and_no_mask(r
     await rig.exited("default/fds.0")
     descriptors, signals = output(record).splitlines()
     assert descriptors == "['0', '1', '2', '3']"  # 3 is the listing itself
-    # Python ignores SIGPIPE and SIGXFSZ, nothing else is; 32 and 33 are the C library's own, beyond anyone's reach
+    # Only SIGPIPE and SIGXFSZ are ignored, by Python itself. The C library reserves signals 32 and 33.
     masks = [int(line.split(":")[1].strip(" \\n\t"), 16) & ~(3 << 31) for line in eval(signals)]
     assert masks == [0, (1 << 12) | (1 << 24)]
 

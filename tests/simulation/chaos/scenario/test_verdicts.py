@@ -1,6 +1,6 @@
 """Every scenario expectation and budget can fail, and none passes without evidence.
 
-The `always` expectations are the trace checkers; test_checkers_forgeries.py makes each of them fail.
+The `always` expectations are the trace checkers; test_forged_traces.py makes each of them fail.
 """
 
 from __future__ import annotations

@@ -116,7 +116,7 @@ async def test_only_requests_that_use_the_state_are_rejected() -> None:
     served = []
     for route in all_routes(services):
         try:
-            await route.handler(None)  # type: ignore[arg-type]  who is refused looks at nothing
+            await route.handler(None)  # type: ignore[arg-type]  a rejection never reads the request
         except StateDiverged:
             assert StateDiverged in route.errors, f"{route.path} tells so in its description"
         except (AttributeError, TypeError):
