@@ -46,7 +46,7 @@ def small(tmp_path: Path) -> Iterator[CliCluster]:
         cluster.run("dev", "stop")
 
 
-def test_application_is_updated_and_removed_as_one_thing(small: CliCluster, tmp_path: Path) -> None:
+def test_application_is_updated_and_removed_as_a_unit(small: CliCluster, tmp_path: Path) -> None:
     def run(documents: list[dict[str, Any]], *options: str, code: int = 0) -> dict[str, Any]:
         file = tmp_path / "shop.yaml"
         file.write_text("\n---\n".join(map(json.dumps, documents)))

@@ -55,7 +55,7 @@ def test_commands_are_logged_and_printed_only_when_verbose(tmp_path: Path, flags
         ("44 passed", "0 passed", "invariants held"),
     ],
 )
-def test_demo_fails_if_something_did_not_happen(tmp_path: Path, expected: str, instead: str, claim: str) -> None:
+def test_demo_fails_if_an_expected_event_is_missing(tmp_path: Path, expected: str, instead: str, claim: str) -> None:
     result = run_demo(tmp_path, FAKE_SKERRY.replace(expected, instead))
     assert result.returncode == 1
     assert claim not in result.stdout

@@ -140,7 +140,7 @@ async def test_disabled_endpoint_does_not_listen_and_the_backend_says_so(cluster
         assert "chaos endpoint" in backend.workloads_unavailable
 
 
-async def test_kill_holds_the_allocation_back_until_the_heal(cluster: IsolatedCluster) -> None:
+async def test_killed_allocation_stays_down_until_the_heal(cluster: IsolatedCluster) -> None:
     async with harness(cluster) as workloads:
         before = await in_state(workloads, FIRST, "running")
         await workloads.hold("f1", [FIRST], NodeEffect(killed=True))

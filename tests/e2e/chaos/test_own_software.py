@@ -221,7 +221,7 @@ def test_ephemeral_lock_passes_a_kill_and_changes_of_its_members(cluster, tmp_pa
     assert (cluster.run(*check).returncode, cluster.run(*check, "--ephemeral").returncode) == (1, 0)
 
 
-def test_store_that_forgets_fails_and_leaves_the_users_job_alone(cluster, scenario, tmp_path):
+def test_store_that_loses_data_fails_and_the_users_job_is_untouched(cluster, scenario, tmp_path):
     own = 'name: store\ncommand: [sleep, "600"]\nterminationGracePeriodSeconds: 0'
     assert cluster.run("run", "-", stdin=own).returncode == 0
     ran = cluster.run("chaos", "run", scenario, "--out", str(tmp_path / "run"))
@@ -242,7 +242,7 @@ def test_store_that_forgets_fails_and_leaves_the_users_job_alone(cluster, scenar
     assert_removed(cluster)
 
 
-def test_search_finds_the_fault_that_makes_a_store_forget(cluster, scenario, tmp_path):
+def test_search_finds_the_fault_that_makes_a_store_lose_data(cluster, scenario, tmp_path):
     Path(scenario).write_text(SCENARIO.replace('"2500ms"', '"2s"').replace('t = "2s"', 't = "1s"'))
     limits = ("--fault", "kill", "--max-faults", "1", "--repeats", "1")
     command = [sys.executable, "-m", "skerry", "chaos", "search", scenario, *limits, "--out", str(tmp_path / "search")]
@@ -308,7 +308,7 @@ def test_system_without_clients_must_stay_up(cluster, tmp_path):
 
 
 @pytest.mark.soak
-def test_store_that_remembers_passes(cluster, scenario):
+def test_durable_store_passes(cluster, scenario):
     assert cluster.json("chaos", "run", scenario, "--param", "directory=disk")["history"]["ok"]
 
 

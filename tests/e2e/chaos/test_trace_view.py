@@ -103,7 +103,7 @@ async def _hash(page: Page) -> str:
     return await page.evaluate("location.hash")
 
 
-async def test_the_past_and_future_of_an_event_follow_messages_and_nothing_else(page, written):
+async def test_causal_past_and_future_of_an_event_follow_only_messages(page, written):
     events = [
         Event((1 << 40) + (ms << 16), node, "1", number, 0.0, kind, fields)
         for ms, node, number, kind, fields in (
@@ -411,7 +411,7 @@ async def test_merged_log_follows_the_cursor_and_moves_it(page, written):
     assert await page.evaluate("window.hacked") is None
 
 
-async def test_click_on_an_arrow_shows_what_became_of_the_packet(page, written):
+async def test_click_on_an_arrow_shows_the_packets_outcome(page, written):
     packets = {
         "open connection, delivered": packet(500, kind="open"),
         "14 bytes, delayed": packet(1000, flight_us=4_500_000, fate="delayed", retransmissions=2),

@@ -88,7 +88,7 @@ def cluster(tmp_path: Path) -> Iterator[IsolatedCluster]:
         yield running
 
 
-def test_each_fault_does_what_its_proof_says(cluster: IsolatedCluster, tmp_path: Path) -> None:
+def test_effect_of_each_fault_matches_its_evidence(cluster: IsolatedCluster, tmp_path: Path) -> None:
     sidecar, init = [container("side", "sleep 600")], [container("init", "touch /data/config")]
     empty_dir = [{"name": "data", "emptyDir": {}}]
     jobs = [
@@ -214,7 +214,7 @@ def test_sigkill_leaves_no_loop_device(cluster: IsolatedCluster, tmp_path: Path,
 
 @pytest.mark.soak
 @pytest.mark.parametrize("fault", ["failing-disk", "pause"])
-def test_crash_loop_does_not_cost_a_member_its_empty_dir(tmp_path: Path, fault: str) -> None:
+def test_member_keeps_its_empty_dir_through_a_crash_loop(tmp_path: Path, fault: str) -> None:
     """Outside an experiment, the third exit moves it to the other node. It needs its files for a fourth start."""
     script = """
     echo >>/data/starts; [ $(wc -l </data/starts) -ge 4 ] || exit 1

@@ -128,7 +128,7 @@ def submit(cluster: CliCluster, name: str, headers: dict[str, str] | None = None
     return api(cluster, "n2", "/v1/jobs", {"job": {"name": name, **fields}, "request_id": name}, **headers or {})
 
 
-def test_prometheus_and_a_collector_see_what_happens(cluster: CliCluster, query: Any, collector: Any) -> None:
+def test_prometheus_and_an_otlp_collector_receive_telemetry(cluster: CliCluster, query: Any, collector: Any) -> None:
     until(
         lambda: query("count(skerry_node_oom_kills_total) + count(skerry_leading)") != [5],
         accept=operator.not_,

@@ -135,7 +135,7 @@ def check_siege(directory: Path, shares: Mapping[str, int], *options: str, attac
     assert all(peak[name] <= 2 * before[name] for name in before)
 
 
-def test_small_shares(tmp_path: Path) -> None:
+def test_hostile_tenant_is_contained_by_small_shares(tmp_path: Path) -> None:
     """Other tests keep the CPUs busy, so this one tolerates long pauses. It shows that the shares hold end to end."""
     shares = {name: limit.share // 25 for name, limit in LIMITS.items()}
     shares |= {"job-bytes": 1 << 20, "object-bytes": 4 << 20, "history-bytes": 300_000, "host-ports": 32}
@@ -147,5 +147,5 @@ def test_small_shares(tmp_path: Path) -> None:
 
 @pytest.mark.soak
 @pytest.mark.timeout(1200)
-def test_default_shares(tmp_path: Path) -> None:
+def test_hostile_tenant_is_contained_by_default_shares(tmp_path: Path) -> None:
     check_siege(tmp_path, {}, attack_s=60, clients=256)

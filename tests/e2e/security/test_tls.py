@@ -195,7 +195,7 @@ async def test_join_token_cannot_be_intercepted_or_take_over_a_name(cluster: Cap
         assert not file.is_file() or secret.encode() not in file.read_bytes()
 
 
-async def test_silent_enrolments_give_way_to_newer_ones(cluster: Captured) -> None:
+async def test_idle_enrolment_connections_are_dropped_for_newer_ones(cluster: Captured) -> None:
     async with AiohttpNetwork(tls=presenting(cluster, None)).client(reuse=False) as client:
 
         def dial():
@@ -273,6 +273,6 @@ def test_capture_contains_no_token_or_secret(cluster: Captured) -> None:
     assert cluster.leaks() == set()
 
 
-def test_capture_without_tls_contains_them_all(tmp_path: Path) -> None:
+def test_capture_without_tls_contains_the_tokens_and_secrets(tmp_path: Path) -> None:
     with Captured(tmp_path / "cluster", 1).running("--no-tls") as clear:
         assert clear.leaks() == {"secret", "API token", "node token"}

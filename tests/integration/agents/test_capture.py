@@ -257,7 +257,7 @@ async def test_missed_packet_is_in_a_gap(machine, monkeypatch, why):
     assert why in machine.notes[0]
 
 
-async def test_members_out_of_sight_have_gaps(machine):
+async def test_unobserved_members_have_capture_gaps(machine):
     async with machine.recording():
         machine.workloads.append(LocalWorkload("own/host.0", 1, ""))
         machine.catalog.endpoints["own/far"] = {("own/far.0", 1): Endpoint("own/far.0", 1, "", "a9", "", (), True)}

@@ -420,7 +420,7 @@ def test_no_broadcast_multicast_or_ipv6_can_bypass_a_fault(world: World) -> None
 
 
 @both_layouts
-def test_node_means_its_workloads_but_not_its_own_addresses(world: World) -> None:
+def test_fault_on_a_node_covers_its_workloads_but_not_its_own_addresses(world: World) -> None:
     first, second = world.nodes
     world.put("cut", CUT, (first.name, second.name), (second.name, first.name), (CLIENT, second.name))
     late = world.run(1, "n/late.0")
@@ -608,7 +608,7 @@ def test_nothing_is_left_of_a_killed_agent(tmp_path: Path) -> None:
 
 @pytest.mark.soak
 @both_layouts
-def test_exact_figures(world: World) -> None:
+def test_measured_effects_are_within_ten_percent_of_their_settings(world: World) -> None:
     client, near, far = world.client, world.near, world.far
     links = (CLIENT, NEAR), (CLIENT, FAR)
 

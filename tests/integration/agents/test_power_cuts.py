@@ -37,7 +37,9 @@ MEMBER = "run/db.0"
         ("echo new >next; sync next; mv next log; sync .", "no unsynced data", True),
     ],
 )
-async def test_cut_tells_a_synced_program_from_a_lucky_one(tmp_path: Path, script: str, text: str, is_proven: bool):
+async def test_power_cut_distinguishes_synced_from_unsynced_writes(
+    tmp_path: Path, script: str, text: str, is_proven: bool
+):
     table = FaultTable(AsyncMock(), lambda: Mock(list=AsyncMock(return_value=[])), Mock())
     experiments = Experiments(tmp_path, set)
     await experiments.begin("run", Experiment(has_disks=True, loop_bytes=64 << 20), ())

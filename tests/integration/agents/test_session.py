@@ -161,7 +161,7 @@ async def test_exit_is_resent_across_sessions_until_committed(tmp_path, replica)
         assert replica.statuses[-1].reports[0].exit.code == 3
 
 
-async def test_a_stop_order_stops_with_the_workloads_own_grace_and_absence_does_not(tmp_path, replica):
+async def test_only_a_stop_order_stops_a_workload_and_uses_its_grace_period(tmp_path, replica):
     replica.assignments = [assignment()]
     box = MemorySandboxer()
     async with agent(settings_for(tmp_path, replica), box):
@@ -256,7 +256,7 @@ async def test_agent_switches_replica_when_heartbeats_are_not_confirmed(tmp_path
         assert other.connected
 
 
-async def test_a_replica_that_goes_away_is_replaced_and_workloads_are_not_touched(tmp_path, replica, other):
+async def test_agent_fails_over_to_another_replica_without_touching_workloads(tmp_path, replica, other):
     replica.assignments = other.assignments = [assignment()]
     box = MemorySandboxer()
     async with agent(settings_for(tmp_path, replica, other), box):

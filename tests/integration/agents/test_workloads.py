@@ -130,7 +130,7 @@ async def test_usage_is_in_the_heartbeats(node, replica):
     assert replica.beats[-1].node_usage[0] > 0
 
 
-async def test_a_stop_order_stops_it(node, replica):
+async def test_stop_order_stops_the_workload(node, replica):
     await order(replica, shell("trap 'exit 9' TERM; echo ready; while :; do sleep 0.05; done"))
     await replica.until(lambda: replica.state(ALLOCATION, 50) == "running")
     await wait_for_line(replica, "ready")
@@ -170,7 +170,7 @@ async def test_logs_can_be_read_and_followed_to_the_end(node, replica, shared):
     assert lines[-2:] == ["from outside", "last"]
 
 
-async def test_a_killed_agent_leaves_workloads_running_and_the_next_reports_the_right_exit(node, replica, shared):
+async def test_workloads_survive_an_agent_kill_and_the_next_agent_reports_their_exit(node, replica, shared):
     gate = shared / "gate"
     os.mkfifo(gate)
     replica.assignments = [

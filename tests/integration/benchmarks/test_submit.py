@@ -8,7 +8,7 @@ from benchmarks.submit.run import markdown_table, run_bench
 
 
 @pytest.mark.soak
-async def test_a_short_run_places_all_and_loses_nothing() -> None:
+async def test_short_run_places_every_job_and_loses_no_write() -> None:
     result = await run_bench(owners=[1], seconds=1.5, per_s=60, callers=2, nodes=4, stuck=20, say=lambda _: None)
     closed, offered, killed = result["owners"]["1"]["closed"], result["owners"]["1"]["open"], result["leader_killed"]
     assert closed["placements_per_s"] > 0

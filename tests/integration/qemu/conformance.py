@@ -217,7 +217,7 @@ class Conformance(unittest.TestCase):
             assert self.output(allocation).split() == seen, self.output(allocation, "stderr")
         assert "not permitted" in self.output("g/with.0", "stderr")
 
-    def test_cpu_is_throttled_and_usage_told(self) -> None:
+    def test_cpu_is_throttled_and_usage_is_reported(self) -> None:
         self.client.start("c2/burn.0", "/bin/sh", "-c", "while :; do :; done", cpu_millicores=200)
         before, began = self.client.ask("usage")["workloads"]["c2/burn.0"], time.monotonic_ns()
         time.sleep(2)

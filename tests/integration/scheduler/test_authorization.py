@@ -466,7 +466,7 @@ async def test_a_limited_token_learns_no_names_from_other_namespaces(cluster: Re
                     break
 
 
-async def test_a_token_cannot_create_or_outlast_more_than_it_has(cluster: ReplicaCluster) -> None:
+async def test_token_cannot_create_one_with_more_permissions_or_a_later_expiry(cluster: ReplicaCluster) -> None:
     parent = await issue(cluster, "operate", "exec", namespaces=["a", "b"], ttl_s=600)
     by = parent.token
     assert "all namespaces" in await refusal(issue(cluster, "read", by=by))

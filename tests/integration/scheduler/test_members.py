@@ -113,7 +113,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[GrowingCluster]:
         yield cluster
 
 
-async def test_one_replica_grows_to_five_and_shrinks_to_another_one_under_load(cluster: GrowingCluster) -> None:
+async def test_cluster_grows_to_five_and_shrinks_to_a_different_replica_under_load(cluster: GrowingCluster) -> None:
     async with cluster.writes() as acknowledged:
         for name in ("n2", "n3", "n4", "n5"):
             before = len(acknowledged)

@@ -65,7 +65,7 @@ def voted(directory: Path, node: str) -> list[int]:
     return [event["term"] for event in events(directory, node, "vote")]
 
 
-async def test_a_replica_that_lost_its_directory_has_no_vote_learns_and_becomes_a_voter_again(
+async def test_wiped_replica_rejoins_as_a_learner_and_becomes_a_voter_again(
     cluster: ReplicaCluster, tmp_path: Path
 ) -> None:
     for name in ("n1", "n3"):

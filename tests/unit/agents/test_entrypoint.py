@@ -30,7 +30,7 @@ def test_in_a_v1_container_the_needed_hierarchies_are_made_writable_and_nothing_
     assert found == SetupPlan(tuple(f"/sys/fs/cgroup/{name}" for name in needed), "", "")
 
 
-def test_a_v1_container_with_a_cgroup_namespace_of_its_own_is_the_same():
+def test_v1_container_with_its_own_cgroup_namespace_gets_the_same_setup():
     assert plan(v1_mounts("/"), v1_membership("/")) == plan(v1_mounts(ID), v1_membership(ID))
 
 
@@ -48,7 +48,7 @@ def test_v2_container_moves_its_processes_to_a_leaf():
     assert plan(v2_mount("/"), "0::/\n") == SetupPlan(("/sys/fs/cgroup",), "/sys/fs/cgroup", "")
 
 
-def test_in_a_v2_container_that_sees_every_cgroup_the_own_one_is_emptied():
+def test_v2_container_that_sees_all_cgroups_empties_only_its_own():
     found = plan(v2_mount("/"), f"0::{ID}\n")
     assert found == SetupPlan(("/sys/fs/cgroup",), f"/sys/fs/cgroup{ID}", ID.strip("/"))
 

@@ -9,7 +9,7 @@ from agents import lease
 S = 1_000_000_000
 
 
-def test_the_deadline_counts_from_the_send() -> None:
+def test_lease_deadline_counts_from_the_heartbeat_send_time() -> None:
     assert lease.deadline_ns(5 * S, 10 * S) == 15 * S
 
 

@@ -269,7 +269,7 @@ def test_only_the_parts_of_a_split_line_that_continue_are_marked(node):
     assert [line.partial for line in node.read().lines] == [False, True, True, False, False]
 
 
-def test_lines_keep_the_time_of_their_write_whoever_sees_them_first(node, monkeypatch):
+def test_lines_keep_their_write_time_regardless_of_the_first_reader(node, monkeypatch):
     monkeypatch.setattr("agents.logs.ACCURACY_S", 60)
     outputs, written = node.sandboxer(), []
     for number in range(4):

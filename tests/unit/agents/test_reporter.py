@@ -150,7 +150,7 @@ def test_nothing_is_deferred_after_moving_to_an_older_replica():
 @given(
     st.lists(st.sampled_from(["add", "send", "session", "deferring session", "commit", "late", "wait"]), max_size=60)
 )
-def test_nothing_is_lost_or_reordered_whatever_sessions_do(script):
+def test_no_report_is_lost_or_reordered_across_sessions(script):
     reporter = Reporter()
     now, added, committed, last = 0.0, [], [], None
     numbers = []

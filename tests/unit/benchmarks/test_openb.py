@@ -31,7 +31,7 @@ def asked(files: tuple[Path, Path], *more: str) -> list[str]:
 
 
 @pytest.mark.parametrize("policy", POLICIES)
-def test_each_policy_gives_its_figures(
+def test_results_are_reported_for_each_policy(
     files: tuple[Path, Path], policy: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(asked(files, "--policy", policy, "--seeds", "2", "-o", "json")) == 0
@@ -52,7 +52,7 @@ def test_files_and_policies_that_do_not_exist_are_named(
     assert "fragmentation" in said
 
 
-def test_models_restrict_where_a_task_may_go(files: tuple[Path, Path]) -> None:
+def test_gpu_models_restrict_placement(files: tuple[Path, Path]) -> None:
     files[0].write_text("cpu_milli,memory_mib,gpu,model\n9000,9000,4,T4\n9000,9000,4,P100\n")
     files[1].write_text("cpu_milli,memory_mib,num_gpu,gpu_milli,gpu_spec\n100,100,1,1000,P100|V100\n")
     assert run_bench(*files, "fgd", 1)["gpu_allocation_percent"]["mean"] == 50

@@ -75,7 +75,7 @@ def test_shares_lie_within_fifteen_percent_of_the_mean(count: int) -> None:
         assert owned.count(name) * count / len(KEYS) == pytest.approx(1, abs=0.15)
 
 
-def test_three_owners_share_evenly_whatever_they_are_called() -> None:
+def test_three_owners_get_even_shares_for_any_names() -> None:
     for number in range(40):
         owners = [f"replica-{number}-{letter}.example" for letter in "abc"]
         assert all(share * 3 == pytest.approx(1, abs=0.15) for share in Ring(owners).shares().values())

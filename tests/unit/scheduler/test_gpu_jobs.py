@@ -96,7 +96,7 @@ def test_assignment_lists_the_devices_and_the_workload_sees_them() -> None:
     assert "CUDA_VISIBLE_DEVICES" not in told["default/none.0"]
 
 
-def test_pending_job_explains_which_node_lacks_what() -> None:
+def test_pending_job_explains_the_shortage_on_each_node() -> None:
     world = cluster(a1=1, a2=2)
     world.register("a3")
     world.submit(job("most", gpu_thousandths=800, replicas=3))
@@ -115,7 +115,7 @@ def test_pending_job_explains_which_node_lacks_what() -> None:
     assert explain(world.state, "default/half", world.now_ms).counts["fit"] == 1
 
 
-def test_the_nearest_miss_is_the_node_that_lacks_least() -> None:
+def test_nearest_miss_is_the_node_with_the_smallest_shortage() -> None:
     world = cluster(a1=1, a2=1, a3=1)
     for node, booked in (("a1", 900), ("a2", 500), ("a3", 800)):
         world.submit(job(f"on-{node}", gpu_thousandths=booked))
@@ -187,7 +187,7 @@ def check(state: FSM) -> None:
 
 
 @pytest.mark.parametrize("seed", seeds(12, in_ci=3))
-def test_devices_are_never_overbooked_whatever_comes_and_goes(seed: int) -> None:
+def test_devices_are_never_overallocated_in_random_histories(seed: int) -> None:
     rng, world = Random(seed), cluster(a1=1, a2=3, a3=4)
     names = [f"j{number}" for number in range(8)]
     for step in range(40):

@@ -36,7 +36,7 @@ def waits_for(file: Path, code: int) -> tuple[str, ...]:
     return ("/bin/sh", "-c", WAIT_FOR_FILE.format(file, code))
 
 
-async def test_workloads_do_not_notice_the_death_of_an_agent(rig: Rig, shared: Path) -> None:
+async def test_workloads_survive_an_agent_crash(rig: Rig, shared: Path) -> None:
     incarnation = rig.client.incarnation
     record = await rig.client.start(assignment("default/w.0", *waits_for(shared / "go", 7)))
     script = (
@@ -218,7 +218,7 @@ async def test_kill_at_every_step_of_a_start_and_an_exit(
     assert (await rig.client.start(assignment("default/w.0", "sleep", "9", epoch=4))).state == "running"
 
 
-async def test_a_stop_whose_sandboxer_died_is_finished_by_the_next(make_rig: Callable[..., Rig]) -> None:
+async def test_interrupted_stop_is_finished_by_the_next_sandboxer(make_rig: Callable[..., Rig]) -> None:
     rig = make_rig()
     await launch_dying(rig, "stop-ordered")
     dying = rig.client.hello.pid

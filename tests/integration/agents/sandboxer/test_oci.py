@@ -149,7 +149,7 @@ async def test_dev_of_the_image_cannot_lead_runc_to_the_node(rig: Rig, image: Pa
     assert "leads to the root directory" in ended.detail
 
 
-async def test_habits_of_public_images(rig: Rig, image: Path, shared: Path) -> None:
+async def test_common_assumptions_of_public_images_hold(rig: Rig, image: Path, shared: Path) -> None:
     shutil.rmtree(image / "etc")
     (image / "private/run").symlink_to("../missing/run")
     (shared / "token").write_text("mounted\n")

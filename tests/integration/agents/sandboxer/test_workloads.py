@@ -222,7 +222,7 @@ async def test_a_workload_that_ignores_sigterm_is_killed_after_its_grace(rig: Ri
     assert time.monotonic() - began >= 0.4
 
 
-async def test_a_stop_without_a_grace_uses_the_workloads_own(rig: Rig) -> None:
+async def test_stop_without_a_grace_period_uses_that_of_the_workload(rig: Rig) -> None:
     script = "trap '' TERM; echo up; while :; do sleep 0.05; done"
     record = await rig.client.start(assignment("default/own.0", "/bin/sh", "-c", script, grace_s=1))
     await eventually(lambda: "up" in output(record), "it runs")
@@ -324,7 +324,7 @@ async def test_a_workload_inherits_no_descriptor_no_ignored_signal_and_no_mask(r
     assert masks == [0, (1 << 12) | (1 << 24)]
 
 
-async def test_an_environment_of_megabytes_travels_by_memfd(rig: Rig) -> None:
+async def test_large_environment_is_passed_by_memfd(rig: Rig) -> None:
     env = {f"V{number}": "x" * 30_000 for number in range(40)}
     record = await rig.client.start(assignment("default/big.0", "/bin/sh", "-c", "echo ${#V39}", env=env))
     ended = (await rig.exited("default/big.0")).exit
@@ -447,7 +447,7 @@ async def test_shutdown_stops_all_workloads_and_leaves_nothing(rig: Rig, other_c
     other_cgroups.check()
 
 
-async def test_sigterm_shuts_down_in_the_same_way(rig: Rig) -> None:
+async def test_sigterm_shuts_the_sandboxer_down_cleanly(rig: Rig) -> None:
     record = await rig.client.start(assignment("default/w.0", "sleep", "100"))
     sandboxer = rig.client.hello.pid
     pidfd = linux_fds.pidfd_open(sandboxer)

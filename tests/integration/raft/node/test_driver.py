@@ -49,7 +49,7 @@ async def test_a_follower_names_the_leader() -> None:
             assert caught.value.outcome == "not-done"
 
 
-async def test_a_confirmed_read_sees_what_was_acknowledged() -> None:
+async def test_confirmed_read_sees_acknowledged_writes() -> None:
     async with DriverCluster() as cluster:
         leader = await cluster.leader()
         outcome = await leader.driver.propose(b"x", timeout_s=5)
@@ -110,7 +110,7 @@ async def test_nothing_is_acknowledged_before_it_is_durable() -> None:
         assert (await waiting).index == index
 
 
-async def test_writes_that_pile_up_become_one_frame() -> None:
+async def test_queued_writes_are_merged_into_one_frame() -> None:
     async with DriverCluster() as cluster:
         leader = await cluster.leader()
         follower = (await cluster.replicating_followers(leader))[0]
@@ -179,7 +179,7 @@ async def test_a_failed_write_stops_the_replica(operation: str) -> None:
         assert new is not leader
 
 
-async def test_a_command_that_cannot_be_applied_ends_the_replica() -> None:
+async def test_failure_in_apply_stops_the_replica() -> None:
     async with DriverCluster("n1") as cluster:
         leader = await cluster.leader()
         leader.machine.fail_on = b"bad"

@@ -77,7 +77,7 @@ async def test_transfer_resumes_after_partition_and_receiver_restart() -> None:
         assert again.driver.counters.chunks_taken < 400
 
 
-async def test_a_restart_through_a_snapshot_applies_only_what_follows_it() -> None:
+async def test_restart_from_a_snapshot_applies_only_later_entries() -> None:
     async with DriverCluster(config=SMALL) as cluster:
         leader = await cluster.leader()
         data = await write(leader, 500)
@@ -178,7 +178,7 @@ async def test_snapshot_that_arrives_while_another_is_loading_supersedes_it() ->
         assert back.machine.restored == 1
 
 
-async def test_replica_that_is_elected_while_catching_up_hands_over() -> None:
+async def test_replica_elected_while_catching_up_transfers_leadership() -> None:
     async with DriverCluster(config=SMALL | {"election_timeout_ns": 200_000_000}) as cluster:
         leader = await cluster.leader()
         back, _ = await loading_follower(cluster, leader)

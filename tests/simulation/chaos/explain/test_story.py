@@ -37,7 +37,7 @@ def told(
     }
 
 
-def test_separate_cuts_that_form_a_ring_are_told_as_a_ring(tmp_path: Path) -> None:
+def test_separate_cuts_that_form_a_ring_are_reported_as_a_ring(tmp_path: Path) -> None:
     pairs = ("12", "15", "23", "34", "45")
     cuts = [step("1s", "partition", "2s", groups=[f"replica:n{a}", f"replica:n{b}"]) for a, b in pairs]
     story, lines = told(tmp_path, *cuts, replicas=5)
@@ -74,7 +74,7 @@ def test_partial_partition_names_the_stranded_follower(tmp_path: Path) -> None:
     assert lines["Availability"].startswith(f"No outage of the whole cluster. Unable to write: clients of {follower}")
 
 
-def test_flap_is_told_once_and_late_votes_are_not_counted(tmp_path: Path) -> None:
+def test_flap_is_reported_once_and_late_votes_are_not_counted(tmp_path: Path) -> None:
     story, lines = told(tmp_path, step("0.5s", "flap", "5s", groups=["leader", "rest"], period="500ms"), seconds=6)
     for text in (story, lines["Faults"]):
         assert text.count("was cut off from") == 1
@@ -104,7 +104,7 @@ def test_requested_transfer_is_not_blamed_on_a_fault(tmp_path: Path, monkeypatch
         assert re.search(r"Cause: n\d transferred leadership to n\d because an operator requested it\.$", text)
 
 
-def test_overlapping_faults_are_each_told_and_explain_a_stall(tmp_path: Path) -> None:
+def test_overlapping_faults_are_each_reported_and_explain_a_stall(tmp_path: Path) -> None:
     spokes = [f"replica:n{number}" for number in (1, 2, 3, 5)]
     story, lines = told(
         tmp_path,
@@ -178,7 +178,7 @@ def test_summary_of_a_violation_still_says_whether_a_write_was_lost(tmp_path: Pa
     assert safety.endswith("No acknowledged write was lost.")
 
 
-def test_jobs_of_the_load_are_told_together(tmp_path: Path) -> None:
+def test_jobs_of_the_load_are_summarised_together(tmp_path: Path) -> None:
     load = 'jobs = 12\nreplicas = 1\nkind = "service"\ncommand = ["/bin/sleep", "100"]'
     story, lines = told(tmp_path, step("1s", "kill", "1s", target="follower"), seconds=3, agents=1, load=load)
     assert "Nodes:" not in lines["Availability"]

@@ -74,7 +74,7 @@ def test_clean_search_can_be_extended(chaos, tmp_path):
     assert not list((tmp_path / "runs").iterdir())
 
 
-def test_expectation_that_fails_without_faults_is_reported_as_that(chaos, tmp_path):
+def test_failure_without_faults_is_reported_as_a_baseline_failure(chaos, tmp_path):
     (tmp_path / "fast.toml").write_text('name = "fast"\nduration = "2s"\nexpect.budget.write_p50_ms = 0')
     code, printed = chaos("search", tmp_path / "fast.toml", "--backend", "sim", "--out", tmp_path / "search")
     assert (code, "write_p50_ms fails without any fault" in printed) == (1, True)

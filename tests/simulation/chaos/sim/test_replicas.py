@@ -112,7 +112,7 @@ def test_leader_rejects_commands_from_a_newer_version() -> None:
     run(3, story)
 
 
-def test_rules_rise_only_when_every_member_is_seen_upgraded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rules_version_increases_only_when_every_member_is_upgraded(monkeypatch: pytest.MonkeyPatch) -> None:
     old = {"n1": VERSION_0_1, "n2": VERSION_0_1, "n3": VERSION_0_1}
     announced = PeerTransport.command_versions
     monkeypatch.setattr(
@@ -214,7 +214,7 @@ def test_replica_with_a_replaced_disk_catches_up_and_votes_again() -> None:
     run(5, story)
 
 
-def test_a_paused_leader_wakes_up_deposed() -> None:
+def test_paused_leader_is_deposed_when_it_resumes() -> None:
     async def story(bed: SimReplicas) -> None:
         paused = await bed.leader()
         rest = tuple(name for name in NAMES if name != paused)

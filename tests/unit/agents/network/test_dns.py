@@ -93,7 +93,7 @@ def test_query_has_the_topic_of_its_answer(name: str, topic: str) -> None:
         *((name, "A", "forwarded") for name in ("example.org", "redis.data", "1.2.0.192.in-addr.arpa", ".")),
     ],
 )
-def test_answers(name: str, kind: str, expected: list[str] | str) -> None:
+def test_query_gets_the_expected_records_or_is_forwarded(name: str, kind: str, expected: list[str] | str) -> None:
     response = resolve(dns.message.make_query(name, kind))
     if response is None:
         assert expected == "forwarded"
@@ -131,7 +131,9 @@ def test_hostname_follows_its_job() -> None:
     assert "NXDOMAIN" in str(zone.answer(query, "shop"))
 
 
-async def test_server_truncates_ignores_strangers_and_bounds_connections(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_server_truncates_responses_ignores_unknown_clients_and_limits_connections(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(dns_server, "TASKS_PER_CLIENT_MAX", 1)
     server = DnsServer(*listen("127.0.0.1", 0), IPv4Network("127.0.0.1/32"), resolve, ["127.0.0.1"])
     where, query = ("127.0.0.1", server.port), dns.message.make_query("many.data", "A")

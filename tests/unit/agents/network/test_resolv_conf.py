@@ -33,6 +33,6 @@ ADDED = {"nameservers": ["192.0.2.1"], "searches": ["c", "d"], "options": [{"nam
         ),
     ],
 )
-def test_policy_and_additions(fields: dict[str, Any], server: str, expected: str) -> None:
+def test_resolv_conf_follows_dns_policy_and_dns_config(fields: dict[str, Any], server: str, expected: str) -> None:
     workload = resolve_object({"name": "web", "namespace": "shop", "command": ["/bin/true"], **fields}).workload
     assert resolv_conf(workload, server, HOST).text() == expected

@@ -107,7 +107,7 @@ def model_allows(catalog: Catalog, direction: str, own: Endpoint, peer: Endpoint
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_rules_mean_what_the_catalog_says_after_every_change(seed: int) -> None:
+def test_rules_match_the_catalog_after_every_change(seed: int) -> None:
     rules = Ruleset(NODE)
     table, catalog = rules.table, rules.catalog
     for full, workloads in history(seed, 30):

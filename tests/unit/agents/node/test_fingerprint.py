@@ -60,7 +60,7 @@ def test_configuration_overrides_each_value_independently(tmp_path):
     assert (got.cpu_millicores, got.memory_bytes, got.pids) == (1500, 1_024_000_000 * 19 // 20, 7)
 
 
-def test_the_disk_that_workloads_write_to_is_offered_in_whole_gib_less_a_tenth(tmp_path, monkeypatch):
+def test_storage_capacity_is_ninety_percent_of_the_disk_in_whole_gib(tmp_path, monkeypatch):
     disk = SimpleNamespace(f_frsize=4096, f_blocks=100 << 18, f_bfree=60 << 18, f_bavail=50 << 18)
     monkeypatch.setattr(os, "statvfs", {tmp_path: disk}.__getitem__)
     assert fingerprint.capacity(directory=tmp_path, extended={"x.io/a": 2}).storage_bytes == 81 << 30

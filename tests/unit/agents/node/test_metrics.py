@@ -37,7 +37,7 @@ def test_counters_sum_a_job_and_keep_its_ended_attempts() -> None:
     assert (node.jobs(), node.node()) == ({}, (800 * 10**6, 0))
 
 
-def test_past_of_an_adopted_attempt_is_not_counted_again() -> None:
+def test_earlier_usage_of_an_adopted_attempt_is_not_counted_again() -> None:
     node = Node()
     node.sample({"default/web.0": 90_000})
     assert (node.node()[0], node.by_allocation()["default/web.0"][0]) == (0, 0)

@@ -15,5 +15,5 @@ def test_many_small_fork_bombs_are_evicted_before_another_namespaces_larger_work
     assert evictions({**bombs, "shop/jvm.0": (255, 64)}, 1000) == ["noisy/bomb.9", "noisy/bomb.8", "noisy/bomb.7"]
 
 
-def test_large_workload_within_its_request_gets_nobody_evicted() -> None:
+def test_large_workload_within_its_request_causes_no_eviction() -> None:
     assert evictions({"noisy/large": (810, 810), "shop/web": (65, 64)}, 1000) == []

@@ -127,7 +127,7 @@ JSON = st.dictionaries(st.text(max_size=10), st.integers() | st.text(max_size=20
 
 
 @given(message=JSON)
-def test_messages_survive_the_wire(message: dict[str, Any]) -> None:
+def test_messages_round_trip(message: dict[str, Any]) -> None:
     message.pop("memfd", None)
     left, right = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with left, right:
@@ -135,7 +135,7 @@ def test_messages_survive_the_wire(message: dict[str, Any]) -> None:
         assert protocol.receive(right) == message
 
 
-def test_a_large_message_travels_by_memfd_and_leaves_no_descriptor() -> None:
+def test_large_message_is_passed_by_memfd_and_leaks_no_descriptor() -> None:
     left, right = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with left, right:
         before = len(os.listdir("/proc/self/fd"))
@@ -157,7 +157,7 @@ def test_garbage_is_a_protocol_error(data: bytes) -> None:
 
 
 @pytest.mark.parametrize("size", [-1, 0, 10, 1 << 40, "5", None])
-def test_a_memfd_message_that_lies_about_its_size_is_refused(size: object) -> None:
+def test_memfd_message_with_a_wrong_size_is_refused(size: object) -> None:
     left, right = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     fd = linux_fds.memfd_create("test")
     os.write(fd, b"{}")

@@ -98,7 +98,7 @@ def test_fence_below_a_pending_start_survives_that_starts_rollback() -> None:
     assert not of(driver.step(events.StartRequested(CALLER, spec(epoch=4))), events.Reject)
 
 
-def test_a_newer_epoch_waits_for_the_end_of_the_older() -> None:
+def test_newer_epoch_waits_for_the_older_attempt_to_exit() -> None:
     driver = Driver()
     card = driver.running(epoch=5)
     effects = driver.step(events.StartRequested(CALLER, spec(epoch=6)))
@@ -185,7 +185,7 @@ def test_an_exit_is_announced_only_when_no_process_is_left() -> None:
     assert [effect.kind for effect in of(driver.step(events.CgroupEmpty(card.key)), events.Announce)] == ["exited"]
 
 
-def test_cgroups_go_only_after_the_exit_is_durable() -> None:
+def test_cgroups_are_removed_only_after_the_exit_is_durable() -> None:
     driver = Driver()
     card = driver.running()
     driver.durable = False

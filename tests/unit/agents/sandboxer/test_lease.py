@@ -175,7 +175,7 @@ def test_a_new_sandboxer_that_finds_no_lease_ends_stop_workloads_at_once() -> No
 
 
 @given(st.lists(st.tuples(st.integers(0, 5000), st.integers(0, 5)), max_size=20))
-def test_neither_deadline_nor_registration_of_a_lease_ever_goes_back(renewals: list[tuple[int, int]]) -> None:
+def test_lease_deadline_and_registration_never_decrease(renewals: list[tuple[int, int]]) -> None:
     lease = Lease()
     for deadline, registration in renewals:
         renewed = lease.renewed(deadline, registration)

@@ -12,7 +12,7 @@ from agents.supervision.slots import SharedSlots
 from cluster.config.settings import ImagesSection
 
 
-def test_each_namespace_gets_half_of_what_is_left_also_in_the_sandboxer() -> None:
+def test_each_namespace_gets_half_of_the_free_slots_also_in_the_sandboxer() -> None:
     slots, execs = SharedSlots(EXECS_MAX), Execs(Mock(), Mock(), Mock())
     for namespace, share in (("ab", EXECS_MAX // 2), ("a", EXECS_MAX // 4), ("c", EXECS_MAX // 8)):
         allocations, launch = [f"{namespace}/web.{number}" for number in range(EXECS_MAX)], Mock()

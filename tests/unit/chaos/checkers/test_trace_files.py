@@ -142,7 +142,7 @@ def test_a_quorum_whose_appends_were_dropped_is_undecided(tmp_path: Path) -> Non
     assert "undecided: 1" in detail
 
 
-def test_a_cut_off_leaders_own_entry_at_a_committed_index_is_no_loss(tmp_path: Path) -> None:
+def test_uncommitted_entry_of_a_partitioned_leader_is_not_a_lost_write(tmp_path: Path) -> None:
     """Only n1 has its entry. The majority commits another at that index, which later overwrites n1's."""
     made = good_run()
     index = made.lines("commit", "n2")[4]["index"]
@@ -174,7 +174,7 @@ def test_without_the_replicas_files_an_acknowledged_write_is_not_called_lost(lef
     assert (finding.ok, lost_writes(trace)) == (ok, [])
 
 
-def test_a_write_acknowledged_at_the_very_end_is_undecided_not_lost(tmp_path: Path) -> None:
+def test_write_acknowledged_at_the_end_of_the_trace_is_undecided(tmp_path: Path) -> None:
     made = good_run()
     value = {"index": 99, "version": 1, "term": 2}
     made.emit("client", "op", id="r99", ph="ok", client="client-1", op="submit", key="default/x", value=value)

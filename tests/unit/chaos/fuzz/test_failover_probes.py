@@ -27,7 +27,7 @@ def kept(probe, leader="n2"):
     return clients.calls
 
 
-def test_the_leader_is_written_to_first_then_another_and_both_are_read():
+def test_probe_writes_to_the_leader_then_to_another_replica_and_reads_both():
     calls = kept(FailoverProbe(10, "v1", writes=2, wait_ms=5, other=2))
     assert calls[:3] == [("submit", PROBE_JOB, "n2"), ("submit", PROBE_JOB, "n2"), ("submit", PROBE_JOB, "n1")]
     assert sorted(calls[3:]) == [(kind, PROBE_JOB, replica) for kind in ("list", "read") for replica in ("n1", "n2")]

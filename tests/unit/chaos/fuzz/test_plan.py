@@ -47,7 +47,7 @@ def test_plan_round_trips_through_json(plans):
         assert msgspec.json.decode(json.dumps(plan_to_builtins(plan)), type=Plan) == plan
 
 
-def test_every_seed_is_of_the_promised_size(plans):
+def test_every_plan_has_the_documented_size(plans):
     assert {len(plan.profile.replicas) for plan in plans} == {3, 4, 5}
     assert all(len(plan.profile.agents) >= 4 for plan in plans)
     assert all(len(job_names(plan.load)) >= 50 for plan in plans)

@@ -69,7 +69,7 @@ def test_shrinking_does_not_slip_to_another_failure():
 
 
 @pytest.mark.parametrize("passes_once", [False, True])
-def test_failure_without_faults_is_reported_as_that(passes_once):
+def test_failure_without_faults_is_reported_as_a_baseline_failure(passes_once):
     outcomes = iter([PASSED] * passes_once)
     state = search(lambda _: next(outcomes, LOST))
     assert (state.outcome, state.trials) == ("fails-without-faults", passes_once)

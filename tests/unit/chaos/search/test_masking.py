@@ -30,7 +30,7 @@ REDIS = load_scenario("redis-lost-writes")
         ("delay", "isolate", "0", True),
     ],
 )
-def test_fault_within_another(outer, inner, target, is_useful):
+def test_nested_fault_is_useful_only_if_it_is_not_masked(outer, inner, target, is_useful):
     def step(fault, member, at, duration):
         latency = "50ms" if fault == "delay" else None
         return Step(t=at, for_=duration, fault=fault, target=f"job:redis/{member}", latency=latency)

@@ -40,7 +40,7 @@ def test_true_delay_is_rounded_up_minimally(ppm: int, spent: int, delay: int) ->
 
 
 @given(changes=st.lists(st.tuples(st.integers(0, 10**10), st.integers(-400_000, 400_000))))
-def test_a_change_of_rate_makes_no_reading_jump(changes: list[tuple[int, int]]) -> None:
+def test_rate_change_does_not_make_the_clock_jump(changes: list[tuple[int, int]]) -> None:
     loop, subject = clock()
     for passed, ppm in changes:
         loop.now += passed

@@ -44,7 +44,7 @@ def test_a_crash_forgets_unsynced_bytes_and_keeps_synced_ones() -> None:
     assert on.reopen().open("a").read_at(0, 99) == b"kept"
 
 
-def test_a_crash_forgets_a_name_whose_directory_was_not_synced() -> None:
+def test_crash_loses_a_file_whose_directory_was_not_synced() -> None:
     on = disk()
     file = on.open("a", create=True)
     file.write_at(0, b"data")
@@ -162,7 +162,7 @@ def test_full_disk_rejects_growth_but_allows_overwrites() -> None:
     assert file.size() == 8
 
 
-def test_rot_flips_stored_bits_and_survives_a_crash() -> None:
+def test_bit_rot_flips_stored_bits_and_survives_a_crash() -> None:
     on = disk()
     durable_file(on, "a", b"\x00\x00")
     on.rot("a", 1, 0x80)

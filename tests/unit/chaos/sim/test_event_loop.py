@@ -128,7 +128,7 @@ def test_livelock_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
         world.run(spins_here())
 
 
-def test_pct_puts_the_task_that_would_run_next_behind_all_others_at_its_change_points() -> None:
+def test_pct_deprioritises_the_next_task_at_its_change_points() -> None:
     def order_of_four(changes: list[int]) -> list[int]:
         order = PctOrder(Random(3))
         order._changes = changes

@@ -647,7 +647,7 @@ def test_fault_that_could_not_be_healed_is_not_the_systems_failure(run, operatio
 
 
 @pytest.mark.parametrize(("per", "reasons"), [("job:db/0", 1), ("job:db/1", 0)])
-def test_fault_must_meet_an_operation_or_stop_a_working_client(run, per, reasons):
+def test_fault_must_overlap_an_operation_or_stop_a_working_client(run, per, reasons):
     result = run(Cluster(), PROGRAM, KILL.replace("150ms", "1ms"), per=per)
     assert [reason[:35] for reason in result.reasons] == ["no client tried an operation during"] * reasons
 
@@ -691,7 +691,7 @@ def test_stall_never_excuses_lost_data_or_a_crash(run):
 
 
 @pytest.mark.parametrize("reason", ["evicted", "oom"])
-def test_what_skerry_did_is_not_the_systems_fault(run, reason):
+def test_exit_caused_by_skerry_is_not_blamed_on_the_system(run, reason):
     result = run(exiting(after_heal("all", EMPTY), reason=reason, signal=9), SET, KILL)
     assert (result.verdict, "Skerry disturbed" in result.reasons[0]) == ("unknown", True)
 
@@ -1560,7 +1560,7 @@ def test_drain_waits_for_a_redelivery(run):
     assert run(cluster, QUEUE + '\nsettle = "0s"', KILL).verdict == "pass"
 
 
-def test_consumer_that_fails_on_an_empty_queue_does_not_accuse_it(run):
+def test_consumer_error_on_an_empty_queue_is_not_a_violation(run):
     cluster = Services(lambda _, operation: REFUSED if operation == "pop" and not cluster.entries else None)
     result = run(cluster, QUEUE)
     assert result.verdict == "unknown"
@@ -1577,7 +1577,7 @@ def test_custom_operations_record_arguments_and_results(run, tmp_path):
     assert asyncio.run(check_command.apply_check(result, "false", tmp_path, tmp_path)).verdict == "fail"
 
 
-def test_check_cannot_accuse_without_the_final_operations(run, tmp_path):
+def test_check_reports_no_violation_without_the_final_operations(run, tmp_path):
     result = run(Services(always("close", REFUSED)), CUSTOM)
     assert asyncio.run(check_command.apply_check(result, "false", tmp_path, tmp_path)).verdict == "unknown"
 

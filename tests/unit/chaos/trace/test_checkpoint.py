@@ -91,7 +91,7 @@ def test_older_job_counts_against_capacity_and_only_one_run_is_blamed(cluster: C
     assert cluster.violated == []
 
 
-def test_replay_that_differs_from_the_past_is_a_violation(cluster: Cluster) -> None:
+def test_log_replay_that_differs_from_the_earlier_trace_is_a_violation(cluster: Cluster) -> None:
     cluster.place("old")
     with cluster.run():
         cluster.log[-1][1]["attempt"] = 2
@@ -158,7 +158,9 @@ def test_fault_is_carried_only_into_the_run_that_it_reaches(cluster: Cluster) ->
     assert [event.text("id") for event in cluster.trace.kind("fault")] == ["long"]
 
 
-def test_past_may_have_more_events_than_fit_in_memory(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_earlier_trace_may_have_more_events_than_fit_in_memory(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(reader, "EVENTS_MAX", 100)
     monkeypatch.setattr(checkpoint, "EVENTS_MAX", 100, raising=False)
     monkeypatch.setattr(checkpoint, "BATCH_EVENTS", 20, raising=False)

@@ -79,7 +79,7 @@ def test_fault_is_fully_effective_only_while_all_links_are_cut() -> None:
         (one("delay", "n1", **on_links("n1=n2", latency_ms=9)), None, ("n1", "n2")),
     ],
 )
-def test_which_nodes_a_fault_separates(
+def test_fault_separates_only_the_expected_nodes(
     affliction: FaultInterval, apart: tuple[str, str] | None, together: tuple[str, str]
 ) -> None:
     assert apart is None or affliction.separates(*apart)

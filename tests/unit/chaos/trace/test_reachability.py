@@ -30,7 +30,7 @@ def cuts(text: str) -> set[tuple[str, str]]:
         ("abcde", "abcd ae", Shape("bridge", (("b",), ("c",), ("d",)), ("e",), ("a",))),
     ],
 )
-def test_shape(nodes: str, cut: str, shape: Shape) -> None:
+def test_cut_links_are_classified_by_partition_shape(nodes: str, cut: str, shape: Shape) -> None:
     assert shape_of(nodes, cuts(cut)) == shape
 
 

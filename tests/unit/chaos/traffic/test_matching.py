@@ -184,7 +184,7 @@ def test_peer_is_blamed_only_for_what_it_sent(kind, response):
         pytest.param(1, SERVICE, ["a> data dropped"], id="service"),
     ],
 )
-def test_packet_without_an_arrival(at_s, target, expected):
+def test_packet_without_an_arrival_is_classified(at_s, target, expected):
     assert summary([sent(at_s, "a", udp(A, target))]) == expected
 
 
@@ -255,7 +255,7 @@ def test_retransmission_may_be_in_a_later_gap_of_both_ends(members, fate):
 
 
 @given(st.lists(st.sampled_from([None, 0.05, 0.1, 0.1003]), max_size=40), st.sampled_from([0.005, 0.05, 0.1]))
-def test_identical_datagrams_under_loss_and_delay_get_no_wrong_fate(delays_s, period_s):
+def test_identical_datagrams_under_loss_and_delay_are_not_misclassified(delays_s, period_s):
     sightings = passed(20, udp(A, B))
     for number, delay_s in enumerate(delays_s):
         sightings.append(sent(1 + number * period_s, "a", udp(A, B)))

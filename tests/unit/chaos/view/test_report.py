@@ -55,7 +55,7 @@ def test_passed_run_shows_its_claims_and_the_side_with_the_longest_outage():
     assert "waived (violated) no-crash db.0 exited log: panic" in text
 
 
-def test_partition_is_told_per_side():
+def test_partition_is_reported_per_side():
     text = _text(partitioned_run())
     assert "Leader: n1 at the start, n2 at the end. Cannot reach a majority: n1." in text
     assert "overall 408 ms via n1 1.9 s via n2 408 ms" in text

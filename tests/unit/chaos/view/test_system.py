@@ -112,7 +112,7 @@ def test_story_tells_what_a_fault_on_a_node_did_to_its_workloads():
 @pytest.mark.parametrize(
     ("demoted_ms", "ending"), [(2500, "db.1."), (7000, "5.0 s, several were seen as leader at once.")]
 )
-def test_summary_tells_a_split_brain_from_a_failover(demoted_ms, ending):
+def test_summary_distinguishes_a_split_brain_from_a_failover(demoted_ms, ending):
     made = system()
     member(made, 2000, 1, roles=["leader"])
     member(made, demoted_ms, 0)
@@ -393,7 +393,7 @@ def test_story_tells_each_violated_claim_once():
     assert violations == ["VIOLATED: Lost.", "VIOLATED converged: db.0 lacks 7."]
 
 
-def test_crash_loop_is_told_once():
+def test_crash_loop_is_reported_once():
     made = system()
     for restarts in range(5):
         run = {"allocation": "r/db.1", "epoch": 7, "restarts": restarts}
@@ -439,12 +439,12 @@ def test_story_quotes_the_packet_that_brought_an_affected_value(monkeypatch):
     assert any('from db.1 with the text 74 had arrived 3 ms earlier: "MSG 74"' in line.text for line in sentences)
 
 
-def test_killed_member_does_not_stop_hearing(monkeypatch):
+def test_killed_member_is_not_reported_as_losing_contact(monkeypatch):
     made = isolated_leader(monkeypatch, DROPPED).fault(900, 3000, "kill", target="r/db.0", **KILLED)
     assert "hearing" not in story(made)
 
 
-def test_fault_of_a_concurrent_run_is_not_told_as_hitting_a_member(monkeypatch):
+def test_fault_of_a_concurrent_run_is_not_reported_as_hitting_a_member(monkeypatch):
     made = isolated_leader(monkeypatch, DROPPED).fault(900, 5000, "kill", target="other/db.0", **KILLED)
     assert "kill fault on other/db.0 ended" in story(made)
     assert "db.0 stopped hearing" in story(made)
@@ -452,7 +452,7 @@ def test_fault_of_a_concurrent_run_is_not_told_as_hitting_a_member(monkeypatch):
 
 
 @pytest.mark.parametrize(("client", "last", "is_lasting"), [(0, "fail", True), (0, "ok", False), (1, "fail", False)])
-def test_reads_that_never_work_again_are_told_beyond_the_load(client, last, is_lasting):
+def test_reads_that_never_recover_are_reported_after_the_load_ends(client, last, is_lasting):
     made = system()
     write(made, 100, 5, 0, f="read")
     write(made, 1000, 5, client, "fail", f="read")
@@ -465,7 +465,7 @@ def test_reads_that_never_work_again_are_told_beyond_the_load(client, last, is_l
     assert ("<small>Never worked again: read (at least 30.0 s)" in page) == is_lasting
 
 
-def test_late_refusal_is_told_at_the_attempt_to_connect(monkeypatch):
+def test_late_refusal_is_reported_at_the_time_of_the_connection_attempt(monkeypatch):
     attempt = replace(packet(1100, None, "open"), source="db.0", target="db.1", source_port=4100, target_port=80)
     made = isolated_leader(monkeypatch, [attempt, packet(4100, 4100, "refuse", is_forged=True)])
     assert re.search(r"1\.100 s  The network refused .* up to 3\.0 s later", story(made))

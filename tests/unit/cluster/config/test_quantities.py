@@ -18,7 +18,7 @@ from cluster.config.quantities import cpu_millicores, duration, size_bytes
         ("1h", "s", 3600),
     ],
 )
-def test_durations(text, unit, value):
+def test_durations_are_parsed(text, unit, value):
     assert duration(text, unit) == value
 
 
@@ -26,12 +26,12 @@ def test_durations(text, unit, value):
     ("text", "value"),
     [("0", 0), ("64Ki", 65536), ("64KiB", 65536), ("1.5MiB", 1572864), ("2GB", 2_000_000_000), (" 7 B", 7)],
 )
-def test_sizes(text, value):
+def test_sizes_are_parsed(text, value):
     assert size_bytes(text) == value
 
 
 @pytest.mark.parametrize(("text", "value"), [("4", 4000), ("0.5", 500), ("250m", 250), ("1.001", 1001)])
-def test_cpu(text, value):
+def test_cpu_amounts_are_parsed(text, value):
     assert cpu_millicores(text) == value
 
 

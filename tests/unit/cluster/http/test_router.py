@@ -31,13 +31,13 @@ def paths() -> Router[str]:
         ("/v1/nodes/a1/dance", "/v1/nodes/{node}/{word}", {"node": "a1", "word": "dance"}),
     ],
 )
-def test_a_path_finds_its_template_and_parameters(paths, path, template, parameters):
+def test_path_matches_its_template_and_yields_parameters(paths, path, template, parameters):
     found = paths.find(path)
     assert (found.path, found.parameters) == (template, parameters)
 
 
 @pytest.mark.parametrize("path", ["", "/", "/v1", "/v1/jobs/", "/v1/jobs//web", "/v1/jobs/a/b/c", "/V1/jobs", "*"])
-def test_a_path_that_fits_no_template_finds_nothing(paths, path):
+def test_unknown_path_matches_no_route(paths, path):
     assert paths.find(path) is None
 
 

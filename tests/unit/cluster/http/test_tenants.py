@@ -83,7 +83,7 @@ def test_requests_that_resume_together_use_only_the_tenants_share_of_the_time(to
     assert (without_pause_ns <= BURST_NS + 10 * MS) == is_limited
 
 
-def test_tenant_that_holds_its_slots_and_owes_time_does_not_delay_another() -> None:
+def test_tenant_over_its_slot_and_time_budgets_does_not_delay_another() -> None:
     async def handler(call: Call) -> None:
         if call.caller.namespaces == ("noisy",):
             server.work(50 * MS)
@@ -103,7 +103,7 @@ def test_tenant_that_holds_its_slots_and_owes_time_does_not_delay_another() -> N
     run_virtually(main())
 
 
-def test_writes_are_queued_and_pay_for_being_applied() -> None:
+def test_writes_are_queued_and_charged_for_their_apply_time() -> None:
     writing: list[int] = [0]
 
     async def handler(call: Call) -> None:

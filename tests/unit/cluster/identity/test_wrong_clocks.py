@@ -43,7 +43,7 @@ def renewer_of(credentials: Credentials, *addresses: str) -> Renewer:
 
 
 @pytest.mark.parametrize("days", [1, 20, 3000])
-def test_what_a_fast_clock_issued_is_valid_after_its_correction(tmp_path: Path, days: int) -> None:
+def test_certificate_issued_under_a_fast_clock_is_valid_after_the_correction(tmp_path: Path, days: int) -> None:
     with clock_off_by(days):
         Authority.create(tmp_path, "c").provision(tmp_path / "a1", Role.NODE, "a1", LIFETIME_S)
     credentials = Credentials(tmp_path / "a1")
@@ -113,7 +113,7 @@ async def test_hint_of_a_client_names_the_date_and_the_clock(tmp_path: Path, sub
 
 
 @pytest.mark.parametrize("days_left", [30, -30])
-async def test_renewed_ca_vouches_for_existing_certificates(tmp_path: Path, days_left: int) -> None:
+async def test_renewed_ca_validates_existing_certificates(tmp_path: Path, days_left: int) -> None:
     Authority.create(tmp_path, "c")
     Authority.renew(tmp_path, days_left * DAY_S).provision(tmp_path / "n1", Role.REPLICA, "n1", LIFETIME_S)
     old = Credentials(tmp_path / "n1")

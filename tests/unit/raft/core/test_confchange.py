@@ -54,7 +54,9 @@ def entry(index: int, configuration: Configuration) -> Entry:
         (("a", "a"), {"a": 3}, 3),
     ],
 )
-def test_a_joint_index_is_what_both_majorities_reached(sets: Halves, reached: dict[str, int], index: int) -> None:
+def test_joint_index_is_the_highest_that_both_majorities_reached(
+    sets: Halves, reached: dict[str, int], index: int
+) -> None:
     assert jointly_agreed(tuple(tuple(voter_set) for voter_set in sets), reached) == index
 
 
@@ -104,7 +106,7 @@ def test_replaced_store_is_retired_and_new_store_is_a_learner() -> None:
     assert leave_joint(joint) == replace(joint, outgoing={})
 
 
-def test_a_promoted_learner_votes_and_the_old_voters_still_do() -> None:
+def test_promoted_learner_votes_alongside_the_old_voters() -> None:
     learning = leave_joint(replace_store(THREE, "n3", D))
     assert halves(promote(learning, "n3")) == ((A, B, D), (A, B))
     assert leave_joint(promote(learning, "n3")).voters == {"n1": A, "n2": B, "n3": D}
@@ -184,7 +186,7 @@ def test_autoleave_flag_is_preserved() -> None:
     assert decode_configuration(encode_configuration(held)) == held
 
 
-def test_a_configuration_survives_its_encoding_and_a_newer_one_is_refused() -> None:
+def test_configuration_round_trips_and_a_newer_format_is_refused() -> None:
     joint = replace_store(THREE, "n3", D)
     assert decode_configuration(encode_configuration(joint)) == joint
     newer = msgspec.msgpack.encode([4, *msgspec.msgpack.decode(encode_configuration(joint))[1:]])
@@ -195,7 +197,7 @@ def test_a_configuration_survives_its_encoding_and_a_newer_one_is_refused() -> N
 # -- history ---------------------------------------------------------------------------------------
 
 
-def test_the_latest_configuration_counts_until_it_is_truncated() -> None:
+def test_latest_configuration_is_active_until_it_is_truncated() -> None:
     history, second = ConfigurationHistory(), replace_store(THREE, "n3", D)
     assert history.current is None
     assert history.appended([entry(1, THREE), Entry(1, 2, COMMAND, b"x"), entry(3, second)])

@@ -113,7 +113,7 @@ def test_returning_replica_does_not_depose_the_leader() -> None:
     assert (table["n1"].role, table["n1"].term, table["n3"].role) == ("leader", 2, "follower")
 
 
-def test_votes_are_refused_while_a_leader_is_heard() -> None:
+def test_votes_are_refused_during_leader_stickiness() -> None:
     """Stickiness (§6): not even a higher term is adopted."""
     table = ManualCluster()
     table.elect("n1")
@@ -157,7 +157,7 @@ def test_a_leader_without_a_quorum_steps_down_within_a_timeout() -> None:
     assert "check-quorum" in table.seen("n1", RoleChanged)[-1].why
 
 
-def test_one_follower_of_two_is_quorum_enough() -> None:
+def test_leader_keeps_its_quorum_with_one_of_two_followers() -> None:
     table = ManualCluster()
     table.elect("n1")
     for _ in range(40):
@@ -279,7 +279,7 @@ def test_early_votes_elect_only_once_the_term_is_durable() -> None:
     assert table["n1"].role == "leader"
 
 
-def test_a_candidate_follows_whoever_won_its_term() -> None:
+def test_candidate_follows_the_leader_of_its_term() -> None:
     table = ManualCluster()
     table.now = 2 * T
     table.tick("n1")
@@ -369,7 +369,7 @@ def test_pre_vote_request_with_shorter_log_triggers_campaign() -> None:
     table.elect("n2")
 
 
-def test_a_leader_whose_process_ended_is_not_waited_for() -> None:
+def test_leader_exit_starts_an_election_before_the_timeout() -> None:
     table = ManualCluster()
     table.elect("n3")
     table.now += T // 8

@@ -108,7 +108,7 @@ def test_leadership_check_uses_a_quorum_round_despite_the_lease() -> None:
     assert [effect.by_lease for effect in table.seen("n1", ReadReady)] == [False]
 
 
-def test_a_new_leader_commits_nothing_while_the_old_ones_lease_may_last() -> None:
+def test_new_leader_commits_nothing_until_the_previous_lease_has_expired() -> None:
     table = led()
     table.propose("n1", b"x")
     got = table.now
@@ -168,7 +168,7 @@ def test_leader_writes_its_lease_setting_into_the_configuration() -> None:
     assert [table[name].configuration.lease_ns for name in table.names] == [LEASE] * 3  # type: ignore[union-attr]
 
 
-def test_while_a_change_of_the_lease_is_not_committed_both_count() -> None:
+def test_both_lease_durations_apply_until_the_change_is_committed() -> None:
     held = ConfigurationHistory()
 
     def entry(index: int, lease_ns: int) -> Entry:
@@ -303,7 +303,7 @@ class Drifting(ManualCluster):
             self.step(name, TransferLeadership(0, 1))
 
 
-def test_no_read_by_lease_misses_what_was_acknowledged_before() -> None:
+def test_lease_read_sees_every_earlier_acknowledged_write() -> None:
     worlds = [Drifting(seed) for seed in range(12)]
     for world in worlds:
         world.run(500)

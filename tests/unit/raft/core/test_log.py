@@ -51,7 +51,7 @@ def test_any_difference_in_the_prefix_changes_the_hash(other: list[Entry]) -> No
     assert Log(other).hash_at(2) != mine.hash_at(2)
 
 
-def test_an_entry_that_does_not_follow_the_end_is_refused() -> None:
+def test_non_contiguous_entry_is_refused() -> None:
     with pytest.raises(AssertionError, match="follow"):
         Log(_entries(1)).extend(_entries(1, first=3))
 
@@ -60,7 +60,7 @@ def test_an_entry_that_does_not_follow_the_end_is_refused() -> None:
     ("bytes_max", "after", "last"),
     [(1, 0, 1), (110, 0, 1), (111, 0, 1), (250, 0, 2), (1 << 20, 0, 5), (250, 3, 5), (1, 5, 5), (249, 1, 3)],
 )
-def test_a_message_takes_what_fits_and_at_least_one_entry(bytes_max: int, after: int, last: int) -> None:
+def test_batch_respects_the_size_limit_but_has_at_least_one_entry(bytes_max: int, after: int, last: int) -> None:
     log = Log(_entries(1, 1, 1, 1, 1, data=b"x" * 100))  # 124 bytes each
     assert log.last_fitting_index(after, bytes_max) == last
 

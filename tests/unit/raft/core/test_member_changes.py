@@ -101,7 +101,7 @@ def test_dead_voter_can_be_removed_but_last_voter_cannot() -> None:
     assert refused.code == "last-voter"
 
 
-def test_an_observer_learns_and_votes_only_when_it_is_promoted() -> None:
+def test_observer_replicates_but_votes_only_after_promotion() -> None:
     table = ManualCluster(may_bootstrap=False)
     table.elect("n1")
     ask(table, "n1", AddMember("n4", "n4:1", observer=True))
@@ -124,7 +124,7 @@ def test_adding_many_members_yields_at_most_five_voters() -> None:
     assert refused.code == "too-many-voters"
 
 
-def test_a_removed_leader_leads_until_the_others_have_committed_it() -> None:
+def test_removed_leader_leads_until_its_removal_is_committed() -> None:
     """Dissertation §4.2.2."""
     table = ManualCluster(may_bootstrap=False)
     table.elect("n1")

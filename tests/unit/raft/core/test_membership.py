@@ -141,7 +141,7 @@ def test_retired_store_never_rejoins() -> None:
     assert table["n3"].configuration is None
 
 
-def test_one_change_at_a_time_and_none_before_the_own_term_has_committed() -> None:
+def test_changes_run_one_at_a_time_and_only_after_a_commit_in_the_current_term() -> None:
     table = ManualCluster()
     table.elect("n1", ("n1", "n3"))  # n2 has missed it
     table.take()
@@ -226,7 +226,7 @@ def _ack(table: ManualCluster, name: str, index: int, store: str | None = None) 
     table.receive(name, "n1", AppendReply(table["n1"].term, True, index, 0, 0, 0), store)
 
 
-def test_a_learners_copy_counts_for_nothing() -> None:
+def test_learner_does_not_count_towards_a_commit() -> None:
     table = formed(LEAVING, LEARNING)
     table.elect("n1", ("n1", "n2"))
     core = table["n1"]
@@ -250,7 +250,7 @@ def test_replies_from_a_replaced_store_are_ignored() -> None:
     assert core.commit_index == core.last_index
 
 
-def test_the_vote_of_a_learner_counts_for_nothing() -> None:
+def test_learner_vote_is_not_counted() -> None:
     table = formed(LEAVING, LEARNING)
     core = table["n1"]
     table.now += 3 * T
@@ -295,7 +295,7 @@ def test_a_joint_configuration_elects_by_both_majorities() -> None:
     assert table["n1"].role is Role.LEADER
 
 
-def test_the_vote_of_a_learner_or_a_replaced_store_elects_nobody() -> None:
+def test_vote_of_a_learner_or_replaced_store_cannot_win_an_election() -> None:
     table = formed(LEAVING, LEARNING)
     table.now += 3 * T
     table.tick("n1")
@@ -304,7 +304,7 @@ def test_the_vote_of_a_learner_or_a_replaced_store_elects_nobody() -> None:
     assert table["n1"].role is Role.PRE_CANDIDATE
 
 
-def test_a_newer_term_in_the_answer_of_a_replaced_store_deposes_nobody() -> None:
+def test_newer_term_from_a_replaced_store_does_not_depose_the_leader() -> None:
     table = formed(LEAVING, LEARNING)
     table.receive("n3", "n1", VoteReply(9, False, pre=True), C)
     assert table["n1"].term == 1
@@ -346,7 +346,7 @@ def test_a_learner_that_is_behind_is_not_promoted() -> None:
     assert table["n1"].configuration == RETURNED
 
 
-def test_a_learner_whose_round_took_longer_than_an_election_timeout_gets_another() -> None:
+def test_learner_needs_another_catch_up_round_after_a_slow_one() -> None:
     table = formed(LEAVING, LEARNING)
     table.elect("n1", ("n1", "n2"))
     pass_time(table, "n1", "n2", beats=6)
@@ -371,7 +371,7 @@ def test_wiping_the_new_voter_does_not_block_the_joint_configuration() -> None:
 # -- appending, truncating and leaving a configuration ---------------------------------------------
 
 
-def test_a_configuration_counts_when_it_is_appended_and_no_longer_when_it_is_truncated() -> None:
+def test_configuration_takes_effect_on_append_and_is_reverted_on_truncation() -> None:
     table = ManualCluster()
     table.receive("n2", "n1", Append(1, 1, 1, 1, 1, (entry(LEAVING, 2),)))
     assert table["n1"].configuration == LEAVING

@@ -38,7 +38,7 @@ def test_agreed_index_matches_brute_force() -> None:
             assert agreed(reached) == best, reached
 
 
-def test_a_vote_is_won_lost_or_open_and_never_two_of_them() -> None:
+def test_vote_result_is_exactly_one_of_won_lost_and_pending() -> None:
     for voters in range(1, 8):
         for granted in range(voters + 1):
             for refused in range(voters + 1 - granted):

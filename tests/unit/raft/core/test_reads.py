@@ -27,7 +27,7 @@ def test_a_read_is_released_by_a_quorum_round_begun_after_it() -> None:
     assert _answers(table) == [(7, 2), (8, 2)]
 
 
-def test_the_index_is_the_commit_index_when_the_read_was_asked() -> None:
+def test_read_index_is_the_commit_index_at_the_time_of_the_request() -> None:
     table = ManualCluster()
     table.elect("n1")
     table.propose("n1", b"x")
@@ -53,13 +53,13 @@ def test_a_new_leader_answers_no_read_before_an_entry_of_its_term_commits() -> N
     assert _answers(table) == [(1, 2)]
 
 
-def test_a_follower_refuses_and_names_the_leader() -> None:
+def test_follower_rejects_a_read_and_names_the_leader() -> None:
     table = ManualCluster()
     table.elect("n1")
     assert table.read("n2", 5) == [ReadRefused(5, "not-leader", "n1")]
 
 
-def test_a_leader_cut_off_answers_no_quorum_when_it_steps_down() -> None:
+def test_partitioned_leader_fails_reads_with_no_quorum_when_it_steps_down() -> None:
     table = ManualCluster()
     table.elect("n1")
     table.read("n1", 1)
@@ -87,7 +87,7 @@ def test_a_refused_append_of_the_same_term_also_confirms_the_leader() -> None:
     assert _answers(table) == [(1, 2)]
 
 
-def test_later_reads_share_a_round_when_enough_are_under_way() -> None:
+def test_reads_share_a_round_when_too_many_rounds_are_in_flight() -> None:
     table = ManualCluster()
     table.elect("n1")
     table.take()
@@ -99,7 +99,7 @@ def test_later_reads_share_a_round_when_enough_are_under_way() -> None:
     assert [read for read, _ in _answers(table)] == list(range(1, 11))
 
 
-def test_a_read_that_can_wait_is_confirmed_by_the_next_heartbeat_and_sends_nothing() -> None:
+def test_deferrable_read_is_confirmed_by_the_next_heartbeat_without_extra_messages() -> None:
     table = ManualCluster()
     table.elect("n1")
     assert table.step("n1", ReadRequested(table.now, (1,), wait_ns=T)) == []
@@ -125,7 +125,7 @@ def test_heartbeat_is_sent_early_for_a_read_with_a_short_wait() -> None:
     assert [number for number, _ in _answers(table)] == [1, 2, 3]
 
 
-def test_a_read_that_waits_sees_what_was_committed_before_it_was_asked() -> None:
+def test_deferrable_read_sees_entries_committed_before_the_request() -> None:
     table = ManualCluster()
     table.elect("n1")
     table.step("n1", ReadRequested(table.now, (1,), wait_ns=T))

@@ -25,7 +25,7 @@ def test_follower_names_the_leader_unless_partitioned() -> None:
     assert _codes(table.propose("n1", b"x")) == [(3, "not-leader", None)]
 
 
-def test_too_many_uncommitted_bytes_are_overloaded_until_they_commit() -> None:
+def test_proposals_are_rejected_while_too_many_bytes_are_uncommitted() -> None:
     table = ManualCluster(uncommitted_bytes_max=300)
     table.elect("n1")
     effects = table.propose("n1", *[b"x" * 76] * 5)
@@ -36,7 +36,7 @@ def test_too_many_uncommitted_bytes_are_overloaded_until_they_commit() -> None:
     assert _codes(table.propose("n1", b"x")) == []
 
 
-def test_one_proposal_larger_than_the_bound_passes_when_nothing_else_waits() -> None:
+def test_oversized_proposal_is_accepted_when_nothing_is_uncommitted() -> None:
     table = ManualCluster(uncommitted_bytes_max=300)
     table.elect("n1")
     assert _codes(table.propose("n1", b"x" * 1000)) == []

@@ -25,7 +25,7 @@ def _appends(effects: list[object], to: str) -> list[Append]:
     return [send.message for send in sends if isinstance(send.message, Append)]
 
 
-def test_figure_7_every_log_becomes_the_leaders() -> None:
+def test_figure_7_every_log_converges_to_that_of_the_leader() -> None:
     names = tuple(FIGURE_7)
     table = ManualCluster(names, logs=FIGURE_7, hard={name: HardState(7, None) for name in names})
     table.elect("n1")
@@ -57,7 +57,7 @@ def test_figure_7_repair_takes_one_rejection_per_term(follower: str, refusals: i
     assert refused == refusals
 
 
-def test_an_acknowledgement_of_an_earlier_term_proves_nothing() -> None:
+def test_acknowledgement_from_an_earlier_term_is_ignored() -> None:
     """The acknowledged entry may have been overwritten since, even if the same replica led that term."""
     table = ManualCluster()
     table.elect("n1", ("n1", "n2"))
@@ -98,7 +98,7 @@ def test_figure_8_an_entry_of_an_earlier_term_is_not_committed_by_counting() -> 
     assert table.terms("n3") == [1, 3, 5]
 
 
-def test_figure_8_with_an_entry_of_its_own_term_all_of_it_commits() -> None:
+def test_figure_8_entry_of_the_current_term_commits_earlier_entries() -> None:
     """(e): once 3@4 is on a majority, n5 cannot be elected any more."""
     names = ("n1", "n2", "n3", "n4", "n5")
     logs = {"n1": [1, 2], "n2": [1, 2], "n3": [1], "n4": [1], "n5": [1, 3]}
@@ -131,7 +131,7 @@ def test_up_to_date_followers_share_one_message_object() -> None:
     assert _appends(effects, "n2")[0] is _appends(effects, "n3")[0]
 
 
-def test_the_window_counts_messages_and_every_acknowledgement_pushes() -> None:
+def test_inflight_window_limits_messages_and_advances_on_each_acknowledgement() -> None:
     table = ManualCluster(max_inflight_messages=2)
     table.elect("n1")
     sent = [len(_appends(table.propose("n1", b"x"), "n2")) for _ in range(5)]
@@ -144,7 +144,7 @@ def test_the_window_counts_messages_and_every_acknowledgement_pushes() -> None:
     assert len(_appends(table.propose("n1", b"x"), "n2")) == 1
 
 
-def test_the_window_counts_bytes() -> None:
+def test_inflight_window_limits_bytes() -> None:
     table = ManualCluster(max_inflight_bytes=250, max_message_bytes=100)
     table.elect("n1")
     effects = table.propose("n1", *[b"x" * 76] * 9)  # 100 bytes each
@@ -153,7 +153,7 @@ def test_the_window_counts_bytes() -> None:
     assert [[entry.index for entry in message.entries] for message in _appends(effects, "n2")] == [[6], [7]]
 
 
-def test_one_acknowledgement_frees_all_that_it_covers_and_a_lost_one_stalls_nothing() -> None:
+def test_acknowledgements_are_cumulative_so_a_lost_one_causes_no_stall() -> None:
     """Counting messages instead of indexes stalls for ever once acknowledgements are merged."""
     table = ManualCluster(max_inflight_messages=4)
     table.elect("n1")
@@ -264,7 +264,7 @@ def test_only_the_conflicting_suffix_is_replaced() -> None:
     [((9, 6), (0, 5)), ((4, 9), (4, 4)), ((3, 2), (1, 1)), ((2, 7), (1, 1))],
     ids=["behind the end", "a short run", "a long run", "inside a run"],
 )
-def test_a_refusal_says_where_the_logs_may_agree(prev: tuple[int, int], hint: tuple[int, int]) -> None:
+def test_rejection_carries_a_conflict_hint(prev: tuple[int, int], hint: tuple[int, int]) -> None:
     table = ManualCluster(logs={"n2": [1, 1, 1, 4]})
     table.receive("n1", "n2", Append(9, *prev, 0, 3, ()))
     table.sync("n2")
@@ -277,7 +277,7 @@ def test_a_deposed_leader_is_told_the_newer_term() -> None:
     assert [mail[2] for mail in table.mail] == [AppendReply(5, False, 1, 0, 2, 3)]
 
 
-def test_a_follower_commits_only_what_the_message_proved_to_match() -> None:
+def test_follower_commits_only_entries_known_to_match_the_leader() -> None:
     """§5.3: commit min(leader's commit index, last new entry), because later local entries may still conflict."""
     table = ManualCluster(logs={"n2": [1, 1, 1, 1]})
     table.receive("n1", "n2", Append(1, 2, 1, 4, 0, ()))
@@ -348,7 +348,7 @@ def test_stale_rejection_changes_nothing() -> None:
     assert progress.is_stale_rejection(12)
 
 
-def test_match_never_falls_and_stays_below_next() -> None:
+def test_match_index_never_decreases_and_stays_below_next_index() -> None:
     progress = Progress(5, 0, store_of("n2"))
     assert progress.acknowledged(4)
     assert not progress.acknowledged(2)

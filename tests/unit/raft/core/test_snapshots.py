@@ -201,7 +201,7 @@ def test_an_installed_snapshot_replaces_log_state_and_configuration_and_is_ackno
     assert [effect for effect in done if isinstance(effect, Installed)] == [Installed(2, snapshot.header.base)]
 
 
-def test_a_log_that_holds_the_snapshots_last_entry_keeps_what_follows() -> None:
+def test_log_that_has_the_snapshots_last_entry_keeps_later_entries() -> None:
     table, snapshot = behind(own=[1] * 12)
     effects = received(table, snapshot)
     assert not [effect for effect in effects if isinstance(effect, Restore | Persist)]
@@ -262,7 +262,7 @@ def test_chunk_progress_is_reported_to_the_current_leader() -> None:
     assert [send.message for send in sends(effects, SnapshotReply)] == [SnapshotReply(2, snapshot.id, 4)]
 
 
-def test_an_append_from_before_the_compacted_log_is_trimmed_to_what_is_new() -> None:
+def test_append_that_overlaps_the_compacted_log_is_trimmed() -> None:
     table, snapshot = behind(own=[1, 1])
     persist = received(table, snapshot)[0]
     assert isinstance(persist, Persist)
@@ -312,7 +312,7 @@ def test_chunks_are_rate_limited() -> None:
     assert 0.8 * 1000 * SIZE / 10_000 <= took_ms <= 1.2 * 1000 * SIZE / 10_000
 
 
-def test_a_snapshot_slower_than_the_log_still_arrives() -> None:
+def test_follower_catches_up_although_compaction_outpaces_the_transfer() -> None:
     """The log is compacted past each snapshot during its transfer.
 
     The leader retains more entries for each retry, until the follower catches up.

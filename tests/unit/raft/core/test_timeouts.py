@@ -137,7 +137,7 @@ def test_long_heartbeat_gap_does_not_raise_the_timeout(adaptive: ManualCluster) 
     assert changes(table, "n2") == []
 
 
-def test_a_slow_disk_is_not_taken_for_a_hanging_one_when_all_writes_are_slow(adaptive: ManualCluster) -> None:
+def test_uniformly_slow_disk_is_not_treated_as_hung(adaptive: ManualCluster) -> None:
     table = adaptive
     for _ in range(3):
         table.propose("n1", b"x")

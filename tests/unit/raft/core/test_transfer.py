@@ -103,7 +103,7 @@ def test_sole_voter_cannot_transfer() -> None:
     assert table.seen("n1", TransferRefused) == [TransferRefused(7, "no-successor", "n1")]
 
 
-def test_a_voter_that_is_silent_or_unknown_is_no_successor() -> None:
+def test_unreachable_or_unknown_voter_cannot_be_the_transfer_target() -> None:
     table = led()
     while table.now - table["n1"].progress["n3"].heard_ns <= T:
         table.beat("n1")
@@ -115,7 +115,7 @@ def test_a_voter_that_is_silent_or_unknown_is_no_successor() -> None:
     assert ("n1", "n2", TimeoutNow(table["n1"].term)) in table.mail
 
 
-def test_a_learner_is_no_successor() -> None:
+def test_learner_cannot_be_the_transfer_target() -> None:
     table = led()
     table["n1"]._state.configurations.rebase(
         1,
@@ -166,7 +166,7 @@ def test_target_with_hung_disk_does_not_campaign() -> None:
     assert table["n2"].role == "follower", "its write hangs"
 
 
-def test_the_successor_with_a_log_behind_is_refused_by_the_others() -> None:
+def test_transfer_target_with_a_stale_log_gets_no_votes() -> None:
     """Safety does not depend on the leader's choice: a target that gets TimeoutNow too early loses the election."""
     table = led()
     table.propose("n1", b"x")

@@ -22,7 +22,7 @@ def _log(*terms: int) -> Log:
     return Log([Entry(term, index, COMMAND, b"") for index, term in enumerate(terms, 1)])
 
 
-def test_a_write_counts_when_it_completed_and_not_before() -> None:
+def test_write_is_durable_only_after_its_completion() -> None:
     own = Unstable(1)
     assert own.begin(3, False, 7) == 1
     assert (own.index, own.oldest_write_ns) == (1, 7)
@@ -63,7 +63,7 @@ def test_a_completion_counts_only_if_it_names_the_entry_that_is_in_the_log(
     assert own.index == (5 if counts else 4)
 
 
-def test_an_entry_that_was_overwritten_and_came_back_waits_for_its_own_write() -> None:
+def test_overwritten_and_reappended_entry_waits_for_its_own_write() -> None:
     """ABA: write 1 holds 5@2, write 2 holds 5@3, write 3 holds 5@2 again; the first two prove nothing about it."""
     own = Unstable(4)
     own.begin(5, False, 0)
@@ -86,7 +86,7 @@ def test_overwriting_lowers_the_durable_index() -> None:
     assert own.index == 5
 
 
-def test_a_follower_acknowledges_an_entry_that_came_back_only_after_its_own_write() -> None:
+def test_follower_acknowledges_a_reappended_entry_only_after_its_own_write() -> None:
     """The ABA race through the whole core: n1's 5@2 is overwritten by n2's 5@3, then sent again in term 4."""
     table = ManualCluster(logs={"n3": [1]})
     one = Entry(2, 2, COMMAND, b"old")
@@ -154,7 +154,7 @@ def test_the_leader_sends_before_its_own_write_is_durable_and_does_not_count_it(
     assert table["n1"].commit_index == 3
 
 
-def test_followers_may_commit_before_the_leaders_own_disk() -> None:
+def test_entry_may_commit_before_the_leaders_own_write_is_durable() -> None:
     table = ManualCluster()
     table.elect("n1")
     table.propose("n1", b"a")
@@ -164,7 +164,7 @@ def test_followers_may_commit_before_the_leaders_own_disk() -> None:
     assert (table["n1"].commit_index, table["n1"].durable_index) == (3, 2)
 
 
-def test_an_acknowledgement_is_sent_at_once_when_everything_it_promises_is_durable() -> None:
+def test_acknowledgement_of_durable_entries_is_sent_at_once() -> None:
     table = ManualCluster()
     table.elect("n1")
     table.propose("n1", b"a")
@@ -203,7 +203,7 @@ def test_leader_with_hung_write_steps_down_and_does_not_campaign() -> None:
     assert table["n1"].role == "pre-candidate"
 
 
-def test_a_sole_voter_stays_though_its_write_hangs_also_with_learners() -> None:
+def test_sole_voter_keeps_leading_with_a_hung_write_even_with_learners() -> None:
     """No other replica could become the leader."""
     alone = Configuration("c" * 32, 1, {"n1": store_of("n1")}, {"n2": store_of("n2")}, observers=("n2",))
     table = ManualCluster(("n1", "n2"))

@@ -69,7 +69,7 @@ def written(log: list[Entry], new: Sequence[Entry]) -> list[Entry]:
 
 
 @given(st.lists(st.tuples(st.integers(0, 5), st.integers(0, 5), st.booleans()), min_size=1, max_size=8))
-def test_a_merged_write_has_the_effect_of_all(shape: list[tuple[int, int, bool]]) -> None:
+def test_merged_write_equals_its_parts_in_sequence(shape: list[tuple[int, int, bool]]) -> None:
     before = list(entries(1, 5))
     log, hard_state, persists = before, HardState(1, None), []
     for number, (back, count, votes) in enumerate(shape, 1):
@@ -334,7 +334,7 @@ def test_after_a_pause_without_messages_the_timeout_fires() -> None:
     assert turns.core.role is not Role.FOLLOWER
 
 
-def test_a_full_inbox_drops_and_counts() -> None:
+def test_full_inbox_drops_and_counts_messages() -> None:
     clock, wire = Clock(), Wire()
     turns = formed_turns(clock, wire)
     for _ in range(INBOX_MAX + 5):
@@ -354,7 +354,7 @@ def test_an_oversized_proposal_is_refused_before_it_is_queued() -> None:
 
 
 @pytest.mark.parametrize("is_contended", [False, True])
-def test_replay_is_reported_and_rests_only_if_it_waits_for_a_cpu(is_contended: bool) -> None:
+def test_replay_is_reported_and_throttled_only_under_cpu_contention(is_contended: bool) -> None:
     clock, wire, count = Clock(), Wire(), 2 * CATCH_UP_ENTRIES
     node = formed_turns(clock, wire, 100_000, lambda: clock.now // 2 if is_contended else 0)
     node.queue_message("n2", "b" * 32, Append(1, 1, 1, count + 1, 1, entries(2, count)))
@@ -373,7 +373,7 @@ def test_replay_is_reported_and_rests_only_if_it_waits_for_a_cpu(is_contended: b
     assert not node.core.catching_up
 
 
-def test_resting_follower_catches_up_with_a_load_that_it_can_apply() -> None:
+def test_throttled_follower_catches_up_with_a_sustainable_load() -> None:
     """Entries arrive at half the rate at which they are applied. Resting after every turn would allow only 40%."""
     clock, wire, cost_ns, backlog = Clock(), Wire(), 100_000, 2 * CATCH_UP_ENTRIES
     node, began_ns = formed_turns(clock, wire, cost_ns, lambda: clock.now // 2), clock.now

@@ -76,7 +76,9 @@ operation = st.tuples(
 
 @settings(max_examples=examples(60), deadline=None)
 @given(st.lists(operation, max_size=40), st.integers(0, 1 << 30), st.booleans())
-def test_every_restart_finds_what_was_appended(operations: list[tuple[str, int, int]], seed: int, torn: bool) -> None:
+def test_every_restart_recovers_the_appended_entries(
+    operations: list[tuple[str, int, int]], seed: int, torn: bool
+) -> None:
     disk = FaultyDisk(Random(seed), torn=torn)
     store, model = opened(disk), Model()
     for kind, count, size in operations:
@@ -334,7 +336,7 @@ def test_a_batch_larger_than_a_frame_becomes_several() -> None:
     assert content(opened(disk.reopen())) == (HardState(1, None), many)
 
 
-def test_a_full_disk_still_takes_terms_and_votes() -> None:
+def test_full_disk_still_persists_terms_and_votes() -> None:
     disk = FaultyDisk(Random(1), capacity_bytes=SEGMENT_BYTES + 1000)
     store = opened(disk)
     store.prepare_spare()

@@ -148,7 +148,7 @@ def test_allocation_awaiting_rollout_is_evicted_by_its_own_revision(before: Any,
     assert world.state_of(old) == ("running" if leaves_s is None else "stopping")
 
 
-def test_a_rollback_does_not_make_a_taint_older_than_it_is() -> None:
+def test_rollback_does_not_backdate_a_taint() -> None:
     canary = resolve_object({"name": "web", "command": ["/bin/sleep", "9"], "strategy": {"canary": 1}}).update
     world = running(stays(30), replicas=2)
     world.submit(job(tolerations=(stays(UNSET),), replicas=2, update=canary))

@@ -264,7 +264,7 @@ def test_selectors_for_the_job_select_its_overlapping_runs() -> None:
     assert run.group.labels[JOB_LABEL] == JobEntry(run.id, run.spec.rules.labels).all_labels()[JOB_LABEL] == "web"
 
 
-def test_suspended_job_keeps_its_runs_and_makes_up_for_one_when_resumed() -> None:
+def test_suspended_job_keeps_its_runs_and_starts_one_missed_run_when_resumed() -> None:
     world = overlapping(2)
     world.submit(job(kind="batch", cron=CronSchedule("* * * * *", "UTC", "Allow", suspend=True)))
     assert world.minute() == world.minute() == world.leader_looks() == []
@@ -341,7 +341,7 @@ def test_job_still_waits_for_its_run_after_a_snapshot() -> None:
     assert make_plan(copy, world.now_ms).placements == ()
 
 
-def test_another_schedule_counts_from_when_it_was_submitted() -> None:
+def test_changed_schedule_counts_from_its_submission() -> None:
     world = Clocked("a1")
     world.now_ms = at("2026-03-01T01:00")
     world.submit(job(kind="batch", cron=CronSchedule("0 9 * * *")))

@@ -280,7 +280,7 @@ def test_only_batch_jobs_among_equals_are_delayed_and_by_their_size(nodes, chang
     assert holder_after(world, 1_000, 600_000) == "large"
 
 
-def test_hopeless_jobs_of_another_namespace_and_hopeless_nodes_do_not_hide_the_rest():
+def test_infeasible_jobs_of_another_namespace_and_infeasible_nodes_block_no_reservation():
     world = SchedulerWorld(*(f"a{number}" for number in range(3 * NODES_MAX)), cpu=1000)
     world.submit(job("fixed", replicas=3 * NODES_MAX, cpu_millicores=501))
     world.schedule()
@@ -327,7 +327,7 @@ def test_no_reservation_behind_services_or_over_quota():
     assert reserved(world) == ["a1"]
 
 
-def test_many_hopeless_jobs_do_not_hide_one_that_can_be_helped():
+def test_many_infeasible_jobs_do_not_block_a_feasible_reservation():
     world = SchedulerWorld("a1", cpu=1000)
     world.submit(job("fixed", cpu_millicores=100))
     small(world, replicas=3)
@@ -489,7 +489,7 @@ def test_gang_reserves_nodes_that_its_rules_allow_together(rules, zones, nodes):
     assert live(world, "large") == len(nodes)
 
 
-def test_hopeless_allocation_of_a_system_job_does_not_starve_the_others():
+def test_infeasible_allocation_of_a_system_job_does_not_starve_the_others():
     world = SchedulerWorld("a1", "a2", cpu=1000)
     world.submit(job("fixed", node_selector=on("a1")))
     small(world, node_selector=on("a2"))

@@ -54,7 +54,7 @@ def test_owner_is_dead_after_exactly_one_second_unseen() -> None:
     assert liveness.live(["n2"], 11.5) == ("n1", "n2")
 
 
-def test_the_first_owners_wait_for_replicas_that_still_start() -> None:
+def test_first_assignment_waits_for_starting_replicas() -> None:
     async def main() -> None:
         bench = Bench()
         task = asyncio.create_task(bench.keeper.run())

@@ -210,7 +210,7 @@ def test_failing_plugin_does_not_stop_placement(answer: Callable[..., Any], comp
     assert complaint in told[0]
 
 
-def test_a_replica_without_the_plugin_applies_the_same_and_places_by_the_default() -> None:
+def test_replica_without_the_plugin_applies_identically_and_plans_with_the_default_profile() -> None:
     world, other = world_with(Cool()), FSM()
     for index, data in enumerate(world.log, 1):
         other.apply(index, 1, data)
@@ -231,7 +231,7 @@ class Log:
     info = error = warning
 
 
-def test_installed_packages_bring_profiles(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_installed_packages_provide_profiles(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The packages are laid out as an installer would. Unusable profiles are skipped and reported."""
     (tmp_path / "cool_racks.py").write_text("def score(nodes, free, work):\n    return free['cpu'] * 0 + 7\n")
     about = tmp_path / "cool_racks-1.0.dist-info"

@@ -28,7 +28,7 @@ def test_unknown_job_has_no_explanation() -> None:
     assert why_not_placed(SchedulerWorld("a1").state, "default/web", 0) == ""
 
 
-def test_a_waiting_allocation_names_the_filter_the_numbers_and_the_nearest_change() -> None:
+def test_pending_allocation_is_explained_with_its_filter_amounts_and_suggested_change() -> None:
     world = SchedulerWorld("a1", "a2")
     world.register("a3", cpu=500)
     world.submit(job("base", replicas=2, cpu_millicores=3000))
@@ -82,7 +82,7 @@ def test_relabelling_a_node_name_is_never_suggested() -> None:
     }
 
 
-def test_a_shortage_of_several_things_lists_every_change() -> None:
+def test_shortage_of_several_resources_lists_every_change() -> None:
     world = SchedulerWorld()
     world.register("small", cpu=50, memory=MIB, pids=1)
     world.submit(job())
@@ -116,7 +116,7 @@ def test_a_taken_port_names_its_holder() -> None:
     assert found.nearest.change == "free port 81 on a1 (held by default/first.0)"
 
 
-def test_a_placed_job_shows_the_scores_as_if_decided_now_without_itself() -> None:
+def test_placed_job_is_scored_on_the_current_state_without_its_own_allocation() -> None:
     world = SchedulerWorld("a1", "a2")
     world.submit(job(ports=(80,)))
     world.schedule()

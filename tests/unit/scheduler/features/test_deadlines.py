@@ -175,7 +175,7 @@ def test_deadlines_do_not_starve_a_large_job_of_a_namespace_with_a_smaller_share
     assert placed(busy) == []
 
 
-def test_one_namespace_cannot_take_all_places_for_deadlines(busy: SchedulerWorld, monkeypatch: pytest.MonkeyPatch):
+def test_one_namespace_cannot_take_all_deadline_slots(busy: SchedulerWorld, monkeypatch: pytest.MonkeyPatch):
     shrink(monkeypatch, "deadline-jobs", cluster=6, share=3)
     shrink(monkeypatch, "deadline-replicas", cluster=20, share=10)
     assert [busy.submit(batch(f"j{n}", 1, 600)).code for n in range(4)] == ["", "", "", "over-limit"]

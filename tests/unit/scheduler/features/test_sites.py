@@ -145,7 +145,7 @@ def test_site_data_is_bounded_and_measurements_from_the_future_are_dropped(world
     assert (codes[-2], codes[-1]) == ("", "too-many-sites")
 
 
-def test_node_facts_change_together_and_go_with_the_node(world: SchedulerWorld):
+def test_node_facts_change_atomically_and_are_removed_with_the_node(world: SchedulerWorld):
     facts = world.state.store.feature(SiteTable).facts
     assert world.apply(commands.SetNodeFacts(("cost", "typo"), NodeFacts("x"), False)).code == "no-such-node"
     assert facts("cost").site == "cost"

@@ -324,7 +324,7 @@ BAD: list[Case] = [
 
 
 @pytest.mark.parametrize(("value", "field", "hint"), BAD, ids=[f"{n}-{case[1]}"[:40] for n, case in enumerate(BAD)])
-def test_a_bad_job_names_its_field_and_says_what_to_do(value: dict[str, Any], field: str, hint: str) -> None:
+def test_invalid_job_error_has_a_field_and_a_hint(value: dict[str, Any], field: str, hint: str) -> None:
     with pytest.raises(JobFileError) as caught:
         resolve_object(value)
     error = caught.value
@@ -538,14 +538,14 @@ names = ["name", "namespace", "kind", "replicas", "command", "env", "resources",
 
 @settings(max_examples=examples(150), deadline=None)
 @given(st.dictionaries(st.sampled_from(names) | st.text(max_size=5), json_values, max_size=5))
-def test_any_object_is_a_job_or_a_job_file_error(value: dict[str, Any]) -> None:
+def test_any_object_parses_or_raises_job_file_error(value: dict[str, Any]) -> None:
     with contextlib.suppress(JobFileError):
         assert resolve_object({"name": "web", "command": ["x"]} | value).replicas >= 0
 
 
 @settings(max_examples=examples(100), deadline=None)
 @given(st.text(max_size=60), st.sampled_from(["yaml", "json", "toml"]))
-def test_any_text_is_a_job_or_a_job_file_error(text: str, format: str) -> None:
+def test_any_text_parses_or_raises_job_file_error(text: str, format: str) -> None:
     with contextlib.suppress(JobFileError):
         assert load_job(text, format=format).workload.task.command
 

@@ -135,7 +135,7 @@ def test_restarts_default_by_kind(fields: dict[str, object], policy: str, limit:
     assert (job.restart_policy, job.backoff_limit) == (policy, limit)
 
 
-def test_the_environment_is_ordered_so_that_equal_jobs_are_equal_bytes() -> None:
+def test_environment_is_sorted_so_that_equal_jobs_encode_identically() -> None:
     assert list(resolved(env={"B": "1", "A": "2"}).workload.task.env) == ["A", "B"]
 
 

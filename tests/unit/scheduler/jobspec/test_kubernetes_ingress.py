@@ -62,7 +62,7 @@ def test_default_backend_does_not_compete_with_a_rule_for_every_request() -> Non
         (ingress(), "spec.rules"),
     ],
 )
-def test_what_a_route_cannot_do_is_refused_by_name(document: dict[str, Any], named: str) -> None:
+def test_unsupported_ingress_feature_is_refused_by_name(document: dict[str, Any], named: str) -> None:
     with pytest.raises(JobFileError, match="Ingress/shop") as caught:
         convert([document])
     assert named in caught.value.message

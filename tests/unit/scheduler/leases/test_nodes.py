@@ -306,7 +306,7 @@ async def test_another_incarnations_renewals_are_not_confirmed() -> None:
         assert (await bench.renew(node="a9")).code == "no-such-node"
 
 
-async def test_a_storm_pauses_and_alerts_and_ends() -> None:
+async def test_mass_node_loss_pauses_detection_and_alerts_until_it_ends() -> None:
     nodes = [f"a{number}" for number in range(1, 6)]
     bench = Bench(*nodes)
     async with bench.leading():

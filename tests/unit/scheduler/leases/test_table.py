@@ -180,7 +180,7 @@ def test_round_for_the_previous_incarnation_does_not_confirm_the_next() -> None:
     assert made.confirm("a1", "inc") is None
 
 
-def test_the_former_incarnations_lease_runs_out_before_its_node_is_settled() -> None:
+def test_node_is_settled_only_after_the_previous_incarnations_lease_expires() -> None:
     made = table()
     made.receive("a1", "inc", 1, 5 * S)
     made.registered(LeaseHolder("a1", "next", 9), 6 * S)
@@ -219,7 +219,7 @@ def test_nodes_that_fall_silent_one_after_another_are_counted_together() -> None
     assert made.check_expiry(11 * S, no_grace).paused, "the first of five is due, the others are silent too"
 
 
-def test_a_storms_pause_ends_a_minute_after_the_last_node_fell_due() -> None:
+def test_mass_loss_pause_ends_a_minute_after_the_last_lease_expiry() -> None:
     made = table(nodes=5)
     due = made.lost_at_ns("a1", 0)
     assert made.check_expiry(due, no_grace).paused
@@ -228,7 +228,7 @@ def test_a_storms_pause_ends_a_minute_after_the_last_node_fell_due() -> None:
 
 
 @pytest.mark.parametrize("retried", [False, True])
-def test_those_declared_within_the_minute_count_towards_a_storm(retried: bool) -> None:
+def test_nodes_lost_in_the_last_minute_count_towards_a_mass_loss(retried: bool) -> None:
     made = table(nodes=10)
     for number in range(3, 10):
         made.receive(f"a{number + 1}", "inc", 1, 12 * S)
@@ -268,7 +268,7 @@ def test_one_check_examines_a_limited_number_of_expired_leases() -> None:
 
 
 @pytest.mark.parametrize(("nodes", "healed_s"), [(2, 14), (4, 30)])
-def test_nodes_get_time_to_follow_the_first_that_returns_from_an_outage(nodes: int, healed_s: int) -> None:
+def test_nodes_get_time_to_reconnect_after_the_first_returns_from_an_outage(nodes: int, healed_s: int) -> None:
     made = table(nodes)
     assert lost(made, healed_s * S) == []
     for second in range(healed_s, healed_s + 15):

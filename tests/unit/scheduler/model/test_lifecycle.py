@@ -87,7 +87,7 @@ def test_only_a_known_exit_code_of_zero_is_success(end: Exit, happening: Attempt
         ("Never", S.LOST, 0, 6, False),
     ],
 )
-def test_the_restart_policy_decides_whether_it_starts_again(
+def test_restart_policy_decides_whether_an_allocation_restarts(
     policy: str, ended: AllocationState, failures: int, limit: int, again: bool
 ) -> None:
     assert should_restart(RestartPolicy(policy), ended, failures, limit) is again

@@ -98,7 +98,7 @@ def test_formatted_memory_reads_back_as_itself(amount: int) -> None:
 
 @settings(deadline=None)
 @given(st.text(max_size=40))
-def test_any_text_is_an_amount_or_a_unit_error(text: str) -> None:
+def test_any_text_parses_or_raises_unit_error(text: str) -> None:
     for parse in (parse_cpu_millicores, parse_memory_bytes):
         with contextlib.suppress(UnitError):
             assert parse(text) > 0

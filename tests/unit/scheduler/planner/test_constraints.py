@@ -140,7 +140,7 @@ def test_suggested_change_is_possible_and_helps(rules: dict[str, Any], change: s
     assert as_json(explained(world).nearest) == {"node": "a1", "change": change}
 
 
-def test_a_preferred_node_wins_over_an_emptier_one_but_not_over_none() -> None:
+def test_preferred_node_beats_an_emptier_one_but_is_not_required() -> None:
     world = zones(**FOUR)
     world.submit(job("filler", node_selector=(("skerry/node", "c1"),), cpu_millicores=2000))
     world.schedule()
@@ -186,7 +186,7 @@ def test_spread_waits_for_min_domains() -> None:
     assert sorted(homes(world)) == ["a1", "a1", "b1", "c1"] or len(homes(world)) == 4
 
 
-def test_a_soft_spread_gives_way_where_a_hard_one_would_wait() -> None:
+def test_soft_spread_places_where_a_hard_spread_would_block() -> None:
     world = zones(a1="a", a2="a", a3="a", b1="b")
     world.submit(spec(replicas=8, topologySpreadConstraints=[evenly(whenUnsatisfiable="ScheduleAnyway")]))
     world.schedule()
@@ -275,14 +275,14 @@ def test_namespaces_cannot_be_selected_by_a_label_that_none_can_have() -> None:
         spec(affinity={"podAntiAffinity": {REQUIRED: [term]}})
 
 
-def test_a_placed_job_is_explained_without_itself() -> None:
+def test_explanation_of_a_placed_job_excludes_its_own_allocation() -> None:
     world = zones(a1="a", b1="b")
     world.submit(spec(labels={"app": "web"}, affinity=neighbours("podAntiAffinity", "web")))
     world.schedule()
     assert set(filters(world).values()) == {None}
 
 
-def test_rules_of_others_do_not_make_a_job_impossible() -> None:
+def test_rules_of_other_jobs_do_not_make_a_job_infeasible() -> None:
     world = zones(a1="a")
     everything = {"topologyKey": "zone", "labelSelector": {}, "namespaceSelector": {}}
     world.submit(spec("hermit", affinity={"podAntiAffinity": {REQUIRED: [everything]}}))
@@ -314,7 +314,7 @@ def frozen(state: FSM) -> list[bytes]:
     return list(state.freeze().chunks())
 
 
-def test_rules_outlive_a_snapshot() -> None:
+def test_placement_rules_survive_a_snapshot() -> None:
     world = zones(**FOUR)
     world.submit(spec(replicas=4, labels={"app": "web"}, affinity=neighbours("podAntiAffinity", "web")))
     world.schedule()
@@ -337,7 +337,7 @@ def test_job_that_drops_its_rules_is_no_longer_indexed() -> None:
     assert not workloads.topologies("repels", "default", {"app": "web"})
 
 
-def test_one_plan_is_checked_against_what_it_has_placed_itself() -> None:
+def test_placement_is_checked_against_earlier_ones_in_the_same_plan() -> None:
     """This includes domains that were counted before the plan had placed either job there."""
     world = zones(**FOUR)
     web = {"labels": {"app": "web"}, "affinity": neighbours("podAntiAffinity", "web")}

@@ -198,7 +198,7 @@ def test_drain_respects_the_budget_and_continues_as_replacements_run() -> None:
     assert world.state.node("a1").allocations == []
 
 
-def test_a_drain_waits_for_a_budget_that_allows_nothing_until_that_changes() -> None:
+def test_drain_waits_until_the_budget_allows_a_disruption() -> None:
     world = guarded("a1", "a2", replicas=1, needed=1)
     node = world.formatted("default/low.0").node
     world.cordon(node, "draining")

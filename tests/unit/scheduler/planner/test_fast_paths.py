@@ -66,7 +66,7 @@ def check_plain_jobs(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_plain_jobs_keep_both_paths_beside_each_kind_of_the_benchmark(kind: str) -> None:
+def test_plain_jobs_keep_both_fast_paths_beside_each_benchmark_job_kind(kind: str) -> None:
     cluster = Cluster()
     cluster.start(*(resolved(f"other-{number}", fields) for number, fields in enumerate(KINDS[kind])))
     cluster.now_ms += 15_000
@@ -107,7 +107,7 @@ def test_plain_jobs_keep_both_paths_beside_gpus_a_volume_a_stopped_rule_and_unde
     check_plain_jobs(cluster)
 
 
-def test_every_job_of_the_mix_takes_both_paths() -> None:
+def test_every_job_of_the_mix_takes_both_fast_paths() -> None:
     cluster, mix = Cluster(nodes=70), Mix(nodes=10)
     for number in range(20):
         assert cluster.takes_fast_paths(resolved(f"a{number}", mix.draw()), resolved(f"b{number}", mix.draw()))

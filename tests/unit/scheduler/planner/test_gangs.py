@@ -126,7 +126,7 @@ def test_apply_rejects_a_partial_gang_without_side_effects() -> None:
     assert world.plan(*two, world.at("default/gang.2", "a2")).refused == ()
 
 
-def test_a_gang_stays_whole_whatever_else_is_in_its_plan() -> None:
+def test_gang_is_applied_atomically_in_a_mixed_plan() -> None:
     world = SchedulerWorld("a1", "a2", cpu=1000)
     for name, gang in (("gang", True), ("other", False)):
         world.submit(job(name, replicas=2, cpu_millicores=600, gang=gang))

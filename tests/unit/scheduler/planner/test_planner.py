@@ -44,7 +44,7 @@ def test_the_emptier_node_is_preferred() -> None:
     assert nodes_of(world, "light") != nodes_of(world, "heavy")
 
 
-def test_different_jobs_do_not_all_prefer_the_same_of_equal_nodes() -> None:
+def test_different_jobs_break_ties_between_nodes_differently() -> None:
     first = set()
     for number in range(20):
         world = SchedulerWorld("a1", "a2", "a3")
@@ -125,7 +125,7 @@ def test_in_flight_placements_that_no_longer_apply_are_ignored() -> None:
     assert len(make_plan(world.state, world.now_ms, in_flight=first.placements).placements) == 1
 
 
-def test_skipped_attempts_are_left_out_but_not_later_attempts_of_them() -> None:
+def test_skipping_an_attempt_does_not_skip_its_successors() -> None:
     world = SchedulerWorld("a1")
     world.submit(job(replicas=2))
     skip = frozenset({("default/web.0", 1)})

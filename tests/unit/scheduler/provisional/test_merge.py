@@ -341,7 +341,7 @@ def test_features_that_need_a_quorum_are_refused_with_the_reason(fields: dict[st
         resolve_object(strong | {"consistency": "available"})
 
 
-def test_automatic_rollback_does_not_launder_the_edit_of_a_revoked_token() -> None:
+def test_automatic_rollback_does_not_legitimise_the_edit_of_a_revoked_token() -> None:
     world = SchedulerWorld("a1")
     token = ApiToken(digest="d" * 64, name="ci", scope="submit")
     world.apply(CreateApiToken(token, world.now_ms))

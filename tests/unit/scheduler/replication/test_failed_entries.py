@@ -51,7 +51,9 @@ def crash_and_recover(world: SchedulerWorld, command: commands.Command) -> Faile
 
 
 @pytest.mark.parametrize("is_stopping", [False, True])
-def test_report_in_a_batch(world: SchedulerWorld, monkeypatch: pytest.MonkeyPatch, is_stopping: bool) -> None:
+def test_crashing_report_in_a_batch_succeeds_after_quarantine(
+    world: SchedulerWorld, monkeypatch: pytest.MonkeyPatch, is_stopping: bool
+) -> None:
     world.apply(plan_all(world))
     parts = []
     for name, node in NODES.items():
@@ -74,7 +76,9 @@ def test_report_in_a_batch(world: SchedulerWorld, monkeypatch: pytest.MonkeyPatc
     assert (world.state.job_state("default/bad"), world.state.desired_for("a2")) == ("stopped", ((), ()))
 
 
-def test_placement_in_a_plan(world: SchedulerWorld, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_crashing_placement_in_a_plan_succeeds_after_quarantine(
+    world: SchedulerWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
     plant(monkeypatch, "place_many", lambda store, record, *_: record.name == "bad")
     plan = plan_all(world)
     assert "(Plan, job default/bad, node a2)" in crash_and_recover(world, plan).message

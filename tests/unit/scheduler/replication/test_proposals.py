@@ -88,14 +88,14 @@ async def running() -> AsyncIterator[Callable[[Proposals], None]]:
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def test_a_leader_proposes_by_itself() -> None:
+async def test_leader_proposes_without_forwarding() -> None:
     replica, wire = Replica("n1"), Wire()
     replica.answers = [DONE]
     assert await make("n1", replica, wire).propose(COMMAND, timeout_s=1) == DONE
     assert wire.asked == []
 
 
-async def test_a_follower_forwards_and_hands_back_the_result() -> None:
+async def test_follower_forwards_a_proposal_and_returns_the_result() -> None:
     wire, leading, following = Wire(), Replica("n1"), Replica("n1")
     leading.answers = [DONE]
     make("n1", leading, wire)
@@ -138,7 +138,7 @@ async def test_without_a_leader_requests_fail_before_the_write_timeout(monkeypat
             await make("n1", Replica(None), Wire()).propose(COMMAND, timeout_s=60)
 
 
-async def test_an_attempt_lost_with_its_leader_is_repeated_at_the_next_one() -> None:
+async def test_proposal_lost_with_its_leader_is_retried_on_the_next_leader() -> None:
     wire, following, next_leader = Wire(), Replica("n1"), Replica("n3")
     next_leader.answers = [DONE]
     make("n3", next_leader, wire)
@@ -156,7 +156,7 @@ async def test_an_attempt_lost_with_its_leader_is_repeated_at_the_next_one() -> 
     assert [to for to, _ in wire.asked] == ["n1", "n3"]
 
 
-async def test_an_attempt_without_an_answer_ends_as_unknown() -> None:
+async def test_proposal_without_a_response_has_an_unknown_outcome() -> None:
     replica, wire = Replica("n1"), Wire()
     with pytest.raises(OutcomeUnknown) as caught:
         await make("n2", replica, wire).propose(COMMAND, timeout_s=0.1)
@@ -190,7 +190,7 @@ async def test_overwrite_is_repeated_only_if_it_certainly_had_no_effect() -> Non
     assert len(replica.proposed) == 2
 
 
-async def test_a_request_that_never_left_is_not_done() -> None:
+async def test_unsent_request_is_reported_as_not_done() -> None:
     replica, wire = Replica("n1"), Wire()
 
     async def refuse(sender: str, body: bytes) -> bytes:
@@ -222,7 +222,7 @@ async def test_leader_error_after_an_unknown_attempt_stays_unknown() -> None:
 
 
 @pytest.mark.parametrize("code", ["overloaded", "log-full"])
-async def test_a_refusal_of_the_leader_crosses_the_link_with_its_code(code: str) -> None:
+async def test_forwarded_rejection_keeps_its_error_code(code: str) -> None:
     wire, leading = Wire(), Replica("n1")
     error = Overloaded("too much", hint="wait")
     error.code = code  # type: ignore[misc]
@@ -233,7 +233,7 @@ async def test_a_refusal_of_the_leader_crosses_the_link_with_its_code(code: str)
     assert (caught.value.code, caught.value.outcome, caught.value.hint) == (code, "not-done", "wait")
 
 
-async def test_a_stale_belief_about_the_leader_is_corrected() -> None:
+async def test_proposal_sent_to_a_stale_leader_is_retried_on_the_new_one() -> None:
     wire, following, other, leading = Wire(), Replica("n1"), Replica("n3"), Replica("n3")
     other.answers = [NotLeader("not me", leader="n3")]
     leading.answers = [DONE]
@@ -279,7 +279,7 @@ async def test_concurrent_barriers_share_one_round(running: Callable[[Proposals]
     assert replica.reads == 1
 
 
-async def test_a_barrier_asked_during_a_round_waits_for_the_next(running: Callable[[Proposals], None]) -> None:
+async def test_barrier_requested_during_a_round_waits_for_the_next_round(running: Callable[[Proposals], None]) -> None:
     replica, wire = Replica("n1"), Wire()
     begun, finish = asyncio.Event(), asyncio.Event()
 

@@ -53,7 +53,7 @@ def test_older_leader_rejects_a_command_from_a_newer_follower() -> None:
         VersionGate("n1", lambda: {"n2": VERSION + 1}).admit(bytes([0x93, VERSION + 1]) + CORDON[2:])
 
 
-def test_new_rules_hold_for_all_replicas_from_the_same_entry_on() -> None:
+def test_new_rules_take_effect_at_the_same_entry_on_all_replicas() -> None:
     new = VERSION
     assert agreement(new, n2=new, n3=new - 1).admit(CORDON)[1] == new - 1
     assert agreement(new, n2=new, n3=new).admit(CORDON) == NEWER
@@ -67,7 +67,7 @@ def test_disconnected_member_may_be_old() -> None:
 
 
 @pytest.mark.parametrize("later", [None, VERSION - 1])
-def test_rules_do_not_fall_while_the_first_new_entry_is_queued(later: int | None) -> None:
+def test_rules_version_does_not_decrease_while_the_first_new_entry_is_queued(later: int | None) -> None:
     others: dict[str, int | None] = {"n2": VERSION}
     gate = VersionGate("n1", lambda: others, rules=VERSION)
     assert gate.admit(CORDON) == NEWER

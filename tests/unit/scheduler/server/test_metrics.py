@@ -31,7 +31,7 @@ class Counted(SchedulerWorld):
         return {"".join(sample.labels.values()): sample.value for sample in samples}
 
 
-def test_a_conflict_ends_on_a_spare_or_is_refused_with_its_code() -> None:
+def test_conflict_is_counted_as_a_fallback_placement_or_a_rejection() -> None:
     world = Counted("a1", "a2")
     world.submit(job(replicas=3, ports=(80,)))
     world.propose(*(world.at(f"default/web.{ordinal}", "a1", spares=(("a2", 1),)) for ordinal in range(3)))

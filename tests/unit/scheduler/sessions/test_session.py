@@ -333,7 +333,7 @@ def test_large_cluster_commits_reports_less_often() -> None:
     assert entries == [(0.0, ["a1"]), (INTERVAL_S_MAX, ["a1", "a2"])]
 
 
-def test_twice_the_owners_commit_reports_half_as_often() -> None:
+def test_doubling_the_shard_owners_halves_each_ones_report_commit_rate() -> None:
     entries, _ = commit_reports([(0.0, "a1", 1), (0.01, "a2", 1)], nodes=10_000, owners=6)
     assert entries == [(0.0, ["a1"]), (2 * INTERVAL_S_MAX, ["a2"])]
 

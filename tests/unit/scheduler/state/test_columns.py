@@ -73,7 +73,7 @@ def test_a_freed_row_is_reused_and_reads_zero() -> None:
     assert table.rows == 3
 
 
-def test_an_allocation_in_back_off_is_ready_only_from_its_time_on() -> None:
+def test_allocation_is_ready_only_when_its_backoff_ends() -> None:
     waiting = PendingAllocations()
     waiting.add(3, 0)
     waiting.add(1, 500)

@@ -167,7 +167,7 @@ def test_every_replicated_field_affects_the_digest(what: str) -> None:
     assert state.digest() != honest, what
 
 
-def test_a_difference_in_one_report_is_a_difference_in_the_digest() -> None:
+def test_different_report_changes_the_digest() -> None:
     one, other = busy(), busy()
     one.ends("default/web.0", OOM)
     other.ends("default/web.0", BAD)

@@ -180,7 +180,7 @@ def test_deferral_holds_capacity_and_survives_an_update_a_snapshot_and_another_l
 
 
 @pytest.mark.parametrize("priority", [0, 10])
-def test_only_a_more_important_job_hastens_a_deferred_stop(priority: int) -> None:
+def test_only_a_higher_priority_job_triggers_a_deferred_stop_early(priority: int) -> None:
     cluster = Healed()
     cluster.update(name="big", replicas=1, priority=priority, resources={"requests": {"cpu": "4"}})
     assert not cluster.plan(cluster.at("default/big.0", "a1", victims=(("default/web.0", cluster.epoch),))).refused

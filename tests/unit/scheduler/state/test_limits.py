@@ -200,7 +200,7 @@ def test_scaled_down_job_does_not_keep_memory_for_its_largest_size() -> None:
     assert not len(world.state.store.jobs.by_id["default/web"].newest)
 
 
-def test_namespace_gets_only_its_share_of_an_address_s_host_ports() -> None:
+def test_namespace_gets_only_its_share_of_host_ports_per_address() -> None:
     world = SchedulerWorld("a1", "a2")
     set_shares(world, {"host-ports": 2})
     world.submit(job(replicas=3, **PORT))
@@ -230,7 +230,7 @@ def test_allocation_beyond_the_share_of_volumes_stays_pending() -> None:
     assert "its share of 1 volumes" in why_not_placed(world.state, "default/db", world.now_ms, ())
 
 
-def test_what_operators_and_nodes_store_is_limited_in_bytes() -> None:
+def test_operator_and_node_data_is_limited_in_bytes() -> None:
     world = SchedulerWorld("a1")
     assert world.apply(commands.RevokeIdentity("node", "n" * 100_000, 1)).code == "over-limit"
     assert not len(world.state.store.identities.enrolments)

@@ -59,7 +59,7 @@ def test_job_is_listed_only_while_something_refers_to_it() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_catalog_that_follows_changes_equals_a_new_one(seed: int) -> None:
+def test_incrementally_updated_catalog_equals_a_rebuilt_one(seed: int) -> None:
     rng, world = Random(seed), started(*((name, {}) for name in "abc"))
     feed = CatalogFeed(world.state, name_all_jobs=False)
     others = SERVICE, commands.RemoveService("default", "all"), policy(namespace="default"), policy(), policy()

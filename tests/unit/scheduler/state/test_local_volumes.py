@@ -35,7 +35,7 @@ def bound_to_a2() -> TracedWorld:
 
 
 @pytest.mark.parametrize("long_queue_jobs", [0, 512])
-def test_planner_rests_while_one_allocation_cannot_fit_and_another_backs_off(long_queue_jobs, monkeypatch) -> None:
+def test_planner_is_idle_while_one_allocation_cannot_fit_and_another_backs_off(long_queue_jobs, monkeypatch) -> None:
     monkeypatch.setattr("scheduler.planner.blocked.LONG_QUEUE_JOBS", long_queue_jobs)
     world = TracedWorld("a1", "a2", "a3")
     world.submit(volume_job("db", per_allocation=True, replicas=2, ports=[{"hostPort": 80}]))

@@ -70,7 +70,7 @@ def test_a_refusal_names_the_same_quota_after_a_snapshot():
 
 
 @pytest.mark.parametrize("gang", [False, True])
-def test_the_change_that_is_explained_is_the_smallest_that_helps(gang):
+def test_explanation_suggests_the_smallest_sufficient_change(gang):
     world = SchedulerWorld("a1")
     world.submit(team("first"))
     world.submit(team("next", replicas=3, kind="batch", gang=gang))

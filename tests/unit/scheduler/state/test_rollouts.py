@@ -168,7 +168,7 @@ def test_rollback_reruns_a_finished_batch() -> None:
     assert [placed[:2] for placed in cluster.schedule().placed] == [(f"{WEB}.0", 2)]
 
 
-def test_canaries_wait_to_be_promoted_and_crashes_do_not_widen_them_while_they_run() -> None:
+def test_canaries_wait_for_promotion_and_crashes_do_not_add_canaries() -> None:
     cluster = deployed(canary=1)
     cluster.submit(web("2", canary=1))
     cluster.settle(seconds=30)
@@ -213,7 +213,7 @@ def test_affine_allocations_leave_a_drained_rack_together_or_not_at_all() -> Non
     assert {cluster.formatted(f"{WEB}.{n}").node for n in range(4)} == {"a1", "b1"} - {home}
 
 
-def test_a_leader_whose_clock_is_behind_moves_no_more_at_a_time() -> None:
+def test_drain_respects_max_unavailable_when_the_leaders_clock_is_behind() -> None:
     cluster = deployed(ready_ms=0)
     cluster.cordon("a1", "draining")
     cluster.now_ms -= 3_600_000  # by this leader's clock, all start times are in the future
@@ -286,7 +286,7 @@ def test_scaling_or_changing_strategy_starts_no_rollout() -> None:
     assert len(cluster.versions()) == 3
 
 
-def test_a_job_that_is_stopped_while_it_rolls_needs_no_further_step() -> None:
+def test_job_stopped_during_a_rollout_needs_no_further_step() -> None:
     cluster = deployed()
     cluster.submit(web("2"))
     cluster.stop("web")

@@ -87,7 +87,7 @@ def test_restored_and_original_state_stay_equal_under_later_commands() -> None:
     assert whole(again.state) == whole(world.state)
 
 
-def test_rows_freed_by_a_reboot_are_used_again_in_one_order_everywhere() -> None:
+def test_rows_freed_by_a_reboot_are_reused_in_the_same_order_on_all_replicas() -> None:
     """The node's newer attempt has the lower row. A replica that was restored from a snapshot cannot know that."""
     world = SchedulerWorld("a1")
     for name in ("x", "y"):

@@ -69,7 +69,7 @@ def test_wide_characters_are_aligned(monkeypatch):
 
 
 @pytest.mark.parametrize(("seconds", "text"), [(-5, "0s"), (119, "119s"), (120, "2m"), (7200, "2h"), (260_000, "3d")])
-def test_age(seconds, text):
+def test_age_is_formatted(seconds, text):
     assert output.format_age(10**12, 10**12 + seconds * 1000) == text
 
 

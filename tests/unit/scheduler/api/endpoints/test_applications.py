@@ -312,7 +312,7 @@ def test_continued_removal_spares_a_newer_run(replica: Replica) -> None:
     assert replica.refusal(lambda: replica.remove("shop", expected_index=index)).code == "application-changed"
 
 
-def test_token_cannot_see_or_remove_what_it_could_not_by_itself(replica: Replica) -> None:
+def test_application_grants_a_token_no_extra_read_or_delete_access(replica: Replica) -> None:
     replica.run(config("a"), config("b", "bank"), app="wide")
     assert replica.members("wide", TENANT) == ["config-map a"]
     error = replica.refusal(lambda: replica.remove("wide", TENANT))

@@ -12,7 +12,7 @@ from scheduler.features.autoscaling.measurements import Measurements
     [(0.1, (100, 100), 0.1), (0.1, (400, 400), 0.7), (0.8, (800, 10), 0.8), (float("inf"), (400, 400), 0.4)],
     ids=["idle", "new-load-is-split", "one-copy-has-the-load", "new-leader"],
 )
-def test_only_what_the_extra_copy_may_use_when_idle_is_left_out(
+def test_only_the_idle_usage_of_a_surge_copy_is_excluded_from_demand(
     cores_before: float, millicores: tuple[int, int], expected_cores: float
 ) -> None:
     measurements, ready = Measurements(), [("default/web.0", 1), ("default/web.1", 2)]

@@ -45,7 +45,7 @@ def test_reason_names_the_bound_rather_than_a_window_that_changes_nothing() -> N
     assert "stabilisation window" in recommender(2, down={}).recommend(0, 3, [reading(5)]).reason
 
 
-def test_metric_that_needs_most_decides() -> None:
+def test_metric_with_the_highest_replica_count_wins() -> None:
     found = recommender().recommend(0, 4, [reading(20), reading(60, "cpu")])
     assert (found.replicas, found.reason[:3]) == (6, "cpu")
 

@@ -22,7 +22,7 @@ ENDPOINTS = st.builds(
 
 
 @given(st.lists(ENDPOINTS), PROTOCOLS, st.sampled_from([None, 2, "a"]), st.booleans())
-def test_index_finds_what_the_catalog_finds(endpoints, protocol, target, publish_not_ready):
+def test_index_lookups_match_catalog_lookups(endpoints, protocol, target, publish_not_ready):
     port = ServicePort(port=1, target_port=target, protocol=protocol)
     catalog = Catalog()
     catalog.merge(CatalogUpdate(0, 1, endpoints=tuple(endpoints)))

@@ -85,7 +85,7 @@ async def test_untested_node_is_named_and_nothing_is_ok(third):
 
 
 @pytest.mark.parametrize(("count", "results"), [(1, ["skipped"]), (9, ["ok"]), (10, ["ok", "skipped"])])
-async def test_a_sample_is_called_a_sample(count, results):
+async def test_sampled_check_is_labelled_as_a_sample(count, results):
     findings = await check_paths(Agents(), [node(f"a{number}") for number in range(count)], 4789)
     assert [finding.result for finding in findings] == results
     assert ("sample" in findings[-1].detail) == (count == 10)

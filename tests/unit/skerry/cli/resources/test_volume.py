@@ -18,7 +18,7 @@ READY, MISSING = volume("a1", "ready"), volume("a1", "missing")
 HERE, THERE = volume("a1", "unknown"), volume("a2", "unknown")
 
 
-def test_files_are_never_deleted_on_a_guess() -> None:
+def test_ambiguous_volume_is_never_deleted() -> None:
     for copies, node in (([READY, THERE], ""), ([HERE, THERE], ""), ([READY], "a2")):
         with pytest.raises(UsageError):
             _choose("data", copies, node)

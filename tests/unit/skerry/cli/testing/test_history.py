@@ -69,7 +69,7 @@ def test_json_list_and_edn_set_are_read(check: Check) -> None:
     assert check(WRITE.replace(":write", ":add") + READ % "#{1}", model="set")[0] == 0
 
 
-def test_initial_value(check: Check) -> None:
+def test_initial_option_sets_the_registers_initial_value(check: Check) -> None:
     text = READ % 0 + WRITE + READ % 1
     assert [check(text)[0], check(text, "--initial", 0)[0], check(text, "--initial", "x")[0]] == [1, 0, 2]
 

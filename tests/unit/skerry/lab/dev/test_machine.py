@@ -84,7 +84,7 @@ async def test_restarted_sandboxer_and_supervisor_keep_the_agents_clock(bed):
     assert sandboxer.convert(RecoveredState({}, (adopted,))).attempts[0].started_ns == 1003 * S
 
 
-async def test_faults_end_and_lapse_without_their_supervisor(bed):
+async def test_faults_end_and_expire_without_their_supervisor(bed):
     clock = bed.clock()
     await bed.begin(clock_drift_ppm=100_000, disk_hung=True)
     bed.true_ns += 100 * S
@@ -148,7 +148,7 @@ async def test_sync_waits_for_the_last_heal(bed):
 @pytest.mark.parametrize(
     "effect", ["clock_offset_ms", "clock_drift_ppm", "sync_latency_ms", "disk_hung", "disk_full", "fail_write"]
 )
-async def test_fault_that_no_process_met_is_unproven(bed, effect):
+async def test_fault_that_affected_no_process_is_unproven(bed, effect):
     await bed.begin("earlier", clock_offset_ms=5)
     bed.clock().now_ns()
     fault = await bed.begin(**{effect: 1})

@@ -19,7 +19,7 @@ from skerry.lab.experiments.sweep import Sweep, SweepPoint, check_metrics, defau
         (["leader", "follower"], [1, 2], "", False),
     ],
 )
-def test_x_axis(values, positions, unit, log):
+def test_x_axis_has_positions_unit_and_scale_for_its_values(values, positions, unit, log):
     found, axis = x_axis("x", values)
     assert (found, axis.unit, axis.log) == (positions, unit, log)
 

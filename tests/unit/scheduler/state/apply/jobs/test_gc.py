@@ -29,7 +29,7 @@ def names(world: SchedulerWorld) -> list[str]:
     return [item.job.removeprefix("default/") for item in world.state.jobs()]
 
 
-def test_a_finished_job_is_kept_for_an_hour_and_then_forgotten_with_its_rows() -> None:
+def test_finished_job_and_its_rows_are_collected_after_an_hour() -> None:
     world = SchedulerWorld("a1")
     world.submit(job("done", kind="batch", command=("/bin/first",)))
     finished(world, "done", replicas=3)
@@ -46,7 +46,7 @@ def test_a_finished_job_is_kept_for_an_hour_and_then_forgotten_with_its_rows() -
     assert gc_due(world.state.store, 10**12) is None
 
 
-def test_a_row_is_used_again_under_a_new_generation() -> None:
+def test_reused_row_gets_a_new_generation() -> None:
     world = SchedulerWorld("a1")
     finished(world, "done")
     collect(world, keep=0)
@@ -92,7 +92,7 @@ def test_a_stopped_job_is_garbage_only_after_its_node_reported_the_exit_or_was_r
     assert world.free("a1") == world.free("a2") == (4000, 4 << 30, 1000)
 
 
-def test_beyond_the_bound_the_longest_finished_go_first_whatever_their_age() -> None:
+def test_oldest_finished_jobs_are_collected_early_beyond_the_row_limit() -> None:
     world = SchedulerWorld("a1")
     for name in ("j1", "j2", "j3"):
         finished(world, name, replicas=2)
@@ -147,7 +147,7 @@ def test_request_ids_are_forgotten_with_their_job() -> None:
     assert again.index > first.index
 
 
-def test_every_replica_collects_the_same_also_one_that_was_restarted() -> None:
+def test_restarted_replica_collects_the_same_jobs_as_the_others() -> None:
     world = SchedulerWorld("a1")
     for name in ("j3", "j1", "j2"):
         finished(world, name)

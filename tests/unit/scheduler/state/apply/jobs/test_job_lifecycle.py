@@ -34,7 +34,7 @@ def test_new_job_has_version_one_and_all_allocations_pending() -> None:
     assert done.changes == (("job", fields | more),)
 
 
-def test_the_same_request_id_again_gets_the_first_result_and_changes_nothing() -> None:
+def test_repeated_request_id_gets_the_first_result_and_changes_nothing() -> None:
     world = SchedulerWorld("a1")
     first = world.submit(job(), request="once")
     world.now_ms += 5000
@@ -69,7 +69,7 @@ def test_a_request_id_with_another_body_is_refused() -> None:
     assert world.state.job("default/web").replicas == 1
 
 
-def test_a_request_id_belongs_to_its_job() -> None:
+def test_request_ids_are_scoped_to_their_job() -> None:
     world = SchedulerWorld("a1")
     world.submit(job(), request="once")
     assert world.submit(job("api"), request="once").outcome == "created"
@@ -327,7 +327,7 @@ def test_a_command_of_a_newer_version_stops_the_replica() -> None:
     assert world.state.index == 1
 
 
-def test_an_environment_in_another_order_is_the_same_body() -> None:
+def test_environment_order_does_not_affect_request_deduplication() -> None:
     world = SchedulerWorld("a1")
     one = job(env={"A": "1", "B": "2"})
     other = replace(one, workload=replace(one.workload, task=replace(one.workload.task, env={"B": "2", "A": "1"})))

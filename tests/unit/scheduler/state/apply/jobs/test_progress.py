@@ -270,7 +270,7 @@ def test_success_policy_completes_the_job_once_the_others_have_stopped() -> None
     assert cluster.result == ("complete", "SuccessPolicy")
 
 
-def test_ordered_service_starts_upwards_and_is_updated_and_scaled_down_from_the_top() -> None:
+def test_ordered_service_starts_in_ascending_order_and_updates_and_shrinks_in_reverse() -> None:
     cluster = Cluster(replicas=3, **ORDERED | {"minReadySeconds": 2})
     assert [cluster.start(wait_ms) for wait_ms in (0, 1_999, 1)] == [[0], [0], [0, 1]]
     cluster.end(BAD, 0)
@@ -409,7 +409,7 @@ def test_on_delete_uses_a_change_only_for_new_allocations_until_a_restart() -> N
 @pytest.mark.parametrize(
     ("change", "version"), [({"env": {"VERSION": "2"}}, 1), ({"resources": {"requests": {"cpu": "7m"}}}, 2)]
 )
-def test_on_delete_restart_keeps_its_revision_if_it_holds_the_same(change: dict[str, Any], version: int) -> None:
+def test_on_delete_restart_keeps_its_revision_if_the_contents_are_equal(change: dict[str, Any], version: int) -> None:
     cluster = Cluster(**ON_DELETE)
     cluster.start()
     cluster.change(**change)

@@ -125,7 +125,7 @@ def test_a_taint_keeps_work_off_unless_it_is_tolerated() -> None:
     assert made == {"default/web.0": "a2", "default/web.1": "a2", "default/db.0": "a1"}
 
 
-def test_a_preferred_taint_is_avoided_but_not_at_any_price() -> None:
+def test_prefer_no_schedule_taint_is_only_a_preference() -> None:
     world = SchedulerWorld("a1", "a2")
     taint(world, "a1", Taint("old", "", PREFER))
     world.submit(job())
@@ -152,7 +152,7 @@ def test_no_execute_accepts_a_stopping_attempt_whose_revision_is_not_retained(re
     assert world.state_of("default/web.0") == "stopping"
 
 
-def test_no_execute_stops_what_does_not_tolerate_it_and_places_it_elsewhere_after_its_exit() -> None:
+def test_no_execute_evicts_allocations_without_a_toleration_and_replaces_them_after_exit() -> None:
     world = SchedulerWorld("a1", "a2")
     world.submit(job(node_selector=()))
     world.submit(job("stays", tolerations=(Toleration("gone", "Exists"),)))
@@ -246,7 +246,7 @@ def test_reregistration_replaces_agent_labels_and_taints_but_keeps_operator_ones
     assert label(world, "nobody", a="b").code == "no-such-node"
 
 
-def test_a_taint_with_which_an_agent_comes_back_evicts_too() -> None:
+def test_taint_added_at_reregistration_evicts_too() -> None:
     world = SchedulerWorld("a1")
     world.submit(job())
     world.schedule()
@@ -258,7 +258,7 @@ def test_a_taint_with_which_an_agent_comes_back_evicts_too() -> None:
     assert world.state_of("default/web.0") == "stopping"
 
 
-def test_an_explanation_names_the_label_and_the_taint_that_are_in_the_way() -> None:
+def test_explanation_names_the_blocking_label_and_taint() -> None:
     world = SchedulerWorld("a1", "a2", "a3")
     label(world, "a2", disk="hdd")
     taint(world, "a3", Taint("gone", "", EVICT), DB)
@@ -318,7 +318,7 @@ def test_a_higher_priority_is_placed_first_and_the_explanation_says_so() -> None
     assert make_plan(world.state, world.now_ms, limit=1).more
 
 
-def test_a_blocked_job_of_high_priority_does_not_block_those_below() -> None:
+def test_blocked_high_priority_job_does_not_block_lower_priorities() -> None:
     world = SchedulerWorld("a1", cpu=1000)
     world.submit(job("huge", cpu_millicores=5000, priority=100))
     world.submit(job("small"))

@@ -18,7 +18,7 @@ def filled() -> SchedulerWorld:
     return world
 
 
-def test_the_same_registration_again_changes_nothing() -> None:
+def test_repeated_registration_changes_nothing() -> None:
     world = filled()
     done = world.register("a1")
     assert (done.outcome, done.generation, done.changes) == ("unchanged", 1, ())
@@ -37,7 +37,7 @@ def test_replaced_sandboxer_keeps_attempts_until_the_agent_reports_them() -> Non
     assert world.state_of("default/web.0") == "lost"
 
 
-def test_a_reboot_ends_everything_that_was_on_the_node() -> None:
+def test_reboot_ends_all_attempts_on_the_node() -> None:
     world = filled()
     world.submit(job("gone"))
     world.schedule()

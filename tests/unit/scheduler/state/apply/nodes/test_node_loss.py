@@ -157,7 +157,7 @@ def test_fenced_attempt_of_a_returned_node_is_placed_again() -> None:
     assert [placed[:2] for placed in made.schedule().placed] == [(WEB, 2)]
 
 
-def test_a_replaced_attempt_is_stopped_on_its_nodes_return_and_frees_it_only_then() -> None:
+def test_replaced_attempt_is_stopped_and_releases_capacity_only_after_its_node_returns() -> None:
     made = strict()
     node, epoch = node_of(made), made.formatted(WEB).epoch
     made.lose(node)
@@ -216,14 +216,14 @@ def test_stop_is_sent_at_once_to_a_returned_node_that_has_not_reported() -> None
     assert [stop.allocation for stop in made.state.desired_for(node)[1]] == [WEB]
 
 
-def test_a_strict_job_of_a_lost_node_that_was_never_strict_is_not_replaced() -> None:
+def test_attempt_started_with_keep_is_not_replaced_after_the_job_switches_to_stop() -> None:
     made = world()
     made.submit(job(on_disconnect="stop"))  # the running attempt still has `on_disconnect: keep`
     made.lose(node_of(made))
     assert made.schedule().placed == ()
 
 
-def test_fewer_replicas_forget_an_unknown_attempt_only_after_it_ended() -> None:
+def test_scale_down_keeps_an_unknown_attempt_until_it_exits() -> None:
     made = strict(replicas=2)
     surplus = "default/web.1"
     made.runs(surplus)
@@ -250,7 +250,7 @@ def test_repeatedly_lost_allocation_keeps_capacity_on_every_node() -> None:
 # --- reuse of a node ID ---------------------------------------------------------------------------
 
 
-def test_another_directory_is_refused_until_the_node_is_lost() -> None:
+def test_registration_from_another_data_directory_is_refused_until_the_node_is_lost() -> None:
     made = SchedulerWorld()
     made.register("a1", installation="first")
     refused = made.register("a1", incarnation="i2", installation="second")
@@ -259,7 +259,7 @@ def test_another_directory_is_refused_until_the_node_is_lost() -> None:
     assert made.register("a1", incarnation="i2", installation="second").outcome == "replaced"
 
 
-def test_another_boot_is_refused_while_stop_workloads_may_run_on_the_former_one() -> None:
+def test_new_boot_id_is_refused_while_stop_workloads_of_the_previous_boot_may_run() -> None:
     made = strict()
     node = node_of(made)
     assert made.register(node, boot="b2").code == "node-in-use"
@@ -269,12 +269,12 @@ def test_another_boot_is_refused_while_stop_workloads_may_run_on_the_former_one(
     assert made.free(node)[0] == 4000
 
 
-def test_another_boot_is_admitted_at_once_where_nothing_depends_on_a_lease() -> None:
+def test_new_boot_id_is_admitted_at_once_if_no_workload_needs_a_lease() -> None:
     made = world()
     assert made.register(node_of(made), boot="b2").outcome == "rebooted"
 
 
-def test_a_new_sandboxer_gets_no_work_until_the_former_ones_lease_has_run_out() -> None:
+def test_new_sandboxer_gets_no_work_until_the_previous_lease_expires() -> None:
     made = world("a1", on_disconnect="stop")
     made.register("a1", incarnation="i2")
     made.submit(job("more"))
@@ -297,7 +297,7 @@ def test_a_new_sandboxer_of_a_node_that_was_lost_meanwhile_gets_work_at_once() -
     assert "default/more.0" in [placed[0] for placed in made.schedule().placed]
 
 
-def test_a_new_sandboxer_where_nothing_depends_on_a_lease_gets_work_at_once() -> None:
+def test_new_sandboxer_gets_work_at_once_if_no_workload_needs_a_lease() -> None:
     made = world("a1")
     made.register("a1", incarnation="i2")
     made.submit(job("more"))

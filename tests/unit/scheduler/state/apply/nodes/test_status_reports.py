@@ -95,7 +95,7 @@ def test_reports_of_an_unregistered_incarnation_or_node_are_refused_whole() -> N
     assert world.state_of("default/web.0") == "placed"
 
 
-def test_work_reported_by_a_node_that_was_not_given_it_is_unknown_there() -> None:
+def test_attempt_reported_by_the_wrong_node_is_unknown_on_that_node() -> None:
     world = placed()
     epoch, other = world.formatted("default/web.0").epoch, "a2" if node_of(world) == "a1" else "a1"
     done = world.report("default/web.0", "running", node=other)

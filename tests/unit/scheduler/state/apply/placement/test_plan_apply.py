@@ -67,7 +67,7 @@ def test_a_node_can_be_filled_to_the_last_unit() -> None:
         ({"pids": 1001}, "no-pids"),
     ],
 )
-def test_one_unit_too_much_is_refused(spec: dict[str, object], code: str) -> None:
+def test_placement_one_unit_over_capacity_is_refused(spec: dict[str, object], code: str) -> None:
     world = SchedulerWorld("a1")
     world.submit(job(**spec))
     assert refusals(world, world.at("default/web.0", "a1")) == [code]

@@ -114,7 +114,7 @@ def test_fast_and_slow_apply_agree(monkeypatch: pytest.MonkeyPatch) -> None:
     assert {"topology-spread", "anti-affinity", "node-affinity", "over-quota", "no-free-port"} <= rejections.keys()
 
 
-def test_hold_that_an_earlier_placement_of_the_batch_released_is_not_in_the_way() -> None:
+def test_hold_released_earlier_in_the_batch_does_not_block_a_placement() -> None:
     world = SchedulerWorld("a1", "a2", cpu=100)
     world.submit(job(replicas=2))
     assert not world.plan(world.at("default/web.0", "a2", victims=())).refused
