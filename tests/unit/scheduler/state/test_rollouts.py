@@ -168,7 +168,7 @@ def test_rollback_reruns_a_finished_batch() -> None:
     assert [placed[:2] for placed in cluster.schedule().placed] == [(f"{WEB}.0", 2)]
 
 
-def test_canaries_wait_for_promotion_and_crashes_do_not_add_canaries() -> None:
+def test_canaries_wait_for_promotion() -> None:
     cluster = deployed(canary=1)
     cluster.submit(web("2", canary=1))
     cluster.settle(seconds=30)

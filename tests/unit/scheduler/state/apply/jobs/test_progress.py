@@ -409,7 +409,7 @@ def test_on_delete_uses_a_change_only_for_new_allocations_until_a_restart() -> N
 @pytest.mark.parametrize(
     ("change", "version"), [({"env": {"VERSION": "2"}}, 1), ({"resources": {"requests": {"cpu": "7m"}}}, 2)]
 )
-def test_on_delete_restart_keeps_its_revision_if_the_contents_are_equal(change: dict[str, Any], version: int) -> None:
+def test_on_delete_restart_keeps_its_revision_unless_resources_changed(change: dict[str, Any], version: int) -> None:
     cluster = Cluster(**ON_DELETE)
     cluster.start()
     cluster.change(**change)
