@@ -6,8 +6,9 @@ from collections.abc import Iterable
 
 from msgspec import Struct
 
-from chaos.checkers import CHECKERS, Finding, weaknesses
+from chaos.checkers import CHECKERS, Finding
 from chaos.checkers.base import RuleChecker, run_rules
+from chaos.checkers.harness import weaknesses
 from chaos.errors import ScenarioInvalid
 from chaos.trace.events import Trace
 
