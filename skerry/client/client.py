@@ -12,7 +12,6 @@ from skerry.client.discovery import discover, split_addresses
 from skerry.client.resources.allocations import Allocations
 from skerry.client.resources.applications import Applications
 from skerry.client.resources.cluster import Cluster
-from skerry.client.resources.config_maps import ConfigMaps
 from skerry.client.resources.events import Events
 from skerry.client.resources.gateways import Gateways
 from skerry.client.resources.jobs import Jobs
@@ -25,7 +24,7 @@ from skerry.client.resources.nodes import Nodes
 from skerry.client.resources.pools import Pools
 from skerry.client.resources.routes import Routes
 from skerry.client.resources.scheduler import Scheduler
-from skerry.client.resources.secrets import Secrets
+from skerry.client.resources.secrets import ConfigMaps, Secrets
 from skerry.client.resources.services import Services
 from skerry.client.resources.sites import Sites
 from skerry.client.resources.tokens import Tokens

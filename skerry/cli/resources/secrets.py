@@ -30,8 +30,7 @@ from skerry.cli.common import (
 )
 from skerry.cli.output import escape_controls, progress
 from skerry.client.client import Client
-from skerry.client.resources.config_maps import ConfigMaps
-from skerry.client.resources.secrets import Secrets
+from skerry.client.resources.secrets import ConfigMaps, Secrets
 from skerry.errors import OK, UsageError
 
 STDIN = "-"

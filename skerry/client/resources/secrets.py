@@ -1,4 +1,4 @@
-"""Manage secrets."""
+"""Manage secrets and config maps."""
 
 from __future__ import annotations
 
@@ -15,35 +15,52 @@ from scheduler.model.responses.secrets import (
 from skerry.client.resources.resource import Resource, object_path
 
 
-class Secrets(Resource):
-    """The methods of ``client.secrets``."""
+class _Objects(Resource):
+    """The methods that secrets and config maps share."""
+
+    _collection: str
+    """The segment of the API path that follows ``/v1/``."""
 
     async def put(self, namespace: str, name: str, data: Mapping[str, bytes]) -> ObjectPutResponse:
-        """Create a secret, or replace all its values. Jobs that pin it keep their values until they restart."""
+        """Create an object, or replace all its values. Jobs that pin it keep their values until they restart."""
         return await self._transport.call(
-            "POST", object_path("secrets", namespace, name), {"data": dict(data)}, returns=ObjectPutResponse
+            "POST", object_path(self._collection, namespace, name), {"data": dict(data)}, returns=ObjectPutResponse
         )
 
     async def list(self, namespace: str = "") -> ObjectList:
-        """List secrets without their values."""
-        return await self._transport.get_pages("/v1/secrets", "items", {"namespace": namespace}, returns=ObjectList)
+        """List the objects without their values."""
+        return await self._transport.get_pages(
+            f"/v1/{self._collection}", "items", {"namespace": namespace}, returns=ObjectList
+        )
 
     async def get(self, namespace: str, name: str) -> ObjectResponse:
-        """Get one secret without its values."""
-        return await self._transport.call("GET", object_path("secrets", namespace, name), returns=ObjectResponse)
+        """Get one object without its values."""
+        return await self._transport.call("GET", object_path(self._collection, namespace, name), returns=ObjectResponse)
 
     async def values(self, namespace: str, name: str) -> dict[str, bytes]:
-        """Get the decrypted values of a secret."""
+        """Get the values of an object. A secret's values are returned decrypted."""
         response = await self._transport.call(
-            "GET", f"{object_path('secrets', namespace, name)}/values", returns=ObjectValuesResponse
+            "GET", f"{object_path(self._collection, namespace, name)}/values", returns=ObjectValuesResponse
         )
         return response.data
 
     async def remove(self, namespace: str, name: str, *, force: bool = False) -> ObjectRemovedResponse:
-        """Remove a secret. Without `force`, one that a live job uses is refused with the code ``in-use``."""
+        """Remove an object. Without `force`, one that a live job uses is refused with the code ``in-use``."""
         return await self._transport.call(
             "POST",
-            f"{object_path('secrets', namespace, name)}/remove",
+            f"{object_path(self._collection, namespace, name)}/remove",
             if_set(force=force),
             returns=ObjectRemovedResponse,
         )
+
+
+class Secrets(_Objects):
+    """The methods of ``client.secrets``."""
+
+    _collection = "secrets"
+
+
+class ConfigMaps(_Objects):
+    """The methods of ``client.config_maps``."""
+
+    _collection = "config-maps"
