@@ -5,7 +5,6 @@ The results depend only on the arguments. Ctrl-C ends a campaign after the curre
 
 from __future__ import annotations
 
-import gc
 import signal
 import threading
 import time
@@ -23,6 +22,7 @@ from chaos.fuzz.report import DeterminismCheck, Report, ReportBuilder, SeedResul
 from chaos.fuzz.shrink import shrink
 from chaos.sim.profile import Policy, Transport
 from cluster.config.settings import Topology
+from cluster.runtime.collector import gc_disabled
 
 PROGRESS_S = 2.0
 RunPlan = Callable[[Plan, bool], SeedResult]
@@ -211,13 +211,8 @@ class Campaign:
 
 def without_gc(run: Callable[[], SeedResult]) -> SeedResult:
     """Call `run` with the garbage collector disabled, so that finalisers cannot run in mid-simulation."""
-    enabled = gc.isenabled()
-    gc.disable()
-    try:
+    with gc_disabled():
         return run()
-    finally:
-        if enabled:
-            gc.enable()
 
 
 def shrink_plan(plan: Plan, fails: Callable[[Plan], bool], trials_max: int) -> Plan:

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
-import gc
 from collections import Counter
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Hashable, Sequence
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -20,6 +18,7 @@ from chaos.history.models.queues import QueueModel
 from chaos.history.models.registers import RegisterModel
 from chaos.history.models.sets import SetModel
 from chaos.history.wording import abbreviate, abbreviate_around, show
+from cluster.runtime.collector import gc_disabled
 
 MODELS: Final[dict[ModelName, type[Model]]] = {
     "register": RegisterModel,
@@ -32,19 +31,7 @@ MODELS: Final[dict[ModelName, type[Model]]] = {
 STDERR_SHOWN: Final = 200
 
 
-@contextlib.contextmanager
-def _without_gc() -> Iterator[None]:
-    """Pause the cycle collector. It would scan a large history again and again, and find nothing to free."""
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            gc.enable()
-
-
-@_without_gc()
+@gc_disabled()  # the collector would scan a large history again and again, and find nothing to free
 def check_history(ops: Sequence[Op], model: ModelName, options: Options = NO_OPTIONS) -> Verdict:
     """Check a history. A malformed history, or one that gives the model nothing to check, is `unknown`."""
     try:

@@ -6,13 +6,13 @@ import gc
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
 
 from msgspec import Struct, field
 
 from chaos.modelcheck.invariants import View, check
 from chaos.modelcheck.member import ELECTED, NAMES, InvariantViolation
 from chaos.modelcheck.state_space import SCOPES, Move, Outcome, Ring, Scope, Spent, StateSpace
+from cluster.runtime.collector import gc_disabled
 from raft.messages import (
     COMMAND,
     CONFIGURATION,
@@ -192,7 +192,8 @@ class Search:
         first = self.space.key(self._start, self._spent)
         self._parents[first] = -1
         frontier = [first]
-        with _gc_disabled():
+        gc.collect()
+        with gc_disabled():  # the collector would spend most of the time scanning live objects
             while frontier and report.violated is None and len(self._parents) < states_max:
                 frontier = self._level(frontier)
                 report.depth += 1
@@ -288,14 +289,3 @@ class Search:
         verb = "lose" if fate == "lost" else "deliver"
         line = f"{verb} {NAMES[(member + distance) % 3]}->{NAMES[member]} {content}"
         return f"{line}, and keep it" if fate == "kept" else line
-
-
-@contextmanager
-def _gc_disabled() -> Iterator[None]:
-    """Disable the garbage collector, which would otherwise spend most of the time scanning live objects."""
-    gc.collect()
-    gc.disable()
-    try:
-        yield
-    finally:
-        gc.enable()

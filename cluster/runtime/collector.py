@@ -22,7 +22,8 @@ import asyncio
 import gc
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Final
 
 from cluster.telemetry.metrics import Durations
@@ -55,6 +56,18 @@ def tune_gc() -> None:
     """Exclude all existing objects from garbage collection, and collect less often."""
     gc.freeze()
     gc.set_threshold(FIRST_GENERATION, 10, 10)
+
+
+@contextmanager
+def gc_disabled() -> Iterator[None]:
+    """Disable the cycle collector during a block or a decorated function, and then restore its previous state."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 def collect_regularly(interval_s: float = REGULAR_INTERVAL_S) -> None:
