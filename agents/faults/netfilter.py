@@ -23,7 +23,7 @@ import msgspec
 
 from agents.faults import shaper
 from agents.faults.shaper import message
-from agents.sandboxer.linux.netlink import attribute, attributes
+from agents.sandboxer.linux.netlink import attribute, attributes, netfilter_socket, text_attribute
 
 HELD_PACKETS_MAX: Final = 16_384
 """The kernel drops further packets. Letting them pass would reorder them and hide the fault."""
@@ -31,7 +31,7 @@ TIMEOUT_S: Final = 10.0
 _ROOT: Final = Path(__file__).resolve().parents[2]
 _RECEIVE_BUFFER_BYTES: Final = 8 << 20
 # From linux/netlink.h, and nfnetlink.h, nfnetlink_queue.h and nf_tables.h in linux/netfilter.
-_NETLINK_NETFILTER, _SOL_NETLINK, _NO_ENOBUFS, _SO_RCVBUFFORCE = 12, 270, 5, 33
+_SOL_NETLINK, _NO_ENOBUFS, _SO_RCVBUFFORCE = 270, 5, 33
 _ACK, _CREATE, _NESTED = 0x4, 0x400, 0x8000
 _BATCH_BEGIN, _BATCH_END, _NFTABLES, _ERROR = 16, 17, 10, 2
 _NEW_RULE, _DELETE_RULE, _GET_OBJECT, _CONFIGURE_QUEUE = 0xA06, 0xA08, 0xA13, 0x302  # message types
@@ -55,7 +55,7 @@ class ShaperProcess:
     @classmethod
     async def start(cls) -> ShaperProcess:
         """Claim a free queue and start its shaper. Raises OSError."""
-        with _netfilter_socket() as queue:
+        with netfilter_socket() as queue:
             number = _bind(queue)
             queue.settimeout(None)
             # Run by its path, because importing its package would load most of the agent.
@@ -77,14 +77,14 @@ class ShaperProcess:
 
     def connect(self, table: str, chain: str) -> None:
         """Make the queue the only rule of a chain. Raises OSError."""
-        place = attribute(_TABLE, f"{table}\0".encode()) + attribute(_CHAIN, f"{chain}\0".encode())
+        place = text_attribute(_TABLE, table) + text_attribute(_CHAIN, chain)
         options = struct.pack("=HHH2x", self._number, 1, _BYPASS)
         target = _NFQUEUE + attribute(_OPTIONS, options)
         expression = attribute(_NAME, b"target\0") + attribute(_DATA | _NESTED, target)
         rule = place + attribute(_EXPRESSIONS | _NESTED, attribute(_ELEMENT | _NESTED, expression))
         changes = message(_DELETE_RULE, 0, place) + message(_NEW_RULE, 0, rule, _CREATE | _ACK)
         try:
-            with _netfilter_socket() as link:
+            with netfilter_socket() as link:
                 _request(link, message(_BATCH_BEGIN, _NFTABLES) + changes + message(_BATCH_END, _NFTABLES))
         except OSError as error:
             raise OSError(probe_queue() or f"cannot delay packets: {error}") from None
@@ -126,7 +126,7 @@ def probe_queue() -> str:
     missing = []
     for request, module_of_error in probes:
         try:
-            with _netfilter_socket() as link:
+            with netfilter_socket() as link:
                 _request(link, request)
         except OSError as error:
             if error.errno in module_of_error:
@@ -138,20 +138,14 @@ def probe_queue() -> str:
 
 def read_counters(table: str, names: Iterable[str]) -> list[int]:
     """Return the packets of named counters. nft would first read every table of the machine. Raises OSError."""
-    place = attribute(_TABLE, f"{table}\0".encode()) + attribute(_OBJECT_TYPE, _COUNTER.to_bytes(4))
+    place = text_attribute(_TABLE, table) + attribute(_OBJECT_TYPE, _COUNTER.to_bytes(4))
     packets = []
-    with _netfilter_socket() as link:
+    with netfilter_socket() as link:
         for name in names:
-            request = message(_GET_OBJECT, 0, place + attribute(_OBJECT_NAME, f"{name}\0".encode()))
+            request = message(_GET_OBJECT, 0, place + text_attribute(_OBJECT_NAME, name))
             counter = dict(attributes(_request(link, request)))[_OBJECT_DATA]
             packets.append(int.from_bytes(dict(attributes(counter))[_PACKETS]))
     return packets
-
-
-def _netfilter_socket() -> socket.socket:
-    link = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER)
-    link.settimeout(1.0)
-    return link
 
 
 def _request(link: socket.socket, request: bytes) -> bytes:

@@ -16,12 +16,13 @@ from typing import Final
 from msgspec import Struct
 
 from agents.sandboxer.linux import firewall
+from agents.sandboxer.linux.netlink import attributes, netfilter_socket, text_attribute
 
 IPTABLES_FORWARD, LEGACY_FORWARD = "ip filter FORWARD", "FORWARD of iptables-legacy"
 OPENED_WITH: Final = {IPTABLES_FORWARD: "iptables-nft", LEGACY_FORWARD: "iptables-legacy"}
 """The chains that `open_firewall` can open, and the program that it needs for each."""
 STALE_FLOWS: Final = "UDP flows can outlast a stopped allocation, and evade policies"
-_NETLINK_NETFILTER, _GET_GENERATION = 12, 10 << 8 | 16
+_GET_GENERATION: Final = 10 << 8 | 16
 _GET_CONNTRACK_STATISTICS, _NETLINK_ERROR = 1 << 8 | 5, 2
 _GET_ELEMENTS, _DUMP_REQUEST, _NETLINK_DONE, _INET = 10 << 8 | 13, 0x301, 3, 1
 _ELEMENT_KEY: Final = (3, 1, 1, 1)
@@ -77,18 +78,16 @@ def probe_conntrack() -> str:
 
 def _ask_netfilter(message_type: int) -> bytes:
     """Send netfilter a netlink request without attributes, and return the response."""
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER) as link:
-        link.settimeout(1.0)
+    with netfilter_socket() as link:
         link.send(struct.pack("=IHHII4x", 20, message_type, 1, 0, 0))
         return link.recv(4096)
 
 
 def list_addresses(table: str, name: str) -> list[str]:
     """Return the elements of a set of IPv4 addresses, without the cost of starting nft. Raises OSError."""
-    request = struct.pack("=B3x", _INET) + _text_attribute(1, table) + _text_attribute(2, name)
+    request = struct.pack("=B3x", _INET) + text_attribute(1, table) + text_attribute(2, name)
     addresses: list[str] = []
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER) as link:
-        link.settimeout(1.0)
+    with netfilter_socket() as link:
         link.send(struct.pack("=IHHII", 16 + len(request), _GET_ELEMENTS, _DUMP_REQUEST, 0, 0) + request)
         messages = b""
         while True:
@@ -102,20 +101,11 @@ def list_addresses(table: str, name: str) -> list[str]:
             messages = messages[length:]
 
 
-def _text_attribute(kind: int, text: str) -> bytes:
-    value = text.encode() + b"\0"
-    return struct.pack("=HH", 4 + len(value), kind) + value + bytes(-len(value) % 4)
-
-
-def _nested(attributes: bytes, path: Sequence[int]) -> Iterator[bytes]:
+def _nested(data: bytes, path: Sequence[int]) -> Iterator[bytes]:
     """Yield the values of the netlink attributes whose types, from the outside in, are `path`."""
-    offset = 0
-    while offset < len(attributes):
-        length, kind = struct.unpack_from("=HH", attributes, offset)
-        if kind & 0x3FFF == path[0]:  # the top two bits are flags
-            value = attributes[offset + 4 : offset + length]
+    for kind, value in attributes(data):
+        if kind == path[0]:
             yield from _nested(value, path[1:]) if path[1:] else [value]
-        offset += length + -length % 4  # attributes are padded to four bytes
 
 
 def uplinks() -> tuple[str, ...]:

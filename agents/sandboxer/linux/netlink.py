@@ -1,4 +1,4 @@
-"""A small rtnetlink client for interfaces, addresses, routes and neighbours."""
+"""A small rtnetlink client for interfaces, addresses, routes and neighbours, and helpers for other netlink users."""
 
 from __future__ import annotations
 
@@ -28,6 +28,7 @@ _LOCAL_ROUTE, _BROADCAST, _BLACKHOLE, _UNREACHABLE, _PROHIBIT = 2, 3, 6, 7, 8
 _ADDRESS, _LOCAL = 1, 2
 _DESTINATION, _OUTPUT, _GATEWAY = 1, 4, 5
 _MAIN_TABLE, _STATIC, _UNICAST = 254, 4, 1
+_NETLINK_NETFILTER: Final = 12
 _UP: Final = 1
 _CLONED: Final = 0x200
 _UNIVERSE, _LINK_SCOPE = 0, 253
@@ -80,13 +81,17 @@ class Netlink:
 
     def add_bridge(self, name: str, alias: str) -> None:
         """Create a bridge, bring it up and set its alias. Raises FileExistsError if the name is taken."""
-        body = _interface(0, _UP) + _text(_NAME, name) + attribute(_LINK_INFO, _text(_INFO_KIND, "bridge"))
+        body = (
+            _interface(0, _UP)
+            + text_attribute(_NAME, name)
+            + attribute(_LINK_INFO, text_attribute(_INFO_KIND, "bridge"))
+        )
         self._request(_NEW_LINK, _CREATE | _EXCLUSIVE, body)
         self.set_alias(self.index(name), alias)
 
     def set_alias(self, index: int, alias: str) -> None:
         """Set an interface's alias."""
-        self._request(_NEW_LINK, 0, _interface(index, 0) + _text(_ALIAS, alias))
+        self._request(_NEW_LINK, 0, _interface(index, 0) + text_attribute(_ALIAS, alias))
 
     def add_vxlan(self, name: str, vni: int, port: int, source: str, hardware: bytes) -> None:
         """Create a VXLAN device that does not learn. `source` may be "". Raises FileExistsError if it exists."""
@@ -94,8 +99,8 @@ class Netlink:
         options += attribute(_VXLAN_PORT, port.to_bytes(2))
         if source:
             options += attribute(_VXLAN_LOCAL, IPv4Address(source).packed)
-        info = attribute(_LINK_INFO, _text(_INFO_KIND, "vxlan") + attribute(_INFO_DATA, options))
-        body = _interface(0, 0) + _text(_NAME, name) + attribute(_HARDWARE_ADDRESS, hardware) + info
+        info = attribute(_LINK_INFO, text_attribute(_INFO_KIND, "vxlan") + attribute(_INFO_DATA, options))
+        body = _interface(0, 0) + text_attribute(_NAME, name) + attribute(_HARDWARE_ADDRESS, hardware) + info
         self._request(_NEW_LINK, _CREATE | _EXCLUSIVE, body)
 
     def set_neighbour(self, index: int, address: str, hardware: bytes, *, remove: bool = False) -> None:
@@ -113,16 +118,16 @@ class Netlink:
 
     def add_veth(self, name: str, peer: str, peer_network: int | None, mtu: int = 1500) -> None:
         """Create a veth pair: `name` is up; `peer` is down, in namespace fd `peer_network`."""
-        peer_body = _interface(0, 0) + _text(_NAME, peer) + _number(_MTU, mtu)
+        peer_body = _interface(0, 0) + text_attribute(_NAME, peer) + _number(_MTU, mtu)
         if peer_network is not None:
             peer_body += _number(_NETNS_FD, peer_network)
-        pair = _text(_INFO_KIND, "veth") + attribute(_INFO_DATA, attribute(_VETH_PEER, peer_body))
-        body = _interface(0, _UP) + _text(_NAME, name) + _number(_MTU, mtu) + attribute(_LINK_INFO, pair)
+        pair = text_attribute(_INFO_KIND, "veth") + attribute(_INFO_DATA, attribute(_VETH_PEER, peer_body))
+        body = _interface(0, _UP) + text_attribute(_NAME, name) + _number(_MTU, mtu) + attribute(_LINK_INFO, pair)
         self._request(_NEW_LINK, _CREATE | _EXCLUSIVE, body)
 
     def index(self, name: str) -> int:
         """Return an interface's index. Raises OSError (ENODEV) if it does not exist."""
-        self._send(_GET_LINK, _REQUEST | _ACK, _interface(0, 0) + _text(_NAME, name))
+        self._send(_GET_LINK, _REQUEST | _ACK, _interface(0, 0) + text_attribute(_NAME, name))
         ((_, body),) = self._responses()
         return int(_INTERFACE.unpack_from(body)[2])
 
@@ -231,6 +236,13 @@ class Netlink:
                 yield kind, body
 
 
+def netfilter_socket() -> socket.socket:
+    """Open a netlink socket to netfilter, which covers nftables, conntrack and packet queues."""
+    link = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER)
+    link.settimeout(1.0)
+    return link
+
+
 def _route(destination: str, kind: int, scope: int = _UNIVERSE, flags: int = 0) -> bytes:
     network = IPv4Network(destination)
     body = _ROUTE.pack(socket.AF_INET, network.prefixlen, 0, 0, _MAIN_TABLE, _STATIC, scope, kind, flags)
@@ -257,7 +269,8 @@ def attribute(kind: int, data: bytes) -> bytes:
     return _ATTRIBUTE.pack(size, kind) + data + bytes(-size % 4)
 
 
-def _text(kind: int, text: str) -> bytes:
+def text_attribute(kind: int, text: str) -> bytes:
+    """Encode a netlink attribute that holds a string."""
     return attribute(kind, text.encode() + b"\0")
 
 
@@ -271,5 +284,5 @@ def attributes(data: bytes) -> Iterator[tuple[int, bytes]]:
         size, kind = _ATTRIBUTE.unpack_from(data)
         if size < _ATTRIBUTE.size:
             return
-        yield kind & 0x3FFF, data[_ATTRIBUTE.size : size]
+        yield kind & 0x3FFF, data[_ATTRIBUTE.size : size]  # the top two bits of the type are flags
         data = data[-(-size // 4) * 4 :]
