@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import re
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from itertools import islice
@@ -26,6 +27,7 @@ from scheduler.explain.merges import lost_edit
 from scheduler.leases.clients import ClientSessions
 from scheduler.model.commands import Command, NodeChange, Serial, SubmitJob
 from scheduler.model.responses.explain import Explanation
+from scheduler.model.types import NAME_PATTERN
 from scheduler.protocols import Trace
 from scheduler.provisional.service import ProvisionalService
 from scheduler.replication.events import EventBroker
@@ -329,3 +331,10 @@ def visible(call: Call, keys: Iterable[str]) -> Iterable[str]:
     prefixes = tuple(f"{namespace}/" for namespace in wanted if call.caller.sees(namespace))
     copied = list(keys)
     return (key for key in copied if key.startswith(prefixes)) if wanted else copied
+
+
+def valid_name(name: str, noun: str) -> str:
+    """Return a name from a request's path. Raises BadRequest, which calls it a `noun`, if it is not valid."""
+    if not re.fullmatch(NAME_PATTERN, name):
+        raise BadRequest(f"{name[:64]!r} is not a valid {noun}", hint="use at most 63 lowercase letters, digits and -")
+    return name

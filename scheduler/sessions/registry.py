@@ -49,7 +49,7 @@ from scheduler.sessions.secrets import ValueService
 from scheduler.sessions.session import CLOSE_S, AgentSession, BadFrame, SessionConnection, SessionLost
 from scheduler.state import ClusterState
 from scheduler.state.catalog import CatalogFeed
-from scheduler.state.tables.nodes import Registration
+from scheduler.state.tables.nodes import DESCRIPTION_FIELDS, Registration
 
 ADMISSION_BURST = 16
 ADMISSION_WAIT_S = 1.0
@@ -471,19 +471,5 @@ def check_identity(principal: Principal, hello: AgentHello) -> None:
 
 
 def _matches(registration: Registration, hello: AgentHello) -> bool:
-    fields = (
-        "incarnation",
-        "boot_id",
-        "capacity",
-        "isolation",
-        "isolation_why",
-        "address",
-        "labels",
-        "taints",
-        "installation",
-        "gpus",
-        "cpus",
-        "pool",
-        "bridge",
-    )
+    fields = ("incarnation", "boot_id", *DESCRIPTION_FIELDS)
     return all(getattr(registration, field) == getattr(hello, field) for field in fields)

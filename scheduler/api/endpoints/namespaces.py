@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from typing import Annotated
 
 from msgspec import Meta, Struct
@@ -11,7 +10,7 @@ from msgspec.structs import asdict
 from cluster.config.quantities import UnitError
 from cluster.errors import BadRequest
 from cluster.http.server import Call
-from scheduler.api.common import Services, read_page
+from scheduler.api.common import Services, read_page, valid_name
 from scheduler.api.security.access import shown_namespace
 from scheduler.model.commands import QUOTAS_MAX, WEIGHT_MAX, QuotaName, SetNamespace
 from scheduler.model.containers.drivers import Isolation
@@ -21,11 +20,9 @@ from scheduler.model.responses.namespaces import (
     NamespaceSummary,
     NamespaceWriteResponse,
 )
-from scheduler.model.types import NAME_PATTERN
 from scheduler.state.tables.namespaces import parse_amount
 from scheduler.state.views import cluster_capacity, namespace, namespace_names
 
-_NAME = re.compile(NAME_PATTERN)
 _Amount = Annotated[str, Meta(max_length=64)]
 
 
@@ -87,9 +84,4 @@ class NamespaceHandlers:
 
 
 def _name(call: Call) -> str:
-    name = call.path["namespace"]
-    if not _NAME.fullmatch(name):
-        raise BadRequest(
-            f"{name[:64]!r} is not a valid namespace", hint="use at most 63 lowercase letters, digits and -"
-        )
-    return name
+    return valid_name(call.path["namespace"], "namespace")

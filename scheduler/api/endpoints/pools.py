@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from typing import Annotated
 
 from msgspec import Meta, Struct
@@ -11,17 +10,16 @@ from msgspec.structs import asdict
 from cluster.config.quantities import UnitError
 from cluster.errors import BadRequest
 from cluster.http.server import Call
-from scheduler.api.common import Services, read_page
+from scheduler.api.common import Services, read_page, valid_name
 from scheduler.errors import PoolNotFound
 from scheduler.model.commands import RemovePool, SetPool
 from scheduler.model.features.rebalancing import RebalancePolicy
 from scheduler.model.resources import parse_factor
 from scheduler.model.responses.pools import PoolList, PoolResponse, PoolWriteResponse
-from scheduler.model.types import ALL_POOLS, NAME_PATTERN
+from scheduler.model.types import ALL_POOLS
 from scheduler.state.store import StateStore
 from scheduler.state.views import pool, pool_names
 
-_NAME = re.compile(NAME_PATTERN)
 _Factor = Annotated[str, Meta(max_length=16)]
 
 
@@ -93,8 +91,4 @@ def _name(call: Call) -> str:
     name = call.path["pool"]
     if name == ALL_POOLS:
         raise BadRequest(f"{name} is reserved for jobs that may run in any pool", hint="name a specific pool")
-    if not _NAME.fullmatch(name):
-        raise BadRequest(
-            f"{name[:64]!r} is not a valid pool name", hint="use at most 63 lowercase letters, digits and -"
-        )
-    return name
+    return valid_name(name, "pool name")

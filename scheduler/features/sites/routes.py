@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import re
-
 from msgspec import Struct
 
 from cluster.errors import BadRequest
 from cluster.http.server import Call, Route
-from scheduler.api.common import NAMES_LISTED_MAX, ListQuery, Services, read_page
+from scheduler.api.common import NAMES_LISTED_MAX, ListQuery, Services, read_page, valid_name
 from scheduler.api.route_templates import WRITE_ERRORS, read, write
 from scheduler.errors import NodeNotFound
 from scheduler.features.sites.table import SiteTable
 from scheduler.model.commands import NodeNames, RemoveSite, SetNodeFacts, SetSite
 from scheduler.model.features import sites as model
-from scheduler.model.types import NAME_PATTERN
 
 
 class SetSiteRequest(Struct, frozen=True, forbid_unknown_fields=True):
@@ -137,9 +134,4 @@ def _describe(site: model.Site, nodes: list[str], now_ms: int) -> model.SiteSumm
 
 
 def _name(call: Call) -> str:
-    name = call.path["site"]
-    if not re.fullmatch(NAME_PATTERN, name):
-        raise BadRequest(
-            f"{name[:64]!r} is not a valid site name", hint="use at most 63 lowercase letters, digits and -"
-        )
-    return name
+    return valid_name(call.path["site"], "site name")

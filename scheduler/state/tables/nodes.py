@@ -235,6 +235,22 @@ class StopRecords:
             self.pages.discard(slot)
 
 
+DESCRIPTION_FIELDS = (
+    "capacity",
+    "isolation",
+    "isolation_why",
+    "address",
+    "labels",
+    "taints",
+    "installation",
+    "gpus",
+    "cpus",
+    "pool",
+    "bridge",
+)
+"""The fields in which an agent describes its node. `AgentHello`, `RegisterNode` and `Registration` all have them."""
+
+
 class Registration(Struct, frozen=True):
     """A node's replicated record. Its field names are part of the snapshot format."""
 

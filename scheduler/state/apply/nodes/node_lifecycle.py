@@ -32,7 +32,7 @@ from scheduler.state.moves import LIVE_DRAIN
 from scheduler.state.results import Change, LossResult, NodeResult
 from scheduler.state.store import LOST_EXIT, StateStore
 from scheduler.state.tables.allocations import NONE
-from scheduler.state.tables.nodes import Registration
+from scheduler.state.tables.nodes import DESCRIPTION_FIELDS, Registration
 
 
 def mark_lost(store: StateStore, index: int, command: NodesLost) -> LossResult:
@@ -348,20 +348,7 @@ def _outcome(old: Registration, command: RegisterNode) -> str:
         return "rebooted"
     if command.incarnation != old.incarnation:
         return "replaced"
-    fields = (
-        "capacity",
-        "isolation",
-        "isolation_why",
-        "address",
-        "labels",
-        "taints",
-        "installation",
-        "gpus",
-        "cpus",
-        "pool",
-        "bridge",
-    )
-    same = all(getattr(command, field) == getattr(old, field) for field in fields)
+    same = all(getattr(command, field) == getattr(old, field) for field in DESCRIPTION_FIELDS)
     return "unchanged" if same else "updated"
 
 
