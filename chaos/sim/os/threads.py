@@ -13,7 +13,6 @@ from random import Random
 from typing import Any, Final, Generic, TypeVar
 
 from chaos.sim.loop.event_loop import SimLoop
-from chaos.sim.loop.incarnation import INCARNATION, Incarnation
 from chaos.sim.net.links import US
 
 Item = TypeVar("Item")
@@ -69,20 +68,11 @@ class DiskLatency:
 class SimWorker(Generic[Item]):
     """One simulated thread. Implements Raft's `Worker` protocol."""
 
-    def __init__(
-        self,
-        storage: DiskLatency,
-        name: str,
-        work: Callable[[Item], None],
-        ended: Callable[[], None],
-        incarnation: Incarnation,
-    ) -> None:
+    def __init__(self, storage: DiskLatency, work: Callable[[Item], None], ended: Callable[[], None]) -> None:
         self._storage = storage
         self._loop = storage.loop
-        self._name = name
         self._work = work
         self._ended = ended
-        self._incarnation = incarnation
         self._queue: deque[Any] = deque()
         self._context: Context | None = None
         self._busy = False
@@ -149,4 +139,4 @@ class SimThreads:
 
     def worker(self, name: str, work: Callable[[Item], None], on_exit: Callable[[], None]) -> SimWorker[Item]:
         """Create a worker without starting it."""
-        return SimWorker(self._storage, name, work, on_exit, INCARNATION.get())
+        return SimWorker(self._storage, work, on_exit)
