@@ -81,11 +81,8 @@ class Netlink:
 
     def add_bridge(self, name: str, alias: str) -> None:
         """Create a bridge, bring it up and set its alias. Raises FileExistsError if the name is taken."""
-        body = (
-            _interface(0, _UP)
-            + text_attribute(_NAME, name)
-            + attribute(_LINK_INFO, text_attribute(_INFO_KIND, "bridge"))
-        )
+        info = attribute(_LINK_INFO, text_attribute(_INFO_KIND, "bridge"))
+        body = _interface(0, _UP) + text_attribute(_NAME, name) + info
         self._request(_NEW_LINK, _CREATE | _EXCLUSIVE, body)
         self.set_alias(self.index(name), alias)
 
