@@ -188,7 +188,7 @@ def _container_path(assignment: Assignment, container: Container) -> PurePath:
 def _mount_points(container: Container, mount: VolumeMount) -> list[PurePath]:
     """Return where the container's other mounts lie inside `mount`, as relative paths."""
     prefix = f"/{os.path.normpath(mount.mount_path).strip('/')}/"
-    targets = (f"/{os.path.normpath(mount.mount_path).strip('/')}" for mount in container.volume_mounts)
+    targets = (f"/{os.path.normpath(other.mount_path).strip('/')}" for other in container.volume_mounts)
     return [PurePath(target.removeprefix(prefix)) for target in targets if target.startswith(prefix)]
 
 

@@ -63,6 +63,9 @@ class Context:
         """Return the context as JSON."""
         values = {field.name: getattr(self, field.name) for field in fields(self)}
         values["user"] = structs.astuple(self.user)
+        for name in ("ulimits", "syncs"):
+            if not values[name]:  # after a downgrade, a sandboxer of 0.1.0 would fail every exec on these fields
+                del values[name]
         return json.dumps(values, default=astuple).encode()
 
     @classmethod
