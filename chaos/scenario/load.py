@@ -232,8 +232,7 @@ class LoadGenerator:
             await self._finish_submissions(replica)
             for key in sorted(self._to_stop):
                 body = {"request_id": f"{self._jobs[key]['name']}.stop"}
-                phase, _, code = await self._call(replica, paths.join(paths.JOBS, key, "stop"), body, STOP_TIMEOUT_S)
-                if phase != "ok" and code != "no-such-job":
+                if not await self._write_for_cleanup(replica, paths.join(paths.JOBS, key, "stop"), body):
                     break
                 self._to_stop.remove(key)
         return not self._to_stop
@@ -252,10 +251,17 @@ class LoadGenerator:
             if key not in self._to_stop:
                 continue
             body = {"job": self._jobs[key], "request_id": request}
-            phase, _, _ = await self._call(replica, paths.JOBS, body, STOP_TIMEOUT_S)
-            if phase != "ok":
+            if not await self._write_for_cleanup(replica, paths.JOBS, body):
                 return
             del self._unanswered[request]
+
+    async def _write_for_cleanup(self, replica: str, path: str, body: dict[str, Any]) -> bool:
+        """Return whether a write succeeded or its job is gone. This must work even if responses do not decode."""
+        try:
+            response = await self._api.request(replica, path, body=body, timeout_s=STOP_TIMEOUT_S)
+        except (NotSent, NoResponse):
+            return False
+        return response.status in (200, 201) or response.error_code == "no-such-job"
 
 
 def _jobs(load: Load, run: str) -> dict[str, dict[str, Any]]:

@@ -130,13 +130,18 @@ class Run:
 
     async def execute(self) -> None:
         """Execute the scenario. `evaluate_run` computes the verdict afterwards."""
+        await self._note_invalid_response(self._execute())
+
+    async def _note_invalid_response(self, step: Awaitable[None]) -> None:
+        """Await a step. A response that does not decode ends only that step, and makes the run inconclusive."""
         try:
-            await self._execute()
+            await step
         except* ResponseInvalid as group:
             error: Exception = group
             while isinstance(error, ExceptionGroup):  # each task group adds a level
                 error = error.exceptions[0]
-            self.unknowns.append(str(error))
+            if str(error) not in self.unknowns:
+                self.unknowns.append(str(error))
 
     async def _execute(self) -> None:
         roles = await self._wait_for_cluster()
@@ -324,12 +329,15 @@ class Run:
         """Remove the system, stop the load's jobs, wait for their allocations to exit, and purge all jobs."""
         if self.system is not None:
             try:
-                await self.system.collect_output()
+                await self._note_invalid_response(self.system.collect_output())
             finally:
                 await self.system.remove()
             self.unknowns += self.system.unknowns
             self.notes += self.system.notes
+        await self._note_invalid_response(self._stop_load())
+        await self._note_invalid_response(self._purge())
 
+    async def _stop_load(self) -> None:
         async def stopped() -> bool:
             if self._http is not None and not await self._http.remove():
                 return False
@@ -339,7 +347,6 @@ class Run:
         if not await until(stopped, CLEANUP_TIMEOUT_S + self._load.grace_s):
             self.unknowns.append(f"some jobs named {self.id}-* did not stop; see `skerry job ls`")
             self._say(self.unknowns[-1])  # an interrupted run prints no verdict
-        await self._purge()
 
     async def _purge(self) -> None:
         jobs = await self._load.purgeable_jobs()

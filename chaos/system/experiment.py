@@ -20,7 +20,7 @@ from typing import Final
 from msgspec.structs import asdict, replace
 
 from chaos.backends.protocols import Backend, LiveBackend
-from chaos.errors import WORKLOADS_HINT, FaultUnsupported, SelectorUnresolved
+from chaos.errors import WORKLOADS_HINT, FaultUnsupported, ResponseInvalid, SelectorUnresolved
 from chaos.explain.sentence import pluralise
 from chaos.faults.members import MemberWatcher
 from chaos.faults.parameters import parse_seconds
@@ -422,7 +422,12 @@ class SystemExperiment:
             self.unknowns.append(self._disk_limit)
         if self._pool is not None:
             await self._pool.aclose()
-        if not await self._deployment.remove():
+        try:
+            is_removed = await self._deployment.remove()
+        except ResponseInvalid as error:
+            is_removed = False
+            self.unknowns.append(str(error))
+        if not is_removed:
             self.unknowns.append(f"the system was not removed; see `skerry job ls --namespace {self._run}`")
             self._say(self.unknowns[-1])  # an interrupted run prints no verdict
         await self._disks.unregister()

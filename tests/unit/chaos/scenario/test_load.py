@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
+
+import pytest
 
 from chaos.backends.protocols import ApiResponse
+from chaos.errors import ResponseInvalid
 from chaos.scenario.load import LoadGenerator
 from chaos.scenario.schema import parse_scenario
 from scheduler.api.common import WRITE_S
@@ -48,3 +51,18 @@ def test_submission_in_flight_is_completed_before_its_job_is_stopped() -> None:
 
     first, repeated, stop = run_virtually(main())
     assert (repeated, stop[0]) == (first, "stop")
+
+
+def test_job_is_stopped_although_no_response_decodes() -> None:
+    api = Mock(replicas=("n1",), request=AsyncMock(return_value=ApiResponse(200, {"index": 1})))
+
+    async def main() -> bool:
+        settings = parse_scenario('name = "test"\nload.rate = "1/s"', "test.toml").load
+        load = LoadGenerator(settings, api, Mock(), "run", 10)
+        with pytest.raises(ExceptionGroup) as raised:
+            await load.run(asyncio.Event())
+        assert raised.group_contains(ResponseInvalid)
+        return await load.stop_jobs()
+
+    assert run_virtually(main())
+    assert api.request.call_args.args[1].endswith("/stop")

@@ -33,6 +33,7 @@ from chaos.faults.activity import Outcome
 from chaos.faults.links import LinkMatrix
 from chaos.history.check import check_history
 from chaos.history.formats import read_history
+from chaos.scenario.load import LoadGenerator
 from chaos.scenario.results import RunResult
 from chaos.scenario.runner import Run, evaluate_run
 from chaos.scenario.schema import parse_scenario
@@ -68,6 +69,7 @@ class Cluster:
     def __init__(self, hook=lambda allocation, operation: None):
         self.hook = hook
         self.writes = []
+        self.removals = ["/v1/jobs/c1/db/stop", "/v1/volumes/c1/data/remove"]  # the writes that must end the run
         self.registers = {}
         self.entries = []
         self.killed = set()
@@ -256,8 +258,7 @@ def run(tmp_path, monkeypatch):
             await execution.execute()
         finally:
             tracer.close()
-            removals = ["/v1/jobs/c1/db/stop", "/v1/volumes/c1/data/remove"]
-            assert cluster.writes[-2:] == ([] if execution.disturbance else removals)
+            assert cluster.writes[-len(cluster.removals) :] == ([] if execution.disturbance else cluster.removals)
             assert not cluster.programs
             assert not cluster.killed
         execution.system.export(tmp_path)
@@ -576,6 +577,23 @@ def test_response_that_does_not_decode_makes_the_run_inconclusive(run, prefix):
     result = run(Garbling(), SET, KILL)
     assert result.verdict == "unknown"
     assert "response is not a valid" in " ".join(result.reasons)
+
+
+@pytest.mark.parametrize("garbled", ["/v1/logs/c1/db.0", "/v1/jobs"])
+def test_response_that_does_not_decode_does_not_end_the_cleanup(run, monkeypatch, garbled):
+    class Garbling(Cluster):
+        def read(self, path):
+            return {} if path.partition("?")[0] == garbled else super().read(path)
+
+    stop_load = AsyncMock(return_value=True)
+    monkeypatch.setattr(LoadGenerator, "stop_jobs", stop_load)
+    cluster = Garbling()
+    if garbled == "/v1/jobs":  # without the job list, nothing shows that the volumes are no longer in use
+        cluster.removals = ["/v1/jobs/c1/db/stop"]
+    result = run(cluster, SET, KILL)
+    assert result.verdict == "unknown"
+    stop_load.assert_awaited()
+    assert ("the system was not removed" in str(result.claims)) == (garbled == "/v1/jobs")
 
 
 def test_check_command_does_not_replace_the_model(run):
