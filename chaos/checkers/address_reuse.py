@@ -36,7 +36,7 @@ class _Replica:
     """The tick of each page that was sent after its session had been idle for long."""
 
     def follow(self, event: Event) -> None:
-        """Take one of its events."""
+        """Process one of the replica's own events."""
         if event.t >= self.ticked_s + TICK_S:
             self.ticks, self.ticked_s = self.ticks + 1, event.t
         if event.k == "place" and event.get("do") == "release":
@@ -66,7 +66,7 @@ class _Replica:
         return self.after_idle.pop(message, 0)
 
     def has_published(self, previous: AttemptId, owner: AttemptId, tick: int) -> bool:
-        """Return whether by `tick` it had long known that `previous` has ended, and that `owner` runs."""
+        """Return whether, by `tick`, the replica had had time to publish that `previous` ended and `owner` runs."""
         known = max(self.ended.get(previous, tick), self.running.get(owner, tick))
         return known + TICKS_TO_PUBLISH <= min(tick, self.ended.get(owner, tick))
 
@@ -95,6 +95,7 @@ def reused_address_withdrawn(trace: Trace) -> Finding:
         elif event.k == "recv" and event.text("m") in senders:
             replica = senders.pop(event.text("m"))
             tick = replica.deliver(event.n, event.text("m"))
+            # If the session was idle before this message, the node must already have every older change.
             for previous, address in listed[process].items() if tick else ():
                 began = owners.get(address)
                 if began is not None and replica.has_published(previous, attempt_of(began), tick):

@@ -138,6 +138,7 @@ class AtMostOneEffect(Rule):
 
 
 def _token(value: Any) -> tuple[int, ...]:
+    """Return a fencing token as comparable integers. A trace may hold it as a number, a string or a list."""
     if isinstance(value, int):
         return (value,)
     if isinstance(value, str):
@@ -169,6 +170,7 @@ class ExitAfterLastProcess(Rule):
             self._seen.add(attempt)
         elif do == "emptied":
             self._running.pop(attempt, None)
+            # An exit that was traced just before this event is no violation, because their order is undefined.
             if attempt in self._early and event.t <= self._early[attempt][1].t + ORDER_TOLERANCE_S:
                 del self._early[attempt]
         elif do == "exit" and attempt in self._seen:

@@ -78,12 +78,14 @@ def at_most_one_process(trace: Trace) -> Finding:
                 f"(epoch {newer.epoch}) at once, for {overlap} ms",
                 *evidence,
             )
+    # With no pair to compare, the allocations that ran only once are the evidence that the invariant held.
     if verdict.checked == 0 and not verdict.undecided:
         verdict.checked = sum(1 for found in attempts(trace).values() if len(found) == 1)
     return verdict.finding("nothing ran")
 
 
 def _is_surplus(trace: Trace, *pair: Attempt) -> bool:
+    """Return whether either attempt is an `on_disconnect: replace` copy that a migration made surplus."""
     return any(
         attempt.replaceable and (attempt.allocation, attempt.epoch) in trace.derive(surplus_copies) for attempt in pair
     )
@@ -98,6 +100,7 @@ def _node_changes(trace: Trace) -> dict[tuple[str, str], list[Event]]:
 
 
 def _replaced_after_loss(trace: Trace, one: Attempt, other: Attempt) -> bool:
+    """Return whether two attempts may overlap, because of a fork or because the older one's node was declared lost."""
     # Order by placement: a disconnected node may start its copy after the replacement has started.
     old, new = sorted((one, other), key=lambda attempt: log_position(trace, attempt.allocation, attempt.epoch))
     placed = log_position(trace, old.allocation, old.epoch)
@@ -474,14 +477,14 @@ def freed_by_exit(trace: Trace) -> Finding:
 
 
 def _check_freed(verdict: Verdict, trace: Trace, release: Event, start: Event, exit_event: Event | None) -> None:
+    """Check one release against the start of its attempt, and against its exit or a power loss of its node."""
     allocation, epoch = attempt_of(release)
     off = trace.derive(powered_off).get(start.n, [])
+    had_exited = exit_event is not None and exit_event.t <= release.t + ORDER_TOLERANCE_S
     if start.t > release.t + ORDER_TOLERANCE_S:
         verdict.checked += 1
         verdict.violated(f"{allocation} started on {start.n} after its capacity was freed", release, start)
-    elif (exit_event is not None and exit_event.t <= release.t + ORDER_TOLERANCE_S) or any(
-        start.t <= f.t <= release.t for f in off
-    ):
+    elif had_exited or any(start.t <= power_loss.t <= release.t for power_loss in off):
         verdict.checked += 1
     elif start.get("do") == "start" and not _trace_is_complete(trace, start):
         verdict.unknown(f"the end of {allocation} on {start.n} may be missing")

@@ -117,6 +117,7 @@ def _endpoint_problem(endpoint: _Endpoint | None, attempt: _Attempt | None, addr
 
 
 def _last_known_problem(attempt: _Attempt) -> str:
+    """Return why a catalog must not offer this attempt as a last known endpoint, or ""."""
     if attempt.state not in ("lost", "unknown") and not (attempt.is_surplus and attempt.state == "running"):
         return f"is last known, although its state is {attempt.state}"
     if attempt.stopped is not None and attempt.stopped.k == "job":

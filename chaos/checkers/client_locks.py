@@ -83,6 +83,7 @@ class LockExclusive(Rule):
         self._granted[key] = self._highest[key] = event
 
     def _write(self, event: Event) -> None:
+        """Check that the protected store accepts the holder's token, and no token below one that it has accepted."""
         lock = event.text("lock")
         before, holder = self._accepted.get(lock), self._client_holders.get(f"lock/{lock}")
         if event.get("accepted") is not True:

@@ -72,9 +72,8 @@ class _Applied:
     def skipped(self, incarnation: tuple[str, str], index: int) -> bool:
         """Return whether the incarnation installed a snapshot instead of applying `index`."""
         snapshots = self._installs.get(incarnation, [])
-        return any(event.number("index") >= index for event in snapshots) and not self._ranges.applied_by(
-            incarnation, index
-        )
+        is_in_snapshot = any(event.number("index") >= index for event in snapshots)
+        return is_in_snapshot and not self._ranges.applied_by(incarnation, index)
 
 
 def no_acknowledged_placement_lost(trace: Trace) -> Finding:
@@ -88,7 +87,7 @@ def no_acknowledged_placement_lost(trace: Trace) -> Finding:
         undecided = verdict.undecided
         _check_commit(verdict, trace, commits, response)
         _check_applied(verdict, trace, applied, response)
-        verdict.checked += verdict.undecided == undecided
+        verdict.checked += verdict.undecided == undecided  # a write counts only if both checks could decide
     return verdict.finding("no acknowledged submit or stop in the trace")
 
 
@@ -131,6 +130,7 @@ class _Commits:
 
 
 def _check_commit(verdict: Verdict, trace: Trace, commits: _Commits, response: Event) -> None:
+    """Check that some replica committed the index of an acknowledged write before the response."""
     index = acknowledged_index(response)
     commit = commits.first(index)
     if commit is not None:
@@ -168,6 +168,7 @@ def _may_miss_commit(info: IncarnationInfo, response: Event) -> bool:
 
 
 def _check_applied(verdict: Verdict, trace: Trace, applied: _Applied, response: Event) -> None:
+    """Check that every replica that reached the index of an acknowledged write applied that write there."""
     index, request = acknowledged_index(response), response.text("id")
     holders: list[str] = []
     events = applied.jobs.get(index, [])
@@ -197,6 +198,7 @@ def _check_applied(verdict: Verdict, trace: Trace, applied: _Applied, response: 
 
 
 def _witness(trace: Trace, incarnation: tuple[str, str], index: int) -> list[Event]:
+    """Return the event in which an incarnation applied `index`, as a list that is empty if there is none."""
     for event in trace.kind("apply"):
         if (event.n, event.inc) == incarnation and event.number("first") <= index <= event.number("index"):
             return [event]
@@ -215,6 +217,7 @@ def one_effect_per_request(trace: Trace) -> Finding:
         if event.get("outcome") not in EFFECTIVE_OUTCOMES:
             continue
         verdict.checked += 1
+        # Garbage collection forgets request IDs, so an ID may take effect once more after each collection.
         collections = sum(index < event.number("index") for index in collected.get(event.text("job"), ()))
         first = effects.setdefault((event.text("job"), event.text("request_id"), collections), event)
         if first.number("index") != event.number("index"):
@@ -282,7 +285,7 @@ def idempotent_retry(trace: Trace) -> Finding:
     attempts = _request_tries(trace)
     for request, effect in done.items():
         if requests[request[0]] > DEDUP_WINDOW:
-            continue
+            continue  # the scheduler may have forgotten the request ID
         for invocation, response in attempts.get(request, ()):
             if response is None or response.t >= collected_s.get(request[0], inf):
                 continue

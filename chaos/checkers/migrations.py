@@ -28,6 +28,7 @@ def resumed_by_decision(trace: Trace) -> Finding:
             verdict.unknown(f"the migration of {allocation} may be missing from the trace")
             continue
         verdict.checked += 1
+        # A migration's ID is the epoch of its destination. The attempt's latest migration decides.
         number = max(involved)
         needed = Phase.COMMITTED if epoch == number else Phase.ABORTING
         if (decision := involved[number].get(needed)) is None or decision.hlc > event.hlc:

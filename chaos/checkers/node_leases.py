@@ -70,6 +70,7 @@ def lease_by_quorum(trace: Trace) -> Finding:
         reachable = {confirm.n}
         witnesses: list[Event] = []
         for voter in config.all_voters:
+            # A voter cannot have confirmed the leader if it was already in a newer term, or cut off throughout.
             last_term = next((e for e in reversed(terms.get(voter, ())) if e.t < since_s - TRACE_DELAY_S), None)
             cut = separating_fault(trace, active_faults, confirm.n, voter) if voter != confirm.n else None
             if last_term is not None and last_term.number("term") > confirm.number("term"):
@@ -118,10 +119,12 @@ class LeaseStartsAtSend(Rule):
             self._check_deadline(event)
 
     def _check_deadline(self, event: Event) -> None:
+        """Compare a new deadline with the renewal's send time, the previous renewal and the leader's receipt."""
         self.verdict.checked += 1
         lease_ms = event.number("lease_ms")
         if event.number("deadline_ns") > event.number("sent_ns") + lease_ms * 1_000_000:
             self._suspects.append(("measures its lease from after it sent the renewal", event, None))
+        # A monotonic clock keeps its offset from trace time, apart from drift. A wall clock can jump.
         before = self._last_renewal.get((event.n, event.inc))
         if (
             before is not None
@@ -171,6 +174,7 @@ def no_start_after_lease_expiry(trace: Trace) -> Finding:
     valid_until: dict[str, tuple[float, Event]] = {}
     for event in trace.kind("lease", "run"):
         if event.k == "lease":
+            # If only a sample of the renewals is traced, a valid lease could look expired.
             if event.get("do") in ("grant", "renew") and event.get("one_in") == 1:
                 until_s = event.t + event.number("left_ms") / 1000
                 valid_until[event.n] = max(
@@ -234,6 +238,7 @@ def _lease_end_s(confirm: Event) -> float:
 
 
 def _check_loss(verdict: Verdict, trace: Trace, leadership: _Leadership, longest: Event | None, lost: Event) -> None:
+    """Check the wait before one loss. `longest` is the confirmation, by any leader, whose lease ends last."""
     node = lost.text("node")
     renewed = leadership.renewed.get(node)
     since, witness = (leadership.elected.t, leadership.elected) if renewed is None else (received_s(renewed), renewed)
@@ -335,6 +340,7 @@ class Fencing(Rule):
         if do in KERNEL_ACTIONS:
             return
         key, epoch = (event.n, event.text("allocation")), event.number("epoch")
+        # An allocation's committed epochs share one highest token. Each provisional epoch has its own.
         floor = (*key, epoch if is_provisional(epoch) else 0)
         if do == "fenced":
             self._admitted.add((*key, epoch))
@@ -351,9 +357,8 @@ class Fencing(Rule):
             return
         # The container of the current attempt may restart. The event before that can be lost with its sandboxer.
         has_ended = before.get("do") in ("exit", "finish") and not before.has("awaits_restart")
-        is_next_run = before.number("epoch") == event.number("epoch") and event.number("restarts") > max(
-            0, before.number("restarts")
-        )
+        is_same_attempt = before.number("epoch") == event.number("epoch")
+        is_next_run = is_same_attempt and event.number("restarts") > max(0, before.number("restarts"))
         if is_next_run and not has_ended:
             return
         self.verdict.violated(

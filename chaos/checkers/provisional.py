@@ -180,7 +180,10 @@ def later_edit_wins(trace: Trace) -> Finding:
     known = {(edit.text("origin"), edit.text("job"), edit.text("request_id")): _clock(edit) for edit in duplicates}
 
     def follows(later: Event, edit: Event) -> bool:
-        """A request that was retried on two forks has two clocks, and precedes the later edits of both."""
+        """Return whether the fork of `later` had accepted the request of `edit` before `later`.
+
+        A request that was retried on two forks has two clocks, and precedes the later edits of both.
+        """
         clock = known.get((later.text("origin"), edit.text("job"), edit.text("request_id")))
         return clock is not None and clock < _clock(later)
 
@@ -188,6 +191,7 @@ def later_edit_wins(trace: Trace) -> Finding:
         if committed or not others or decision.text("do") not in ("applied", "conflict"):
             continue
         verdict.checked += 1
+        # An edit that another one has superseded is no rival, whatever its clock says.
         standing = [
             edit for at, edit in enumerate(others) if not any(follows(later, edit) for later in others[at + 1 :])
         ]

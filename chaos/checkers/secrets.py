@@ -37,7 +37,7 @@ def secrets_only_where_needed(trace: Trace) -> Finding:
         else:
             wanted = [key for secret, key in needs[attempt] if secret == name]
             extra = [key for key in event.sequence("keys") if key not in wanted]
-            if extra and "" not in wanted:
+            if extra and "" not in wanted:  # the empty key refers to the whole secret
                 verdict.violated(f"{sent}, which does not refer to its key {extra[0]}", event)
     return verdict.finding("no secret was delivered")
 

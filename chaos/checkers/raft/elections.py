@@ -111,6 +111,7 @@ class LeaderCompleteness(Rule):
         if last < index:
             self.verdict.violated(f"{text} with a log up to {last}, but {index} was committed", commit, leader)
             return
+        # A hash covers the whole prefix, so the highest index with a known committed hash decides.
         for at, ph in self._logs.down_from(leader, index):
             known = self._committed.get(at)
             if known is not None:
@@ -152,8 +153,8 @@ class PreVoteQuorum(ConfigurationRule):
             return
         self.verdict.checked += 1
         incarnation, term = (event.n, event.inc), event.number("term")
-        if self._transfers.pop(incarnation, event) is not event:
-            return
+        if self._transfers.pop(incarnation, None) is not None:
+            return  # the target of a leadership transfer skips the pre-vote
         supporters = {event.n, *self._granted.get((incarnation, term), ())}
         if not any(config.has_quorum(supporters) for config in self._configs.recent(event)):
             self._suspects.append(
@@ -257,7 +258,7 @@ class TransferOverridesStickiness(Rule):
         if (campaign := self._campaigns.get(incarnation)) is None:
             return
         term = campaign.number("term")
-        rejected = event.get("granted") is event.get("pre") is False
+        rejected = event.get("granted") is False and event.get("pre") is False
         if rejected and event.number("term") == term - 1 and self._request_terms.get(event.text("m"), term) == term:
             text = f"{event.text('fr')} rejected {event.n}, the transfer target for term {campaign.number('term')}"
             self.verdict.violated(text, campaign, event)
@@ -321,7 +322,8 @@ class LeaderStickiness(Rule):
 
     def on_send(self, event: Event) -> None:
         """Check a granted pre-vote against the most recent Appends."""
-        if not (event.get("granted") is event.get("pre") is True):
+        grants_pre_vote = event.get("granted") is True and event.get("pre") is True
+        if not grants_pre_vote:
             return
         incarnation = (event.n, event.inc)
         timeout_s, role = self._timeout_s.get(incarnation, 0.0), self._role.get(incarnation)
@@ -590,6 +592,7 @@ class ElectedByQuorum(ConfigurationRule):
         for leader, received, electorate in self._suspects:
             term = leader.number("term")
             votes = self._votes.get((term, leader.n), {})
+            # A voter with an incomplete trace gets the benefit of the doubt if its vote is slightly late or missing.
             late = [v for v in electorate if v in votes and v not in received and votes[v].ms <= leader.ms + FLUSH_MS]
             late = [v for v in late if not trace.is_complete(v)]
             incomplete = [v for v in electorate if v not in votes and trace.may_be_missing(v, leader.hlc)]

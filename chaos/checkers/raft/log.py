@@ -100,7 +100,9 @@ class CommitByQuorum(ConfigurationRule):
             return
         self.verdict.checked += 1
         holders = self._holders(event)
-        configs = self._configs.recent(event)[: 1 if self._leaders.get((event.n, event.inc)) else None]
+        configs = self._configs.recent(event)  # newest first
+        if self._leaders.get((event.n, event.inc)):
+            configs = configs[:1]
         if not configs or not any(config.has_quorum(holders) for config in configs):
             self._suspects.append((event, configs[0] if configs else None, frozenset(holders)))
 
@@ -165,6 +167,8 @@ def cut_off_leader_steps_down(trace: Trace) -> Finding:
     verdict = Verdict("cut-off-leader-steps-down")
     limit_s = _step_down_limits(trace)
     configs = ConfigurationTracker()
+    # A leadership is its election and the configurations that it used. `terms` has the current leaderships, and `spans`
+    # the finished ones with their end times.
     terms: dict[Incarnation, tuple[Event, list[Configuration]]] = {}
     spans: list[tuple[Event, list[Configuration], float]] = []
     for event in trace.kind("note", "role", "disk"):
@@ -452,6 +456,10 @@ class CommitDurability(Rule):
             self._check_removed(event, replaced, dict(event.marks))
 
     def _check_removed(self, event: Event, replaced: list[tuple[int, str, Event]], now: dict[int, str]) -> None:
+        """Check that no committed entry is among the `replaced` ones, unless the same entry was written again.
+
+        `replaced` has the (index, prefix hash, event) of the old entries, and `now` the new prefix hashes by index.
+        """
         for index, ph, before in replaced:
             committed = self._committed.get(index)
             if committed is None or committed[0] != ph:
@@ -557,7 +565,7 @@ class BoundedCatchUp(Rule):
         self.verdict.checked += 1
         terms = self._past_terms + len(self._terms)
         bound = terms + EXTRA_PROBES
-        if len(probes) == bound + 1:
+        if len(probes) == bound + 1:  # report each search only once
             self.verdict.violated(
                 f"{event.n} needed {len(probes)} probes to find where the log of {key[2]} diverges, with only "
                 f"{terms} terms",

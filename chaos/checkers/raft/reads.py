@@ -97,7 +97,8 @@ def no_stale_read(trace: Trace) -> Finding:
     allow stale data are skipped, and so are provisional responses.
     """
     verdict = Verdict("no-stale-read")
-    newest: Event | None = None
+    newest: Event | None = None  # the completed operation with the highest index
+    # By (request ID, client), the value of `newest` when the read began. None if it may have been concurrent.
     pending_reads: dict[tuple[str, str], Event | None] = {}
     for event in sorted(trace.kind("op"), key=_BY_TIME):
         phase, key = event.get("ph"), (event.text("id"), event.text("client"))

@@ -19,10 +19,12 @@ def no_scale_down_without_metrics(trace: Trace) -> Finding:
         own = [event for event in inputs if (event.n, event.inc) == (first.n, first.inc) and first.i < event.i < last.i]
         gateways: dict[str, Event] = {}
         live: dict[str, dict[int, Event]] = {}
+        # Replay the replica's changes and decisions in its own order, to see which sources it knew each time.
         for event in merge(events, sorted(own, key=lambda event: event.i), key=lambda event: event.i) if own else ():
             if event.k == "gateway":
                 gateways.pop(event.text("gateway"), None)
-                gateways |= {event.text("gateway"): event} if event.text("do") == "add" else {}
+                if event.text("do") == "add":
+                    gateways[event.text("gateway")] = event
             elif event.k == "place":
                 _track(live, event)
             elif event.k == "autoscale":
@@ -50,6 +52,7 @@ def _track(live: dict[str, dict[int, Event]], event: Event) -> None:
 
 
 def _check_input(verdict: Verdict, event: Event, gateways: dict[str, Event], binds: dict[int, Event]) -> None:
+    """Check one scale-down. Traffic metrics need data from every gateway, and other metrics from every allocation."""
     metrics = event.sequence("metrics")
     needed = []
     if any(name in TRAFFIC_METRICS for name in metrics):

@@ -31,6 +31,7 @@ def namespace_share(trace: Trace) -> Finding:
                 for limit, used in _usage(replicas, namespace).items():
                     share = shares.get(namespace, {}).get(limit)
                     verdict.checked += share is not None
+                    # A namespace may stay above a share that was lowered, as long as its usage does not grow.
                     if type(share) is int and used > max(share, _usage(before, namespace)[limit]):
                         verdict.violated(
                             f"{event.text('job')} takes namespace {namespace} over its share at index {index} "

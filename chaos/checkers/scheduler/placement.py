@@ -188,6 +188,7 @@ def capacity(trace: Trace) -> Finding:
 
 
 def _check_fit(verdict: Verdict, seen_by: str, node: _Node, event: Event, allocatable: Allocatable) -> None:
+    """Check a node's totals, which already include the placement `event`. `seen_by` names the replica."""
     if node.registered is None:
         verdict.violated(
             f"{event.text('allocation')} was placed on {event.text('node')}, which never registered", event
@@ -494,9 +495,11 @@ def start_requires_placement(trace: Trace) -> Finding:
         epoch = event.number("epoch")
         placement = bound.get((event.text("allocation"), epoch))
         if placement is None:
-            if not (
-                all(map(trace.is_complete, trace.voters)) if is_provisional(epoch) else applied.applied_by_any(epoch)
-            ):
+            if is_provisional(epoch):  # any replica's fork may have placed it
+                would_be_traced = all(map(trace.is_complete, trace.voters))
+            else:  # a committed epoch is the log index of the placement
+                would_be_traced = applied.applied_by_any(epoch)
+            if not would_be_traced:
                 verdict.unknown(f"no replica's trace covers index {epoch}")
                 continue
             verdict.checked += 1

@@ -164,6 +164,7 @@ class RunningAllocations:
         return self._stop([allocation]) if event.get("do") == "stopping" else []
 
     def _position(self, allocation: str, epoch: int) -> int:
+        """Return the log index at which an attempt was placed or adopted, or 0 if it has not been adopted."""
         return self._adopted.get((allocation, epoch), 0) if is_provisional(epoch) else epoch
 
     def _adopt(self, event: Event) -> None:
@@ -253,6 +254,7 @@ def rollout_limits(trace: Trace) -> Finding:
 
 
 def _check_rollbacks(verdict: Verdict, events: Iterable[Event]) -> None:
+    """Check that no job is rolled back to an unfinished rollout that is newer than its last stable version."""
     stable: dict[str, Event] = {}
     rollouts: dict[tuple[str, int], Event] = {}
     for event in events:
@@ -624,6 +626,7 @@ def booking_respected(trace: Trace) -> Finding:
 
 
 def _bookings_in_the_way(bind: Event, jobs: Mapping[str, Event], bookings: Mapping[str, Event]) -> Iterable[Event]:
+    """Yield the bookings that a placement must respect, and that leave less CPU on its node than it requests."""
     name, requests = bind.text("job"), bind.get("requests")
     cpu = requests.get("cpu_millicores") if isinstance(requests, dict) else None
     for holder, booking in bookings.items():
@@ -680,7 +683,10 @@ def _check_round(verdict: Verdict, event: Event, policy: Event | None, before: E
 
 
 def _check_move_budget(verdict: Verdict, event: Event, jobs: RunningAllocations) -> None:
-    """A move may be a restart. Only under `replace` is the new copy ready before the old one stops."""
+    """Check that a job's disruption budget has room for one move.
+
+    A move may be a restart. Only with `on_disconnect: replace` is the new copy ready before the old one stops.
+    """
     needed = jobs.needed.get(job := event.text("job"))
     left = len(jobs.running.get(job, ())) - 1
     if needed is not None and left < needed.number("needed") and event.text("on_disconnect") != "replace":

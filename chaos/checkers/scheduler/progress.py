@@ -19,7 +19,7 @@ class _Run:
     epochs: dict[str, int] = field(default_factory=dict)
     """The newest epoch of each allocation that was placed in this run."""
     active: dict[str, int] = field(default_factory=dict)
-    """The live ones among them that were placed since the last submission, which may have changed `parallelism`."""
+    """The live epoch of each allocation placed since the last submission, which may have changed `parallelism`."""
     failures: int = 0
     """A lower bound: the failures of migrated and provisional attempts are left out."""
     closed_by: Event | None = None
@@ -30,6 +30,7 @@ class _Run:
         return value if isinstance(value, int) else default
 
     def released(self, event: Event) -> None:
+        """Count the end of an attempt, and close the run if it exceeds `backoffLimit` or completes a work queue."""
         allocation, epoch, why = event.text("allocation"), event.number("epoch"), event.text("why")
         if self.epochs.get(allocation) != epoch:
             return
@@ -79,7 +80,10 @@ def batch_limits(trace: Trace) -> Finding:
 
 
 def _submitted(runs: dict[str, _Run], event: Event) -> None:
-    """Start a new run, unless the submission continues the revision. That of a periodic job may restart its run."""
+    """Start a new run, which keeps the progress of the previous one if the revision is the same.
+
+    A periodic job keeps no progress, because a submission may restart its run.
+    """
     job = event.text("job")
     before = runs.pop(job, None)
     if "revision" not in event.mapping("rules"):
@@ -106,6 +110,7 @@ def start_order(trace: Trace) -> Finding:
 
 
 def _check_first_starts(verdict: Verdict, events: list[Event], seen: str) -> None:
+    """Check that an `OrderedReady` job places an allocation only after the previous ordinal has been ready once."""
     ordered: dict[str, Event] = {}
     seen_ready: dict[str, set[str]] = {}
     unordered: set[str] = set()  # their allocations may have been admitted before they became ordered

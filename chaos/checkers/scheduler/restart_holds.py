@@ -103,11 +103,9 @@ class _Holds:
             return True
         job, namespace = self._jobs.get(bind.text("job")), allocation.partition("/")[0]
         outranks = job is None or priority_of(job) > priority_of(self._jobs[hold.text("job")])
-        if (
-            namespace in self._limited
-            and holder.startswith(f"{namespace}/")
-            and (outranks or allocation in self._ended_on)
-        ):
+        may_share_quota = namespace in self._limited and holder.startswith(f"{namespace}/")
+        # An allocation that has run before may have a hold of its own, which it may use at any priority.
+        if may_share_quota and (outranks or allocation in self._ended_on):
             return True
         node = bind.text("node")
         return node == hold.text("node") and (outranks or self._ended_on.get(allocation) == node)

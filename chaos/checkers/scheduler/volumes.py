@@ -48,7 +48,8 @@ def _check_placement(verdict: Verdict, volume: str, event: Event, bound: Event, 
     verdict.checked += 1
     if bound.text("node") != event.text("node"):
         verdict.violated(f"{volume} is on {bound.text('node')}, but was used on {event.text('node')}", bound, event)
-    for other in live if event.mapping("volumes")[volume] else ():
+    is_writer = event.mapping("volumes")[volume]
+    for other in live if is_writer else ():
         if other.mapping("volumes").get(volume):
             names = f"{other.text('allocation')} and {event.text('allocation')}"
             verdict.violated(f"{names} were both live writers of {volume}", other, event)
