@@ -45,12 +45,13 @@ def write_outages(trace: Trace) -> list[TimedSentence]:
 
 
 def _start(trace: Trace, outage: Outage) -> Event:
-    """Return where to tell an outage: after the fault, if its first request was already in flight."""
+    """Return the event at which to report an outage. It is the fault if the first request was already in flight."""
     phase = phase_at(trace, outage.since_ms + LEAD_MS)
     return max(outage.began, phase.began, key=lambda event: event.hlc)
 
 
 def _extent(outage: Outage) -> str:
+    """Describe how long an outage lasted, how many requests it affected, and their most common errors."""
     length = f"{'' if outage.resumed else 'at least '}{duration(outage.duration_ms)}"
     ends = [write.ended for write in outage.writes if write.ended is not None and not write.acknowledged]
     codes = Counter(ended.text("code") or "no code" for ended in ends)
@@ -167,6 +168,7 @@ def _stale_candidates(trace: Trace, outage: Outage, phases: Sequence[Phase]) -> 
 
 
 def _recovery(trace: Trace, outage: Outage) -> str:
+    """Describe when writes resumed, relative to the last heal and the last election during the outage."""
     if (end := outage.resumed) is None:
         return "The trace does not show a recovery: the last writes of the outage were not acknowledged."
     described = trace.derive(described_faults)
@@ -191,6 +193,7 @@ def partial_outages(trace: Trace) -> list[Outage]:
     found = []
     for outage in (outage for side in trace.derive(outages_by_side).values() for outage in side):
         shared_ms = _shared_ms(trace, outage)
+        # Over slow links a side recovers later than the cluster, so the threshold grows by two round trips.
         delays_ms = [state.latency_ms for state in phase_at(trace, outage.until_ms).links.values()]
         if not shared_ms or outage.duration_ms - shared_ms >= NOTABLE_MS + 4 * max(delays_ms, default=0):
             found.append(outage)
@@ -198,6 +201,7 @@ def partial_outages(trace: Trace) -> list[Outage]:
 
 
 def _shared_ms(trace: Trace, outage: Outage) -> int:
+    """Return how much of one side's outage coincided with outages of the whole cluster."""
     return sum(_overlap_ms(overall, outage) for overall in trace.derive(outages) if overall.run == outage.run)
 
 
@@ -269,13 +273,16 @@ def stranded_followers(trace: Trace) -> list[TimedSentence]:
     narration = []
     periods = list(_led_phases(trace))
     for node in trace.voters:
+        # Each period is marked with the leader that the node was cut off from, or "", so that equal ones merge.
         marked = [
             (leader if _is_stranded(phase, node, leader) else "", began, end) for leader, phase, began, end in periods
         ]
         for leader, group in groupby(marked, key=lambda period: period[0]):
             run = list(group)
-            if leader and run[-1][2] - run[0][1].ms >= NOTABLE_MS:
-                narration.append(_stranded(trace, node, leader, run[0][1], run[-1][2]))
+            _, first_event, _ = run[0]
+            _, _, until_ms = run[-1]
+            if leader and until_ms - first_event.ms >= NOTABLE_MS:
+                narration.append(_stranded(trace, node, leader, first_event, until_ms))
     return narration
 
 

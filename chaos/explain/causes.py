@@ -163,6 +163,7 @@ def _death(kill: Event) -> str:
 
 
 def _transfer(trace: Trace, led: Event, candidacy: Event) -> Cause:
+    """Describe a leadership transfer, with the reason that the old leader last recorded, if any."""
     text = f"{led.n} transferred leadership to {candidacy.n}"
     since_ms = candidacy.ms - DETECTION_TIMEOUTS * _election_timeout_ms(trace, led.n, candidacy)
     for note in reversed([e for e in trace.kind("note") if e.n == led.n and led.hlc < e.hlc < candidacy.hlc]):
@@ -176,6 +177,10 @@ def _transfer(trace: Trace, led: Event, candidacy: Event) -> Cause:
 
 
 def _cause(trace: Trace, led: Event, ended: Event, successor: Event | None) -> Cause | None:
+    """Find why a leadership ended other than by a kill or a transfer. Return None if the trace shows no reason.
+
+    Only the last few election timeouts are searched, newest phase first. The most direct evidence is tried first.
+    """
     leader, info = led.n, trace.incarnations[led.n, led.inc]
     if ended.n == leader and ended.text("why").startswith("its own write hangs"):
         return Cause(f"a disk write of the leader {leader} took longer than its election timeout", (ended,))
@@ -193,6 +198,7 @@ def _cause(trace: Trace, led: Event, ended: Event, successor: Event | None) -> C
     if "check-quorum" in ended.text("why") and (lossy := next((p for p in phases if _unreliable(p, leader)), None)):
         text = f"the leader {leader} heard from no majority in time, because its links lost or held back traffic"
         return Cause(text, (ended, *_faults_on(lossy, leader)))
+    # A trace that stops proves an exit only if it lost no events, or if the next process had already started.
     if info.last_hlc < ended.hlc and info.next_hlc is not None and (info.lossless or info.next_hlc < ended.hlc):
         return Cause(f"the process of the leader {leader} exited", (ended,))
     if successor is not None and (cut := next((p for p in phases if p.link(leader, successor.n).cut), None)):

@@ -92,12 +92,14 @@ def _added_together(one: FaultInterval, other: FaultInterval) -> bool:
 
 
 def _machine_fault(trace: Trace, interval: FaultInterval) -> DescribedFault:
+    """Describe a fault on a process, clock or disk, from the sentence template of its kind."""
     labels = _member_labels(members_at(trace, interval.fault, interval.fault.ms))
     offset_ms, drift_ppm = interval.node_effect.clock_offset_ms, interval.node_effect.clock_drift_ppm
     sentence = FAULTS[interval.kind].sentence if interval.kind in FAULTS else ""
-    if (interval.action.flip_bit or interval.action.wipe) and any("/" in node for node in interval.nodes):
+    hits_workload = any("/" in node for node in interval.nodes)  # only allocation IDs have a namespace
+    if (interval.action.flip_bit or interval.action.wipe) and hits_workload:
         sentence = "{node} was killed for the {kind} fault"
-    if interval.action.fail_write and any("/" in node for node in interval.nodes):
+    if interval.action.fail_write and hits_workload:
         sentence = "The disk of {node} began to fail every sync"
     if interval.heal is not None and interval.heal.has("undamaged"):
         sentence = "The {kind} fault hit {node}, but found too little data to damage"
@@ -135,7 +137,8 @@ def _network_fault(trace: Trace, burst: list[FaultInterval]) -> DescribedFault:
     elif first.workload_links:
         told.append(f"Between workloads: {describe(set(first.workload_links))}")
     agents = {event.text("node") for event in trace.kind("node")}
-    return DescribedFault(". ".join(told), name, tuple(burst), any(not agents.isdisjoint(pair) for pair in links))
+    on_agents = any(not agents.isdisjoint(pair) for pair in links)
+    return DescribedFault(text=". ".join(told), name=name, intervals=tuple(burst), on_agents=on_agents)
 
 
 def _describe_links(fault: FaultInterval, links: Collection[Pair], leader: str) -> str:
@@ -192,6 +195,7 @@ def link_blocks(links: Collection[Pair]) -> list[tuple[list[str], list[str], boo
     for both_ways in (True, False):
         left = {(a, b) for a, b in links if ((b, a) in links) == both_ways}
         while left:
+            # Greedily take the node with the most links left, and all nodes that have exactly the same targets.
             peers = {node: [other for other in nodes if (node, other) in left] for node in nodes}
             targets = max(peers.values(), key=len)
             sources = [node for node in nodes if peers[node] == targets]
@@ -288,7 +292,7 @@ def _heal(heal: Event, group: list[DescribedFault]) -> TimedSentence:
 
 
 def _node_evidence(group: list[DescribedFault]) -> str:
-    """Say what live replicas and agents met of healed faults on their clocks and disks."""
+    """Describe the measured effect of healed clock and disk faults on replicas and agents, or why none is proven."""
     sentences = []
     for part in (part for fault in group for part in fault.intervals):
         if part.heal is not None and part.heal.has("evidence"):
@@ -387,7 +391,10 @@ def majority_contact(phases: Sequence[Phase]) -> str:
 
 
 def failed_direction(phase: Phase, node: str, other: str = "") -> str:
-    """Return what a node without round trips to `other`, or else to a majority, cannot do: ``reach`` or ``hear``."""
+    """Return ``hear`` if a disconnected node's messages arrive but the responses do not, and otherwise ``reach``.
+
+    The destination is `other`, or a majority if that is "".
+    """
     is_delivered = phase.delivers(node, other) if other else phase.delivers_to_majority(node)
     return "hear" if is_delivered else "reach"
 

@@ -63,7 +63,7 @@ def _fork(events: list[Event]) -> list[TimedSentence]:
 
 
 def merges(trace: Trace) -> list[TimedSentence]:
-    """Describe every merge decision. Those about one job with the same reason share a sentence."""
+    """Describe every merge decision. Decisions about one job with the same reason share a sentence."""
     groups: dict[tuple[int, str, str, str, str], list[Event]] = {}
     for event in trace.derive(merge_decisions):
         why = "" if event.get("do") in ("applied", "duplicate") else event.text("why")

@@ -90,6 +90,7 @@ def failed_campaigns(trace: Trace) -> list[TimedSentence]:
 
 
 def _not_elected(trace: Trace, began: Event, ended: Event) -> list[TimedSentence]:
+    """Describe a failed campaign between two events, grouping the voters by how they responded."""
     votes = [
         event
         for event in trace.derive(_vote_messages)

@@ -22,9 +22,8 @@ def relayed_routes(trace: Trace) -> list[TimedSentence]:
     relayed = [event for event in trace.kind("recv") if event.has("via")]
     narration: list[TimedSentence] = []
     told: list[str] = []
-    for phase, until_ms in zip(
-        changes, [*(change.since_ms for change in changes[1:]), phases[-1].until_ms], strict=True
-    ):
+    ends_ms = [*(change.since_ms for change in changes[1:]), phases[-1].until_ms]
+    for phase, until_ms in zip(changes, ends_ms, strict=True):
         if until_ms - phase.since_ms < SETTLED_MS or (routes := _describe(phase)) == told:
             continue
         told = routes

@@ -145,7 +145,10 @@ def _violated_claims(claims: Sequence[Claim], history: Verdict | None) -> list[S
 
 
 def _fold_repeats(trace: Trace, entries: list[TimedSentence]) -> list[TimedSentence]:
-    """Tell once what recurs with the cuts of a flap. Elections and outages of the whole cluster are all kept."""
+    """Replace the sentences that repeat while links flap with the first one and a count.
+
+    Elections and outages of the whole cluster have no `topic`, so they are all kept.
+    """
     flaps = [fault for fault in trace.derive(described_faults) if fault.flaps]
     windows = [(fault.began.hlc, (fault.healed or trace.events[-1]).hlc) for fault in flaps]
     repeats: dict[tuple[int, str], list[int]] = {}
@@ -162,8 +165,9 @@ def _fold_repeats(trace: Trace, entries: list[TimedSentence]) -> list[TimedSente
 
 
 def _timed(entry: TimedSentence, zero_ms: int) -> Sentence:
-    at = ((entry.hlc >> 16) - zero_ms) / 1000
-    return replace(entry.sentence, text=f"{at:8.3f} s  {entry.sentence.text}", at_s=(entry.hlc >> 16) / 1000)
+    unix_ms = entry.hlc >> 16  # the low 16 bits of a hybrid clock are its counter
+    at = (unix_ms - zero_ms) / 1000
+    return replace(entry.sentence, text=f"{at:8.3f} s  {entry.sentence.text}", at_s=unix_ms / 1000)
 
 
 def _closing(trace: Trace, first: Event) -> list[TimedSentence]:

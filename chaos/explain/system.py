@@ -79,6 +79,7 @@ def member_changes(trace: Trace) -> list[TimedSentence]:
         for before, after in zip([None, *events], events, strict=False):
             if after in restarts:
                 restart = _restart(trace, restarts[after], after)
+                # The sentence about a crash loop already counts the restarts within it.
                 is_in_loop = any(part[0].hlc < restart.hlc < part[-1].hlc for part in series)
                 if not is_in_loop and not (series and after.text("state") == "exited"):
                     narration.append(restart)
@@ -176,6 +177,7 @@ def client_outcomes(trace: Trace) -> list[TimedSentence]:
     for run, operations in trace.derive(client_operations).items():
         outages = trace.derive(measured_outages)[run]
         for client, found in outages.items():
+            # Outages under the same faults share a sentence. The client "" stands for all clients together.
             series: dict[tuple[Event, ...] | None, list[ClientOutage]] = {}
             for outage in found:
                 if not client or not any(_covers(shared, outage) for shared in outages[""]):

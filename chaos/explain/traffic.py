@@ -176,6 +176,7 @@ def _interrupted_links(trace: Trace, links: Links, fault: DescribedFault) -> lis
 
 
 def _after_heal(trace: Trace, links: Links, fault: DescribedFault, until_us: int) -> list[TimedSentence]:
+    """Describe when data flowed again on each link that a fault interrupted, or that it never did."""
     if fault.healed is None:
         return []
     # The nodes end a fault before the harness traces its heal.
@@ -184,7 +185,7 @@ def _after_heal(trace: Trace, links: Links, fault: DescribedFault, until_us: int
     unresumed: dict[str, list[Pair]] = {}
     for link in _interrupted_links(trace, links, fault):
         if links.first_data_us(link, 0, healing_us) is None:
-            continue
+            continue  # the link had never carried data, so there is nothing to resume
         if (at_us := links.first_data_us(link, healing_us, until_us)) is not None:
             resumed_us[link] = max(at_us, healed_us)
         elif until_us <= healed_us or not links.is_recorded(link, healed_us, until_us):

@@ -72,6 +72,7 @@ def describe_violation(trace: Trace, run: str, history: Verdict | None) -> str:
 
 
 def _moment(operation: ClientOperation) -> Event:
+    """Return the event that dates an operation: its response, or its request if the outcome is unknown."""
     return operation.sent if operation.outcome == "info" else operation.ended
 
 
@@ -105,6 +106,7 @@ def _situation(trace: Trace, run: str, name: str, at: Event) -> str:
     faults = _active_faults(trace, at)
     cuts = {link for fault in faults if fault.link_state.cut for link in member_links(fault.workload_links, members)}
     stopped = {node for fault in faults if fault.node_effect.is_down or fault.suspends for node in fault.nodes}
+    # By (the outgoing link is cut, the incoming link is cut).
     relations = {
         (True, True): "was cut off from",
         (True, False): "could not send to",
@@ -136,6 +138,7 @@ def _exchanges(trace: Trace, run: str, operations: Sequence[ClientOperation]) ->
     ]
     if not links.is_recorded(("",), min(periods_us)[0], max(until_us for _, until_us in periods_us)):
         return ""
+    # By sender, for each operation: whether that sender's data arrived while the operation ran.
     heard = {
         source: [links.first_data_us((source, target), *period_us) is not None for period_us in periods_us]
         for source, target in sorted(links.sent)

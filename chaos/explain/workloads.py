@@ -187,6 +187,7 @@ def _restarts(trace: Trace) -> list[TimedSentence]:
 
 
 def _run_of(event: Event) -> tuple[str, int, int]:
+    """Identify one run of a container, as (allocation, epoch, restarts)."""
     return event.text("allocation"), event.number("epoch"), event.number("restarts")
 
 
@@ -243,7 +244,7 @@ def _exits(trace: Trace) -> list[TimedSentence]:
 
 
 def exits_by_faults(trace: Trace) -> list[TimedSentence]:
-    """Give each exit status, because a graceful `restart` has the same exit reason as a `kill`."""
+    """Describe each exit that a fault caused. Only the exit status tells a graceful `restart` from a `kill`."""
     events = (event for event in distinct_exits(trace) if event.mapping("exit").get("reason") == "killed")
     return [sentence_at(event, f"{describe_exit(event)}.", [event]) for event in events]
 
