@@ -39,7 +39,7 @@ def log_states(timeline: Timeline) -> dict[str, list[LogState]]:
             commit = index
         elif event.k == "store":  # a restart: the commit index is not durable
             last, commit, terms = index, 0, terms if index else ()
-        elif index > last:
+        elif index > last:  # an installed snapshot replaces the log
             last, commit, terms = index, index, ()
         found[event.n].append(LogState(max(before.since, timeline.us(event)), last, commit, terms))
     return found

@@ -199,6 +199,7 @@ def cited_operations(operations: Sequence[ClientOperation], verdict: Verdict | N
 
 
 def _find_operation(operations: Sequence[ClientOperation], invocation: Op) -> ClientOperation | None:
+    """Return the traced operation that corresponds to an invocation in the clients' history, or None."""
     own = [operation for operation in operations if operation.sent.get("process") == invocation.process]
     exact = next((operation for operation in own if operation.sent.get("time") == invocation.time), None)
     if exact is not None or invocation.time is None:

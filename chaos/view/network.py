@@ -78,10 +78,9 @@ def _changes(timeline: Timeline) -> list[Period]:
         members = member_phase(timeline.trace, phase)
         if found and found[-1].links == _impaired(phase) | _impaired(members):
             if lasted_ms > longest_ms:  # routes follow a fault with a delay, so keep the routes that lasted longest
-                found[-1], longest_ms = (
-                    replace(found[-1], phase=replace(found[-1].phase, routes=phase.routes)),
-                    lasted_ms,
-                )
+                rerouted = replace(found[-1].phase, routes=phase.routes)
+                found[-1] = replace(found[-1], phase=rerouted)
+                longest_ms = lasted_ms
             continue
         longest_ms = lasted_ms
         start = max(timeline.us(phase.began), found[-1].start if found else 0)
@@ -196,9 +195,10 @@ def _describe_cuts(phase: Phase, agents: Sequence[str]) -> str:
 
 
 def _name_links(pairs: Collection[Pair]) -> str:
+    """Name directed links briefly: ``n1 ↔ n2 n3`` if they share a node, or else as in ``n1→n2 n3↔n4``."""
     links = set(pairs)
     if len(links) > 2:
-        for node in sorted(min(links)):
+        for node in sorted(min(links)):  # a node that all links share is an end of any one of them
             if all(node in pair for pair in links):
                 targets = sorted(b for a, b in links if a == node)
                 sources = sorted(a for a, b in links if b == node)
@@ -304,6 +304,7 @@ def drawing(phase: Phase, leaders: Collection[str], label: str) -> Markup:
         source, target = (places[name] for name in (working or [(a, b)])[0])
         path = f"M{_point(source)}L{_point(target)}"
         if len(working) == 1:
+            # Points are complex numbers, so multiplying the unit vector `back` rotates it into the arrowhead's sides.
             back = (source - target) / abs(source - target)
             tip = target + 17 * back
             path += f"M{_point(tip + back * (9 + 5j))}L{_point(tip)}L{_point(tip + back * (9 - 5j))}"

@@ -129,6 +129,7 @@ def _detail_windows(packets: Sequence[Packet], moments_us: Collection[int]) -> l
             merged.append(range(start, min(len(packets), centre + radius)))
         return merged
 
+    # Binary search for the smallest radius whose windows hold too many packets.
     too_wide = bisect_right(range(len(packets) + 1), limit, key=lambda radius: sum(map(len, windows(radius))))
     return windows(too_wide - 1)
 

@@ -199,6 +199,7 @@ def events_table(timeline: Timeline) -> EventTable:
         for values, value in zip(rows[number], event.raw.values(), strict=True):
             values.append(value)
         shape_of.append(number)
+        # Sequence numbers and Lamport clocks are stored as differences within a life, which compress well.
         before = latest.get(life)
         i.append(event.i - (before.i + 1 if before is not None else 0))
         lc.append(event.lc - (before.lc if before is not None else 0))
@@ -316,6 +317,7 @@ def system_data(
 
 
 def _claims(timeline: Timeline, claims: Sequence[Claim], affected: Sequence[Bar]) -> list[ClaimMark]:
+    """Return a mark for each violated claim that has a time. A claim about the history spans the `affected` bars."""
     marks = []
     for claim in claims:
         if claim.status == "violated" and claim.at_s is not None:

@@ -296,6 +296,7 @@ def _text(text: str, x: float, y: float, anchor: str = "start") -> Markup:
 
 
 def _fitted(text: str, room: float, character_width: float = CHARACTER_WIDTH) -> str:
+    """Shorten text with an ellipsis to fit the width `room`. Return "" if too little of it would remain."""
     most = int(room / character_width)
     if len(text) <= most:
         return text
@@ -316,7 +317,7 @@ def _bars(spans: Sequence[Span], x: Scale, top: float) -> list[Markup]:
     for span, limit in [*((span, 0.0) for span in spans if not span.label), *zip(labelled, limits, strict=False)]:
         left, width, at = x(span.start), max(1.0, round(x(span.end) - x(span.start), 1)), _label_start(span, x)
         if span.label:
-            if limit == WIDTH:
+            if limit == WIDTH:  # the last label moves left to fit into the plot, but not over the previous one
                 at = min(at, max(free_from, _last_label_start(span)))
             free_from = _label_end(span, x)
         text = _text(_fitted(span.label, limit - at, _character_width(span)), at, top + 12.5)
@@ -359,7 +360,9 @@ def label_rows(spans: Sequence[Span], x: Scale) -> list[list[Span]]:
         row = next((row for row in rows if _label_end(row[-1], x) <= left), None)
         if row is None and len(rows) < LABEL_ROWS_MAX:
             rows.append(row := [])
-        (min(rows, key=lambda row: row[-1].end) if row is None else row).append(span)
+        if row is None:  # all rows are taken, so a label in the row that ends first may be shortened
+            row = min(rows, key=lambda row: row[-1].end)
+        row.append(span)
     return rows
 
 
@@ -377,7 +380,7 @@ def _character_width(span: Span) -> float:
 
 
 def _label_start(span: Span, x: Scale) -> float:
-    """A label starts inside its bar, or after a bar that is too short for a few letters."""
+    """Return where a label starts: inside its bar, or after a bar that is too short for a few letters."""
     return round(x(span.end if x(span.end) - x(span.start) < 6 * CHARACTER_WIDTH else span.start) + 5, 1)
 
 
@@ -402,6 +405,7 @@ def _series(series: Series, colour: str, x: Scale, y: Scale) -> Markup:
 
 
 def _line(run: Sequence[tuple[float, float]], style: str, floor: float) -> str:
+    """Return the SVG path data for consecutive points. An area extends down to `floor`."""
     stepped = style in ("steps", "area")
     rest = "".join(f"H{left}V{top}" if stepped else f"L{left} {top}" for left, top in run[1:])
     left, top = run[0]

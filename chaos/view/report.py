@@ -188,6 +188,7 @@ class Report:
         )
 
     def _s(self, event: Event) -> float:
+        """Return an event's time in seconds on the run's clock."""
         return self._seconds(self._timeline.us(event))
 
     def _seconds(self, axis_us: int) -> float:
@@ -212,7 +213,10 @@ class Report:
         return _Violation(finding, _invariant(finding.name), ref, at_s)
 
     def _other_reasons(self) -> list[str]:
-        """Return the reasons of a result of 0.1.0, which has no claims, except those that are shown apart."""
+        """Return the failure reasons that no other part of the report shows.
+
+        Only results that version 0.1.0 wrote need this, because they have no claims.
+        """
         if (result := self._result) is None or result.claims:
             return []
         invariants = tuple(f"{finding.name}: " for finding, _ in self._violations)
@@ -371,6 +375,7 @@ class Report:
             return buckets.rates([self._s(end) for end in ends])
 
         series = [Series("acknowledged", rate(True), "area", "good"), Series("failed", rate(False), "steps", "bad")]
+        # The longest outages come first, and only they get labels.
         gaps = sorted(self._outages(self._trace.derive(outages), "outage"), key=lambda gap: gap.start - gap.end)
         spans = [
             *self._faults,
@@ -440,6 +445,7 @@ class Report:
                 continue
             ms = event.number("election_ms") if event.k == "store" else event.number("timeout_ms")
             if ms > 0 and self._s(event) <= self.until_s:
+                # Of the values from before the run, only the last is kept.
                 earlier = steps.get(event.n, []) if self._s(event) > 0 else []
                 steps[event.n] = [*earlier, (self._s(event), ms)]
                 changed |= adapted and self._s(event) >= 0
@@ -524,6 +530,7 @@ def _with_service(gaps: Sequence[Span], since_s: float, until_s: float) -> list[
 
 
 def _misses(metric: str, value: int | None, limit: int | None) -> bool:
+    """Return whether a metric misses its budget, which is an upper limit unless the metric is in `MINIMUMS`."""
     if value is None or limit is None:
         return False
     return value < limit if metric.partition(".")[0] in MINIMUMS else value > limit

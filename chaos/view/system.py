@@ -90,6 +90,7 @@ class SystemReport:
         self._cited = cited_operations(self.operations, verdict)
 
     def _s(self, event: Event) -> float:
+        """Return an event's time in seconds on the run's clock."""
         return (self._timeline.us(event) - self._zero_us) / 1e6
 
     def _names(self) -> list[str]:
@@ -180,6 +181,7 @@ class SystemReport:
         return Span(min(max(0, span.start), until_s), min(max(0, span.end), until_s), span.label, "bad", track=1)
 
     def _states(self, events: Sequence[Event], colours: dict[str, str], until_s: float) -> list[Span]:
+        """Return a span for each state of an allocation, labelled with its roles and with any restart."""
         spans = []
         follows_start = False
         for event, following in zip_longest(events, events[1:]):
@@ -205,6 +207,8 @@ class SystemReport:
         return Span(self._s(sent), self._s(ended), label[:LINE_CHARACTERS_MAX], colour, track)
 
     def _violation(self, client: str, until_s: float) -> list[Span]:
+        """Return a numbered span for each of a client's operations that the verdict cites."""
+
         def clamped(event: Event) -> float:
             return min(max(0, self._s(event)), until_s)
 

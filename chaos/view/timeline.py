@@ -59,6 +59,7 @@ class Lane(Struct, frozen=True):
 
 def lanes_of(trace: Trace) -> list[Lane]:
     """Return the lanes, ordered by kind (see `LANE_KINDS`) and then naturally by name."""
+    # A node's kind is inferred from its events. Each loop overrides the loops before it.
     kinds: dict[str, str] = {event.n: "other" for event in trace}
     for event in trace.kind("node"):
         if event.text("node") in kinds:
@@ -281,7 +282,8 @@ def workloads(timeline: Timeline) -> list[Bar]:
             open_.setdefault(key, (event, ""))
         elif key in open_ and do in (*_SELF_STOP_REASONS, "stop"):
             started, why = open_[key]
-            open_[key] = (started, why if why in _SELF_STOP_REASONS else {"stop": "stopped"}.get(do, do))
+            if why not in _SELF_STOP_REASONS:  # the stop that follows such a reason must not hide it
+                open_[key] = (started, "stopped" if do == "stop" else do)
         elif key in open_ and do == "exit":
             started, why = open_.pop(key)
             bars.append(_workload_bar(timeline, started, event, why or _exit_label(event.mapping("exit"))))
@@ -344,6 +346,7 @@ def _operation_bar(timeline: Timeline, lane: int, invoked: Event, response: Even
 
 def assign_rows(bars: list[Bar]) -> list[Bar]:
     """Assign overlapping bars on a lane to different rows. Bars beyond `ROWS_MAX` share the last row."""
+    # By lane: a heap of free rows, a heap of (end, row) for the bars in progress, and the number of rows so far.
     free: dict[int, list[int]] = {}
     busy: dict[int, list[tuple[int, int]]] = {}
     used: dict[int, int] = {}
@@ -427,5 +430,6 @@ def _addresses(trace: Trace, sends: dict[str, int], receipts: dict[str, list[int
 
 
 def _target(event: Event, numbers: dict[str, int], nodes_by_address: dict[tuple[str, str], str]) -> int:
+    """Return the lane of a message's destination, which may be a name or an address, or -1."""
     to = event.text("to")
     return numbers.get(to, numbers.get(nodes_by_address.get((event.n, to), ""), -1))
