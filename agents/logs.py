@@ -153,7 +153,9 @@ class LogService:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + min(request.wait_ms, WAIT_MS_MAX) / 1000
         while True:
+            # Liveness is read before the files. Otherwise, lines written just before an exit could be missed.
             live = self._live_epochs(split_name(request.allocation)[0])
+            # A request with epoch 0 means all attempts.
             live = tuple(epoch for epoch in live if request.epoch in (0, epoch))
             found = await asyncio.to_thread(self._read, request, cursor, live)
             if found is None and not live:

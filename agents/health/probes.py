@@ -75,6 +75,7 @@ def encode_checks(workload: Workload, container: Container, image_probe: Probe |
         return (
             msgspec.json.encode(Checks(grace_s=task.termination_grace_period_seconds)).decode() if is_pod(task) else ""
         )
+    # As in Kubernetes, sidecars stop after the other containers, in the reverse of their start order.
     sidecars = [init for init in reversed(task.init_containers) if not runs_to_completion(init)]
     probes: dict[Kind, Probe | None] = {
         "startup": container.startup_probe,
@@ -87,6 +88,7 @@ def encode_checks(workload: Workload, container: Container, image_probe: Probe |
         post_start=lifecycle.post_start,
         pre_stop=lifecycle.pre_stop,
         ports={name: number for (name, _), number in zip(workload.ports, numbers, strict=True)},
+        # The delay lets clients stop sending requests, so a workload without ports needs none.
         shutdown_delay_s=task.shutdown_delay_seconds if workload.ports else 0,
         grace_s=task.termination_grace_period_seconds,
         confidential=sees_secrets(task),

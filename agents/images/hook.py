@@ -167,7 +167,9 @@ def apply_image(launch: Launch, config: ImageConfig, rootfs: Path) -> None:
     container = launch.container
     if not container.command:
         defaults = (*(config.entrypoint or ()), *(() if container.args else config.cmd or ()))
-        launch.argv = (*(re.sub(r"\$\(\w+\)", r"$\g<0>", part) for part in defaults), *container.args)  # not expanded
+        # `expand` later replaces $(NAME) in all arguments. The image's own must stay literal, so they are escaped as
+        # $$(NAME).
+        launch.argv = (*(re.sub(r"\$\(\w+\)", r"$\g<0>", part) for part in defaults), *container.args)
     if not launch.argv:
         raise PrestartFailed(f"{container.image} has no entrypoint or default command; set command")
     context = container.security_context or SecurityContext()

@@ -393,6 +393,7 @@ class ImageStore:
             short = is_full(self._cache) or (idle and self._is_short())
             if not (short or (idle and too_large)):
                 break
+            # The rename is atomic, so a crash never leaves a half-deleted image in the cache.
             (self._cache / image_id).rename(self._tmp / f"{image_id}-{time.time_ns()}")
             log.info("image evicted", names=sorted({name for name, _ in self._images.pop(image_id).names}))
             del self._used_s[image_id]

@@ -214,6 +214,8 @@ class Ruleset:
         changed_by_job: defaultdict[str, list[Key]] = defaultdict(list)
         for allocation, epoch in (*_changed_endpoints(delta), *started_or_ended):
             changed_by_job[allocation.rpartition(".")[0]].append((allocation, epoch))
+        # A lost backend leaves flows that still go to it. A gained one may find UDP flows that began untranslated.
+        # Flows beyond the limit are not deleted, and keep their destination until their conntrack entries expire.
         for flow, backends_gained in self._balancer.update(delta, changed_by_job).items():
             if backends_gained and len(stale[flow.namespace]) < STALE_FLOWS_MAX:
                 stale[flow.namespace] += _removed_flows(flow) if backends_gained < 0 else self._missed_flows(flow)

@@ -349,6 +349,7 @@ class Volumes:
         main = MAIN if is_pod(task) else ""
         on_disk = [output(main), *(output(container.name) for container in (*task.init_containers, *task.containers))]
         for amounts in workload.amounts:
+            # A request without a limit is the limit. Volumes are shared, so they count only towards the total.
             if limit := amounts.limits.storage_bytes or amounts.storage_bytes:
                 what = f"container {amounts.name or task.container_name} exceeded its ephemeral-storage"
                 found.append((what, limit, [output(amounts.name or main)]))

@@ -138,6 +138,7 @@ def surplus_copy_stops(trace: Trace) -> Finding:
         due_s = max(back.t, old.started.t, _deferred_until(trace, old, back))
         deadline_s = _fault_free_until(trace, old.node, due_s, allowed_s)
         overdue = (old.ended or trace.events[-1]).t > deadline_s
+        # An attempt is uncertain if it has no exit and its node's last events may be missing from the trace.
         if not old.certain or (old.ended is None and not overdue):
             verdict.unknown(f"the end of {old.allocation} epoch {old.epoch} on {old.node} is not in the trace")
             continue

@@ -62,6 +62,7 @@ def lease_by_quorum(trace: Trace) -> Finding:
                 confirms.append((event, config))
         else:
             voter_terms = terms.setdefault(event.n, [])
+            # A `store` event marks a restart, the only point at which a voter's term may go back.
             if not voter_terms or event.k == "store" or event.number("term") > voter_terms[-1].number("term"):
                 voter_terms.append(event)
     for confirm, config in confirms:

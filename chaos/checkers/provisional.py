@@ -252,6 +252,7 @@ def fork_only_available(trace: Trace) -> Finding:
         else:
             continue
         verdict.checked += 1
+        # The fork knows only the log up to its base. A job that was collected by then has left its name free.
         known = [change for change in changes.get(job, ()) if change.number("index") <= base][-1:]
         was_strong = any(change.text("do") != "collect" and not change.get("available") for change in known)
         if was_strong or (event.k == "provisional" and event.get("available") is False):

@@ -172,6 +172,7 @@ def _recovery(trace: Trace, outage: Outage) -> str:
     if (end := outage.resumed) is None:
         return "The trace does not show a recovery: the last writes of the outage were not acknowledged."
     described = trace.derive(described_faults)
+    # Writes may resume between the cuts of a flapping fault, so the end of each cut counts as a heal.
     ends = [fault.healed for fault in described] + [
         cut.heal for fault in described if fault.flaps for cut in fault.intervals
     ]

@@ -282,6 +282,7 @@ def _heal(heal: Event, group: list[DescribedFault]) -> TimedSentence:
     if counted:
         crossed = sum(traffic.crossed or 0 for traffic in counted)
         discarded = sum(traffic.dropped_bytes or 0 for traffic in counted)
+        # A flapping link carries traffic between its cuts, which these counts leave out.
         text += "; during the cuts" if any(fault.flaps for fault in group) else "; meanwhile"
         text += f" {format_bytes(crossed) if crossed else 'no bytes'} had crossed"
         text += " the control links" if any(fault.on_agents for fault in group) else ""

@@ -95,6 +95,7 @@ def _faults(trace: Trace, since_s: float) -> str:
             kinds = Counter(fault.intervals[0].kind for fault in found)
             names = [pluralise(count, f"{kind} fault") for kind, count in kinds.items()]
         text = f"{len(found)} faults: {'; '.join(names)}."
+    # Overlapping faults can give the network a shape that none of them describes alone.
     combined = [p for p in trace.derive(reachability) if len(p.faults) > 1 and p.began.t >= since_s and p.cuts]
     longest = max(combined, key=lambda phase: phase.until_ms - phase.since_ms, default=None)
     if longest is None or longest.shape.kind == "connected":

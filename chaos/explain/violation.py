@@ -132,10 +132,12 @@ def _exchanges(trace: Trace, run: str, operations: Sequence[ClientOperation]) ->
     first, error_us = operations[0], links.traffic.info.clock_error_us
     if len(run_members_at(trace, run, first.sent.ms)) == 1:
         return ""
+    # Packets and operations are timed by different clocks, so each period is widened by the possible error.
     periods_us = [
         (round(operation.sent.t * 1e6) - error_us, round(operation.ended.t * 1e6) + error_us)
         for operation in operations
     ]
+    # A gap in the recording must not be reported as silence.
     if not links.is_recorded(("",), min(periods_us)[0], max(until_us for _, until_us in periods_us)):
         return ""
     # By sender, for each operation: whether that sender's data arrived while the operation ran.

@@ -270,6 +270,7 @@ class Engine:
         if any(fault.step.destroys_replica_data for fault in faults):  # so that a refused one is never traced
             await self._check_supervised([fault for fault in resolved if not fault.workloads_only])
         admitted, descriptions = self._admit(resolved, roles.voters)
+        # `effect` is the effect on links, so only network faults have one.
         node_faults = [active.fault for active in admitted.values() if active.fault.effect is None]
         await self._wait_for_heals({node for fault in node_faults for node in fault.nodes})
 

@@ -154,19 +154,23 @@ class _Split(NetworkFault, frozen=True):
         others = [member for member in family.members if member != target]
         if family.kind != "agent" and len(family.members) < 2 + bridged:
             return None
+        # An agent is split off alone. So is a role such as `leader`, whose holder is not known yet.
         if family.kind == "agent" or target not in family.members:
             rest = "+".join([*others, "rest"]) if family.kind == "agent" else "rest"
             return None if bridged else {"groups": tuple(rng.sample([target, rest], 2))}
         rng.shuffle(others)
+        # Members that may not be targets sort first, so one of them is left for `rest` if there is any.
         others.sort(key=lambda member: member in family.targets)
         others.pop(0)  # so that `rest` is not empty
         bridge = {"bridge": others.pop(rng.randrange(len(others)))} if bridged else {}
         movable = [member for member in others if member in family.targets]
         if draw.keep_majority and not bridged:  # larger splits would only be skipped
             movable = movable[: max(0, (len(family.members) - 1) // 2 - 1)]
+        # Some movable members start groups of their own. The others then join a random group.
         groups = [[target], *([movable.pop()] for _ in range(rng.randint(0, len(movable)))), ["rest"]]
         for member in (*movable, *(draw.agents if family.kind == "replica" and rng.random() < 0.5 else ())):
             group = rng.choice(groups)
+            # `rest` covers the family's unnamed members, but an agent belongs to it only if it is named.
             if group[0] != "rest" or member in draw.agents:
                 group.append(member)
         rng.shuffle(groups)

@@ -322,6 +322,7 @@ def _resolve_fixed_part(part: str, roles: Roles, taken: Sequence[str]) -> Sequen
         raise SelectorUnresolved("there is no leader now")
     leader = roles.leader or ""
     other_voters = [node for node in roles.voters if node != leader]
+    # The minority includes the leader, so that cutting it off forces an election.
     minority_size = max(1, (len(roles.voters) - 1) // 2)
     minority = [leader, *other_voters[: minority_size - 1]]
     nodes_by_keyword: dict[str, Sequence[str]] = {

@@ -167,6 +167,7 @@ def _split_keys(ops: list[Op]) -> list[Op]:
 
     def is_keyed(op: Op) -> bool:
         is_pair = op.key is None and isinstance(op.value, list) and len(op.value) == 2
+        # A `cas` without a key is a pair too: [old new]. With a key it is [key [old new]].
         return is_pair and (op.f != "cas" or isinstance(op.value[1], list))
 
     unkeyed = next((position for position, op in enumerate(ops) if op.type == "invoke" and not is_keyed(op)), None)

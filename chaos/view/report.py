@@ -129,6 +129,7 @@ class Report:
         self._violations = violations(timeline, findings)
         self._leaders = [bar for bar in roles(timeline) if bar.what == "leader"]
         self._run = result.run if result is not None else ""
+        # The run's time 0 is needed twice: as an offset on the timeline, and as an event that gives the date.
         self._zero_us = timeline.zero_us(self._run)
         clock = run_clock(self._trace, self._run)
         first = [self._trace.first] if self._trace.events else []
@@ -136,6 +137,7 @@ class Report:
         stopped = load_note(self._trace, self._run, LOAD_STOPPED) if self._run else None
         stopped_s = self._s(stopped) if stopped else self._seconds(timeline.end)
         self._writes = measured_writes(self._trace, self._run) if self._run else self._trace.derive(writes)
+        # The ID of the run if it tested a `[system]`, or else "". Without a result, it is the last run that did.
         system = system_run(self._trace, self._run)
         history = result.history if result is not None else None
         self._system = SystemReport(timeline, system or self._run, history, self._zero_us)

@@ -122,18 +122,21 @@ class ConsistencyChecker:
 
     def _compare(self, index: int) -> None:
         state = self._state
+        # During joint consensus, `halves` has both the old and the new voters.
         voters = {store: self._replica_name(store) for half in state.halves for store in half}
         reported = {store: self._reported.get(store, {}).get(index, "") for store in sorted(voters)}
         agreed = next(
             (one for one in sorted(dict.fromkeys(reported.values())) if one and self._has_majority(one, reported)), ""
         )
         local = self._reported.get(state.config.store_id, {}).get(index, "")
+        # Digests made with different algorithms differ even for equal states, so they prove no divergence.
         if agreed and comparable(local, agreed) and local != agreed and not state.diverged:
             self._majority_replicas = tuple(name for store, name in voters.items() if reported[store] == agreed)
             state.diverged = True
             state.effects.append(Diverged(index, local, agreed, self._majority_replicas))
         split = not agreed and _differ(list(reported.values()))
         is_new = index > self._compared_index and (split or agreed)  # a single digest proves nothing
+        # A late report may settle the current comparison, but one for an older index must not override it.
         if is_new or index == self._compared_index:
             self._update_split(index, split, {voters[store]: one for store, one in reported.items() if one})
 

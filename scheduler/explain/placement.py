@@ -151,7 +151,9 @@ def _build_explanation(
     row = -1 if ordinal is None else record.newest_row(ordinal)
     verdicts = filters.verdicts(view, request, view.used)
     if record.is_system:
+        # A node that already runs the job must not be reported as too full for a second copy.
         verdicts[list(record.per_node)] = FITS
+        # Each allocation of a system job belongs to one node, so no other node can be the nearest.
         slot = record.system_slots[ordinal] if ordinal is not None and ordinal in record.pending else None
         changes = [] if slot is None else _changes(state, view, request, slot, if_empty=False)
         nearest = NearestNode(view.names[slot], "; ".join(changes)) if slot is not None and changes else None

@@ -109,6 +109,7 @@ def reason(
     if not job.pending.ready_count() and (due_ms := job.pending.next_due_ms() or 0) > now_ms:
         wait_s = (due_ms - now_ms) / 1000
         backoff_note = f"{counts.backing_off} of {wanted} allocations back off, the next for {wait_s:.1f} s more"
+        # If the allocation has a local volume, `nearest` is that volume's node, even after the node was removed.
         removed = f"; {nearest.change}" if nearest and nearest.node not in store.nodes.slot_of else ""
         return f"{backoff_note}{_last_exit(state, row)}{removed}"
     reserved = _reservation_note(state, job, now_ms) + _booking_note(store, job, now_ms)

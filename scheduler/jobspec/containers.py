@@ -68,12 +68,17 @@ def total_amounts(spec: JobSpec, amounts: Sequence[ContainerAmounts]) -> Contain
     """Return what an allocation needs, given `Workload.amounts`.
 
     As in Kubernetes, each request is the most that is needed at any time: an init container runs beside the sidecars
-    before it, and finally all containers and sidecars run together. The limits are those of that final stage.
+    before it, and finally all containers and sidecars run together.
+
+    The CPU, memory and PID limits are those of that final stage, and the I/O limits are the main container's. The
+    storage limit also applies while init containers run, so it is the highest limit of any stage. There is none if
+    the final stage has none.
     """
     by_name, main = {container.name: container for container in amounts}, amounts[0]
     stages: list[list[ContainerAmounts]] = []
     sidecars: list[ContainerAmounts] = []
     for container in spec.init_containers:
+        # An init container without `resources` borrows those of the main container, which has not started yet.
         own = by_name.get(container.name, main)
         if runs_to_completion(container):
             stages.append([*sidecars, own])
@@ -118,6 +123,7 @@ def share_resources(
         if not request and not limit:
             continue
         unset = _without_request(spec, resource)
+        # Default requests must not count against the pod's, so only those that the user wrote are kept.
         written = [replace(container, **{field: 0}) if container.name in unset else container for container in amounts]
         needed = getattr(total_amounts(spec, written), field)
         if needed > (request or limit):
@@ -125,6 +131,7 @@ def share_resources(
             why = f"{path} ({show(request or limit)}) is less than the {show(needed)} that the containers request"
             raise JobFileError(why, hint="raise it; a container's request defaults to its limit", field=path)
         request = request or needed or limit
+        # An init container has exited before the main containers start, so it does not reduce their shares.
         lasting = [name for name, is_lasting in unset.items() if is_lasting]
         share = max(1, (request - needed) // max(1, len(lasting)))
         shared = []

@@ -139,10 +139,13 @@ def _check_copies(container: Container, spec: JobSpec, prefix: str) -> None:
         volume.name for volume in spec.volumes if volume.local or (volume.empty_dir and not volume.empty_dir.medium)
     ]
     for position, mount in enumerate(container.volume_mounts):
+        # The image's files fill an empty volume from its root, which a mount with a subPath would not show.
         is_part = mount.sub_path or mount.sub_path_expr
         if mount.copy_from_image and (container.image is None or is_part or mount.name not in fillable):
             field = f"{prefix}volumeMounts[{position}].copy_from_image"
             _fail(field, "it needs an image, and a whole local or emptyDir volume on disk", "leave it out")
+        # `copy_from` stands in for a writable bind mount of Compose. The workload's changes must outlive the attempt,
+        # which rules out an emptyDir. A subPath is allowed, because that is how a single file is mounted.
         if mount.copy_from:
             is_local = any(volume.local for volume in spec.volumes if volume.name == mount.name)
             sources = [volume.name for volume in spec.volumes if volume.config_map or volume.secret]

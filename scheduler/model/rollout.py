@@ -83,6 +83,7 @@ def next_step(
         now_ms: Unix milliseconds.
         needed: How many allocations must stay ready during a drain.
     """
+    # Each array has one element per allocation: first the `count` replicas, and then the surge allocations.
     count = len(fleet.old) - fleet.surge
     replica = np.arange(len(fleet.old)) < count
     ready_at = fleet.since_ms + np.where(fleet.old, 0, update.ready_ms)

@@ -444,6 +444,7 @@ class Holds:
                 free.take([replace(claim, exclusive_cpus=0) if chooses_first else claim])
         restarts = self._restarts_on(slot)
         for restart in respected_by(job, ordinal, restarts):
+            # An allocation that also has a nomination here was handled above, and must not count twice.
             if not any(holder is restart.job and hold.ordinal == restart.ordinal for holder, hold in nominations):
                 free.take([self.claim_of(restart.sized_as)])
         # The capacity was freed for this allocation, or by it, so no later hold may keep it out.

@@ -35,12 +35,14 @@ def node_of_sharers(store: StateStore, job: JobRecord) -> str:
     If `job` bound the new volume to another node, that job could never run again.
     """
     workload = job.spec.workload
+    # Only a Compose service has a container volume, which holds the container's own files.
     if not workload.task.container_volume:
         return ""
     local = [volume.local for volume in workload.task.volumes if volume.local and not volume.local.per_allocation]
     new = [f"{job.namespace}/{volume.name}" for volume in local]
     if not new or any(volume in store.volumes.named for volume in new):
         return ""
+    # Only the row of a container volume names its job.
     services = [row.job for row in store.volumes.named if row.job.startswith(f"{job.namespace}/")]
     # After `skerry app rm`, a service has no container volume, but may still have its copy of a mounted file.
     application = store.applications.owner(Member("job", job.namespace, job.spec.owner))
@@ -51,6 +53,7 @@ def node_of_sharers(store: StateStore, job: JobRecord) -> str:
         claims = claims_of(other.spec.workload, 0)
         existing = [row for row in map(store.volumes.named.get, claims) if row is not None]
         if existing and not claims.keys().isdisjoint(new):
+            # If the sharers are on different nodes, no choice suits them all. The first by job ID decides.
             return existing[0].node
     return ""
 

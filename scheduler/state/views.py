@@ -403,6 +403,8 @@ def state_of(store: StateStore, job: JobRecord, state_counts: AllocationCounts) 
         broken = job.replicas - complete  # no member of a failed gang is retried
     return job_state(
         stopped=job.stopped,
+        # With `parallelism`, allocations that await their turn must not keep the job from showing as running.
+        # `admitted` drops to 0 when the job may start nothing more, and then all allocations count.
         replicas=(job.admitted or job.desired) if job.spec.batch.parallelism else job.desired,
         live=count_unfinished(store, job),
         running=state_counts.running,

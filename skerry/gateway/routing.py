@@ -108,6 +108,7 @@ class Route:
         weighted = [backend for backend in spec.backends if backend.weight]
         if spec != self.spec or not self.backends:
             self.backends = [Backend(f"{spec.namespace}/{b.service}", b.weight, spec.balancer) for b in weighted]
+            # An unchanged limit keeps its state, so that editing a route does not reset its clients' allowances.
             kept = [limiters for limiters in self._limits if limiters.spec in spec.rate_limits]
             added = [Limiters(limit) for limit in spec.rate_limits if all(limit != old.spec for old in kept)]
             self.spec, self._limits = spec, kept + added
@@ -118,6 +119,7 @@ class Route:
             backend.targets = []
             for endpoint, port in ready:
                 key = (endpoint.allocation, endpoint.epoch, endpoint.node_address, port.host_port)
+                # Reusing a target keeps its circuit breaker. Backends that select the same endpoint share one target.
                 target = self.targets.setdefault(key, before.get(key) or Target(endpoint, port.host_port))
                 target.weight = spec.node_weights.get(endpoint.node, 1)
                 if spec.breaker != (target.breaker and target.breaker.spec):

@@ -193,6 +193,7 @@ def _check_recreation(verdict: Verdict, events: list[Event], seen: str) -> None:
             lost = event.text("node")
             live = {job: {key: node for key, node in nodes.items() if node != lost} for job, nodes in live.items()}
         elif event.k == "job":
+            # `recreates` is the version at which the current revision began. Scaling raises only `version`.
             job, revision = event.text("job"), event.mapping("rules").get("recreates")
             if revision is None:
                 updates.pop(job, None)
@@ -206,6 +207,7 @@ def _check_recreation(verdict: Verdict, events: list[Event], seen: str) -> None:
             elif event.get("do") == "bind" and not is_provisional(key[1]):
                 if (update := updates.get(job)) is not None:
                     verdict.checked += 1
+                    # A committed attempt's epoch is the log index of its placement.
                     if old := next((name for name, epoch in attempts if epoch < update.number("index")), ""):
                         verdict.violated(f"{key[0]} was placed before the old {old} had exited {seen}", update, event)
                 attempts[key] = event.text("node")

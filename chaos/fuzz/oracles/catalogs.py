@@ -59,6 +59,7 @@ def _differences(state: FSM, processes: Processes, catalogs: Mapping[str, Catalo
         for name, job in sorted(store.jobs.by_id.items()):
             service = catalog.services.get(name)
             is_due = bool(job.spec.workload.ports) and not job.stopped
+            # A declared service may have the job's name. Only the job's implicit service comes and goes with it.
             if (service is None or service.is_own) and is_due != (service is not None):
                 verb = "lacks" if is_due else "still has"
                 differences[node, name] = f"the catalog of {node} {verb} the service of {name}"

@@ -145,6 +145,7 @@ class HoldModel:
         if suits(job, node, permanently=False) and has_room(store, job, hold.slot, staying):
             sized_as = job
         elif is_tied and may_roll_back:
+            # The new revision cannot run here, so the node keeps room for the one that a rollback would restore.
             sized_as = previous
         else:
             return None

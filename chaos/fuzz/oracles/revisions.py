@@ -86,6 +86,7 @@ def check_revisions(
         changes = _changes(trace, job)
         revisions = _revisions(changes, calls, configs)
         ran = {key: processes for key, processes in attempts.items() if _job(key[1]) == job}
+        # With `OnDelete`, an attempt that follows another on the same node may keep the old revision.
         if any(revision.is_on_delete for revision in revisions):
             successors = _successors_on_same_node(trace, job)
             ran = {key: processes for key, processes in ran.items() if key not in successors}

@@ -103,6 +103,7 @@ def _violation(
 ) -> KeyVerdict:
     """Explain the most severe anomaly. A group has one cycle, or the result of `unavoidable_cycles`."""
     severity = list(ANOMALIES).index
+    # `ANOMALIES` lists the worst first. A group's cycles are alternatives, so it proves only the mildest of them.
     named = [(max(map(anomaly_name, group), key=severity), group) for group in cycle_groups]
     found = Counter([*(finding.name for finding in findings), *(name for name, _ in named)])
     worst, *others = sorted(found, key=severity)

@@ -168,6 +168,8 @@ class Versions:
             finals = {self.calls[read.reader].invocation.node: read.reader for read in late_reads}.values()
             present = {element for read in late_reads if read.reader in finals for element in read.elements}
             final = max(finals)
+            # An unacknowledged append is known to have committed only if a read saw it. That read must precede the
+            # final one, or the append may have committed in between.
             is_earlier = self.calls[key.longest.reader].end < self.calls[final].start
             observed = set(key.longest.elements if is_earlier else ())
             for element, writer in key.writer.items():

@@ -58,6 +58,7 @@ def bind_volumes(volumes: list[tuple[str, Fields]], claims: list[tuple[str, str,
         spec.take("capacity", "accessModes", "storageClassName")  # they only serve to match claims
         path = spec.take("hostPath")
         matching = [claim for claim in unbound if claim[2].value.get("volumeName") == name]
+        # Without a `volumeName`, the storage class decides, but only if this is its sole volume.
         rivals = [rival for _, rival in volumes if _same_class(rival, spec)]
         if not matching and len(rivals) == 1:
             matching = [

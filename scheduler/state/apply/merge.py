@@ -339,6 +339,7 @@ class _JobMerger:
                     return "the allocation has a ready copy, and this one is not ready"
             elif attempts.version[row] >= job.revision_start and attempts.placed_ms[row] <= attempt.placed_ms:
                 return "the allocation has an older copy"
+        # An attempt that has exited needs no room on its node.
         return "" if attempt.exit is not None else check_node(store, job, attempt)
 
     def _adopt(self, job: JobRecord, attempt: ProvisionalAttempt) -> str:

@@ -187,6 +187,7 @@ def check_enrolment(table: IdentityTable, index: int, command: Enrol, *, in_use:
         message = f"the join token does not allow pool {command.pool}"
         return rejected("wrong-identity", message, f"pass --pool with one of: {', '.join(token.pools)}")
     same_key = row is not None and row.key == command.key
+    # A retry after a lost response must succeed, even if the first try took the token's last use.
     if row is not None and same_key and row.token == token.id:
         return EnrolResult(index=index, enrolled_ms=row.since_ms, pools=row.pools)
     if not token.uses:

@@ -49,6 +49,7 @@ def top(
     if target.output == "json":
         print_json(response)
         return OK
+    # `--job` implies a namespace too. Either filter hides the nodes, whose usage covers all namespaces.
     what = what or ("allocations" if namespace else None)
     if what != "allocations":
         key = _CPU if sort == "cpu" else _MEMORY

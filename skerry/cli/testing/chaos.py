@@ -712,6 +712,7 @@ def list_faults(fault: str | None, backend: str | None, output: str) -> int:
     """
     specs = list(FAULTS.values()) if fault is None else [find_fault(fault)]
     specs = [spec for spec in specs if backend in (None, *spec.backends, *_workload_backends(spec))]
+    # The fault exists, but not on this backend. Both branches raise an error that says so.
     if fault is not None and not specs:
         if FAULTS[fault].group == "admin":
             raise UsageError(f"{fault} needs real workloads", hint=f"use --backend {' or '.join(WORKLOAD_BACKENDS)}")

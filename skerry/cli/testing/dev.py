@@ -159,6 +159,7 @@ def dev(
     settings += tuple(f"{key}={','.join(values)}" for key, values in shorthands.items() if values)
     overrides = _settings(settings)
     home = directory.absolute()
+    # For a new cluster, this also creates the layout and saves it in `home`.
     layout = replace(_load_layout(home, replicas, agents, agent_cpu, agent_memory), tls=tls)
     _check_names(overrides, layout)
     layout = _with_network(layout, home, netns=netns, node_namespaces=node_namespaces)

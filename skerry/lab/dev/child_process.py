@@ -521,4 +521,5 @@ class ProcessTable:
             if not (child.running or child.paused):
                 message = f"{child.name} did not come back: it exited with code {child.returncode}"
                 raise DevError(f"{message}\n{child.log_tail(3)[-2000:]}".strip(), hint="see its log")
+            # A hung, full or slow disk may keep the process from becoming ready, so readiness is not awaited then.
             return child.paused or child.is_ready or child.machine.holds_up_start

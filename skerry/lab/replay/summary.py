@@ -81,6 +81,7 @@ def summarise(replay: Replay) -> Result:
     nodes = replay.description.nodes
     outcomes = replay.outcomes.values()
     cpu = sum(node.cpu_millicores for node in nodes)
+    # NaN marks a figure that does not apply, such as GPU use without GPUs. It becomes None in the result.
     gpu = WHOLE * sum(node.gpus.count for node in nodes) or math.nan
     refused = [outcome for outcome in outcomes if outcome.refusal]
     started = sum(sample.started for sample in samples)

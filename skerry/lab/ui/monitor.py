@@ -243,6 +243,7 @@ class Monitor(StatusReader):
         affected = {fault.id: set(fault.allocations).union(*fault.pairs) for fault in faults}
         rank = {job: number for number, job in enumerate(jobs)}
         found = [allocation for allocation in allocations if job_of(allocation.id) in rank]
+        # An exited allocation stays in the picture if it will be back, after its backoff or when the fault ends.
         found = [
             allocation
             for allocation in found

@@ -61,6 +61,7 @@ def _is_needed(store: StateStore, row: int) -> bool:
     version = attempts.version[row]
     if version >= job.revision_start:
         return True
+    # An outdated copy needs its specification to be retained. `Recreate` forbids two revisions to run side by side.
     revisions = store.jobs.revisions.get(job.number) or ()
     is_retained = any(revision.version <= version <= revision.last_version for revision in revisions)
     return is_retained and not job.spec.recreates
