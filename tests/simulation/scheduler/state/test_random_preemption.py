@@ -158,7 +158,7 @@ class Cluster(SchedulerWorld):
         refused = copy.apply(copy.index + 1, 1, commands.encode(plan)).refused
         assert self.ruled or {refusal.code for refusal in refused} <= {"gang-incomplete"}
 
-    def comes_to_rest(self) -> bool:
+    def converges(self) -> bool:
         """Return whether the state stops changing once there are no more requests."""
         for node in NODES:
             self.register(node, cpu=1500, gpus=Gpus(2, "x"))
@@ -176,7 +176,7 @@ def test_preemption_causes_no_rejections_or_invariant_violations(seed: int, rule
     )  # fmt: skip
     for act in cluster.rng.choices([act for act, _ in acts], [weight for _, weight in acts], k=STEPS):
         act()
-    assert cluster.comes_to_rest(), "work displaces each other for ever"
+    assert cluster.converges(), "work displaces each other for ever"
     for rule in ("disruption-budget", "capacity", "one-bind-per-attempt"):
         found = CHECKERS[rule](Trace(cluster.events))
         assert found.ok is not False, found

@@ -44,16 +44,16 @@ class Box:
     """A future without a loop."""
 
     def __init__(self) -> None:
-        self.respond: Any = None
+        self.outcome: Any = None
 
     def done(self) -> bool:
-        return self.respond is not None
+        return self.outcome is not None
 
     def set_result(self, result: Any, /) -> None:
-        self.respond = result
+        self.outcome = result
 
     def set_exception(self, exception: BaseException, /) -> None:
-        self.respond = exception
+        self.outcome = exception
 
 
 class Clock:
@@ -89,8 +89,8 @@ def test_only_an_applied_entry_decides_a_proposal() -> None:
     calls.appended(calls.add(lost, 1 << 40, outcome_unknown_error), 2, 10)
     assert not kept.done()
     calls.applied_entry(3, 10, "result")
-    assert kept.respond == Outcome(10, 3, "result")
-    assert isinstance(lost.respond, ProposalDropped)
+    assert kept.outcome == Outcome(10, 3, "result")
+    assert isinstance(lost.outcome, ProposalDropped)
     assert len(calls) == 0
 
 
@@ -99,7 +99,7 @@ def test_proposal_covered_by_snapshot_has_unknown_outcome() -> None:
     for box, index in ((inside, 10), (behind, 11)):
         calls.appended(calls.add(box, 1 << 40, outcome_unknown_error), 3, index)
     calls.skipped(10)
-    assert isinstance(inside.respond, OutcomeUnknown)
+    assert isinstance(inside.outcome, OutcomeUnknown)
     assert not behind.done()
 
 
@@ -112,7 +112,7 @@ def test_deadlines_are_never_early_and_at_most_two_buckets_late() -> None:
     assert due is not None
     assert deadline <= due <= deadline + (2 << 23)
     calls.expire(due)
-    assert isinstance(box.respond, OutcomeUnknown)
+    assert isinstance(box.outcome, OutcomeUnknown)
     assert calls.next_deadline_ns() is None
     calls.applied_entry(1, 1, None)  # the result arrives after the call has expired
 
@@ -122,15 +122,15 @@ def test_call_resolves_when_its_index_is_applied() -> None:
     for box, index in zip(boxes, (5, 3, 7), strict=True):
         calls.wait_applied(calls.add(box, 1 << 40, outcome_unknown_error), index)
     calls.applied_upto(5)
-    assert [box.respond for box in boxes] == [5, 3, None]
+    assert [box.outcome for box in boxes] == [5, 3, None]
 
 
 def test_cancelled_call_is_not_resolved() -> None:
     calls, box = PendingCalls(), Box()
     calls.appended(calls.add(box, 1 << 40, outcome_unknown_error), 1, 1)
-    box.respond = "cancelled"
+    box.outcome = "cancelled"
     calls.applied_entry(1, 1, None)
-    assert box.respond == "cancelled"
+    assert box.outcome == "cancelled"
     assert len(calls) == 0
 
 

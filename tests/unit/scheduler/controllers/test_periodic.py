@@ -100,7 +100,7 @@ class Clocked(SchedulerWorld):
         result = self.apply(StartRuns((Run("default/web", version, self.now_ms),), self.now_ms))
         return [fields["phase"] for kind, fields in result.changes if kind == "roll"]
 
-    def leader_looks(self) -> list[int]:
+    def start_due_runs(self) -> list[int]:
         """Start the due runs as a new leader would, and return their scheduled times."""
         due: list[int] = []
 
@@ -267,10 +267,10 @@ def test_selectors_for_the_job_select_its_overlapping_runs() -> None:
 def test_suspended_job_keeps_its_runs_and_starts_one_missed_run_when_resumed() -> None:
     world = overlapping(2)
     world.submit(job(kind="batch", cron=CronSchedule("* * * * *", "UTC", "Allow", suspend=True)))
-    assert world.minute() == world.minute() == world.leader_looks() == []
+    assert world.minute() == world.minute() == world.start_due_runs() == []
     assert world.state_of("default/web.0") == world.state_of("default/web-run-2.0") == "running"
     world.submit(job(kind="batch", cron=OVERLAPPING))
-    assert len(world.leader_looks()) == 1
+    assert len(world.start_due_runs()) == 1
 
 
 def test_suspending_lets_the_active_run_retry() -> None:
@@ -347,19 +347,19 @@ def test_changed_schedule_counts_from_its_submission() -> None:
     world.submit(job(kind="batch", cron=CronSchedule("0 9 * * *")))
     world.now_ms = at("2026-03-01T08:00")
     world.submit(job(kind="batch", cron=CronSchedule("0 7 * * *")))
-    assert world.leader_looks() == []
+    assert world.start_due_runs() == []
     world.now_ms = at("2026-03-02T07:00")
-    assert world.leader_looks() == [world.now_ms]
+    assert world.start_due_runs() == [world.now_ms]
 
 
 def test_only_the_last_missed_run_is_started() -> None:
     world = clocked()
     world.now_ms += 100 * MINUTE_MS
     last = world.now_ms - world.now_ms % MINUTE_MS
-    assert world.leader_looks() == [last]
+    assert world.start_due_runs() == [last]
     world.schedule()
     world.ends("default/web.0", OK)
-    assert world.leader_looks() == []
+    assert world.start_due_runs() == []
 
 
 def test_schedule_is_removed_only_from_a_stopped_job() -> None:

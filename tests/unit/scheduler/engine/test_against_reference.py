@@ -70,7 +70,7 @@ def turns_from(ask: Ask, slot: int, count: int) -> int:
     return (slot - start) % count
 
 
-def puts_up_with(ask: Ask, taint: Taint) -> bool:
+def tolerates(ask: Ask, taint: Taint) -> bool:
     """Apply Kubernetes' toleration rule. New allocations avoid a taint that they tolerate only for a time."""
     for toleration in ask.tolerations:
         same_effect = toleration.effect in ("", taint.effect)
@@ -95,7 +95,7 @@ def first_failing(node: Node, ask: Ask) -> str | None:
     if not all(node.labels.get(key) == value for key, value in ask.selector):
         return "node-selector"
     for taint in node.taints:
-        if taint.effect != "PreferNoSchedule" and not puts_up_with(ask, taint):
+        if taint.effect != "PreferNoSchedule" and not tolerates(ask, taint):
             return "taints"
     for name, capacity, used, need in zip(ALWAYS, node.capacity, node.used, ask.need, strict=True):
         if need > 0 and used + need > capacity:
@@ -141,7 +141,7 @@ def weigh(nodes: list[Node], node: Node, ask: Ask) -> tuple[int, int]:
         free.append((max(whole - used, 0) * 65536 // whole - min(need, whole) * 65536 // whole) if whole else 0)
     taken = [65536 - share for share in free]
     spread = 65536 // (1 + node.peers.get(ask.job, 0))
-    disliked = sum(taint.effect == "PreferNoSchedule" and not puts_up_with(ask, taint) for taint in node.taints)
+    disliked = sum(taint.effect == "PreferNoSchedule" and not tolerates(ask, taint) for taint in node.taints)
     untainted = 65536 // (1 + disliked)
     devices_max = max(len(node.gpus) for node in nodes)
     if ask.profile == "fragmentation" and devices_max:

@@ -44,7 +44,7 @@ class Node:
     name: str
     labels: dict[str, str]
     tainted: bool
-    work_dir: list[tuple[str, IncomingWorkload]] = field(default_factory=list)
+    workloads: list[tuple[str, IncomingWorkload]] = field(default_factory=list)
 
 
 @dataclass(frozen=True)
@@ -110,7 +110,7 @@ def spread_holds(nodes: list[Node], node: Node, job: Job) -> bool:
         for other in counted:
             alike = [
                 new
-                for _, new in other.work_dir
+                for _, new in other.workloads
                 if new.namespace == job.new.namespace and selects(spread.label_selector, new.labels)
             ]
             value = other.labels[spread.topology_key]
@@ -128,7 +128,7 @@ def near_holds(nodes: list[Node], node: Node, job: Job) -> bool:
         return False
 
     def found(term: PodAffinityTerm, around: list[Node]) -> bool:
-        return any(all(means(term, job.new, new) for term in terms) for other in around for _, new in other.work_dir)
+        return any(all(means(term, job.new, new) for term in terms) for other in around for _, new in other.workloads)
 
     if all(found(term, domain(nodes, node, term.topology_key)) for term in terms):
         return True
@@ -139,10 +139,10 @@ def near_holds(nodes: list[Node], node: Node, job: Job) -> bool:
 def apart_holds(nodes: list[Node], node: Node, job: Job) -> bool:
     for term in job.rules.pod_affinity.required_anti:
         for other in domain(nodes, node, term.topology_key):
-            if any(means(term, job.new, new) for _, new in other.work_dir):
+            if any(means(term, job.new, new) for _, new in other.workloads):
                 return False
     for other in nodes:
-        for _, new in other.work_dir:
+        for _, new in other.workloads:
             for term in new.rules.required_anti:
                 if means(term, new, job.new) and other in domain(nodes, node, term.topology_key):
                     return False
@@ -161,11 +161,11 @@ def first_failing(nodes: list[Node], node: Node, job: Job) -> str | None:
     return None if apart_holds(nodes, node, job) else "anti-affinity"
 
 
-def liking(nodes: list[Node], node: Node, job: Job) -> int:
+def affinity_score(nodes: list[Node], node: Node, job: Job) -> int:
     """Sum the weights of the matching preferred affinity and anti-affinity terms, in both directions."""
     total = 0
     for other in nodes:
-        for _, new in other.work_dir:
+        for _, new in other.workloads:
             for sign, own, theirs in (
                 (1, job.rules.pod_affinity.preferred, new.rules.preferred),
                 (-1, job.rules.pod_affinity.preferred_anti, new.rules.preferred_anti),
@@ -193,12 +193,12 @@ def world_of(nodes: list[Node], jobs: list[Job]) -> ClusterView:
             labels.setdefault(label, {})[slot] = None
         if node.tainted:
             taints.setdefault(Taint("k", "", TaintEffect.NO_SCHEDULE), {})[slot] = None
-        for job, new in node.work_dir:
+        for job, new in node.workloads:
             group = groups[job]
             counts = {**group.counts, slot: group.counts.get(slot, 0) + 1}
             groups[job] = WorkloadGroup(new.namespace, new.labels, counts, new.rules)
     ones = np.ones(len(nodes), dtype=bool)
-    used = np.array([len(node.work_dir) for node in nodes], dtype=np.int64)
+    used = np.array([len(node.workloads) for node in nodes], dtype=np.int64)
     return ClusterView(
         names=[node.name for node in nodes],
         capacity=tuple(np.full(len(nodes), 1000, dtype=np.int64) for _ in range(4)),
@@ -214,7 +214,7 @@ def world_of(nodes: list[Node], jobs: list[Job]) -> ClusterView:
 
 
 def request_of(nodes: list[Node], job: Job, number: int) -> PlacementRequest:
-    peers = {slot: sum(name == job.id for name, _ in node.work_dir) for slot, node in enumerate(nodes)}
+    peers = {slot: sum(name == job.id for name, _ in node.workloads) for slot, node in enumerate(nodes)}
     return PlacementRequest(
         f"{job.id}.{number}",
         (1, 1, 1, 0),
@@ -324,7 +324,7 @@ def decide_in_order(table: ScoreTable, nodes: list[Node], jobs: list[Job], order
         assert decision == expected
         if decision.slot is not None:
             table.cache.assume(Assumption(job.id, request, decision.slot))
-            nodes[decision.slot].work_dir.append((job.id, job.new))
+            nodes[decision.slot].workloads.append((job.id, job.new))
 
 
 def test_full_node_does_not_affect_preference_normalization() -> None:
@@ -338,8 +338,8 @@ def test_full_node_does_not_affect_preference_normalization() -> None:
     jobs = [Job("new", IncomingWorkload("p", {"app": "new"}, wish.pod_affinity), wish)]
     jobs += [Job(app, new, PlacementRules()) for app, new in kinds.items()]
     nodes = [Node(f"n{number}", {"zone": str(number)}, False) for number in range(3)]
-    nodes[0].work_dir = [("disliked", kinds["disliked"])] * 1000  # full, and with by far the worst score
-    nodes[1].work_dir = [("liked", kinds["liked"])] + [("any", kinds["any"])] * 500
+    nodes[0].workloads = [("disliked", kinds["disliked"])] * 1000  # full, and with by far the worst score
+    nodes[1].workloads = [("liked", kinds["liked"])] + [("any", kinds["any"])] * 500
     table, asked = ScoreTable(world_of(nodes, jobs)), request_of(nodes, jobs[0], 0)
     with table.cache.counting_assumed():
         assert decide(table, "new", asked) == place(world_of(nodes, jobs), asked)
@@ -356,7 +356,7 @@ def test_preferred_pod_affinity_counts_in_both_directions(situation: tuple[list[
         parts = preference_scores(world, request, fits)
         asked = job.rules.pod_affinity
         if asked.preferred or asked.preferred_anti:
-            raw = [liking(nodes, node, job) for node, passes in zip(nodes, fits, strict=True) if passes]
+            raw = [affinity_score(nodes, node, job) for node, passes in zip(nodes, fits, strict=True) if passes]
             low, span = min(raw, default=0), max(raw, default=0) - min(raw, default=0)
             scaled = [(score - low) * UNIT // span if span else 0 for score in raw]
             assert parts["neighbour-preference"][fits].tolist() == scaled
