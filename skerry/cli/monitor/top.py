@@ -71,8 +71,8 @@ def top(
             ("allocation", "node", "cpu", "request", "limit", "memory", "request", "limit"),
             [_allocation_usage(row) for row in response.allocations],
         )
-        if response.truncated:
-            echo(f"only the top {limit} are listed; raise --limit to see more")
+    if what != "nodes" and response.truncated:
+        echo(f"only the top {limit} are listed; raise --limit to see more")
     if response.unreachable:
         echo(f"warning: no usage from the nodes of {', '.join(response.unreachable)}: unreachable")
     return OK
