@@ -48,7 +48,8 @@ def write_outcomes(trace: Trace, since_hlc: int = 0) -> list[TimedSentence]:
     if not counted:
         return []
 
-    # The retries of a write share its ID. It counts as acknowledged if any try was, and otherwise by its first result.
+    # The retries of a write share its ID. It counts as acknowledged if any try was. Otherwise an unknown outcome
+    # outweighs a rejection, because that try may have committed.
     # The phases are Jepsen's: "ok" is acknowledged, "fail" is rejected, and "info" is an unknown outcome.
     sent: dict[str, Event] = {}
     outcomes: dict[str, Event] = {}
@@ -58,6 +59,8 @@ def write_outcomes(trace: Trace, since_hlc: int = 0) -> list[TimedSentence]:
         sent.setdefault(id, event)
         if phase == "ok" and id not in acknowledged:
             acknowledged.add(id)
+            outcomes[id] = event
+        elif phase == "info" and id in outcomes and outcomes[id].get("ph") == "fail":
             outcomes[id] = event
         elif phase in ("fail", "info"):
             outcomes.setdefault(id, event)
