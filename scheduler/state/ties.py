@@ -35,7 +35,7 @@ def node_of_sharers(store: StateStore, job: JobRecord) -> str:
     If `job` bound the new volume to another node, that job could never run again.
     """
     workload = job.spec.workload
-    # Only a Compose service has a container volume, which holds the container's own files.
+    # A Compose service is recognised by its container volume, which holds the container's own files.
     if not workload.task.container_volume:
         return ""
     local = [volume.local for volume in workload.task.volumes if volume.local and not volume.local.per_allocation]
