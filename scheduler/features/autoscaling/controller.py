@@ -265,8 +265,8 @@ class Autoscaler(Controller):
         unready = [allocation for (allocation, _), row in live.items() if not store.attempts.is_ready(row)]
         traffic = self._measurements.traffic({service: self._share(job, service) for service in services})
         demand = self._measurements.demand(ready, unready, job.replicas, tracked.cores_per_replica)
-        # This bounds what an idle copy uses, which `demand` subtracts for each surge allocation. A reading during a
-        # surge already has that subtracted, so it must not feed back into the bound.
+        # `demand` subtracts at most this much idle CPU for each surge allocation. The bound is frozen during a surge,
+        # so that it never comes from the readings that it corrects.
         if ready and not demand.missing and not job.rollout.surge:
             tracked.cores_per_replica = demand.cores / len(ready)
         tracked.metrics = tuple(self._read(job, metric, traffic, demand) for metric in policy.metrics)
