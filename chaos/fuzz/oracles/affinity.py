@@ -43,7 +43,7 @@ class AffinityModel(Struct, frozen=True):
 
     def violation(self, job: str, node: str, placed: Sequence[Placement]) -> str:
         """Return the rule that one more allocation of `job` on `node` would violate, or "" if there is none."""
-        if not self._has_node_affinity(job, node):
+        if not self.has_node_affinity(job, node):
             return "the node does not match its node affinity"
         if problem := self.anti_affinity_violation(job, node, placed):
             return problem
@@ -90,9 +90,9 @@ class AffinityModel(Struct, frozen=True):
         """Whether a job's pool, node selector and node affinity admit a node."""
         file, labels = self.files[job], self.nodes[node]
         in_pool = file.get("pool", "default") in (labels["skerry/pool"], "all")
-        return in_pool and file.get("nodeSelector", {}).items() <= labels.items() and self._has_node_affinity(job, node)
+        return in_pool and file.get("nodeSelector", {}).items() <= labels.items() and self.has_node_affinity(job, node)
 
-    def _has_node_affinity(self, job: str, node: str) -> bool:
+    def has_node_affinity(self, job: str, node: str) -> bool:
         """Whether a node matches one of a job's required terms. A real-time job also avoids exclusive CPUs."""
         file, labels = self.files.get(job, {}), {**self.nodes.get(node, {}), "metadata.name": node}
         if "realtime" in file and CPU_POLICY in labels:

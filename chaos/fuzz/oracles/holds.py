@@ -13,8 +13,9 @@ from collections import Counter
 
 from msgspec import Struct
 
+from chaos.fuzz.oracles.affinity import AffinityModel
 from chaos.fuzz.oracles.node_fit import has_room, suits
-from scheduler.engine.usage import dominant_share
+from scheduler.engine.usage import allocation_usage, dominant_share
 from scheduler.model.types import NodeState
 from scheduler.state.holds import Hold, HoldKind
 from scheduler.state.store import StateStore
@@ -43,8 +44,9 @@ class Restart(Struct, frozen=True):
 class HoldModel:
     """A reference model of the holds in one state."""
 
-    def __init__(self, store: StateStore) -> None:
+    def __init__(self, store: StateStore, affinity: AffinityModel) -> None:
         self._store = store
+        self._affinity = affinity
         self._stored = [
             (store.jobs.by_number[number], hold)
             for _, by_job in sorted(store.holds.on.items())
@@ -136,13 +138,16 @@ class HoldModel:
         if volume_rule.objection(node.node) or (node.lost_index and not is_tied):
             return None
 
-        last_version = store.attempts.version[job.newest_row(hold.ordinal)]
+        last_row = job.newest_row(hold.ordinal)
+        last_version = store.attempts.version[last_row]
         previous = JobRecord(job.number, store.jobs.spec_of(job, last_version))
         # A tied allocation has nowhere else to go, so it waits for everything but higher priorities to leave.
         rows = store.nodes.rows[hold.slot]
         staying = [row for row in rows if not is_tied or store.attempts.priority[row] > job.spec.priority]
-        may_roll_back = last_version < job.revision_start and job.rollout.is_active and job.spec.update.auto_rollback
-        if suits(job, node, permanently=False) and has_room(store, job, hold.slot, staying):
+        is_updated = last_version < job.revision_start
+        may_roll_back = is_updated and job.rollout.is_active and job.spec.update.auto_rollback
+        is_suitable = suits(job, node, permanently=False) and self._affinity.has_node_affinity(job.id, node.node)
+        if is_suitable and has_room(store, job, hold.slot, staying):
             sized_as = job
         elif is_tied and may_roll_back:
             # The new revision cannot run here, so the node keeps room for the one that a rollback would restore.
@@ -150,8 +155,11 @@ class HoldModel:
         else:
             return None
 
-        needs_more = any(amount > previous.usage.get(name, 0) for name, amount in sized_as.usage.items())
-        grows = needs_more or not set(sized_as.ports) <= set(previous.ports)
+        # The attempt's revision may have left the history, so its size comes from its own row.
+        last_usage = allocation_usage(store.attempts.need(last_row), previous.spec.gpu_thousandths)
+        needs_more = any(amount > last_usage.get(name, 0) for name, amount in job.usage.items())
+        needs_new_port = not set(job.ports) <= set(store.attempts.ports.get(last_row, ()))
+        grows = is_updated and sized_as is job and (needs_more or needs_new_port)
         if not self._has_quota(sized_as) and not (is_tied and grows):
             return None
         return Restart(job, hold.ordinal, hold.slot, sized_as=sized_as, is_tied=is_tied, grows=grows)

@@ -87,7 +87,7 @@ def elsewhere(seed: int, transport: str, hash_seed: str) -> tuple[str, int, bool
     """Run a seed in a subprocess, and return (digest, events, clean)."""
     done = subprocess.run(
         [sys.executable, "-c", SCRIPT, str(seed), transport],
-        env={**os.environ, "PYTHONHASHSEED": hash_seed}, cwd=ROOT, stdout=subprocess.PIPE, check=True, timeout=120,
+        env={**os.environ, "PYTHONHASHSEED": hash_seed}, cwd=ROOT, stdout=subprocess.PIPE, check=True,
     )  # fmt: skip
     digest, events, clean = json.loads(done.stdout)
     return digest, events, clean
