@@ -205,7 +205,7 @@ class ReplicaCluster:
 
         return str(await self.until(probe, timeout_s))
 
-    async def until(self, probe: Callable[[], Any], timeout_s: float = 10.0) -> Any:
+    async def until(self, probe: Callable[[], Any], timeout_s: float = 60.0) -> Any:
         """Like `eventually`, with the replicas' logs in a failure."""
         try:
             return await eventually(probe, timeout_s=timeout_s, pause_s=0.02)

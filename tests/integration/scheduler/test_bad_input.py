@@ -338,7 +338,6 @@ def test_a_replica_does_not_start_without_assertions(tmp_path: Path) -> None:
         env={**os.environ, **cluster.settings("n1")},
         capture_output=True,
         text=True,
-        timeout=20,
-    )
+    )  # no time limit: -O has its own bytecode cache, so the first run compiles every dependency
     assert found.returncode == 2
     assert "without python -O" in found.stderr

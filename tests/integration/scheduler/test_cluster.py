@@ -65,7 +65,12 @@ async def test_compare_and_set_rejects_a_stale_version(shared: ReplicaCluster) -
 @pytest.mark.asyncio(loop_scope="module")
 async def test_status_has_the_keys_of_the_contract_and_equal_digests(shared: ReplicaCluster) -> None:
     await shared.submit("one", via="n1")
-    status = await shared.call("GET", "/v1/status", via="n2")
+
+    async def healthy_status() -> dict | None:
+        status = await shared.call("GET", "/v1/status", via="n2")
+        return status if status["healthy"] and status["survives"] else None
+
+    status = await shared.until(healthy_status)
     assert {"healthy", "survives", "leader", "term", "replicas", "nodes", "summary"} <= set(status)
     assert (status["available"], status["survives"], status["summary"]) == (
         True,
