@@ -30,6 +30,7 @@ FORBIDDEN = {
 
 PURE_ELSEWHERE = (
     "cluster.config.quantities",
+    "cluster.runtime.exits",
     "cluster.sharding",
     "cluster.net.topology",
     "cluster.serialization.decoding",
