@@ -12,7 +12,7 @@ command:
     httpd -h /root
     while true; do
       let n=n+1
-      echo $n | tee /root/index.html
+      echo $n | tee /root/next && mv /root/next /root/index.html
       sleep 1
     done
 ports: [{name: http, containerPort: 80}]
