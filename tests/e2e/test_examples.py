@@ -1,11 +1,14 @@
 from __future__ import annotations
 
+import json
+import shutil
 import subprocess
 import sys
 
 import pytest
 
 from testbed.clusters.dev_cluster import EXAMPLES
+from testbed.polling import until
 
 pytestmark = pytest.mark.root
 
@@ -115,7 +118,17 @@ expect.budget = { http_failed = 0 }
 
 def test_scenario_fails_when_the_users_of_its_service_see_errors(cluster, tmp_path):
     (tmp_path / "scenario.toml").write_text(RATE_LIMITED)
-    result = cluster.json("chaos", "run", str(tmp_path / "scenario.toml"), "--out", str(tmp_path / "run"), code=1)
+
+    def run_scenario():
+        shutil.rmtree(tmp_path / "run", ignore_errors=True)
+        return cluster.run(
+            "chaos", "run", str(tmp_path / "scenario.toml"), "--out", str(tmp_path / "run"), "-o", "json"
+        )
+
+    # A run that was starved of CPU rightly leaves its budget undecided.
+    ran = until(run_scenario, "a run gets enough CPU", accept=lambda ran: "starved of CPU" not in ran.stdout)
+    assert ran.returncode == 1, ran.stdout + ran.stderr
+    result = json.loads(ran.stdout)
     sent, failed = result["metrics"]["http_requests"], result["metrics"]["http_failed"]
     assert 1 <= sent - failed <= 4, "the limit lets five through, and the check before the load takes one"
     assert result["reasons"] == [f"http_failed is {failed}, over its budget of 0"]
