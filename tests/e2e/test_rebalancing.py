@@ -43,7 +43,7 @@ def running_on(cluster: CliCluster, job: str) -> list[str]:
 
 def test_hot_node_is_relieved_and_then_left_alone(cluster: CliCluster) -> None:
     cluster.json("node", "cordon", "a2")
-    submit(cluster, "busy", "30m", replicas=2, **BUSY)
+    submit(cluster, "busy", "30m", "--wait", replicas=2, **BUSY)
     cluster.json("node", "uncordon", "a2")
     until(lambda: cluster.run("rebalance", "--dry-run").stdout, accept=lambda text: "is younger than 300 s" in text)
     assert "not enabled in pool default" in cluster.run("rebalance").stderr
@@ -79,7 +79,7 @@ def test_hot_node_is_relieved_and_then_left_alone(cluster: CliCluster) -> None:
 def test_blocked_large_job_runs_after_defragmentation(cluster: CliCluster) -> None:
     cluster.json("pool", "rebalancing", "default", "--off")
     cluster.run("stop", "busy")
-    submit(cluster, "small", "80m", replicas=2)
+    submit(cluster, "small", "80m", "--wait", replicas=2)
     assert running_on(cluster, "small") == ["a1", "a2"]
     submit(cluster, "large", "180m", "--no-wait")
     assert "0 of 2 nodes fit" in cluster.run("explain", "large").stdout
