@@ -7,7 +7,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from agents.sandboxer.fence import NO_LEASE, Lease
+from agents.sandboxer.spec import KILLED as KILLED
 from agents.sandboxer.spec import SIGTERM, Key
+from agents.sandboxer.spec import STOPPED as STOPPED
 
 if TYPE_CHECKING:  # the cgroup backends import this module, and must work without msgspec
     from agents.sandboxer.messages import AttemptMeta, Health, Spec, WorkloadRecord
@@ -18,16 +20,12 @@ RUNNING: Final = "running"
 STOPPING: Final = "stopping"
 EXITED: Final = "exited"
 
-# Reasons for stopping an attempt. The first one becomes its exit reason.
-STOPPED: Final = "stopped"
-"""A client requested the stop."""
+# Reasons for stopping an attempt, besides STOPPED and KILLED. The first one becomes its exit reason.
 LEASE: Final = "lease"
 TIMEOUT: Final = "timeout"
 EVICTED: Final = "evicted"
 UNHEALTHY: Final = "unhealthy"
 """A client requested the stop because a probe failed."""
-KILLED: Final = "killed"
-"""A client requested the stop to inject a fault."""
 FINISHED: Final = "finished"
 """A client requested the stop of a pod because its containers have ended it. Its exit is `Health.outcome`."""
 

@@ -15,16 +15,17 @@ from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
 import msgspec
 from msgspec import Meta, Struct, field, structs
 
-from agents.sandboxer.events import KILLED, STOPPED
 from agents.sandboxer.spec import (
     CAPABILITIES,
     CPUS_MAX,
     DEVICE_PATTERN,
     GROUPS_MAX,
+    KILLED,
     OCI,
     PROCESS,
     RLIMITS,
     SIGTERM,
+    STOPPED,
     USER_ID_MAX,
     WASM,
     Key,

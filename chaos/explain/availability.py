@@ -89,7 +89,7 @@ def outage_causes(trace: Trace, outage: Outage) -> list[Cause]:
     if not causes and (leader := leader_at(trace, outage.began)):
         causes.append(leader_impairment(leader, phases) or _refusal(outage) or _hung_disks(leader, phases))
 
-    # What prolonged it.
+    # The causes that made it last longer.
     causes.append(_no_majority(outage, phases))
     if losses:
         causes.append(_stale_candidates(trace, outage, phases))

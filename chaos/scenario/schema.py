@@ -709,7 +709,7 @@ def fault_schedule(scenario: Scenario, source: str = "scenario") -> list[Schedul
 
 
 def _apply_heal(step: Step, at_s: float, faults: Mapping[str, _FaultTimes], where: str) -> None:
-    """End the fault that a heal step names, or with ``*`` all that have begun. A heal never prolongs a fault."""
+    """End the fault that a heal step names, or with ``*`` all that have begun. A heal never extends a fault."""
     if step.on is not None or step.within is not None:
         raise ScenarioInvalid(f"{where}: a heal step cannot have a trigger", hint="give the fault a `for` instead")
     begun = [id for id, fault in faults.items() if fault.start_s < at_s]

@@ -173,7 +173,7 @@ def read_request(
     """Validate a parsed request from the address `peer`, and build the request to forward.
 
     The endpoint must read the request exactly as the gateway did, or a client could bypass a route's rules or smuggle
-    a second request. So ambiguous input is rejected or normalised, and the head is written anew. Forwarding headers,
+    a second request. So ambiguous input is rejected or normalised, and the head is rebuilt. Forwarding headers,
     such as ``X-Forwarded-For``, are kept only if `peer` is a proxy in `trusted`.
 
     Raises:

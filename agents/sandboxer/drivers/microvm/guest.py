@@ -39,8 +39,8 @@ mkdir -p /etc && cd /etc && rm -f hostname hosts resolv.conf
 mkdir -p {directory} && cd {directory} || fail directory
 {read_only}
 program=
-for each in {candidates}; do
-  if [ -f "$each" ] && [ -x "$each" ]; then program=$each; break; fi
+for candidate in {candidates}; do
+  if [ -f "$candidate" ] && [ -x "$candidate" ]; then program=$candidate; break; fi
 done
 [ -n "$program" ] || fail program
 echo $$ >/dev/.pid
