@@ -2,7 +2,7 @@
 
 The server keeps one *launcher* forked in advance. The launcher reads a request from the sandboxer, forks the workload's
 processes as the process driver does, and exits. The server itself never sees a request, so one job's secrets cannot
-reach the memory of a later workload. Requests are pickled, so only the sandboxer may send one: the socket is an unnamed
+reach the memory of a later workload. Requests are trusted, so only the sandboxer may send one: the socket is an unnamed
 pair, and the launcher closes its end before it forks the workload.
 
 Loading compiled code is as dangerous as running a native program, so a workload must not choose what others load. The
@@ -17,7 +17,6 @@ import fcntl
 import gc
 import json
 import os
-import pickle
 import resource
 import select
 import signal
@@ -33,6 +32,7 @@ from agents.sandboxer.drivers.wasm import receive
 from agents.sandboxer.linux import seccomp, syscalls
 from agents.wasm import workload
 from agents.wasm.engine import Engine
+from agents.wasm.spawn_request import decode_request
 from cluster.runtime import linux_fds
 
 CACHE_BYTES_MAX: Final = 256 << 20
@@ -143,7 +143,7 @@ class ForkServer:
             if message:
                 request, reply, stdout, stderr, *cgroup_fds = fds
                 try:
-                    config = pickle.loads(os.pread(request, os.fstat(request).st_size, 0))  # noqa: S301 - the sandboxer's
+                    config = decode_request(os.pread(request, os.fstat(request).st_size, 0))
                     config = replace(config, stdout=stdout, stderr=stderr, cgroup_fds=cgroup_fds)
                     result, handed = self._spawn(config, channel)
                 except OSError as error:

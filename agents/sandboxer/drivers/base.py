@@ -32,7 +32,10 @@ class Setup(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class SpawnConfig:
-    """Everything that a workload's processes need between fork and exec."""
+    """Everything that a workload's processes need between fork and exec.
+
+    A fork server of another version may read this, so a new field needs a default. See `agents.wasm.spawn_request`.
+    """
 
     task: Task
     env: dict[str, str]

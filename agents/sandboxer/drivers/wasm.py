@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import json
 import os
-import pickle
 import signal
 import socket
 import sys
 from dataclasses import dataclass, replace
 from typing import Final
+
+import msgspec
 
 from agents.sandboxer.drivers import process
 from agents.sandboxer.drivers.base import ExecConfig, SpawnConfig
@@ -92,7 +93,8 @@ class WasmDriver:
         """See `Driver.spawn`."""
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with ours, theirs, open(linux_fds.memfd_create("skerry-request"), "wb") as request:
-            pickle.dump(config, request)
+            # msgspec's own JSON encoder would reject a path that is not UTF-8.
+            request.write(json.dumps(msgspec.to_builtins(config)).encode())
             request.flush()
             fds = (request.fileno(), theirs.fileno(), config.stdout, config.stderr, *config.cgroup_fds)
             try:

@@ -72,6 +72,10 @@ FREQUENT_SNAPSHOTS = (
 )
 FENCED_JOB = "name: fenced\non_disconnect: stop\nreplicas: 2\nports: [{containerPort: 9, hostPort: 9}]\n"
 FENCED_JOB += "command: [/bin/sleep, '86401']\n"
+WASM_JOB = """kind: batch
+runtimeClassName: wasm
+command: ['(module (memory (export "memory") 1) (func (export "_start")))']
+"""
 FENCED_PID = "ssh a1 \"pgrep -f '^/bin/sleep 86401'\" || true"
 
 
@@ -120,7 +124,11 @@ def test_previous_release_upgrades_to_this_checkout(workstation: Workstation, bu
     shutil.unpack_archive(archive, builds / "released")
     guide = guide_sections("upgrading.md")
     workstation("export BUILD=released")
-    workstation.deploy(guide_sections(), *FREQUENT_SNAPSHOTS)
+    deployment = guide_sections()
+    with_wasm = deployment["Start the agents"].replace(
+        "SKERRY_AGENT_ID=", "SKERRY_AGENT_DRIVERS=wasm\nSKERRY_AGENT_ID="
+    )
+    workstation.deploy(deployment | {"Start the agents": with_wasm}, *FREQUENT_SNAPSHOTS)
     servers, released = workstation.web_servers(), versions(workstation.status())[0]
 
     def check_workloads(new_job: str) -> None:
@@ -129,6 +137,10 @@ def test_previous_release_upgrades_to_this_checkout(workstation: Workstation, bu
         (workstation.home / "job.yaml").write_text(f"name: {new_job}\nkind: batch\ncommand: [/bin/echo, hello]\n")
         workstation("skerry run ~/job.yaml --wait")
         assert "hello" in workstation(f"skerry logs {new_job}")
+        # A sandboxer without a fork server starts one from the files that are installed now.
+        workstation("for machine in a1 a2; do ssh $machine pkill -KILL skerry-wasm-srv || true; done")
+        (workstation.home / "wasm.yaml").write_text(f"name: wasm-{new_job}\n{WASM_JOB}")
+        workstation("skerry run ~/wasm.yaml --wait")
 
     with workstation.writing():
         workstation.wait_for_writes(40)
