@@ -36,7 +36,9 @@ SHORT = ("tests/integration/cluster/", "tests/integration/raft/", "tests/integra
 
 patch_asyncio_timeout()
 
-pytest.register_assert_rewrite("tests.support.clusters", "tests.support.sandboxer", "tests.support.scheduler")
+pytest.register_assert_rewrite(
+    "tests.support.captures", "tests.support.clusters", "tests.support.sandboxer", "tests.support.scheduler"
+)
 """These helpers assert on behalf of tests, so their failures should show the compared values too."""
 
 settings.register_profile("skerry", deadline=None, suppress_health_check=[HealthCheck.too_slow])

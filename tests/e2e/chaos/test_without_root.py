@@ -37,8 +37,9 @@ sender = socket.socket(type=socket.SOCK_DGRAM)
 before = time.monotonic()
 while True:
     time.sleep(0.05)
-    with contextlib.suppress(OSError):
-        sender.sendto(b"payload", ("app", 7000))
+    for member in ("app-0.app", "app-1.app"):  # the service's address could lead a member back to itself
+        with contextlib.suppress(OSError):
+            sender.sendto(b"payload", (member, 7000))
     now = time.monotonic()
     if now - before > 1:
         state = open(f"/proc/{own_stop.pid}/stat").read().split()[2]
