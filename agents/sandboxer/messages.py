@@ -494,7 +494,7 @@ class Usage(Struct, frozen=True):
     stalled_us: dict[str, tuple[int, int, int]] = {}
     """For how long some process of each allocation has waited for (CPU, memory, I/O)."""
     node_stalled_us: tuple[int, int, int] = (0, 0, 0)
-    """The same for all workloads together."""
+    """For how long some process of any workload has waited for (CPU, memory, I/O)."""
 
 
 # -- requests -------------------------------------------------------------------------------------

@@ -47,7 +47,7 @@ class Selection:
         self._jobs: list[tuple[JobSelector, list[str]]] = []
         """The terms that select whole jobs, each with the group that gains the new allocations of those jobs."""
         self._rest: list[tuple[JobSelector, list[str]]] = []
-        """The same for the groups that gain a new allocation only if no term in `_jobs` matches it."""
+        """Fallback terms, each with the group that gains a new allocation only if no term in `_jobs` matches it."""
         all_parts = [part for selector in selectors for part in parts_of(selector)]
         for selector, group in zip(selectors, self._groups, strict=True):
             members = [member for member in roles.members if member.id in group]

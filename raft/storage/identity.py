@@ -64,7 +64,7 @@ def new_identity(*, node: str, cluster: str, inode: str, rng: Rng, replaces: str
 
 
 def with_inode(identity: Identity, inode: str) -> Identity:
-    """The same identity, bound to another directory."""
+    """Return a copy of an identity that is bound to another directory."""
     moved = msgspec.structs.replace(identity, inode=inode)
     return msgspec.structs.replace(moved, crc32c=moved.compute_checksum())
 

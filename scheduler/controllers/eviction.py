@@ -17,7 +17,7 @@ PAUSE_S = 0.2
 NODES_PER_BATCH = 64
 """Nodes checked before yielding to the event loop."""
 COPIES_PER_BATCH = 256
-"""The same for surplus copies."""
+"""Surplus copies checked before yielding to the event loop."""
 SURPLUS_POLL_S = 1.0
 
 

@@ -68,7 +68,10 @@ A burst goes through the queue, where jobs share cycles and plans. That costs la
 commits at an ordinary rate must not reach this limit: the extra work would slow the commits further.
 """
 PLANNED_SINGLES_MAX = 8
-"""The same for a job with one allocation, which gains most from sharing a cycle."""
+"""A job with one allocation is planned at submission only while fewer submissions than this are in flight.
+
+The limit is low because such a job gains most from sharing a cycle.
+"""
 UNKNOWN_OUTCOME_S = 30.0
 """How long the placements of a plan with an unknown outcome stay in flight."""
 IDLE_S = 5.0

@@ -18,7 +18,10 @@ ADMITTED_PERCENT: Final[dict[Priority, int]] = {"low": 50, "normal": 90, "high":
 OWN_SURCHARGE: Final = 0.25
 """A route's own requests count this much extra against it, so one route fills at most 80% of its headroom."""
 NAMESPACE_SURCHARGE: Final = 0.2
-"""The same for all routes of a namespace together. It is lower, so that one route leaves its siblings some room."""
+"""The requests of all routes of a namespace count this much extra against each of those routes.
+
+It is lower than `OWN_SURCHARGE`, so that one route leaves its siblings some room.
+"""
 _ROUNDING: Final = 1e-9
 
 
