@@ -27,8 +27,8 @@ from agents.hardware import gpus
 from agents.health.probes import encode_checks
 from agents.prestart.hooks import POD, Launch, expand
 from agents.sandboxer import messages, protocol
-from agents.sandboxer.events import STOPPED
 from agents.sandboxer.messages import Health, SandboxerHello, Usage, WorkloadEvent, WorkloadRecord
+from agents.sandboxer.stop_reasons import STOPPED
 from cluster.errors import SkerryError
 from cluster.runtime.files import rotate_log
 from scheduler.model.agent_protocol import Assignment

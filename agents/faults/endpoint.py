@@ -57,7 +57,7 @@ from agents.health.actions import run_action
 from agents.health.monitor import run_check
 from agents.health.probes import decode_checks
 from agents.network.addresses import AddressPool
-from agents.sandboxer import events
+from agents.sandboxer import events, stop_reasons
 from agents.sandboxer.core import OWN_EXITS
 from agents.sandboxer.messages import WorkloadRecord
 from agents.sandboxer.protocol import MAIN, join_name, split_name
@@ -290,10 +290,10 @@ def _describe(attempt: WorkloadRecord, records: list[WorkloadRecord], listening_
         probe_timeout_s=sum(probe.timeout_seconds for _, probe in _readiness_probes(records)),
     )
     if current.exit is not None:
-        if current.exit.reason == events.KILLED and _is_live(attempt):
+        if current.exit.reason == stop_reasons.KILLED and _is_live(attempt):
             # A fault killed it. That causes no backoff, so only the fault holds its next run back.
             return msgspec.structs.replace(allocation, state="starting")
-        state = "stopped" if current.exit.reason == events.STOPPED else "exited"
+        state = "stopped" if current.exit.reason == stop_reasons.STOPPED else "exited"
         return msgspec.structs.replace(allocation, state=state, is_backing_off=_is_live(attempt))
     if current.paused or current.state == events.STARTING:
         return msgspec.structs.replace(allocation, state="paused" if current.paused else "starting")
@@ -321,10 +321,10 @@ def _why_not_started(attempt: WorkloadRecord | None, records: list[WorkloadRecor
     preparing = "its node is still preparing it"
     if attempt is not None and attempt.exit is not None and not attempt.awaits_restart:
         end = attempt.exit
-        if end.reason in (events.KILLED, events.STOPPED, events.LEASE):
+        if end.reason in (stop_reasons.KILLED, stop_reasons.STOPPED, stop_reasons.LEASE):
             return "it was stopped or fenced"
         # A failed probe may have been stopping the first run already when the fault hit it.
-        may_predate_fault = end.reason == events.UNHEALTHY and not any(record.restarts for record in records)
+        may_predate_fault = end.reason == stop_reasons.UNHEALTHY and not any(record.restarts for record in records)
         has_run = end.reason in OWN_EXITS and not may_predate_fault
         return "" if has_run else end.detail or f"it ended as {end.reason}"
     if any(record.is_stopping_for_fault for record in records):
@@ -332,7 +332,7 @@ def _why_not_started(attempt: WorkloadRecord | None, records: list[WorkloadRecor
     for record in records:
         if record.exit is not None and record.exit.reason in (events.START_FAILED, events.NODE_FAULT):
             return record.exit.detail or "its start failed"
-        if record.state == events.STARTING or (record.exit is not None and record.exit.reason == events.KILLED):
+        if record.state == events.STARTING or (record.exit is not None and record.exit.reason == stop_reasons.KILLED):
             return preparing
         # A run that is being cleaned up may never have executed its program. Only its exit will tell.
         if record.state == events.STOPPING and not record.stop_reason:

@@ -22,7 +22,7 @@ from agents.faults.packets import PacketFaults
 from agents.faults.protocol import DiskProof, FaultReport, LeasedFault, ProcessFault
 from agents.health.monitor import health_of
 from agents.prestart.hooks import Launch
-from agents.sandboxer import events
+from agents.sandboxer import events, stop_reasons
 from agents.sandboxer.cgroups.base import processes
 from agents.sandboxer.cgroups.detect import NoCgroups
 from agents.sandboxer.messages import WorkloadRecord
@@ -223,7 +223,7 @@ class FaultTable:
         # Only a pod's containers are stopped, so that the node can restart them without a replica.
         if (kills or restarts) and not record.is_pod:
             if kills:
-                await client.stop(*key, grace_s=0, reason=events.KILLED)
+                await client.stop(*key, grace_s=0, reason=stop_reasons.KILLED)
             elif not record.is_stopping_for_fault:
                 await _stop_gracefully(client, record)
             was_running_freely = not record.paused and not record.is_stopping_for_fault
@@ -269,4 +269,4 @@ async def _stop_gracefully(client: SandboxClient, record: WorkloadRecord) -> Non
     if record.checks and not health.migration and not is_old_sandboxer:
         await client.set_health(record.allocation, record.epoch, structs.replace(health, ready=False, fault_stop=True))
     else:
-        await client.stop(record.allocation, record.epoch, reason=events.KILLED)
+        await client.stop(record.allocation, record.epoch, reason=stop_reasons.KILLED)

@@ -20,7 +20,7 @@ from agents.faults.experiments import Experiments, Place
 from agents.faults.protocol import DiskProof, ProcessFault
 from agents.faults.table import FaultTable
 from agents.faults.volume_files import File, checksums, describe_losses, flip_bit, list_files
-from agents.sandboxer import events
+from agents.sandboxer import stop_reasons
 from agents.sandboxer.protocol import directory_name, split_name
 from agents.storage.volume_mounts import INITIALIZED
 
@@ -123,7 +123,7 @@ class VolumeFaults:
             if name in allocations and self._experiments.state(name).members[name].needs_init:
                 attempt = self._experiments.directory / "volumes" / "empty" / directory_name(name, record.epoch)
                 (attempt / INITIALIZED).unlink(missing_ok=True)
-                reason = events.KILLED if record.is_pod else events.FINISHED
+                reason = stop_reasons.KILLED if record.is_pod else stop_reasons.FINISHED
                 await client.stop(name, record.epoch, grace_s=0, reason=reason)
 
     def _damage(self, fault: ProcessFault, allocations: list[str]) -> dict[str, DiskProof]:

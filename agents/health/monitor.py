@@ -18,7 +18,7 @@ from msgspec import structs
 from agents.health.actions import Action, HttpHook, RunAction
 from agents.health.probes import FAILURE_CHARS_MAX, FAST_INTERVAL_S, Checks, Kind, Prober, decode_checks
 from agents.node.metrics import MetricsTracker
-from agents.sandboxer import events
+from agents.sandboxer import events, stop_reasons
 from agents.sandboxer.messages import Health, WorkloadRecord
 from agents.sandboxer.protocol import split_name
 from agents.sandboxer_client import SandboxClient
@@ -106,19 +106,20 @@ class HealthMonitor:
         """
         if watched := self._watched.get(key):
             watched.wait_for_turn = wait_for_turn
-            await asyncio.wait([self._begin_stop(watched, events.STOPPED)])
+            await asyncio.wait([self._begin_stop(watched, stop_reasons.STOPPED)])
 
     def stop_for_fault(self, key: Key, wait_for_turn: Callable[[], Awaitable[None]] | None) -> None:
         """Begin the same steps as `stop`, but end only the current run."""
         watched = self._watched.get(key)
         if watched is not None and watched.stopping is None:
             watched.wait_for_turn = wait_for_turn
-            self._begin_stop(watched, events.KILLED)
+            self._begin_stop(watched, stop_reasons.KILLED)
 
     def _begin_stop(self, watched: _Watched, reason: str, verdict: Health | None = None) -> asyncio.Task[None]:
         """Return the task that stops an attempt, and start it if there is none. The first reason wins."""
         if watched.stopping is None:
-            was_ready = health_of(watched.record).ready or reason == events.KILLED  # the fault has made it unready
+            # A fault that kills the attempt has already made it unready.
+            was_ready = health_of(watched.record).ready or reason == stop_reasons.KILLED
             watched.stopping = self._tasks.create_task(self._stop(watched, reason, was_ready, verdict))
             if watched.probing is not None:
                 watched.probing.cancel()
@@ -167,7 +168,7 @@ class HealthMonitor:
             if failure := await self._post_start(record, hook):
                 failure = f"postStart hook failed: {failure}"[:FAILURE_CHARS_MAX]
                 log.warning("unhealthy", allocation=record.allocation, epoch=record.epoch, why=failure)
-                self._begin_stop(watched, events.UNHEALTHY, structs.replace(health, failure=failure))
+                self._begin_stop(watched, stop_reasons.UNHEALTHY, structs.replace(health, failure=failure))
                 return
             health = watched.checks.unprobed_health
             await self._client.set_health(record.allocation, record.epoch, health)
@@ -200,7 +201,7 @@ class HealthMonitor:
             if health := prober.record(kind, failure, began_s, age_s()):
                 if prober.failed:
                     log.warning("unhealthy", allocation=record.allocation, epoch=record.epoch, why=health.failure)
-                    self._begin_stop(watched, events.UNHEALTHY, health)
+                    self._begin_stop(watched, stop_reasons.UNHEALTHY, health)
                     return
                 await self._client.set_health(record.allocation, record.epoch, health)
 

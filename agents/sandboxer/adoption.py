@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from agents.sandboxer import core, events, fence, protocol
+from agents.sandboxer import core, fence, protocol, stop_reasons
 from agents.sandboxer.cgroups.base import CgroupBackend
 from agents.sandboxer.drivers.process import PRE_EXEC_NAMES
 from agents.sandboxer.events import NODE_FAULT, ExitStatus, RecoveredAttempt, RecoveredState
@@ -102,7 +102,7 @@ class _JournalState:
         if kind == "started":
             attempt.started_pid = int(record["p"])
         elif kind == "stop":
-            attempt.stop_reason = str(record.get("r", events.STOPPED))
+            attempt.stop_reason = str(record.get("r", stop_reasons.STOPPED))
         elif kind == "health":
             attempt.health = msgspec.convert(record["s"], Health)
         elif kind == "exited":

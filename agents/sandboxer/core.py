@@ -36,7 +36,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import structs
 
-from agents.sandboxer import events, fence
+from agents.sandboxer import events, fence, stop_reasons
 from agents.sandboxer.fence import Lease
 from agents.sandboxer.messages import AttemptMeta, Health, Spec, WorkloadRecord
 from agents.sandboxer.spec import ANY_ALLOCATION, STOP, Key, fence_scope, merge_old_fences
@@ -48,10 +48,10 @@ MS_NS: Final = 1_000_000
 KILL_REPEAT_NS: Final = 1_000 * MS_NS
 EXITED_MAX: Final = 4096
 """Maximum exited records kept if the agent never forgets them. The oldest are dropped first."""
-OWN_EXITS: Final = ("exited", "signaled", "oom", events.UNHEALTHY)
+OWN_EXITS: Final = ("exited", "signaled", "oom", stop_reasons.UNHEALTHY)
 """The exit reasons of a container that its pod's stop did not cause."""
 _PATH_ERRORS: Final = ("no such file", "not found", "permission denied", "not a directory", "no space left")
-RUN_STOPS: Final = (events.UNHEALTHY, events.KILLED)
+RUN_STOPS: Final = (stop_reasons.UNHEALTHY, stop_reasons.KILLED)
 """The reasons for a stop that end only the current run, and not the attempt."""
 
 
@@ -165,12 +165,12 @@ def exit_reason(attempt: Attempt) -> str:
     exited_unprompted = status is not None and status.known and not attempt.stop_reason
     if attempt.oom_kills and (exited_unprompted or (status is not None and status.signal == SIGKILL)):
         return "oom"  # even if the main process exited before the whole cgroup could be killed
-    if attempt.stop_reason == events.FINISHED:
-        return events.STOPPED  # reported only if the pod has no outcome
+    if attempt.stop_reason == stop_reasons.FINISHED:
+        return stop_reasons.STOPPED  # reported only if the pod has no outcome
     if attempt.stop_reason:
         return attempt.stop_reason
     if attempt.fault_stop:
-        return events.KILLED
+        return stop_reasons.KILLED
     if status is None or not status.known:
         return "lost"
     may_have_run = attempt.migration == events.SENDING and status.signal != SIGKILL
@@ -184,8 +184,8 @@ def is_restartable(attempt: Attempt) -> bool:
     never_ran = bool(attempt.failure) and not attempt.meta.restarts
     if never_ran or attempt.migration or attempt.stop_reason not in ("", *RUN_STOPS):
         return False
-    if attempt.reason == events.KILLED:
-        return events.KILLED in attempt.meta.restart_on
+    if attempt.reason == stop_reasons.KILLED:
+        return stop_reasons.KILLED in attempt.meta.restart_on
     if attempt.reason in ("lost", events.NODE_FAULT):
         return events.INTERRUPTION in attempt.meta.restart_on
     succeeded = attempt.reason == "exited" and attempt.status is not None and attempt.status.code == 0
@@ -200,11 +200,11 @@ def exit_of(attempt: Attempt) -> Exit:
     failed = attempt.reason in (events.START_FAILED, events.NODE_FAULT)
     detail = attempt.failure or status.detail
     notes = []
-    if attempt.reason == events.TIMEOUT:
+    if attempt.reason == stop_reasons.TIMEOUT:
         notes.append(f"ran longer than its activeDeadlineSeconds of {attempt.meta.active_deadline_ms // 1000}")
-    if attempt.reason == events.EVICTED and not detail:
+    if attempt.reason == stop_reasons.EVICTED and not detail:
         notes.append(attempt.eviction or "it exceeded a storage limit")
-    if attempt.reason == events.UNHEALTHY and attempt.health is not None:
+    if attempt.reason == stop_reasons.UNHEALTHY and attempt.health is not None:
         notes.append(attempt.health.failure)
     if attempt.oom_kills and attempt.reason != "oom":
         notes.append(f"the OOM killer killed {attempt.oom_kills} of its processes")
@@ -320,7 +320,7 @@ class SandboxCore:
         """Return whether an attempt may be frozen. Any stop ends a pause, except the graceful stop of another fault."""
         attempt = self._attempts.get(key)
         if attempt is not None and attempt.state is AttemptState.STOPPING:
-            return attempt.stop_reason == events.KILLED and not attempt.killed
+            return attempt.stop_reason == stop_reasons.KILLED and not attempt.killed
         return self.migration_state(key, now_ns) is not None
 
     def floor(self, scope: str) -> int:
@@ -386,7 +386,7 @@ class SandboxCore:
             case events.StartFailed():
                 return self._start_failed(attempt, event, now_ns)
             case events.StartFenced():
-                attempt.stop_reason = attempt.stop_reason or events.LEASE
+                attempt.stop_reason = attempt.stop_reason or stop_reasons.LEASE
                 return self._drain(attempt, now_ns)
             case events.MainExited():
                 attempt.oom_kills = max(attempt.oom_kills, event.oom_kills)
@@ -537,7 +537,7 @@ class SandboxCore:
             if fence_scope(*attempt.meta.key) == scope and attempt.meta.epoch <= event.epoch:
                 grace_ms = attempt.meta.grace_ms if event.grace_ms is None else event.grace_ms
                 attempt.eviction = attempt.eviction or event.eviction
-                reason = events.EVICTED if event.eviction else event.reason
+                reason = stop_reasons.EVICTED if event.eviction else event.reason
                 effects += self._order_stop(attempt, grace_ms, now_ns, reason)
                 newest = attempt if newest is None or attempt.meta.epoch > newest.meta.epoch else newest
         effects.append(events.Reply(event.caller, {"record": None if newest is None else client_record(newest)}))
@@ -556,7 +556,7 @@ class SandboxCore:
         return [self._journal({"k": "fence", "a": allocation, "e": epoch})] if raised else []
 
     def _order_stop(
-        self, attempt: Attempt, grace_ms: int, now_ns: int, reason: str = events.STOPPED
+        self, attempt: Attempt, grace_ms: int, now_ns: int, reason: str = stop_reasons.STOPPED
     ) -> list[events.Effect]:
         ended = [] if reason in RUN_STOPS else self._forbid_restart(attempt)
         if attempt.state is AttemptState.EXITED:
@@ -625,7 +625,7 @@ class SandboxCore:
         if attempt.stop_reason or attempt.killed or attempt.state in (AttemptState.DRAINING, AttemptState.EXITED):
             return []
         trace_effect = events.TimedOut(client_record(attempt), attempt.meta.active_deadline_ms)
-        return [trace_effect, *self._order_stop(attempt, attempt.meta.grace_ms, now_ns, events.TIMEOUT)]
+        return [trace_effect, *self._order_stop(attempt, attempt.meta.grace_ms, now_ns, stop_reasons.TIMEOUT)]
 
     # -- the lease --------------------------------------------------------------------------------
 
@@ -666,7 +666,7 @@ class SandboxCore:
         kill_ns = self._lease.deadline_ns + attempt.meta.grace_ms * MS_NS
         left_ms = max(0, kill_ns - now_ns) // MS_NS
         trace_effect = events.Fenced(client_record(attempt), self._lease.deadline_ns)
-        return [trace_effect, *self._order_stop(attempt, left_ms, now_ns, events.LEASE)]
+        return [trace_effect, *self._order_stop(attempt, left_ms, now_ns, stop_reasons.LEASE)]
 
     # -- ending -----------------------------------------------------------------------------------
 

@@ -7,9 +7,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from agents.sandboxer.fence import NO_LEASE, Lease
-from agents.sandboxer.spec import KILLED as KILLED
 from agents.sandboxer.spec import SIGTERM, Key
-from agents.sandboxer.spec import STOPPED as STOPPED
+from agents.sandboxer.stop_reasons import STOPPED
 
 if TYPE_CHECKING:  # the cgroup backends import this module, and must work without msgspec
     from agents.sandboxer.messages import AttemptMeta, Health, Spec, WorkloadRecord
@@ -20,21 +19,12 @@ RUNNING: Final = "running"
 STOPPING: Final = "stopping"
 EXITED: Final = "exited"
 
-# Reasons for stopping an attempt, besides STOPPED and KILLED. The first one becomes its exit reason.
-LEASE: Final = "lease"
-TIMEOUT: Final = "timeout"
-EVICTED: Final = "evicted"
-UNHEALTHY: Final = "unhealthy"
-"""A client requested the stop because a probe failed."""
-FINISHED: Final = "finished"
-"""A client requested the stop of a pod because its containers have ended it. Its exit is `Health.outcome`."""
-
 # Exit reasons of an attempt whose program never ran.
 START_FAILED: Final = "start-failed"
 NODE_FAULT: Final = "node-fault"
 """The node is to blame, so the cluster repeats the attempt under every restart policy."""
 
-# The kinds of exit that `AttemptMeta.restart_on` can list, besides KILLED.
+# The kinds of exit that `AttemptMeta.restart_on` can list, besides `stop_reasons.KILLED`.
 SUCCESS: Final = "success"
 FAILURE: Final = "failure"
 INTERRUPTION: Final = "interruption"

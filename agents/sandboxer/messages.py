@@ -20,16 +20,15 @@ from agents.sandboxer.spec import (
     CPUS_MAX,
     DEVICE_PATTERN,
     GROUPS_MAX,
-    KILLED,
     OCI,
     PROCESS,
     RLIMITS,
     SIGTERM,
-    STOPPED,
     USER_ID_MAX,
     WASM,
     Key,
 )
+from agents.sandboxer.stop_reasons import KILLED, STOPPED
 from cluster.runtime.exits import Exit
 
 EPOCH_MAX: Final = 1 << 62

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from msgspec import structs
 
-from agents.sandboxer import events, messages, protocol
+from agents.sandboxer import events, messages, protocol, stop_reasons
 from agents.sandboxer.core import SandboxCore
 from agents.sandboxer.drivers import migration
 from agents.sandboxer.fence import LEASE_NS_MAX
@@ -161,8 +161,8 @@ class RequestHandler:
 
     def _stop(self, caller: events.Caller, request: messages.Stop) -> None:
         eviction = request.eviction[:FAILURE_CHARS_MAX]
-        is_known = request.reason in (events.UNHEALTHY, events.KILLED, events.FINISHED)
-        reason = request.reason if is_known else events.STOPPED
+        is_known = request.reason in (stop_reasons.UNHEALTHY, stop_reasons.KILLED, stop_reasons.FINISHED)
+        reason = request.reason if is_known else stop_reasons.STOPPED
         self._runtime.dispatch(events.StopRequested(caller, *request.key, request.grace_ms, eviction, reason))
 
     def _health(self, caller: events.Caller, request: messages.SetHealth) -> None:

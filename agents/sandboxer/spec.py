@@ -38,12 +38,6 @@ SIGTERM: Final = 15
 Key = tuple[str, int]
 """(allocation, epoch)"""
 
-# The stop reasons that messages refer to. `events` has the others.
-STOPPED: Final = "stopped"
-"""A client requested the stop."""
-KILLED: Final = "killed"
-"""A client requested the stop to inject a fault."""
-
 
 def fence_scope(allocation: str, epoch: int) -> str:
     """Name the epochs that are ordered with this one: all committed ones of its allocation, or only itself."""

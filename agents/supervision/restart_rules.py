@@ -20,7 +20,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from agents.health.monitor import health_of
-from agents.sandboxer import events
+from agents.sandboxer import events, stop_reasons
 from agents.sandboxer.messages import WorkloadRecord
 from scheduler.model.agent_protocol import Assignment
 from scheduler.model.lifecycle import (
@@ -105,7 +105,7 @@ def single_run_fields(assignment: Assignment, restarts: int = 0, history: Histor
         for ending, state in _ENDINGS.items()
         if should_restart(assignment.restart_policy, state, history.failures + 1, assignment.retries)
     ]
-    restart_on.append(events.KILLED)
+    restart_on.append(stop_reasons.KILLED)
     return {"restart_on": " ".join(restart_on), "restarts": restarts, "history": msgspec.json.encode(history).decode()}
 
 

@@ -18,7 +18,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from agents.prestart.hooks import NodeFault, PrestartFailed
-from agents.sandboxer import events
+from agents.sandboxer import events, stop_reasons
 from agents.sandboxer.messages import Health, WorkloadRecord
 from agents.sandboxer_client import SandboxClient, SandboxerRefused
 from agents.supervision import restart_rules
@@ -102,4 +102,4 @@ async def restart_single(record: WorkloadRecord, attempt: SupervisedAttempt, cli
         outcome=failure,
     )
     await client.set_health(*key, health)
-    await client.stop(*key, reason=events.FINISHED)
+    await client.stop(*key, reason=stop_reasons.FINISHED)

@@ -25,7 +25,7 @@ from agents.node.metrics import MetricsTracker
 from agents.prestart.hooks import POD, Hook, Launch, NodeFault, PrestartDelayed, PrestartFailed
 from agents.prestart.security_context import apply_security_context
 from agents.reporter import Reporter
-from agents.sandboxer import events
+from agents.sandboxer import events, stop_reasons
 from agents.sandboxer.messages import WorkloadRecord
 from agents.sandboxer.protocol import join_name, split_name
 from agents.sandboxer.start_errors import is_node_error
@@ -435,7 +435,7 @@ class AllocRunner:
                     launch = await self._prepare(assignment, container, span)
                 except PrestartFailed as error:
                     raise type(error)(f"init container {container.name}: {error}") from None
-                launch.spec |= {"allocation": name, "ports": [], "restart_on": events.KILLED}
+                launch.spec |= {"allocation": name, "ports": [], "restart_on": stop_reasons.KILLED}
                 launch.spec |= {"restarts": restarts} if restarts else {}
                 self._containers.starting(key, name)
                 started = await self._request_start(order, launch)
@@ -547,7 +547,7 @@ class AllocRunner:
             await supervisor.report(outcome)
         await stop_containers(key, self._containers, self._health, tasks)
         await supervisor.report(outcome)
-        await self._client.stop(*key, reason=events.FINISHED)
+        await self._client.stop(*key, reason=stop_reasons.FINISHED)
 
     async def _prepare(self, assignment: Assignment, container: Container, span: spans.Span) -> Launch:
         """Run the hooks. Raises PrestartFailed, also for a bug in a hook, which must not end the agent."""

@@ -13,11 +13,12 @@ from agents.agent import Agent
 from agents.network.addresses import AddressPool
 from agents.sandboxer.adoption import Verdict
 from agents.sandboxer.core import Attempt, SandboxCore, exit_of
-from agents.sandboxer.events import STOPPED, Effect
+from agents.sandboxer.events import Effect
 from agents.sandboxer.fence import Lease
 from agents.sandboxer.linux.syscalls import ProcessStat
 from agents.sandboxer.messages import WorkloadRecord
 from agents.sandboxer.spec import STOP
+from agents.sandboxer.stop_reasons import STOPPED
 from agents.sandboxer_client import SandboxClient
 from agents.supervision.restart_rules import History, single_run_fields
 from agents.supervision.restarts import RETRY_S, SupervisedAttempt, restart_single

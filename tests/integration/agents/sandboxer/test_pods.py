@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from agents.sandboxer.events import FINISHED
 from agents.sandboxer.messages import Health
+from agents.sandboxer.stop_reasons import FINISHED
 from agents.sandboxer_client import SandboxerRefused
 from scheduler.model.types import Exit
 from testbed.polling import eventually

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agents.prestart.hooks import POD, Launch
-from agents.sandboxer import events, fence, runtime
+from agents.sandboxer import events, fence, runtime, stop_reasons
 from agents.sandboxer.adoption import Verdict, classify_process, compact_records, rebuild
 from agents.sandboxer.drivers.process import PRE_EXEC_NAME
 from agents.sandboxer.fence import Lease
@@ -201,7 +201,7 @@ def test_pod_that_finished_without_an_agent_is_not_reported_as_interrupted(
         written = [effect.record for effect in of(node.effects, events.AppendJournal)]
         node = Driver(rebuild(nothing_runs, written, "boot-2").state)
     else:
-        node.step(events.StopRequested(CALLER, *pod.key, 0, reason=events.LEASE))
+        node.step(events.StopRequested(CALLER, *pod.key, 0, reason=stop_reasons.LEASE))
     for exiting in (*containers, pod):
         node.step(events.MainExited(exiting.key, events.ExitStatus(None, 9), 0))
         node.step(events.CgroupEmpty(exiting.key))
