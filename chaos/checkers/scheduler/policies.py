@@ -560,6 +560,8 @@ def gang_atomicity(trace: Trace) -> Finding:
                     submissions[job] = event
                 else:
                     submissions.pop(job, None)
+                if job not in placed or job not in submissions:
+                    touched.pop(job, None)  # the entry that placed the gang has also ended it
             elif event.k == "preempt" and event.get("gang") == "requeue":
                 placed.get(job, set()).difference_update(event.sequence("victims"))
             elif event.k == "node" and event.get("do") == "lost":

@@ -810,6 +810,20 @@ def test_gang_member_may_be_replaced_alone_after_an_unchanged_resubmit() -> None
     assert finding(made, "gang-atomicity").ok is True
 
 
+@pytest.mark.parametrize(
+    "changes",
+    [[{"do": "collect"}], [{"do": "submit"}], [{"do": "collect"}, {"do": "submit", "together": 3}]],
+    ids=["collected", "no-longer-a-gang", "created-again"],
+)
+def test_gang_may_end_at_the_index_of_its_placement(changes: list[Line]) -> None:
+    made = full_run()
+    bind = {"do": "bind", "job": "default/gang", "allocation": "default/gang.0", "node": "a1"}
+    job_changes = [("job", {"job": "default/gang", **change}) for change in changes]
+    made.append_and_commit(ALL, [("place", bind), *job_changes])
+    made.submit(ALL, "default/later", "r11")
+    assert finding(made, "gang-atomicity").ok is True
+
+
 def half_submitted(made: TraceBuilder) -> None:
     made.remove(lambda line: line["k"] == "job" and (line["job"], line.get("request_id")) == ("default/two", "all1"))
 
