@@ -8,7 +8,6 @@ import os
 import platform
 import re
 import shutil
-import socket
 import ssl
 import sys
 import tempfile
@@ -30,6 +29,7 @@ from agents.images.pull import TOOLS
 from agents.network.host import OPENED_WITH, blocking_chains, probe_conntrack
 from agents.network.kernel_modules import FAULT_MODULES, find_missing, probe_rules
 from agents.network.routing import find_overlap, hardware_address, list_routes
+from agents.node.node_address import is_local
 from agents.sandboxer.cgroups import detect
 from agents.sandboxer.isolation import CAP_SYS_ADMIN
 from agents.sandboxer.linux import firewall, namespaces, network, seccomp, syscalls, uids
@@ -139,16 +139,7 @@ def _is_client(target: Target) -> bool:
         nodes = call(target, lambda client: client.cluster.status(digest=False)).nodes
     except SkerryError:
         return False
-    return bool(nodes) and not any(_is_own_address(node.address) for node in nodes)
-
-
-def _is_own_address(address: str) -> bool:
-    with socket.socket(type=socket.SOCK_DGRAM) as probe:
-        try:
-            probe.bind((address, 0))
-        except OSError:
-            return False
-    return True
+    return bool(nodes) and not any(is_local(node.address) for node in nodes)
 
 
 def _print_finding(finding: Finding) -> None:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import errno
+import socket
 import subprocess
 from collections import Counter
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 
@@ -117,3 +120,25 @@ def test_only_a_foreign_route_overlaps_the_range(interface, result):
         subprocess.run(["ip", "-batch", "-"], input=script, text=True, check=True)
         assert [finding.result for finding in doctor.check_range("10.192.0.0/10", "the default")] == [result]
         assert [finding.result for finding in doctor.check_range("172.24.0.0/16", "the cluster's")] == ["ok"]
+
+
+class NonlocalBindSocket(socket.socket):
+    """A socket under `ip_nonlocal_bind`: it binds any address, but has no route from one that the machine lacks."""
+
+    def bind(self, address: tuple[str, int]) -> None:
+        self.source = address[0]
+
+    def connect(self, address: tuple[str, int]) -> None:
+        if self.source != ADDRESSES["a1"]:
+            raise OSError(errno.ENETUNREACH, "Network is unreachable")
+
+
+@pytest.mark.parametrize(("node", "is_client"), [("a1", False), ("a2", True)])
+def test_client_is_recognized_although_it_can_bind_any_address(
+    monkeypatch: pytest.MonkeyPatch, node: str, is_client: bool
+) -> None:
+    status = SimpleNamespace(nodes=[SimpleNamespace(address=ADDRESSES[node])])
+    monkeypatch.setattr(doctor, "_is_rootless", lambda: True)
+    monkeypatch.setattr(doctor, "call", lambda *_: status)
+    monkeypatch.setattr(socket, "socket", NonlocalBindSocket)
+    assert doctor._is_client(target=None) == is_client
