@@ -23,6 +23,7 @@ from functools import cached_property
 from ipaddress import IPv4Address, IPv4Network
 from itertools import islice
 from pathlib import Path
+from tempfile import TemporaryFile
 from typing import Any, cast
 
 import msgspec
@@ -40,7 +41,6 @@ from cluster.identity.certificates import Authority, signing_request
 from cluster.identity.principal import Principal, Role, node_token
 from cluster.identity.tls import KEY
 from cluster.net.interfaces import Network
-from cluster.runtime import linux_fds
 from cluster.runtime.clock import SystemClock
 from cluster.runtime.compat import patch_asyncio_timeout
 from cluster.runtime.rng import SystemRng
@@ -60,7 +60,6 @@ from scheduler.model.agent_protocol import (
     Status,
 )
 from scheduler.model.commands import AllocationStatus
-from scheduler.model.networking.catalog import CatalogUpdate
 from scheduler.model.node_metrics import (
     ALLOCATIONS_MAX,
     BUCKETS_S,
@@ -101,7 +100,8 @@ _NUMBER = re.compile(r"\d+(?:[.:]\d+)*")
 _PACKED_INT = rb"(?:[\x00-\x7f]|\xcc.|\xcd.{2}|\xce.{4}|\xcf.{8})"
 _PACKED_SHORT_TEXT = b"(?:%b)" % b"|".join(b"%c.{%d}" % (0xA0 + size, size) for size in range(32))
 _PACKED_ARRAY = rb"(?:[\x90-\x9f]|\xdc.{2})"
-_CATALOG_PAGE = getattr(agent_protocol, "CatalogBatch", CatalogUpdate)  # older commits lack batches
+_HAS_CATALOG_BATCHES = hasattr(agent_protocol, "CatalogBatch")  # older commits lack them
+_CATALOG_PAGE = getattr(agent_protocol, "CatalogBatch" if _HAS_CATALOG_BATCHES else "CatalogUpdate")
 _CATALOG_TAG = re.escape(msgspec.msgpack.encode(_CATALOG_PAGE.__struct_config__.tag))
 _CATALOG_FRAME = re.compile(rb"\x94" + _PACKED_SHORT_TEXT + 2 * _PACKED_INT + _PACKED_ARRAY + _CATALOG_TAG, re.DOTALL)
 """The start of a `Frame` with a page of the catalog, in MessagePack."""
@@ -182,7 +182,7 @@ class Issuer:
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         context.set_ecdh_curve(KEY_EXCHANGE)
-        with open(linux_fds.memfd_create(name), "wb", buffering=0) as file:  # the ssl module reads only files
+        with TemporaryFile(buffering=0) as file:  # the ssl module reads only files
             file.write((self._key + certificate).encode())
             context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
         return context
@@ -243,7 +243,7 @@ class Node:
         """Return whether an encoded frame is a page of the catalog, and handle it without waking a task."""
         if not _CATALOG_FRAME.match(frame):
             return False
-        if _CATALOG_PAGE is not CatalogUpdate:
+        if _HAS_CATALOG_BATCHES:
             self.on_catalog(agent_protocol.decode_frame(frame).body)
         elif self._subnet is None:
             self._subnet = self._find_subnet(frame)

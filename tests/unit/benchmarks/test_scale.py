@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import inspect
 import json
+import runpy
 import shutil
+import sys
 import time
 from datetime import UTC, datetime
 from pathlib import Path
@@ -187,6 +189,13 @@ def test_saved_failure_exits_with_1(tmp_path: Path) -> None:
 )
 def test_bad_arguments_are_usage_errors(arguments: str) -> None:
     assert main(["scale", *arguments.split()]) == 2
+
+
+@pytest.mark.parametrize("module", ["cluster.runtime.linux_fds", "scheduler.model.networking.catalog"])
+def test_nodes_load_without_modules_that_an_older_source_lacks(monkeypatch: pytest.MonkeyPatch, module: str) -> None:
+    monkeypatch.delattr(module, raising=False)
+    monkeypatch.setitem(sys.modules, module, None)
+    assert "Node" in runpy.run_path(inspect.getfile(Node))
 
 
 def test_docs_show_figures_and_failures(tmp_path: Path) -> None:
