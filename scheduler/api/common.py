@@ -152,7 +152,7 @@ class Services(Struct, frozen=True, kw_only=True):
         provisional: Available mode.
         submissions: Rejects job submissions under overload.
         dry_runs, explanations: Limit these reads.
-        forked: The same services for the fork, whose own `forked` is None.
+        forked: The services that handle requests on the fork. Their own `forked` is None.
     """
 
     node: str

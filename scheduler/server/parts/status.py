@@ -17,7 +17,7 @@ class StatusReporter:
 
     Attributes:
         cluster_health: Gathers the status of every replica.
-        fork_health: The same for requests that the fork handles. It asks no other replica.
+        fork_health: Gathers the status for requests that the fork handles. It asks no other replica.
     """
 
     def __init__(
