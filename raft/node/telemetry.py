@@ -311,23 +311,11 @@ class ConsistencyStatus(StrEnum):
     SPLIT = "split"
 
 
-class FollowerStatus(Struct, frozen=True):
-    """The leader's view of one follower. `state` is its `ProgressState`; `heard_ns` is on the leader's clock."""
-
-    id: str
-    state: str
-    match_index: int
-    next_index: int
-    inflight_messages: int
-    heard_ns: int
-
-
 class DriverStatus(Struct, frozen=True):
     """A replica's Raft status.
 
-    `cluster_id` and `voters` are empty before bootstrap, and `progress` is empty except on the leader. `role` is
-    ``learner`` for a follower that cannot vote. `outgoing` lists the old voters of a joint configuration.
-    `election_timeout_ms` is the current adaptive value.
+    `cluster_id` and `voters` are empty before bootstrap. `role` is ``learner`` for a follower that cannot vote.
+    `outgoing` lists the old voters of a joint configuration. `election_timeout_ms` is the current adaptive value.
     """
 
     id: str
@@ -337,16 +325,12 @@ class DriverStatus(Struct, frozen=True):
     commit_index: int
     applied_index: int
     last_index: int
-    durable_index: int
     cluster_id: str
-    generation: int
     voters: tuple[str, ...]
-    learners: tuple[str, ...]
     outgoing: tuple[str, ...]
     disk_full: bool
     can_append: bool
     election_timeout_ms: int
-    progress: tuple[FollowerStatus, ...]
 
 
 def _shown_role(core: Core) -> str:
@@ -366,24 +350,10 @@ def status_of(core: Core, applied_index: int) -> DriverStatus:
         commit_index=core.commit_index,
         applied_index=applied_index,
         last_index=core.last_index,
-        durable_index=core.durable_index,
         cluster_id=configuration.cluster_id if configuration else "",
-        generation=configuration.generation if configuration else 0,
         voters=tuple(sorted(configuration.voters)) if configuration else (),
-        learners=tuple(sorted(configuration.learners)) if configuration else (),
         outgoing=tuple(sorted(configuration.outgoing)) if configuration else (),
         disk_full=core.space is not Space.OK,
         can_append=core.can_append,
         election_timeout_ms=core.timeout_ns // 1_000_000,
-        progress=tuple(
-            FollowerStatus(
-                id=peer,
-                state=progress.state.value,
-                match_index=progress.match,
-                next_index=progress.next,
-                inflight_messages=progress.inflight_messages,
-                heard_ns=progress.heard_ns,
-            )
-            for peer, progress in sorted(core.progress.items())
-        ),
     )
