@@ -149,7 +149,6 @@ class BenchReplica:
             "leader": status.leader,
             "last_index": status.last_index,
             "applied_index": status.applied_index,
-            "round_trip_ms": {peer.peer: peer.round_trip_ms for peer in self.links.peers_status()},
         }
 
     async def _load(self, command: dict[str, Any]) -> dict[str, Any]:

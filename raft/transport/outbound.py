@@ -298,7 +298,6 @@ class PeerLink:
         self.trace = WireTrace(context.tracer, peer)
         self.session: LinkSession | None = None
         self.sent_bytes = 0
-        self.sent_messages = 0
         self.rtt_ns = 0
         self.down_reason = "not dialed yet"
         self.absent = False
@@ -571,7 +570,6 @@ class PeerLink:
                 trace.sent(message, counter, len(data))
             items.append(data)
             size += len(data)
-            self.sent_messages += 1
         calls = 0
         while outbox.calls and calls < CALL_BATCH_BYTES and size < CALLS_WAIT_BYTES:
             call = outbox.next_call()

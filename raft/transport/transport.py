@@ -58,20 +58,6 @@ class LinkIdentity(Struct, frozen=True):
     command_version: int = 0
 
 
-class PeerStatus(Struct, frozen=True):
-    """The state of the links to and from one peer. `round_trip_ms` is None until it is measured."""
-
-    peer: str
-    address: str
-    outgoing: bool
-    incoming: bool
-    why: str
-    round_trip_ms: float | None
-    sent_bytes: int
-    sent_messages: int
-    dropped_messages: int
-
-
 class PeerTransport:
     """Carries Raft messages and RPCs between replicas; implements `raft.protocols.Transport`.
 
@@ -279,10 +265,6 @@ class PeerTransport:
             for peer in self._addresses
         )
 
-    def peers_status(self) -> list[PeerStatus]:
-        """Return the status of every peer, sorted by ID."""
-        return [self._peer_status(peer) for peer in self._addresses]
-
     async def _run_links(self) -> None:
         async with asyncio.TaskGroup() as self._group:
             for link in self._links.values():
@@ -398,21 +380,4 @@ class PeerTransport:
             retired=me.retired(),
             address=me.address,
             command_version=me.command_version,
-        )
-
-    def _peer_status(self, peer: str) -> PeerStatus:
-        link, now_ns = self._links.get(peer), self._clock.now_ns()
-        session = link.session if link is not None else None
-        heard_ns = self._acceptor.heard_ns(peer)
-        heard_age_ns = None if heard_ns is None else now_ns - heard_ns
-        return PeerStatus(
-            peer=peer,
-            address=self._addresses[peer],
-            outgoing=session is not None,
-            incoming=heard_age_ns is not None and heard_age_ns < LIVE_NS,
-            why=link.down_reason if link is not None else "not running",
-            round_trip_ms=link.rtt_ns / 1e6 if link is not None and link.rtt_ns else None,
-            sent_bytes=link.sent_bytes if link is not None else 0,
-            sent_messages=link.sent_messages if link is not None else 0,
-            dropped_messages=link.trace.dropped if link is not None else 0,
         )

@@ -151,7 +151,8 @@ async def pair(*, relayed: bool = False, **overrides: Any) -> AsyncIterator[tupl
 
 
 def is_up(member: Member, peer: str) -> bool:
-    return any(status.outgoing for status in member.links.peers_status() if status.peer == peer)
+    link = member.links._links.get(peer)
+    return peer in member.links._addresses and link is not None and link.connected
 
 
 async def both_up(one: Member, two: Member) -> None:

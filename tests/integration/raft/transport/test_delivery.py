@@ -38,13 +38,12 @@ async def test_linked_peers_learn_each_others_command_version():
 async def test_messages_from_one_loop_iteration_share_a_frame():
     async with pair() as (one, two, _):
         await both_up(one, two)
-        before = one.links.peers_status()[0].sent_bytes
+        link = one.links._links["n2"]
+        before = link.sent_bytes
         for number in range(100):
             one.links.send("n2", append(number))
         await eventually(lambda: len(two.heard) == 100, "all messages arrived")
-        status = one.links.peers_status()[0]
-        assert status.sent_messages == 100
-        assert status.sent_bytes - before < 100 * 30  # heartbeats of about a dozen bytes, not a frame each
+        assert link.sent_bytes - before < 100 * 30  # heartbeats of about a dozen bytes, not a frame each
 
 
 async def test_a_message_to_an_unknown_or_absent_peer_is_dropped_without_harm():
@@ -54,7 +53,7 @@ async def test_a_message_to_an_unknown_or_absent_peer_is_dropped_without_harm():
     try:
         one.links.send("n7", append(1))
         one.links.send("n9", append(1))
-        assert one.links.peers_status()[0].dropped_messages == 1
+        assert one.links._links["n9"].trace.dropped == 1
     finally:
         await one.stop()
 

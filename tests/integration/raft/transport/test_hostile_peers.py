@@ -133,9 +133,9 @@ async def test_replaced_store_is_disconnected_and_rejected():
     async with pair() as (one, two, _):
         await both_up(one, two)
         one.retired = (two.store_id,)
-        await eventually(lambda: two.links.peers_status()[0].why == "retired-store", "the refusal")
-        assert not two.links.peers_status()[0].outgoing
-        assert two.links.peers_status()[0].incoming, "its own door is its own affair"
+        await eventually(lambda: two.links._links["n1"].down_reason == "retired-store", "the refusal")
+        assert not two.links.linked_peers()
+        assert two.links._acceptor.count("n1"), "its own door is its own affair"
 
 
 async def test_a_second_live_process_with_the_same_store_is_refused_until_the_first_is_silent():
