@@ -681,7 +681,7 @@ async def _run(settings: AgentSettings, stop: asyncio.Event, clock: FaultyClock 
         credentials.require(settings.cluster, Role.NODE, settings.node)
     host = SystemHost(settings.routes, credentials.client if credentials else None, clock)
     data_dir = DataDir.open(settings.directory, node=settings.node, cluster_name=settings.cluster, rng=host.rng)
-    try:
+    with contextlib.closing(data_dir):
         tracer = host.tracer(
             settings.node,
             str(settings.trace_directory or ""),
@@ -689,7 +689,7 @@ async def _run(settings: AgentSettings, stop: asyncio.Event, clock: FaultyClock 
             heartbeat_sample=settings.heartbeat_sample,
             meta={},
         )
-        try:
+        with contextlib.closing(tracer):
             tracer.emit("note", text="agent started")
             connect = partial(connect_sandboxer, settings, tracer)
             images = ImageHook(data_dir.directory, settings.images)
@@ -732,10 +732,6 @@ async def _run(settings: AgentSettings, stop: asyncio.Event, clock: FaultyClock 
                     await stack.enter_async_context(endpoint.serving(settings.chaos_listen))
                 await agent.run(stop, credentials)
             tracer.emit("note", text="agent ended")
-        finally:
-            tracer.close()
-    finally:
-        data_dir.close()
     log.info("agent stopped")
     return EXIT_DONE
 

@@ -8,6 +8,7 @@ presence means that the store may have voted or acknowledged entries.
 from __future__ import annotations
 
 from collections.abc import Collection
+from contextlib import closing
 
 import google_crc32c
 import msgspec
@@ -71,12 +72,9 @@ def with_inode(identity: Identity, inode: str) -> Identity:
 
 def write_identity(disk: Disk, identity: Identity) -> None:
     """Write the identity file atomically and durably. Raises OSError."""
-    file = disk.open(_NEW_NAME, create=True)
-    try:
+    with closing(disk.open(_NEW_NAME, create=True)) as file:
         file.write_at(0, msgspec.json.format(msgspec.json.encode(identity)) + b"\n")
         file.sync()
-    finally:
-        file.close()
     disk.rename(_NEW_NAME, IDENTITY_NAME)
     disk.sync_directory()
 
@@ -93,10 +91,8 @@ def read_identity(disk: Disk) -> Identity | None:
         file = disk.open(IDENTITY_NAME)
     except FileNotFoundError:
         return None
-    try:
+    with closing(file):
         raw = file.read_at(0, _BYTES_MAX)
-    finally:
-        file.close()
     try:
         version = _version_decoder.decode(raw).format
         if version > FORMAT_VERSION:

@@ -11,6 +11,7 @@ segments may be missing if an intact snapshot covers their entries.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import closing
 
 from msgspec import Struct
 
@@ -161,14 +162,11 @@ def has_frames(disk: Disk) -> bool:
     for name in disk.names():
         if segment_number(name) is None:
             continue
-        file = disk.open(name)
-        try:
+        with closing(disk.open(name)) as file:
             size = file.size()
             for offset in range(SEGMENT_HEADER_BYTES, size, _CHUNK_BYTES):
                 if not _all_zero(file.read_at(offset, _CHUNK_BYTES)):
                     return True
-        finally:
-            file.close()
     return False
 
 

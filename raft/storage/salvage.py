@@ -8,6 +8,7 @@ not do this: the lost frames may have held a vote, which only a new cluster gene
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 
 from cluster.protocols import Disk
 from raft.core.state import Recovered
@@ -93,11 +94,8 @@ def _frames(disk: Disk) -> Iterator[tuple[int, FrameHeader, FrameBody | None]]:
     for name in disk.names():
         if (number := segment_number(name)) is None:
             continue
-        file = disk.open(name)
-        try:
+        with closing(disk.open(name)) as file:
             data = file.read_at(0, file.size())
-        finally:
-            file.close()
         # An entry's data could imitate a frame, but its author cannot know the segment's random ID.
         first = decode_header(data, SEGMENT_HEADER_BYTES)
         segment_id = first.segment_id if first else segment_id_in(data)

@@ -28,6 +28,7 @@ from __future__ import annotations
 import errno
 import struct
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 
 import google_crc32c
 import msgspec
@@ -225,12 +226,10 @@ def _fill(file: File, header: bytes, capacity: int, should_continue: Callable[[]
 
 def _abandon(disk: Disk, file: File | None, name: str) -> None:
     """Remove a partial segment. Errors are ignored so that the original error is reported."""
-    try:
+    with suppress(OSError):
         if file is not None:
             file.close()
         disk.remove(name)
-    except OSError:
-        return
 
 
 class FrameBody(Struct, frozen=True, array_like=True):

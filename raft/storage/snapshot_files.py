@@ -19,6 +19,7 @@ from __future__ import annotations
 import struct
 import threading
 from collections.abc import Iterable, Iterator
+from contextlib import closing, suppress
 
 import google_crc32c
 import msgspec
@@ -270,11 +271,8 @@ class SnapshotStore:
     def chunks(self, snapshot: Snapshot) -> Iterator[bytes]:
         """The state's bytes, checked as they are read.  Raises SnapshotDamaged, OSError."""
         name = file_name(snapshot.id)
-        file = self._disk.open(name)
-        try:
+        with closing(self._disk.open(name)) as file:
             yield from Reader(file, name).records()
-        finally:
-            file.close()
 
     def read(self, snapshot: SnapshotId, offset: int, bytes_max: int) -> bytes:
         """Read a chunk for a peer. Reading offset 0 verifies the whole file first.
@@ -409,7 +407,5 @@ def _verify(disk: Disk, name: str) -> Snapshot | None:
 
 def _drop(disk: Disk, name: str) -> None:
     """Remove a partial file. Errors are ignored so that the original error is reported."""
-    try:
+    with suppress(OSError):
         disk.remove(name)
-    except OSError:
-        return

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from pathlib import Path
 
 from msgspec import Struct
@@ -68,10 +69,8 @@ def inspect(backup: Path) -> tuple[Snapshot, FSM]:
         file = RealFile(os.open(backup, os.O_RDONLY | os.O_CLOEXEC))
     except OSError as error:
         raise RestoreError(f"{backup} cannot be read: {error.strerror}", hint="check the path") from None
-    try:
+    with closing(file):
         return read_backup(file, str(backup))
-    finally:
-        file.close()
 
 
 def read_backup(file: File, name: str) -> tuple[Snapshot, FSM]:
@@ -177,11 +176,8 @@ def recover_damaged(
     """Like `recover`, into a new store. The corrupt one's files are kept in a subdirectory, so this can be repeated."""
     state = _replay(salvage, previous.end.index, quarantine)
     salvage.close()
-    store = _open(directory, owner, rng, accept_copy=True, retire_damaged=True)
-    try:
+    with closing(_open(directory, owner, rng, accept_copy=True, retire_damaged=True)) as store:
         return _result(previous, force_new_cluster(store, owner.node, previous, _freezer(state), wall_us))
-    finally:
-        store.close()
 
 
 def recover(
