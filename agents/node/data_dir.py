@@ -12,6 +12,7 @@ from msgspec import Struct
 
 from agents.errors import DirectoryInUse, ForeignDirectory
 from cluster.protocols import Rng
+from cluster.runtime.files import sync_path
 from cluster.runtime.rng import SystemRng
 from cluster.serialization.decoding import DECODE_ERRORS
 
@@ -83,11 +84,7 @@ class LockedDirectory:
             file.flush()
             os.fsync(fd)
         os.replace(temporary, self._directory / name)
-        parent = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            os.fsync(parent)
-        finally:
-            os.close(parent)
+        sync_path(self._directory)
 
     def close(self) -> None:
         """Release the lock."""

@@ -40,6 +40,7 @@ from agents.storage.disk_pressure import FREE_BYTES_MIN
 from agents.storage.experiment_disks import EXPERIMENTS, link_of
 from agents.storage.local_volume_inventory import volume_ids
 from agents.storage.writable_copies import update_copies
+from cluster.runtime.files import sync_path
 from scheduler.model.agent_protocol import Assignment, Key
 from scheduler.model.containers.task import HostPath, SecurityContext, Volume, VolumeMount, is_pod, writes_volume
 from scheduler.model.units import format_memory, parse_memory_bytes
@@ -93,7 +94,7 @@ class VolumeDirectory:
         if data.exists() and _has_files(data):  # `read` could not see them, so do not give them a new index
             raise OSError(f"{data} is not empty")
         (path / "epoch").write_text(str(index))
-        _sync(path / "epoch")
+        sync_path(path / "epoch")
         _create_volume(data, owner)
         try:
             os.setxattr(data, MARK, b"")
@@ -101,7 +102,7 @@ class VolumeDirectory:
             if error.errno != errno.ENOTSUP:
                 raise
         for directory in (data, path, path.parent, self._local, self._disk, self._disk.parent):
-            _sync(directory)
+            sync_path(directory)
 
     def remove(self, volume: str, index: int) -> None:
         """See `VolumeFiles.remove`. `Volumes.collect` frees the disk space."""
@@ -174,7 +175,7 @@ class Volumes:
                 check_room = partial(self._check_room, assignment, fresh)
                 await _copy_from_image(Path(launch.spec["rootfs"]), target, fresh, check_room)
                 fresh.rename(path)
-                await asyncio.to_thread(_sync, path.parent)
+                await asyncio.to_thread(sync_path, path.parent)
             launch.mounts.append(Mount(str(path), target, read_only=False))
 
         for volume in assignment.workload.task.volumes:
@@ -427,14 +428,6 @@ def _create_volume(path: Path, owner: tuple[int, int]) -> None:
     fresh.chmod(0o777)
     if fresh != path:
         fresh.rename(path)
-
-
-def _sync(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def _index_of(path: Path) -> int:

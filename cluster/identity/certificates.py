@@ -34,6 +34,7 @@ from cluster.identity.principal import Principal, Role, parse_principal
 from cluster.identity.tls import CA, CA_KEY, CERTIFICATE, KEY, link_client_context, server_context
 from cluster.identity.validity import CA_WARNING_S, RENEW_CA_HINT, validity_problem
 from cluster.runtime import linux_fds
+from cluster.runtime.files import sync_path
 
 CA_LIFETIME_S = 10 * 365 * 86_400
 PINNED_LIFETIME_S = 2 * 86_400
@@ -58,11 +59,7 @@ def write_secret(file: Path, text: str) -> None:
         stream.flush()
         os.fsync(stream.fileno())
     temporary.replace(file)
-    directory = os.open(file.parent, os.O_RDONLY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
+    sync_path(file.parent)
 
 
 def fingerprint(certificate_pem: str) -> str:

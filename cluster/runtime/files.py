@@ -1,4 +1,4 @@
-"""Write files that hold credentials or other private data, and rotate logs."""
+"""Write files that hold credentials or other private data, flush files to disk, and rotate logs."""
 
 from __future__ import annotations
 
@@ -14,6 +14,15 @@ def write_private(file: Path, text: str) -> None:
     with os.fdopen(descriptor, "w", encoding="utf-8") as stream:
         stream.write(text)
     temporary.replace(file)
+
+
+def sync_path(path: Path) -> None:
+    """Flush a file, or the entries of a directory, to disk. Raises OSError."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
 
 
 def rotate_log(file: Path, bytes_max: int) -> None:
