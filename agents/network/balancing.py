@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 from agents.network.table import Table
 from scheduler.model.agent_protocol import Key
 from scheduler.model.networking.catalog import Catalog, CatalogUpdate, Endpoint, Service, ServicePort
+from scheduler.model.shares import namespace_of
 
 _PORT: Final = "inet_proto . inet_service"
 _DRAWS: Final = 12
@@ -170,10 +171,10 @@ class Balancer:
         rebuilt = {
             name: self._catalog.services.get(name) for name in (*delta.gone_services, *(s.id for s in delta.services))
         }
-        sizes = {namespace: self._sample_size(namespace) for namespace in map(_namespace_of, rebuilt)}
+        sizes = {namespace: self._sample_size(namespace) for namespace in map(namespace_of, rebuilt)}
         for name, service in rebuilt.items():
             previous = self._remove(name)
-            self._frontend_count[_namespace_of(name)] += _count_frontends(service) - _count_frontends(previous)
+            self._frontend_count[namespace_of(name)] += _count_frontends(service) - _count_frontends(previous)
         # The services of a namespace share its budget, so a new sample size rebuilds all of them.
         for namespace, size in sizes.items():
             if size != self._sample_size(namespace):
@@ -206,7 +207,7 @@ class Balancer:
         self._refresh(balanced, (key for job in service.jobs for key in self._catalog.endpoints.get(job, ())))
 
     def _remove(self, name: str) -> Service | None:
-        balanced = self._services[_namespace_of(name)].pop(name, None)
+        balanced = self._services[namespace_of(name)].pop(name, None)
         if balanced is None:
             return None
         for job in balanced.service.jobs:
@@ -323,10 +324,6 @@ def _draw_rules(frontend: _Frontend, size: int) -> list[str]:
     key = f"{'' if frontend.is_node_port else 'ip daddr . '}{frontend.protocol} dport"
     # nft can parse its own listing only if the masked field comes first.
     return [f"dnat ip addr . port to meta random & {mask} . {key} map @{frontend.backends_map}" for mask in masks]
-
-
-def _namespace_of(name: str) -> str:
-    return name.partition("/")[0]
 
 
 def _count_frontends(service: Service | None) -> int:

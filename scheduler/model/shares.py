@@ -12,9 +12,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 
-def namespace_of(allocation: str) -> str:
+def namespace_of(name: str) -> str:
     """Return the namespace in a name such as ``shop/web.0``."""
-    return allocation.partition("/")[0]
+    return name.partition("/")[0]
 
 
 def is_within_share(namespace: str, holders: Sequence[str], total: int) -> bool:

@@ -24,6 +24,7 @@ from scheduler.model.commands import COMMAND_BYTES_MAX, Command, MergeProvisiona
 from scheduler.model.limits import LIMITS
 from scheduler.model.networking.catalog import DYNAMIC_PORTS
 from scheduler.model.provisional import PROVISIONAL_BASE, Action, Edit, JobMerge, ProvisionalAttempt
+from scheduler.model.shares import namespace_of
 from scheduler.model.types import Exit, job_id
 from scheduler.state import ClusterState
 from scheduler.state.apply.jobs.job_lifecycle import quarantine
@@ -33,7 +34,7 @@ from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.services import ADDRESSES
-from scheduler.state.tables.usage import LimitUsage, encoded_bytes, namespace_of
+from scheduler.state.tables.usage import LimitUsage, encoded_bytes
 
 MERGE_BYTES_MAX: Final = COMMAND_BYTES_MAX - (16 << 10)
 MERGE_ATTEMPTS_MAX: Final = 2_000

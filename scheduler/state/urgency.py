@@ -18,6 +18,7 @@ from msgspec import Struct
 
 from scheduler.model.networking.catalog import POLICY_MARK, Catalog, CatalogUpdate, Endpoint, JobEntry
 from scheduler.model.networking.catalog_stream import EVERYTHING, docker_names_topic, label_topic
+from scheduler.model.shares import namespace_of
 from scheduler.model.types import ALL_NAMESPACES
 from scheduler.state.store import StateStore
 from scheduler.state.tables.nodes import REGISTRATION
@@ -60,7 +61,7 @@ class Urgency:
             audience.is_everyone, self._network_version = True, version
         self._index_policies(delta)
         for name in self._with_changed_rules(before, delta):
-            self._rules_version[_namespace_of(name)] = version
+            self._rules_version[namespace_of(name)] = version
             if POLICY_MARK in name:
                 audience.is_everyone = True
             elif (job := store.jobs.get(name)) is not None:
@@ -71,7 +72,7 @@ class Urgency:
 
     def _index_policies(self, delta: CatalogUpdate) -> None:
         for name in delta.gone_policies:
-            self._selecting.get(_namespace_of(name), {}).pop(name, None)
+            self._selecting.get(namespace_of(name), {}).pop(name, None)
         for policy in delta.policies:
             if policy.selector is not None:
                 self._selecting.setdefault(policy.namespace, {})[policy.id] = None
@@ -83,7 +84,7 @@ class Urgency:
         ended = Counter(allocation.rpartition(".")[0] for allocation, _ in delta.gone_endpoints)
         unlisted = (job for job, count in ended.items() if count >= len(before.endpoints.get(job, ())))
         relabelled = (*unlisted, *delta.gone_jobs, *(entry.id for entry in delta.jobs))
-        yield from (job for job in relabelled if self._selecting.get(_namespace_of(job)))
+        yield from (job for job in relabelled if self._selecting.get(namespace_of(job)))
 
 
 def _add_topics(audience: Audience, store: StateStore, before: Catalog, delta: CatalogUpdate) -> None:
@@ -108,7 +109,7 @@ def _is_available(store: StateStore, name: str) -> bool:
 
 
 def _job_topics(entry: JobEntry) -> Iterator[str]:
-    namespace = _namespace_of(entry.id)
+    namespace = namespace_of(entry.id)
     yield entry.id
     if entry.subdomain:
         yield f"{namespace}/{entry.subdomain}"
@@ -117,10 +118,6 @@ def _job_topics(entry: JobEntry) -> Iterator[str]:
     for key, value in entry.all_labels().items():
         yield label_topic(namespace, key, value)
         yield label_topic(ALL_NAMESPACES, key, value)
-
-
-def _namespace_of(name: str) -> str:
-    return name.partition("/")[0]
 
 
 class _Released(Struct):

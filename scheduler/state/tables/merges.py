@@ -11,8 +11,9 @@ from msgspec.structs import replace
 from scheduler.engine.rules.resources import Amounts
 from scheduler.model.limits import TOMBSTONES_MAX
 from scheduler.model.provisional import MergeDecision
+from scheduler.model.shares import namespace_of
 from scheduler.state.pages import NamedRows, Section
-from scheduler.state.tables.usage import ChargedRows, LimitUsage, encoded_bytes, namespace_of, overflow
+from scheduler.state.tables.usage import ChargedRows, LimitUsage, encoded_bytes, overflow
 
 DECISIONS_KEPT: Final = 64
 SPECS_KEPT: Final = 8

@@ -13,6 +13,7 @@ from typing import Final
 import numpy as np
 from msgspec import Struct
 
+from scheduler.model.shares import namespace_of
 from scheduler.state.pages import Int64s
 
 _STALE_MAX: Final = 64
@@ -207,8 +208,3 @@ class JobQueue:
         job = next(iter(queue))
         queue.move_to_end(job)
         return job
-
-
-def namespace_of(job: str) -> str:
-    """Return the namespace of a job id."""
-    return job.partition("/")[0]

@@ -15,12 +15,13 @@ from msgspec.structs import replace
 
 from scheduler.engine.rules.resources import Amounts, port_key
 from scheduler.model.networking.catalog import DYNAMIC_PORTS, SERVICE_RANGE, ServiceSpec
+from scheduler.model.shares import namespace_of
 from scheduler.state.pages import NamedRows, Section, Value
 from scheduler.state.results import Change
 from scheduler.state.tables.namespaces import NamespaceTable
 from scheduler.state.tables.nodes import NodeTable
 from scheduler.state.tables.selections import Selections
-from scheduler.state.tables.usage import ChargedRows, LimitUsage, encoded_bytes, namespace_of
+from scheduler.state.tables.usage import ChargedRows, LimitUsage, encoded_bytes
 
 _RANGE: Final = IPv4Network(SERVICE_RANGE)
 ADDRESSES: Final = _RANGE.num_addresses - 1

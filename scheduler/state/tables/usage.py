@@ -34,11 +34,6 @@ def encoded_bytes(value: object) -> int:
     return len(encode(value))
 
 
-def namespace_of(name: str) -> str:
-    """Return the namespace in an ID of the form ``namespace/name``."""
-    return name.partition("/")[0]
-
-
 def difference(after: Amounts, before: Amounts) -> dict[str, int]:
     """Return by how much each limit's usage grows if one charge replaces another. Amounts may be negative."""
     return {name: after.get(name, 0) - before.get(name, 0) for name in {**after, **before}}

@@ -19,10 +19,11 @@ from msgspec.structs import replace
 from scheduler.engine.inputs import VolumeRule
 from scheduler.model.containers.task import is_sole_writer, local_volume_name
 from scheduler.model.limits import LIMITS
+from scheduler.model.shares import namespace_of
 from scheduler.model.types import Workload
 from scheduler.model.volumes import ABSENT, AssignedVolume, VolumeState
 from scheduler.state.pages import NamedRows, Section
-from scheduler.state.tables.usage import ChargedRows, LimitUsage, namespace_of
+from scheduler.state.tables.usage import ChargedRows, LimitUsage
 
 UNKNOWN_MAX: Final = LIMITS["volumes"].cluster
 """Further unknown volumes are kept on their nodes, but are not listed until there is room."""
