@@ -81,7 +81,31 @@ class SocketBodyWriter:
         await self._response.write_eof()
 
 
-class SocketRequest:
+class _BaseRequest:
+    """The methods that plain requests and WebSocket upgrade requests share."""
+
+    _request: web.BaseRequest
+
+    @property
+    def remote(self) -> str | None:
+        """The client's IP address."""
+        return self._request.remote
+
+    def header(self, name: str) -> str:
+        """Return a request header, or "" if it is absent."""
+        return self._request.headers.get(name, "")
+
+    def mark_authenticated(self) -> None:
+        """Report that the client has valid credentials; see `ListenLimits.pace_anonymous`."""
+        cast(Connection, self._request.protocol).mark_authenticated()
+
+    def abort(self) -> None:
+        """Abort the connection."""
+        if self._request.transport is not None:
+            self._request.transport.abort()
+
+
+class SocketRequest(_BaseRequest):
     """Adapts an aiohttp request to `Request`."""
 
     def __init__(self, request: web.BaseRequest, path: str) -> None:
@@ -96,11 +120,6 @@ class SocketRequest:
         return list(self._request.query.items()) if self._request.rel_url.raw_query_string else ()
 
     @property
-    def remote(self) -> str | None:
-        """The client's IP address."""
-        return self._request.remote
-
-    @property
     def length(self) -> int | None:
         """The Content-Length, if given."""
         return self._request.content_length
@@ -109,14 +128,6 @@ class SocketRequest:
     def is_disconnected(self) -> bool:
         """Whether the client has closed the connection."""
         return self._request.transport is None or self._request.transport.is_closing()
-
-    def header(self, name: str) -> str:
-        """Return a request header, or "" if it is absent."""
-        return self._request.headers.get(name, "")
-
-    def mark_authenticated(self) -> None:
-        """Report that the client has valid credentials; see `ListenLimits.pace_anonymous`."""
-        cast(Connection, self._request.protocol).mark_authenticated()
 
     def buffered_body(self) -> bytes | None:
         """Return the whole body if it has already arrived, otherwise None."""
@@ -140,11 +151,6 @@ class SocketRequest:
         await response.prepare(self._request)
         self.response = response
         return SocketBodyWriter(self.response)
-
-    def abort(self) -> None:
-        """Abort the connection."""
-        if self._request.transport is not None:
-            self._request.transport.abort()
 
 
 def web_response(response: Response) -> web.Response:
@@ -603,7 +609,7 @@ class SocketClient:
             raise ConnectionError(describe_error(error)) from None
 
 
-class SocketUpgradeRequest:
+class SocketUpgradeRequest(_BaseRequest):
     """A WebSocket upgrade request; implements `UpgradeRequest`."""
 
     def __init__(self, request: web.BaseRequest) -> None:
@@ -611,22 +617,9 @@ class SocketUpgradeRequest:
         self._request = request
 
     @property
-    def remote(self) -> str | None:
-        """The client's IP address."""
-        return self._request.remote
-
-    @property
     def certificate_uri(self) -> str:
         """The identity in the client's verified certificate, or ""."""
         return certificate_uri(self._request.get_extra_info("peercert"))
-
-    def header(self, name: str) -> str:
-        """Return a request header, or "" if it is absent."""
-        return self._request.headers.get(name, "")
-
-    def mark_authenticated(self) -> None:
-        """Report that the client has valid credentials; see `ListenLimits.pace_anonymous`."""
-        cast(Connection, self._request.protocol).mark_authenticated()
 
     async def accept(self, *, frame_bytes_max: int, close_s: float) -> SocketChannel:
         """Accept the upgrade; raises NotAnUpgrade or another ConnectionError."""
@@ -635,11 +628,7 @@ class SocketUpgradeRequest:
             raise NotAnUpgrade("not a WebSocket upgrade")
         await ws.prepare(self._request)
         self.response = ws
-        return AcceptedChannel(ws, self._abort, self._request.protocol)
-
-    def _abort(self) -> None:
-        if self._request.transport is not None:
-            self._request.transport.abort()
+        return AcceptedChannel(ws, self.abort, self._request.protocol)
 
 
 class AiohttpNetwork:
