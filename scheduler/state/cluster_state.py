@@ -8,7 +8,7 @@ must not, so everything that only reads or copies a state depends on `ClusterSta
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, Self
 
 from msgspec.structs import replace
@@ -21,8 +21,7 @@ from scheduler.model.agent_protocol import Assignment, StopOrder
 from scheduler.model.commands import Command
 from scheduler.model.lifecycle import JobState
 from scheduler.model.responses.allocations import Allocation
-from scheduler.model.responses.jobs import JobDetail, JobSummary, RevisionSummary, RolloutStatus
-from scheduler.model.responses.nodes import NodeResponse, NodeSummary
+from scheduler.model.responses.jobs import JobDetail, RevisionSummary, RolloutStatus
 from scheduler.model.types import ResolvedJob
 from scheduler.state import views
 from scheduler.state.apply import applications, clock_steps
@@ -266,21 +265,6 @@ class ClusterState(ABC):
         """Return the node's registration, if any."""
         return self.store.nodes.entry(node)
 
-    def jobs(self, namespace: str = "") -> Iterator[JobSummary]:
-        """Yield summaries of all jobs, or of one namespace's, by name.
-
-        Each job is read when it is yielded. Jobs removed in the meantime are skipped.
-        """
-        prefix = f"{namespace}/" if namespace else ""
-        for name in sorted(name for name in self.store.jobs.by_id if name.startswith(prefix)):
-            if (job := self.store.jobs.get(name)) is not None:
-                yield views.job_summary(self.store, job)
-
-    def job(self, job: str) -> JobDetail | None:
-        """Describe a job (``namespace/name``) with its allocations, or return None."""
-        record = self.store.jobs.get(job)
-        return None if record is None else views.job_detail(self.store, record)
-
     def job_head(self, job: str, *, reveal: bool = False) -> JobDetail | None:
         """Describe a job without its allocations, or return None. `reveal` shows sensitive values."""
         record = self.store.jobs.get(job)
@@ -307,17 +291,6 @@ class ClusterState(ABC):
     def allocation(self, allocation: str) -> Allocation | None:
         """Describe an allocation (``namespace/name.index``) by its newest attempt, or return None."""
         return views.allocation(self.store, allocation)
-
-    def nodes(self) -> Iterator[NodeSummary]:
-        """Yield summaries of all nodes by id. Each node is read when it is yielded."""
-        for name in sorted(self.store.nodes.slot_of):
-            if (slot := self.store.nodes.slot_of.get(name)) is not None:
-                yield views.node(self.store, slot)
-
-    def node(self, node: str, now_ms: int = 0) -> NodeResponse | None:
-        """Describe a node with its allocations, or return None. Readiness is judged at `now_ms`."""
-        slot = self.store.nodes.slot_of.get(node)
-        return None if slot is None else views.node_detail(self.store, slot, now_ms)
 
     def desired_for(self, node: str) -> tuple[tuple[Assignment, ...], tuple[StopOrder, ...]]:
         """Return the node's assignments and stop orders. Both are empty for an unknown node."""

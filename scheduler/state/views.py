@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 import numpy as np
-from msgspec.structs import asdict, astuple, replace
+from msgspec.structs import asdict, astuple
 
 from scheduler.engine import constraints
 from scheduler.engine.inputs import ClusterView, PlacementRequest
@@ -231,10 +231,6 @@ class AllocationListing:
             newest = next(described) if row != NONE else _unplaced(allocation_id(*self._job, ordinal))
             allocations.append(Allocation(*astuple(newest), waiting=waits, previous=self._older(row)))
         return allocations
-
-    def all(self) -> list[Allocation]:
-        """Return all entries."""
-        return self.part(0, len(self))
 
     def json(self) -> bytes:
         """Return all entries as a JSON array, encoded in batches."""
@@ -538,11 +534,6 @@ def feature_fields(store: StateStore, job: JobRecord) -> Mapping[str, object]:
     return {name: value for feature in store.features for name, value in feature.describe_job(job).items()}
 
 
-def job_detail(store: StateStore, job: JobRecord) -> JobDetail:
-    """Describe a job with its allocations, including surplus ones that are still live."""
-    return msgspec.structs.replace(job_head(store, job), allocations=AllocationListing(store, job).all())
-
-
 def _shown_limits(limits: Limits) -> JobLimits:
     return JobLimits(limits.cpu_millicores, limits.memory_bytes, limits.pids)
 
@@ -739,12 +730,6 @@ def exclusive_cpus(store: StateStore, slot: int) -> ExclusiveCpus | None:
     if pool is None:
         return None
     return ExclusiveCpus(topology_policy=pool.policy, total=list(pool.sizes), free=list(pool.free))
-
-
-def node_detail(store: StateStore, slot: int, now_ms: int) -> NodeResponse:
-    """Describe a node with its live attempts, ports and stop orders."""
-    placed = [node_attempt(store, slot, key) for key in sorted(node_attempt_keys(store, slot))]
-    return replace(node_head(store, slot, now_ms), allocations=list(filter(None, placed)))
 
 
 def node_head(store: StateStore, slot: int, now_ms: int) -> NodeResponse:

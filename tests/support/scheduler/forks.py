@@ -11,6 +11,7 @@ from scheduler.model.commands import COMMAND_BYTES_MAX
 from scheduler.model.types import ResolvedJob
 from scheduler.provisional.fork import Entry, next_index, start_fork
 from tests.support.scheduler.scheduler_world import SchedulerWorld, job
+from tests.support.scheduler.state_queries import job_detail
 
 WEB, WEB_0 = "default/web", "default/web.0"
 
@@ -45,7 +46,7 @@ class ForkedWorld(SchedulerWorld):
             assert self.world.apply(command).ok
         restored = FSM()
         restored.restore(self.world.state.index, self.world.state.term, self.world.state.freeze().chunks())
-        assert restored.job(WEB) == self.world.state.job(WEB)
+        assert job_detail(restored, WEB) == job_detail(self.world.state, WEB)
 
 
 def decisions(world: SchedulerWorld, name: str = WEB) -> list[str]:

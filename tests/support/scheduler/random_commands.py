@@ -35,7 +35,7 @@ from scheduler.state.apply.nodes import attributes
 from scheduler.state.evaluations import due_ms
 from scheduler.state.snapshot import FrozenState
 from tests.support.scheduler.scheduler_world import BAD, LOST, OK, OOM, STOPPED, job
-from tests.support.scheduler.state_queries import pending
+from tests.support.scheduler.state_queries import job_detail, node_detail, node_summaries, pending
 from tests.support.scheduler.state_views import whole
 
 NODES = ("a1", "a2", "a3")
@@ -396,13 +396,13 @@ class RandomCommands(RuleBasedStateMachine):
 
     @invariant()
     def allocated_capacity_matches_the_attempts(self) -> None:
-        for shown in self.state.nodes():
+        for shown in node_summaries(self.state):
             held = [fields for fields in self.cache.values() if fields["node"] == shown.id]
             for key, amount in shown.allocated.items():
                 assert amount == sum(fields["requests"].get(key, 0) for fields in held)
             ports = [port for fields in held for port in fields["ports"]]
             assert len(ports) == len(set(ports)), "a port has one holder"
-            detail = self.state.node(shown.id)
+            detail = node_detail(self.state, shown.id)
             assert detail is not None
             assert sorted(detail.ports, key=str) == sorted(ports, key=str)
 
@@ -456,6 +456,6 @@ class RandomCommands(RuleBasedStateMachine):
             found = explain(self.state, record.id, self.now_ms)
             assert found is not None
             assert found.reason
-            shown = self.state.job(record.id)
+            shown = job_detail(self.state, record.id)
             assert shown is not None
             assert sum(item.state in LIVE for item in shown.allocations) == live

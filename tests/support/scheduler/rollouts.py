@@ -10,6 +10,7 @@ from scheduler.model.types import ResolvedJob, UpdatePolicy
 from scheduler.state.apply.jobs.deployment import rollout_due
 from scheduler.state.results import JobResult
 from tests.support.scheduler.scheduler_world import BAD, STOPPED, SchedulerWorld, job
+from tests.support.scheduler.state_queries import job_detail
 from tests.support.scheduler.state_views import whole
 
 ROLLING = UpdatePolicy(unavailable_max=1, ready_ms=5_000, deadline_ms=60_000)
@@ -62,7 +63,7 @@ class RolloutWorld(SchedulerWorld):
         return dict(sorted(told.items()))
 
     def running(self) -> int:
-        return sum(state.state == "running" for state in self.state.job(WEB).allocations)
+        return sum(state.state == "running" for state in job_detail(self.state, WEB).allocations)
 
     def promote(self) -> JobResult:
         result: JobResult = self.apply(commands.PromoteJob("default", "web", self.state.job_version(WEB), self.now_ms))

@@ -28,6 +28,7 @@ from scheduler.model.types import (
 )
 from scheduler.planner.planner import make_plan
 from scheduler.state.results import JobResult, LossResult, NodeResult, PlanResult, PoolResult, StatusResult
+from tests.support.scheduler.state_queries import node_detail
 
 GIB = 1 << 30
 MIB = 1 << 20
@@ -214,7 +215,7 @@ class SchedulerWorld:
         return str(self.formatted(allocation).state)
 
     def free(self, node: str) -> tuple[int, int, int]:
-        found = self.state.node(node)
+        found = node_detail(self.state, node)
         assert found is not None
         return tuple(found.capacity[key] - found.allocated[key] for key in ("cpu_millicores", "memory_bytes", "pids"))  # type: ignore[return-value]
 

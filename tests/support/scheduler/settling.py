@@ -10,6 +10,7 @@ from scheduler.model.responses.allocations import Allocation
 from scheduler.model.types import ResolvedJob
 from scheduler.state.apply.jobs.deployment import rollout_due
 from tests.support.scheduler.scheduler_world import STOPPED
+from tests.support.scheduler.state_queries import job_detail, job_summaries
 from tests.support.scheduler.traced_world import TracedWorld
 
 
@@ -19,14 +20,14 @@ def spec(name: str, **more: Any) -> ResolvedJob:
 
 
 def allocations(world: TracedWorld, name: str) -> list[Allocation]:
-    return list(world.state.job(f"default/{name}").allocations)
+    return list(job_detail(world.state, f"default/{name}").allocations)
 
 
 def settle(world: TracedWorld) -> None:
     """Act as the nodes and controllers until nothing changes, then check that a snapshot gives the same jobs."""
     for _ in range(8):
         for allocation in [
-            allocation for job in world.state.jobs() for allocation in allocations(world, job.job.split("/")[1])
+            allocation for job in job_summaries(world.state) for allocation in allocations(world, job.job.split("/")[1])
         ]:
             if allocation.state == "stopping":
                 world.ends(allocation.id, STOPPED)
@@ -37,7 +38,7 @@ def settle(world: TracedWorld) -> None:
         world.schedule()
     restored = FSM()
     restored.restore(world.state.index, world.state.term, world.state.freeze().chunks())
-    assert list(restored.jobs()) == list(world.state.jobs())
+    assert job_summaries(restored) == job_summaries(world.state)
     assert restored.store.jobs.awaited_by == world.state.store.jobs.awaited_by
 
 

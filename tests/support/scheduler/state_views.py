@@ -7,6 +7,7 @@ from typing import Any
 from scheduler.fsm import FSM
 from scheduler.state.tables.jobs import JobRecord
 from tests.support.api_calls import as_json
+from tests.support.scheduler.state_queries import job_detail, node_summaries
 
 
 def whole(state: FSM) -> dict[str, Any]:
@@ -38,12 +39,12 @@ def whole(state: FSM) -> dict[str, Any]:
         ),
         "shown": [_shown(state, record.id) for record in jobs],
         "desired": [state.desired_for(name) for name in nodes.names],
-        "listed": list(state.nodes()),
+        "listed": node_summaries(state),
     }
 
 
 def _shown(state: FSM, job: str) -> Any:
-    shown = as_json(state.job(job))
+    shown = as_json(job_detail(state, job))
     assert shown is not None
     del shown["counts"]["backing_off"]  # depends on the replica's own clock
     return shown

@@ -17,6 +17,7 @@ from scheduler.state.apply.nodes import status_reports
 from scheduler.state.apply.nodes.status_reports import is_news
 from scheduler.state.pages import Table
 from tests.support.scheduler.scheduler_world import BAD, OK, job
+from tests.support.scheduler.state_queries import job_summaries
 from tests.support.scheduler.traced_world import TracedWorld
 
 RULES = (
@@ -38,7 +39,7 @@ def lived(seed: int) -> TracedWorld:
         if rng.random() < 0.4:
             world.submit(job(name, kind="batch", replicas=rng.randint(1, 3)), request=f"{name}.{rng.randrange(4)}")
         world.schedule()
-        for item in [summary for summary in world.state.jobs() if summary.counts.placed or turn % 3 == 0]:
+        for item in [summary for summary in job_summaries(world.state) if summary.counts.placed or turn % 3 == 0]:
             for ordinal in range(3):
                 shown = world.state.allocation(f"{item.job}.{ordinal}")
                 if shown is not None and shown.state in ("placed", "running") and rng.random() < 0.6:

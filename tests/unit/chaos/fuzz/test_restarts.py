@@ -11,6 +11,7 @@ from scheduler.model.batch import BatchRules
 from scheduler.model.types import RestartPolicy
 from scheduler.state import evaluations, store
 from tests.support.scheduler.scheduler_world import BAD, LOST, NODE_FAULT, OK, SchedulerWorld, job
+from tests.support.scheduler.state_queries import job_summaries
 
 ONE = "default/one.0"
 
@@ -97,7 +98,7 @@ def test_node_fault_is_repeated_elsewhere_after_a_backoff_and_uses_up_no_retry(p
     world.runs("default/web.0")
     world.ends("default/web.0", BAD)
     assert world.state.job_state("default/web") == "failed"
-    assert [job.failures for job in world.state.jobs()] == [1]
+    assert [job.failures for job in job_summaries(world.state)] == [1]
 
 
 def test_node_fault_that_is_not_repeated_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -19,6 +19,7 @@ from scheduler.model.lifecycle import JobState
 from scheduler.state import views
 from tests.support.api_calls import api_call
 from tests.support.scheduler.scheduler_world import BAD, OK, SchedulerWorld, job
+from tests.support.scheduler.state_queries import job_summaries
 
 PARTS = 4
 
@@ -113,7 +114,7 @@ def test_small_and_large_jobs_count_allocations_the_same_way(monkeypatch: pytest
     for allocation, end in (("batch-1.0", OK), ("batch-3.0", BAD), ("service-2.0", BAD)):
         world.ends(f"default/{allocation}", end)
     world.apply(StopJob("default", "service-3", "stop", 1))
-    one_by_one = list(world.state.jobs())
+    one_by_one = job_summaries(world.state)
     monkeypatch.setattr(views, "_FEW", 0)
-    assert list(world.state.jobs()) == one_by_one
+    assert job_summaries(world.state) == one_by_one
     assert len({job.state for job in one_by_one}) > 3

@@ -29,6 +29,7 @@ from scheduler.planner.planner import make_plan
 from tests.support.api_calls import as_json
 from tests.support.budget import SOAK
 from tests.support.scheduler.scheduler_world import BAD, OK, SchedulerWorld, job
+from tests.support.scheduler.state_queries import job_detail
 from tests.support.scheduler.state_views import whole
 from tests.support.virtual_loop import VirtualLoop
 
@@ -204,7 +205,7 @@ def overlapping(runs: int, **changes: Any) -> Clocked:
 def test_allow_starts_a_run_beside_the_active_one() -> None:
     world = overlapping(2, backoff_limit=0)
     assert world.state_of("default/web.0") == world.state_of("default/web-run-2.0") == "running"
-    assert world.state.job("default/web").overlapping_runs == ("default/web-run-2",)
+    assert job_detail(world.state, "default/web").overlapping_runs == ("default/web-run-2",)
     world.ends("default/web.0", OK)
     assert world.word() == "running"
     assert world.minute() == ["run"], "the job itself is free again"
@@ -222,9 +223,9 @@ def test_allow_starts_a_run_beside_the_active_one() -> None:
 
 def test_run_beyond_the_limit_is_skipped_visibly() -> None:
     world = overlapping(CONCURRENT_RUNS_MAX)
-    assert world.state.job("default/web").skipped_run_ms is None
+    assert job_detail(world.state, "default/web").skipped_run_ms is None
     assert world.minute() == ["run-left-out"]
-    shown = world.state.job("default/web")
+    shown = job_detail(world.state, "default/web")
     assert (shown.skipped_run_ms, len(world.state.store.jobs)) == (world.now_ms, CONCURRENT_RUNS_MAX)
     assert "limit of 10 concurrent runs" in shown.skipped_reason
 
@@ -235,7 +236,7 @@ def test_overlapping_runs_respect_quotas_and_shares() -> None:
     assert world.minute() == ["run-overlaps"]
     assert not world.schedule().placed
     assert world.minute() == ["run-left-out"]
-    assert "jobs" in world.state.job("default/web").skipped_reason
+    assert "jobs" in job_detail(world.state, "default/web").skipped_reason
     world.ends("default/web.0", OK)
     assert [allocation for allocation, _, _ in world.schedule().placed] == ["default/web-run-2.0"]
 
@@ -305,7 +306,7 @@ def test_job_update_takes_effect_at_the_next_run() -> None:
     world.runs("default/web.0")
     world.submit(job(kind="batch", cron=MINUTELY, replicas=2, env={"A": "2"}))
     assert world.state.desired_for("a1")[1] == world.state.desired_for("a2")[1] == ()
-    assert world.state.job("default/web").last_run_ms == world.now_ms
+    assert job_detail(world.state, "default/web").last_run_ms == world.now_ms
     assert not world.schedule().placed
     world.ends("default/web.0", OK)
     assert not world.schedule().placed

@@ -40,6 +40,7 @@ from scheduler.state.apply.jobs import deployment
 from scheduler.state.apply.nodes import attributes
 from scheduler.state.apply.placement import reservation
 from tests.support.scheduler.scheduler_world import BAD, SchedulerWorld, job
+from tests.support.scheduler.state_queries import job_summaries
 from tests.support.scheduler.state_views import whole
 from tests.support.virtual_loop import run_virtually
 
@@ -48,7 +49,7 @@ QUARANTINE = commands.QuarantineJob("default/bad", 1, "injected", 1)
 
 
 def quarantined(world: SchedulerWorld) -> list[str]:
-    return [row.job for row in world.state.jobs() if row.state == "quarantined"]
+    return [row.job for row in job_summaries(world.state) if row.state == "quarantined"]
 
 
 def test_quarantine_survives_a_snapshot_and_ends_on_resubmission() -> None:

@@ -25,6 +25,7 @@ from scheduler.state.apply.placement.reservation import (
     reservation_due,
 )
 from tests.support.scheduler.scheduler_world import BAD, STOPPED, SchedulerWorld, job
+from tests.support.scheduler.state_queries import job_detail
 
 AWAY_FROM_FIRST = {"topologyKey": "skerry/node", "labelSelector": {"matchLabels": {"skerry/job": "first"}}}
 
@@ -62,7 +63,7 @@ def busy(world: SchedulerWorld, *, reserves: bool, steps: int = 100) -> tuple[in
     world.submit(job("large", replicas=2, kind="batch", cpu_millicores=1000, gang=True))
     for second in range(steps):
         world.now_ms += 1000
-        running = [item.id for item in world.state.job("default/small").allocations if item.state == "placed"]
+        running = [item.id for item in job_detail(world.state, "default/small").allocations if item.state == "placed"]
         for name in rng.sample(running, min(2, len(running))):
             world.ends(name)
             ended += 1

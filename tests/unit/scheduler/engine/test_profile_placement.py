@@ -17,6 +17,7 @@ from scheduler.model.responses.allocations import Allocation
 from scheduler.model.types import Gpus
 from scheduler.state.tables.jobs import REQUEST_SIZES_MAX, GpuDemand
 from tests.support.scheduler.scheduler_world import GIB, SchedulerWorld, job
+from tests.support.scheduler.state_queries import job_detail
 
 NODES = ("a", "b", "c", "d")
 KINDS = ((4000, 200), (4000, 300), (6000, 460), (8000, 700), (12000, 1000), (12000, 1000), (32000, 4000), (16000, 0))
@@ -31,7 +32,7 @@ def world_by(profile: str, *nodes: str, namespace: str = "") -> SchedulerWorld:
 
 def used(world: SchedulerWorld, name: str, namespace: str = "default") -> int:
     """Return the number of nodes that have an allocation of the job."""
-    shown = world.state.job(f"{namespace}/{name}")
+    shown = job_detail(world.state, f"{namespace}/{name}")
     assert shown is not None
     return len(dict.fromkeys(item.node for item in shown.allocations))
 
@@ -68,7 +69,7 @@ def test_binpack_leaves_nodes_empty() -> None:
 
 
 def on(world: SchedulerWorld, name: str) -> list[Allocation]:
-    shown = world.state.job(f"default/{name}")
+    shown = job_detail(world.state, f"default/{name}")
     assert shown is not None
     return list(shown.allocations)
 

@@ -31,6 +31,7 @@ from scheduler.server.main import PLUGIN_GROUP, load_profiles
 from scheduler.state.views import request_for
 from tests.support.budget import examples
 from tests.support.scheduler.scheduler_world import SchedulerWorld, job
+from tests.support.scheduler.state_queries import job_detail
 
 RACKS = {"a": "cold", "b": "cold", "c": "warm", "d": ""}
 
@@ -57,7 +58,7 @@ def world_with(plugin: object, told: list[str] | None = None) -> SchedulerWorld:
 
 
 def nodes_of(world: SchedulerWorld, name: str) -> list[str]:
-    shown = world.state.job(f"default/{name}")
+    shown = job_detail(world.state, f"default/{name}")
     assert shown is not None
     return sorted(item.node for item in shown.allocations if item.node)
 

@@ -15,6 +15,7 @@ from scheduler.state.snapshot import FrozenState
 from tests.support.api_calls import as_json
 from tests.support.scheduler.rollouts import WEB, RolloutWorld, deployed, web
 from tests.support.scheduler.scheduler_world import SchedulerWorld, job
+from tests.support.scheduler.state_queries import job_detail
 
 
 def plan(cluster: RolloutWorld, spec: Any) -> JobPlan:
@@ -27,7 +28,7 @@ def plan(cluster: RolloutWorld, spec: Any) -> JobPlan:
 
 
 def where(cluster: RolloutWorld) -> dict[str, str]:
-    allocations = cluster.state.job(WEB).allocations
+    allocations = job_detail(cluster.state, WEB).allocations
     return {allocation.id: allocation.node for allocation in allocations if allocation.state == "running"}
 
 

@@ -26,6 +26,7 @@ from tests.support.budget import seeds
 from tests.support.limits import shrink
 from tests.support.scheduler.scheduler_world import STOPPED, SchedulerWorld, job
 from tests.support.scheduler.snapshots import restored
+from tests.support.scheduler.state_queries import job_detail
 
 MINUTE = 60_000
 
@@ -42,7 +43,7 @@ def placed(world: SchedulerWorld) -> list[str]:
 
 
 def status(world: SchedulerWorld, name: str) -> DeadlineForecast:
-    return world.state.job(f"default/{name}").deadline
+    return job_detail(world.state, f"default/{name}").deadline
 
 
 def why(world: SchedulerWorld, name: str) -> str:
@@ -70,7 +71,7 @@ def test_impossible_deadline_is_refused_with_a_time_that_is_feasible(busy: Sched
     refused = busy.submit(spec := batch("report", 20, 45, cpu=2000))
     assert refused.code == "deadline-infeasible"
     assert "the earliest feasible deadline is " + format_time(busy.now_ms + 50 * MINUTE) in refused.message
-    assert busy.state.job("default/report") is None
+    assert job_detail(busy.state, "default/report") is None
     assert (
         dry_run(busy.state, busy.state.freeze(), commands.SubmitJob(spec, "plan", -1, busy.now_ms)).reason
         == refused.message

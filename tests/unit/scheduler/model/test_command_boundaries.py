@@ -33,6 +33,7 @@ from scheduler.state.results import decode_result, encode_result
 from tests.support.budget import SOAK
 from tests.support.models import always
 from tests.support.scheduler.scheduler_world import BAD, GIB, SchedulerWorld, job
+from tests.support.scheduler.state_queries import job_detail, node_summaries
 
 NUMBERS = (-(1 << 63), -1, 0, 1 << 31, 1 << 47, 1 << 53, 1 << 60, (1 << 63) - 1, (1 << 64) - 1)
 TEXTS = ("", "\0/.²", "a2", "default/web.²", "default/web.99999", "default/web." + "9" * 5000)
@@ -176,8 +177,8 @@ def apply_and_use(data: bytes) -> None:
     assert world.schedule().code != "bad-command"
     for record in state.store.jobs:
         assert next_ms(CronSchedule("* * * * *"), max(record.runs.due_ms, record.status.time_ms))
-        msgspec.json.encode((result.changes, state.job(record.id), explain(state, record.id, world.now_ms)))
-    for node in state.nodes():
+        msgspec.json.encode((result.changes, job_detail(state, record.id), explain(state, record.id, world.now_ms)))
+    for node in node_summaries(state):
         decode_frame(encode_frame(Frame("", 0, 0, Desired(1, 1, *state.desired_for(node.id)))))
     FSM().restore(state.index, 1, state.freeze().chunks())
 

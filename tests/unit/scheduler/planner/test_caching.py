@@ -27,6 +27,7 @@ from scheduler.model.types import (
 from scheduler.planner.planner import Planner
 from tests.support.budget import examples
 from tests.support.scheduler.scheduler_world import BAD, OK, SchedulerWorld, job
+from tests.support.scheduler.state_queries import job_detail
 
 NODES = ("a1", "a2", "b1", "b2", "c1")
 JOBS = ("web", "api", "db", "etl")
@@ -163,7 +164,7 @@ class Twins:
             self.both(lambda world: world.ends(name, BAD if number % 2 else OK))
 
     def listed(self, name: str) -> list[Allocation]:
-        shown = self.worlds[0].state.job(f"default/{name}")
+        shown = job_detail(self.worlds[0].state, f"default/{name}")
         return [] if shown is None else shown.allocations
 
     def stop(self, name: str) -> None:

@@ -23,6 +23,7 @@ from scheduler.state.snapshot import restore_store
 from scheduler.state.views import request_for
 from tests.support.api_calls import as_json
 from tests.support.scheduler.scheduler_world import SchedulerWorld, job
+from tests.support.scheduler.state_queries import job_detail
 
 REQUIRED, PREFERRED = (f"{word}DuringSchedulingIgnoredDuringExecution" for word in ("required", "preferred"))
 
@@ -65,7 +66,7 @@ FOUR = {"a1": "a", "a2": "a", "b1": "b", "c1": "c"}
 
 
 def homes(world: SchedulerWorld, name: str = "web") -> list[str]:
-    shown = world.state.job(f"default/{name}")
+    shown = job_detail(world.state, f"default/{name}")
     assert shown is not None
     return [row.node for row in shown.allocations if row.node]
 
@@ -304,7 +305,7 @@ def test_a_job_with_rules_shows_them() -> None:
     assert plain.rules == PlacementRules()
     world = zones(**FOUR)
     world.submit(ruled)
-    shown = world.state.job("default/web")
+    shown = job_detail(world.state, "default/web")
     assert shown is not None
     assert shown.labels == {"app": "web"}
     assert shown.rules.topology_spread_constraints[0].topology_key == "zone"

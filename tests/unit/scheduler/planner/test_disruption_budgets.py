@@ -19,6 +19,7 @@ from scheduler.planner.planner import Planner, make_plan
 from scheduler.state.apply.jobs.deployment import rollout_due
 from tests.support.budget import examples
 from tests.support.scheduler.scheduler_world import BAD, STOPPED, SchedulerWorld, fits_on, job
+from tests.support.scheduler.state_queries import node_detail
 
 
 def guarded(*nodes: str, replicas: int, needed: int, name: str = "low", **changes: Any) -> SchedulerWorld:
@@ -195,7 +196,7 @@ def test_drain_respects_the_budget_and_continues_as_replacements_run() -> None:
         look(world)
         assert running(world) >= 3
         act(world)
-    assert world.state.node("a1").allocations == []
+    assert node_detail(world.state, "a1").allocations == []
 
 
 def test_drain_waits_until_the_budget_allows_a_disruption() -> None:
@@ -320,7 +321,7 @@ def test_explanations_name_the_blocking_budget() -> None:
     world = guarded("a1", replicas=2, needed=2)
     world.submit(job("high", cpu_millicores=500, priority=9))
     world.cordon("a1", "draining")
-    node = world.state.node("a1")
+    node = node_detail(world.state, "a1")
     assert node.waits_for == [
         DrainBlocker(job="default/low", allocations=2, why="its disruption budget: 2 available, 2 required")
     ]

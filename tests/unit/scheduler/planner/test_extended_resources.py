@@ -18,6 +18,7 @@ from scheduler.model.types import ResolvedJob
 from scheduler.planner.planner import Planner, make_plan
 from tests.support.api_calls import as_json
 from tests.support.scheduler.scheduler_world import GIB, STOPPED, SchedulerWorld, job
+from tests.support.scheduler.state_queries import node_detail
 from tests.support.scheduler.state_views import whole
 
 FPGA = "example.com/fpga"
@@ -84,14 +85,14 @@ def test_only_nodes_with_enough_free_capacity_are_chosen() -> None:
         "0 of 2 nodes fit: 1 fail ephemeral-storage, 1 fail example.com/fpga; nearest is a2: "
         "free 1 more example.com/fpga on a2, or request at most 1 instead of 2"
     )
-    node = world.state.node("a2")
+    node = node_detail(world.state, "a2")
     assert node is not None
     assert node.allocated == {
         "cpu_millicores": 100, "memory_bytes": 64 << 20, "pids": 64, "storage_bytes": 4 * GIB, FPGA: 2
     }  # fmt: skip
     world.stop()
     world.ends("default/web.0", STOPPED)
-    assert world.state.node("a2").allocated.get(FPGA, 0) == 0
+    assert node_detail(world.state, "a2").allocated.get(FPGA, 0) == 0
 
 
 def test_the_nearest_node_is_one_that_has_the_resource() -> None:
@@ -137,7 +138,7 @@ def test_tcp_and_udp_ports_with_one_number_do_not_conflict() -> None:
         world.submit(job(name, **ports))
     world.schedule()
     assert [world.state_of(f"default/{name}.0") for name in ("dns", "late", "web")] == ["placed", "pending", "placed"]
-    node = world.state.node("a1")
+    node = node_detail(world.state, "a1")
     assert node is not None
     assert node.ports == [53, 80, "53/UDP"]
     change = explained(world, "default/late").nearest.change
@@ -169,7 +170,7 @@ def test_unused_resource_names_free_their_slots() -> None:
         world.register(f"a{number}", extended={f"x.io/r{number}-{index}": 1 for index in range(16)})
     refused = world.register("late", extended={FPGA: 1})
     assert refused.code == "too-many-resources"
-    assert world.state.node("late") is None
+    assert node_detail(world.state, "late") is None
     world.submit(job(extended={"x.io/r0-0": 1}))
     world.schedule()
     assert world.register("a0", extended={f"x.io/s{number}": 1 for number in range(15)}).outcome == "updated"

@@ -17,6 +17,7 @@ from scheduler.model.types import Gpus, LabelSelector, PlacementRules, PodAffini
 from scheduler.planner.planner import Planner, make_plan
 from tests.support.budget import examples
 from tests.support.scheduler.scheduler_world import BAD, OK, STOPPED, SchedulerWorld, job
+from tests.support.scheduler.state_queries import job_detail
 
 
 def placed(world: SchedulerWorld, name: str) -> int:
@@ -152,7 +153,7 @@ def crowded(*nodes: str) -> SchedulerWorld:
 
 
 def leaving(world: SchedulerWorld) -> list[str]:
-    shown = [world.state.job(name) for name in world.state.store.jobs.by_id]
+    shown = [job_detail(world.state, name) for name in world.state.store.jobs.by_id]
     return [item.id for shown_job in shown for item in shown_job.allocations if item.state == "stopping"]
 
 

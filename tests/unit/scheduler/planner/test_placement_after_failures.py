@@ -26,6 +26,7 @@ from scheduler.state.apply.placement.reservation import reservation_due
 from scheduler.state.tables.allocations import FAILURE_TTL_MS
 from scheduler.state.views import instruction_for
 from tests.support.scheduler.scheduler_world import BAD, STOPPED, job
+from tests.support.scheduler.state_queries import job_detail
 from tests.support.scheduler.traced_world import TracedWorld
 
 APART = PlacementRules(
@@ -46,7 +47,7 @@ class Cluster(TracedWorld):
         self.planner = Planner(self.state)
 
     def allocations(self, state: str, name: str = "") -> list[Allocation]:
-        jobs = [self.state.job(job.id) for job in self.state.store.jobs if job.name.startswith(name)]
+        jobs = [job_detail(self.state, job.id) for job in self.state.store.jobs if job.name.startswith(name)]
         return [item for job in jobs for item in job.allocations if item.state == state]
 
     def run(self, seconds: int) -> None:

@@ -11,11 +11,11 @@ from scheduler.model.commands import Placement
 from scheduler.model.types import Gpus
 from scheduler.planner.planner import Planner, make_plan
 from tests.support.scheduler.scheduler_world import BAD, SchedulerWorld, job
-from tests.support.scheduler.state_queries import pending
+from tests.support.scheduler.state_queries import job_detail, pending
 
 
 def nodes_of(world: SchedulerWorld, name: str = "web") -> list[str]:
-    shown = world.state.job(f"default/{name}")
+    shown = job_detail(world.state, f"default/{name}")
     assert shown is not None
     return [item.node for item in shown.allocations]
 

@@ -25,6 +25,7 @@ from scheduler.planner.planner import Planner, make_plan
 from scheduler.planner.preemption import JOB_LABEL
 from tests.support.budget import examples
 from tests.support.scheduler.scheduler_world import BAD, STOPPED, SchedulerWorld, fits_on, job
+from tests.support.scheduler.state_queries import job_detail
 
 
 def full(*nodes: str, **changes: Any) -> SchedulerWorld:
@@ -40,7 +41,7 @@ def stopping(world: SchedulerWorld) -> list[str]:
 
 
 def states(world: SchedulerWorld, name: str) -> dict[str, str]:
-    shown = world.state.job(f"default/{name}")
+    shown = job_detail(world.state, f"default/{name}")
     assert shown is not None
     return {item.id: item.state for item in shown.allocations}
 

@@ -15,6 +15,7 @@ from scheduler.state.catalog import CatalogFeed
 from tests.support.scheduler.scheduler_world import SchedulerWorld
 from tests.support.scheduler.services import CatalogReader, job
 from tests.support.scheduler.snapshots import restored
+from tests.support.scheduler.state_queries import node_detail
 
 NETWORK = ClusterNetwork("10.9.0.0/27", 29)
 """Four subnets with five addresses each."""
@@ -102,10 +103,10 @@ def test_attempt_without_ports_is_an_endpoint_from_its_report_until_its_exit() -
     world.report(WEB_0, "running", ready=False)
     assert addresses(reader) == [world.formatted(WEB_0).address] == ["10.9.0.2"]
     assert CatalogReader(CatalogFeed(restored(world.state))).read().endpoints == reader.catalog.endpoints
-    assert restored(world.state).node("a1").free_addresses == 4
+    assert node_detail(restored(world.state), "a1").free_addresses == 4
     world.ends(WEB_0)
     assert addresses(reader) == []
-    assert world.state.node("a1").free_addresses == 5
+    assert node_detail(world.state, "a1").free_addresses == 5
 
 
 @pytest.mark.parametrize("address", ["10.9.0.10", "8.8.8.8", "10.9.0.0", "10.9.0.1", "10.9.0.7"])

@@ -20,7 +20,7 @@ from scheduler.planner.planner import make_plan
 from scheduler.state.pages import Objects
 from tests.support.budget import sample
 from tests.support.scheduler.scheduler_world import BAD, OOM, SchedulerWorld, job
-from tests.support.scheduler.state_queries import pending
+from tests.support.scheduler.state_queries import job_detail, job_summaries, node_detail, node_summaries, pending
 
 
 def busy() -> SchedulerWorld:
@@ -47,8 +47,8 @@ def test_replaying_the_log_gives_the_same_digest_and_the_same_views() -> None:
     world = busy()
     again = replayed(world)
     assert again.digest() == world.state.digest()
-    assert list(again.jobs()) == list(world.state.jobs())
-    assert list(again.nodes()) == list(world.state.nodes())
+    assert job_summaries(again) == job_summaries(world.state)
+    assert node_summaries(again) == node_summaries(world.state)
     assert [again.desired_for(node) for node in ("a1", "a2")] == [world.state.desired_for(n) for n in ("a1", "a2")]
 
 
@@ -57,14 +57,14 @@ def test_reading_does_not_change_the_digest() -> None:
     before = replayed(world).digest()
     pending(world.state, 10**15)
     explain(world.state, "default/web", 10**15)
-    world.state.job("default/web")
+    job_detail(world.state, "default/web")
     world.state.cluster_view(["a1"]).used[0][:] = 7
     assert world.state.digest() == before
     assert world.free("a1") == replayed_free(world)
 
 
 def replayed_free(world: SchedulerWorld) -> tuple[int, ...]:
-    node = replayed(world).node("a1")
+    node = node_detail(replayed(world), "a1")
     assert node is not None
     return tuple(node.capacity[key] - node.allocated[key] for key in ("cpu_millicores", "memory_bytes", "pids"))
 

@@ -22,6 +22,7 @@ from scheduler.state.pages import PAGE_ROWS, Column
 from tests.support.budget import seeds
 from tests.support.scheduler.scheduler_world import BAD, OK, SchedulerWorld, job
 from tests.support.scheduler.snapshots import restored
+from tests.support.scheduler.state_queries import job_detail
 from tests.support.scheduler.state_views import whole
 
 COPIES = 3_000
@@ -100,7 +101,7 @@ def test_rows_of_a_large_job_are_freed_in_batches_across_a_restore(states: dict[
     world, used = world_of(states["exited"]), []
     while (command := gc_due(world.state.store, LATER_MS)) is not None:
         world.apply(command)
-        assert world.state.job("default/web") is None
+        assert job_detail(world.state, "default/web") is None
         used.append(world.state.store.attempts.table.rows_used())
         world.state = restored(world.state)
     assert used == [*range(COPIES - COLLECTED_AT_ONCE, 0, -COLLECTED_AT_ONCE), 0]

@@ -23,6 +23,7 @@ from scheduler.state.apply.placement import plan_apply
 from scheduler.state.ties import node_of_sharers
 from tests.support.scheduler.local_volumes import REMOVE, reason, volume_job
 from tests.support.scheduler.scheduler_world import BAD, job
+from tests.support.scheduler.state_queries import job_detail
 from tests.support.scheduler.traced_world import TracedWorld
 
 
@@ -122,7 +123,7 @@ def test_volume_outlives_its_job_and_a_snapshot_until_it_is_removed() -> None:
     world.stop("db")
     world.ends("default/db.0")
     world.apply(commands.Collect(world.now_ms + 1, 0, 10, world.now_ms + 1))
-    assert world.state.job("default/db") is None
+    assert job_detail(world.state, "default/db") is None
     restored = FSM()
     restored.restore(world.state.index, world.state.term, world.state.freeze().chunks())
     world.state = restored

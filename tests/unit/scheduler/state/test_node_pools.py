@@ -17,6 +17,7 @@ from scheduler.model.types import Capacity, LabelSelector, PlacementRules, Sprea
 from tests.support.api_calls import as_json
 from tests.support.budget import examples
 from tests.support.scheduler.scheduler_world import MIB, SchedulerWorld, job
+from tests.support.scheduler.state_queries import job_detail, node_detail
 
 POOLS = ("default", "batch", "gpu")
 Size = tuple[int, int, int]
@@ -33,7 +34,7 @@ def pooled(**nodes: str) -> SchedulerWorld:
 
 def on(world: SchedulerWorld, name: str = "web") -> list[str]:
     """Return the nodes of a job's allocations."""
-    shown = world.state.job(f"default/{name}")
+    shown = job_detail(world.state, f"default/{name}")
     assert shown is not None
     return [allocation.node for allocation in shown.allocations]
 
@@ -88,7 +89,7 @@ class Model:
             assert self.fits(node, job), f"{job} was placed on {node}"
             self.on[node].append(job)
         for name in self.asked:
-            found = self.world.state.job(f"default/{name}")
+            found = job_detail(self.world.state, f"default/{name}")
             assert found is not None
             if found.counts.waiting:
                 assert not [node for node in self.size if self.fits(node, name)], f"{name} would have fitted"
@@ -226,12 +227,12 @@ def test_overallocated_node_is_reported() -> None:
     world.overcommit(cpu=200)
     world.submit(job(replicas=2, cpu_millicores=900))
     world.schedule()
-    node = world.state.node("a1")
+    node = node_detail(world.state, "a1")
     assert node is not None
     assert (node.pool, node.overallocated) == ("default", [])
     assert (node.capacity["cpu_millicores"], node.offered["cpu_millicores"]) == (1000, 2000)
     world.apply(commands.RemovePool("default", 0))
-    node = world.state.node("a1")
+    node = node_detail(world.state, "a1")
     assert node is not None
     assert (node.overallocated, node.offered) == (["cpu"], node.capacity)
     world.submit(job("late"))

@@ -28,6 +28,7 @@ from scheduler.state.apply.placement import reservation
 from scheduler.state.catalog import CatalogFeed
 from tests.support.budget import seeds
 from tests.support.scheduler.scheduler_world import BAD, OK, STOPPED, SchedulerWorld
+from tests.support.scheduler.state_queries import job_detail
 
 SEEDS = int(os.environ.get("SKERRY_OPERATION_SEEDS", "6"))
 NODES, JOBS = ("a1", "a2", "a3"), ("a", "b", "c")
@@ -161,7 +162,7 @@ class Cluster(SchedulerWorld):
         assert self.feed.catalog.endpoints == feed.catalog.endpoints
         assert self.feed.catalog.routes == feed.catalog.routes
         for job in store.jobs:
-            assert state.job(job.id) == restored.job(job.id)
+            assert job_detail(state, job.id) == job_detail(restored, job.id)
             assert len(job.pending) == len(restored.store.jobs.by_id[job.id].pending)
             assert not job.is_system or max(job.per_node.values(), default=0) <= 1
             assert job.number not in store.jobs.finished or not (job.live or len(job.pending))

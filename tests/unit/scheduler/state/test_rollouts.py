@@ -21,6 +21,7 @@ from tests.support.budget import seeds
 from tests.support.limits import set_shares
 from tests.support.scheduler.rollouts import ROLLING, WEB, RolloutWorld, deployed, web
 from tests.support.scheduler.scheduler_world import BAD, OK, job
+from tests.support.scheduler.state_queries import job_detail, node_detail
 from tests.support.scheduler.traced_world import TracedWorld
 
 
@@ -192,7 +193,7 @@ def test_drain_moves_one_allocation_at_a_time() -> None:
         cluster.now_ms += 1_000
     assert cluster.running() == 4
     assert cluster.state.desired_for("a1") == ((), ())
-    assert cluster.state.node("a1").state == "draining"
+    assert node_detail(cluster.state, "a1").state == "draining"
 
 
 def test_affine_allocations_leave_a_drained_rack_together_or_not_at_all() -> None:
@@ -206,7 +207,7 @@ def test_affine_allocations_leave_a_drained_rack_together_or_not_at_all() -> Non
     home = cluster.formatted(f"{WEB}.0").node
     cluster.cordon(home, "draining")
     cluster.settle()
-    (waits,) = cluster.state.node(home).waits_for
+    (waits,) = node_detail(cluster.state, home).waits_for
     assert waits.why.endswith("pod affinity keeps them together: with strategy Recreate all would move at once")
     cluster.submit(replace(together, update=AT_ONCE))
     cluster.settle()
@@ -225,7 +226,7 @@ def test_drained_service_is_displaced_until_its_replacement_is_ready() -> None:
     cluster = RolloutWorld("a1")
 
     def displaced() -> Any:
-        return cluster.state.node("a1", cluster.now_ms).displaced
+        return node_detail(cluster.state, "a1", cluster.now_ms).displaced
 
     cluster.cordon("a1", "draining")
     assert displaced() == []
@@ -250,7 +251,7 @@ def test_drained_service_stays_displaced_while_its_replacement_crashes(ready_ms:
     cluster, allocation = RolloutWorld("a1"), f"{WEB}.0"
 
     def displaced() -> Any:
-        return cluster.state.node("a1", cluster.now_ms).displaced
+        return node_detail(cluster.state, "a1", cluster.now_ms).displaced
 
     cluster.submit(replace(web("1", 1, ready_ms=ready_ms), backoff_limit=backoff_limit))
     cluster.settle(seconds=8)
@@ -402,16 +403,16 @@ def test_restarts_count_exits_since_the_last_change_and_age_outlasts_updates() -
     cluster, allocation = RolloutWorld("a1"), f"{WEB}.0"
     cluster.submit(web("1", 1))
     cluster.settle(seconds=8)
-    created_ms = cluster.state.job(WEB).created_ms
+    created_ms = job_detail(cluster.state, WEB).created_ms
     assert 0 < created_ms < cluster.now_ms
     for _ in range(6):  # more than the attempts that an allocation retains
         cluster.ends(allocation, BAD)
         cluster.now_ms += 600_000
         cluster.settle(seconds=8)
     cluster.restart()
-    job = cluster.state.job(WEB)
+    job = job_detail(cluster.state, WEB)
     assert (job.restarts, job.allocations[0].restarts) == (6, 6)
     cluster.submit(web("2", 1))
     cluster.settle(seconds=8)
-    job = cluster.state.job(WEB)
+    job = job_detail(cluster.state, WEB)
     assert (job.restarts, job.created_ms) == (0, created_ms)

@@ -15,6 +15,7 @@ from scheduler.model.types import Gpus, Taint, TaintEffect
 from scheduler.state.pages import OBJECTS_SHIFT, Objects, unpacked
 from scheduler.state.snapshot import FORMAT, FORMAT_MIN, FrozenState
 from tests.support.scheduler.scheduler_world import GIB, OOM, SchedulerWorld, job
+from tests.support.scheduler.state_queries import job_detail
 from tests.support.scheduler.state_views import whole
 
 
@@ -141,7 +142,7 @@ def test_snapshot_can_be_written_in_a_thread_while_commands_are_applied() -> Non
     again = FSM()
     again.restore(index, 1, written)
     assert again.digest() == digest
-    assert again.job("default/web") is not None
+    assert job_detail(again, "default/web") is not None
     assert sum(len(rows) for rows in again.store.nodes.rows) == placed
 
 

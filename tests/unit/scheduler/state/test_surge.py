@@ -13,6 +13,7 @@ from scheduler.model.types import ResolvedJob
 from tests.support.budget import seeds
 from tests.support.scheduler.rollouts import WEB, RolloutWorld, web
 from tests.support.scheduler.scheduler_world import STOPPED
+from tests.support.scheduler.state_queries import job_detail
 from tests.support.scheduler.traced_world import TracedWorld
 
 NEVER_READY = "never"
@@ -41,7 +42,7 @@ class Probed(RolloutWorld, TracedWorld):
                 self.report(one.allocation, "running", ready=ready)
 
     def shown(self) -> Any:
-        return self.state.job(WEB)
+        return job_detail(self.state, WEB)
 
     def watch(self, seconds: int = 20) -> tuple[int, int]:
         """Run for a while. Return the fewest ready allocations and the most live ones."""

@@ -8,6 +8,7 @@ import pytest
 
 from scheduler.model.responses.nodes import DisplacedJob, NodeResponse, TiedAllocation
 from tests.support.scheduler.settling import running, settle, spec
+from tests.support.scheduler.state_queries import node_detail
 from tests.support.scheduler.traced_world import TracedWorld
 
 VOLUME = {"volumes": [{"name": "v", "local": {"name": "data", "per_allocation": True}}]}
@@ -30,7 +31,7 @@ def drained(**jobs: dict[str, Any]) -> tuple[TracedWorld, NodeResponse]:
     world.register("a2")
     world.cordon("a1", "draining")
     settle(world)
-    return world, world.state.node("a1", world.now_ms)
+    return world, node_detail(world.state, "a1", world.now_ms)
 
 
 @pytest.mark.parametrize(

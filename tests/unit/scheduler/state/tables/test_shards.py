@@ -13,6 +13,7 @@ from scheduler.planner.planner import make_plan
 from scheduler.state.results import OwnersResult
 from scheduler.state.tables.shards import PROBES
 from tests.support.scheduler.scheduler_world import SchedulerWorld, job
+from tests.support.scheduler.state_queries import node_summaries
 
 ALL = ("n1", "n2", "n3")
 
@@ -39,7 +40,7 @@ def world() -> Sharded:
 def test_there_are_no_owners_before_the_first_epoch(world: Sharded) -> None:
     assert world.state.store.shards.epoch == 0
     assert world.owner("a1") is None
-    assert [node.owner for node in world.state.nodes()] == [None] * 12
+    assert [node.owner for node in node_summaries(world.state)] == [None] * 12
 
 
 def test_set_owners_requires_the_next_epoch(world: Sharded) -> None:
@@ -47,7 +48,7 @@ def test_set_owners_requires_the_next_epoch(world: Sharded) -> None:
     assert (granted.ok, granted.epoch, granted.owners) == (True, 1, ALL)
     ((kind, fields),) = granted.changes
     assert (kind, fields["owners"], fields["epoch"], fields["by"]) == ("shard", list(ALL), 1, "n1")
-    assert {node.owner for node in world.state.nodes()} == set(ALL)
+    assert {node.owner for node in node_summaries(world.state)} == set(ALL)
     assert fields["probes"] == [world.owner(key) for key in PROBES]
     for epoch in (0, 1, 3):
         assert world.own("n1", epoch=epoch).code == "stale-epoch"
@@ -121,7 +122,7 @@ def test_owners_survive_a_snapshot_and_are_part_of_the_digest(world: Sharded) ->
     copy.restore(world.state.index, world.state.term, frozen.chunks())
     assert copy.digest() == world.state.digest()
     assert copy.store.shards.history == world.state.store.shards.history
-    assert list(copy.nodes()) == list(world.state.nodes())
+    assert node_summaries(copy) == node_summaries(world.state)
 
 
 def test_planner_prefers_its_own_shard_and_then_uses_all_nodes(world: Sharded) -> None:

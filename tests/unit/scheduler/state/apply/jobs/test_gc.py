@@ -9,6 +9,7 @@ from scheduler.model import commands
 from scheduler.state.apply.jobs.gc import FINISHED_KEPT_MS, gc_due
 from scheduler.state.pages import GENERATION
 from tests.support.scheduler.scheduler_world import BAD, LOST, SchedulerWorld, job
+from tests.support.scheduler.state_queries import job_detail, job_summaries
 
 HOUR_MS = FINISHED_KEPT_MS
 
@@ -26,7 +27,7 @@ def finished(world: SchedulerWorld, name: str, **changes: Any) -> None:
 
 
 def names(world: SchedulerWorld) -> list[str]:
-    return [item.job.removeprefix("default/") for item in world.state.jobs()]
+    return [item.job.removeprefix("default/") for item in job_summaries(world.state)]
 
 
 def test_finished_job_and_its_rows_are_collected_after_an_hour() -> None:
@@ -42,7 +43,7 @@ def test_finished_job_and_its_rows_are_collected_after_an_hour() -> None:
     assert names(world) == []
     assert (rows.rows, rows.rows_used()) == (3, 0)
     assert len(world.state.store.jobs.revisions) == 0
-    assert world.state.job("default/done") is None
+    assert job_detail(world.state, "default/done") is None
     assert gc_due(world.state.store, 10**12) is None
 
 

@@ -17,7 +17,7 @@ from scheduler.model.migration import MigrationReport, Step
 from scheduler.model.types import Capacity
 from scheduler.state.tables.jobs import REQUESTS_KEPT
 from tests.support.scheduler.scheduler_world import BAD, OK, SchedulerWorld, job
-from tests.support.scheduler.state_queries import pending
+from tests.support.scheduler.state_queries import job_detail, pending
 
 
 def waiting(world: SchedulerWorld) -> list[str]:
@@ -51,7 +51,7 @@ def test_the_first_result_is_kept_over_later_versions_and_a_stop() -> None:
     world.stop(request="halt")
     assert world.submit(job(), request="once").index == first.index
     assert world.stop(request="halt").repeated
-    assert world.state.job("default/web").state == "stopped"
+    assert job_detail(world.state, "default/web").state == "stopped"
 
 
 def test_a_request_id_with_another_body_is_refused() -> None:
@@ -66,7 +66,7 @@ def test_a_request_id_with_another_body_is_refused() -> None:
         assert refused.code == "request-id-reused"
         assert refused.hint
         assert refused.changes == ()
-    assert world.state.job("default/web").replicas == 1
+    assert job_detail(world.state, "default/web").replicas == 1
 
 
 def test_request_ids_are_scoped_to_their_job() -> None:
@@ -115,7 +115,7 @@ def test_scaling_down_stops_the_surplus_and_frees_it_only_when_its_exit_is_repor
     world.ends("default/web.2")
     assert world.free("a1")[0] == 4000 - 200
     assert world.state.allocation("default/web.2") is None
-    assert [shown.id for shown in world.state.job("default/web").allocations] == [
+    assert [shown.id for shown in job_detail(world.state, "default/web").allocations] == [
         "default/web.0",
         "default/web.1",
     ]
@@ -174,12 +174,12 @@ def test_new_revision_resets_failure_counts() -> None:
     world.submit(job(kind="batch", backoff_limit=0))
     world.schedule()
     world.ends("default/web.0", BAD)
-    assert world.state.job("default/web").state == "failed"
+    assert job_detail(world.state, "default/web").state == "failed"
     world.submit(job(kind="batch", backoff_limit=0, command=("/bin/fixed",)))
     assert waiting(world) == ["default/web.0"]
     world.schedule()
     world.ends("default/web.0", OK)
-    assert world.state.job("default/web").state == "complete"
+    assert job_detail(world.state, "default/web").state == "complete"
 
 
 def test_stopping_orders_every_live_attempt_to_stop_and_nothing_starts_again() -> None:
@@ -188,7 +188,7 @@ def test_stopping_orders_every_live_attempt_to_stop_and_nothing_starts_again() -
     world.schedule()
     world.runs("default/web.0")
     done = world.stop()
-    assert (done.outcome, world.state.job("default/web").state) == ("stopped", "stopping")
+    assert (done.outcome, job_detail(world.state, "default/web").state) == ("stopped", "stopping")
     assignments, stops = world.state.desired_for("a1")
     assert assignments == ()
     assert [(stop.allocation, stop.index) for stop in stops] == [
@@ -198,7 +198,7 @@ def test_stopping_orders_every_live_attempt_to_stop_and_nothing_starts_again() -
     world.ends("default/web.0")
     world.ends("default/web.1", BAD)
     world.now_ms += 100_000
-    assert world.state.job("default/web").state == "stopped"
+    assert job_detail(world.state, "default/web").state == "stopped"
     assert world.state.desired_for("a1") == ((), ())
     assert waiting(world) == []
     assert world.free("a1") == (4000, 4 << 30, 1000)

@@ -23,6 +23,7 @@ from scheduler.model.types import OUT_OF_SERVICE, ContainerStatus, Exit, Taint, 
 from scheduler.state.apply.jobs import progress
 from scheduler.state.apply.jobs.deployment import REVISIONS_KEPT, rollout_due
 from tests.support.scheduler.scheduler_world import BAD, LOST, NODE_FAULT, OK, OOM, STOPPED, SchedulerWorld
+from tests.support.scheduler.state_queries import job_detail
 
 JOB = "default/web"
 INDEXED = {"completionMode": "Indexed"}
@@ -63,7 +64,7 @@ class Cluster(SchedulerWorld):
     def ordinals(self, *states: str) -> list[int]:
         return [
             int(allocation.id.rpartition(".")[2])
-            for allocation in self.state.job(JOB).allocations
+            for allocation in job_detail(self.state, JOB).allocations
             if allocation.state in states
         ]
 
@@ -96,7 +97,7 @@ class Cluster(SchedulerWorld):
 
     @property
     def result(self) -> tuple[str, str | None]:
-        detail = self.state.job(JOB)
+        detail = job_detail(self.state, JOB)
         return detail.state, detail.outcome
 
 
@@ -516,8 +517,8 @@ def random_history(seed: int) -> str:
         cluster.start(rng.choice((0, 1_000, 3_000)))
         state, restored = cluster.state, FSM()
         restored.restore(state.index, state.term, state.freeze().chunks())
-        assert (restored.job(JOB).counts.waiting, restored.store.jobs.timers) == (
-            state.job(JOB).counts.waiting,
+        assert (job_detail(restored, JOB).counts.waiting, restored.store.jobs.timers) == (
+            job_detail(state, JOB).counts.waiting,
             state.store.jobs.timers,
         )
         if problem := check_progress(state, cluster.now_ms) or check_restarts(state):

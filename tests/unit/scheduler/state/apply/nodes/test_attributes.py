@@ -32,7 +32,7 @@ from scheduler.planner.planner import make_plan
 from scheduler.state.results import NodeResult
 from tests.support.api_calls import as_json
 from tests.support.scheduler.scheduler_world import SchedulerWorld, job
-from tests.support.scheduler.state_queries import pending
+from tests.support.scheduler.state_queries import node_detail, pending
 
 NO, PREFER, EVICT = TaintEffect.NO_SCHEDULE, TaintEffect.PREFER_NO_SCHEDULE, TaintEffect.NO_EXECUTE
 DB = Taint("dedicated", "db", NO)
@@ -48,7 +48,7 @@ def label(world: SchedulerWorld, node: str, remove: tuple[str, ...] = (), **labe
 
 
 def shown(world: SchedulerWorld, node: str) -> NodeResponse:
-    found = world.state.node(node)
+    found = node_detail(world.state, node)
     assert found is not None
     return found
 

@@ -7,7 +7,7 @@ from msgspec import to_builtins
 from scheduler.model import commands
 from scheduler.model.responses.nodes import NodeIsolation
 from tests.support.scheduler.scheduler_world import GIB, LOST, SchedulerWorld, job
-from tests.support.scheduler.state_queries import next_due_ms
+from tests.support.scheduler.state_queries import job_detail, next_due_ms, node_detail, node_summaries
 
 
 def filled() -> SchedulerWorld:
@@ -47,7 +47,7 @@ def test_reboot_ends_all_attempts_on_the_node() -> None:
     assert done.outcome == "rebooted"
     assert world.free("a1") == (4000, 4 * GIB, 1000)
     assert [world.state_of(f"default/web.{n}") for n in range(2)] == ["lost", "lost"]
-    assert world.state.job("default/gone").state == "stopped"
+    assert job_detail(world.state, "default/gone").state == "stopped"
     assert world.state.desired_for("a1") == ((), ())
     assert [fields["do"] for _, fields in done.changes] == ["release", "release", "release", "register"]
     assert world.formatted("default/web.0").exit.detail == "the node was rebooted"
@@ -58,7 +58,7 @@ def test_shrunken_node_keeps_its_attempts_and_takes_no_new_work() -> None:
     world = filled()
     done = world.register("a1", cpu=150)
     assert done.outcome == "updated"
-    node = world.state.node("a1")
+    node = node_detail(world.state, "a1")
     assert node is not None
     assert (node.capacity["cpu_millicores"], node.allocated["cpu_millicores"]) == (150, 200)
     world.submit(job("more"))
@@ -75,7 +75,7 @@ def test_a_cordoned_node_keeps_its_work_and_gets_no_more() -> None:
     assert len(world.state.desired_for("a1")[0]) == 2
     assert world.cordon("a1").outcome == "unchanged"
     assert world.register("a1", incarnation="i2").ok
-    assert world.state.node("a1").state == "cordoned"
+    assert node_detail(world.state, "a1").state == "cordoned"
     world.cordon("a1", "ready")
     assert len(world.schedule().placed) == 1
 
@@ -89,15 +89,15 @@ def test_impossible_node_commands_are_refused_with_a_code() -> None:
 def test_unknown_node_has_no_assignments() -> None:
     world = filled()
     assert world.state.desired_for("a9") == ((), ())
-    assert world.state.node("a9") is None
+    assert node_detail(world.state, "a9") is None
     assert world.state.registration("a9") is None
 
 
 def test_nodes_are_shown_with_the_documented_keys() -> None:
     world = filled()
-    (shown,) = world.state.nodes()
+    (shown,) = node_summaries(world.state)
     assert {"id", "state", "owner", "isolation", "capacity", "allocated"} <= to_builtins(shown).keys()
     assert shown.isolation == NodeIsolation(level="full", why="")
-    detail = world.state.node("a1")
+    detail = node_detail(world.state, "a1")
     assert detail is not None
     assert [item.id for item in detail.allocations] == ["default/web.0", "default/web.1"]

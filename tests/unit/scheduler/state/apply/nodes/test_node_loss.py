@@ -21,7 +21,7 @@ from scheduler.model.types import (
 )
 from scheduler.planner.planner import Planner, make_plan
 from tests.support.scheduler.scheduler_world import BAD, OK, SchedulerWorld, job
-from tests.support.scheduler.state_queries import unknown_attempts_on
+from tests.support.scheduler.state_queries import node_detail, node_summaries, unknown_attempts_on
 
 WEB = "default/web.0"
 LEASE = Exit(code=None, signal=15, reason="lease", status_known=True)
@@ -58,7 +58,7 @@ def test_attempts_on_a_lost_node_become_unknown_and_keep_their_capacity() -> Non
     assert made.free(node) == booked
     [(kind, fields)] = result.changes
     assert (kind, fields["do"], fields["node"], fields["unknown"]) == ("node", "lost", node, 1)
-    shown = made.state.node(node)
+    shown = node_detail(made.state, node)
     assert shown is not None
     assert shown.state == "lost"
     assert made.lose(node).refused == ((node, "node-lost"),), "once is enough"
@@ -89,7 +89,7 @@ def test_a_stop_allocation_is_placed_elsewhere_at_once() -> None:
     assert (allocation, attempt) == (WEB, 2)
     assert node_of(made) == other(node)
     assert made.free(node) != made.free(other(node)) or made.free(node)[0] == 3900, "both are booked"
-    assert [row.id for row in made.state.node(node).allocations] == [WEB]
+    assert [row.id for row in node_detail(made.state, node).allocations] == [WEB]
 
 
 def test_nothing_is_placed_on_a_lost_node() -> None:
@@ -310,7 +310,7 @@ def test_a_cordoned_node_that_was_lost_comes_back_cordoned() -> None:
     made.cordon(node)
     made.lose(node)
     made.register(node)
-    assert made.state.node(node).state == "cordoned"
+    assert node_detail(made.state, node).state == "cordoned"
 
 
 @pytest.mark.parametrize("spec", [{}, {"on_disconnect": "stop"}])
@@ -324,7 +324,7 @@ def test_a_loss_survives_a_snapshot(spec: dict[str, str]) -> None:
     assert copy.digest() == made.state.digest()
     for node in ("a1", "a2"):
         assert copy.desired_for(node) == made.state.desired_for(node)
-        assert copy.node(node) == made.state.node(node)
+        assert node_detail(copy, node) == node_detail(made.state, node)
 
 
 def test_stopped_job_does_not_wait_for_fenced_attempts() -> None:
@@ -363,8 +363,8 @@ def test_removed_node_disappears_and_its_allocations_are_placed_elsewhere() -> N
     node = node_of(made)
     made.lose(node)
     assert remove(made, node).outcome == "removed"
-    assert (made.state.registration(node), made.state.node(node)) == (None, None)
-    assert [shown.id for shown in made.state.nodes()] == [other(node)]
+    assert (made.state.registration(node), node_detail(made.state, node)) == (None, None)
+    assert [shown.id for shown in node_summaries(made.state)] == [other(node)]
     made.now_ms += 60_000  # the attempt was lost, so the next one has a backoff
     [(allocation, attempt, _)] = made.schedule().placed
     assert (allocation, attempt, node_of(made)) == (WEB, 2, other(node))
@@ -374,7 +374,7 @@ def test_removed_node_disappears_and_its_allocations_are_placed_elsewhere() -> N
     assert [candidate.node for candidate in said.nodes] == [other(node)]
     again = FSM()
     again.restore(made.state.index, 1, made.state.freeze().chunks())
-    assert [shown.id for shown in again.nodes()] == [other(node)]
+    assert [shown.id for shown in node_summaries(again)] == [other(node)]
     assert remove(made, node).code == "no-such-node"
 
 

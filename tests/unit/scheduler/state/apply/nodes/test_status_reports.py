@@ -8,7 +8,7 @@ from scheduler.model import commands
 from scheduler.model.types import Exit
 from scheduler.state.tables.allocations import HISTORY_KEPT
 from tests.support.scheduler.scheduler_world import BAD, LOST, OK, OOM, STOPPED, SchedulerWorld, job
-from tests.support.scheduler.state_queries import next_due_ms, pending
+from tests.support.scheduler.state_queries import job_detail, next_due_ms, node_detail, pending
 
 
 def placed(**changes: object) -> SchedulerWorld:
@@ -32,7 +32,7 @@ def test_a_running_report_shows_pid_and_cgroup() -> None:
     assert (done.applied, done.stale, done.unknown, done.changes) == (1, 0, (), ())
     shown = world.formatted("default/web.0")
     assert (shown.state, shown.pid, shown.cgroup) == ("running", 4242, "/skerry/default/web.0")
-    assert world.state.job("default/web").state == "running"
+    assert job_detail(world.state, "default/web").state == "running"
 
 
 def test_applied_reports_are_traced_but_not_returned_to_remote_callers() -> None:
@@ -57,7 +57,7 @@ def test_only_the_exit_report_frees_capacity() -> None:
     done = world.ends("default/web.0", STOPPED)
     assert world.free(node) == (4000, 4 << 30, 1000)
     assert [(kind, fields["do"]) for kind, fields in done.changes] == [("place", "release")]
-    assert world.state.node(node).ports == []
+    assert node_detail(world.state, node).ports == []
 
 
 def test_a_repeated_or_older_report_is_stale() -> None:
@@ -182,12 +182,12 @@ def test_running_for_a_minute_resets_the_back_off() -> None:
 def test_a_batch_allocation_stays_failed_after_its_limit_of_failures() -> None:
     world = placed(kind="batch", backoff_limit=2)
     for _ in range(3):
-        assert world.state.job("default/web").state != "failed"
+        assert job_detail(world.state, "default/web").state != "failed"
         world.ends("default/web.0", BAD)
         world.now_ms += 60_000
         world.schedule()
     assert world.formatted("default/web.0").attempt == 3
-    assert world.state.job("default/web").state == "failed"
+    assert job_detail(world.state, "default/web").state == "failed"
     assert due(world) == []
 
 
@@ -198,7 +198,7 @@ def test_lost_attempts_do_not_count_as_failures() -> None:
         world.now_ms += 60_000
         assert len(world.schedule().placed) == 1
     world.ends("default/web.0", BAD)
-    assert world.state.job("default/web").state == "failed"
+    assert job_detail(world.state, "default/web").state == "failed"
 
 
 def test_the_last_attempts_are_kept_newest_first() -> None:
