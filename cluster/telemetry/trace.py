@@ -10,7 +10,6 @@ failing disk never stops the process: events are dropped, and a note in the trac
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import errno
 import os
@@ -208,13 +207,6 @@ class Tracer:
         if self._sink is not None:
             self.enabled = False
             self._sink.close(timeout_s)
-
-    async def run(self) -> None:
-        """Wait until cancelled, then close the tracer. Meant to run in a TaskGroup."""
-        try:
-            await asyncio.get_running_loop().create_future()
-        finally:
-            self.close()
 
     def _tick(self, wall_ns: int) -> int:
         """Advance the hybrid clock past its last value, and at least to the wall time."""
