@@ -7,7 +7,7 @@ first entry, so compaction does not renumber entries.
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Sequence
 from zlib import crc32
@@ -156,25 +156,14 @@ class Log:
     def first_index_of_term(self, index: int) -> int:
         """Return the first index in the log that has the same term as `index`."""
         term = self.term_at(index)
-        low, high = self.first_index, index
-        while low < high:  # terms never decrease along the log, so bisection works
-            middle = (low + high) // 2
-            if self.term_at(middle) < term:
-                low = middle + 1
-            else:
-                high = middle
-        return low
+        earlier = range(self.first_index, index)  # terms never decrease along the log, so bisection works
+        return self.first_index + bisect_left(earlier, term, key=self.term_at)
 
     def last_index_of_term(self, term: int, upto: int) -> int:
         """Last index ≤ `upto` whose term is `term`, or 0 when none is known."""
-        low, high = self.base_index, min(upto, self.last_index)
-        while low < high:
-            middle = (low + high + 1) // 2
-            if self.term_at(middle) <= term:
-                low = middle
-            else:
-                high = middle - 1
-        return low if 0 < low <= upto and self.term_at(low) == term else 0
+        candidates = range(self.first_index, min(upto, self.last_index) + 1)
+        last = self.base_index + bisect_right(candidates, term, key=self.term_at)
+        return last if 0 < last <= upto and self.term_at(last) == term else 0
 
     def compact(self, index: int) -> None:
         """Drop the entries up to `index`, which a snapshot covers (§7)."""
