@@ -333,7 +333,8 @@ def test_system_that_crashes_is_explained(cluster, scenario, tmp_path):
 @pytest.mark.soak
 @pytest.mark.parametrize(("consistency", "code"), [("s", 1), ("l", 0)])
 def test_example_of_the_guide(cluster, tmp_path, consistency, code):
-    job, scenario, *_ = re.findall(r"```\w+\n(.*?)```", GUIDE.read_text(), re.DOTALL)
+    example = GUIDE.read_text().partition("## An example")[2]
+    job, scenario, *_ = re.findall(r"```\w+\n(.*?)```", example, re.DOTALL)
     (tmp_path / "etcd.yaml").write_text(job)
     (tmp_path / "reads.toml").write_text(scenario)
     options = ("--temporary", "--param", f"consistency={consistency}")
