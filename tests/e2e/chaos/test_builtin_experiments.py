@@ -65,4 +65,5 @@ def test_search_finds_the_lost_writes_of_redis(cluster: IsolatedCluster, tmp_pat
     assert subprocess.run(command, env=cluster.environment, check=False).returncode == 1
     minimal = str(tmp_path / "search" / "minimal.toml")
     assert len(load_scenario(minimal).at) <= 3
-    assert run(cluster, minimal, tmp_path).failed == ("no-lost-elements",)
+    # Whether a schedule loses writes depends on Sentinel's timing. One that the search found did so in 2 of 5 runs.
+    assert any(run(cluster, minimal, tmp_path).failed == ("no-lost-elements",) for _ in range(12))
