@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
-import numpy as np
 from msgspec import Struct
 
 from scheduler.engine.inputs import Profile
@@ -48,7 +47,6 @@ class VirtualCluster:
     Attributes:
         changed_ms: The Unix time of the last command.
         running: The running attempts by allocation ID.
-        absent: The names of the nodes that are powered off. The planner treats them as disconnected.
     """
 
     def __init__(
@@ -58,7 +56,6 @@ class VirtualCluster:
         self.state = FSM(profiles)
         self.planner = Planner(self.state)
         self.running: dict[str, Attempt] = {}
-        self.absent: tuple[str, ...] = ()
         self._on_change = on_change
         self._reported_index = 0
         self.apply(commands.SetNamespace("default", largest_shares(), (), 0, now_ms))  # a replay has one tenant
@@ -84,19 +81,6 @@ class VirtualCluster:
         if self.state.store.profiles.selected.get("") != name:
             self.apply(commands.SetProfile("", name, self.now_ms))
 
-    def set_power(self, slot: int, on: bool) -> bool:
-        """Power a node on or off. Return False, and change nothing, if it is to go off but still has allocations."""
-        nodes = self.state.store.nodes
-        if not on and nodes.rows[slot]:
-            return False
-        others = tuple(name for name in self.absent if name != nodes.names[slot])
-        self.absent = others if on else (*others, nodes.names[slot])
-        return True
-
-    def powered(self) -> np.typing.NDArray[np.bool_]:
-        """Return, by slot, which nodes `set_power` has not turned off."""
-        return self.state.store.nodes.present(self.absent)
-
     def complete(self, attempts: Iterable[Attempt]) -> None:
         """Let running attempts exit successfully."""
         by_slot: dict[int, list[commands.AllocationStatus]] = {}
@@ -109,7 +93,7 @@ class VirtualCluster:
         """Run the agents and the planner until neither has anything left to do at this time."""
         self._run_agents()
         while self.state.store.jobs.pending:
-            plan = self.planner.plan(self.now_ms, absent=self.absent)
+            plan = self.planner.plan(self.now_ms)
             if plan.placements:
                 result = self.apply(commands.Plan(plan.placements, "replay", "filter-score", self.now_ms))
                 self._run_agents()

@@ -143,7 +143,7 @@ class Rebalancer:
         if check_pool(state.store, DEFAULT_POOL, strategy, now_ms) is not None:
             return 0
         loads = self._tracker.loads(now_ms)
-        plan = plan_round(state, DEFAULT_POOL, self._policy, loads, now_ms, absent=cluster.absent, only=strategy)
+        plan = plan_round(state, DEFAULT_POOL, self._policy, loads, now_ms, only=strategy)
         if (command := command_for(plan, now_ms)) is None or not cluster.apply(command).ok:
             return 0
         while advance := advance_due(state, now_ms):
@@ -186,7 +186,7 @@ class Learner:
         """Measure, and return the features. While measurements are stale, they are the last ones and `act` pauses."""
         self._rebalancer.measure(cluster, observation)
         now_ms = cluster.now_ms
-        found = self._observer.observe(cluster.state, self._rebalancer.loads(now_ms), now_ms, cluster.absent)
+        found = self._observer.observe(cluster.state, self._rebalancer.loads(now_ms), now_ms)
         self._paused = isinstance(found, str)
         self._features = self._features.copy() if isinstance(found, str) else found
         return self._features
@@ -238,8 +238,8 @@ class Policy(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
             return [Learner(self.rebalance or rounds_on_request(model.interval_seconds), model)]
         return [] if self.rebalance is None else [Rebalancer(self.rebalance)]
 
-    def job_file(self, job: Job, now_ms: int) -> dict[str, Any]:
-        """Return the job file that a user submits at `now_ms` (Unix milliseconds) under this policy."""
+    def job_file(self, job: Job) -> dict[str, Any]:
+        """Return the job file that a user submits under this policy."""
         requests: dict[str, str] = {}
         if job.cpu_millicores:
             requests["cpu"] = f"{job.cpu_millicores}m"

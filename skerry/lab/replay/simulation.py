@@ -141,7 +141,7 @@ class Replay:
         self.samples.append(self._meter.close(until_ms))
         if self._end_ms is not None:
             self.done = until_ms >= self._end_ms
-        elif not (self.cluster.absent and self.cluster.state.store.jobs.pending):  # a node may yet be powered on
+        else:
             self.done = self._next_event_ms() is None
         return self.samples[-1]
 
@@ -229,7 +229,7 @@ class Replay:
         cluster = self.cluster
         outcome = self.outcomes[_id(arrival)] = Outcome(arrival)
         try:
-            job = resolve_object(self.policy.job_file(arrival.job, cluster.now_ms))
+            job = resolve_object(self.policy.job_file(arrival.job))
         except SkerryError as error:
             outcome.refusal = error.message
             return
@@ -292,7 +292,7 @@ class Replay:
 
     def _advance(self, until_ms: int) -> None:
         cluster, meter, length_ms = self.cluster, self._meter, until_ms - self.elapsed_ms
-        on = self._allocations > 0 if self.policy.power_off_idle else cluster.powered()
+        on = self._allocations > 0 if self.policy.power_off_idle else np.ones(len(self._allocations), dtype=bool)
         meter.add(cluster.now_ms, length_ms, self._demand(self._traced_demand(self.elapsed_ms)), on)
         # A mean over only the allocations whose latency is known would flatter a policy.
         total_ms = self._latency_total_ms if self._latency_count == len(cluster.running) else math.nan

@@ -152,16 +152,6 @@ def test_observation_does_not_depend_on_the_future() -> None:
     assert seen(0)[3] != seen(1)[3]
 
 
-def test_powered_off_node_gets_no_work_until_it_is_on() -> None:
-    replay = start(batch("a", 0, 900, 1))
-    assert replay.cluster.set_power(0, on=False)
-    sample = replay.step()
-    assert (sample.nodes_on, sample.pending_jobs, replay.done) == (0, 1, False)
-    assert replay.cluster.set_power(0, on=True)
-    assert replay.step().started == 1
-    assert not replay.cluster.set_power(0, on=False)
-
-
 @pytest.mark.parametrize(("profile", "nodes_on"), [("spread", 2), ("binpack", 1)])
 def test_profile_can_change_between_steps(profile: str, nodes_on: int) -> None:
     replay = start(batch("a", 0, 900, 1), batch("b", 300, 900, 1), nodes=(NODE, NODE), off=True)
