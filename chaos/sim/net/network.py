@@ -89,7 +89,7 @@ class Pipe:
         if self.clear:
             loop, link = self._loop, self.link
             if link.loss and self._random() < link.loss:
-                self._lose_one("loss", kind, data)
+                self._lose_one(kind, data)
                 return
             at = loop.now + link.base_ns + int(self._random() * link.span_ns)
             if at <= self.last_ns:
@@ -111,12 +111,9 @@ class Pipe:
 
     def stop(self) -> None:
         """Stop sending and drop the segments in flight."""
-        if self.stopped:
-            return
-        self.stopped, self.clear = True, False
-        self._cancel_in_flight()
-        self.waiting.clear()
-        self._detach()
+        if not self.stopped:
+            self._cancel_in_flight()
+            self.silence()
 
     def silence(self) -> None:
         """Stop sending and retransmitting. Segments in flight still arrive."""
@@ -128,7 +125,7 @@ class Pipe:
     def lose_in_flight(self) -> None:
         """Drop the segments in flight and queue them for retransmission."""
         if self.in_flight:
-            self._lose(self._cancel_in_flight(), "cut")
+            self._lose(self._cancel_in_flight())
 
     def link_changed(self, *, cut_now: bool) -> None:
         """Update the pipe after its impairments changed. A new cut (`cut_now`) drops the data in flight."""
@@ -146,9 +143,8 @@ class Pipe:
     def _transmit(self, kind: int, data: Any) -> bool:
         """Send one segment; False if it is lost."""
         loop, link = self._loop, self.link
-        reason = self._loss_reason()
-        if reason:
-            return self._lose_one(reason, kind, data)
+        if self._is_lost():
+            return self._lose_one(kind, data)
         at = loop.now
         for hop in (link, self.route):
             at += hop.latency_ns(self._random())
@@ -158,9 +154,8 @@ class Pipe:
         self.in_flight.append(loop.at_root(at, self.far.context, self._arrive, kind, data))
         return True
 
-    def _lose_one(self, reason: str, kind: int, data: Any) -> bool:
+    def _lose_one(self, kind: int, data: Any) -> bool:
         """Drop a segment at send time. Return False if it will be retransmitted."""
-        self._net.dropped(reason, 1)
         if kind == RESET:
             return True  # resets are not retransmitted; the peer finds out when it next sends
         self.waiting.appendleft((kind, data))
@@ -168,17 +163,11 @@ class Pipe:
         self._schedule_retransmit()
         return False
 
-    def _loss_reason(self) -> str:
-        """Decide whether a segment sent now is lost. Return the reason, or ""."""
-        if self.link.cut or self.route.cut:
-            return "cut"
-        if not self.far.host.powered:
-            return "down"
-        if self.link.loss and self._random() < self.link.loss:
-            return "loss"
-        if self.route.loss and self._random() < self.route.loss:
-            return "loss"
-        return ""
+    def _is_lost(self) -> bool:
+        """Decide whether a segment sent now is lost."""
+        if self.cut or not self.far.host.powered:
+            return True
+        return self._net.loses(self.link) or self._net.loses(self.route)
 
     def _schedule_retransmit(self) -> None:
         if self._retry is None:
@@ -206,10 +195,10 @@ class Pipe:
         far = self.far
         halted = far.incarnation.halted
         if halted and not far.host.powered:
-            self._lose([(kind, data), *self._cancel_in_flight()], "down")
+            self._lose([(kind, data), *self._cancel_in_flight()])
             return
         if self.stopped and self.cut:  # a stopped pipe has left its link, so the cut did not drop its segments
-            self._lose([(kind, data), *self._cancel_in_flight()], "cut")
+            self._lose([(kind, data), *self._cancel_in_flight()])
             return
         self.link.arrived += 1
         self.route.arrived += 1
@@ -232,9 +221,8 @@ class Pipe:
         self.in_flight.clear()
         return segments
 
-    def _lose(self, segments: list[tuple[int, Any]], reason: str) -> None:
+    def _lose(self, segments: list[tuple[int, Any]]) -> None:
         """Drop segments and put them at the front of the retransmission queue."""
-        self._net.dropped(reason, len(segments))
         if not self.stopped:
             self.waiting.extendleft(reversed(segments))
             self.clear = False
@@ -319,8 +307,6 @@ class SimNetwork:
         self.loop = loop
         self.random = rng.random
         self.hosts: dict[str, NetworkHost] = {}
-        self.drops: dict[str, int] = {}
-        """Segments lost so far, by reason: cut, loss, down."""
         self.closed = False
         self._by_address: dict[str, NetworkHost] = {}
         self._links: dict[tuple[str, str], Link] = {}
@@ -372,10 +358,6 @@ class SimNetwork:
             for end in (pipe.near, pipe.far):
                 end.reset_by_network()
         return len(pipes)
-
-    def dropped(self, reason: str, count: int) -> None:
-        """Count lost segments."""
-        self.drops[reason] = self.drops.get(reason, 0) + count
 
     def shut_down(self) -> None:
         """Drop all hosts and links at the end of the simulation."""
@@ -449,31 +431,24 @@ class SimNetwork:
         """Simulate one SYN and its reply. Return None if either is lost."""
         forward, back = self.link(source.name, target.name), self.link(target.name, source.name)
         route = self.route(source.name, target.name)
-        if self._lost(forward) or self._lost(route):
+        if self.loses(forward) or self.loses(route):
             return None
         await self.loop.sleep_until(self.loop.now + self._draw_ns(forward) + self._draw_ns(route))
         if forward.cut or route.cut or not target.powered:
-            self.dropped("down" if not target.powered else "cut", 1)
             return None
         listener = None if forward.refuse or route.refuse else target.listeners.get(port)
-        if self._lost(back):
+        if self.loses(back):
             return None
         await self.loop.sleep_until(self.loop.now + self._draw_ns(back))
         if back.cut or route.cut:
-            self.dropped("cut", 1)
             return None
         if listener is None:
             raise ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
         return listener
 
-    def _lost(self, link: Link) -> bool:
-        if link.cut:
-            self.dropped("cut", 1)
-            return True
-        if link.loss and self.random() < link.loss:
-            self.dropped("loss", 1)
-            return True
-        return False
+    def loses(self, link: Link) -> bool:
+        """Decide whether `link` loses the next segment."""
+        return link.cut or (link.loss > 0 and self.random() < link.loss)
 
     def _draw_ns(self, link: Link) -> int:
         return link.latency_ns(self.random())
@@ -620,11 +595,10 @@ class Endpoint:
             self.out.stop()
 
     def _reset(self, error: OSError) -> None:
+        self.out.stop()
         if self.gone:
-            self.out.stop()
             return
         self.gone = True
-        self.out.stop()
         self.incarnation.sockets.pop(self, None)
         if not self.incarnation.dead:
             self.on_reset(error)

@@ -86,7 +86,6 @@ def test_segments_lost_in_a_cut_arrive_with_the_first_retransmission_after_heali
         assert pair.b.numbers == [1, 2]
         assert cut_ms + arrives_ms < pair.b.when(1) < cut_ms + arrives_ms + LATENCY_MS
         assert sent_ms < pair.b.when(1) <= pair.b.when(2)
-        assert world.network.drops["cut"] > 0
 
 
 @pytest.mark.parametrize(("lingers", "arrives"), [(1, [1]), (0, [])])
@@ -194,7 +193,6 @@ def test_a_machine_without_power_is_silent_and_resets_when_it_is_back(kind: type
         pair.send("a", 1)
         world.run_for(30)
         assert pair.a.heard == [], "half open: nothing tells the dialer"
-        assert world.network.drops["down"] > 0
         pair.host_b.power_on()
         world.run_for(30)
         assert pair.a.end == "ConnectionResetError"
