@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import importlib
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Final
 
 from msgspec import Struct
@@ -81,13 +81,9 @@ def draw_knobs(seed: int) -> dict[Knob, float]:
 @contextmanager
 def override_knobs(seed: int, *more: Knob) -> Iterator[None]:
     """Override the seed's knobs and the knobs in `more` inside the context."""
-    before = []
-    try:
+    with ExitStack() as originals:
         for knob, value in (draw_knobs(seed) | {knob: knob.values[0] for knob in more}).items():
             module = importlib.import_module(knob.module)
-            before.append((module, knob.name, getattr(module, knob.name)))
+            originals.callback(setattr, module, knob.name, getattr(module, knob.name))
             setattr(module, knob.name, value)
         yield
-    finally:
-        for module, name, value in before:
-            setattr(module, name, value)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import difflib
 import importlib
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import structlog
@@ -94,14 +94,9 @@ def apply_mutations(names: Iterable[str]) -> Iterator[None]:
     Raises:
         BreakUnknown: A name is unknown.
     """
-    mutations = find_mutations(names)
-    replaced = []
-    try:
-        for mutation in mutations:
+    with ExitStack() as originals:
+        for mutation in find_mutations(names):
             owner, name = resolve_target(mutation)
-            replaced.append((owner, name, getattr(owner, name)))
+            originals.callback(setattr, owner, name, getattr(owner, name))
             setattr(owner, name, mutation.replacement)
         yield
-    finally:
-        for owner, name, original in reversed(replaced):
-            setattr(owner, name, original)

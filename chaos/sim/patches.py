@@ -12,6 +12,7 @@ import random
 import time
 import uuid
 from collections.abc import Callable
+from contextlib import ExitStack
 from types import SimpleNamespace
 from typing import Any, Final
 
@@ -66,14 +67,13 @@ class Patches:
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
-        self._undo: list[tuple[Any, str, Any]] = []
-        self._state: Any = None
+        self._undo = ExitStack()
         self._cpu_clock: Callable[[int], int] = time.clock_gettime_ns
 
     def apply(self) -> None:
         """Install the patches."""
         rng = self._rng
-        self._state = random.getstate()
+        self._undo.callback(random.setstate, random.getstate())
         random.seed(rng.getrandbits(64))
         for name, function in (
             ("time", _wall),
@@ -99,15 +99,10 @@ class Patches:
 
     def undo(self) -> None:
         """Remove the patches in reverse order."""
-        while self._undo:
-            owner, name, original = self._undo.pop()
-            setattr(owner, name, original)
-        if self._state is not None:
-            random.setstate(self._state)
-            self._state = None
+        self._undo.close()
 
     def _set(self, owner: Any, name: str, value: Any) -> None:
-        self._undo.append((owner, name, getattr(owner, name)))
+        self._undo.callback(setattr, owner, name, getattr(owner, name))
         setattr(owner, name, value)
 
     def _clock_ns(self, clock: int) -> int:

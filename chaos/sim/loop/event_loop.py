@@ -15,7 +15,7 @@ import itertools
 from asyncio import events
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from contextvars import Context, copy_context
 from functools import partial
 from math import ceil
@@ -424,9 +424,6 @@ class SimLoop(asyncio.BaseEventLoop):
             {"message": f"exception in callback {handle!r}", "exception": error, "handle": handle}
         )
 
-    def _process_events(self, event_list: Any) -> None:
-        """Do nothing: there is no selector."""
-
     def _write_to_self(self) -> None:
         """Do nothing: the loop never blocks."""
 
@@ -436,14 +433,11 @@ def _fast_get_running_loop(loop: SimLoop) -> Iterator[None]:
     """Patch `get_running_loop` to skip its `getpid` system call."""
     get_loop = itertools.repeat(loop).__next__
     targets = ((asyncio, "get_running_loop"), (events, "get_running_loop"), (events, "_get_running_loop"))
-    before = [getattr(module, name) for module, name in targets]
-    for module, name in targets:
-        setattr(module, name, get_loop)
-    try:
+    with ExitStack() as originals:
+        for module, name in targets:
+            originals.callback(setattr, module, name, getattr(module, name))
+            setattr(module, name, get_loop)
         yield
-    finally:
-        for (module, name), function in zip(targets, before, strict=True):
-            setattr(module, name, function)
 
 
 def _set_aside(handle: SimHandle) -> None:
