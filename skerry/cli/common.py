@@ -60,27 +60,23 @@ class Target(Struct, frozen=True):
         )
 
 
-def output_option(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add ``-o table|wide|json``."""
-    return click.option(
-        "-o",
-        "--output",
-        type=click.Choice(["table", "wide", "json"]),
-        default="table",
-        show_default=True,
-        help="Output format; wide adds columns to some tables.",
-    )(command)
+output_option = click.option(
+    "-o",
+    "--output",
+    type=click.Choice(["table", "wide", "json"]),
+    default="table",
+    show_default=True,
+    help="Output format; wide adds columns to some tables.",
+)
 
 
-def directory_option(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add ``--dir``, the directory of a `skerry dev` cluster."""
-    return click.option(
-        "--dir",
-        "directory",
-        envvar="SKERRY_DIR",
-        type=click.Path(path_type=Path, file_okay=False),
-        help=f"Directory of a `skerry dev` cluster (default ./{DEV_DIRECTORY}).  [env: SKERRY_DIR]",
-    )(command)
+directory_option = click.option(
+    "--dir",
+    "directory",
+    envvar="SKERRY_DIR",
+    type=click.Path(path_type=Path, file_okay=False),
+    help=f"Directory of a `skerry dev` cluster (default ./{DEV_DIRECTORY}).  [env: SKERRY_DIR]",
+)
 
 
 def tls_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -220,9 +216,7 @@ def watch_option(command: Callable[..., Any]) -> Callable[..., Any]:
     return with_watch
 
 
-def namespace_filter(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add ``-n`` to a listing of all namespaces."""
-    return click.option("-n", "--namespace", default="", metavar="NAME", help="Only show this namespace.")(command)
+namespace_filter = click.option("-n", "--namespace", default="", metavar="NAME", help="Only show this namespace.")
 
 
 def namespaced_argument(name: str, metavar: str, **attributes: Any) -> Callable[[F], F]:
@@ -272,9 +266,7 @@ def wait_options(help_text: str, default_s: float) -> Callable[[Callable[..., An
     return lambda command: wait(timeout(command))
 
 
-def verbose_option(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add ``--verbose``, for commands that report on a trace."""
-    return click.option("-v", "--verbose", is_flag=True, help="Show event IDs and all other details.")(command)
+verbose_option = click.option("-v", "--verbose", is_flag=True, help="Show event IDs and all other details.")
 
 
 def print_findings(

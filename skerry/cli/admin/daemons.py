@@ -36,9 +36,7 @@ from skerry.errors import UsageError
 PR_SET_PDEATHSIG = 1
 
 
-def die_with_option(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the hidden ``--die-with PID`` option; see `die_with`."""
-    return click.option("--die-with", "parent_pid", type=int, hidden=True)(command)
+die_with_option = click.option("--die-with", "parent_pid", type=int, hidden=True)
 
 
 def die_with(parent_pid: int | None) -> None:
@@ -50,15 +48,13 @@ def die_with(parent_pid: int | None) -> None:
         os.kill(os.getpid(), signal.SIGTERM)
 
 
-def break_option(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add ``--break NAME``, which enables a mutation (a deliberate bug)."""
-    return click.option(
-        "--break",
-        "breaks",
-        multiple=True,
-        metavar="NAME",
-        help="Enable a deliberate bug to test the checkers. Never use this in production. Repeatable.",
-    )(command)
+break_option = click.option(
+    "--break",
+    "breaks",
+    multiple=True,
+    metavar="NAME",
+    help="Enable a deliberate bug to test the checkers. Never use this in production. Repeatable.",
+)
 
 
 def identity_options(command: Callable[..., Any]) -> Callable[..., Any]:

@@ -377,10 +377,8 @@ async def _wait_until_drained(client: Client, name: str, wait_s: float) -> _Drai
                 await asyncio.sleep(POLL_S)
                 left = await _drain_status(client, name)
     except TimeoutError:
-        remaining, reason = (
-            left.allocations,
-            "; ".join(_drain_details(left)) or "their exits are not reported yet",
-        )
+        remaining = left.allocations
+        reason = "; ".join(_drain_details(left)) or "their exits are not reported yet"
         if not remaining:
             raise NotPlaced(
                 f"after {wait_s:g} s {name} is empty, but {reason}",

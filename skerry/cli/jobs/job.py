@@ -56,7 +56,7 @@ from skerry.cli.jobs.limits import check_limits, print_limits
 from skerry.cli.jobs.manifests import (
     read_bundle,
 )
-from skerry.cli.jobs.wait import ALLOCATIONS_SHOWN, WaitRules, submit_and_wait, wait_for_job
+from skerry.cli.jobs.wait import ALLOCATIONS_SHOWN, WaitRules, follow_submission, wait_for_job
 from skerry.cli.output import (
     echo,
     format_age,
@@ -380,7 +380,8 @@ def update_job(target: Target, file: Path, request_id: str | None, wait: bool, w
 
     async def update(client: Client) -> JobWriteResponse:
         current = await client.jobs.get(job_id(body), limit=1)
-        return await submit_and_wait(client, body, request, wait, wait_s, expected_version=current.version)
+        response = await client.jobs.submit(body, request_id=request, expected_version=current.version)
+        return await follow_submission(client, response, body, request, wait, wait_s)
 
     with spinner("waiting", shown=wait):
         response = call(target, update)

@@ -68,19 +68,9 @@ def logs(
             print_json(line) if as_json else _print_line(line, times)
         sys.stdout.flush()
 
-    call(
-        target,
-        lambda client: _read(
-            client,
-            target_name,
-            follow,
-            tail,
-            _write_raw if raw else show,
-            container=container,
-            previous=previous,
-            raw=raw,
-        ),
-    )
+    write = _write_raw if raw else show
+    options = {"container": container, "previous": previous, "raw": raw}
+    call(target, lambda client: _read(client, target_name, follow, tail, write, **options))
     if as_json and not follow:
         print_json({"lines": collected})
     return 0

@@ -75,24 +75,6 @@ class WaitRules(Struct, frozen=True):
         return cls(kind=job.kind, auto_rollback=job.auto_rollback, recreates=not job.rolling, ready_s=ready_s)
 
 
-async def submit_and_wait(
-    client: Client,
-    body: dict[str, Any],
-    request_id: str,
-    wait: bool,
-    wait_s: float,
-    expected_version: int | None = None,
-) -> JobWriteResponse:
-    """Submit a job and, with `wait`, poll until it is ready or complete.
-
-    Raises:
-        NotPlaced, NotComplete: The wait timed out.
-        JobFailed: The job failed, is crash-looping, was stopped, or its new revision stalled and was rolled back.
-    """
-    response = await client.jobs.submit(body, request_id=request_id, expected_version=expected_version)
-    return await follow_submission(client, response, body, request_id, wait, wait_s)
-
-
 async def follow_submission(
     client: Client, response: JobWriteResponse, body: dict[str, Any], request_id: str, wait: bool, wait_s: float
 ) -> JobWriteResponse:
@@ -142,7 +124,11 @@ async def wait_for_job(
 ) -> JobWriteResponse:
     """Poll until the change in `response` has taken effect, and return `response` with the job's latest state.
 
-    Only the wait ends on a timeout or Ctrl-C: the cluster has accepted the change. Raises like `submit_and_wait`.
+    Only the wait ends on a timeout or Ctrl-C: the cluster has accepted the change.
+
+    Raises:
+        NotPlaced, NotComplete: The wait timed out.
+        JobFailed: The job failed, is crash-looping, was stopped, or its new revision stalled and was rolled back.
     """
     accepted = format_acceptance(response, "accepted")
     progress(f"job {response.job} {accepted}; waiting for it")

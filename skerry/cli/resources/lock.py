@@ -51,11 +51,9 @@ class Duration(click.ParamType):  # type: ignore[type-arg]  # generic in the stu
             self.fail(str(error), param, ctx)
 
 
-def session_option(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add ``--session``, the session ID printed by ``skerry lock acquire``."""
-    return click.option(
-        "--session", required=True, envvar="SKERRY_LOCK_SESSION", help="The session ID printed by `acquire`."
-    )(command)
+session_option = click.option(
+    "--session", required=True, envvar="SKERRY_LOCK_SESSION", help="The session ID printed by `acquire`."
+)
 
 
 @click.group()

@@ -14,7 +14,6 @@ from chaos.errors import BreakUnknown
 from chaos.fuzz.campaign import Campaign, RunOptions, defer_interrupt, parse_faults
 from chaos.fuzz.determinism import SecondRun
 from chaos.fuzz.mutation_score import STARTS, markdown, score_mutations
-from chaos.fuzz.plan import plan_to_builtins
 from chaos.fuzz.report import Report, format_report
 from chaos.fuzz.run import runner
 from chaos.modelcheck.search import explore_scopes
@@ -209,13 +208,7 @@ def exhaustive(scopes: tuple[str, ...], states: int, output: str) -> int:
         print_json(msgspec.to_builtins(found))
     else:
         rows = [
-            (
-                scope.scope,
-                str(scope.states),
-                "yes" if scope.complete else "no",
-                str(scope.depth),
-                f"{scope.wall_s:.1f} s",
-            )
+            (scope.scope, scope.states, "yes" if scope.complete else "no", scope.depth, f"{scope.wall_s:.1f} s")
             for scope in found.scopes
         ]
         print_table(("scope", "states", "complete", "depth", "time"), rows)
@@ -280,7 +273,7 @@ def _print_report(report: Report, output: str) -> int:
 def _show_plan(overrides: RunOptions, seed: int, output: str) -> int:
     plan = overrides.apply(overrides.draw(seed))
     if output == "json":
-        print_json({"plan": plan_to_builtins(plan)})
+        print_json({"plan": plan})
         return OK
     profile = plan.profile
     print(f"seed {seed}: {len(profile.replicas)} replicas, {len(profile.agents)} agents, over {profile.transport}")

@@ -29,7 +29,7 @@ from skerry.cli import main as root
 from skerry.cli.common import find_target, format_exit, print_findings
 from skerry.cli.jobs.job import format_change, read_job_file
 from skerry.cli.jobs.logs import _print_line, _read
-from skerry.cli.jobs.wait import submit_and_wait
+from skerry.cli.jobs.wait import follow_submission
 from skerry.cli.output import print_table
 from skerry.errors import ApiError, DevError, JobFailed, NotComplete, NotPlaced, Unreachable, UsageError, exit_code
 from tests.support.api_calls import fake_response
@@ -393,6 +393,11 @@ class Waiting(FakeClient):
         return fake_response(Explanation, {"reason": "no room"})
 
 
+async def submit_and_wait(client: Any, body: dict[str, Any], wait: bool, wait_s: float) -> None:
+    response = await client.jobs.submit(body, request_id="r", expected_version=None)
+    await follow_submission(client, response, body, "r", wait, wait_s)
+
+
 def test_wait_prints_the_reason_and_that_the_job_keeps_running(monkeypatch, capsys):
     monkeypatch.setattr("skerry.cli.jobs.wait.STALL_NOTICE_S", 0)
     monkeypatch.setattr("skerry.cli.jobs.wait.POLL_S", 0.001)
@@ -408,7 +413,7 @@ def test_wait_prints_the_reason_and_that_the_job_keeps_running(monkeypatch, caps
             return await super().get(name)
 
     with pytest.raises(asyncio.CancelledError):
-        asyncio.run(submit_and_wait(Interrupted(), body, "r", True, 60))  # type: ignore[arg-type]
+        asyncio.run(submit_and_wait(Interrupted(), body, True, 60))
     assert capsys.readouterr().err.splitlines()[1:] == [
         "  pending (nothing placed yet)",
         "  no room",
@@ -423,7 +428,7 @@ def test_wait_timeout_of_a_running_batch_is_not_reported_as_unplaced():
 
     for kind, error in (("batch", NotComplete), ("service", NotPlaced)):
         with pytest.raises(error):
-            asyncio.run(submit_and_wait(Running(), {"kind": kind, "replicas": 2}, "r", True, 0.05))  # type: ignore[arg-type]
+            asyncio.run(submit_and_wait(Running(), {"kind": kind, "replicas": 2}, True, 0.05))
 
 
 @pytest.mark.parametrize(
@@ -445,7 +450,7 @@ def test_wait_continues_until_ready_or_rolled_back(state, phase, ready, strategy
 
     body = {"kind": "service", "replicas": 2, "strategy": strategy}
     with pytest.raises(NotPlaced):
-        asyncio.run(submit_and_wait(NotReady(), body, "r", True, 0.05))  # type: ignore[arg-type]
+        asyncio.run(submit_and_wait(NotReady(), body, True, 0.05))
 
 
 class Ended(FakeClient):
@@ -458,7 +463,7 @@ class Ended(FakeClient):
 
 
 def test_resubmitting_a_finished_batch_reports_that_nothing_runs(capsys):
-    asyncio.run(submit_and_wait(Ended(), {"kind": "batch", "replicas": 1}, "r", False, 60))  # type: ignore[arg-type]
+    asyncio.run(submit_and_wait(Ended(), {"kind": "batch", "replicas": 1}, False, 60))
     told = "job default/web has ended and is unchanged: to run it again, `skerry stop default/web` first\n"
     assert capsys.readouterr().err == told
 
@@ -491,7 +496,7 @@ class GoneBack(FakeClient):
 def test_wait_fails_when_the_revision_is_rolled_back():
     body = {"kind": "service", "replicas": 1}
     with pytest.raises(JobFailed, match="version 2 of job default/web stalled and was rolled back"):
-        asyncio.run(submit_and_wait(GoneBack(), body, "r", True, 60))  # type: ignore[arg-type]
+        asyncio.run(submit_and_wait(GoneBack(), body, True, 60))
 
 
 def test_wait_fails_when_the_job_is_stopped():
@@ -500,7 +505,7 @@ def test_wait_fails_when_the_job_is_stopped():
             return replace(await super().get(name), state="stopped", version=2)
 
     with pytest.raises(JobFailed, match="was stopped meanwhile"):
-        asyncio.run(submit_and_wait(Stopped(), {"kind": "batch", "replicas": 1}, "r", True, 60))  # type: ignore[arg-type]
+        asyncio.run(submit_and_wait(Stopped(), {"kind": "batch", "replicas": 1}, True, 60))
 
 
 @pytest.mark.parametrize(
@@ -626,9 +631,9 @@ def test_wait_does_not_take_a_restarted_attempt_for_ready(ended, monkeypatch):
 
     body = {"kind": "service", "minReadySeconds": 0}
     with pytest.raises(NotPlaced):
-        asyncio.run(submit_and_wait(Restarted(), body, "r", True, 0.05))  # type: ignore[arg-type]
+        asyncio.run(submit_and_wait(Restarted(), body, True, 0.05))
     monkeypatch.setattr("skerry.cli.jobs.wait.DEFAULT_MIN_READY_S", 0.01)
-    asyncio.run(submit_and_wait(Restarted(), body, "r", True, 60))  # type: ignore[arg-type]
+    asyncio.run(submit_and_wait(Restarted(), body, True, 60))
 
 
 def test_restore_takes_the_cluster_name_from_the_certificate_or_warns(monkeypatch, tmp_path, capsys):
