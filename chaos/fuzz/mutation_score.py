@@ -64,19 +64,17 @@ class MutationScore(Struct, frozen=True):
 
 def run_until_caught(mutation: Mutation, start: int, runner: Runner, seeds_max: int) -> Detection:
     """Run seeds from `start` until the mutation is caught, then rerun that seed without the mutation."""
-    found: SeedResult | None = None
     with runner((mutation.name,)) as run:
         for seed in range(start, start + seeds_max):
             result = _run(run, mutation, seed)
             if mutation.checker in _violated(result):
-                found = result
                 break
-    if found is None:
-        return Detection(start, None, seeds_max)
+        else:
+            return Detection(start, None, seeds_max)
     with runner(()) as run:
-        clean = not _run(run, mutation, found.seed).failed
-    also = tuple(sorted({name for name in _violated(found) if name != mutation.checker}))
-    return Detection(start, found.seed, found.seed - start + 1, also, clean)
+        clean = not _run(run, mutation, seed).failed
+    also = tuple(sorted({name for name in _violated(result) if name != mutation.checker}))
+    return Detection(start, seed, seed - start + 1, also, clean)
 
 
 def _run(run: RunPlan, mutation: Mutation, seed: int) -> SeedResult:

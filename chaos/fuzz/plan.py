@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from random import Random
-from typing import Any, Final, Literal
+from typing import Final, Literal
 
 import msgspec
 from msgspec import Struct
@@ -528,9 +528,3 @@ def draw_successor(profile: Profile) -> str:
     """Maybe pick a replica for the final leadership transfer."""
     rng = stream(profile.seed, "successor")
     return rng.choice(profile.voter_names) if rng.randrange(100) < SUCCESSOR_PERCENT else ""
-
-
-def plan_to_builtins(plan: Plan) -> dict[str, Any]:
-    """Convert a plan to JSON-compatible data."""
-    built: dict[str, Any] = msgspec.to_builtins(plan)
-    return built

@@ -44,19 +44,7 @@ def _part(directory: Path, start: int, seeds: int) -> Report:
     """Run one part unless its report exists, and return the report."""
     file = directory / f"{start}-{start + seeds - 1}.json"
     if not file.exists():
-        command = [
-            sys.executable,
-            "-P",
-            "-m",
-            "skerry",
-            "sim",
-            "--from",
-            str(start),
-            "--seeds",
-            str(seeds),
-            "-o",
-            "json",
-        ]
+        command = [sys.executable, "-P", "-m", "skerry", "sim", f"--from={start}", f"--seeds={seeds}", "-o", "json"]
         with file.with_suffix(".log").open("wb") as progress:
             done = subprocess.run(command, stdout=subprocess.PIPE, stderr=progress, check=False)  # noqa: S603
         if done.returncode not in COMPLETED_CODES:

@@ -43,7 +43,6 @@ _become_leader = Elections.become_leader
 _on_elected = LeaderLease.on_elected
 _is_valid = LeaderLease.is_valid
 _append_frame = LogStore._append_frame
-_new_identity = new_identity
 
 
 @mutation(
@@ -226,19 +225,13 @@ def skip_lease_wait(self: LeaderLease) -> None:
 )
 def identity_from_node_id(*, node: str, cluster: str, inode: str, rng: Rng, replaces: str = "") -> Identity:
     """A wiped disk gets its old store id back, so it still counts as a voter."""
-    fresh = _new_identity(node=node, cluster=cluster, inode=inode, rng=rng, replaces=replaces)
-    return _with_store_id(fresh, blake2b(node.encode(), digest_size=16).hexdigest())
-
-
-def _with_store_id(identity: Identity, store: str) -> Identity:
-    changed = replace(identity, store=store)
+    fresh = new_identity(node=node, cluster=cluster, inode=inode, rng=rng, replaces=replaces)
+    changed = replace(fresh, store=blake2b(node.encode(), digest_size=16).hexdigest())
     return replace(changed, crc32c=changed.compute_checksum())
 
 
 _send = State.send
-_halves = halves
 _describe = Core.describe_snapshot
-_on_append = on_append
 
 
 @mutation(
@@ -278,7 +271,7 @@ def send_before_sync(self: State, to: str, message: Message, *, after_persist: b
 )
 def on_append_committing_all(state: State, sender: str, message: Append) -> None:
     """A follower commits entries beyond those that the Append verified."""
-    _on_append(state, sender, message)
+    on_append(state, sender, message)
     index = min(message.commit_index, state.log.last_index)
     if state.log.matches(message.prev_index, message.prev_term) and index > state.commit_index:
         commit(state, index)
@@ -342,4 +335,4 @@ def describe_without_voters(self: Core, index: int) -> SnapshotHeader:
 )
 def incoming_half(configuration: Configuration) -> Halves:
     """Require only a majority of the new voters in a joint configuration."""
-    return _halves(configuration)[:1]
+    return halves(configuration)[:1]

@@ -152,7 +152,6 @@ def wall_ns(clock: Clock) -> int:
     return _wall_clocks[id(clock)][1].now_ns()
 
 
-_exit_of = exit_of
 _order_stop = SandboxCore._order_stop
 
 
@@ -194,7 +193,7 @@ def identify_by_pid(stat: ProcessStat | None, ticks: int, in_group: Callable[[],
 )
 def exit_as_success(attempt: Attempt) -> Exit:
     """Report an unknown exit status as 0."""
-    end = _exit_of(attempt)
+    end = exit_of(attempt)
     if not end.status_known and end.reason not in ("start-failed", "node-fault"):
         return structs.replace(end, code=0, status_known=True)
     return end
@@ -254,9 +253,6 @@ def current_version(
     return store.objects.get(request.kind, namespace, request.name)
 
 
-_single_run_fields = single_run_fields
-
-
 @mutation(
     "restart-needs-quorum",
     replaces="agents.supervision.runner:restart_single",
@@ -280,7 +276,7 @@ async def restart_after_quorum(record: WorkloadRecord, attempt: SupervisedAttemp
 )
 def unfenced_run_fields(assignment: Assignment, restarts: int, history: History) -> dict[str, Any]:
     """Let only the first run of a container depend on the lease."""
-    return _single_run_fields(assignment, restarts, history) | {"on_disconnect": "keep"}
+    return single_run_fields(assignment, restarts, history) | {"on_disconnect": "keep"}
 
 
 @mutation(

@@ -202,8 +202,8 @@ class SimCluster:
         elif self._alive(name):
             self._stopping.pop(name, None)
             self._processes[name].crash()
-        else:
-            self._cancel_restart(name)
+        elif (restart := self._restarts.pop(name, None)) is not None:
+            restart.cancel()  # the replica stays down until `boot`
 
     def stop(self, name: str) -> None:
         """Ask a replica or agent to shut down gracefully, without waiting for it."""
@@ -250,11 +250,6 @@ class SimCluster:
             self.unexpected_exits.append(UnexpectedExit(name, error))
         elif self._host(name).powered:
             self._restarts[name] = self.world.loop.call_later(RESTART_S, self._restart, name)
-
-    def _cancel_restart(self, name: str) -> None:
-        """Cancel a scheduled restart, so that the replica stays down until `boot`."""
-        if (restart := self._restarts.pop(name, None)) is not None:
-            restart.cancel()
 
     def _restart(self, name: str) -> None:
         if self._host(name).powered and not self._alive(name):

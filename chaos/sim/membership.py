@@ -68,11 +68,8 @@ class Membership:
     async def _request(self, path: str, body: dict[str, Any]) -> None:
         """Retry a request on each replica in turn. ``no-such-member`` means that an earlier removal succeeded."""
         for replica in cycle(self._api.replicas):
-            try:
+            with contextlib.suppress(NotSent, NoResponse):
                 response = await self._api.request(replica, path, body=body, timeout_s=MEMBERSHIP_TIMEOUT_S)
-            except (NotSent, NoResponse):
-                await asyncio.sleep(MEMBERSHIP_RETRY_S)
-                continue
-            if response.status == 200 or response.error_code == "no-such-member":
-                return
+                if response.status == 200 or response.error_code == "no-such-member":
+                    return
             await asyncio.sleep(MEMBERSHIP_RETRY_S)

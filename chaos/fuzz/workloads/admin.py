@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from itertools import cycle
 from typing import Any, Final
 
@@ -131,10 +132,8 @@ class NodeLossWorkload:
         body: dict[str, Any] = {} if node_loss.removed else {"put": [{"key": OUT_OF_SERVICE, "effect": "NoExecute"}]}
         path = paths.join(paths.NODES, node_loss.node, "remove" if node_loss.removed else "taints")
         for replica in cycle(self._api.replicas):
-            try:
+            with suppress(NotSent, NoResponse):
                 response = await self._api.request(replica, path, body=body, timeout_s=NODE_LOSS_TIMEOUT_S)
                 if response.status in (200, 404):  # 404: an earlier attempt removed the node, but its response was lost
                     return
-            except (NotSent, NoResponse):
-                pass
             await asyncio.sleep(NODE_LOSS_RETRY_S)

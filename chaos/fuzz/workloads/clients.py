@@ -187,24 +187,22 @@ def request_of(call: Call) -> tuple[str, dict[str, Any] | None]:
 
     `call.limit` is the call's one number: a version, a replica count, a quota or an overcommit ratio.
     """
+    job = paths.join(paths.JOBS, qualified_name(call.target))
     match call.kind:
         case "submit":
             condition = {} if call.expected is None else {"expected_version": call.expected}
             return paths.JOBS, {"job": call.job, "request_id": call.request, **condition}
         case "stop" | "restart":
-            return paths.join(paths.JOBS, qualified_name(call.target), call.kind), {"request_id": call.request}
+            return paths.join(job, call.kind), {"request_id": call.request}
         case "rollback":
             body = {"version": call.limit or None, "request_id": call.request}
-            return paths.join(paths.JOBS, qualified_name(call.target), "rollback"), body
+            return paths.join(job, "rollback"), body
         case "scale":
-            return paths.join(paths.JOBS, qualified_name(call.target), "scale"), {
-                "replicas": call.limit,
-                "request_id": call.request,
-            }
+            return paths.join(job, "scale"), {"replicas": call.limit, "request_id": call.request}
         case "promote":
-            return paths.join(paths.JOBS, qualified_name(call.target), "promote"), {"version": call.limit or PROMOTED}
+            return paths.join(job, "promote"), {"version": call.limit or PROMOTED}
         case "read":
-            return paths.join(paths.JOBS, qualified_name(call.target)), None
+            return job, None
         case "list":
             return paths.JOBS, None
         case "put-secret":
@@ -241,13 +239,12 @@ def _node_request(call: Call) -> tuple[str, dict[str, Any]]:
             return paths.join(paths.NODES, call.target, "labels"), {"put": {"touched": "yes"}}
         case "taint" | "untaint" | "evict" | "unevict":
             taint = SPECIAL_TAINT if call.kind.endswith("taint") else EVICTING_TAINT
+            path = paths.join(paths.NODES, call.target, "taints")
             key, _, rest = taint.partition("=")
             value, _, effect = rest.partition(":")
             if call.kind in ("taint", "evict"):
-                return paths.join(paths.NODES, call.target, "taints"), {
-                    "put": [{"key": key, "value": value, "effect": effect}]
-                }
-            return paths.join(paths.NODES, call.target, "taints"), {"remove": [{"key": key, "effect": effect}]}
+                return path, {"put": [{"key": key, "value": value, "effect": effect}]}
+            return path, {"remove": [{"key": key, "effect": effect}]}
     return paths.join(paths.NODES, call.target, call.kind), {}
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextvars import Context
 from typing import Any, Final, cast
 
@@ -160,10 +160,6 @@ class StreamTransport(Endpoint, asyncio.Transport):
             self._writing_paused = True
             self.protocol.pause_writing()
 
-    def writelines(self, list_of_data: Iterable[Any]) -> None:
-        """Send several buffers."""
-        self.write(b"".join(list_of_data))
-
     def can_write_eof(self) -> bool:
         """Return True: half-close is supported."""
         return True
@@ -241,16 +237,13 @@ class StreamTransport(Endpoint, asyncio.Transport):
                 if not self.protocol.eof_received():
                     self.close()
             else:
-                self.protocol = self._create_protocol()
+                assert self._factory is not None, "only server endpoints receive OPEN"
+                self.protocol = self._factory()
                 self.protocol.connection_made(self)
         except Exception as error:
             message = "fatal error: the protocol failed to handle incoming data"
             self.net.loop.call_exception_handler({"message": message, "exception": error, "transport": self})
             self.abort()
-
-    def _create_protocol(self) -> Any:
-        assert self._factory is not None, "only server endpoints receive OPEN"
-        return self._factory()
 
     def _resume_writing(self) -> None:
         if not self.gone:

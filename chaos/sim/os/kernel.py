@@ -196,6 +196,7 @@ class Timers(Protocol):
         ...
 
 
+@dataclass(frozen=True, kw_only=True)
 class KernelFeatures:
     """Optional kernel features.
 
@@ -204,11 +205,8 @@ class KernelFeatures:
         oom_groups: Whether an OOM kill takes the whole cgroup (cgroup v2).
     """
 
-    __slots__ = ("oom_groups", "pidfd_exit_info")
-
-    def __init__(self, *, pidfd_exit_info: bool = True, oom_groups: bool = False) -> None:
-        self.pidfd_exit_info = pidfd_exit_info
-        self.oom_groups = oom_groups
+    pidfd_exit_info: bool = True
+    oom_groups: bool = False
 
 
 @dataclass(slots=True, eq=False)

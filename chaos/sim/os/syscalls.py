@@ -429,21 +429,6 @@ class Syscalls:
 class SimChild:
     """A forked workload that is waiting to exec."""
 
-    __slots__ = (
-        "_calls",
-        "context",
-        "creating",
-        "init",
-        "init_pid",
-        "init_pidfd",
-        "main",
-        "pid",
-        "pidfd",
-        "plan",
-        "pod",
-        "report",
-    )
-
     def __init__(
         self, calls: Syscalls, plan: SpawnConfig, main: Process, init: Process, report: int, pidfd: int, init_pidfd: int
     ) -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from chaos.faults.registry import FAULTS
 from chaos.fuzz.faults import make_survivable, replicas_losing_data, step_on
-from chaos.fuzz.plan import Plan, draw_plan, plan_to_builtins
+from chaos.fuzz.plan import Plan, draw_plan
 from chaos.fuzz.splits import has_available_jobs
 from chaos.fuzz.workloads.generator import TEAM, job_names, qualified_name
 from chaos.sim.profile import draw_profile
@@ -29,8 +29,8 @@ def plans():
 @pytest.mark.soak
 def test_a_seed_is_the_same_plan_in_every_process(plans):
     script = (
-        "import json; from chaos.fuzz.plan import draw_plan, plan_to_builtins;"
-        "print(json.dumps([plan_to_builtins(draw_plan(seed, available=seed > 9)) for seed in range(20)]))"
+        "import json, msgspec; from chaos.fuzz.plan import draw_plan;"
+        "print(json.dumps([msgspec.to_builtins(draw_plan(seed, available=seed > 9)) for seed in range(20)]))"
     )
     said = [
         subprocess.run(
@@ -39,12 +39,12 @@ def test_a_seed_is_the_same_plan_in_every_process(plans):
         for hash_seed in ("0", "1")
     ]
     assert said[0] == said[1]
-    assert json.loads(said[0])[:10] == json.loads(json.dumps([plan_to_builtins(plan) for plan in plans[:10]]))
+    assert json.loads(said[0])[:10] == json.loads(json.dumps([msgspec.to_builtins(plan) for plan in plans[:10]]))
 
 
 def test_plan_round_trips_through_json(plans):
     for plan in plans[:20]:
-        assert msgspec.json.decode(json.dumps(plan_to_builtins(plan)), type=Plan) == plan
+        assert msgspec.json.decode(json.dumps(msgspec.to_builtins(plan)), type=Plan) == plan
 
 
 def test_every_plan_has_the_documented_size(plans):
@@ -106,7 +106,7 @@ def test_available_jobs_only_add_to_a_plan(plans):
         timed_by_faults = {"faults": plan.faults, "migrations": plan.migrations}
         assert msgspec.structs.replace(more, available=None, **timed_by_faults) == plan
         assert draw_plan(plan.seed) in (plan, more)
-        assert msgspec.json.decode(json.dumps(plan_to_builtins(more)), type=Plan) == more
+        assert msgspec.json.decode(json.dumps(msgspec.to_builtins(more)), type=Plan) == more
     assert 0.2 < sum(map(has_available_jobs, range(300))) / 300 < 0.45
 
 
@@ -162,4 +162,4 @@ def test_every_generated_job_is_valid(plans):
 def test_changing_the_faults_does_not_change_the_load(plans):
     other = msgspec.structs.replace(plans[3], faults=plans[3].faults[:1])
     assert other.load == draw_plan(3).load
-    assert len({json.dumps(plan_to_builtins(plan)["load"]) for plan in plans[:50]}) == 50
+    assert len({json.dumps(msgspec.to_builtins(plan)["load"]) for plan in plans[:50]}) == 50
