@@ -96,10 +96,9 @@ def lost_writes(trace: Trace) -> list[Event]:
     applied, commits, lost = _Applied(trace), _Commits(trace), []
     for response in acknowledged_writes(trace) if trace.voters else ():
         verdict = Verdict("one")
-        verdict.checked = 1
         _check_commit(verdict, trace, commits, response)
         _check_applied(verdict, trace, applied, response)
-        if verdict.finding("").ok is False:
+        if verdict.violations:
             lost.append(response)
     return lost
 
@@ -154,8 +153,6 @@ def _check_commit(verdict: Verdict, trace: Trace, commits: _Commits, response: E
 def _trace_may_be_incomplete(trace: Trace, voter: str, response: Event) -> bool:
     """Return whether the voter's trace may be missing events from just before the response."""
     incarnations = [info for info in trace.incarnations_of(voter) if info.first_hlc <= response.hlc]
-    if not incarnations:
-        return False
     return any(_may_miss_commit(info, response) for info in incarnations[-2:])
 
 

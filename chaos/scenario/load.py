@@ -212,7 +212,7 @@ class LoadGenerator:
 
     async def resolve_unknown(self) -> int:
         """Retry every request with an unknown outcome. Return how many remain unknown."""
-        try:
+        with suppress(TimeoutError):
             async with asyncio.timeout(RESOLVE_TIMEOUT_S):
                 while self.unknown:
                     for request, (key, first) in list(self.unknown.items()):
@@ -222,8 +222,6 @@ class LoadGenerator:
                                 break
                     if self.unknown:
                         await asyncio.sleep(RETRY_INTERVAL_S)
-        except TimeoutError:
-            pass
         return len(self.unknown)
 
     async def stop_jobs(self) -> bool:

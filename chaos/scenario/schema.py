@@ -758,13 +758,8 @@ def _check_fits_scenario(step: Step, scenario: Scenario, where: str) -> None:
 
 def builtin_scenarios() -> list[Scenario]:
     """Return the built-in scenarios, sorted by name."""
-    found = [
-        entry for entry in resources.files("chaos").joinpath("scenarios").iterdir() if entry.name.endswith(_SUFFIX)
-    ]
-    return [
-        parse_scenario(entry.read_text(encoding="utf-8"), entry.name.removesuffix(_SUFFIX))
-        for entry in sorted(found, key=lambda entry: entry.name.removesuffix(_SUFFIX))
-    ]
+    files = sorted(_BUILTIN_DIRECTORY.glob(f"*{_SUFFIX}"), key=lambda file: file.stem)
+    return [parse_scenario(file.read_text(encoding="utf-8"), file.stem) for file in files]
 
 
 def scenario_text(name_or_path: str) -> str:

@@ -135,8 +135,6 @@ class DurableLogs:
     @staticmethod
     def _truncate(log: list[tuple[int, str, Event]], first: int) -> list[tuple[int, str, Event]]:
         """Remove and return the marks at `first` and above."""
-        if not log or log[-1][0] < first:
-            return []
         at = len(log)
         while at and log[at - 1][0] >= first:
             at -= 1

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import pairwise
 from typing import Any
 
 from msgspec import Struct, json
@@ -24,11 +25,7 @@ class Column(Struct, frozen=True, omit_defaults=True):
 
 def delta_encode(values: Sequence[int]) -> list[int]:
     """Delta-encode values, starting from 0."""
-    found, before = [], 0
-    for value in values:
-        found.append(value - before)
-        before = value
-    return found
+    return [value - before for before, value in pairwise((0, *values))]
 
 
 def column(values: list[Any]) -> Column:

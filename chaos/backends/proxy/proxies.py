@@ -112,10 +112,6 @@ class Proxy:
             self._listener = None
         for task in list(self._dials):
             task.cancel()
-        self.drop_connections()
-
-    def drop_connections(self) -> None:
-        """Close every open connection."""
         for connection in list(self._connections.values()):
             connection.close()
 

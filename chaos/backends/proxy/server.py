@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import hmac
-import ipaddress
 import json
 import signal
 import tomllib
@@ -28,6 +27,7 @@ from prometheus_client.core import CounterMetricFamily, Metric
 from chaos.backends.proxy.proxies import AlreadyExists, NotFound, Proxy, Registry
 from chaos.backends.proxy.toxics import STREAMS, BadRequest, parse_address
 from chaos.errors import ProxyConfigInvalid
+from cluster.identity.tls import is_loopback
 from cluster.runtime.clock import SystemClock
 from cluster.runtime.rng import SystemRng
 from cluster.telemetry.trace import ROLL_BYTES_DEFAULT, file_tracer, new_incarnation
@@ -257,7 +257,6 @@ class ProxyConfig(Struct, frozen=True, kw_only=True):
     trace_roll_bytes: int = ROLL_BYTES_DEFAULT
     seed: int = 0
     token: str | None = None
-    node: str = "proxy"
 
 
 def load_proxies(path: Path) -> list[dict[str, Any]]:
@@ -290,7 +289,7 @@ async def run_proxy(config: ProxyConfig, *, stop: asyncio.Event | None = None) -
     stop = stop or _stop_on_signals()
     incarnation = new_incarnation(SystemRng())
     tracer = file_tracer(
-        config.node,
+        "proxy",
         config.trace,
         SystemClock(),
         incarnation=incarnation,
@@ -336,11 +335,7 @@ def _check_token(token: str | None, host: str) -> None:
     hint = "pass --token-file, or set TOXIPROXY_AUTH_TOKEN"
     if token is not None and not token.strip():
         raise ProxyConfigInvalid("the chaos proxy's token is empty", hint=hint)
-    try:
-        loopback = ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        loopback = host == "localhost"
-    if token is None and not loopback:
+    if token is None and not is_loopback(host):
         raise ProxyConfigInvalid(f"the chaos proxy needs a token to listen on {host}", hint=hint)
 
 

@@ -6,6 +6,7 @@ mean equal logs up to that index. Section numbers refer to the Raft paper.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection
 
 from chaos.checkers.base import ConfigurationRule, Finding, LeaderRule, Rule, Verdict
@@ -74,7 +75,7 @@ class CommitByQuorum(ConfigurationRule):
 
     def __init__(self) -> None:
         super().__init__()
-        self._durable: dict[str, _Durable] = {}
+        self._durable: defaultdict[str, _Durable] = defaultdict(_Durable)
         self._highest = 0
         self._suspects: list[tuple[Event, Configuration | None, frozenset[str]]] = []
         self._leaders: dict[Incarnation, bool] = {}
@@ -85,10 +86,7 @@ class CommitByQuorum(ConfigurationRule):
 
     def on_append(self, event: Event) -> None:
         """Record the durable entries."""
-        durable = self._durable.get(event.n)
-        if durable is None:
-            durable = self._durable[event.n] = _Durable()
-        durable.update(event)
+        self._durable[event.n].update(event)
 
     def on_commit(self, event: Event) -> None:
         """Check the first commit of each index. A leader must use the newest configuration in its log (§6)."""
@@ -310,9 +308,7 @@ class LogMatching(Rule):
                 for early_ph, early in self._early.pop(index, ()):
                     self._compare(index, (ph, event), early_ph, early)
             else:
-                self.verdict.checked += 1
-                if known[0] != ph:
-                    self._report_mismatch(index, known[1], event)
+                self._compare(index, known, ph, event)
 
     def on_apply(self, event: Event) -> None:
         """Compare the applied prefix with the committed one."""

@@ -74,10 +74,8 @@ class MinimalShardMovement(Rule):
         old_owners, new_owners = (event.get("owners") for event in (before, after))
         if not isinstance(old_owners, list | tuple) or not isinstance(new_owners, list | tuple):
             return
-        left, joined = (
-            [owner for owner in old_owners if owner not in new_owners],
-            [owner for owner in new_owners if owner not in old_owners],
-        )
+        left = [owner for owner in old_owners if owner not in new_owners]
+        joined = [owner for owner in new_owners if owner not in old_owners]
         self.verdict.checked += 1
         for number, (one, other) in enumerate(zip(old, new, strict=False)):
             if one != other and one not in left and other not in joined:
