@@ -98,7 +98,7 @@ class ReplicaProcess:
         async with asyncio.timeout(timeout_s):
             return await self.process.wait()
 
-    async def exited(self, timeout_s: float = 10.0) -> int:
+    async def exited(self, timeout_s: float = 60.0) -> int:
         assert self.process is not None
         async with asyncio.timeout(timeout_s):
             return await self.process.wait()
