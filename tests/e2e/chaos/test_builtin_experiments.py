@@ -18,6 +18,8 @@ from tests.support.experiments import GALLERY, experiment_cluster, run, run_mixe
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 
 IN_CI = ["etcd-stale-reads", "postgres-write-skew", "redis-power-cut"]
+ATTEMPTS = {"etcd-paused-lock": 4}
+"""Experiments that can miss. A pause that falls between two uses of the lock does no harm."""
 
 
 @pytest.fixture(scope="module")
@@ -31,7 +33,10 @@ def test_experiment_and_its_control_give_the_documented_results(
     cluster: IsolatedCluster, name: str, tmp_path: Path
 ) -> None:
     entry = GALLERY[name]
-    experiment = run(cluster, name, tmp_path)
+    for _ in range(ATTEMPTS.get(name, 1)):
+        experiment = run(cluster, name, tmp_path)
+        if experiment.verdict != "pass":
+            break
     assert entry.is_hit(experiment), experiment.reasons
     for parameter in entry.controls:
         control = run(cluster, name, tmp_path, "--param", parameter)
