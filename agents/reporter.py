@@ -58,6 +58,11 @@ class Reporter:
         """Number of reports not yet known to be committed."""
         return len(self._queue) + (len(self._in_flight.reports) if self._in_flight else 0)
 
+    @property
+    def deferred(self) -> int:
+        """Number of outstanding reports whose acknowledgement the replica may defer."""
+        return len(self._in_flight.reports) if self._in_flight and self._in_flight.may_defer else 0
+
     def add(self, status: AllocationStatus) -> None:
         """Append a report to the queue, unless it is already waiting there. Copies would delay newer reports."""
         if status.containers:  # the counts are cumulative, and a node that is cut off would queue every restart

@@ -114,7 +114,7 @@ def test_deferred_status_is_not_resent_between_heartbeats():
     reporter = deferring(status(1))
     first = ask(reporter)
     assert first.may_defer
-    assert (reporter.outstanding, reporter.due_in(0.0)) == (1, DEFERRED_RESEND_S)
+    assert (reporter.deferred, reporter.due_in(0.0)) == (1, DEFERRED_RESEND_S)
     assert ask(reporter, 3 * RESEND_S) is None
     assert reporter.committed(first.number) == (status(1),)
 
