@@ -87,10 +87,12 @@ def _network_objects(pid: int) -> dict[str, int]:
 
     ruleset = listing("nft", "--json", "list", "ruleset")["nftables"]
     sets = [entry[kind] for entry in ruleset for kind in ("set", "map") if kind in entry]
+    # The kernel expires the elements of a set with a timeout, such as the recently used services. They are no leak.
+    lasting_sets = [entry for entry in sets if "timeout" not in entry]
     return {
         "nftables rules": sum("rule" in entry for entry in ruleset),
         "nftables chains and sets": sum("chain" in entry for entry in ruleset) + len(sets),
-        "nftables set elements": sum(len(entry.get("elem", ())) for entry in sets),
+        "nftables set elements": sum(len(entry.get("elem", ())) for entry in lasting_sets),
         "qdiscs": sum(qdisc["kind"] != "noqueue" for qdisc in listing("tc", "-json", "qdisc", "show")),
         **{name: len(listing(*command)) for name, command in LISTINGS.items()},
     }
