@@ -18,7 +18,7 @@ from skerry.lab.dev.layout import free_ports
 ROOT = Path(__file__).resolve().parents[2]
 IMAGE = "skerry:test"
 SERVICES = ("n1", "n2", "n3", "a1", "a2", "a3", "a4", "proxy", "cli", "ui", "gateway", "registry")
-COMMAND_S = 100
+COMMAND_S = 240
 BUILD_S = 1500
 """The very first build fetches packages; later ones take seconds."""
 HIERARCHY = "pids"
