@@ -138,7 +138,7 @@ def _voter_messages(trace: Trace) -> list[Event]:
 def _vote_outcome(trace: Trace, voter: str, response: Event) -> str:
     """Describe a voter's response to a vote request."""
     if response.get("granted"):
-        return "granted it"
+        return "granted only a pre-vote" if response.get("pre") else "granted it"
     roles = [event for event in trace.kind("role") if event.n == voter and event.hlc < response.hlc]
     leader = roles[-1].text("leader") if roles else ""
     return f"rejected it while following {leader}" if leader not in ("", voter) else "rejected it"

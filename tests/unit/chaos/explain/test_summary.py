@@ -208,7 +208,7 @@ def test_failed_campaign_reports_each_voters_response(tmp_path: Path) -> None:
     followers = made.lines("role", "n2")
     assert followers[-1]["leader"] == "n1"
     followers[-1]["leader"] = "n3"
-    assert "did not get a majority: n2 rejected it while following n3, n3 granted it." in story(
+    assert "did not get a majority: n2 rejected it while following n3, n3 granted only a pre-vote." in story(
         made, tmp_path / "refusal"
     )
 
