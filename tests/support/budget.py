@@ -12,7 +12,11 @@ SOAK = os.environ.get("SKERRY_SOAK") == "1"
 
 
 def examples(in_soak: int) -> int:
-    """Return the number of Hypothesis examples: all in a soak run, otherwise an eighth. Each run draws new ones."""
+    """Return the number of Hypothesis examples: all in a soak run, otherwise an eighth.
+
+    Examples vary between runs, even with the fixed seed that Hypothesis uses in CI. It also draws constants from the
+    modules that are imported at the time, so arbitrary text includes the product's own field names.
+    """
     return in_soak if SOAK else max(in_soak // 8, 10)
 
 

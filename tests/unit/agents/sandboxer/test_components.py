@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from agents.sandboxer import adoption, journal, protocol
@@ -127,12 +127,23 @@ JSON = st.dictionaries(st.text(max_size=10), st.integers() | st.text(max_size=20
 
 
 @given(message=JSON)
+@example(message={"fds": 0, "memfd": 0, "op": "hello"})
 def test_messages_round_trip(message: dict[str, Any]) -> None:
-    message.pop("memfd", None)
+    # The transport reserves these two fields.
+    message = {field: value for field, value in message.items() if field not in ("memfd", "fds")}
     left, right = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with left, right:
         protocol.send(left, protocol.encode(message))
         assert protocol.receive(right) == message
+
+
+@pytest.mark.parametrize("size", [1, protocol.INLINE_BYTES_MAX], ids=["inline", "memfd"])
+def test_descriptor_numbers_in_the_json_are_dropped(size: int) -> None:
+    """Otherwise a peer could make the receiver use and close the receiver's own descriptors."""
+    left, right = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    with left, right:
+        protocol.send(left, protocol.encode({"fds": [right.fileno()], "text": "x" * size}))
+        assert protocol.receive(right) == {"text": "x" * size}
 
 
 def test_large_message_is_passed_by_memfd_and_leaks_no_descriptor() -> None:
