@@ -210,7 +210,9 @@ def main(descriptor: int, number: int) -> None:
         if sys.stdin in readable:
             line = sys.stdin.readline()
             is_open = line.endswith("\n")
-            shaper.configure(map(Rule._make, json.loads(line) if is_open else ()), time.monotonic())
+            # During an upgrade, an older agent omits the newer fields.
+            rules = [Rule(*fields) for fields in json.loads(line)] if is_open else []
+            shaper.configure(rules, time.monotonic())
         _receive(queue, shaper)
         _send_verdicts(queue, number, shaper)
         if sys.stdin in readable and is_open:
