@@ -112,8 +112,12 @@ def _leadership(trace: Trace, since_s: float) -> str:
         return f"{elected[-1].n} led throughout (term {elected[-1].number('term')})."
     chain = [losses[0].elected, *(loss.successor for loss in losses)]
     names = [f"{event.n} (term {event.number('term')})" if event else "no leader" for event in chain]
-    causes = list(dict.fromkeys(loss.cause.text if loss.cause else "unknown" for loss in losses))
-    return f"{', then '.join(names[:LEADERS_MAX])}{_more(len(names) - LEADERS_MAX)}. Cause: {join_some(causes, 2)}."
+    succession = ", then ".join(names[:LEADERS_MAX]) + _more(len(names) - LEADERS_MAX)
+    causes = [loss.cause.text for loss in losses if loss.cause]
+    if not causes:
+        return f"{succession}. Cause: unknown."
+    label = "Cause" if len(causes) == len(losses) else f"Cause, known for {len(causes)} of {len(losses)} changes"
+    return f"{succession}. {label}: {join_some(list(dict.fromkeys(causes)), 2)}."
 
 
 def _more(count: int) -> str:

@@ -155,3 +155,16 @@ def test_step_down_during_the_shutdown_of_the_cluster_is_no_leader_change(tmp_pa
     assert headlines(made.trace(tmp_path))[1].text == "n1 led throughout (term 1)."
     made.emit("n2", "note", text="still running")
     assert headlines(made.trace(tmp_path))[1].text == "n1 (term 1), then no leader. Cause: unknown."
+
+
+def test_headline_says_how_many_leader_changes_have_a_known_cause(tmp_path: Path) -> None:
+    made = started_cluster()
+    made.fault("f", "partition", **on_links(BOTH_WAYS))
+    made.ms += 400
+    made.emit("n1", "role", role="follower", term=1, leader=None, why="no majority answered (check-quorum)")
+    made.elect("n2", ALL)
+    made.emit("client", "heal", id="f")
+    made.ms += 3000
+    made.elect("n3", ALL)
+    text = headlines(made.trace(tmp_path))[1].text
+    assert "n3 (term 3). Cause, known for 1 of 2 changes: the leader n1 lost its majority" in text
