@@ -64,7 +64,7 @@ class Sampler:
         objects = Counter({"cgroups": self._cgroups(), "mounts": self._mounts()})
         with contextlib.suppress(subprocess.SubprocessError):  # the verdict reports a series without samples
             for pid in self._sandboxers.values():
-                objects.update(_network_objects(pid))
+                objects.update(network_objects(pid))
             values |= {(KERNEL, name): count for name, count in objects.items()}
         return values
 
@@ -77,7 +77,7 @@ class Sampler:
         return sum(str(self._directory) in mount or self._cluster in mount for mount in mounts)
 
 
-def _network_objects(pid: int) -> dict[str, int]:
+def network_objects(pid: int) -> dict[str, int]:
     """Count the objects in the network namespace of a process."""
 
     def listing(*command: str) -> Any:

@@ -77,6 +77,9 @@ runtimeClassName: wasm
 command: ['(module (memory (export "memory") 1) (func (export "_start")))']
 """
 FENCED_PID = "ssh a1 \"pgrep -f '^/bin/sleep 86401'\" || true"
+LATE_JOB = "name: late\ncommand: [/bin/sleep, '86402']\n"
+"""A service that starts after the upgrade, so that the newer sandboxer writes its journal records."""
+LATE_PIDS = "for machine in a1 a2; do ssh $machine \"pgrep -f '^/bin/sleep 86402'\" || true; done"
 
 
 @pytest.fixture(scope="module")
@@ -118,41 +121,70 @@ def versions(status: dict) -> list[str]:
     return [replica["program"] for replica in status["replicas"]]
 
 
-def test_previous_release_upgrades_to_this_checkout(workstation: Workstation, builds: Path) -> None:
+def deploy_previous_release(workstation: Workstation, builds: Path) -> None:
     archive = builds / "released.zip"
     subprocess.run(["git", "archive", "--output", archive, PREVIOUS_RELEASE, *PACKAGES], cwd=ROOT, check=True)
     shutil.unpack_archive(archive, builds / "released")
-    guide = guide_sections("upgrading.md")
     workstation("export BUILD=released")
     deployment = guide_sections()
     with_wasm = deployment["Start the agents"].replace(
         "SKERRY_AGENT_ID=", "SKERRY_AGENT_DRIVERS=wasm\nSKERRY_AGENT_ID="
     )
     workstation.deploy(deployment | {"Start the agents": with_wasm}, *FREQUENT_SNAPSHOTS)
+
+
+def replace_sandboxer(workstation: Workstation, node: str) -> None:
+    command = guide_sections("upgrading.md")["Upgrade the sandboxers"]
+    workstation.define("replace-sandboxer", command.replace("a1", node))
+    workstation(f"ssh {node} replace-sandboxer")
+
+
+def check_exec_and_new_jobs(workstation: Workstation, new_job: str) -> None:
+    workstation("for i in 0 1; do until skerry exec shop/web.$i -- /bin/true; do sleep 1; done; done")
+    (workstation.home / "job.yaml").write_text(f"name: {new_job}\nkind: batch\ncommand: [/bin/echo, hello]\n")
+    workstation("skerry run ~/job.yaml --wait")
+    assert "hello" in workstation(f"skerry logs {new_job}")
+    # A sandboxer without a fork server starts one from the files that are installed now.
+    workstation("for machine in a1 a2; do ssh $machine pkill -KILL skerry-wasm-srv || true; done")
+    (workstation.home / "wasm.yaml").write_text(f"name: wasm-{new_job}\n{WASM_JOB}")
+    workstation("skerry run ~/wasm.yaml --wait")
+
+
+def test_previous_release_upgrades_to_this_checkout(workstation: Workstation, builds: Path) -> None:
+    upgrade = guide_sections("upgrading.md")["Upgrade the machines"]
+    deploy_previous_release(workstation, builds)
     servers, released = workstation.web_servers(), versions(workstation.status())[0]
-
-    def check_workloads(new_job: str) -> None:
-        workstation("for i in 0 1; do until skerry exec shop/web.$i -- /bin/true; do sleep 1; done; done")
-        assert workstation.web_servers() == servers
-        (workstation.home / "job.yaml").write_text(f"name: {new_job}\nkind: batch\ncommand: [/bin/echo, hello]\n")
-        workstation("skerry run ~/job.yaml --wait")
-        assert "hello" in workstation(f"skerry logs {new_job}")
-        # A sandboxer without a fork server starts one from the files that are installed now.
-        workstation("for machine in a1 a2; do ssh $machine pkill -KILL skerry-wasm-srv || true; done")
-        (workstation.home / "wasm.yaml").write_text(f"name: wasm-{new_job}\n{WASM_JOB}")
-        workstation("skerry run ~/wasm.yaml --wait")
-
     with workstation.writing():
         workstation.wait_for_writes(40)
-        workstation(f"export BUILD=old\n{guide['Upgrade the machines']}", timeout_s=400)
+        workstation(f"export BUILD=old\n{upgrade}", timeout_s=400)
         assert released not in versions(workstation.wait_until_healthy())
-        check_workloads("under-the-released-sandboxer")
+        check_exec_and_new_jobs(workstation, "under-the-released-sandboxer")
+        assert workstation.web_servers() == servers
 
         for node in ("a1", "a2"):
-            workstation.define("upgrade-sandboxer", guide["Upgrade the sandboxers"].replace("a1", node))
-            workstation(f"ssh {node} upgrade-sandboxer")
-        check_workloads("under-the-upgraded-sandboxer")
+            replace_sandboxer(workstation, node)
+        check_exec_and_new_jobs(workstation, "under-the-upgraded-sandboxer")
+        assert workstation.web_servers() == servers
     assert not any("diverged" in log.read_text() for log in workstation.home.glob("n?.log"))
+
+
+def test_nodes_downgrade_to_the_previous_release(workstation: Workstation, builds: Path) -> None:
+    deploy_previous_release(workstation, builds)
+    servers = workstation.web_servers()
+    workstation(f"export BUILD=old\n{guide_sections('upgrading.md')['Upgrade the machines']}", timeout_s=400)
+    for node in ("a1", "a2"):
+        replace_sandboxer(workstation, node)
+    check_exec_and_new_jobs(workstation, "upgraded")
+    (workstation.home / "late.yaml").write_text(LATE_JOB)
+    workstation("skerry run ~/late.yaml --wait")
+    late = workstation(LATE_PIDS)
+    assert late
+
+    for node in ("a1", "a2"):
+        switch(workstation, "released", node)
+        replace_sandboxer(workstation, node)
+    check_exec_and_new_jobs(workstation, "downgraded")
+    assert (workstation.web_servers(), workstation(LATE_PIDS)) == (servers, late)
 
 
 def test_rolling_upgrade_keeps_workloads_and_writes(workstation: Workstation) -> None:
