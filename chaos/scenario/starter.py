@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 from collections import defaultdict
 from collections.abc import Sequence
@@ -209,7 +208,9 @@ def _configuration(job: Json, bundle: Bundle) -> str:
 def _selector(jobs: Sequence[Json], bundle: Bundle) -> str:
     """Return a short selector for exactly these jobs."""
     names = sorted(job["name"] for job in jobs)
-    prefix = os.path.commonprefix(names)  # noqa: RUF071  these are not paths
+    prefix = min(names, default="")
+    while not all(name.startswith(prefix) for name in names):
+        prefix = prefix[:-1]
     if len(names) > 1 and sum(job["name"].startswith(prefix) for job in bundle.jobs) == len(names):
         return f"job:{prefix}*"
     return "+".join(f"job:{name}" for name in names)
