@@ -46,10 +46,9 @@ QUEUE_MAX: Final = 1_024
 LOST_AFTER_LEASES: Final = 2
 """An agent needs up to a lease to give up on the quorum, and some time to find this replica."""
 
+_EDITS: Final = (commands.SubmitJob, commands.ScaleJob, commands.StopJob)
 _ALLOWED: Final = (
-    commands.SubmitJob,
-    commands.ScaleJob,
-    commands.StopJob,
+    *_EDITS,
     commands.RegisterNode,
     commands.ReportStatuses,
     commands.NodesLost,
@@ -67,6 +66,7 @@ class Membership(Struct, frozen=True):
     cluster_id: str
     origin: str
     position: int
+    is_being_removed: bool
 
 
 class ProvisionalService:
@@ -356,13 +356,16 @@ class ProvisionalService:
         """Journal a command and apply it to the fork. `token` is the ID of the caller's token.
 
         Raises:
-            NoQuorum: The fork is not active.
+            NoQuorum: The fork is not active, or the command is an edit and this replica is being removed.
             Overloaded: Too many commands are queued.
             OutcomeUnknown: The disk failed or was too slow.
         """
         index = await self.barrier(timeout_s=timeout_s)
         if not isinstance(command, _ALLOWED):
             return Applied(index, self.state.term, Result(index=index))
+        # The removal can arrive while the fork is active, in a one-way partition. The edit could never be merged.
+        if isinstance(command, _EDITS) and self._membership().is_being_removed:
+            raise NoQuorum("this replica has no quorum, and is being removed", hint="use another replica")
         if len(self._queue) >= QUEUE_MAX:
             raise Overloaded("too many provisional commands are waiting for the disk", hint="retry later")
         try:

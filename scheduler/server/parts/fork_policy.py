@@ -33,8 +33,8 @@ class ForkPolicy:
         Read barriers also fail while a snapshot is loaded or the log is replayed. A fork of the old state would revive
         stopped jobs and revoked credentials. Applying needs no quorum, so this only delays a fork.
         """
-        if self._context.node not in self._roster.joined():
-            return False  # it is being removed, so it could never merge the edits that it acknowledged
+        if self.membership().is_being_removed:
+            return False  # it could never merge the edits that it acknowledged
         # The commit index stays low while a snapshot or the missing entries are still being received. The leader's
         # heartbeats would be no proof of a quorum, because they also arrive in a one-way partition.
         # On a slow network, a read round outlasts the search for a quorum, and its confirmation is that much older.
@@ -46,7 +46,8 @@ class ForkPolicy:
         """Return this replica's place in the cluster. The origin, ``replica/store``, marks the fork's work."""
         position = sorted({*self._roster.addresses(), self._context.node}).index(self._context.node)
         origin = f"{self._context.node}/{self._context.log_store.store_id}"
-        return Membership(self._roster.cluster_id(), origin, position)
+        is_being_removed = self._context.node not in self._roster.joined()
+        return Membership(self._roster.cluster_id(), origin, position, is_being_removed)
 
     def is_member_origin(self, origin: str) -> bool:
         """Return whether the store that made a fork is still a member, and so can still merge it."""

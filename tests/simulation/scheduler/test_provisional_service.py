@@ -204,3 +204,24 @@ def test_edit_without_its_checkpoint_does_not_overwrite_a_committed_one(split: S
     split.world.run_for(20)
     assert split.ask("/v1/jobs/default/web")["replicas"] == 1
     assert "conflict" in str(split.ask("/v1/jobs/default/web/history")["merges"])
+
+
+def test_active_fork_refuses_edits_once_the_replica_learns_of_its_removal(split: Split) -> None:
+    replica = split.live["n3"]
+    split.run("web", replicas=0)
+    split.ask("/v1/members/transfer", {"to": "n1"}, via="n1")
+    split.world.run_for(1)
+    # In a one-way partition, n3 cannot confirm a quorum, but it still receives the leader's entries.
+    split.world.network.impair("split", [("n3", "n1"), ("n3", "n2")], CUT)
+    split.until(lambda: replica.sessions.fork_service.is_active)
+    assert "index" in split.ask("/v1/members/n3/remove", {}, via="n1")
+    split.until(lambda: "n3" not in replica.replication.roster.joined())
+
+    responses = [
+        split.run("new"),
+        split.ask("/v1/jobs/default/web/scale", {"replicas": 1, "request_id": "scale"}),
+        split.ask("/v1/jobs/default/web/stop", {"request_id": "stop"}),
+    ]
+
+    assert [response.get("code") for response in responses] == ["no-quorum"] * 3
+    assert all("is being removed" in response["detail"] for response in responses)
