@@ -183,10 +183,10 @@ class StatusReader:
         found = await self.jobs()
         return found is not None and not any(job.job in jobs and job.state == "stopping" for job in found)
 
-    async def until_any(self, condition: Callable[[str], Awaitable[bool]], timeout_s: float | None = None) -> bool:
+    async def until_any(self, condition: Callable[[str], Awaitable[bool]]) -> bool:
         """Poll all replicas concurrently, so that a slow one cannot use up the time. True once one confirms."""
         async with asyncio.TaskGroup() as tasks:
-            polls = [tasks.create_task(until(partial(condition, name), timeout_s)) for name in self._api.replicas]
+            polls = [tasks.create_task(until(partial(condition, name), timeout_s=None)) for name in self._api.replicas]
             done, _ = await asyncio.wait(polls, return_when=asyncio.FIRST_COMPLETED)
             for poll in polls:
                 poll.cancel()
