@@ -31,6 +31,7 @@ from scheduler.jobspec.batch import resolve_batch, resolve_order
 from scheduler.jobspec.containers import check_containers, expects_exclusive_cpus, share_resources, total_amounts
 from scheduler.jobspec.cron import resolve_schedule
 from scheduler.jobspec.health import check_health
+from scheduler.jobspec.hostname_label import rename_hostname_label
 from scheduler.jobspec.images import check_images
 from scheduler.jobspec.network import resolve_network, resolve_network_rules
 from scheduler.jobspec.parse import ALIASES, HINTS, check_plain, parse_text, reject_foreign, validation_error
@@ -256,6 +257,7 @@ def resolve(spec: JobSpec) -> ResolvedJob:
     Raises:
         JobFileError: A rule is violated.
     """
+    spec = rename_hostname_label(spec)
     _check_command(spec)
     _check_system(spec)
     check_images(spec)
