@@ -1,8 +1,7 @@
 """Forecast a periodic load from its own history.
 
 Example:
-    history = History(step_ms=300_000)
-    history = history.record(now_ms, requests_per_s)  # once per step, with the step's mean
+    history = History(step_ms=300_000, start_ms=start_ms, values=requests_per_s)  # the mean of each step
     result = forecast(history, steps=2)
     if result.usable:
         expected = max(result.values)
@@ -57,21 +56,6 @@ class History(msgspec.Struct, frozen=True):
     def end_ms(self) -> int:
         """End of the latest recorded step."""
         return self.start_ms + len(self.values) * self.step_ms
-
-    def record(self, time_ms: int, value: float) -> History:
-        """Return a history with `value` for the step that contains `time_ms`, replacing any earlier value for it.
-
-        Skipped steps become gaps. A time before the history and a negative or non-finite value are ignored.
-        """
-        index = (time_ms - self.start_ms) // self.step_ms
-        if not 0 <= value < math.inf or (self.values and index < 0):
-            return self
-        gap = index - len(self.values)
-        if not self.values or gap >= MAX_HISTORY_STEPS:
-            return History(self.step_ms, time_ms - time_ms % self.step_ms, (value,))
-        values = self.values[:index] + (None,) * gap + (value,) + self.values[index + 1 :]
-        dropped = max(0, len(values) - MAX_HISTORY_STEPS)
-        return History(self.step_ms, self.start_ms + dropped * self.step_ms, values[dropped:])
 
 
 class Forecast(msgspec.Struct, frozen=True):

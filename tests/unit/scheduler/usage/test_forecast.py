@@ -1,14 +1,13 @@
-"""The load history, and the forecaster's predictions and its judgement of itself."""
+"""The forecaster's predictions and its judgement of itself."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable
 from random import Random
 
 import pytest
 
-from scheduler.usage.forecast import MAX_FORECAST_STEPS, MAX_HISTORY_STEPS, Forecast, History, forecast
+from scheduler.usage.forecast import MAX_FORECAST_STEPS, Forecast, History, forecast
 
 PATTERN = (0, 0, 0, 5, 50, 50, 50, 5, 0, 0)
 
@@ -19,16 +18,6 @@ def periodic(steps: int) -> list[float | None]:
 
 def predict(values: Iterable[float | None], steps: int = 1) -> Forecast:
     return forecast(History(1000, 0, tuple(values)), steps, seasons_ms=[10_000])
-
-
-def test_history_marks_gaps_ignores_bad_values_and_is_bounded() -> None:
-    history = History(10).record(25, 1.0).record(49, 2.0).record(41, 3.0)
-    assert history == History(10, 20, (1.0, None, 3.0))
-    for time_ms, value in ((19, 1.0), (50, -1.0), (50, math.nan), (50, math.inf)):
-        assert history.record(time_ms, value) == history
-    full = history.record(30 + 10 * MAX_HISTORY_STEPS, 4.0)
-    assert (full.start_ms, len(full.values), full.values[0]) == (40, MAX_HISTORY_STEPS, 3.0)
-    assert history.record(10**15, 5.0) == History(10, 10**15, (5.0,))
 
 
 @pytest.mark.parametrize("length", range(40, 50))
