@@ -56,7 +56,7 @@ def _check_undecided(verdict: Verdict, trace: Trace, response: Event, replica: s
         verdict.unknown(f"{text}, and the trace ends before the merge")
     elif _lost_journal(trace, replica, stores, after_s=response.t):
         verdict.unknown(f"{text}, and then lost its disk")
-    elif not merges and _was_removed_unawares(trace, replica, response):
+    elif not merges and _was_removed_unawares(trace, replica, request, response):
         verdict.unknown(f"{text}, and was removed from the cluster before the merge")
     elif any(info.gap for info in trace.incarnations_of(replica)):
         verdict.unknown(f"the trace of {replica} has gaps")
@@ -74,11 +74,14 @@ def _lost_journal(trace: Trace, replica: str, stores: list[Event], *, after_s: f
     return has_new_store and not was_corrupted
 
 
-def _was_removed_unawares(trace: Trace, replica: str, response: Event) -> bool:
-    """Return whether a replica has left the cluster, but was a member in its own log when it began to serve a fork."""
+def _was_removed_unawares(trace: Trace, replica: str, request: str, response: Event) -> bool:
+    """Return whether a replica has left the cluster, but may not have known that when its fork took the request."""
     forks = [event.t for event in fork_events(trace, "fork") if event.n == replica and event.t <= response.t]
+    # The response is too late to judge by: the removal may arrive while the journal is being written.
+    tries = [op.t for op in trace.kind("op") if op.get("id") == request and op.get("ph") == "invoke"]
+    earliest_s = max([*forks, min(tries, default=0.0)])
     configurations = list(filter(None, map(configuration_of, trace.kind("note"))))
-    known = [config for config in configurations if config.event.n == replica and config.event.t <= max(forks or [0])]
+    known = [config for config in configurations if config.event.n == replica and config.event.t <= earliest_s]
     if not known or replica not in (*known[-1].all_voters, *known[-1].learners):
         return False
     newest = max(configurations, key=lambda config: config.index)

@@ -13,11 +13,14 @@ from scheduler.model.agent_protocol import Assignment, Key
 from scheduler.model.provisional import Edit, ProvisionalAttempt, is_provisional
 from scheduler.provisional.fork import Entry, Fork
 from scheduler.provisional.journal import Journal
+from scheduler.provisional.service import Membership
+from scheduler.server.parts.fork_policy import ForkPolicy
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.merges import JobVector, Progress, Winner
 
 _adopt = StateStore.adopt
+_membership = ForkPolicy.membership
 _retain = AddressPool.retain
 _shortages = agent.Ledger.shortages
 
@@ -30,6 +33,17 @@ _shortages = agent.Ledger.shortages
 )
 def skip_journal(self: Journal, entries: Sequence[Entry]) -> None:
     """Answer without writing the command to the journal."""
+
+
+@mutation(
+    "removed-replica-accepts-edits",
+    replaces="scheduler.server.parts.fork_policy:ForkPolicy.membership",
+    checker="edit-decided-once",
+    lesson="a replica that has been removed can never merge the edits that it acknowledges",
+)
+def ignore_removal(self: ForkPolicy) -> Membership:
+    """Act as a member, whatever the log says."""
+    return replace(_membership(self), is_being_removed=False)
 
 
 @mutation(

@@ -12,14 +12,19 @@ import msgspec
 import pytest
 import structlog
 
+from chaos.checkers import CHECKERS
+from chaos.checkers.agent_processes import SETTLED_NOTE
+from chaos.mutations import apply_mutations
 from chaos.sim.net.links import CUT
 from chaos.sim.os.disk import FaultyDisk
 from chaos.sim.world import World
+from chaos.trace.events import trace_of
 from scheduler.provisional.fork import Fork
 from scheduler.provisional.journal import FILE_NAME
 from scheduler.server.server import Replica
 from testbed.sim.settings import config_of, quiet
 from tests.support.sim import cluster as sim
+from tests.support.sim import nodes
 from tests.support.sim.cluster import SimCluster
 
 
@@ -206,7 +211,7 @@ def test_edit_without_its_checkpoint_does_not_overwrite_a_committed_one(split: S
     assert "conflict" in str(split.ask("/v1/jobs/default/web/history")["merges"])
 
 
-def test_active_fork_refuses_edits_once_the_replica_learns_of_its_removal(split: Split) -> None:
+def remove_replica_with_active_fork(split: Split) -> None:
     replica = split.live["n3"]
     split.run("web", replicas=0)
     split.ask("/v1/members/transfer", {"to": "n1"}, via="n1")
@@ -217,6 +222,9 @@ def test_active_fork_refuses_edits_once_the_replica_learns_of_its_removal(split:
     assert "index" in split.ask("/v1/members/n3/remove", {}, via="n1")
     split.until(lambda: "n3" not in replica.replication.roster.joined())
 
+
+def test_active_fork_refuses_edits_once_the_replica_learns_of_its_removal(split: Split) -> None:
+    remove_replica_with_active_fork(split)
     responses = [
         split.run("new"),
         split.ask("/v1/jobs/default/web/scale", {"replicas": 1, "request_id": "scale"}),
@@ -225,3 +233,14 @@ def test_active_fork_refuses_edits_once_the_replica_learns_of_its_removal(split:
 
     assert [response.get("code") for response in responses] == ["no-quorum"] * 3
     assert all("is being removed" in response["detail"] for response in responses)
+
+
+def test_edit_that_a_removed_replica_accepts_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    with apply_mutations(["removed-replica-accepts-edits"]), quiet(), World(1) as world:
+        split = Split(world, monkeypatch)
+        remove_replica_with_active_fork(split)
+        client = nodes.trace_of(split.caller, "client")
+        client.emit("op", ph="invoke", id="stop", client="client", op="stop", key="default/web", value={})
+        assert split.ask("/v1/jobs/default/web/stop", {"request_id": "stop"})["provisional"]
+        client.emit("note", text=SETTLED_NOTE)
+        assert CHECKERS["edit-decided-once"](trace_of(world.recording.records_by_process)).ok is False
