@@ -94,7 +94,7 @@ def timeout_growths(trace: Trace) -> list[TimeoutGrowth]:
     return [*found, TimeoutGrowth(base_ms[notes[0].n], tuple(notes), None)] if notes else found
 
 
-def _election_timeout_ms(trace: Trace, node: str, at: Event) -> int:
+def election_timeout_ms(trace: Trace, node: str, at: Event) -> int:
     """Return a replica's election timeout at the time of an event, or 0 if the trace does not record it."""
     changes = [event for event in trace.derive(_timeout_changes) if event.n == node and event.hlc <= at.hlc]
     if not changes:
@@ -165,7 +165,7 @@ def _death(kill: Event) -> str:
 def _transfer(trace: Trace, led: Event, candidacy: Event) -> Cause:
     """Describe a leadership transfer, with the reason that the old leader last recorded, if any."""
     text = f"{led.n} transferred leadership to {candidacy.n}"
-    since_ms = candidacy.ms - DETECTION_TIMEOUTS * _election_timeout_ms(trace, led.n, candidacy)
+    since_ms = candidacy.ms - DETECTION_TIMEOUTS * election_timeout_ms(trace, led.n, candidacy)
     for note in reversed([e for e in trace.kind("note") if e.n == led.n and led.hlc < e.hlc < candidacy.hlc]):
         if note.text("text").startswith(TRANSFER_NOTE) and note.ms >= since_ms:
             return Cause(f"{text} because {note.text('text').removeprefix(TRANSFER_NOTE)}", (candidacy, note))
@@ -184,7 +184,7 @@ def _cause(trace: Trace, led: Event, ended: Event, successor: Event | None) -> C
     leader, info = led.n, trace.incarnations[led.n, led.inc]
     if ended.n == leader and ended.text("why").startswith("its own write hangs"):
         return Cause(f"a disk write of the leader {leader} took longer than its election timeout", (ended,))
-    timeout_ms = _election_timeout_ms(trace, ended.n, ended)
+    timeout_ms = election_timeout_ms(trace, ended.n, ended)
     phases = phases_between(trace, max(led.ms, ended.ms - DETECTION_TIMEOUTS * timeout_ms), ended.ms)[::-1]
     if (cause := leader_impairment(leader, phases)) is not None:
         return cause

@@ -6,8 +6,12 @@ from collections.abc import Collection
 from typing import Final
 
 from chaos.checkers.runner import CheckResult
+from chaos.explain.causes import election_timeout_ms, leader_losses, leadership_trigger
+from chaos.scenario.metrics import counted_elections
 from chaos.scenario.recovery import Recovery
 from chaos.scenario.schema import MINIMUMS
+from chaos.trace.events import Trace
+from chaos.trace.writes import LOAD_STARTED, load_note
 from chaos.verdict.claims import STATUS_OF, Claim, Kind
 from chaos.verdict.stalls import OVERLOAD_SHARE, StallMeter, describe_stall
 
@@ -70,6 +74,31 @@ def _explaining_stall(metric: str, limit: int, value: int, stalls: StallMeter, l
     # An overloaded cluster is not just slower in proportion: it can be unavailable for as long as the overload lasts.
     excess_share = min((value - limit) / value, OVERLOAD_SHARE)
     return describe_stall(stall_s, period_s) if stall_s > period_s * excess_share else ""
+
+
+def stall_behind_elections(trace: Trace, run: str, limit: int, stalls: StallMeter, load_began_s: float) -> str:
+    """Describe the stall if stalls explain every election over the budget `limit`, or return "".
+
+    An election timeout is far shorter than a severe stall, and a busy machine has many stalls that short. So a stall
+    counts only if it cost a whole timeout, within the two timeouts before a loss of leadership that no fault explains.
+
+    Args:
+        load_began_s: When the load began, on the clock of `stalls`.
+    """
+    started = load_note(trace, run, LOAD_STARTED)
+    if started is None:
+        return ""
+    elections = counted_elections(trace, run)
+    excuses = []
+    for loss in trace.derive(leader_losses):
+        if loss.successor not in elections or leadership_trigger(trace, loss) is not None:
+            continue
+        timeout_s = election_timeout_ms(trace, loss.ended.n, loss.ended) / 1000
+        ended_s = load_began_s + (loss.ended.t - started.t)
+        stall_s = stalls.between(ended_s - 2 * timeout_s, ended_s)
+        if stall_s >= timeout_s > 0:
+            excuses.append(f"{describe_stall(stall_s, 2 * timeout_s)} before {loss.elected.n} lost its leadership")
+    return excuses[0] if excuses and len(elections) - len(excuses) <= limit else ""
 
 
 def invariant_claims(checked: CheckResult, required: Collection[str] = (), stall: str = "") -> list[Claim]:

@@ -67,7 +67,6 @@ def metrics(trace: Trace, run: str) -> dict[str, int | None]:
     """The metrics of one scenario run. A metric with nothing to measure is None, never 0."""
     acks = list(_requests(trace, run, "ok").values())
     start = _start_ms(trace, run)
-    elected = [event for event in _elections(trace) if start is not None and event.ms >= start]
     provisional = [ack for ack in acks if is_provisional_ack(ack)]
     # A provisional write has no committed log index, so `dropped_requests` judges those instead.
     lost = [
@@ -89,7 +88,7 @@ def metrics(trace: Trace, run: str) -> dict[str, int | None]:
         "placed_during_fault": _placed_during_fault(trace, run),
         "double_run_ms": double_run_ms(trace, run),
         **_replacement_metrics(trace, run),
-        "elections": len(elected) if start is not None and trace.voters else None,
+        "elections": len(counted_elections(trace, run)) if start is not None and trace.voters else None,
         **_http_metrics(trace, run),
         **_client_metrics(trace, run),
         **{
@@ -264,6 +263,12 @@ def _elections(trace: Trace) -> list[Event]:
         if event.get("role") == "leader":
             terms.setdefault(event.number("term"), event)
     return sorted(terms.values(), key=lambda event: event.hlc)
+
+
+def counted_elections(trace: Trace, run: str) -> list[Event]:
+    """Return the `leader` events that the metric ``elections`` counts."""
+    start_ms = _start_ms(trace, run)
+    return [event for event in _elections(trace) if start_ms is not None and event.ms >= start_ms]
 
 
 def _elect_ms(trace: Trace, start_ms: int | None) -> int | None:

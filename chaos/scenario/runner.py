@@ -23,7 +23,7 @@ from chaos.faults.proof import Proof, idle_cuts
 from chaos.faults.selectors import Roles, needs_leader, resolve_groups
 from chaos.history.jepsen import Verdict
 from chaos.scenario.cluster_status import StatusReader, until
-from chaos.scenario.expectations import budget_claim, invariant_claims
+from chaos.scenario.expectations import budget_claim, invariant_claims, stall_behind_elections
 from chaos.scenario.http_load import HttpLoadGenerator
 from chaos.scenario.load import LoadGenerator
 from chaos.scenario.metrics import client_recoveries, metrics, recovery, sides, sometimes, system_sometimes
@@ -525,5 +525,7 @@ def _budget_claims(
     recoveries = {"recovery_ms": recovery(trace, run.id), **client_recoveries(trace, run.id)}
     for name, limit in scenario.expect.budget.items():
         budget = budget_claim(name, limit, measured.get(name), recoveries.get(name), run.stalls, run.load_s)
+        if name == "elections":
+            budget = budget.excused(stall_behind_elections(trace, run.id, limit, run.stalls, run.load_s[0]))
         claims.append(budget.excused(disturbance or failed_step(trace, run.id)))
     return claims
