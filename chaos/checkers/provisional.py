@@ -78,7 +78,9 @@ def _was_removed_unawares(trace: Trace, replica: str, request: str, response: Ev
     """Return whether a replica has left the cluster, but may not have known that when its fork took the request."""
     forks = [event.t for event in fork_events(trace, "fork") if event.n == replica and event.t <= response.t]
     # The response is too late to judge by: the removal may arrive while the journal is being written.
-    tries = [op.t for op in trace.kind("op") if op.get("id") == request and op.get("ph") == "invoke"]
+    # Only a client knows its first try, so without a traced client the start of the fork is all that is known.
+    invocations = (op for op in trace.kind("op") if op.get("id") == request and op.get("ph") == "invoke")
+    tries = [op.t for op in invocations if op.t <= response.t and not op.text("client").startswith("api-")]
     earliest_s = max([*forks, min(tries, default=0.0)])
     configurations = list(filter(None, map(configuration_of, trace.kind("note"))))
     known = [config for config in configurations if config.event.n == replica and config.event.t <= earliest_s]

@@ -1476,19 +1476,33 @@ def test_removed_replica_loses_its_edit_but_must_not_fork_once_it_knows(knew: bo
     assert finding(made, "edit-decided-once").ok is ok
 
 
-@pytest.mark.parametrize(("order", "ok"), [(("op", "note"), None), (("note", "op"), False)])
-def test_active_fork_may_lose_only_edits_sent_before_its_removal(order: tuple[str, ...], ok: bool | None) -> None:
+@pytest.mark.parametrize(
+    ("order", "ok"),
+    [
+        ("request removal edit", None),
+        ("removal request edit", False),
+        ("edit removal request", None),
+        ("removal retry-elsewhere edit", None),
+    ],
+)
+def test_active_fork_may_lose_only_edits_sent_before_its_removal(order: str, ok: bool | None) -> None:
     made = TraceBuilder()
-    for name in ("g1", "client"):
+    for name in ("g1", "n1", "client"):
         made.start(name, "1")
     removal = {"text": "", "index": 9, "voters": {"n1": "s1"}, "outgoing": {}, "learners": {}, "lease_ms": 0}
-    request = {"ph": "invoke", "id": "r", "client": "client", "op": "submit", "key": "default/web", "value": {}}
+    request = {"ph": "invoke", "id": "r", "op": "submit", "key": "default/web", "value": {}}
+    edit = {"do": "edit", "origin": "g1/s2", "base": 8, "job": "default/web", "request_id": "r", "edit": 1}
+    steps: dict[str, tuple[str, str, Line]] = {
+        "request": ("client", "op", request | {"client": "client"}),
+        "retry-elsewhere": ("n1", "op", request | {"client": "api-n1"}),
+        "removal": ("g1", "note", removal),
+        "edit": ("g1", "provisional", edit),
+    }
     made.emit("g1", "store", id="s2", term=0, candidate=None, index=0)
     made.emit("g1", "note", **removal | {"index": 8, "learners": {"g1": "s2"}})
     made.emit("g1", "provisional", do="fork", origin="g1/s2", base=8)
-    for kind in order:
-        node, fields = ("client", request) if kind == "op" else ("g1", removal)
+    for step in order.split():
+        node, kind, fields = steps[step]
         made.emit(node, kind, **fields)
-    made.emit("g1", "provisional", do="edit", origin="g1/s2", base=8, job="default/web", request_id="r", edit=1)
     made.emit("client", "note", text=SETTLED_NOTE)
     assert finding(made, "edit-decided-once").ok is ok
