@@ -6,7 +6,7 @@ from collections.abc import Collection
 from typing import Final
 
 from chaos.checkers.runner import CheckResult
-from chaos.explain.causes import election_timeout_ms, leader_losses, leadership_trigger
+from chaos.explain.causes import election_timeout_ms, leader_losses
 from chaos.scenario.metrics import counted_elections
 from chaos.scenario.recovery import Recovery
 from chaos.scenario.schema import MINIMUMS
@@ -80,7 +80,7 @@ def stall_behind_elections(trace: Trace, run: str, limit: int, stalls: StallMete
     """Describe the stall if stalls explain every election over the budget `limit`, or return "".
 
     An election timeout is far shorter than a severe stall, and a busy machine has many stalls that short. So a stall
-    counts only if it cost a whole timeout, within the two timeouts before a loss of leadership that no fault explains.
+    counts only if it cost a whole timeout, within the two timeouts before a loss of leadership with no other cause.
 
     Args:
         load_began_s: When the load began, on the clock of `stalls`.
@@ -91,7 +91,7 @@ def stall_behind_elections(trace: Trace, run: str, limit: int, stalls: StallMete
     elections = counted_elections(trace, run)
     excuses = []
     for loss in trace.derive(leader_losses):
-        if loss.successor not in elections or leadership_trigger(trace, loss) is not None:
+        if loss.successor not in elections or loss.cause is not None:
             continue
         timeout_s = election_timeout_ms(trace, loss.ended.n, loss.ended) / 1000
         ended_s = load_began_s + (loss.ended.t - started.t)
