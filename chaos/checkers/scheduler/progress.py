@@ -161,7 +161,10 @@ def _check_replacements(verdict: Verdict, events: list[Event], seen: str) -> Non
             if event.mapping("rules").get("ordered"):
                 ordered[event.text("job")] = event
         elif event.k == "roll":
-            has_exited |= {f"{event.text('job')}.{ordinal}": False for ordinal in event.sequence("replaced")}
+            stopped = [f"{event.text('job')}.{ordinal}" for ordinal in event.sequence("replaced")]
+            has_exited |= dict.fromkeys(stopped, False)
+            if event.text("job") in ordered:  # it cannot surge, so these are unready even before they exit
+                ready |= {allocation: set() for allocation in stopped}
             if event.has("back_to"):  # the restored specification is not traced again
                 ordered.pop(event.text("job"), None)
         elif event.k == "place" and event.get("do") == "release":

@@ -61,7 +61,6 @@ QUICK = (
     "priority-forgotten",
     "backoff-limit-ignored",
     "start-order-ignored",
-    "replacement-order-ignored",
     "recreate-overlaps",
 )
 SEEDS_MAX = 60
@@ -215,6 +214,35 @@ def test_waiting_job_that_takes_the_place_of_a_rebooted_database_is_caught() -> 
     )
     plan = replace(plan, load=load, faults=(step_on("power-agent", 8_000, 1_000, ("a1",)),))
     for breaks, expected in (((), set()), (("restart-holds-ignored",), {"place-kept"})):
+        with runner(breaks) as run:
+            failures = run(plan, False).failures
+        assert {failure.checker for failure in failures} == expected, failures
+
+
+def test_replacement_that_starts_out_of_order_is_caught() -> None:
+    """Random seeds rarely replace two ordered allocations at once."""
+    job = {
+        "name": "db",
+        "kind": "service",
+        "command": ["/bin/sim-run", "forever", "0", "unhealthy=0-500"],
+        "readinessProbe": {"tcpSocket": {"port": 80}, "periodSeconds": 1},
+        "resources": {"requests": {"cpu": "50m"}},
+        "replicas": 3,
+        "priority": 0,
+        "on_disconnect": "replace",
+        "terminationGracePeriodSeconds": 0,
+        "podManagementPolicy": "OrderedReady",
+        "minReadySeconds": 0,
+        "strategy": {"rollingUpdate": {"maxUnavailable": 2}},
+    }
+    load = (
+        Call(3_000, "submit", "db", "db.1", "n1", job=job),
+        Call(9_000, "submit", "db", "db.2", "n1", job=job | {"env": {"VERSION": "2"}}),
+        Call(13_000, "read", "db", "db.3", "n1"),  # after the last call, the run takes down the nodes outside its core
+    )
+    drawn = draw_plan(5, "direct", available=False)
+    plan = Plan(drawn.profile, (), load, drawn.core, drawn.rest)
+    for breaks, expected in (((), set()), (("replacement-order-ignored",), {"start-order"})):
         with runner(breaks) as run:
             failures = run(plan, False).failures
         assert {failure.checker for failure in failures} == expected, failures
