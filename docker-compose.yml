@@ -176,7 +176,7 @@ services:
       dockerfile: docker/Dockerfile
       args:
         BASE_IMAGE: ${BASE_IMAGE:-python:3.11-slim-bookworm}
-    command: python -m skerry.lab.dev.credentials /run/skerry compose n1,n2,n3 a1,a2,a3,a4
+    command: python -m skerry.dev.credentials /run/skerry compose n1,n2,n3 a1,a2,a3,a4
     restart: "no"
     network_mode: none
     cap_drop: [ALL]
@@ -210,7 +210,7 @@ services:
 
   registry:                       # your own images: docker save IMAGE | docker-compose exec -T cli skerry image push -
     <<: *common
-    command: python -m skerry.lab.dev.registry /var/lib/skerry/data /run/skerry/password 0.0.0.0:5000
+    command: python -m skerry.dev.registry /var/lib/skerry/data /run/skerry/password 0.0.0.0:5000
     depends_on:
       credentials: {condition: service_completed_successfully}
     cap_drop: [ALL]

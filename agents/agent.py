@@ -17,8 +17,11 @@ from functools import partial
 import structlog
 from msgspec.structs import replace
 
-from agents import lease
 from agents.capture.recorder import Captures
+from agents.connection import lease
+from agents.connection.provisional import ProvisionalSession, ProvisionalWork
+from agents.connection.reporter import Reporter
+from agents.connection.session import Conditions, Dialer
 from agents.errors import BadFrame, ForeignDirectory, NotAdmitted, SessionRejected, run_in_task, unwrap_group
 from agents.exec import ExecService
 from agents.faults.endpoint import ChaosEndpoint
@@ -27,7 +30,6 @@ from agents.faults.packets import PacketFaults
 from agents.faults.syncs.client import SyncGate
 from agents.faults.syncs.faults import SyncFaults
 from agents.faults.table import FaultTable
-from agents.hardware.gpus import GpuDevices
 from agents.health import actions
 from agents.images.hook import ImageHook
 from agents.images.pinning import PinningHook
@@ -39,6 +41,7 @@ from agents.network.manager import NodeNetwork
 from agents.node import fingerprint
 from agents.node.data_dir import DataDir
 from agents.node.fingerprint import driver_labels
+from agents.node.gpus import GpuDevices
 from agents.node.metrics import MetricsTracker, Operations
 from agents.node.node_address import NodeAddress
 from agents.node.node_health import NodeHealth
@@ -46,10 +49,7 @@ from agents.prestart.downward import DownwardApi
 from agents.prestart.hooks import Hook
 from agents.prestart.secret_files import SecretFiles
 from agents.prestart.secrets import SecretsHook
-from agents.provisional import ProvisionalSession, ProvisionalWork
-from agents.reporter import Reporter
 from agents.sandboxer_client import SandboxClient, SandboxerGone, SandboxerOptions, SandboxerUnavailable
-from agents.session import Conditions, Dialer
 from agents.settings import AgentSettings, settings_from
 from agents.storage.disk_pressure import DiskCollector, DiskPressure, is_full
 from agents.storage.file_updates import FileUpdater

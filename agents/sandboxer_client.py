@@ -23,8 +23,8 @@ from typing import Any, Protocol, Self
 import msgspec
 from msgspec import Struct
 
-from agents.hardware import gpus
 from agents.health.probes import encode_checks
+from agents.node import gpus
 from agents.prestart.hooks import POD, Launch, expand
 from agents.sandboxer import messages, protocol
 from agents.sandboxer.messages import Health, SandboxerHello, Usage, WorkloadEvent, WorkloadRecord

@@ -12,8 +12,8 @@ import msgspec
 import structlog
 from msgspec import Struct
 
-from agents.hardware import cpus, gpus
-from agents.hardware.gpus import GpuTopology
+from agents.node import cpus, gpus
+from agents.node.gpus import GpuTopology
 from cluster.config.loader import LoadedConfig
 from cluster.config.quantities import UnitError
 from cluster.config.settings import ImagesSection

@@ -23,9 +23,9 @@ from benchmarks.machine import cpu_s, memory_mib
 from chaos.backends.live import open_backend
 from chaos.backends.protocols import Workloads
 from chaos.system.capture import TrafficRecorder
-from chaos.traffic.pcapng import read_capture
+from chaos.trace.packets.pcapng import read_capture
 from cluster.runtime.compat import patch_asyncio_timeout
-from skerry.lab.dev.control import DevCluster
+from skerry.dev.control import DevCluster
 from testbed.clusters.isolated_cluster import IsolatedCluster, isolated_cluster
 
 MODES = ("off", "headers", "payloads")

@@ -19,14 +19,14 @@ from typing import Any
 
 from playwright.async_api import Page
 
+from chaos.backends.link_matrix import both_ways
 from chaos.backends.live import open_backend
-from chaos.faults.links import both_ways
 from cluster.faults.effects import LinkEffect, NodeEffect
 from cluster.runtime.compat import patch_asyncio_timeout
 from skerry.cli.output import print_table, progress
 from skerry.client.client import Client
-from skerry.lab.dev.control import DevCluster
-from skerry.lab.dev.detached import start_detached, stop_detached
+from skerry.dev.control import DevCluster
+from skerry.dev.detached import start_detached, stop_detached
 from testbed.browser import chromium, load, press, shows, tab, wait_for_script
 
 PAGES = ("closed", "Cluster", "Jobs")

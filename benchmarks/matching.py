@@ -11,10 +11,10 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
-from chaos.traffic.headers import ACK
-from chaos.traffic.matching import match
-from chaos.traffic.model import Address, Capture, CaptureInfo, Sighting
-from chaos.traffic.pcapng import read_capture, write_capture
+from chaos.trace.packets.headers import ACK
+from chaos.trace.packets.matching import match
+from chaos.trace.packets.model import Address, Capture, CaptureInfo, Sighting
+from chaos.trace.packets.pcapng import read_capture, write_capture
 
 PACKETS = 1_000_000
 CONNECTIONS = 100

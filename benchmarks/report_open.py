@@ -13,7 +13,7 @@ from tempfile import TemporaryDirectory
 
 import click
 
-from chaos.view.page import write_report
+from chaos.report.pages.page import write_report
 from cluster.runtime.compat import patch_asyncio_timeout
 from testbed.browser import PageLog, chromium, load, settle, tab
 from testbed.traces.view_runs import long_run

@@ -14,7 +14,7 @@ from tempfile import TemporaryDirectory
 
 import click
 
-from chaos.view.page import write_report
+from chaos.report.pages.page import write_report
 from cluster.runtime.compat import patch_asyncio_timeout
 from testbed.browser import PageLog, chromium, load, press, settle, tab
 from testbed.traces.system_runs import busy_traffic, lossy_run

@@ -1,4 +1,4 @@
-"""The clock, RNG and disk interfaces. `cluster.runtime` implements them for production, `chaos.sim` for simulation."""
+"""The clock, RNG and disk interfaces. `cluster.runtime` and `chaos.simulation` implement them."""
 
 from __future__ import annotations
 

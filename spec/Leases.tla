@@ -32,7 +32,7 @@ VARIABLES
     \* The network
     heartbeats,     \* heartbeats and their confirmations
     starts,         \* the registrations for which a start order was sent
-    \* The node (agents/lease.py, agents/sandboxer/fence.py)
+    \* The node (agents/connection/lease.py, agents/sandboxer/fence.py)
     lease,          \* the ticks left, and the registration that they are for
     process,        \* the workload's phase, and the ticks left in that phase
     counted         \* ticks that the node's clock has counted since it missed one

@@ -160,7 +160,7 @@ MergeFork(o, accepted) ==
         /\ UNCHANGED <<edits, attempts, running>>
 
 -----------------------------------------------------------------------------
-(* Agents (agents/provisional.py). *)
+(* Agents (agents/connection/provisional.py). *)
 
 Undecided(a) == a.origin # Quorum /\ ~Covered(Now, a)
 

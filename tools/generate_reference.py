@@ -57,8 +57,8 @@ from scheduler.model.networking.routes import Backend, RouteSpec
 from scheduler.model.types import Capacity, Gpus
 from scheduler.model.units import format_memory
 from scheduler.server.metrics import add_metrics
-from skerry.cli import schema
 from skerry.cli.main import root
+from skerry.cli.setup import schema
 from skerry.errors import exit_code
 from skerry.gateway.metrics import gateway_metrics
 from skerry.gateway.proxy import Proxy
@@ -656,7 +656,7 @@ def scenarios_page() -> Iterator[str]:
             notes.append(f"Parameters: {codes(f'{name}={value}' for name, value in scenario.params.items())}.")
         if scenario.cluster.replicas > ClusterSize().replicas:
             notes.append(f"Needs {scenario.cluster.replicas} replicas.")
-        link = f"[`{scenario.name}`](../../chaos/scenarios/{scenario.name}.toml)"
+        link = f"[`{scenario.name}`](../../chaos/scenario/builtin/{scenario.name}.toml)"
         verdicts = (scenario.verdict if backend in scenario.backends else "" for backend in BACKENDS)
         faults = codes(dict.fromkeys(step.fault for step in scenario.at if step.fault))
         rows.append((link, faults, *verdicts, " ".join(notes)))

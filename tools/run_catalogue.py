@@ -22,7 +22,7 @@ from chaos.errors import FaultUnsupported
 from chaos.scenario.results import new_run_directory, read_result
 from chaos.scenario.schema import Scenario, builtin_scenarios
 from cluster.runtime.compat import patch_asyncio_timeout
-from skerry.lab.experiments.runs import check_replica_disks, destructive_faults
+from skerry.experiments.runs import check_replica_disks, destructive_faults
 
 OUT = Path(__file__).resolve().parent.parent / "out" / "catalogue"
 REPLICAS, AGENTS = 3, 4

@@ -10,8 +10,8 @@ This is a pure state machine: methods take an input and return an ordered tuple 
 5. A running attempt that is in no set is reported as unknown, and left alone until the cluster responds.
 6. Attempts that the cluster lists as `unsure`, after it lost this node, are reported again. A newer generation (a
    restored cluster) gets every report again, because it may have lost committed ones.
-7. A provisional attempt, which `agents.provisional` admits, is *undecided* until a set lists it. It is not unknown
-   meanwhile. Its epoch is not ordered with any other.
+7. A provisional attempt, which `agents.connection.provisional` admits, is *undecided* until a set lists it. It is not
+   unknown meanwhile. Its epoch is not ordered with any other.
 8. The exit of a provisional attempt is reported again for every set that lists the attempt.
 """
 

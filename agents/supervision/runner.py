@@ -16,6 +16,7 @@ from typing import Any, TypeVar, cast
 import structlog
 from msgspec.structs import replace
 
+from agents.connection.reporter import Reporter
 from agents.health.actions import RunAction
 from agents.health.monitor import HealthMonitor, health_of
 from agents.migration.migrator import Migrator
@@ -24,7 +25,6 @@ from agents.node import pid_pressure
 from agents.node.metrics import MetricsTracker
 from agents.prestart.hooks import POD, Hook, Launch, NodeFault, PrestartDelayed, PrestartFailed
 from agents.prestart.security_context import apply_security_context
-from agents.reporter import Reporter
 from agents.sandboxer import events, stop_reasons
 from agents.sandboxer.messages import WorkloadRecord
 from agents.sandboxer.protocol import join_name, split_name

@@ -10,10 +10,10 @@ from benchmarks.policies.baselines import QueuedJob, plain_queue
 from scheduler.model.features.sites import HOUR_MS, NodeFacts
 from scheduler.model.types import Gpus
 from skerry.errors import UsageError
-from skerry.lab.replay.description import Description, Node, WorkloadOptions
-from skerry.lab.replay.policies import Policy
-from skerry.lab.replay.simulation import Replay
-from skerry.lab.replay.workloads import Arrival, Workload, read_workload
+from skerry.replay.description import Description, Node, WorkloadOptions
+from skerry.replay.policies import Policy
+from skerry.replay.simulation import Replay
+from skerry.replay.workloads import Arrival, Workload, read_workload
 
 PROCESSORS: Final = 128
 POLICIES: Final = {

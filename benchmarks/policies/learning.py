@@ -17,10 +17,10 @@ from scheduler.model.resources import Overcommit
 from scheduler.usage.forecast import MAX_HISTORY_STEPS, SEASONS_MS, History, forecast
 from scheduler.usage.lstm import forecast_with
 from skerry.errors import UsageError
-from skerry.lab.replay.description import Cpu, Description, Memory, Node, Size, WorkloadOptions
-from skerry.lab.replay.workloads import Workload, read_workload
-from skerry.lab.training.environment import SIMPLE, ClusterEnv, Score, chooser, evaluate
-from skerry.lab.training.training import train
+from skerry.replay.description import Cpu, Description, Memory, Node, Size, WorkloadOptions
+from skerry.replay.training.environment import SIMPLE, ClusterEnv, Score, chooser, evaluate
+from skerry.replay.training.training import train
+from skerry.replay.workloads import Workload, read_workload
 
 DAY_MS: Final = 86_400_000
 VMS: Final = 48
@@ -92,7 +92,7 @@ def policies(traces: Path, algorithms: Sequence[str], episodes: int, seed: int, 
 
 def forecasters(traces: Path, stride: int, seed: int, say: Callable[[str], None]) -> str:
     """Return a Markdown table of the P95 relative error one step ahead, at every `stride`-th held-out step."""
-    from skerry.lab.training.lstm import train_lstm
+    from skerry.replay.training.lstm import train_lstm
 
     lines = ["| trace | forecasts | last value | seasonal naive | regression | LSTM |", "| --- |" + " ---: |" * 5]
     for trace in TRACES:

@@ -1,4 +1,4 @@
-"""Measure GPU packing on Alibaba's openb trace with `skerry.lab.replay`.
+"""Measure GPU packing on Alibaba's openb trace with `skerry.replay`.
 
 The method follows Weng et al. (USENIX ATC 2023, §6). Tasks arrive in random order until they have requested 130 % of
 the cluster's GPUs. No task ends. Each is submitted as a job, which is stopped if it cannot be placed immediately.
@@ -19,11 +19,11 @@ import numpy as np
 from scheduler.engine import usage
 from scheduler.engine.profiles import BUILT_IN, FRAGMENTATION
 from scheduler.engine.rules.gpus import WHOLE, FragmentationModel
-from skerry.lab.replay.description import Description, WorkloadOptions, read_openb_nodes
-from skerry.lab.replay.policies import Policy
-from skerry.lab.replay.simulation import Replay
-from skerry.lab.replay.summary import summarise
-from skerry.lab.replay.workloads import FILL_PERIOD_MS, read_openb_jobs, read_workload
+from skerry.replay.description import Description, WorkloadOptions, read_openb_nodes
+from skerry.replay.policies import Policy
+from skerry.replay.simulation import Replay
+from skerry.replay.summary import summarise
+from skerry.replay.workloads import FILL_PERIOD_MS, read_openb_jobs, read_workload
 
 ARRIVALS_PERCENT: Final = 130
 POLICIES: Final = {**{name: name for name in BUILT_IN}, "fgd": FRAGMENTATION.name}

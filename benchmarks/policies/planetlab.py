@@ -1,4 +1,4 @@
-"""PlanetLab days in CloudSim's set-up, and the time and memory that `skerry.lab.replay` needs for one.
+"""PlanetLab days in CloudSim's set-up, and the time and memory that `skerry.replay` needs for one.
 
 The hosts and VM sizes are those of Beloglazov and Buyya (Concurrency and Computation, 2012), with one MIPS as one
 millicore. The power curves are the SPECpower_ssj2008 results of the two servers.
@@ -17,11 +17,11 @@ from benchmarks.policies.baselines import Floats, Ints, first_fit_decreasing
 from benchmarks.policies.results import complete_figures
 from scheduler.model.features.sites import NodeFacts, PowerCurve
 from skerry.errors import UsageError
-from skerry.lab.replay.description import Cpu, Description, Memory, Node, Size, WorkloadOptions
-from skerry.lab.replay.meter import Meter, Sample
-from skerry.lab.replay.policies import Policy
-from skerry.lab.replay.simulation import Replay
-from skerry.lab.replay.workloads import Workload, read_workload
+from skerry.replay.description import Cpu, Description, Memory, Node, Size, WorkloadOptions
+from skerry.replay.meter import Meter, Sample
+from skerry.replay.policies import Policy
+from skerry.replay.simulation import Replay
+from skerry.replay.workloads import Workload, read_workload
 
 _G4: Final = PowerCurve((86, 89.4, 92.6, 96, 99.5, 102, 106, 108, 112, 114, 117))
 _G5: Final = PowerCurve((93.7, 97, 101, 105, 110, 116, 121, 125, 129, 133, 135))

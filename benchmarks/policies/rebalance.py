@@ -18,12 +18,12 @@ from scheduler.model.features.rebalancing import RebalancePolicy
 from scheduler.model.features.sites import HOUR_MS
 from scheduler.model.resources import Overcommit
 from skerry.errors import UsageError
-from skerry.lab.replay.description import Description, Node
-from skerry.lab.replay.meter import Meter
-from skerry.lab.replay.policies import Job, Policy
-from skerry.lab.replay.simulation import Replay
-from skerry.lab.replay.summary import mean
-from skerry.lab.replay.workloads import Arrival, Workload
+from skerry.replay.description import Description, Node
+from skerry.replay.meter import Meter
+from skerry.replay.policies import Job, Policy
+from skerry.replay.simulation import Replay
+from skerry.replay.summary import mean
+from skerry.replay.workloads import Arrival, Workload
 
 MIB: Final = 1 << 20
 GIB: Final = 1 << 30

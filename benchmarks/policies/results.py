@@ -8,8 +8,8 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from skerry.errors import UsageError
-from skerry.lab.replay.simulation import Replay
-from skerry.lab.replay.summary import Figures, summarise
+from skerry.replay.simulation import Replay
+from skerry.replay.summary import Figures, summarise
 
 
 class Cell(Struct, frozen=True):

@@ -34,12 +34,12 @@ from scheduler.model.features.sites import (
 )
 from scheduler.model.types import Gpus
 from skerry.errors import UsageError
-from skerry.lab.replay.cluster import VirtualCluster
-from skerry.lab.replay.description import Description, Duration, Node, WorkloadOptions, read_carbon, read_latencies
-from skerry.lab.replay.policies import Job, Policy
-from skerry.lab.replay.simulation import Replay
-from skerry.lab.replay.summary import summarise
-from skerry.lab.replay.workloads import Arrival, Workload, read_workload
+from skerry.replay.cluster import VirtualCluster
+from skerry.replay.description import Description, Duration, Node, WorkloadOptions, read_carbon, read_latencies
+from skerry.replay.policies import Job, Policy
+from skerry.replay.simulation import Replay
+from skerry.replay.summary import summarise
+from skerry.replay.workloads import Arrival, Workload, read_workload
 
 GRIDS: Final = ("CISO", "ERCO", "PJM", "BPAT")
 HISTORY_HOURS: Final = HISTORY_MS // HOUR_MS

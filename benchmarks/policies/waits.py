@@ -16,10 +16,10 @@ from benchmarks.policies.baselines import easy_backfilling, plain_queue
 from benchmarks.policies.deadlines import PROCESSORS, queued, require_fit
 from benchmarks.policies.results import Cell, complete_figures
 from skerry.errors import UsageError
-from skerry.lab.replay.description import Description, Node, WorkloadOptions
-from skerry.lab.replay.policies import Policy
-from skerry.lab.replay.simulation import Replay
-from skerry.lab.replay.workloads import Workload, read_workload
+from skerry.replay.description import Description, Node, WorkloadOptions
+from skerry.replay.policies import Policy
+from skerry.replay.simulation import Replay
+from skerry.replay.workloads import Workload, read_workload
 
 CAPACITY: Final = 1000 * PROCESSORS
 CANDIDATES: Final = {

@@ -13,7 +13,7 @@ from benchmarks.policies.baselines import fixed_pool
 from benchmarks.policies.results import Cell
 from scheduler.model.containers.task import FUNCTION_INSTANCES_MAX
 from skerry.errors import UsageError
-from skerry.lab.replay.files import read_csv
+from skerry.replay.files import read_csv
 
 COLD_STARTS_MS: Final = (0.5, 6, 100, 1000)
 """The first two are about those that `benchmarks.sandboxes.functions` measures."""

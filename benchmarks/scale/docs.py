@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from benchmarks.scale.phases import Phase
 from benchmarks.scale.report import summarize
-from chaos.view.plot import Axis, Plot, Series, image
+from chaos.report.pages.plot import Axis, Plot, Series, image
 from skerry.cli.common import rewrite_table
 
 SIZING: Final = "guides/sizing.md"

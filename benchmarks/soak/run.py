@@ -19,16 +19,16 @@ from msgspec import Struct
 from benchmarks.soak.sampling import Sampler
 from benchmarks.soak.verdict import LATENCY, Figure, Flow, Key, judge, judge_traffic
 from benchmarks.soak.workloads import Workloads
+from chaos.backends.link_matrix import both_ways
 from chaos.backends.live import open_backend
 from chaos.backends.netns.namespaces import Namespace, check_requirements
 from chaos.backends.protocols import LiveBackend
-from chaos.faults.links import both_ways
 from cluster.config.settings import all_keys
 from cluster.faults.effects import LinkEffect, NodeEffect
 from scheduler.model.limits import LIMITS
 from skerry.client import Client
-from skerry.lab.dev.control import DevCluster
-from skerry.lab.dev.detached import start_detached, stop_detached
+from skerry.dev.control import DevCluster
+from skerry.dev.detached import start_detached, stop_detached
 
 REPLICAS, AGENTS = ("n1", "n2", "n3"), ("a1", "a2")
 SURVIVORS: Final = ("n1", "n2", "a1")

@@ -32,8 +32,8 @@ from cluster.net.connector import tcp_connector
 from scheduler.controllers.shards import OTHER_OWNERS_MIN
 from scheduler.model.limits import largest_shares
 from scheduler.sessions.redirect import REDIRECT_AFTER_S
+from skerry.dev.credentials import provision
 from skerry.errors import Unreachable, UsageError
-from skerry.lab.dev.credentials import provision
 
 TIMEOUT_S = 60.0
 POLL_S = 0.1

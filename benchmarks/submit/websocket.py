@@ -167,7 +167,7 @@ class TlsChannel(BareChannel):
 
 
 class BareNetwork:
-    """The parts of `Network` and `Client` that `agents.session.Dialer` uses.
+    """The parts of `Network` and `Client` that `agents.connection.session.Dialer` uses.
 
     Args:
         intercept: See `BareChannel`.

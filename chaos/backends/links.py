@@ -13,10 +13,10 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from chaos.backends.leases import LeaseHolder
+from chaos.backends.link_matrix import LinkMatrix
 from chaos.backends.proxy.toxics import STREAMS, Stream, effect_of
 from chaos.backends.toxiproxy_client import ToxicCall, ToxiproxyClient
 from chaos.errors import FaultUnsupported, ProxyRefused, SelectorUnresolved
-from chaos.faults.links import LinkMatrix
 from cluster.faults.effects import LinkEffect, LinkTraffic, Pair
 
 NO_LEASES = "warning: the Toxiproxy server at %s has no leases; if this process is killed, run `skerry chaos heal`"

@@ -13,9 +13,9 @@ from msgspec import Struct, ValidationError
 
 from agents.capture.protocol import CaptureBatch, CaptureRequest
 from agents.faults.protocol import DiskProof, Experiment, ExperimentReport, ProcessFault
+from chaos.backends.link_matrix import LinkMatrix
 from chaos.backends.simulator import Simulator
 from chaos.errors import ResponseInvalid
-from chaos.faults.links import LinkMatrix
 from chaos.trace.events import Event
 from cluster.faults.effects import LinkEffect, LinkTraffic, NodeAction, NodeEffect, NodeEvidence, Pair
 from cluster.serialization.responses import convert_response

@@ -23,6 +23,7 @@ import msgspec
 from msgspec.structs import replace
 
 from agents.faults.protocol import ProcessFault
+from chaos.backends.link_matrix import LinkMatrix
 from chaos.backends.protocols import Backend, Evidence, LiveBackend, LiveNodes, MachineFault
 from chaos.backends.simulator import Simulator
 from chaos.backends.support import PROCESS_EFFECTS
@@ -30,7 +31,6 @@ from chaos.errors import WORKLOADS_HINT, ChaosError, FaultUnsupported, ScenarioI
 from chaos.faults.activity import Activity, Outcome, SystemChanges
 from chaos.faults.admin import AdminFault, Apply
 from chaos.faults.base import Fault, WatchingFault
-from chaos.faults.links import LinkMatrix
 from chaos.faults.majority import keeps_majority
 from chaos.faults.members import MemberWatcher
 from chaos.faults.network import NetworkFault

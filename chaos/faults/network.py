@@ -8,8 +8,8 @@ from typing import ClassVar, Final
 
 import msgspec
 
+from chaos.backends.link_matrix import both_ways, is_allocation, towards
 from chaos.faults.base import Draw, Fault, Selectors
-from chaos.faults.links import both_ways, is_allocation, towards
 from cluster.faults.effects import LinkEffect, Pair
 
 RESET_PULSE_S: Final = 0.04

@@ -19,7 +19,7 @@ DRIFT_PERCENT_MAX: Final = 50
 BYTES_PER_S_MAX: Final = 100_000_000_000
 TEXT_LENGTH_MAX: Final = 16_384
 CRASH_POINTS: Final = 5
-"""The number of the sandboxer's crash points (`chaos.sim.os.syscalls.CRASH_POINTS`)."""
+"""The number of the sandboxer's crash points (`chaos.simulation.os.syscalls.CRASH_POINTS`)."""
 
 _NUMBER = r"([0-9]{1,12}(?:\.[0-9]{1,9})?)"
 _DURATION = r"(?:[0-9]+|[0-9.]+(?:[eE][+-]?[0-9]+)? *(?:ns|us|ms|s|m|min|h|d))"

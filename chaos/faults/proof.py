@@ -12,10 +12,10 @@ from collections.abc import Collection, Iterable
 from typing import Final
 
 from agents.faults.protocol import DiskProof
+from chaos.backends.link_matrix import is_allocation
 from chaos.backends.protocols import Allocation, Evidence, Workloads, failed_starts
 from chaos.faults.activity import Outcome
 from chaos.faults.base import WatchingFault
-from chaos.faults.links import is_allocation
 from chaos.faults.network import PAIRED_TARGETS_MAX, Ring
 from chaos.faults.node_proof import describe_evidence, why_unproven
 from chaos.faults.resolution import ResolvedFault, list_names

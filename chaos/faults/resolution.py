@@ -9,10 +9,10 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from chaos.backends.link_matrix import LinkMatrix
 from chaos.errors import SelectorUnresolved
 from chaos.faults.admin import AdminFault
 from chaos.faults.base import Fault
-from chaos.faults.links import LinkMatrix
 from chaos.faults.network import NetworkFault
 from chaos.faults.parameters import PARAMETERS
 from chaos.faults.selection import Selection

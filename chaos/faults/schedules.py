@@ -16,9 +16,9 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from chaos.backends.link_matrix import LinkMatrix
 from chaos.errors import ScenarioInvalid, SelectorUnresolved
 from chaos.faults.base import Draw, Family, Length
-from chaos.faults.links import LinkMatrix
 from chaos.faults.majority import keeps_majority
 from chaos.faults.parameters import as_duration
 from chaos.faults.registry import FAULTS

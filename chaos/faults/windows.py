@@ -12,9 +12,9 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, ClassVar, Final
 
+from chaos.backends.link_matrix import both_ways, towards
 from chaos.backends.simulator import Simulator
 from chaos.faults.base import Control, Draw, Length, Selectors, WatchingFault
-from chaos.faults.links import both_ways, towards
 from chaos.faults.network import DropOutbound, Isolate
 from chaos.faults.process import Power
 from cluster.faults.effects import LinkEffect

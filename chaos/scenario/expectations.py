@@ -6,12 +6,12 @@ from collections.abc import Collection
 from typing import Final
 
 from chaos.checkers.runner import CheckResult
-from chaos.explain.causes import election_timeout_ms, leader_losses
 from chaos.scenario.metrics import counted_elections
 from chaos.scenario.recovery import Recovery
 from chaos.scenario.schema import MINIMUMS
 from chaos.trace.events import Trace
 from chaos.trace.writes import LOAD_STARTED, load_note
+from chaos.verdict.causes import election_timeout_ms, leader_losses
 from chaos.verdict.claims import STATUS_OF, Claim, Kind
 from chaos.verdict.stalls import OVERLOAD_SHARE, StallMeter, describe_stall
 

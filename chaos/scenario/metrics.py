@@ -9,7 +9,6 @@ from itertools import pairwise
 
 from chaos.checkers.client_requests import lost_writes
 from chaos.checkers.harness import full_cuts
-from chaos.explain.causes import leader_losses, leadership_trigger, node_trigger
 from chaos.scenario.recovery import Recovery, measure_recovery
 from chaos.trace.attempts import Attempt, attempts, gap_ms, overlap_candidates, overlap_ms, placed_attempts, successions
 from chaos.trace.events import Event, Trace
@@ -20,6 +19,7 @@ from chaos.trace.operations import measured_operations, measured_outages
 from chaos.trace.outages import outages_of
 from chaos.trace.provisional import dropped_requests, is_provisional_ack, merge_decisions
 from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED, Write, load_note, measured_writes, percentile
+from chaos.verdict.causes import leader_losses, leadership_trigger, node_trigger
 
 
 def _faults(trace: Trace, run: str) -> list[Event]:

@@ -118,7 +118,7 @@ PER_ALLOCATION = ("client_availability_pct", "client_unavailable_ms", "client_re
 """The metrics of ``[clients]``. They also exist for each allocation, as ``METRIC.JOB.INDEX``."""
 
 _SUFFIX = ".toml"
-_BUILTIN_DIRECTORY = Path(str(resources.files("chaos") / "scenarios"))
+_BUILTIN_DIRECTORY = Path(str(resources.files("chaos.scenario") / "builtin"))
 _EXAMPLES = SHARE / "examples"
 _HTTP_PORT = 18_080
 _HTTP_SERVER = f"""
@@ -774,7 +774,7 @@ def scenario_text(name_or_path: str) -> str:
                 return file.read(FILE_BYTES_MAX + 1)
         except (OSError, UnicodeDecodeError) as error:
             raise ScenarioInvalid(f"cannot read {name_or_path}: {error}", hint="pass the path of a TOML file") from None
-    builtin = resources.files("chaos").joinpath("scenarios", name_or_path + _SUFFIX)
+    builtin = resources.files("chaos.scenario").joinpath("builtin", name_or_path + _SUFFIX)
     if not _BUILTIN_NAME.fullmatch(name_or_path) or not builtin.is_file():
         known = ", ".join(scenario.name for scenario in builtin_scenarios())
         raise ScenarioInvalid(f"there is no scenario {name_or_path!r}", hint=f"built-in scenarios: {known}")

@@ -15,9 +15,9 @@ from typing import Final
 from chaos.errors import SearchStopped
 from chaos.faults.schedules import Schedule
 from chaos.faults.steps import Step
-from chaos.fuzz.shrink import shrink
 from chaos.scenario.schema import EVENTUALLY
 from chaos.search.results import Finding, SearchState, Trial, describe_step
+from chaos.search.shrink import shrink
 from chaos.search.simplify import fewer_targets, shorter
 from chaos.search.space import Space
 

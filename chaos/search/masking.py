@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from chaos.backends.link_matrix import LinkMatrix
 from chaos.errors import SelectorUnresolved
-from chaos.faults.links import LinkMatrix
 from chaos.faults.parameters import DURATION_S_MAX
 from chaos.faults.resolution import resolve_together
 from chaos.faults.selectors import Member, Roles, job_selectors

@@ -1,4 +1,4 @@
-"""Simpler versions of a step, for shrinking. `chaos.fuzz.shrink` removes whole steps."""
+"""Simpler versions of a step, for shrinking. `chaos.search.shrink` removes whole steps."""
 
 from __future__ import annotations
 

@@ -25,10 +25,10 @@ from agents.capture.protocol import CaptureBatch, CaptureRequest, Record
 from chaos.backends.protocols import Workloads
 from chaos.errors import AgentRefused, ChaosError
 from chaos.trace.members import member_name
-from chaos.traffic.batches import NodeCoverage, describe
-from chaos.traffic.model import Capture
-from chaos.traffic.pcapng import write_capture
-from chaos.traffic.selection import MemberTraffic
+from chaos.trace.packets.batches import NodeCoverage, describe
+from chaos.trace.packets.model import Capture
+from chaos.trace.packets.pcapng import write_capture
+from chaos.trace.packets.selection import MemberTraffic
 
 BYTES_MAX: Final = 320 << 20
 """Enough for the headers of a million TCP segments and as many acknowledgements, each seen at both ends."""

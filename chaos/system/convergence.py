@@ -16,13 +16,13 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from chaos.explain.sentence import pluralise
 from chaos.history.jepsen import Call, pair_calls
 from chaos.history.wording import operation_rows
 from chaos.system.clients import CATCHING_UP_S, ClientPool
 from chaos.system.pool import DEFECTS_MAX, READ_ATTEMPTS, Process
 from chaos.system.waiting import Obstacle, Wait
 from chaos.trace.members import member_name
+from chaos.trace.sentence import pluralise
 from chaos.verdict.claims import CONVERGED, Claim
 from chaos.verdict.stalls import now_s
 

@@ -7,7 +7,6 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from chaos.explain.sentence import join_names, pluralise
 from chaos.history.jepsen import Op
 from chaos.system.convergence import AGREEMENTS, PAUSE_S_MAX, PAUSE_S_MIN
 from chaos.system.generated import KEY, GeneratorPool
@@ -16,6 +15,7 @@ from chaos.system.generators.custom import CustomGenerator
 from chaos.system.generators.queues import QueueGenerator
 from chaos.system.pool import DEFECTS_MAX, PROBE_RETRY_S, READ_ATTEMPTS, Process, for_all
 from chaos.system.waiting import Obstacle, Wait
+from chaos.trace.sentence import join_names, pluralise
 from chaos.verdict.claims import CONVERGED, Claim
 from chaos.verdict.stalls import now_s
 

@@ -21,7 +21,6 @@ from msgspec.structs import asdict, replace
 
 from chaos.backends.protocols import Backend, LiveBackend
 from chaos.errors import WORKLOADS_HINT, FaultUnsupported, ResponseInvalid, SelectorUnresolved
-from chaos.explain.sentence import pluralise
 from chaos.faults.members import MemberWatcher
 from chaos.faults.parameters import parse_seconds
 from chaos.faults.proof import Proof
@@ -50,6 +49,7 @@ from chaos.trace.events import Trace
 from chaos.trace.members import OBSERVATION_ENDED, member_name
 from chaos.trace.operations import numbered_operations
 from chaos.trace.reader import CAPTURE_FILE
+from chaos.trace.sentence import pluralise
 from chaos.verdict.claims import COMPLETE_HISTORY, CONVERGED, RECOVERED, STATUS_OF, Claim
 from chaos.verdict.exits import MemberExits
 from chaos.verdict.full_disks import UNNOTICED, has_other_cause, has_target_reacted, have_operations_failed

@@ -14,7 +14,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from chaos.explain.sentence import pluralise
+from chaos.trace.sentence import pluralise
 
 MARK_STREAM: Final = "skerry"
 _AT: Final = attrgetter("at")

@@ -250,7 +250,7 @@ class Trace:
         self.incomplete_files: list[str] = []
         """The names of the trace files that are empty or truncated."""
         self.capture: Path | None = None
-        """The run's packet capture, if it has one. `chaos.traffic.reader.traffic_of` reads it."""
+        """The run's packet capture, if it has one. `chaos.trace.packets.reader.traffic_of` reads it."""
         self._derived: dict[Callable[[Trace], Any], Any] = {}
         self._mark_kills()
         replicas = {event.n for kind in ("append", "commit", "vote", "role") for event in self.kind(kind)}

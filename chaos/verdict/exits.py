@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Final, Literal
 
 from agents.sandboxer.protocol import MAIN
-from chaos.faults.links import is_allocation
+from chaos.backends.link_matrix import is_allocation
 from chaos.faults.selectors import job_of
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import FaultInterval, fault_intervals

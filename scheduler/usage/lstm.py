@@ -1,7 +1,7 @@
 """Forecast with a trained LSTM (Hochreiter and Schmidhuber, 1997), using only NumPy.
 
 The network reads what the regression in `forecast` reads, for each step of a window, and returns the change of the
-load's logarithm for each step ahead. `skerry.lab.training.lstm` trains it on the same `windows`.
+load's logarithm for each step ahead. `skerry.replay.training.lstm` trains it on the same `windows`.
 """
 
 from __future__ import annotations

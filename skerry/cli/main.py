@@ -20,18 +20,18 @@ from skerry.cli.output import echo
 # Topic -> command name -> (module, attribute, one-line help). Loading lazily keeps `--help` fast.
 TOPICS = {
     "Run experiments and read traces": {
-        "chaos": ("skerry.cli.testing.chaos", "chaos", "Test Skerry or your own software under faults."),
-        "trace": ("skerry.cli.testing.trace", "trace", "Check, explain and view a recorded run."),
-        "history": ("skerry.cli.testing.history", "history", "Check a Jepsen-style history of operations."),
-        "sim": ("skerry.cli.testing.sim", "sim", "Fuzz simulated clusters with random faults."),
+        "chaos": ("skerry.cli.experiments.chaos", "chaos", "Test Skerry or your own software under faults."),
+        "trace": ("skerry.cli.experiments.trace", "trace", "Check, explain and view a recorded run."),
+        "history": ("skerry.cli.experiments.history", "history", "Check a Jepsen-style history of operations."),
+        "sim": ("skerry.cli.experiments.sim", "sim", "Fuzz simulated clusters with random faults."),
     },
     "Set up": {
-        "dev": ("skerry.cli.testing.dev", "dev", "Run a local development cluster."),
-        "examples": ("skerry.cli.examples", "examples", "Copy the example jobs and scenarios to a directory."),
+        "dev": ("skerry.cli.setup.dev", "dev", "Run a local development cluster."),
+        "examples": ("skerry.cli.setup.examples", "examples", "Copy the example jobs and scenarios to a directory."),
         "doctor": ("skerry.cli.admin.doctor", "doctor", "Check this machine and the cluster for problems."),
-        "ui": ("skerry.cli.testing.ui", "ui", "Serve the dashboard."),
+        "ui": ("skerry.cli.setup.ui", "ui", "Serve the dashboard."),
         "completion": ("skerry.cli.completion", "completion", "Print a shell completion script."),
-        "schema": ("skerry.cli.schema", "schema", "Print a JSON Schema of job or scenario files, for editors."),
+        "schema": ("skerry.cli.setup.schema", "schema", "Print a JSON Schema of job or scenario files, for editors."),
     },
     "Run jobs": {
         "run": ("skerry.cli.jobs.run", "run_job", "Submit jobs, Compose files or Kubernetes manifests."),
@@ -48,7 +48,7 @@ TOPICS = {
         ),
     },
     "Resources for jobs": {
-        "image": ("skerry.cli.testing.image", "image", "Push your own images to a development or Compose cluster."),
+        "image": ("skerry.cli.resources.image", "image", "Push your own images to a development or Compose cluster."),
         "service": ("skerry.cli.resources.service", "service", "Inspect and remove services."),
         "route": ("skerry.cli.resources.route", "route", "Manage the HTTP routes of the gateways."),
         "network-policy": (
@@ -102,7 +102,7 @@ TOPICS = {
     },
 }
 COMMANDS = {name: row for commands in TOPICS.values() for name, row in commands.items()}
-SUBCOMMANDS = {"chaos proxy": ("skerry.cli.testing.proxy", "proxy")}
+SUBCOMMANDS = {"chaos proxy": ("skerry.cli.experiments.proxy", "proxy")}
 """Subcommands that are loaded without the module of their group."""
 
 

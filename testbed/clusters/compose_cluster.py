@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from skerry.lab.dev.layout import free_ports
+from skerry.dev.layout import free_ports
 
 ROOT = Path(__file__).resolve().parents[2]
 IMAGE = "skerry:test"

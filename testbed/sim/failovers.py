@@ -13,8 +13,8 @@ import structlog
 from msgspec import Struct
 from msgspec.structs import replace
 
-from chaos.sim.net.links import MS
-from chaos.sim.world import SimProcess, World
+from chaos.simulation.net.links import MS
+from chaos.simulation.world import SimProcess, World
 from cluster.config.settings import RaftSection
 from cluster.errors import SkerryError
 from scheduler.model.commands import Command, SetNodeState

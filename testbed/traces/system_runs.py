@@ -12,9 +12,9 @@ from msgspec.structs import replace
 from chaos.history.jepsen import Op, Verdict
 from chaos.scenario.results import RunResult
 from chaos.trace.events import Trace
+from chaos.trace.packets.model import CaptureInfo, Gap, Packet, Traffic
+from chaos.trace.packets.reader import traffic_of
 from chaos.trace.writes import LOAD_STARTED
-from chaos.traffic.model import CaptureInfo, Gap, Packet, Traffic
-from chaos.traffic.reader import traffic_of
 from chaos.verdict.claims import Claim
 from testbed.traces.faults import KILLED, on_links
 from testbed.traces.view_runs import START_MS, SyntheticRun

@@ -6,8 +6,8 @@ import itertools
 import random
 from typing import Any
 
+from chaos.report.pages.timeline import Timeline, timeline_of
 from chaos.trace.events import Event, Trace
-from chaos.view.timeline import Timeline, timeline_of
 from testbed.traces.faults import on_links
 
 START_MS = 1_790_000_000_000

@@ -13,7 +13,7 @@ import pytest
 
 from scheduler.model.responses.migrations import MigrationSummary
 from skerry.client.sync import SyncClient
-from skerry.lab.dev.control import DevControl
+from skerry.dev.control import DevControl
 from testbed.cgroups import find_cgroups
 from testbed.clusters.isolated_cluster import IsolatedCluster
 from testbed.polling import until

@@ -22,9 +22,9 @@ from scheduler.model.features.learning import ACTIONS, FEATURES, LstmModel
 from scheduler.usage.forecast import History
 from scheduler.usage.lstm import changes_ahead, forecast_with
 from skerry.cli.optimise.policy import policy
-from skerry.lab.training.environment import ClusterEnv
-from skerry.lab.training.lstm import layer_of
-from skerry.lab.training.training import train
+from skerry.replay.training.environment import ClusterEnv
+from skerry.replay.training.lstm import layer_of
+from skerry.replay.training.training import train
 from testbed.clusters.dev_cluster import CliCluster
 from testbed.polling import until
 from tests.support.training import CLUSTER, services

@@ -17,7 +17,7 @@ from cluster.errors import SkerryError
 from scheduler.model.provisional import is_provisional
 from scheduler.model.responses.jobs import MergeRecord
 from skerry.client.client import Client
-from skerry.lab.dev.control import DevCluster
+from skerry.dev.control import DevCluster
 from testbed.clusters.dev_cluster import COMMAND_S, CliCluster
 from testbed.polling import eventually
 from testbed.sandboxer.rig import alive

@@ -19,7 +19,7 @@ import msgspec
 import pytest
 
 from chaos.scenario.results import RunResult
-from skerry.lab.ui.access import login_token
+from skerry.dashboard.access import login_token
 from testbed.browser import PageLog, chromium, load, press, shows, tab, wait_for_script
 from testbed.clusters.compose_cluster import (
     SERVICES,
@@ -423,7 +423,7 @@ sometimes = ["process-restarted"]
 WITHOUT_LEASES = """
 import asyncio
 from pathlib import Path
-from skerry.lab.dev.control import RemoteCluster
+from skerry.dev.control import RemoteCluster
 token = Path("/run/skerry/token").read_text().strip()
 cluster = RemoteCluster({}, token=token, chaos_api="", chaos_token=None, trace=Path())
 asyncio.run(cluster.kill("a4"))

@@ -18,8 +18,8 @@ import pytest
 
 from chaos.backends.toxiproxy_client import ToxicCall, ToxiproxyClient
 from cluster.runtime import linux_fds
-from skerry.lab.dev.control import DevCluster
-from skerry.lab.dev.layout import ClusterLayout, make_layout
+from skerry.dev.control import DevCluster
+from skerry.dev.layout import ClusterLayout, make_layout
 from testbed.clusters.dev_cluster import COMMAND_S, EXAMPLES, CliCluster
 from testbed.polling import until
 

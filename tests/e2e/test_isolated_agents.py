@@ -13,7 +13,7 @@ from chaos.faults.engine import Engine
 from chaos.scenario.live import run_scenario
 from chaos.scenario.results import RunResult
 from chaos.scenario.schema import parse_scenario
-from skerry.lab.dev.control import DevCluster
+from skerry.dev.control import DevCluster
 from testbed.clusters.dev_cluster import CliCluster
 from testbed.polling import eventually
 

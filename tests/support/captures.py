@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from chaos.trace.packets.pcapng import read_capture
 from chaos.trace.reader import CAPTURE_FILE
-from chaos.traffic.pcapng import read_capture
 
 
 def tshark(file: Path, *options: str) -> list[str]:

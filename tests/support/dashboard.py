@@ -10,15 +10,15 @@ from typing import Any
 
 from aiohttp.test_utils import TestClient, TestServer
 
+from chaos.backends.link_matrix import LinkMatrix
 from chaos.backends.protocols import ApiResponse, LiveBackend, MachineFault, NotSent
 from chaos.backends.support import POWER_EFFECTS
-from chaos.faults.links import LinkMatrix
 from cluster.faults.effects import LinkEffect, NodeEffect, NodeEvidence, Pair
 from scheduler.model.responses.jobs import JobWriteResponse
 from scheduler.model.responses.status import StatusResponse
-from skerry.lab.dev.machine import NOT_DISPOSABLE
-from skerry.lab.ui.access import login_token
-from skerry.lab.ui.server import Dashboard
+from skerry.dashboard.access import login_token
+from skerry.dashboard.server import Dashboard
+from skerry.dev.machine import NOT_DISPOSABLE
 from tests.support.fakes.responses import document_of
 from tests.support.traces.emits import validate
 

@@ -15,7 +15,8 @@ from typing import Any
 
 from msgspec import Struct, inspect
 
-from agents import provisional, sandboxer_client
+from agents import sandboxer_client
+from agents.connection import provisional
 from agents.images.store import Image
 from agents.network.policy import LocalWorkload
 from agents.node import data_dir

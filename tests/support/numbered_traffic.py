@@ -8,7 +8,7 @@ from collections import defaultdict
 from pathlib import Path
 
 from chaos.trace.events import Trace
-from chaos.traffic.model import Packet, Traffic
+from chaos.trace.packets.model import Packet, Traffic
 from tests.support import numbered_messages
 from tests.support.numbered_messages import MESSAGE_BYTES, PORT, SERVICE_PORT
 

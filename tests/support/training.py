@@ -5,9 +5,9 @@ from __future__ import annotations
 import numpy as np
 
 from scheduler.model.resources import Overcommit
-from skerry.lab.replay.description import Description, Node
-from skerry.lab.replay.policies import Job
-from skerry.lab.replay.workloads import Arrival, Workload
+from skerry.replay.description import Description, Node
+from skerry.replay.policies import Job
+from skerry.replay.workloads import Arrival, Workload
 
 CLUSTER = Description(nodes=(Node(4000, 1 << 34),) * 4, overcommit=Overcommit(cpu_percent=400))
 

@@ -24,7 +24,7 @@ import raft
 import scheduler
 from agents.sandboxer import protocol
 from agents.sandboxer.protocol import ProtocolError
-from chaos.sim.os.disk import FaultyDisk
+from chaos.simulation.os.disk import FaultyDisk
 from cluster.errors import BadRequest, OutcomeUnknown, ProtocolViolation
 from cluster.http.server import _decode
 from cluster.serialization.decoding import DECODE_ERRORS

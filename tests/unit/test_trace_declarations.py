@@ -13,8 +13,8 @@ import pytest
 
 from agents.sandboxer.trace import Tracer as SandboxerTracer
 from chaos.checkers.base import Rule
-from chaos.sim.recording import Recording
-from chaos.sim.world import World
+from chaos.simulation.recording import Recording
+from chaos.simulation.world import World
 from chaos.trace.declared import UndeclaredRead
 from chaos.trace.events import Event, Trace
 from cluster.runtime.clock import SystemClock

@@ -21,9 +21,9 @@ from msgspec import Struct
 from agents.faults.netfilter import ShaperProcess
 from agents.faults.packet_rules import random_share
 from agents.faults.shaper import Rule
+from chaos.backends.link_matrix import LinkMatrix
 from chaos.backends.netns.namespaces import Namespace
 from chaos.errors import FaultUnsupported, NetnsUnavailable, SelectorUnresolved
-from chaos.faults.links import LinkMatrix
 from cluster.faults.effects import LinkEffect, LinkTraffic, Pair
 
 TABLE: Final = "skerry_faults"

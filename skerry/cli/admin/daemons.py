@@ -106,7 +106,7 @@ def apply_mutations(breaks: tuple[str, ...], role: str) -> None:
     if not breaks:
         return
     from chaos.errors import BreakUnknown
-    from chaos.mutations import mutate_process
+    from chaos.simulation.mutations import mutate_process
 
     try:
         mutate_process(breaks, role)
@@ -123,7 +123,7 @@ def mutations_by_role(breaks: tuple[str, ...]) -> dict[str, list[str]]:
     roles: dict[str, list[str]] = {}
     if breaks:
         from chaos.errors import BreakUnknown
-        from chaos.mutations import LIVE_ROLES, find_mutations
+        from chaos.simulation.mutations import LIVE_ROLES, find_mutations
 
         try:
             for mutation in find_mutations(breaks):
@@ -241,7 +241,7 @@ def _clean_up(loaded: LoadedConfig) -> int:
     """Stop a node's sandboxer and workloads. Raises DirectoryInUse while its agent runs."""
     from agents.node.data_dir import LockedDirectory
     from agents.sandboxer_client import SandboxerUnavailable
-    from skerry.lab.dev.detached import has_sandboxer, stop_sandboxer
+    from skerry.dev.detached import has_sandboxer, stop_sandboxer
 
     loaded.require("agent.data_dir")
     directory = Path(loaded.config.agent.data_dir).absolute()

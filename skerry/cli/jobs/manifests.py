@@ -81,7 +81,7 @@ def read_bundle(files: Sequence[Path]) -> Bundle:
 
 def build_images(builds: Sequence[Build], jobs: Sequence[Json], home: Path | None) -> None:
     """Build and push images, and name their digests in `jobs`, so that a changed image is rolled out."""
-    from skerry.lab.dev import build  # noqa: PLC0415 - it would slow the start of every job command
+    from skerry.dev import build  # noqa: PLC0415 - it would slow the start of every job command
 
     references = build.build_and_push(builds, home, progress)
     references |= build.push_host_images(jobs, references, home, progress)

@@ -18,12 +18,12 @@ from scheduler.model.features.learning import PolicyModel
 from skerry.cli.common import Target, call, output_option, print_result, target_options
 from skerry.cli.output import echo, print_json, print_note, print_table, progress
 from skerry.errors import UsageError
-from skerry.lab.replay.description import read_description
-from skerry.lab.replay.files import read_csv, read_model
-from skerry.lab.replay.workloads import read_workload
+from skerry.replay.description import read_description
+from skerry.replay.files import read_csv, read_model
+from skerry.replay.workloads import read_workload
 
 if TYPE_CHECKING:
-    from skerry.lab.training.environment import ClusterEnv
+    from skerry.replay.training.environment import ClusterEnv
 
 _PATH = click.Path(path_type=Path)
 _SEED = click.IntRange(0, (1 << 32) - 1)
@@ -77,7 +77,7 @@ def train(
     if not alpha + beta > 0:
         raise UsageError("--alpha and --beta give no reward", hint="set one of them above zero")
     with _ml_extra():
-        from skerry.lab.training import training
+        from skerry.replay.training import training
 
         env, digests = _environment(cluster, episodes, alpha, beta)
         _write(out, training.train(env, algorithm, count, seed, progress, list(digests)))
@@ -98,7 +98,7 @@ def evaluate(file: Path, episodes: Sequence[str], cluster: Path, allow_seen: boo
     """
     model = read_model(file, PolicyModel)
     with _ml_extra():
-        from skerry.lab.training import environment
+        from skerry.replay.training import environment
     env, digests = _environment(cluster, episodes, model.alpha, model.beta)
     seen = [name for digest, name in digests.items() if digest in model.trained_on]
     if seen and not allow_seen:
@@ -159,7 +159,7 @@ def train_forecast(
         hint = f"give one to four --season values of {least} to {most} whole steps"
         raise UsageError(f"{len(periods)} of the seasons fit {file}", hint=hint)
     with _ml_extra():
-        from skerry.lab.training.lstm import train_lstm
+        from skerry.replay.training.lstm import train_lstm
     progress(f"training on {len(load):,} steps, with seasons of {', '.join(map(str, periods))} steps")
     _write(out, train_lstm(load, step, periods, horizon, updates, seed))
 
@@ -238,7 +238,7 @@ def _environment(
     cluster: Path, episodes: Sequence[str], alpha: float, beta: float
 ) -> tuple[ClusterEnv, dict[str, Path]]:
     """Return the environment, and the workload files by their digests."""
-    from skerry.lab.training.environment import ClusterEnv
+    from skerry.replay.training.environment import ClusterEnv
 
     groups = [[Path(name) for name in episode.split(",")] for episode in episodes]
     if sum(map(len, groups)) > _EPISODES_MAX:

@@ -16,13 +16,13 @@ from scheduler.server.main import load_profiles
 from skerry.cli.common import output_option
 from skerry.cli.output import print_json, print_table, progress
 from skerry.errors import UsageError
-from skerry.lab.replay.description import POLICIES_MAX, read_description
-from skerry.lab.replay.example import write_example
-from skerry.lab.replay.policies import Policy
-from skerry.lab.replay.report import render
-from skerry.lab.replay.simulation import Replay
-from skerry.lab.replay.summary import Result, change_percent, comparison, summarise
-from skerry.lab.replay.workloads import read_workload
+from skerry.replay.description import POLICIES_MAX, read_description
+from skerry.replay.example import write_example
+from skerry.replay.policies import Policy
+from skerry.replay.report import render
+from skerry.replay.simulation import Replay
+from skerry.replay.summary import Result, change_percent, comparison, summarise
+from skerry.replay.workloads import read_workload
 
 _PATH = click.Path(path_type=Path)
 

@@ -14,7 +14,7 @@ from skerry.cli.common import Target, call, print_result, target_options
 from skerry.cli.output import echo, print_json, print_table
 from skerry.client.client import Client
 from skerry.errors import UsageError
-from skerry.lab.replay.description import read_carbon, read_latencies
+from skerry.replay.description import read_carbon, read_latencies
 
 _FILE = click.Path(path_type=Path, dir_okay=False)
 

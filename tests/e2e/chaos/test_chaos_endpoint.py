@@ -24,9 +24,9 @@ from chaos.errors import AgentRefused
 from chaos.faults.steps import Step
 from chaos.scenario.live import hold_fault
 from chaos.system.capture import TrafficRecorder
-from chaos.traffic.pcapng import read_capture
+from chaos.trace.packets.pcapng import read_capture
 from cluster.faults.effects import LinkEffect, NodeEffect
-from skerry.lab.dev.control import DevCluster
+from skerry.dev.control import DevCluster
 from testbed.clusters.isolated_cluster import IsolatedCluster, isolated_cluster
 from testbed.polling import eventually
 from tests.support.captures import tshark
@@ -41,7 +41,7 @@ import asyncio, json, sys
 from chaos.backends.live import open_backend
 from cluster.faults.effects import NodeEffect
 from cluster.runtime.compat import patch_asyncio_timeout
-from skerry.lab.dev.control import DevCluster
+from skerry.dev.control import DevCluster
 
 async def main():
     async with open_backend(DevCluster(json.loads(sys.argv[1])), lease_ms=1000) as backend:

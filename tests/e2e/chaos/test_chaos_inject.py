@@ -11,7 +11,7 @@ from pathlib import Path
 from chaos.backends.toxiproxy_client import ToxiproxyClient
 from chaos.trace.faults import fault_intervals
 from chaos.trace.reader import read_trace
-from skerry.lab.dev.control import DevCluster
+from skerry.dev.control import DevCluster
 from testbed.clusters.dev_cluster import COMMAND_S, CliCluster
 
 

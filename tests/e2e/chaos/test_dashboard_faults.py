@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 from playwright.async_api import Page
 
-from chaos.faults.links import both_ways
+from chaos.backends.link_matrix import both_ways
 from chaos.faults.registry import FAULTS
 from cluster.faults.effects import LinkEffect
-from skerry.lab.ui import monitor
+from skerry.dashboard import monitor
 from testbed.browser import PageLog, chromium, load, press, settle, shows, tab, wait_for_script
 from tests.support.dashboard import TOKEN, FakeCluster, dashboard
 

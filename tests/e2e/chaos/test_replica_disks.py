@@ -25,7 +25,7 @@ from cluster.faults.effects import NodeEvidence
 from raft.storage.identity import IDENTITY_NAME
 from raft.storage.segments import segment_name
 from skerry.client.discovery import read_cluster_info
-from skerry.lab.dev.control import DevCluster
+from skerry.dev.control import DevCluster
 from testbed.polling import eventually, until
 from tests.support.faults.probes import scheduled
 from tests.support.loop_devices import LoopDevice, mounted_loop_devices

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 from playwright.async_api import Page
 
+from chaos.report.pages.page import render
 from chaos.scenario.results import RunResult
 from chaos.trace.events import Event, Trace
 from chaos.trace.reader import read_trace
-from chaos.view.page import render
 from testbed.browser import PageLog, chromium, load, press, settle, tab, type_key, wait_for_script
 from testbed.traces.faults import on_links
 from testbed.traces.system_runs import LOST_MS, busy_traffic, lossy_run, packet
@@ -449,7 +449,7 @@ async def test_search_finds_a_payload_and_zooms_in_to_its_arrow(page, written):
 
 
 async def test_links_zoom_into_packets_and_the_page_says_where_it_has_only_counts(page, written, monkeypatch):
-    monkeypatch.setattr("chaos.view.packets.PACKETS_MAX", 3500)
+    monkeypatch.setattr("chaos.report.pages.packets.PACKETS_MAX", 3500)
     await load(page, written(*lossy_run(busy_traffic(5000))) + "#t=0&w=10.1")
     assert {"counts only", "→ db.1"} <= set(await page.evaluate(PAINTED))
     assert "5,000 packets in view" in await page.inner_text("#status")

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from agents.sandboxer.linux.syscalls import CLONE_NEWNET, CLONE_NEWUSER
-from chaos.traffic.pcapng import read_capture
+from chaos.trace.packets.pcapng import read_capture
 from tests.support.budget import sample
 from tests.support.captures import assert_captured
 from tests.support.unprivileged import CHECKOUT, UID

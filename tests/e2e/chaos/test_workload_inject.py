@@ -11,8 +11,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from chaos.trace.packets.reader import traffic_of
 from chaos.trace.reader import read_trace
-from chaos.traffic.reader import traffic_of
 from testbed.clusters.isolated_cluster import IsolatedCluster, isolated_cluster
 from tests.support.faults.injection import injected
 from tests.support.numbered_traffic import compare_with_own_record, write_scenario

@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from skerry.lab.dev.control import DevControl
+from skerry.dev.control import DevControl
 from testbed.clusters.isolated_cluster import isolated_cluster
 from testbed.polling import until
 

@@ -24,7 +24,7 @@ import pytest
 from agents.sandboxer.linux import firewall
 from agents.sandboxer.linux.network import bridge_name
 from chaos.backends.netns.namespaces import Namespace
-from skerry.lab.dev.control import DevControl
+from skerry.dev.control import DevControl
 from testbed.clusters.isolated_cluster import RESOLVER, IsolatedCluster, isolated_cluster, isolated_network
 from testbed.polling import until
 from testbed.sandboxer.rig import alive

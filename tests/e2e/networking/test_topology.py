@@ -9,7 +9,7 @@ from pathlib import Path
 
 from chaos.checkers import CHECKERS
 from chaos.trace.reader import read_trace
-from skerry.lab.dev.control import DevCluster
+from skerry.dev.control import DevCluster
 from testbed.clusters.dev_cluster import COMMAND_S, CliCluster
 
 

@@ -25,7 +25,7 @@ from cluster.net.interfaces import DialFailed, DialRefused
 from cluster.net.tcp import AiohttpNetwork
 from scheduler.server.identity import LINK_ROUTES, PUBLIC, PUBLIC_EXCHANGES_MAX
 from skerry.client.client import Client
-from skerry.lab.dev.layout import free_ports, load_or_make_layout
+from skerry.dev.layout import free_ports, load_or_make_layout
 from testbed.clusters.dev_cluster import CliCluster
 from testbed.polling import until
 

@@ -26,7 +26,7 @@ from chaos.backends.netns.namespaces import Namespace
 from chaos.errors import AgentRefused, AgentUnreachable
 from chaos.system import capture as harness_module
 from chaos.system.capture import TrafficRecorder
-from chaos.traffic.pcapng import read_capture
+from chaos.trace.packets.pcapng import read_capture
 from scheduler.model.networking.catalog import Catalog, Endpoint, Service
 from testbed.clusters.isolated_cluster import isolated_network
 from testbed.polling import eventually

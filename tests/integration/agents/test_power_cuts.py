@@ -18,7 +18,7 @@ from agents.storage.experiment_disks import ExperimentDisk
 from chaos.faults.node_proof import why_unproven
 from cluster.faults.effects import NodeAction, NodeEffect
 from raft.storage.segments import segment_name
-from skerry.lab.dev.replica_disk import ReplicaDisk
+from skerry.dev.replica_disk import ReplicaDisk
 
 pytestmark = [pytest.mark.root, pytest.mark.soak]
 MEMBER = "run/db.0"

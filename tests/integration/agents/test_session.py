@@ -314,7 +314,7 @@ async def test_a_frame_above_the_limit_closes_the_link(tmp_path, replica):
 
 
 async def test_agent_exits_when_every_replica_rejects_its_token(tmp_path, replica, monkeypatch):
-    monkeypatch.setattr("agents.session.BACKOFF_MAX_S", 0.05)
+    monkeypatch.setattr("agents.connection.session.BACKOFF_MAX_S", 0.05)
     async with agent(settings_for(tmp_path, replica, token="wrong-token"), MemorySandboxer()) as running:
         with pytest.raises(NotAdmitted, match="bad-token"):
             await asyncio.wait_for(running.task, 10)
@@ -333,7 +333,7 @@ async def test_transient_rejection_is_retried(tmp_path, replica):
 
 @pytest.mark.parametrize("code", ["no-free-subnet", "network-mismatch"])
 async def test_agent_without_a_subnet_says_why_and_joins_once_it_gets_one(tmp_path, replica, monkeypatch, code):
-    monkeypatch.setattr("agents.session.BACKOFF_MAX_S", 0.05)
+    monkeypatch.setattr("agents.connection.session.BACKOFF_MAX_S", 0.05)
     replica.refusal = SessionRefused(code, "the reason", "the remedy")
     with capture_logs() as logs:
         async with agent(settings_for(tmp_path, replica), MemorySandboxer()):
@@ -345,7 +345,7 @@ async def test_agent_without_a_subnet_says_why_and_joins_once_it_gets_one(tmp_pa
 
 
 async def test_previously_accepted_agent_survives_later_rejections(tmp_path, replica, monkeypatch):
-    monkeypatch.setattr("agents.session.BACKOFF_MAX_S", 0.05)
+    monkeypatch.setattr("agents.connection.session.BACKOFF_MAX_S", 0.05)
     async with agent(settings_for(tmp_path, replica), MemorySandboxer()) as running:
         await replica.until(lambda: replica.beats)
         replica.refusal = SessionRefused("wrong-cluster", "not ours", "")
@@ -356,7 +356,7 @@ async def test_previously_accepted_agent_survives_later_rejections(tmp_path, rep
 
 
 async def test_agent_does_not_join_a_different_cluster(tmp_path, replica, monkeypatch):
-    monkeypatch.setattr("agents.session.BACKOFF_MAX_S", 0.05)
+    monkeypatch.setattr("agents.connection.session.BACKOFF_MAX_S", 0.05)
     box = MemorySandboxer()
     async with agent(settings_for(tmp_path, replica), box) as running:
         await replica.until(lambda: replica.beats)
@@ -495,7 +495,7 @@ async def test_trace_pairs_sends_with_receives_and_records_adoption(tmp_path, re
 
 
 async def test_agent_skips_a_port_that_accepts_but_never_responds(tmp_path, replica, monkeypatch, in_order):
-    monkeypatch.setattr("agents.session.DIAL_TIMEOUT_S", 0.2)
+    monkeypatch.setattr("agents.connection.session.DIAL_TIMEOUT_S", 0.2)
 
     async def hold(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read()
@@ -510,7 +510,7 @@ async def test_agent_skips_a_port_that_accepts_but_never_responds(tmp_path, repl
 
 
 async def test_agent_skips_a_replica_that_never_answers_the_hello(tmp_path, replica, other, monkeypatch, in_order):
-    monkeypatch.setattr("agents.session.HELLO_TIMEOUT_S", 0.2)
+    monkeypatch.setattr("agents.connection.session.HELLO_TIMEOUT_S", 0.2)
     replica.mute = True
     async with agent(settings_for(tmp_path, replica, other), MemorySandboxer()):
         await replica.until(lambda: replica.hellos)

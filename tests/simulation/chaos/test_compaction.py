@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from chaos.checkers.runner import check_trace
-from chaos.fuzz.plan import draw_plan
-from chaos.fuzz.run import runner
-from chaos.mutations import MUTATIONS
+from chaos.simulation.fuzz.plan import draw_plan
+from chaos.simulation.fuzz.run import runner
+from chaos.simulation.mutations import MUTATIONS
 from chaos.trace.compaction import compact
 from chaos.trace.events import Trace
 from chaos.trace.reader import damage, read_trace

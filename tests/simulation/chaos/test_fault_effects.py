@@ -24,17 +24,17 @@ from chaos.faults.engine import Engine
 from chaos.faults.registry import FAULTS
 from chaos.scenario.cluster_status import StatusReader
 from chaos.scenario.schema import parse_scenario
-from chaos.sim.backend import SimLinks, sim_backend
-from chaos.sim.cluster import SimApi, SimCluster
-from chaos.sim.configs import API_TOKEN, DATA, TRACE, api_address
-from chaos.sim.logs import quiet_log
-from chaos.sim.net.network import RTO_FIRST_NS
-from chaos.sim.node import AGENT_DIRECTORY
-from chaos.sim.os.disk import FaultyDisk, read_file, replace_file
-from chaos.sim.os.syscalls import CRASH_POINTS
-from chaos.sim.sandboxer import SANDBOXER_DIRECTORY
-from chaos.sim.scenarios import scenario_profile
-from chaos.sim.world import ProcessHost, SimHost, World
+from chaos.simulation.backend import SimLinks, sim_backend
+from chaos.simulation.cluster import SimApi, SimCluster
+from chaos.simulation.configs import API_TOKEN, DATA, TRACE, api_address
+from chaos.simulation.logs import quiet_log
+from chaos.simulation.net.network import RTO_FIRST_NS
+from chaos.simulation.node import AGENT_DIRECTORY
+from chaos.simulation.os.disk import FaultyDisk, read_file, replace_file
+from chaos.simulation.os.syscalls import CRASH_POINTS
+from chaos.simulation.sandboxer import SANDBOXER_DIRECTORY
+from chaos.simulation.scenarios import scenario_profile
+from chaos.simulation.world import ProcessHost, SimHost, World
 from chaos.trace.coverage import COVERAGE_POINTS
 from chaos.trace.events import trace_of
 from cluster.faults.effects import LinkEffect, NodeAction, Pair

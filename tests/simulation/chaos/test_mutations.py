@@ -16,18 +16,18 @@ import pytest
 from msgspec.structs import replace
 
 from chaos.checkers import CHECKERS
-from chaos.fuzz.campaign import without_gc
-from chaos.fuzz.faults import step_on
-from chaos.fuzz.knobs import KNOBS, draw_knobs, override_knobs
-from chaos.fuzz.mutation_score import Detection, MutationScore, markdown, run_until_caught
-from chaos.fuzz.plan import Plan, draw_applications, draw_plan
-from chaos.fuzz.run import runner
-from chaos.fuzz.workloads.generator import Call
-from chaos.fuzz.workloads.job_fields import CONFIG_VARIABLE
-from chaos.mutations import MUTATIONS
 from chaos.scenario.schema import parse_scenario
-from chaos.sim.profile import draw_profile
-from chaos.sim.scenarios import run_scenario
+from chaos.simulation.fuzz.campaign import without_gc
+from chaos.simulation.fuzz.faults import step_on
+from chaos.simulation.fuzz.knobs import KNOBS, draw_knobs, override_knobs
+from chaos.simulation.fuzz.mutation_score import Detection, MutationScore, markdown, run_until_caught
+from chaos.simulation.fuzz.plan import Plan, draw_applications, draw_plan
+from chaos.simulation.fuzz.run import runner
+from chaos.simulation.fuzz.workloads.generator import Call
+from chaos.simulation.fuzz.workloads.job_fields import CONFIG_VARIABLE
+from chaos.simulation.mutations import MUTATIONS
+from chaos.simulation.profile import draw_profile
+from chaos.simulation.scenarios import run_scenario
 from chaos.trace.reader import read_trace
 from raft.core import quorum
 from scheduler.controllers.worker import SchedulingService

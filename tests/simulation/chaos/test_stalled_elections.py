@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from chaos.explain.causes import election_timeout_ms, leader_losses
 from chaos.scenario.results import RunResult
 from chaos.scenario.runner import Run, evaluate_run
 from chaos.scenario.schema import Scenario, parse_scenario
-from chaos.sim import scenarios
+from chaos.simulation import scenarios
 from chaos.trace.events import Trace
 from chaos.trace.writes import LOAD_STARTED, load_note
+from chaos.verdict.causes import election_timeout_ms, leader_losses
 
 SCENARIO = """
 name = "election"

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from chaos.scenario.results import read_result
-from skerry.lab.experiments import runs
+from skerry.experiments import runs
 
 
 @pytest.mark.parametrize("error", [OSError(errno.ENOSPC, "No space left on device"), MemoryError()])

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from collections import Counter
 
-from chaos.sim.os.disk import FaultyDisk
+from chaos.simulation.os.disk import FaultyDisk
 from raft.core.confchange import AddMember, Change, PromoteMember, RemoveMember, members
 from raft.core.events import ChangeMembers, ChangeRefused, Effect, MembersChanged, Role
 from tests.support.budget import SOAK

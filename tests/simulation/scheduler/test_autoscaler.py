@@ -12,9 +12,9 @@ import msgspec
 import pytest
 
 from chaos.backends.protocols import NoResponse, NotSent
-from chaos.sim.cluster import SimApi
-from chaos.sim.os import kernel
-from chaos.sim.world import World
+from chaos.simulation.cluster import SimApi
+from chaos.simulation.os import kernel
+from chaos.simulation.world import World
 from testbed.sim.settings import REPLICAS, quiet
 from tests.support.models import seasonal_lstm
 from tests.support.sim.cluster import SimCluster

@@ -9,8 +9,8 @@ import pytest
 import structlog
 from msgspec.structs import replace
 
-from chaos.sim.net.links import CUT
-from chaos.sim.world import World
+from chaos.simulation.net.links import CUT
+from chaos.simulation.world import World
 from cluster.faults.effects import LinkEffect
 from raft.node.state_machine import Snapshotter
 from scheduler.provisional.service import QUORUM_TIMEOUT_S

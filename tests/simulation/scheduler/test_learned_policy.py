@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from chaos.sim.world import World
+from chaos.simulation.world import World
 from testbed.sim.settings import quiet
 from tests.support.models import always
 from tests.support.sim.cluster import SimCluster

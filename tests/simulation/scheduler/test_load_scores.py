@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from chaos.sim.world import World
+from chaos.simulation.world import World
 from scheduler.fsm import FSM
 from scheduler.server import server
 from testbed.sim.settings import REPLICAS, quiet

@@ -14,10 +14,10 @@ import structlog
 
 from chaos.checkers import CHECKERS
 from chaos.checkers.agent_processes import SETTLED_NOTE
-from chaos.mutations import apply_mutations
-from chaos.sim.net.links import CUT
-from chaos.sim.os.disk import FaultyDisk
-from chaos.sim.world import World
+from chaos.simulation.mutations import apply_mutations
+from chaos.simulation.net.links import CUT
+from chaos.simulation.os.disk import FaultyDisk
+from chaos.simulation.world import World
 from chaos.trace.events import trace_of
 from scheduler.provisional.fork import Fork
 from scheduler.provisional.journal import FILE_NAME

@@ -10,8 +10,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from chaos.sim.net.links import CUT
-from chaos.sim.world import World
+from chaos.simulation.net.links import CUT
+from chaos.simulation.world import World
 from cluster.auth import Scope
 from scheduler.explain import placement
 from scheduler.replication.proposals import Proposals

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from skerry.lab.dev.control import DevControl
+from skerry.dev.control import DevControl
 from testbed.clusters.isolated_cluster import IsolatedCluster
 
 WAIT = ("--wait", "--wait-timeout=90")

@@ -9,7 +9,7 @@ from unittest.mock import MagicMock
 
 import msgspec
 
-from chaos.sim.net.request import BufferedRequest
+from chaos.simulation.net.request import BufferedRequest
 from cluster.config.loader import load
 from cluster.net.interfaces import Response
 from scheduler.api.common import PAGE_ITEMS_MAX

@@ -12,6 +12,7 @@ from typing import Any
 from aiohttp import web
 
 from chaos.backends.leases import LeaseHolder
+from chaos.backends.link_matrix import LinkMatrix
 from chaos.backends.links import ProxyLinks, proxy_name
 from chaos.backends.netns.links import NftLinks, Topology
 from chaos.backends.netns.namespaces import Namespace, PrivateNetwork, node_addresses
@@ -19,7 +20,6 @@ from chaos.backends.protocols import Backend, Workloads
 from chaos.backends.proxy.proxies import Registry
 from chaos.backends.proxy.server import application
 from chaos.backends.toxiproxy_client import ToxiproxyClient
-from chaos.faults.links import LinkMatrix
 from cluster.faults.effects import LinkEffect, Pair
 from tests.support.faults.probes import DIALLED, NODES, PORT, REPLICAS, Events, FixedRoles, ProbedNetwork
 

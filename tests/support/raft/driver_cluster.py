@@ -11,7 +11,7 @@ from zlib import crc32
 
 import msgspec
 
-from chaos.sim.os.disk import FaultyDisk, FaultyFile
+from chaos.simulation.os.disk import FaultyDisk, FaultyFile
 from cluster.runtime.clock import SystemClock
 from cluster.runtime.rng import SeededRng
 from raft.core.events import Role

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
-from chaos.sim.os.disk import FaultyDisk
+from chaos.simulation.os.disk import FaultyDisk
 from raft.core.core import Core
 from raft.core.events import Event, Proposal, Proposed, ReadRequested, Role, Send, Tick, TransferLeadership
 from raft.node.workers import Batch

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from chaos.mutations import MUTATIONS as REGISTRY
-from chaos.mutations import resolve_target
+from chaos.simulation.mutations import MUTATIONS as REGISTRY
+from chaos.simulation.mutations import resolve_target
 from raft.core import quorum
 from raft.core.confchange import halves
 from raft.core.election import Elections
@@ -30,7 +30,7 @@ from raft.storage.snapshot_files import SnapshotStore
 
 
 def from_registry(name: str) -> Callable[[pytest.MonkeyPatch], None]:
-    """Return a mutation from `chaos.mutations`, which simulated clusters also run with."""
+    """Return a mutation from `chaos.simulation.mutations`, which simulated clusters also run with."""
 
     def apply(patch: pytest.MonkeyPatch) -> None:
         owner, function = resolve_target(REGISTRY[name])
@@ -172,7 +172,7 @@ def learner_counted(patch: pytest.MonkeyPatch) -> None:
 
 def sync_left_out(patch: pytest.MonkeyPatch) -> None:
     """The disk reports a sync before the data is durable."""
-    from chaos.sim.os.disk import FaultyDisk
+    from chaos.simulation.os.disk import FaultyDisk
 
     original = FaultyDisk.__init__
 

@@ -14,7 +14,7 @@ from zlib import crc32
 
 import msgspec
 
-from chaos.sim.os.disk import FaultyDisk, PowerLost
+from chaos.simulation.os.disk import FaultyDisk, PowerLost
 from cluster.errors import SkerryError, StoreError
 from cluster.runtime.rng import SeededRng
 from raft.core.core import Core

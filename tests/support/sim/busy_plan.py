@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from chaos.fuzz.plan import Plan, draw_plan
-from chaos.fuzz.workloads.generator import Call
-from chaos.sim.profile import Transport
+from chaos.simulation.fuzz.plan import Plan, draw_plan
+from chaos.simulation.fuzz.workloads.generator import Call
+from chaos.simulation.profile import Transport
 
 COPIES = ("", "x")
 

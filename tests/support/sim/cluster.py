@@ -9,12 +9,12 @@ from typing import Any
 import msgspec
 import structlog
 
-from chaos.sim.configs import HEARTBEAT_SAMPLE
-from chaos.sim.effects import EffectStore
-from chaos.sim.net.links import CUT
-from chaos.sim.node import SimNode
-from chaos.sim.os.kernel import KernelFeatures
-from chaos.sim.world import SimProcess, World
+from chaos.simulation.configs import HEARTBEAT_SAMPLE
+from chaos.simulation.effects import EffectStore
+from chaos.simulation.net.links import CUT
+from chaos.simulation.node import SimNode
+from chaos.simulation.os.kernel import KernelFeatures
+from chaos.simulation.world import SimProcess, World
 from scheduler.server.server import Replica
 from testbed.sim.settings import REPLICAS, config_of
 from tests.support.sim.nodes import events_of, settings_for, trace_of

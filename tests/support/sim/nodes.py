@@ -10,10 +10,10 @@ from typing import Any
 from agents.sandboxer.messages import WorkloadRecord
 from agents.sandboxer_client import SandboxClient
 from agents.settings import AgentSettings
-from chaos.sim.effects import EffectStore
-from chaos.sim.node import SimNode
-from chaos.sim.os.kernel import KernelFeatures
-from chaos.sim.world import SimHost, World
+from chaos.simulation.effects import EffectStore
+from chaos.simulation.node import SimNode
+from chaos.simulation.os.kernel import KernelFeatures
+from chaos.simulation.world import SimHost, World
 from cluster.identity.principal import node_token
 from cluster.telemetry.trace import Tracer
 from scheduler.model.agent_protocol import Assignment

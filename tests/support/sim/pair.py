@@ -10,8 +10,8 @@ import socket
 from collections.abc import Callable
 from typing import Any
 
-from chaos.sim.net.direct import MessageEndpoint, dial, listen
-from chaos.sim.world import ProcessHost, SimHost, SimProcess, World
+from chaos.simulation.net.direct import MessageEndpoint, dial, listen
+from chaos.simulation.world import ProcessHost, SimHost, SimProcess, World
 
 MS = 1_000_000
 PORT = 7000

@@ -7,10 +7,10 @@ from collections.abc import Callable
 from typing import Any
 
 from chaos.backends.protocols import NoResponse, NotSent
-from chaos.fuzz.oracles.convergence import check_leader, check_replicas_equal
-from chaos.sim.cluster import SimApi, SimCluster
-from chaos.sim.net.links import CUT
-from chaos.sim.world import World
+from chaos.simulation.cluster import SimApi, SimCluster
+from chaos.simulation.fuzz.oracles.convergence import check_leader, check_replicas_equal
+from chaos.simulation.net.links import CUT
+from chaos.simulation.world import World
 
 NAMES = ("n1", "n2", "n3")
 DEADLINE_S = 60

@@ -17,9 +17,9 @@ from typing import Any
 import aiohttp
 from aiohttp import web
 
-from chaos.sim.net.direct import MessageEndpoint, dial, listen
-from chaos.sim.net.links import CUT
-from chaos.sim.world import ProcessHost, World
+from chaos.simulation.net.direct import MessageEndpoint, dial, listen
+from chaos.simulation.net.links import CUT
+from chaos.simulation.world import ProcessHost, World
 from cluster.faults.effects import LinkEffect
 
 SERVERS = ("s1", "s2", "s3")

@@ -12,7 +12,7 @@ from benchmarks.submit.nodes import Issuer
 from benchmarks.submit.websocket import BareNetwork
 from cluster.identity.certificates import Credentials
 from cluster.net.interfaces import ChannelClosed, DialRefused
-from skerry.lab.dev.credentials import provision
+from skerry.dev.credentials import provision
 
 
 async def echo(request: web.Request) -> web.StreamResponse:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from skerry.lab.dev.credentials import provision_compose
+from skerry.dev.credentials import provision_compose
 
 ROOT = Path(__file__).parents[3]
 EVERY_SERVICE = yaml.safe_load((ROOT / "docker-compose.yml").read_text())["services"]

@@ -39,7 +39,9 @@ def test_package_imports_no_other_module(package: str) -> None:
 
 
 def test_importing_the_programs_changes_no_global_state() -> None:
-    modules = "skerry.__main__, skerry.cli.main, skerry.client, scheduler.server.main, agents.agent, chaos.sim.world"
+    modules = (
+        "skerry.__main__, skerry.cli.main, skerry.client, scheduler.server.main, agents.agent, chaos.simulation.world"
+    )
     assert words_printed_by(CHANGES, f"import {modules}") == []
 
 

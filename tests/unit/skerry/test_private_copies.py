@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from chaos.scenario.results import REPORT_FILE, publish_results
-from skerry.lab.experiments.search import SearchDirectory
+from skerry.experiments.search import SearchDirectory
 
 
 @pytest.mark.parametrize(("options", "mode"), [({}, 0o600), ({"is_private_volume": True}, 0o644)])

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from agents.hardware import cpus
+from agents.node import cpus
 from scheduler.model.types import Limits
 from tests.integration.qemu import machine
 from tests.support.budget import SOAK

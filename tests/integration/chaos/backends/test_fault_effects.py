@@ -26,8 +26,8 @@ from chaos.errors import FaultUnsupported
 from chaos.faults.engine import Engine
 from chaos.scenario.cluster_status import StatusReader
 from cluster.faults.effects import NodeAction, NodeEffect
+from skerry.dev.control import DevCluster
 from skerry.errors import DevError
-from skerry.lab.dev.control import DevCluster
 from testbed.clusters.dev_cluster import CliCluster
 from testbed.clusters.isolated_cluster import IsolatedCluster, isolated_cluster
 from testbed.polling import eventually

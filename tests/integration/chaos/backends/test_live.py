@@ -17,9 +17,9 @@ import pytest
 from chaos.backends.live import heal_everything, open_backend
 from chaos.backends.toxiproxy_client import ToxiproxyClient
 from chaos.errors import ProxyRefused, SelectorUnresolved
-from chaos.explain.summary import explain_trace
 from chaos.faults.engine import Engine
 from chaos.faults.steps import ScheduledFault, Step
+from chaos.report.story.summary import explain_trace
 from chaos.scenario.cluster_status import StatusReader
 from chaos.scenario.live import run_scenario
 from chaos.scenario.results import RunResult
@@ -28,8 +28,8 @@ from chaos.scenario.schema import parse_scenario
 from chaos.trace.checkpoint import Checkpoint, RunTrace, save_checkpoint
 from chaos.trace.faults import fault_intervals
 from chaos.trace.reader import damage, read_trace
+from skerry.dev.control import DevCluster, RemoteCluster
 from skerry.errors import Unreachable
-from skerry.lab.dev.control import DevCluster, RemoteCluster
 from testbed.clusters.dev_cluster import CliCluster
 from tests.support.toxiproxy import stock_toxiproxy
 
@@ -91,7 +91,7 @@ from chaos.scenario.cluster_status import StatusReader
 from chaos.faults.engine import Engine
 from chaos.faults.steps import ScheduledFault, Step
 from cluster.runtime.compat import patch_asyncio_timeout
-from skerry.lab.dev.control import DevCluster
+from skerry.dev.control import DevCluster
 from skerry.client.discovery import read_cluster_info
 
 async def main():

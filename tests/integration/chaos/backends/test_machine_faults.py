@@ -13,15 +13,15 @@ from chaos.backends.leases import Lease
 from chaos.backends.live import heal_everything, open_backend
 from chaos.backends.protocols import MachineFault, NoResponse, NotSent
 from chaos.errors import FaultUnsupported
-from chaos.explain.faults import faults
 from chaos.faults.engine import Engine
+from chaos.report.story.faults import faults
 from chaos.scenario.cluster_status import StatusReader
 from chaos.trace.events import Trace
 from chaos.trace.faults import timing_fault
 from chaos.trace.reader import read_trace
 from cluster.faults.effects import NodeEffect
 from cluster.faults.fault_file import FaultFile, path_beside
-from skerry.lab.dev.control import DevCluster
+from skerry.dev.control import DevCluster
 from testbed.clusters.dev_cluster import CliCluster
 from testbed.polling import eventually
 from tests.support.faults.probes import FixedRoles, scheduled

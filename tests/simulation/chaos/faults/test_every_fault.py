@@ -8,8 +8,8 @@ import pytest
 
 from chaos.faults.registry import FAULTS
 from chaos.scenario.schema import parse_scenario
-from chaos.sim.backend import sim_backend
-from chaos.sim.scenarios import run_scenario
+from chaos.simulation.backend import sim_backend
+from chaos.simulation.scenarios import run_scenario
 from chaos.trace.coverage import sometimes
 from chaos.trace.reader import read_trace
 from tests.support.budget import sample
@@ -40,7 +40,7 @@ class Outcome:
             errors = [world.hosts[name].clock.wall_ns() - world.clock.wall_ns() for name in clusters[0].replicas]
             self.clock_errors_ms.append(round(sum(errors) / 1e6))
 
-        with patch("chaos.sim.scenarios.sim_backend", capture):
+        with patch("chaos.simulation.scenarios.sim_backend", capture):
             self.result = run_scenario(parse_scenario(text, "faults.toml"), out=out, say=say)
         self.trace = read_trace(out)
         self.faults, self.heals = self.trace.kind("fault"), self.trace.kind("heal")

@@ -8,8 +8,8 @@ import pytest
 
 from chaos.faults.triggers import TRIGGERS
 from chaos.scenario.schema import parse_scenario
-from chaos.sim.profile import Profile
-from chaos.sim.scenarios import run_scenario
+from chaos.simulation.profile import Profile
+from chaos.simulation.scenarios import run_scenario
 from chaos.trace.reader import read_trace
 from scheduler.server.server import Replica
 
@@ -67,7 +67,7 @@ def test_fault_that_would_take_the_majority_is_skipped(tmp_path, keeps):
 
 
 def test_observers_count_towards_no_majority(tmp_path, monkeypatch):
-    monkeypatch.setattr("chaos.sim.scenarios.Profile", partial(Profile, observers=("n4", "n5")))
+    monkeypatch.setattr("chaos.simulation.scenarios.Profile", partial(Profile, observers=("n4", "n5")))
     top = 'duration = "2s"\nkeep_majority = true\ncluster.replicas = 5'
     targets = {0: "replica:1+replica:2", 0.1: "leader+1", 0.2: "minority+replica:4+replica:5"}
     steps = [f'{{t = "{t}s", fault = "kill", target = "{target}", for = "1s"}}' for t, target in targets.items()]

@@ -10,10 +10,10 @@ import functools
 import pytest
 
 from chaos.backends.protocols import ApiResponse, NoResponse
-from chaos.mutations import apply_mutations
 from chaos.scenario.schema import BUDGET, EVENTUALLY, SOMETIMES, builtin_scenarios, load_scenario, parse_scenario
-from chaos.sim.cluster import SimApi
-from chaos.sim.scenarios import run_scenario
+from chaos.simulation.cluster import SimApi
+from chaos.simulation.mutations import apply_mutations
+from chaos.simulation.scenarios import run_scenario
 from chaos.trace.attempts import attempts
 from chaos.trace.reader import read_trace
 from scheduler.model.responses.jobs import JobWriteResponse

@@ -10,9 +10,9 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
+from agents.connection.reporter import Reporter
 from agents.node.metrics import MetricsTracker
 from agents.prestart.hooks import NodeFault, PrestartDelayed, PrestartFailed
-from agents.reporter import Reporter
 from agents.sandboxer.messages import WorkloadRecord
 from agents.supervision.reconcile import Reconciler
 from agents.supervision.runner import STEPS_PER_ITERATION, AllocRunner

@@ -15,7 +15,7 @@ from chaos.checkers.base import RuleChecker
 from chaos.checkers.node_leases import Fencing
 from chaos.checkers.raft.elections import TermMonotonic
 from chaos.checkers.scheduler.placement import capacity, one_bind_per_attempt
-from chaos.explain import workloads
+from chaos.report.story import workloads
 from chaos.scenario.metrics import metrics, sometimes
 from chaos.trace.attempts import attempts, gap_ms, overlap_ms, successions
 from chaos.trace.events import Event, Trace

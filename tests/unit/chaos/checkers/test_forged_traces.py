@@ -13,7 +13,7 @@ from chaos.checkers import CHECKERS, Finding
 from chaos.checkers.agent_processes import SETTLED_NOTE
 from chaos.checkers.runner import check_trace
 from chaos.checkers.scheduler.policies import RunningAllocations
-from chaos.explain.summary import explain_trace
+from chaos.report.story.summary import explain_trace
 from chaos.trace.events import Event, Trace, trace_of
 from scheduler.model.provisional import PROVISIONAL_BASE
 from tests.support.budget import sample

@@ -11,7 +11,7 @@ import pytest
 from chaos.checkers.client_requests import lost_writes
 from chaos.checkers.runner import CheckResult, check_trace
 from chaos.errors import ScenarioInvalid, TraceUnreadable
-from chaos.explain.summary import explain_trace
+from chaos.report.story.summary import explain_trace
 from chaos.trace.events import Event, Trace
 from chaos.trace.reader import read_trace
 from testbed.traces.faults import KILLED

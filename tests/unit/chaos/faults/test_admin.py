@@ -17,7 +17,7 @@ from chaos.faults.selectors import Member
 from chaos.scenario.schema import parse_scenario
 from chaos.scenario.writer import format_scenario
 from chaos.search.space import Limits, Space
-from skerry.lab.ui.manual import ManualFaults
+from skerry.dashboard.manual import ManualFaults
 from tests.support.virtual_loop import run_virtually
 
 SYSTEM = 'system.files = ["db.yaml"]'

@@ -8,17 +8,17 @@ from random import Random
 
 import pytest
 
+from chaos.backends.link_matrix import LinkMatrix
 from chaos.backends.protocols import Backend
 from chaos.errors import ChaosError
 from chaos.faults.base import Fault
 from chaos.faults.consensus import TRANSFER_WAIT_S
 from chaos.faults.engine import Engine
-from chaos.faults.links import LinkMatrix
 from chaos.faults.registry import FAULTS
 from chaos.faults.selectors import Roles
 from chaos.faults.steps import ScheduledFault, Step
-from chaos.fuzz.faults import scope_of
-from chaos.sim.profile import draw_profile
+from chaos.simulation.fuzz.faults import scope_of
+from chaos.simulation.profile import draw_profile
 from cluster.faults.effects import NodeAction, NodeEffect
 from tests.support.traces.emits import validate
 from tests.support.virtual_loop import run_virtually

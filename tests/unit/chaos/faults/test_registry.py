@@ -11,7 +11,7 @@ from chaos.errors import FaultUnsupported, ScenarioInvalid
 from chaos.faults import parameters
 from chaos.faults.registry import FAULTS, check_supported
 from chaos.faults.steps import Step, check_fault
-from chaos.sim.os import syscalls
+from chaos.simulation.os import syscalls
 from cluster.faults.effects import LinkEffect
 from skerry.cli.main import run
 

@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
+from chaos.backends.link_matrix import LinkMatrix
 from chaos.errors import FaultUnsupported, ScenarioInvalid, SelectorUnresolved
-from chaos.faults.links import LinkMatrix
 from chaos.faults.selectors import Roles, resolve, resolve_groups
 from chaos.scenario.schema import builtin_scenarios, fault_schedule, load_scenario, parse_scenario
 

@@ -10,11 +10,11 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from chaos.backends.link_matrix import LinkMatrix
 from chaos.backends.protocols import Allocation, Backend, Completed, Evidence, NoResponse
 from chaos.errors import ChaosError, FaultUnsupported, ScenarioInvalid, SelectorUnresolved
 from chaos.faults import members
 from chaos.faults.engine import Engine
-from chaos.faults.links import LinkMatrix
 from chaos.faults.members import MemberWatcher
 from chaos.faults.proof import idle_cuts
 from chaos.faults.selectors import Roles

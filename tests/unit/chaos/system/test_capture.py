@@ -15,10 +15,10 @@ from agents.capture.clock import now_us
 from agents.capture.headers import without_payload
 from agents.capture.protocol import Attempt, CaptureBatch, Frontend
 from chaos.system.capture import TrafficRecorder
-from chaos.traffic.batches import ClockOffset
-from chaos.traffic.model import Address, CaptureInfo
-from chaos.traffic.pcapng import read_capture
-from chaos.traffic.selection import MemberTraffic
+from chaos.trace.packets.batches import ClockOffset
+from chaos.trace.packets.model import Address, CaptureInfo
+from chaos.trace.packets.pcapng import read_capture
+from chaos.trace.packets.selection import MemberTraffic
 
 A, B, NODE_A, NODE_B = "10.0.1.2", "10.0.2.2", "192.0.2.1", "192.0.2.2"
 INFO = CaptureInfo(0, 100, (Address("a.0", A, 0, 100), Address("b.0", B, 0, 100)), clock_error_us=5)

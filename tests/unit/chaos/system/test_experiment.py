@@ -18,6 +18,7 @@ import pytest
 from agents.faults.protocol import DiskProof, ExperimentReport, LeasedFault, MemberVolumes, NetworkFault, ProcessFault
 from agents.faults.syncs.protocol import GATE_DIED, INTERCEPTED, SYNC_FAILED, SYNC_INTERRUPTED
 from agents.faults.table import FaultTable
+from chaos.backends.link_matrix import LinkMatrix
 from chaos.backends.protocols import (
     Allocation,
     ApiResponse,
@@ -30,9 +31,9 @@ from chaos.backends.protocols import (
 )
 from chaos.errors import ChaosError, FaultUnsupported
 from chaos.faults.activity import Outcome
-from chaos.faults.links import LinkMatrix
 from chaos.history.check import check_history
 from chaos.history.formats import read_history
+from chaos.report.pages.junit import write_run_junit
 from chaos.scenario.load import LoadGenerator
 from chaos.scenario.results import RunResult
 from chaos.scenario.runner import Run, evaluate_run
@@ -41,7 +42,6 @@ from chaos.system import check_command, experiment, pool
 from chaos.trace.reader import read_trace
 from chaos.verdict.claims import Claim, decide
 from chaos.verdict.stalls import now_s
-from chaos.view.junit import write_run_junit
 from cluster.faults.effects import LinkEffect
 from cluster.telemetry.trace import file_tracer
 from scheduler.model.responses.jobs import JobDetail, JobList, JobWriteResponse

@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 
 from chaos.checkers.runner import check_trace
+from chaos.report.pages.timeline import timeline_of
 from chaos.trace import checkpoint, reader
 from chaos.trace.checkpoint import RunTrace, load_checkpoint, save_checkpoint
 from chaos.trace.events import Trace
 from chaos.trace.reader import damage, read_trace
-from chaos.view.timeline import timeline_of
-from skerry.lab.ui.record import record
+from skerry.dashboard.record import record
 
 
 class Cluster:

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from chaos.checkers.agent_processes import at_most_one_process
+from chaos.report.pages.page import render
 from chaos.trace.declared import FIELDS
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import FOREVER, FaultInterval, fault_intervals, separating_fault, timing_fault
-from chaos.view.page import render
 from testbed.traces.faults import FROZEN, KILLED, PAUSED, POWERED_OFF, on_links
 from tests.support.traces.builder import good_run
 

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from chaos.sim.net.request import BufferedRequest
+from chaos.simulation.net.request import BufferedRequest
 from cluster.auth import Access, Authorizer, Caller, Reach, Scope
 from cluster.http.server import Api, Call, HttpLimits, Route
 from cluster.http.tenants import BURST_NS, PAUSE_NS_MAX, SLOTS_DIVISOR, WRITES_MAX, Tenants

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from chaos.sim.os.disk import FaultyDisk
+from chaos.simulation.os.disk import FaultyDisk
 from cluster.errors import OutcomeUnknown, SkerryError
 from cluster.runtime.rng import SeededRng
 from cluster.telemetry.histogram import BOUNDS_NS, Histogram, quantile_ns

@@ -11,7 +11,7 @@ from random import Random
 import msgspec
 import pytest
 
-from chaos.sim.os.disk import FaultyDisk
+from chaos.simulation.os.disk import FaultyDisk
 from cluster.errors import StoreError, StoreLocked
 from cluster.protocols import Disk
 from cluster.runtime.disk import RealDisk

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from chaos.sim.os.disk import FaultyDisk
+from chaos.simulation.os.disk import FaultyDisk
 from cluster.errors import StoreError
 from cluster.runtime.rng import SeededRng
 from raft.errors import DiskFull, StoreCorrupt

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from chaos.sim.os.disk import FaultyDisk
+from chaos.simulation.os.disk import FaultyDisk
 from cluster.errors import StoreError
 from cluster.runtime.rng import SeededRng
 from raft.errors import StoreCloned, StoreCorrupt, StoreForeign

@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from chaos.sim.os.disk import FaultyDisk, Operation, PowerLost
+from chaos.simulation.os.disk import FaultyDisk, Operation, PowerLost
 from cluster.errors import StoreError
 from cluster.runtime.rng import SeededRng
 from raft.core.log import Log

@@ -16,7 +16,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from chaos.mutations import apply_mutations
+from chaos.simulation.mutations import apply_mutations
 from scheduler.engine import place
 from scheduler.engine.plugins import Nodes, Work, plugin_profile
 from scheduler.engine.profiles import BUILT_IN

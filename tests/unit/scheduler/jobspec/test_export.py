@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import yaml
 
-from chaos.fuzz.workloads.job_fields import JOB_FEATURES, REVISION_FEATURES, draw_swarm, with_features
+from chaos.simulation.fuzz.workloads.job_fields import JOB_FEATURES, REVISION_FEATURES, draw_swarm, with_features
 from scheduler.jobspec.export import export_job
 from scheduler.jobspec.resolve import load_job, resolve_object
 from scheduler.jobspec.schema import JobSpec

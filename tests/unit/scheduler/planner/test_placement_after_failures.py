@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from chaos.mutations import MUTATIONS, resolve_target
+from chaos.simulation.mutations import MUTATIONS, resolve_target
 from scheduler.explain.placement import why_not_placed
 from scheduler.fsm import FSM
 from scheduler.model.batch import BatchRules

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 from msgspec.structs import astuple
 
-from chaos.sim.os.disk import SECTOR_BYTES, FaultyDisk, PowerLost, replace_file
+from chaos.simulation.os.disk import SECTOR_BYTES, FaultyDisk, PowerLost, replace_file
 from scheduler.model.commands import StopJob
 from scheduler.provisional.fork import Entry, Ledger
 from scheduler.provisional.journal import FILE_NAME, Checkpoint, Journal

@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from agents.session import ReplicaRotation
+from agents.connection.session import ReplicaRotation
 from cluster.runtime.rng import SeededRng
 from scheduler.model.agent_protocol import REDIRECT_PREFIX
 from scheduler.sessions.redirect import (

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from chaos.mutations.state import no_live_copy
+from chaos.simulation.mutations.state import no_live_copy
 from scheduler.errors import JobFileError
 from scheduler.explain.placement import explain, why_not_placed
 from scheduler.jobspec.kubernetes.convert import KINDS, convert

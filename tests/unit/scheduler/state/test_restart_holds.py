@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from chaos.mutations import apply_mutations
+from chaos.simulation.mutations import apply_mutations
 from scheduler.explain.placement import explain
 from scheduler.model import commands
 from scheduler.model.networking.network import ClusterNetwork

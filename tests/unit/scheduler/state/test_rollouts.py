@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from chaos.mutations import apply_mutations
+from chaos.simulation.mutations import apply_mutations
 from scheduler.errors import JobFileError
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from chaos.mutations import apply_mutations
+from chaos.simulation.mutations import apply_mutations
 from scheduler.model.types import ResolvedJob
 from tests.support.budget import seeds
 from tests.support.scheduler.rollouts import WEB, RolloutWorld, web

@@ -26,7 +26,7 @@ print(*sys.modules)
     [
         ("status", "skerry.cli.monitor.status", SERVER | HEAVY),
         ("job ls", "skerry.cli.jobs.job", SERVER | HEAVY),
-        ("chaos proxy", "skerry.cli.testing.proxy", HEAVY),
+        ("chaos proxy", "skerry.cli.experiments.proxy", HEAVY),
     ],
 )
 def test_command_imports_no_heavy_module(command: str, module: str, unwanted: set[str]) -> None:

@@ -19,8 +19,8 @@ from scheduler.state.tables.volumes import claims_of
 from skerry.cli.jobs import app
 from skerry.cli.jobs import run as run_command
 from skerry.cli.main import run
+from skerry.dev import build
 from skerry.errors import FAILED, NO_LEADER, NOT_PLACED, OK, USAGE, ApiError
-from skerry.lab.dev import build
 from tests.support.api_calls import fake_response
 from tests.support.applications import TARGET, run_documents
 from tests.support.fakes.client import FakeClient

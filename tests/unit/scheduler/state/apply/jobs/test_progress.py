@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from chaos.checkers import CHECKERS
-from chaos.fuzz.oracles.progress import check_progress
-from chaos.fuzz.oracles.restarts import check_restarts
-from chaos.fuzz.workloads.job_fields import batch_rules
-from chaos.mutations import MUTATIONS, resolve_target
+from chaos.simulation.fuzz.oracles.progress import check_progress
+from chaos.simulation.fuzz.oracles.restarts import check_restarts
+from chaos.simulation.fuzz.workloads.job_fields import batch_rules
+from chaos.simulation.mutations import MUTATIONS, resolve_target
 from chaos.trace.events import Event, Trace
 from scheduler.errors import JobFileError
 from scheduler.explain.placement import explain

@@ -1,1 +1,0 @@
-"""Discover the CPUs and GPUs of a node."""

@@ -1,0 +1,84 @@
+// Decode the packets of a system under test, and the counts of its links. chaos/report/pages/packets.py writes the format.
+
+const PACKET_KINDS = { data: 'data', open: 'open connection', accept: 'connection accepted', refuse: 'connection refused', reset: 'connection reset', close: 'close connection' };
+
+class Traffic {
+  constructor(raw, lanes) {
+    this.lanes = lanes;
+    this.total = raw.total;
+    this.bin = raw.bin_us;
+    this.counted = raw.counted;
+    this.gaps = raw.gaps.map(([lane, start, end, why]) => ({ lane, start, end, why }));
+    this.clockError = raw.clock_error_us;
+    this.hasPayloads = raw.has_payloads;
+    this.columns = Object.entries(raw.columns).map(([name, column]) => [name, readColumn(column)]);
+    this.text = readColumn(raw.columns.text);
+    this.sent = sums(raw.sent);
+    const flight = readColumn(raw.columns.flight_us);
+    const received = this.sent.map((sent, index) => sent + Math.max(0, flight(index)));
+    this.byArrival = Uint32Array.from(received.keys()).sort((a, b) => received[a] - received[b]);
+    this.arrivals = Float64Array.from(this.byArrival, (index) => received[index]);
+    const links = new Map();
+    for (const { source, target, outcome, bins, counts } of raw.links) {
+      const key = `${source} ${target}`;
+      if (!links.has(key)) links.set(key, { source, target, series: [] });
+      links.get(key).series.push({ outcome, x: sums(bins).map((bin) => bin * this.bin), totals: sums([0].concat(counts)) });
+    }
+    this.links = [...links.values()];
+    // A link is drawn on its sender's lane. A service's address has no lane.
+    this.linksOf = lanes.map((_, lane) => this.links.filter((link) => (link.source < 0 ? link.target : link.source) === lane));
+  }
+
+  packet(index) {
+    const packet = { index, sent: this.sent[index] };
+    for (const [name, read] of this.columns) packet[name] = read(index);
+    return packet;
+  }
+
+  /** Return the indexes of the packets that were sent or received in a period, or null if either are more than `most`. */
+  within(from, to, most) {
+    const [first, last] = [firstNotBelow(this.sent, from), firstNotBelow(this.sent, to)];
+    const arrived = this.byArrival.subarray(firstNotBelow(this.arrivals, from), firstNotBelow(this.arrivals, to));
+    if (last - first > most || arrived.length > most) return null;
+    return [...new Set([...Array.from({ length: last - first }, (_, at) => first + at), ...arrived])];
+  }
+
+  /** Return the indexes of the packets whose payload has every word. Protocols put their own bytes between the words. */
+  find(query) {
+    const words = query.toLowerCase().split(/\s+/);
+    return Array.from(this.sent.keys()).filter((index) => {
+      const text = this.text(index).toLowerCase();
+      return words.every((word) => text.includes(word));
+    });
+  }
+
+  /** Return the number of a link's packets by outcome, in the bins that start in [from, to). */
+  count(link, from, to) {
+    const counts = { all: 0 };
+    for (const { outcome, x, totals } of link.series) {
+      counts[outcome] = totals[firstNotBelow(x, to)] - totals[firstNotBelow(x, from)];
+      counts.all += counts[outcome];
+    }
+    return counts;
+  }
+
+  name(lane) { return lane < 0 ? 'a service' : this.lanes[lane].name; }
+  route({ source, target }) { return `${this.name(source)} → ${this.name(target)}`; }
+
+  describe(packet) {
+    const what = packet.kind === 'data' ? counted(packet.payload_bytes, 'byte') : PACKET_KINDS[packet.kind];
+    return `${this.route(packet)}: ${what}${packet.is_forged ? ' by the network' : ''}, ${packet.fate === 'unknown' ? 'fate unknown' : packet.fate}`;
+  }
+
+  /** Return the [name, value] rows of a packet's details. */
+  details(packet) {
+    const error = this.clockError ? ` ± ${duration(this.clockError)}` : '';
+    let received = packet.fate === 'dropped' ? 'never' : 'the capture does not show';
+    if (packet.flight_us !== null) received = `${clock(packet.sent + packet.flight_us, 1)}, after ${duration(packet.flight_us)}${error}`;
+    if (packet.flight_us !== null && packet.fate === 'unknown') received += ' at the latest';
+    const rows = [['sent', clock(packet.sent, 1)], ['received', received], ['ports', `${packet.protocol.toUpperCase()} ${packet.source_port} → ${packet.target_port}`]];
+    if (packet.retransmissions) rows.push(['sent again', counted(packet.retransmissions, 'time')]);
+    if (packet.payload_bytes) rows.push(['payload', this.hasPayloads ? packet.text : 'not captured: the scenario did not ask for payloads']);
+    return rows;
+  }
+}

@@ -1,0 +1,177 @@
+"""Summarise a run in a line each for faults, leadership, availability, latency, workloads and safety."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+
+from msgspec import Struct
+
+from chaos.checkers import Finding
+from chaos.checkers.runner import check_trace
+from chaos.history.jepsen import Verdict
+from chaos.report.story.availability import outage_causes, partial_outages, side_name, split_by_faults
+from chaos.report.story.faults import describe_state, described_faults
+from chaos.report.story.provisional import provisional_summary
+from chaos.report.story.system import describe_clients, describe_roles, is_only_host
+from chaos.report.story.users import describe_requests
+from chaos.report.story.violation import describe_violation
+from chaos.report.story.workloads import disruption, workload_summary
+from chaos.trace.events import Trace
+from chaos.trace.http_requests import http_requests
+from chaos.trace.members import system_run
+from chaos.trace.outages import Outage, outages
+from chaos.trace.reachability import reachability
+from chaos.trace.sentence import duration, elapsed, join_names, join_some, pluralise
+from chaos.trace.writes import Write, measured_writes, percentile_ms
+from chaos.verdict.causes import leader_losses, leaders, timeout_growths
+
+ITEMS_MAX = 3
+FAULT_NAMES_MAX = 12
+LEADERS_MAX = 5
+DURABLE = " No acknowledged write was lost."
+
+
+class Headline(Struct, frozen=True):
+    """One line of the summary, such as ``Headline("Latency", "The median write took 2 ms.")``."""
+
+    label: str
+    text: str
+
+
+def headlines(
+    trace: Trace,
+    findings: Sequence[Finding] | None = None,
+    *,
+    since_s: float = 0,
+    run: str = "",
+    history: Verdict | None = None,
+) -> list[Headline]:
+    """Return the lines. There is also one about the users of a service if the run had HTTP load.
+
+    A run with a system gets lines about its allocations and clients, and those about Skerry only if they have news.
+
+    Args:
+        trace: The trace.
+        findings: The checkers' results, to avoid checking the trace again.
+        since_s: Ignore what happened before this Unix time, such as earlier runs on the same cluster.
+        run: Measure only the load of this run.
+        history: The verdict on the run's clients.
+    """
+    sent = measured_writes(trace, run, since_s)
+    requests = [
+        request for request in trace.derive(http_requests) if request.event.t >= since_s and run in ("", request.run)
+    ]
+    findings = trace.derive(check_trace).invariants if findings is None else findings
+    safety = _safety(findings)
+    lines = {"Faults": _faults(trace, since_s), "Users": describe_requests(requests) if requests else ""}
+    own = {
+        "Leadership": _leadership(trace, since_s),
+        "Availability": _availability(trace, sent, since_s),
+        "Latency": _latency(trace, sent, since_s),
+        "Workloads": workload_summary(trace, since_s),
+        "Safety": safety,
+    }
+    if system := system_run(trace, run):
+        lines |= {"Allocations": describe_roles(trace, system), "Clients": describe_clients(trace, system)}
+        lines["Violation"] = describe_violation(trace, system, history)
+    if system and not any(write.run for write in sent):
+        has_news = any(loss.ended.t >= since_s for loss in trace.derive(leader_losses))
+        has_news = has_news and not is_only_host(trace, run, findings)
+        # Readers would take a sentence about Skerry's writes for one about those of their own clients.
+        parts = (own["Leadership"] if has_news else "", disruption(trace, since_s), safety.removesuffix(DURABLE))
+        own = {"Skerry": " ".join(filter(None, parts))}
+    return [Headline(label, text) for label, text in (lines | own).items() if text]
+
+
+def _faults(trace: Trace, since_s: float) -> str:
+    found = [fault for fault in trace.derive(described_faults) if fault.healed is None or fault.healed.t >= since_s]
+    told = [f"{fault.text} ({elapsed(fault.began, fault.healed) if fault.healed else 'not healed'})" for fault in found]
+    text = f"{'. '.join(told)}." if found else "No fault was injected."
+    if len(found) > ITEMS_MAX:  # any of them may be the decisive one, so shorten them all
+        counts = Counter(fault.name for fault in found)
+        names = [name if count == 1 else f"{name} ({count} times)" for name, count in counts.items()]
+        if len(names) > FAULT_NAMES_MAX:
+            kinds = Counter(fault.intervals[0].kind for fault in found)
+            names = [pluralise(count, f"{kind} fault") for kind, count in kinds.items()]
+        text = f"{len(found)} faults: {'; '.join(names)}."
+    # Overlapping faults can give the network a shape that none of them describes alone.
+    combined = [p for p in trace.derive(reachability) if len(p.faults) > 1 and p.began.t >= since_s and p.cuts]
+    longest = max(combined, key=lambda phase: phase.until_ms - phase.since_ms, default=None)
+    if longest is None or longest.shape.kind == "connected":
+        return text
+    state = f"{describe_state(longest)}, for {duration(longest.until_ms - longest.since_ms)}."
+    return f"{text} Their longest overlap: {state}" if len(found) > ITEMS_MAX else f"{text} Together: {state}"
+
+
+def _leadership(trace: Trace, since_s: float) -> str:
+    if not (elected := trace.derive(leaders)):
+        return "No leader was elected."
+    losses = [loss for loss in trace.derive(leader_losses) if loss.ended.t >= since_s]
+    if not losses:
+        return f"{elected[-1].n} led throughout (term {elected[-1].number('term')})."
+    chain = [losses[0].elected, *(loss.successor for loss in losses)]
+    names = [f"{event.n} (term {event.number('term')})" if event else "no leader" for event in chain]
+    succession = ", then ".join(names[:LEADERS_MAX]) + _more(len(names) - LEADERS_MAX)
+    causes = [loss.cause.text for loss in losses if loss.cause]
+    if not causes:
+        return f"{succession}. Cause: unknown."
+    label = "Cause" if len(causes) == len(losses) else f"Cause, known for {len(causes)} of {len(losses)} changes"
+    return f"{succession}. {label}: {join_some(list(dict.fromkeys(causes)), 2)}."
+
+
+def _more(count: int) -> str:
+    return f", and {count} more" if count > 0 else ""
+
+
+def _availability(trace: Trace, sent: Sequence[Write], since_s: float) -> str:
+    if not sent:
+        return "No writes were sent, so availability is unknown."
+    runs = {write.run for write in sent}
+
+    def is_measured(outage: Outage) -> bool:
+        return outage.ended.t >= since_s and outage.run in runs
+
+    found = list(filter(is_measured, trace.derive(outages)))
+    text = "No outage of the whole cluster."
+    if found:
+        longest = max(found, key=lambda outage: outage.duration_ms)
+        total = f"{len(found)} outages, {duration(sum(outage.duration_ms for outage in found))} in total. The longest"
+        causes = join_some([cause.text for cause in outage_causes(trace, longest)], ITEMS_MAX)
+        text = f"{total if len(found) > 1 else 'One outage, which'} lasted {duration(longest.duration_ms)}"
+        text += f": {causes}." if causes else "; its cause is unknown."
+        text += "" if found[-1].resumed else " Writes had not resumed when the last one was sent."
+    sides: dict[str, int] = {}
+    for partial in filter(is_measured, trace.derive(partial_outages)):
+        sides[partial.side] = sides.get(partial.side, 0) + partial.duration_ms
+    if sides:
+        told = [f"{side_name(trace, side)} for {duration(ms)}" for side, ms in sorted(sides.items())]
+        text += f" Unable to write: {join_some(told, ITEMS_MAX, ', ')}."
+    return f"{text} {provisional_summary(trace, since_s)}".rstrip()
+
+
+def _latency(trace: Trace, sent: Sequence[Write], since_s: float) -> str:
+    groups = split_by_faults(trace, sent)
+    told = [
+        f"{duration(percentile_ms(group, 50) or 0)} (p99 {duration(percentile_ms(group, 99) or 0)}) {when} faults"
+        for group, when in zip(groups, ("without", "during"), strict=True)
+        if group
+    ]
+    text = f"The median acknowledged write took {join_names(told)}." if told else "No write was acknowledged."
+    if growths := [growth for growth in trace.derive(timeout_growths) if growth.peak.t >= since_s]:
+        peak_ms = max(growth.peak.number("timeout_ms") for growth in growths)
+        text += f" The election timeout grew from {growths[0].base_ms} ms to {peak_ms} ms."
+    return text
+
+
+def _safety(findings: Sequence[Finding]) -> str:
+    held = [finding.name for finding in findings if finding.ok]
+    durable = DURABLE if "no-acknowledged-placement-lost" in held else ""
+    if violated := [finding for finding in findings if finding.ok is False]:
+        others = f" Also violated: {join_names([finding.name for finding in violated[1:]])}." if violated[1:] else ""
+        return f"Violated {violated[0].name}: {violated[0].detail}.{others}{durable}"
+    if not held:
+        return "No invariant could be checked."
+    text = f"{pluralise(len(held), 'invariant')} held, and none was violated"
+    text += f"; {len(findings) - len(held)} could not be checked." if len(held) < len(findings) else "."
+    return text + durable

@@ -1,0 +1,193 @@
+"""Build the narrative summary that `skerry trace explain` prints.
+
+Each narrator turns one kind of event into sentences that cite their events. This module sorts the sentences by time and
+appends the checkers' results.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from msgspec.structs import replace
+
+from chaos.checkers.client_requests import acknowledged_writes
+from chaos.checkers.runner import check_trace
+from chaos.history.jepsen import Verdict
+from chaos.report.story.availability import side_outages, slow_writes, stranded_followers, write_outages
+from chaos.report.story.faults import described_faults, faults, network_states
+from chaos.report.story.provisional import forks, merges, node_refusals
+from chaos.report.story.raft import (
+    election_timeouts,
+    elections,
+    failed_campaigns,
+    memberships,
+    overview,
+    overwritten_entries,
+    restarts,
+    step_downs,
+    trace_gaps,
+)
+from chaos.report.story.relays import relayed_routes
+from chaos.report.story.system import client_outcomes, is_only_host, member_changes
+from chaos.report.story.traffic import traffic_story
+from chaos.report.story.users import http_outcomes
+from chaos.report.story.violation import affected_operations
+from chaos.report.story.workloads import (
+    exits_by_faults,
+    lease_expiries,
+    moves,
+    node_losses,
+    placements,
+    replacements,
+    workloads,
+    write_outcomes,
+)
+from chaos.trace.clock import run_clock
+from chaos.trace.events import Event, Trace
+from chaos.trace.members import system_run
+from chaos.trace.operations import numbered_operations
+from chaos.trace.sentence import REFS_MAX, Sentence, TimedSentence, duration, elapsed, sentence_at
+from chaos.verdict.claims import Claim
+
+NARRATORS: tuple[Callable[[Trace], list[TimedSentence]], ...] = (
+    overview,
+    elections,
+    step_downs,
+    failed_campaigns,
+    overwritten_entries,
+    memberships,
+    restarts,
+    trace_gaps,
+    faults,
+    network_states,
+    relayed_routes,
+    election_timeouts,
+    write_outages,
+    side_outages,
+    stranded_followers,
+    slow_writes,
+    placements,
+    moves,
+    workloads,
+    exits_by_faults,
+    lease_expiries,
+    node_losses,
+    forks,
+    merges,
+    node_refusals,
+    replacements,
+    http_outcomes,
+    member_changes,
+    client_outcomes,
+)
+SYSTEM_NARRATORS = (faults, exits_by_faults, http_outcomes, member_changes, client_outcomes)
+"""The narrators that are never background."""
+REPEATS_MIN = 3
+"""An event that repeats this often during a flap is reported once, with a count."""
+
+
+def explain_trace(
+    trace: Trace, run: str = "", history: Verdict | None = None, claims: Sequence[Claim] = ()
+) -> list[Sentence]:
+    """Return the summary in chronological order. Each sentence starts with its time.
+
+    With `run`, times are on that run's clock, and the cluster's past is left out. `history` is the verdict on the
+    run's clients, and `claims` are those of its result.
+    """
+    if not trace.events:
+        return []
+    first = zero = trace.first
+    if (clock := run_clock(trace, run)) is not None:
+        first, zero = clock.first, clock.zero
+    is_host = is_only_host(trace, run, trace.derive(check_trace).invariants)
+
+    def about_skerry(sentences: list[TimedSentence]) -> list[TimedSentence]:
+        # If Skerry only hosted the system under test, its own elections and placements are background.
+        return [replace(entry, sentence=replace(entry.sentence, is_background=is_host)) for entry in sentences]
+
+    entries = []
+    for narrator in NARRATORS:
+        entries += narrator(trace) if narrator in SYSTEM_NARRATORS else about_skerry(narrator(trace))
+    entries += about_skerry(write_outcomes(trace, first.hlc))
+    if system := system_run(trace, run):
+        entries += traffic_story(trace, system) + affected_operations(trace, system, history)
+    entries = _fold_repeats(trace, sorted(entries, key=lambda entry: (entry.hlc, entry.rank)))
+    if first.ms > trace.events[0].ms:
+        text = f"The run began. The {elapsed(trace.events[0], first)} of the trace before it are left out."
+        of_run = [entry for entry in entries if entry.hlc >= first.hlc]
+        entries = about_skerry([sentence_at(first, text, [first])]) + of_run
+
+    story = [_timed(entry, zero.ms) for entry in entries]
+    if history is not None and history.ok is False:
+        story += _violated_history(trace, run, history)
+    if system:
+        story += _violated_claims(claims, history)
+    return story + [entry.sentence for entry in about_skerry(_closing(trace, first))]
+
+
+def _violated_history(trace: Trace, run: str, history: Verdict) -> list[Sentence]:
+    """State how the clients' history violates its model, with one sentence for each step of a dependency cycle."""
+    refs = tuple(operation.ended.ref for operation in numbered_operations(trace, run, history.affected[:REFS_MAX]))
+    sentences = [Sentence(f"VIOLATED: {history.summary}", refs)]
+    for cycle in history.cycles:
+        sentences += [Sentence(f"{step.name} is [{step.steps}]. {step.reason}", refs) for step in cycle]
+    return sentences
+
+
+def _violated_claims(claims: Sequence[Claim], history: Verdict | None) -> list[Sentence]:
+    """State the violated claims, except the one about the history, which `_violated_history` tells in more detail."""
+    return [
+        Sentence(f"VIOLATED {claim.reason.removesuffix('.')}.", refs=(), at_s=claim.at_s)
+        for claim in claims
+        if claim.status == "violated" and not claim.waived
+        if history is None or claim.summary != history.summary
+    ]
+
+
+def _fold_repeats(trace: Trace, entries: list[TimedSentence]) -> list[TimedSentence]:
+    """Replace the sentences that repeat while links flap with the first one and a count.
+
+    Elections and outages of the whole cluster have no `topic`, so they are all kept.
+    """
+    flaps = [fault for fault in trace.derive(described_faults) if fault.flaps]
+    windows = [(fault.began.hlc, (fault.healed or trace.events[-1]).hlc) for fault in flaps]
+    repeats: dict[tuple[int, str], list[int]] = {}
+    for position, entry in enumerate(entries):
+        if entry.topic and (starts := [start for start, end in windows if start <= entry.hlc <= end]):
+            repeats.setdefault((starts[0], entry.topic), []).append(position)
+    kept = dict(enumerate(entries))
+    for first, *later in (positions for positions in repeats.values() if len(positions) >= REPEATS_MIN):
+        longest_ms = max(kept.pop(position).lasted_ms for position in later)
+        text = f"{entries[first].sentence.text} This happened {len(later)} more times while the links flapped"
+        text += f", for up to {duration(longest_ms)}." if longest_ms else "."
+        kept[first] = replace(entries[first], sentence=replace(entries[first].sentence, text=text))
+    return list(kept.values())
+
+
+def _timed(entry: TimedSentence, zero_ms: int) -> Sentence:
+    unix_ms = entry.hlc >> 16  # the low 16 bits of a hybrid clock are its counter
+    at = (unix_ms - zero_ms) / 1000
+    return replace(entry.sentence, text=f"{at:8.3f} s  {entry.sentence.text}", at_s=unix_ms / 1000)
+
+
+def _closing(trace: Trace, first: Event) -> list[TimedSentence]:
+    """Return the closing sentences: any violations, and whether all acknowledged writes survived."""
+    last = trace.events[-1]
+    checked = trace.derive(check_trace)
+    entries = []
+    for finding in checked.invariants:
+        if finding.ok is False:
+            sentence = Sentence(f"VIOLATED {finding.name}: {finding.detail}.", finding.refs)
+            entries.append(TimedSentence(last.hlc, 2, sentence))
+    lost = next(f for f in checked.invariants if f.name == "no-acknowledged-placement-lost")
+    writes = acknowledged_writes(trace)
+    if lost.ok and writes:
+        undecided = f" ({lost.detail})" if lost.detail else ""
+        whose = " to Skerry's own API" if trace.kind("member") else ""
+        scope = " in the whole trace" if writes[0].hlc < first.hlc else ""
+        text = (
+            f"No acknowledged write{whose} was lost: of {lost.checked} writes{scope}, from {writes[0].text('id')} to "
+            f"{writes[-1].text('id')}, none is missing on any replica that reached its index{undecided}."
+        )
+        entries.append(sentence_at(last, text, [writes[0], writes[-1]], rank=2))
+    return entries

@@ -1,0 +1,394 @@
+"""Narrate client writes, placements, workload exits, lease expiries and node losses."""
+
+from __future__ import annotations
+
+from collections import Counter
+from signal import Signals
+
+from chaos.checkers.client_requests import WRITES
+from chaos.trace.attempts import Attempt, gap_ms, overlap_ms, placed_attempts, successions
+from chaos.trace.events import Event, Trace
+from chaos.trace.faults import ROUNDING_S, fault_intervals
+from chaos.trace.members import member_name, member_starts
+from chaos.trace.nodes import node_changes
+from chaos.trace.provisional import is_provisional_ack
+from chaos.trace.sentence import TimedSentence, duration, elapsed, join_names, join_some, pluralise, sentence_at
+from chaos.trace.writes import writes
+
+EXIT_REASONS = {"lease": "the node's lease expired", "timeout": "the deadline was exceeded"}
+"""Descriptions of the exit reasons that are not self-explanatory."""
+NODES_MAX = 5
+SIGNAL_NAMES = {signal.value: signal.name for signal in Signals}
+
+
+def _job_label(trace: Trace, job: str) -> str:
+    """Return the job's name. The many jobs of a scenario's load share one label, so they are told together."""
+    run = job.rpartition("/")[2].partition("-")[0]
+    return f"the load's jobs ({run}-*)" if run in trace.derive(_runs) else job
+
+
+def _job_label_of(trace: Trace, allocation: str) -> str:
+    return _job_label(trace, allocation.rpartition(".")[0])
+
+
+def _runs(trace: Trace) -> set[str]:
+    """Return the IDs of the runs that generated load."""
+    return {note.text("run") for note in trace.kind("note") if note.text("run")}
+
+
+def write_outcomes(trace: Trace, since_hlc: int = 0) -> list[TimedSentence]:
+    """Count the writes from `since_hlc` on by their outcome, in one sentence at the end of the trace.
+
+    If a scenario generated load, only its writes are counted, so that the numbers agree with the run's metrics.
+    """
+    load_ids = {write.sent.text("id") for write in trace.derive(writes) if write.run and write.sent.hlc >= since_hlc}
+    events = [event for event in trace.kind("op") if event.get("op") in WRITES and event.hlc >= since_hlc]
+    left_out = {event.text("id") for event in events} - load_ids if load_ids else set()
+    counted = [event for event in events if event.text("id") not in left_out]
+    if not counted:
+        return []
+
+    # The retries of a write share its ID. It counts as acknowledged if any try was. Otherwise an unknown outcome
+    # outweighs a rejection, because that try may have committed.
+    # The phases are Jepsen's: "ok" is acknowledged, "fail" is rejected, and "info" is an unknown outcome.
+    sent: dict[str, Event] = {}
+    outcomes: dict[str, Event] = {}
+    acknowledged: set[str] = set()
+    for event in counted:
+        id, phase = event.text("id"), event.get("ph")
+        sent.setdefault(id, event)
+        if phase == "ok" and id not in acknowledged:
+            acknowledged.add(id)
+            outcomes[id] = event
+        elif phase == "info" and id in outcomes and outcomes[id].get("ph") == "fail":
+            outcomes[id] = event
+        elif phase in ("fail", "info"):
+            outcomes.setdefault(id, event)
+
+    # A system under test has clients of its own, whose writes must not be confused with these.
+    destination = " to Skerry's own API" if trace.kind("member") else ""
+    results = list(outcomes.values())
+    text = f"{pluralise(len(sent), 'write was', 'writes were')} sent{destination}: {_outcome_counts(results)}"
+    once_unknown = {event.text("id") for event in counted if event.get("ph") == "info"}
+    if resolved := once_unknown & acknowledged:
+        text += f"; {len(resolved)} of the acknowledged writes first had an unknown outcome"
+    if left_out:
+        text += f". This leaves out {pluralise(len(left_out), 'write')} outside the load, such as for setup or cleanup"
+    last = max(outcomes.values() or sent.values(), key=lambda event: event.hlc)
+    return [sentence_at(trace.events[-1], text + ".", [*_examples(results), last], rank=1)]
+
+
+def _outcome_counts(results: list[Event]) -> str:
+    """Count results in words: ``7 acknowledged, 2 rejected (no-quorum 2), 1 with an unknown outcome``."""
+    phases = Counter(event.text("ph") for event in results)
+    text = f"{phases['ok']} acknowledged"
+    if provisional := sum(map(is_provisional_ack, results)):
+        text += f" ({provisional} of them provisionally)"
+    text += f", {phases['fail']} rejected"
+    codes = Counter(event.text("code") or "no code" for event in results if event.get("ph") == "fail")
+    if codes:
+        text += f" ({', '.join(f'{code} {count}' for code, count in sorted(codes.items()))})"
+    return f"{text}, {phases['info']} with an unknown outcome"
+
+
+def _examples(results: list[Event]) -> list[Event]:
+    """Choose the results to cite: the first and the last acknowledgement, and the first few failures."""
+    successes = [event for event in results if event.get("ph") == "ok"]
+    failures = [event for event in results if event.get("ph") != "ok"]
+    return [*successes[:1], *successes[-1:], *failures[:10]]
+
+
+def moves(trace: Trace) -> list[TimedSentence]:
+    """Describe the moves that the rebalancer started."""
+    narration: dict[int, TimedSentence] = {}
+    for event in trace.kind("rebalance"):
+        if event.text("do") == "move":
+            where = f"from {event.text('node')} to {event.text('target')}"
+            text = f"The rebalancer began to move {event.text('allocation')} {where} {event.text('why')}."
+            narration.setdefault(event.number("index"), sentence_at(event, text, [event]))
+    return list(narration.values())
+
+
+def placements(trace: Trace) -> list[TimedSentence]:
+    """Describe the placements of each job, and the rejected placements by reason."""
+    narration: list[TimedSentence] = []
+    bound: dict[str, dict[tuple[int, str], Event]] = {}
+    rejected: dict[str, dict[tuple[int, str], Event]] = {}
+    for event in trace.kind("place"):
+        key = (event.number("index"), f"{event.text('allocation')}@{event.number('attempt')}")
+        if event.get("do") == "bind":
+            bound.setdefault(_job_label(trace, event.text("job")), {}).setdefault(key, event)
+        elif event.get("do") == "refuse":
+            rejected.setdefault(event.text("why"), {}).setdefault(key, event)
+    for job, found in bound.items():
+        events = sorted(found.values(), key=lambda e: (e.number("index"), e.hlc))
+        first, last = events[0], events[-1]
+        where = Counter(e.text("node") for e in events)
+        if len(events) == 1:
+            text = f"{first.text('allocation')} was placed on {first.text('node')} at index {first.number('index')}"
+            text += (
+                f" by {first.text('by')} ({first.text('why')})." if first.text("why") else f" by {first.text('by')}."
+            )
+        else:
+            spread = join_names([f"{node} ({count})" for node, count in sorted(where.items())])
+            again = sum(1 for e in events if e.number("attempt") > 1)
+            low, high = first.number("index"), last.number("index")
+            when = f"at index {low}" if low == high else f"between index {low} and {high}"
+            restarted = f"; {pluralise(again, 'replacement')} among them" if again else ""
+            text = f"{len(events)} attempts of {job} were placed {when}: {spread}{restarted}."
+        narration.append(sentence_at(first, text, events))
+    for why, found in rejected.items():
+        events = list(found.values())
+        text = (
+            f"{pluralise(len(events), 'placement')} {'was' if len(events) == 1 else 'were'} "
+            f"rejected when applied: {why}."
+        )
+        narration.append(sentence_at(events[0], text, events))
+    return narration
+
+
+def workloads(trace: Trace) -> list[TimedSentence]:
+    """Describe OOM kills, adoptions and exits."""
+    narration: list[TimedSentence] = []
+    starts: dict[tuple[str, int], Event] = {}
+    for event in trace.kind("run"):
+        if event.get("do") == "start":
+            starts.setdefault((event.text("allocation"), event.number("epoch")), event)
+    narration += _ooms(trace)
+    adoptions: dict[tuple[str, str, str], list[Event]] = {}
+    for event in trace.kind("run"):
+        if event.get("do") == "adopt":
+            adoptions.setdefault((event.n, event.inc, _job_label_of(trace, event.text("allocation"))), []).append(event)
+    for (node, _, job), events in adoptions.items():
+        event = events[0]
+        if len(events) > 1:
+            narration.append(
+                sentence_at(event, f"The agent of {node} adopted {len(events)} attempts of {job}.", events)
+            )
+            continue
+        start = starts.get((event.text("allocation"), event.number("epoch")))
+        since = f", running for {elapsed(start, event)} by then" if start is not None else ""
+        text = f"The agent of {event.n} adopted {event.text('allocation')} (pid {event.get('pid')}){since}."
+        narration.append(sentence_at(event, text, [start, event] if start is not None else [event]))
+    return narration + _exits(trace) + _restarts(trace)
+
+
+def _restarts(trace: Trace) -> list[TimedSentence]:
+    """Describe the restarts within attempts, with one sentence per job, unless `member_changes` tells them."""
+    told = {_run_of(start) for start in trace.derive(member_starts).values()}
+    by_job: dict[str, dict[tuple[str, int, int], Event]] = {}
+    for event in trace.kind("run"):
+        if event.get("do") == "start" and event.number("restarts") > 0 and _run_of(event) not in told:
+            by_job.setdefault(_job_label_of(trace, event.text("allocation")), {}).setdefault(_run_of(event), event)
+    narration = []
+    for job, runs in by_job.items():
+        events = list(runs.values())
+        nodes = join_names(sorted({event.n for event in events}))
+        text = f"{nodes} restarted containers of {job} in place {pluralise(len(events), 'time')}."
+        narration.append(sentence_at(events[-1], text, events))
+    return narration
+
+
+def _run_of(event: Event) -> tuple[str, int, int]:
+    """Identify one run of a container, as (allocation, epoch, restarts)."""
+    return event.text("allocation"), event.number("epoch"), event.number("restarts")
+
+
+def _is_oom(event: Event) -> bool:
+    return event.get("do") == "oom" or event.mapping("exit").get("reason") == "oom"
+
+
+def _ooms(trace: Trace) -> list[TimedSentence]:
+    """Describe the OOM kills of each allocation, and whether it was restarted."""
+    kills: dict[str, dict[tuple[str, int, int], Event]] = {}
+    starts = [event for event in trace.kind("run") if event.get("do") == "start"]
+    for event in trace.kind("run"):
+        if _is_oom(event):
+            kills.setdefault(event.text("allocation"), {}).setdefault(_run_of(event), event)
+    narration: list[TimedSentence] = []
+    for allocation, found in kills.items():
+        events = list(found.values())
+        first = events[0]
+        times = f" {len(events)} times" if len(events) > 1 else ""
+        where = join_names(sorted({event.n for event in events}))
+        text = f"{allocation} was killed{times} on {where} for exceeding its memory limit"
+        again = [start for start in starts if start.text("allocation") == allocation and start.hlc > first.hlc]
+        if again:
+            what = "it restarted" if again[0].has("restarts") else f"attempt {again[0].number('attempt')} started"
+            text += f"; {what} {elapsed(first, again[0])} after the first kill"
+        narration.append(sentence_at(first, text + ".", [*events, *again[:1]]))
+    return narration
+
+
+def _exits(trace: Trace) -> list[TimedSentence]:
+    """Describe exits, with one sentence per job and reason. `exits_by_faults` tells the others."""
+    ends: dict[tuple[str, str], dict[tuple[str, int, int], Event]] = {}
+    for event in trace.kind("run"):
+        if event.get("do") != "exit" or _is_oom(event):
+            continue
+        result = event.mapping("exit")
+        reason = str(result.get("reason") or "unknown")
+        reason = EXIT_REASONS.get(reason, reason)
+        if reason == "exited" and isinstance(result.get("code"), int):
+            reason = f"exited with code {result['code']}"
+        if result.get("status_known") is False:
+            reason += ", exit status unknown"
+        job = _job_label_of(trace, event.text("allocation"))
+        ends.setdefault((job, reason), {}).setdefault(_run_of(event), event)
+    narration: list[TimedSentence] = []
+    for (job, reason), found in ends.items():
+        events = list(found.values())
+        if reason == "killed":
+            continue
+        unit = "run" if any(event.has("awaits_restart") for event in events) else "attempt"
+        text = f"{pluralise(len(events), unit)} of {job} ended: {reason}."
+        narration.append(sentence_at(events[-1], text, events))
+    return narration
+
+
+def exits_by_faults(trace: Trace) -> list[TimedSentence]:
+    """Describe each exit that a fault caused. Only the exit status tells a graceful `restart` from a `kill`."""
+    events = (event for event in distinct_exits(trace) if event.mapping("exit").get("reason") == "killed")
+    return [sentence_at(event, f"{describe_exit(event)}.", [event]) for event in events]
+
+
+def distinct_exits(trace: Trace) -> list[Event]:
+    """Return the first report of each exit. An agent that restarts may report one again."""
+    exits: dict[tuple[str, int, int], Event] = {}
+    for event in trace.kind("run"):
+        if event.get("do") == "exit":
+            exits.setdefault(_run_of(event), event)
+    return list(exits.values())
+
+
+def describe_exit(event: Event) -> str:
+    """Say which allocation exited, and with which signal or code."""
+    result = event.mapping("exit")
+    code, signal = result.get("code"), result.get("signal")
+    text = f"{member_name(event.text('allocation'))} exited"
+    if isinstance(signal, int):
+        text += f" on {SIGNAL_NAMES.get(signal, f'signal {signal}')}"
+    elif isinstance(code, int):
+        text += f" with code {code}"
+    return text
+
+
+def lease_expiries(trace: Trace) -> list[TimedSentence]:
+    """Describe each lease expiry on a node, and the workloads that its sandboxer fenced."""
+    narration: list[TimedSentence] = []
+    for event in trace.kind("lease"):
+        if event.get("do") != "expire":
+            continue
+        fenced = [
+            e for e in trace.kind("run") if e.n == event.n and e.get("do") == "fenced" and abs(e.ms - event.ms) < 1000
+        ]
+        number = event.number("fenced") if event.number("fenced") >= 0 else len(fenced)
+        ended = f"it fenced {pluralise(number, 'workload')} to prevent a double run"
+        text = f"The lease of {event.n} expired: {ended if number else 'no workload had to be fenced'}."
+        narration.append(sentence_at(event, text, [event, *fenced]))
+    return narration
+
+
+def node_losses(trace: Trace) -> list[TimedSentence]:
+    """Describe the nodes that were declared lost or removed."""
+    narration: list[TimedSentence] = []
+    proposals = [e for e in trace.kind("lease") if e.get("do") == "lost"]
+    for event in trace.derive(node_changes):
+        key = (event.text("node"), event.number("index"))
+        if event.get("do") == "register":
+            continue
+        if event.get("do") == "removed":
+            narration.append(sentence_at(event, f"Node {key[0]} was permanently removed at index {key[1]}.", [event]))
+            continue
+        before = [e for e in proposals if e.text("node") == key[0] and e.hlc <= event.hlc]
+        text = f"Node {key[0]} was declared lost at index {key[1]}"
+        if before and before[-1].number("silent_ms") >= 0:
+            text += f" by {before[-1].n}, which had not heard from it for {before[-1].number('silent_ms')} ms"
+        narration.append(sentence_at(event, text + ".", [event, *before[-1:]]))
+    return narration
+
+
+def replacements(trace: Trace) -> list[TimedSentence]:
+    """Describe the attempts that were replaced on another node, with the gap or overlap between them."""
+    groups: dict[tuple[str, str], list[tuple[Attempt, Attempt]]] = {}
+    for older, newer in successions(trace):
+        if older.node != newer.node:
+            groups.setdefault((older.node, _job_label_of(trace, older.allocation)), []).append((older, newer))
+    return [_replacement(node, job, pairs) for (node, job), pairs in groups.items()]
+
+
+def workload_summary(trace: Trace, since_s: float) -> str:
+    """Summarise the placements and lost nodes since a Unix time. Return "" for a cluster without nodes."""
+    if not trace.kind("node", "place", "run"):
+        return ""
+    faults = [interval for interval in trace.derive(fault_intervals) if interval.fault.t >= since_s]
+
+    def is_within_a_fault(first: Event, last: Event) -> bool:
+        return any(fault.lasts_through(first.t - ROUNDING_S, last.t) for fault in faults)
+
+    placed = [(bind, start) for bind, start in placed_attempts(trace) if bind.t >= since_s]
+    during = [(bind, start) for bind, start in placed if is_within_a_fault(bind, bind)]
+    late = [bind for bind, start in during if start is None or not is_within_a_fault(bind, start)]
+    text = pluralise(len(placed), "placement").capitalize()
+    if placed and faults:
+        text += f", {len(during) or 'none'} of them during faults"
+    if late and trace.kind("run"):  # without the nodes' events, no start is known
+        nodes = join_some(sorted({bind.text("node") for bind in late}), NODES_MAX, ", ")
+        text += f": {len(during) - len(late)} started while the fault lasted, and {len(late)} did not (on {nodes})"
+    return f"{text}. {disruption(trace, since_s) or 'No node was declared lost.'}"
+
+
+def disruption(trace: Trace, since_s: float) -> str:
+    """Summarise the fenced workloads, lost nodes and moved allocations since a Unix time. Return "" without any."""
+    changes = trace.derive(node_changes)
+    lost = {event.text("node") for event in changes if event.get("do") == "lost" and event.t >= since_s}
+    expiries = [event for event in trace.kind("lease") if event.get("do") == "expire" and event.t >= since_s]
+    # A node fences its workloads by itself when its lease expires, whether or not the cluster declares it lost.
+    fenced = sum(max(0, event.number("fenced")) for event in expiries)
+    clauses = []
+    if fenced:
+        clauses.append(f"{pluralise(fenced, 'workload was', 'workloads were')} fenced")
+    if lost:
+        verb = "was" if len(lost) == 1 else "were"
+        clauses.append(f"{join_some(sorted(lost), NODES_MAX, ', ')} {verb} declared lost")
+        moved = [
+            (older, newer)
+            for older, newer in successions(trace)
+            if older.node in lost and older.node != newer.node and newer.started.t >= since_s
+        ]
+        if moved:
+            clauses.append(_describe_moved(moved))
+    return f"Nodes: {'; '.join(clauses)}." if clauses else ""
+
+
+def _describe_moved(moved: list[tuple[Attempt, Attempt]]) -> str:
+    """Count the pairs of an attempt and its replacement, with the longest time that neither ran, or that both ran."""
+    longest_gap_ms = max(gap_ms(older, newer) or 0 for older, newer in moved)
+    longest_overlap_ms = max(overlap_ms(older, newer) for older, newer in moved)
+    text = f"{pluralise(len(moved), 'allocation')} moved"
+    if longest_gap_ms > 0:
+        text += f", after up to {duration(longest_gap_ms)} without running"
+    if longest_overlap_ms:
+        text += f", and ran twice for up to {duration(longest_overlap_ms)}"
+        # Two copies at once look like a violation, so say when the job has accepted that.
+        if all(older.replaceable for older, newer in moved if overlap_ms(older, newer)):
+            text += ", which on_disconnect: replace allows"
+    return text
+
+
+def _replacement(node: str, job: str, pairs: list[tuple[Attempt, Attempt]]) -> TimedSentence:
+    first = pairs[0][1].started
+    names = ", ".join(sorted({newer.node for _, newer in pairs}))
+    text = f"{pluralise(len(pairs), 'allocation')} of {job} moved from {node} to {names}"
+    gaps = [gap for older, newer in pairs if (gap := gap_ms(older, newer)) is not None]
+    overlap = sum(overlap_ms(older, newer) for older, newer in pairs)
+    if overlap:
+        text += f"; both ran at once for {overlap} ms in total"
+    elif gaps:
+        text += f", at least {min(gaps)} ms after the old process exited"
+    refs: list[Event] = []
+    for older, newer in pairs:
+        refs += [event for event in (older.ended or older.started, newer.started) if event is not None]
+    last = max((newer.started for _, newer in pairs), key=lambda e: e.hlc)
+    took = f" (started within {elapsed(first, last)})" if len(pairs) > 1 and last.ms - first.ms >= 1 else ""
+    return sentence_at(first, f"{text}{took}.", refs, rank=1)

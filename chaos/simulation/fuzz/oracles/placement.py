@@ -1,0 +1,104 @@
+"""Check that the scheduler leaves nothing pending that the documented rules allow it to place."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from chaos.simulation.fuzz.oracles.affinity import NO_AFFINITY, AffinityModel
+from chaos.simulation.fuzz.oracles.holds import HoldModel
+from chaos.simulation.fuzz.oracles.node_fit import has_room, suits
+from scheduler.fsm import FSM
+from scheduler.model.containers.task import has_local_volumes
+from scheduler.state.tables.allocations import NONE
+from scheduler.state.tables.jobs import JobRecord
+from scheduler.state.tables.volumes import claims_of
+
+
+def check_placement(state: FSM, reachable: Collection[str], now_ms: int, affinity: AffinityModel = NO_AFFINITY) -> str:
+    """Describe an allocation or gang that is pending although reachable nodes could run it, or return "".
+
+    Capacity that could be freed by preemption counts as available.
+    """
+    store, holds = state.store, HoldModel(state.store, affinity)
+    placed = [
+        (store.job_of(row).id, node) for node, slot in store.nodes.slot_of.items() for row in store.nodes.rows[slot]
+    ]
+    for job in store.jobs:
+        if job.stopped:
+            continue
+        if job.is_system:
+            for node in _usable_nodes(state, job, reachable, holds, affinity):
+                if store.nodes.slot_of[node] not in job.ordinal_on:
+                    return f"the system job {job.id} has no allocation for {node}"
+        if not _has_due_allocation(job, now_ms):
+            continue
+        # The oracle does not search for a packing, so it reports a gang only if each member could have its own node.
+        needed = len(job.pending) if job.spec.gang else 1
+        held_quota = holds.quota_held_against(job, _next_ordinal(job))
+        if store.namespaces.shortfalls(job.namespace, job.usage, needed, held=held_quota):
+            continue
+        feasible: list[str] = []
+        for node in _usable_nodes(state, job, reachable, holds, affinity):
+            earlier_members = [(job.id, other) for other in feasible] if job.spec.gang else []
+            if not affinity.violation(job.id, node, placed + earlier_members):
+                feasible.append(node)
+        if len(feasible) >= needed:
+            return f"{job.id} is pending, but fits on {', '.join(feasible)}"
+    return ""
+
+
+def _has_due_allocation(job: JobRecord, now_ms: int) -> bool:
+    """Return whether the job has a pending allocation that is not in its restart backoff."""
+    if not len(job.pending):
+        return False
+    due_ms = job.pending.next_due_ms()
+    return job.pending.ready_count() > 0 or (due_ms is not None and due_ms <= now_ms)
+
+
+def _next_ordinal(job: JobRecord) -> int:
+    return next(iter(job.pending.ready()), NONE)
+
+
+def _usable_nodes(
+    state: FSM, job: JobRecord, reachable: Collection[str], holds: HoldModel, affinity: AffinityModel
+) -> list[str]:
+    """Return the nodes on which the job's next allocation fits, and from which no hold keeps it."""
+    nodes, ordinal = state.store.nodes, _next_ordinal(job)
+    held = holds.slots_held_against(job, ordinal)
+    # An allocation that must return to its volume keeps its anti-affinity between two attempts.
+    restarts = holds.restarts_against(job, ordinal)
+    returning = [(restart.job.id, nodes.names[restart.slot]) for restart in restarts if restart.is_tied]
+    return [
+        node
+        for node in sorted(reachable)
+        if _fits(state, job, node)
+        and nodes.slot_of[node] not in held
+        and not affinity.anti_affinity_violation(job.id, node, returning)
+    ]
+
+
+def _fits(state: FSM, job: JobRecord, node: str) -> bool:
+    """Return whether a node could run one more allocation of a job, apart from holds and affinity."""
+    store, entry = state.store, state.registration(node)
+    if entry is None or not entry.is_schedulable or not suits(job, entry, permanently=True):
+        return False
+    slot = store.nodes.slot_of[node]
+    pinned_ordinal = job.ordinal_on.get(slot)
+    if pinned_ordinal is not None and pinned_ordinal not in job.pending.ready():  # a system job has one copy per node
+        return False
+    if has_local_volumes(job.spec.workload.task):
+        rules = (store.volumes.rule(claims_of(job.spec.workload, ordinal)) for ordinal in job.pending.ready())
+        if all(rule.objection(node) for rule in rules):
+            return False
+    if slot in state.excluded_nodes(job):  # the job keeps failing there
+        return False
+    if job.needs_address and store.nodes.free_addresses(slot) == 0:  # no job preempts for an address
+        return False
+    staying = [row for row in store.nodes.rows[slot] if not _can_surely_preempt(job, store.job_of(row))]
+    return has_room(store, job, slot, staying)
+
+
+def _can_surely_preempt(job: JobRecord, other: JobRecord) -> bool:
+    """The oracle expects no preemption by a gang, and none of a job with a disruption budget."""
+    outranks = job.spec.priority > other.spec.priority and job.spec.preemption != "Never"
+    return outranks and not job.spec.gang and not other.spec.available_min

@@ -1,0 +1,285 @@
+"""``skerry sim``: fuzz campaigns, single simulated runs, mutation testing and model checking."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import click
+import msgspec
+
+from chaos.errors import BreakUnknown
+from chaos.modelcheck.search import explore_scopes
+from chaos.modelcheck.state_space import DEFAULT_SCOPE, SCOPES
+from chaos.search.results import describe_step
+from chaos.simulation.fuzz.campaign import Campaign, RunOptions, defer_interrupt, parse_faults
+from chaos.simulation.fuzz.determinism import SecondRun
+from chaos.simulation.fuzz.mutation_score import STARTS, markdown, score_mutations
+from chaos.simulation.fuzz.report import Report, format_report
+from chaos.simulation.fuzz.run import runner
+from chaos.simulation.mutations import MUTATIONS, find_mutations
+from skerry.cli.common import output_option, prepare_trace_dir, rewrite_table
+from skerry.cli.output import print_json, print_table, progress
+from skerry.errors import FAILED, INTERRUPTED, OK, UNKNOWN, UsageError
+
+SEEDS_DEFAULT = 20
+SEEDS_MAX = 10_000_000
+COMPARED_DEFAULT = 20
+SHRINK_TRIALS = 48
+
+
+def run_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the options that override what a seed would choose."""
+    for option in (
+        click.option(
+            "--policy",
+            type=click.Choice(["fifo", "random", "pct"]),
+            help="Order in which ready asyncio tasks run.  [default: chosen by the seed]",
+        ),
+        click.option(
+            "--available/--no-available",
+            default=None,
+            help="Add available jobs and long splits.  [default: for a third of the seeds]",
+        ),
+        click.option("--faults", help="Inject only these of the seed's faults, such as 0,3 or none."),
+        click.option(
+            "--transport",
+            type=click.Choice(["direct", "http"]),
+            help="Pass messages directly, or through the real HTTP stack.  [default: http for 5% of seeds]",
+        ),
+        click.option(
+            "--topology",
+            type=click.Choice(["star", "ring", "mesh"]),
+            help="Topology between the replicas.  [default: ring or mesh for 15% of seeds]",
+        ),
+        click.option("--break", "breaks", multiple=True, help="Enable a deliberate bug; see `skerry sim breaks`."),
+    ):
+        command = option(command)
+    return command
+
+
+@click.group(invoke_without_command=True)
+@click.option("--seeds", type=click.IntRange(1, SEEDS_MAX), help=f"Number of seeds.  [default: {SEEDS_DEFAULT}]")
+@click.option("--from", "first", type=click.IntRange(0), default=0, show_default=True, help="The first seed.")
+@click.option("--seed", type=click.IntRange(0), help="Run only this seed.")
+@click.option(
+    "--out", type=click.Path(path_type=Path, file_okay=False), help="With --seed: write the run's trace here."
+)
+@click.option("--plan", "show_plan", is_flag=True, help="With --seed: show the seed's plan without running it.")
+@click.option("--fail-fast", is_flag=True, help="Stop at the first failing seed.")
+@click.option("--shrink/--no-shrink", default=True, show_default=True, help="Minimize the first failure.")
+@click.option(
+    "--compare",
+    type=click.IntRange(0, SEEDS_MAX),
+    help=f"Check determinism by rerunning this many seeds in another process.  [default: {COMPARED_DEFAULT}]",
+)
+@run_options
+@output_option
+@click.pass_context
+def sim(
+    ctx: click.Context,
+    /,
+    seeds: int | None,
+    first: int,
+    seed: int | None,
+    out: Path | None,
+    show_plan: bool,
+    fail_fast: bool,
+    shrink: bool,
+    compare: int | None,
+    faults: str | None,
+    output: str,
+    **options: Any,
+) -> int:
+    """Fuzz simulated clusters with random faults and check their invariants.
+
+    Each seed determines a cluster of 3 to 5 replicas and at least 4 agents, at least 50 jobs, and at least 3 faults.
+    The same seed always gives the same run, byte for byte. Exits 1 if a seed fails, and 6 if nothing failed but some
+    check was inconclusive.
+
+    \b
+    Examples:
+      skerry sim --seeds 200
+      skerry sim --seed 17 --plan
+    """
+    if ctx.invoked_subcommand is not None:
+        return OK
+    if seed is not None and seeds is not None:
+        raise UsageError("give --seeds or --seed, not both", hint="use --from to set the first of --seeds")
+    if seed is None and (out is not None or show_plan or faults is not None):
+        raise UsageError("--out, --plan and --faults need a single seed", hint="pass --seed")
+    overrides = RunOptions(faults=parse_faults(faults), **options)
+    if seed is not None and show_plan:
+        return _show_plan(overrides, seed, output)
+    chosen = range(seed, seed + 1) if seed is not None else range(first, first + (seeds or SEEDS_DEFAULT))
+    if out is not None:
+        prepare_trace_dir(out)
+    sample = compare
+    if sample is None:
+        sample = COMPARED_DEFAULT if seed is None and not overrides.breaks else 0
+    report = _run_campaign(overrides, chosen, sample, out, fail_fast=fail_fast, shrink=shrink and not overrides.breaks)
+    return _print_report(report, output)
+
+
+@sim.command("breaks")
+@click.argument("names", nargs=-1, metavar="[BREAK]...")
+@click.option(
+    "--docs",
+    type=click.Path(path_type=Path, dir_okay=False, exists=True),
+    help="Measure how many seeds each mutation survives, and update the table in this document.",
+)
+@click.option(
+    "--starts",
+    type=click.IntRange(1, 5),
+    default=5,
+    show_default=True,
+    help="With --docs: fuzz campaigns per mutation.",
+)
+@output_option
+def breaks_command(names: tuple[str, ...], docs: Path | None, starts: int, output: str) -> int:
+    """List the deliberate bugs that --break can enable.
+
+    Each is shown with the checker that must catch it. With --docs, measure how quickly it does.
+
+    \b
+    Examples:
+      skerry sim breaks
+    """
+    try:
+        rows = find_mutations(names) if names else [mutation for _, mutation in sorted(MUTATIONS.items())]
+    except BreakUnknown as error:
+        raise UsageError(error.message, hint=error.hint or "") from None
+    if docs is not None:
+        return _measure([mutation.name for mutation in rows], docs, starts, output)
+    if output == "json":
+        found = [{"name": mutation.name, "checker": mutation.checker, "lesson": mutation.lesson} for mutation in rows]
+        print_json({"breaks": found})
+    else:
+        print_table(
+            ("mutation", "caught by", "what is wrong"),
+            [(mutation.name, mutation.checker, mutation.lesson) for mutation in rows],
+        )
+    return OK
+
+
+def _measure(names: list[str], docs: Path, starts: int, output: str) -> int:
+    """Measure each mutation and update its row in `docs`.
+
+    Fails if a mutation is missed, or if its seed also fails without it.
+    """
+    found = []
+    for name in names:
+        found += score_mutations([name], runner, progress, STARTS[:starts])
+        rewrite_table(docs, "sim breaks", markdown(found, docs.read_text(encoding="utf-8")))
+    if output == "json":
+        print_json({"breaks": msgspec.to_builtins(found)})
+    else:
+        rows = [
+            (result.name, result.checker, str(result.seeds_median), "yes" if result.caught else "no")
+            for result in found
+        ]
+        print_table(("mutation", "caught by", "seeds (median)", "always"), rows)
+    return OK if all(result.caught for result in found) else FAILED
+
+
+@sim.command("exhaustive")
+@click.argument("scopes", nargs=-1, metavar="[SCOPE]...")
+@click.option(
+    "--states", type=click.IntRange(1), default=5_000_000, show_default=True, help="Limit on states per scope."
+)
+@output_option
+def exhaustive(scopes: tuple[str, ...], states: int, output: str) -> int:
+    """Model-check Raft within small bounds.
+
+    Visits every state of a three-replica cluster. A SCOPE names a set of bounds.
+
+    Exits 1 if an invariant is violated, and prints the shortest path to the violation.
+
+    \b
+    Examples:
+      skerry sim exhaustive
+    """
+    if unknown := [name for name in scopes if name not in SCOPES]:
+        raise UsageError(f"unknown scope {unknown[0]!r}", hint=f"use one of: {', '.join(SCOPES)}")
+    found = explore_scopes(scopes or (DEFAULT_SCOPE,), states)
+    if output == "json":
+        print_json(msgspec.to_builtins(found))
+    else:
+        rows = [
+            (scope.scope, scope.states, "yes" if scope.complete else "no", scope.depth, f"{scope.wall_s:.1f} s")
+            for scope in found.scopes
+        ]
+        print_table(("scope", "states", "complete", "depth", "time"), rows)
+        for scope in found.scopes:
+            if scope.violated:
+                print("\n".join([f"{scope.violated}: {scope.why}", *[f"  {line}" for line in scope.path]]))
+    return FAILED if found.violated else OK
+
+
+@sim.command("digests", hidden=True)
+@click.argument("seeds", nargs=-1, type=click.IntRange(0))
+@run_options
+def digests(seeds: tuple[int, ...], faults: str | None, **options: Any) -> int:
+    """Print the trace digest of each seed, for the determinism check."""
+    overrides = RunOptions(faults=parse_faults(faults), **options)
+    found: dict[str, str] = {}
+    with runner(overrides.breaks) as run, defer_interrupt() as interrupted:
+        campaign = Campaign(run, overrides, say=progress)
+        for seed in seeds:
+            found[str(seed)] = campaign.run_seed(seed, digest=True).digest
+            if interrupted.requested:
+                break
+    print_json({"digests": found})
+    return OK
+
+
+def _run_campaign(
+    overrides: RunOptions, seeds: range, sample: int, out: Path | None, *, fail_fast: bool, shrink: bool
+) -> Report:
+    compared = _sample_seeds(seeds, sample)
+    with ExitStack() as stack:
+        run = stack.enter_context(runner(overrides.breaks, out=out))
+        second = stack.enter_context(SecondRun(compared, _options(overrides))) if compared else None
+        trials = SHRINK_TRIALS if shrink and out is None and overrides.faults is None else 0
+        campaign = Campaign(run, overrides, say=progress, shrink_trials=trials, fail_fast=fail_fast)
+        return campaign.run_seeds(seeds, twice=compared, again=second.digests if second else None)
+
+
+def _sample_seeds(seeds: range, count: int) -> Sequence[int]:
+    """Pick `count` evenly spaced seeds."""
+    count = min(count, len(seeds))
+    return [seeds[number * len(seeds) // count] for number in range(count)]
+
+
+def _options(overrides: RunOptions) -> list[str]:
+    """Convert the overrides to command-line options for the determinism check's second process."""
+    return overrides.repro_command(0).split()[4:]
+
+
+def _print_report(report: Report, output: str) -> int:
+    if output == "json":
+        print_json(report)
+    else:
+        print("\n".join(format_report(report)))
+    if not report.ok:
+        return FAILED
+    if report.interrupted:
+        return INTERRUPTED
+    return UNKNOWN if report.undecided else OK
+
+
+def _show_plan(overrides: RunOptions, seed: int, output: str) -> int:
+    plan = overrides.apply(overrides.draw(seed))
+    if output == "json":
+        print_json({"plan": plan})
+        return OK
+    profile = plan.profile
+    print(f"seed {seed}: {len(profile.replicas)} replicas, {len(profile.agents)} agents, over {profile.transport}")
+    print(f"{profile.topology} topology")
+    print(f"lease {profile.lease.duration_ms} ms, election timeout {profile.raft.election_timeout_ms} ms")
+    print(f"fault phase {profile.safety_ms} ms, {len(plan.load)} requests")
+    print(f"healthy in the recovery phase: {', '.join(plan.core)}")
+    print_table(("number", "fault"), [(number, describe_step(step)) for number, step in enumerate(plan.faults)])
+    return OK

@@ -1,1 +1,0 @@
-"""Commands for test clusters and faults: ``dev``, ``chaos``, ``trace``, ``sim`` and the dashboard."""

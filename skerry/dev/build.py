@@ -1,0 +1,88 @@
+"""Build images with the local Docker or take them from it, and push them to a development or Compose cluster."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+
+from scheduler.jobspec.local_files import shared_paths
+from scheduler.jobspec.manifest import Build, Json
+from scheduler.model.containers.images import full_name, parse_image
+from skerry.dev.push import TIMEOUT_S, find_registry, push_if_local, require
+from skerry.errors import PushFailed, UsageError
+
+
+def build_and_push(builds: Sequence[Build], home: Path | None, say: Callable[[str], None]) -> dict[str, str]:
+    """Build and push images. Return a reference with the digest for each image's name.
+
+    Args:
+        builds: The images. Docker's output goes to standard error.
+        home: The directory of the `skerry dev` cluster, or None for the cluster that the environment names.
+        say: Called with each line of progress.
+
+    Raises:
+        UsageError: The cluster has no registry, or a program is missing.
+        PushFailed: A build or a push failed.
+    """
+    if not builds:
+        return {}
+    try:
+        registry = find_registry(home)
+    except UsageError as error:
+        hint = f"{error.hint}. For another cluster, push the images and use `skerry convert FILE | skerry run -`"
+        raise UsageError(f"cannot build {builds[0].image}: {error.message}", hint=hint) from None
+    require("docker")
+    references = {}
+    for build in dict.fromkeys(builds):
+        say(f"building {build.image}")
+        command = ["docker", "build", f"--tag={build.image}", *build.arguments]
+        try:
+            subprocess.run(command, stdin=subprocess.DEVNULL, stdout=sys.stderr, timeout=TIMEOUT_S, check=True)  # noqa: S603
+        except subprocess.SubprocessError as error:
+            why = f"did not finish within {TIMEOUT_S} s" if isinstance(error, subprocess.TimeoutExpired) else "failed"
+            raise PushFailed(f"the build of {build.image} {why}", hint="see Docker's output above") from None
+        if (pushed := push_if_local(registry, build.image)) is None:
+            hint = "use a builder that loads its result: docker buildx use default"
+            raise PushFailed(f"Docker has no image {build.image} after the build", hint=hint)
+        say(f"pushed {pushed.name} ({pushed.digest})")
+        references[build.image] = f"{pushed.name}@{pushed.digest}"
+    return references
+
+
+def containers_of(jobs: Iterable[Json]) -> list[Json]:
+    """Return the jobs and their other containers: everything that can name an image."""
+    return [part for job in jobs for part in (job, *job.get("initContainers", ()), *job.get("containers", ()))]
+
+
+def push_host_images(
+    jobs: Iterable[Json], already_pushed: Iterable[str], home: Path | None, say: Callable[[str], None]
+) -> dict[str, str]:
+    """Under ``docker/skerry``, push the images that Docker has. See `build_and_push` for the result and errors."""
+    if not shared_paths():
+        return {}
+    skipped = set(map(full_name, already_pushed))
+    policies = {part["image"]: part.get("imagePullPolicy") for part in containers_of(jobs) if part.get("image")}
+    references = {}
+    for image, policy in policies.items():
+        reference, registry = parse_image(image), find_registry(home)
+        if not reference.registry or reference.digest or full_name(image) in skipped:
+            continue
+        try:
+            was_pushed = registry.has(reference)
+        except OSError as error:
+            raise PushFailed(f"the cluster's registry does not respond: {error}", hint="see its log") from None
+        # An earlier push hides the public image under any policy, so it must at least be as new as Docker's.
+        if policy == "Always" and not was_pushed:
+            continue
+        say(f"looking for {image} in Docker")
+        if pushed := push_if_local(registry, image):
+            say(f"pushed {pushed.name} ({pushed.digest})")
+            references[image] = f"{pushed.name}@{pushed.digest}"
+        elif was_pushed and policy == "Always":
+            message = f"{image} is to be pulled, but the nodes would use the copy that was pushed earlier"
+            raise PushFailed(message, hint=f"run `docker pull {image}`, or remove the pull policy")
+        elif was_pushed:
+            say(f"Docker has no {image}, so the nodes use the copy that was pushed earlier")
+    return references

@@ -1,0 +1,257 @@
+"""Copy a locally built image into the registry of a development or Compose cluster, with skopeo."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tarfile
+import tempfile
+import zlib
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import BinaryIO
+
+import msgspec
+from msgspec import Struct
+
+from agents.images.local_registry import LocalRegistry
+from scheduler.model.containers.images import DOCKER_HUB, ImageReference, parse_image
+from skerry.client.discovery import read_cluster_info
+from skerry.dev.registry import PROGRAM, STORAGE
+from skerry.errors import PushFailed, UsageError
+
+ADDRESS_VARIABLE = "SKERRY_IMAGES_LOCAL_REGISTRY"
+LOGIN_VARIABLE = "SKERRY_IMAGES_LOCAL_REGISTRY_PASSWORD_FILE"
+STDIN = "-"
+TIMEOUT_S = 1800
+MANIFEST_BYTES_MAX = 1 << 20
+_PACKAGES = {"skopeo": "skopeo", PROGRAM: PROGRAM, "docker": "docker.io"}
+_BY_ID = "skerry/by-docker-id"
+_NO_SUCH_IMAGE = re.compile(r"no such (image|object)|image not known", re.IGNORECASE)
+_GZIP_MAGIC = b"\x1f\x8b"
+_SOURCE = "source"
+"""The image's file or directory is linked under this name, because skopeo cannot take a path that contains a colon."""
+
+
+class Pushed(Struct, frozen=True):
+    """The name by which jobs use a pushed image, and the digest of its manifest."""
+
+    name: str
+    digest: str
+
+
+class _SavedImage(Struct, frozen=True, rename="pascal"):
+    """An entry of ``manifest.json`` in the output of ``docker save``."""
+
+    repo_tags: tuple[str, ...] | None = None
+
+
+def find_registry(directory: Path | None) -> LocalRegistry:
+    """Return the registry of the `skerry dev` cluster in `directory`. With None, use the environment, as under Compose.
+
+    Raises:
+        UsageError: There is no such cluster, or a program is missing.
+    """
+    if directory is None:
+        if not os.environ.get(ADDRESS_VARIABLE):
+            raise UsageError(
+                "images can be pushed only to a `skerry dev` or Compose cluster",
+                hint="for Compose: docker/skerry image push IMAGE",
+            )
+        return LocalRegistry(os.environ[ADDRESS_VARIABLE], os.environ.get(LOGIN_VARIABLE, ""))
+    info = read_cluster_info(directory)
+    if info is None or "registry" not in info:
+        raise UsageError(
+            f"no cluster with a registry runs in {directory}",
+            hint="start one with `skerry dev --detach`; for a temporary cluster, use `skerry chaos run --image`",
+        )
+    require("skopeo", PROGRAM)
+    (directory / STORAGE).mkdir(0o700, exist_ok=True)
+    return msgspec.convert(info["registry"], LocalRegistry)
+
+
+def push(registry: LocalRegistry, source: str, name: str | None = None) -> list[Pushed]:
+    """Push the images in `source` under their own names, or its only image as `name`.
+
+    `source` is an archive, an OCI layout, `STDIN` for an archive on standard input, or else a Docker image.
+
+    Raises:
+        UsageError: The source or name is invalid, or a program is missing.
+        PushFailed: The image could not be read or copied.
+    """
+    require("skopeo")
+    try:
+        with _work_directory() as work:
+            name = _fetch(source, name, work)
+            _decompress(work / _SOURCE)
+            images = _list_images(work / _SOURCE, source, name)
+            references = [_parse_name(image_name) for _, image_name in images]
+            return [
+                Pushed(_short_name(reference), _copy(location, registry, reference, work))
+                for (location, _), reference in zip(images, references, strict=True)
+            ]
+    except (OSError, EOFError, zlib.error) as error:
+        raise PushFailed(f"cannot push {source}: {error}") from None
+
+
+def push_if_local(registry: LocalRegistry, image: str) -> Pushed | None:
+    """Push an image if the local Docker has it. Raises the errors of `push`.
+
+    Saving a large image takes minutes. So the registry also keeps it under Docker's ID, and gets each ID only once.
+    """
+    require("docker", "skopeo")
+    reference = _parse_name(image)
+    try:
+        with _work_directory() as work:
+            if not (id := _docker_id(reference, work)):
+                return None
+            by_id = ImageReference(DOCKER_HUB, _BY_ID, id, "")
+            if not registry.has(by_id):
+                push(registry, str(reference), str(by_id))
+            digest = _copy(f"docker://{registry.locate(by_id)}", registry, reference, work)
+    except OSError as error:
+        raise PushFailed(f"cannot push {image}: {error}") from None
+    return Pushed(_short_name(reference), digest)
+
+
+def _docker_id(reference: ImageReference, work: Path) -> str:
+    """Return the hexadecimal ID of an image of the local Docker, or "" if it has none of this name."""
+    try:
+        printed = _run(["docker", "image", "inspect", "--format={{.Id}}", str(reference)], work, "is Docker running?")
+    except PushFailed as error:
+        # After any other error, the nodes might run an older push, or a public image of the same name.
+        if _NO_SUCH_IMAGE.search(error.message):
+            return ""
+        raise
+    return printed.decode().strip().removeprefix("sha256:")
+
+
+@contextmanager
+def _work_directory() -> Iterator[Path]:
+    parent = os.environ.get("TMPDIR") or "/var/tmp"  # noqa: S108  /tmp may be in memory
+    with tempfile.TemporaryDirectory(prefix="skerry-push-", dir=parent) as directory:
+        yield Path(directory)
+
+
+def _fetch(source: str, name: str | None, work: Path) -> str | None:
+    """Make the source available in `work`. Return the name to push it as, or None for the names that it contains."""
+    if source == STDIN:
+        if sys.stdin.isatty():
+            raise UsageError("standard input is a terminal", hint="pipe `docker save IMAGE` into this command")
+        with (work / _SOURCE).open("wb") as archive:
+            shutil.copyfileobj(sys.stdin.buffer, archive)
+    elif os.path.isfile(source) or os.path.isfile(os.path.join(source, "oci-layout")):
+        (work / _SOURCE).symlink_to(os.path.abspath(source))
+    elif source.startswith((".", "/")) or source.endswith((".tar", ".tar.gz", ".tgz")):
+        raise UsageError(f"{source} is neither a file nor an OCI layout", hint="check the path")
+    else:
+        # skopeo can read from the daemon, but older versions speak an API that current daemons refuse.
+        reference = _parse_name(source)
+        require("docker")
+        with (work / _SOURCE).open("wb") as archive:
+            _run(["docker", "image", "save", str(reference)], work, "`docker image ls` lists the images", archive)
+        return name or source
+    return name
+
+
+def _decompress(path: Path) -> None:
+    """Replace a gzipped archive with a plain one. Debian 12's skopeo cannot read the former."""
+    if path.is_dir():
+        return
+    with path.open("rb") as file:
+        if file.peek(len(_GZIP_MAGIC)).startswith(_GZIP_MAGIC):
+            path.unlink()  # it may be a link to the user's file, which must not be overwritten
+            with gzip.open(file) as compressed, path.open("xb") as plain:
+                shutil.copyfileobj(compressed, plain)
+
+
+def _list_images(path: Path, source: str, name: str | None) -> list[tuple[str, str]]:
+    """Return (skopeo's name for the image, name to push it as) for each image to push."""
+    what = "standard input" if source == STDIN else source
+    saved = None if path.is_dir() else _read_saved_images(path, what)
+    images: list[tuple[str, tuple[str, ...]]]
+    if saved is None:
+        images = [(f"{'oci' if path.is_dir() else 'oci-archive'}:{_SOURCE}", ())]
+    else:
+        images = [(f"docker-archive:{_SOURCE}:@{index}", image.repo_tags or ()) for index, image in enumerate(saved)]
+    if name is not None:
+        if len(images) != 1:
+            raise UsageError(f"{what} holds {len(images)} images, but --name names one", hint="leave --name out")
+        return [(images[0][0], name)]
+    if not images or not all(tags for _, tags in images):
+        raise UsageError(f"the image in {what} has no name", hint="name it: skerry image push SOURCE --name myapp:dev")
+    return [(location, tag) for location, tags in images for tag in tags]
+
+
+def _read_saved_images(path: Path, what: str) -> list[_SavedImage] | None:
+    """Return the images in the output of ``docker save``, or None for an archive of another kind."""
+    try:
+        with tarfile.open(path) as archive:
+            for member in archive:
+                if os.path.normpath(member.name) == "manifest.json" and (file := archive.extractfile(member)):
+                    return msgspec.json.decode(file.read(MANIFEST_BYTES_MAX), type=list[_SavedImage])
+    except (tarfile.TarError, EOFError, zlib.error, msgspec.DecodeError):
+        raise UsageError(f"{what} is not a complete image archive", hint="create one with `docker save`") from None
+    return None
+
+
+def _parse_name(name: str) -> ImageReference:
+    try:
+        reference = parse_image(name)
+    except ValueError:
+        reference = None
+    if reference is None or not reference.registry or reference.digest:
+        raise UsageError(f"{name!r} is not an image name with a tag", hint="use a lower-case name such as myapp:dev")
+    return reference
+
+
+def _short_name(reference: ImageReference) -> str:
+    return str(reference).removeprefix(f"{DOCKER_HUB}/library/")
+
+
+def _copy(location: str, registry: LocalRegistry, reference: ImageReference, work: Path) -> str:
+    """Copy an image to the registry and return its digest."""
+    target = registry.locate(reference)
+    (work / "auth.json").write_text(json.dumps({"auths": registry.auths()}))
+    options = ["--quiet", "--authfile=auth.json", "--digestfile=digest"]
+    options += ["--src-tls-verify=false", "--dest-tls-verify=false"]
+    command = ["skopeo", "--insecure-policy", "--tmpdir=.", "copy", *options, location, f"docker://{target}"]
+    _run(command, work, "the registry's log is logs/registry.log in the cluster's directory, or its container's log")
+    return (work / "digest").read_text().strip()
+
+
+def _run(command: list[str], work: Path, hint: str, output: BinaryIO | int = subprocess.PIPE) -> bytes:
+    environment = {key: value for key, value in os.environ.items() if not key.upper().endswith("_PROXY")}
+    try:
+        done = subprocess.run(  # noqa: S603
+            command,
+            cwd=work,
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=subprocess.PIPE,
+            timeout=TIMEOUT_S,
+        )
+    except subprocess.TimeoutExpired:
+        raise PushFailed(f"{command[0]} did not finish within {TIMEOUT_S} s", hint=hint) from None
+    if done.returncode != 0:
+        raise PushFailed(f"{command[0]} failed: {done.stderr.decode(errors='replace').strip()[-500:]}", hint=hint)
+    return done.stdout or b""
+
+
+def require(*programs: str) -> None:
+    """Raise UsageError if one of these programs is not installed."""
+    if missing := [program for program in programs if shutil.which(program) is None]:
+        hint = f"on Debian or Ubuntu: apt-get install {' '.join(_PACKAGES[program] for program in missing)}"
+        if PROGRAM in missing:
+            hint += f"; then `systemctl disable --now {PROGRAM}`, because Skerry does not need the package's service"
+        raise UsageError(
+            f"pushing this image needs {' and '.join(f'`{program}`' for program in missing)} on the PATH",
+            hint=hint,
+        )

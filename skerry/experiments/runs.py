@@ -1,0 +1,322 @@
+"""Run a scenario on the chosen backend and cluster, and fill its run directory."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import signal
+import statistics
+import tempfile
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
+from pathlib import Path
+from typing import Any, TypeVar
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from chaos.backends import live
+from chaos.backends.netns.namespaces import check_requirements
+from chaos.errors import FaultUnsupported, RunDirectoryError, TraceUnreadable
+from chaos.report.pages.junit import write_run_junit
+from chaos.report.pages.page import write_report
+from chaos.scenario.live import run_scenario as run_live
+from chaos.scenario.results import JUNIT_FILE, REPORT_FILE, SCENARIO_FILE, TRACE_DIRECTORY, RunResult, write_result
+from chaos.scenario.runner import Progress
+from chaos.scenario.schema import Scenario, file_warnings, parse_scenario, scenario_directory, scenario_text
+from chaos.scenario.settings import as_text, check_settings
+from chaos.simulation.mutations import LIVE_ROLES, find_mutations
+from chaos.simulation.scenarios import run_scenario
+from chaos.system.check_command import apply_check
+from chaos.trace.reader import CAPTURE_FILE, read_trace
+from cluster.faults import loop_disk
+from skerry.dev.build import build_and_push, push_host_images
+from skerry.dev.control import DevCluster
+from skerry.dev.detached import start_detached, stop_detached
+from skerry.dev.push import find_registry, push
+from skerry.errors import RunAborted, UsageError
+from skerry.experiments import rootless
+
+Returned = TypeVar("Returned")
+Connect = Callable[[Path], Coroutine[Any, Any, live.Cluster]]
+"""Connects to a running cluster, given the directory for a trace that has to be downloaded."""
+
+
+class Overrides(Struct, frozen=True):
+    """What the command line changes in a scenario."""
+
+    params: Mapping[str, str] = field(default_factory=dict)
+    settings: Mapping[str, str] = field(default_factory=dict)
+    breaks: tuple[str, ...] = ()
+    job_files: tuple[Path, ...] = ()
+
+
+class Experiment(Struct, frozen=True):
+    """A validated scenario with its overrides applied, and the text that it came from."""
+
+    scenario: Scenario
+    text: str
+    home: Path
+    """The directory of the scenario's file."""
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def needs_own_cluster(self) -> bool:
+        """Whether it changes how the cluster's processes are started."""
+        return bool(self.scenario.settings or self.scenario.breaks or destructive_faults(self.scenario))
+
+
+def destructive_faults(scenario: Scenario) -> list[str]:
+    """Return the names of the scenario's faults that destroy the data of replicas."""
+    return sorted({str(step.fault) for step in scenario.at if step.destroys_replica_data})
+
+
+def _needs_loop_disks(scenario: Scenario) -> bool:
+    """Return whether replicas must lose their unsynced writes. A wipe or a flipped bit works on any directory."""
+    return any(step.destroys_replica_data and step.definition.needs == {"powered_off"} for step in scenario.at)
+
+
+def check_replica_disks(scenario: Scenario) -> None:
+    """Raise FaultUnsupported unless a temporary cluster on this machine can take the `destructive_faults`."""
+    if not _needs_loop_disks(scenario):
+        return
+    refusal = "cannot cut the power of live replicas"
+    if why := loop_disk.why_unavailable():
+        simulate = "pass --backend sim, or " if "sim" in scenario.backends else ""
+        raise FaultUnsupported(f"{refusal}: {why}", hint=f"{simulate}run it as root on a machine with loop devices")
+    for tool in ("nsenter", "setpriv"):
+        if shutil.which(tool) is None:
+            raise FaultUnsupported(f"{refusal}: `{tool}` is not installed", hint="install the package util-linux")
+
+
+def prepare(name_or_path: str, overrides: Overrides, backend: str, *, without_faults: bool = False) -> Experiment:
+    """Load a scenario, apply the overrides and check that the backend can run the result.
+
+    Raises:
+        SkerryError: The scenario or an override is invalid, or the backend does not support it.
+    """
+    text = scenario_text(name_or_path)
+    scenario = parse_scenario(text, name_or_path, overrides.params)
+    warnings = tuple(file_warnings(scenario, scenario_directory(name_or_path)))
+    if without_faults:
+        if any(step.is_admin and not step.search for step in scenario.at):
+            warnings += ("the search leaves out each command and apply that lacks `search = true`",)
+        scenario = replace(scenario, at=tuple(step for step in scenario.at if step.search))
+    check_settings(overrides.settings, scenario.cluster.names, "--set")
+    breaks = tuple(dict.fromkeys((*scenario.breaks, *overrides.breaks)))
+    scenario = replace(scenario, settings={**scenario.settings, **overrides.settings}, breaks=breaks)
+    if overrides.job_files:
+        if not scenario.load.per_second:
+            raise UsageError("--job changes the load, but the scenario has none", hint="add the file to system.files")
+        load = replace(scenario.load, files=tuple(str(file.absolute()) for file in overrides.job_files), jobs=None)
+        load.read_files()
+        scenario = replace(scenario, load=load)
+    scenario.check_backend(backend)
+    if backend == "netns":
+        check_requirements()
+    for mutation in find_mutations(breaks):
+        if backend != "sim" and mutation.role not in LIVE_ROLES:
+            raise UsageError(f"the mutation {mutation.name} needs a simulated node", hint="pass --backend sim")
+    return Experiment(scenario, text, scenario_directory(name_or_path), warnings)
+
+
+class Runner:
+    """Run experiments on one backend.
+
+    Args:
+        backend: The backend's name.
+        connect: Reaches a running cluster. Without it, each live run starts a temporary cluster.
+        say: Called with each line of progress.
+        images: What to push to each temporary cluster, or the names that were pushed to the running one.
+        home: The directory of the running cluster, if it is a `skerry dev` cluster. Built images are pushed there.
+    """
+
+    def __init__(
+        self, backend: str, connect: Connect | None, say: Progress, images: Sequence[str] = (), home: Path | None = None
+    ) -> None:
+        self._home = home
+        self._backend = backend
+        self._images = images
+        self._connect = connect
+        self._say = say
+
+    @property
+    def reuses_cluster(self) -> bool:
+        """Whether all runs share one cluster."""
+        return self._connect is not None
+
+    def run(
+        self, experiment: Experiment, seed: int, directory: Path, *, no_report_for: Collection[str] = ()
+    ) -> RunResult:
+        """Run the experiment once, and write its trace, report and result to `directory`.
+
+        `no_report_for` names verdicts that need no report. Writing one takes about as long as a simulated run.
+        """
+        scenario, traces = experiment.scenario, directory / TRACE_DIRECTORY
+        copy = directory / SCENARIO_FILE
+        if copy.exists() and copy.read_text(encoding="utf-8", errors="replace") != experiment.text:
+            raise RunDirectoryError(f"{copy} would be overwritten", hint="pass another --out")
+        if self._backend == "sim":
+            result = run_scenario(scenario, seed=seed, out=traces, say=self._say)
+        elif self._connect is not None:
+            self._build(scenario, self._home)
+            with tempfile.TemporaryDirectory(prefix="skerry-trace-") as downloads:
+                result = self._run_live(scenario, seed, self._connect(Path(downloads)), traces)
+        else:
+            result = self._run_temporary(scenario, seed, directory)
+        result = replace(
+            result, backend=self._backend, seed=seed, trace=str(traces), report=str(directory / REPORT_FILE)
+        )
+        # A run that never began leaves nothing to judge, and must not be accused of that.
+        if scenario.expect.check is not None and result.started_s is not None:
+            self._say("running the check command")
+            result = run_with_cleanup(apply_check(result, scenario.expect.check, experiment.home, directory), self._say)
+        copy.write_text(experiment.text, encoding="utf-8")
+        if (directory / CAPTURE_FILE).exists():  # the kernel may kill this process for the memory of a large one
+            write_result(directory, replace(result, report=""))
+        try:
+            if result.verdict not in no_report_for:
+                write_report(read_trace(traces), result, directory / REPORT_FILE)
+            else:
+                result = replace(result, report="")
+        except (TraceUnreadable, OSError, MemoryError) as error:  # a large capture must not cost the verdict
+            (directory / REPORT_FILE).unlink(missing_ok=True)
+            why = error.message if isinstance(error, TraceUnreadable) else str(error) or "out of memory"
+            self._say(f"no report was written: {why}")
+            result = replace(result, report="")
+        write_run_junit(result, directory / JUNIT_FILE)
+        write_result(directory, result)
+        return result
+
+    def _build(self, scenario: Scenario, home: Path | None) -> None:
+        """Build the system's images for each run, because they can depend on its parameters."""
+        if scenario.system is not None:
+            bundles = scenario.bundles().values()
+            builds = dict.fromkeys(build for bundle in bundles for build in bundle.builds)
+            built = build_and_push(list(builds), home, self._say)
+            jobs = [job for bundle in bundles for job in bundle.jobs]
+            push_host_images(jobs, [*built, *self._images], home, self._say)
+
+    def _run_live(
+        self, scenario: Scenario, seed: int, connecting: Coroutine[Any, Any, live.Cluster], traces: Path
+    ) -> RunResult:
+        async def run() -> RunResult:
+            return await run_live(
+                scenario,
+                await connecting,
+                seed=seed,
+                say=self._say,
+                out=traces.parent,
+                own_trace=traces,
+                has_past=self.reuses_cluster,
+            )
+
+        return run_with_cleanup(run(), self._say)
+
+    def _run_temporary(self, scenario: Scenario, seed: int, directory: Path) -> RunResult:
+        """Run on a new cluster. Its data is removed afterwards, and its logs are kept in the run directory."""
+        rootless.check(scenario, self._images)
+        home = Path(tempfile.mkdtemp(prefix="skerry-chaos-")) / "cluster"
+        if not rootless.is_needed(scenario):
+            self._say(f"starting a temporary cluster in {home}")
+            return self._run_on_new_cluster(scenario, seed, directory, home)
+        self._say(f"starting a temporary cluster in {home}, in a user namespace")
+        try:
+            return rootless.run(
+                lambda: self._run_on_new_cluster(scenario, seed, directory, home, rootless.SETTINGS),
+                clean_up=lambda: _remove_cluster(home, directory),
+            )
+        except RunAborted as error:
+            if str(home) in error.hint:
+                error.hint = f"see the logs in {directory / 'logs'}"
+            raise
+
+    def _run_on_new_cluster(
+        self, scenario: Scenario, seed: int, directory: Path, home: Path, options: Sequence[str] = ()
+    ) -> RunResult:
+        arguments = ["--replicas", str(scenario.cluster.replicas), "--agents", str(scenario.cluster.agents), *options]
+        arguments += [f"--set={key}={as_text(value)}" for key, value in scenario.settings.items()]
+        arguments += [f"--break={name}" for name in scenario.breaks]
+        arguments += ["--no-ui", "--die-with", str(os.getpid()), *(["--netns"] if self._backend == "netns" else [])]
+        if destructive_faults(scenario):
+            check_replica_disks(scenario)  # the runs of a sweep or search can have other faults than the first
+            arguments.append(f"--disposable={'loop' if _needs_loop_disks(scenario) else 'plain'}")
+        handler = signal.signal(signal.SIGTERM, signal.default_int_handler)  # stop the cluster on SIGTERM too
+        try:
+            info = start_detached(home, arguments, self._say)
+            try:
+                push_images(self._images, home, self._say)
+                self._build(scenario, home)
+                result = self._run_live(scenario, seed, dev_cluster(info)(home), directory / TRACE_DIRECTORY)
+            finally:
+                stop_detached(home)
+                _remove_cluster(home, directory)
+        finally:
+            signal.signal(signal.SIGTERM, handler)
+        return result
+
+
+def _remove_cluster(home: Path, directory: Path) -> None:
+    """Remove what is left of a stopped temporary cluster, and keep its logs in the run directory."""
+    try:
+        if (home / "logs").exists():
+            shutil.copytree(home / "logs", directory / "logs", dirs_exist_ok=True)
+    finally:
+        shutil.rmtree(home.parent, ignore_errors=True)
+
+
+def push_images(sources: Sequence[str], home: Path | None, say: Progress) -> list[str]:
+    """Push images and return their names. Without `home`, they go to the cluster that the environment names."""
+    names = []
+    for source in sources:
+        for pushed in push(find_registry(home), source):
+            say(f"pushed {pushed.name} ({pushed.digest})")
+            names.append(pushed.name)
+    return names
+
+
+def dev_cluster(info: dict[str, Any]) -> Connect:
+    """Return the `Connect` function of the `skerry dev` cluster with this ``dev.json``."""
+
+    async def connect(_: Path) -> live.Cluster:
+        return DevCluster(info)
+
+    return connect
+
+
+def run_with_cleanup(run: Coroutine[Any, Any, Returned], say: Progress) -> Returned:
+    """Run a coroutine. The first SIGINT or SIGTERM cancels it; later ones are ignored so that it can heal faults."""
+
+    async def guarded() -> Returned:
+        loop, task = asyncio.get_running_loop(), asyncio.current_task()
+        assert task is not None, "asyncio.run creates a task"
+
+        def interrupt() -> None:
+            for number in numbers:
+                loop.add_signal_handler(number, say, "healing the cluster before exiting")
+            task.cancel()
+
+        numbers = (signal.SIGINT, signal.SIGTERM)
+        for number in numbers:
+            loop.add_signal_handler(number, interrupt)
+        try:
+            return await run
+        finally:
+            for number in numbers:
+                loop.remove_signal_handler(number)
+
+    try:
+        return asyncio.run(guarded())
+    except asyncio.CancelledError:
+        raise KeyboardInterrupt from None
+
+
+def spread(results: Sequence[RunResult]) -> dict[str, dict[str, float]]:
+    """Return the minimum, median and maximum of each metric, over the runs that measured it."""
+    spreads: dict[str, dict[str, float]] = {}
+    for name in dict.fromkeys(name for result in results for name in result.metrics):
+        measured = (result.metrics.get(name) for result in results)
+        values = [value for value in measured if value is not None]
+        if values:
+            spreads[name] = {"min": min(values), "median": statistics.median(values), "max": max(values)}
+    return spreads

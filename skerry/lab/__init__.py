@@ -1,1 +1,0 @@
-"""Tools for experiments: the development cluster, scenario runs, the dashboard, replay and training."""

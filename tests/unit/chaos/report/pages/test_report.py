@@ -1,0 +1,138 @@
+from __future__ import annotations
+
+import html
+import re
+from typing import Any
+
+from chaos.checkers import Finding
+from chaos.checkers.base import Verdict
+from chaos.report.pages.report import Report, violations
+from chaos.scenario.results import RunResult
+from chaos.trace.outages import outages_by_side
+from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED
+from chaos.verdict.claims import Claim
+from testbed.traces.faults import KILLED
+from testbed.traces.view_runs import START_MS, SyntheticRun, partitioned_run
+
+
+def _result(verdict: str = "pass", **fields: Any) -> RunResult:
+    empty: dict[str, Any] = {"reasons": (), "invariants": (), "sometimes": {}, "metrics": {}, "trace": ""}
+    return RunResult(scenario="demo", verdict=verdict, **(empty | fields))
+
+
+def _text(made: SyntheticRun, result: RunResult | None = None) -> str:
+    """Return the visible text."""
+    page = Report(made.line(), result, result.invariants if result else ()).html("demo")
+    return " ".join(html.unescape(re.sub(r"<title>.*?</title>|<[^>]*>", " ", page)).split())
+
+
+def test_failed_run_shows_its_reasons_lesson_and_exceeded_budget():
+    metrics = {"unavailable_ms": 5476, "acked": 9, "availability_pct": 99}
+    budget = {"unavailable_ms": 3000, "acked": 9, "gap_ms": 1, "availability_pct": 90}
+    result = _result("fail", reasons=("too slow",), metrics=metrics, budget=budget, lesson="Delay hurts.")
+    text = _text(partitioned_run(), result)
+    assert text.startswith("FAIL demo")
+    for expected in (
+        "Why it failed too slow",
+        "Lesson Delay hurts.",
+        "5,476 ms 3,000 ms missed",
+        "gap_ms not measured",
+    ):
+        assert expected in text
+    assert text.count("missed") == 1
+
+
+def test_passed_run_shows_its_claims_and_the_side_with_the_longest_outage():
+    metrics = {"unavailable_ms": 300, "unavailable_ms.east": 5000, "unavailable_ms.west": 300}
+    text = _text(
+        partitioned_run(),
+        _result(
+            metrics=metrics,
+            claims=(Claim("no-crash", "safety", "violated", "db.0 exited", ("log: panic",), waived=True),),
+        ),
+    )
+    assert "Longest full outage 300 ms via east: 5,000 ms" in text
+    assert "waived (violated) no-crash db.0 exited log: panic" in text
+
+
+def test_partition_is_reported_per_side():
+    text = _text(partitioned_run())
+    assert "Leader: n1 at the start, n2 at the end. Cannot reach a majority: n1." in text
+    assert "overall 408 ms via n1 1.9 s via n2 408 ms" in text
+    assert "1.0 s to 3.0 s partition n1 | n2 n3 15 of 40 · 8 ms 0 of 20 15 of 20 · 8 ms" in text
+    assert "outage 408 ms" in text
+
+
+def test_run_without_faults_shows_no_outage_network_or_timeout():
+    made = SyntheticRun().replicas(3)
+    made.at(0, "n1", "store", election_ms=150)
+    for ms in range(0, 1000, 50):
+        made.write(ms, 3, "n1")
+    text = _text(made, _result())
+    assert "Throughput" in text
+    assert not re.search(r"outage \d|Network|Election timeout|violation|Why", text)
+
+
+def test_throughput_is_plotted_until_the_last_write():
+    made = SyntheticRun().replicas(3)
+    for ms in range(0, 19_900, 160):
+        made.write(ms, 3, "n1")
+    report = Report(made.line(), None, ())
+    points = report._throughput().series[0].points
+    assert points[-1][0] > 19.8
+    assert all(5 < rate < 7 for _, rate in points)
+
+
+def test_election_timeout_is_plotted_when_it_changes():
+    made = partitioned_run()
+    made.at(0, "n1", "store", election_ms=150)
+    made.at(1300, "n1", "note", waits="election", timeout_ms=1200)
+    assert "It ranged from 150 ms to 1.2 s." in _text(made)
+
+
+def test_plots_cover_only_this_run_of_a_long_lived_cluster():
+    made = partitioned_run()
+    made.at(60_200, "client", "note", text=LOAD_STARTED, run="r")
+    made.write(61_000, 3, "n1")
+    made.at(65_000, "client", "note", text=LOAD_STOPPED, run="r")
+    made.at(90_000, "client", "note", text="later")
+    report = Report(made.line(), _result(run="r"), ())
+    assert report.until_s == 4.8
+    assert "Cannot reach a majority" not in report.html("")
+
+
+def test_figures_leave_out_earlier_loads_retries_and_idle_time():
+    made = (
+        SyntheticRun()
+        .replicas(3)
+        .fault(1000, 2000, "kill", target="n1", **KILLED)
+        .fault(62_000, 63_000, "partition", "n2=n3")
+    )
+    made.at(0, "client", "note", text=LOAD_STARTED, run="old")
+    made.write(900, 2, "n1", id="old.1")
+    made.write(990, 300, "n1", "info", id="old.2")
+    made.at(2500, "n1", "role", role="leader", term=2)
+    made.at(60_000, "client", "note", text=LOAD_STARTED, run="r")
+    made.write(60_100, 400, "n1", id="r.slow")
+    for number in range(9):
+        made.write(62_100 + number, 50, "n2", "info", id=f"r.{number}")
+        made.write(65_100 + number, 3, "n1", id=f"r.{number}")
+        made.write(66_000 + number, 3, "n1", id=f"r-{number}.stop")
+    made.at(65_000, "client", "note", text=LOAD_STOPPED, run="r")
+    text = _text(made, _result(run="r", started_s=START_MS / 1000 + 60))
+    assert "14:14:20 UTC" in text, "the time of the run, not of the cluster"
+    assert "took 400 ms (p99 400 ms) without faults and 3.0 s (p99 3.0 s) during faults" in text
+    assert "No outage of the whole cluster. Latency" in text
+    assert [outage.duration_ms for outage in outages_by_side(made.trace())["n1"]] == [300]
+
+
+def test_violations_are_ordered_by_the_event_that_completed_the_first_of_each():
+    made = SyntheticRun()
+    a, b, c, d = (made.at(ms, "n1", "note") for ms in range(4))
+    late, early = Verdict("late"), Verdict("early")
+    late.violated("x", c, a)
+    early.violated("x", b)
+    early.violated("x", d)
+    findings = [Finding("no evidence", False, 1), late.finding(""), Finding("held", True, 1), early.finding("")]
+    found = [(finding.name, event) for finding, event in violations(made.line(), findings)]
+    assert found == [("early", b), ("late", c), ("no evidence", None)]
