@@ -31,6 +31,7 @@ from agents.faults.syncs.client import SyncGate
 from agents.faults.syncs.faults import SyncFaults
 from agents.faults.table import FaultTable
 from agents.health import actions
+from agents.health.node_health import NodeHealth
 from agents.images.hook import ImageHook
 from agents.images.pinning import PinningHook
 from agents.images.pull import missing_packages
@@ -38,20 +39,20 @@ from agents.logs import LogFiles, LogService, ReadOutput
 from agents.migration.transfer import Endpoint, TlsEndpoint
 from agents.network.interfaces import WorkloadNetwork
 from agents.network.manager import NodeNetwork
+from agents.network.node_address import NodeAddress
 from agents.node import fingerprint
 from agents.node.data_dir import DataDir
+from agents.node.disk_space import is_full
 from agents.node.fingerprint import driver_labels
 from agents.node.gpus import GpuDevices
 from agents.node.metrics import MetricsTracker, Operations
-from agents.node.node_address import NodeAddress
-from agents.node.node_health import NodeHealth
 from agents.prestart.downward import DownwardApi
 from agents.prestart.hooks import Hook
 from agents.prestart.secret_files import SecretFiles
 from agents.prestart.secrets import SecretsHook
 from agents.sandboxer_client import SandboxClient, SandboxerGone, SandboxerOptions, SandboxerUnavailable
 from agents.settings import AgentSettings, settings_from
-from agents.storage.disk_pressure import DiskCollector, DiskPressure, is_full
+from agents.storage.disk_pressure import DiskCollector, DiskPressure
 from agents.storage.file_updates import FileUpdater
 from agents.storage.local_volume_inventory import LocalVolumes
 from agents.storage.volume_mounts import VolumeDirectory, Volumes

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from agents.connection import lease
 from agents.errors import BadFrame, NotAdmitted, SessionLost, SessionRejected, run_in_task, unwrap_group
-from agents.supervision.slots import SharedSlots
+from agents.slots import SharedSlots
 from cluster.errors import ProtocolViolation, SkerryError
 from cluster.http.problems import refusal_of
 from cluster.identity.certificates import Credentials

@@ -55,8 +55,8 @@ from agents.faults.table import FaultTable
 from agents.faults.volumes import VolumeFaults
 from agents.health.actions import run_action
 from agents.health.monitor import run_check
-from agents.health.probes import decode_checks
 from agents.network.addresses import AddressPool
+from agents.prestart.checks import decode_checks
 from agents.sandboxer import events, stop_reasons
 from agents.sandboxer.core import OWN_EXITS
 from agents.sandboxer.messages import WorkloadRecord

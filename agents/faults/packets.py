@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import Final
 
 from agents.faults import packet_rules
-from agents.faults.netfilter import ShaperProcess, read_counters
 from agents.faults.packet_rules import ROUTES_MAX, ActiveFault, Route, find_relays, find_routes
 from agents.faults.protocol import NetworkFault
-from agents.faults.shaper import Rule
 from agents.network.kernel_modules import FAULT_MODULES, run_nft
 from agents.network.manager import NodeNetwork
+from agents.network.netfilter import ShaperProcess, read_counters
 from agents.network.ruleset import Node
+from agents.network.shaper import Rule
 from agents.prestart.hooks import Launch, NodeFault
 from agents.sandboxer.linux import firewall
 from agents.sandboxer.linux.network import bridge_name

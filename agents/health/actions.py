@@ -13,7 +13,7 @@ from urllib.parse import urljoin, urlsplit, urlunsplit
 import aiohttp
 from msgspec import Struct
 
-from agents.health.probes import decode_checks
+from agents.prestart.checks import decode_checks
 from agents.sandboxer.messages import WorkloadRecord
 from agents.sandboxer_client import SandboxClient, SandboxerRefused
 from scheduler.model.containers.task import ExecAction, GrpcAction, HttpGetAction, TcpSocketAction

@@ -16,8 +16,9 @@ import structlog
 from msgspec import structs
 
 from agents.health.actions import Action, HttpHook, RunAction
-from agents.health.probes import FAILURE_CHARS_MAX, FAST_INTERVAL_S, Checks, Kind, Prober, decode_checks
+from agents.health.probes import FAILURE_CHARS_MAX, FAST_INTERVAL_S, Prober
 from agents.node.metrics import MetricsTracker
+from agents.prestart.checks import Checks, Kind, decode_checks
 from agents.sandboxer import events, stop_reasons
 from agents.sandboxer.messages import Health, WorkloadRecord
 from agents.sandboxer.protocol import split_name

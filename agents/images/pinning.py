@@ -9,7 +9,7 @@ from functools import partial
 from agents.errors import SessionLost
 from agents.prestart.hooks import Launch
 from agents.prestart.secrets import REQUESTS_MAX, RETRY_INITIAL_S, RETRY_MAX_S, Fetch
-from agents.supervision.slots import SharedSlots
+from agents.slots import SharedSlots
 from scheduler.model.agent_protocol import DigestRequest, Key
 
 

@@ -51,11 +51,11 @@ from agents.images.pull import (
     credentials_for,
     run_tool,
 )
+from agents.node.disk_space import HEADROOM_PERCENT, is_full
 from agents.node.metrics import Operations
 from agents.sandboxer.drivers.microvm import disk as microvm_disk
 from agents.sandboxer.protocol import directory_name
-from agents.storage.disk_pressure import HEADROOM_PERCENT, is_full
-from agents.supervision.slots import SharedSlots
+from agents.slots import SharedSlots
 from cluster.config.settings import ImagesSection
 from scheduler.model.agent_protocol import Key
 from scheduler.model.containers.images import NODE_IMAGES_MAX, ImageReference

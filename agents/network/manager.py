@@ -20,12 +20,12 @@ from typing import Final, TypeVar
 import msgspec
 import structlog
 
-from agents.faults.netfilter import probe_queue
 from agents.network import files, host, routing
 from agents.network.addresses import AddressPool
 from agents.network.forwarding import PATHS, probe_forwarding
 from agents.network.kernel_modules import NETWORK_MODULES, probe_rules, run_nft
 from agents.network.lookups import serve_lookups
+from agents.network.netfilter import probe_queue
 from agents.network.policy import LocalWorkload, policies_of
 from agents.network.probe import probe_peers
 from agents.network.resolv_conf import DOMAIN, resolv_conf

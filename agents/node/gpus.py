@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import re
 import tomllib
-from collections.abc import Sequence
 from itertools import combinations
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -127,12 +126,6 @@ def _query(nvml: Any, sys: Path) -> GpuTopology:
 def _numa_node(pci: Any, sys: Path) -> int:
     path = sys / f"bus/pci/devices/{pci.domain:04x}:{pci.bus:02x}:{pci.device:02x}.0/numa_node"
     return max(0, int(path.read_text())) if path.exists() else 0  # -1 on a machine without NUMA
-
-
-def environment(names: Sequence[object]) -> dict[str, str]:
-    """Return the variables that tell CUDA which GPUs to use."""
-    listed = ",".join(map(str, names))
-    return {"NVIDIA_VISIBLE_DEVICES": listed, "CUDA_VISIBLE_DEVICES": listed} if names else {}
 
 
 class GpuDevices:

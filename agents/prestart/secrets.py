@@ -16,7 +16,7 @@ from agents.errors import SessionLost
 from agents.prestart.downward import DownwardApi
 from agents.prestart.hooks import Launch, PrestartFailed, expand
 from agents.sandboxer.messages import ENVIRONMENT_MAX, STRING_BYTES_MAX
-from agents.supervision.slots import SharedSlots
+from agents.slots import SharedSlots
 from scheduler.model.agent_protocol import Key, PinnedRequest, ValuesReply, ValuesRequest
 from scheduler.model.batch import INDEX_VARIABLE
 from scheduler.model.containers.task import EnvSource

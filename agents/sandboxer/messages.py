@@ -444,7 +444,7 @@ class WorkloadRecord(Struct, frozen=True):
     address: str = ""
     """The workload's IP address on the node's bridge. Empty without a bridge, and after the exit."""
     checks: str = ""
-    """The encoded `probes.Checks`. Empty after the exit."""
+    """The encoded `agents.prestart.checks.Checks`. Empty after the exit."""
     health: Health | None = None
     """None until the agent has reported one."""
     migration_method: str = ""

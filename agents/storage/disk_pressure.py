@@ -16,6 +16,7 @@ from typing import Final
 import structlog
 
 from agents.logs import started_ns
+from agents.node.disk_space import HEADROOM_PERCENT, is_full
 from agents.sandboxer.output import TEMPORARY, VAR_TEMPORARY, WORK
 from agents.sandboxer.protocol import OUTPUT_DIRECTORY, directory_name
 from scheduler.model.agent_protocol import Key
@@ -25,27 +26,12 @@ from scheduler.model.types import DISK_PRESSURE, Taint, TaintEffect
 log = structlog.get_logger(__name__)
 
 DISK_PRESSURE_TAINT: Final = Taint(DISK_PRESSURE, "", TaintEffect.NO_SCHEDULE)
-FREE_BYTES_MIN: Final = 128 << 20
-FREE_SHARE_MIN: Final = 20
-"""On a small disk, 1/N of its size is enough free space."""
 TAINT_HOLD_S: Final = 60.0
 """How long the taint outlasts a shortage. Workloads that fail on a full disk free space, and would otherwise be placed
 here again immediately.
 """
-HEADROOM_PERCENT: Final = 15
-"""Share of the disk's bytes and inodes that garbage collection keeps free, on top of storage requests."""
 COLLECT_TIMEOUT_S: Final = 30.0
 """Longest time that one collection may delay a start. The next one continues its work."""
-
-
-def is_full(directory: Path) -> bool:
-    """Return whether the disk of `directory` is nearly out of space, out of inodes, or inaccessible."""
-    try:
-        disk = os.statvfs(directory)
-    except OSError:
-        return True
-    threshold = min(FREE_BYTES_MIN, disk.f_blocks * disk.f_frsize // FREE_SHARE_MIN)
-    return disk.f_bavail * disk.f_frsize < threshold or (disk.f_files > 0 and disk.f_favail == 0)
 
 
 class DiskPressure:

@@ -28,6 +28,7 @@ from weakref import WeakValueDictionary
 import structlog
 
 from agents.images.hook import DEFAULT_PATH, resolve_in
+from agents.node.disk_space import FREE_BYTES_MIN
 from agents.prestart.hooks import Launch, NodeFault, PrestartFailed, sub_path_of
 from agents.prestart.secret_files import files_of
 from agents.prestart.security_context import apply_security_context
@@ -36,7 +37,6 @@ from agents.sandboxer.messages import Mount
 from agents.sandboxer.protocol import MAIN, OUTPUT_DIRECTORY, directory_name, join_name
 from agents.sandboxer.start_errors import is_node_error
 from agents.storage.container_files import IMAGE_VOLUMES, LAYERS, image_volumes, layer_name
-from agents.storage.disk_pressure import FREE_BYTES_MIN
 from agents.storage.experiment_disks import EXPERIMENTS, link_of
 from agents.storage.local_volume_inventory import volume_ids
 from agents.storage.writable_copies import update_copies

@@ -19,7 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from agents.health.monitor import HealthMonitor
-from agents.health.probes import decode_checks
+from agents.prestart.checks import decode_checks
 from agents.sandboxer import events
 from agents.sandboxer.protocol import join_name
 from agents.sandboxer_client import SandboxClient

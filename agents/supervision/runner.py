@@ -11,12 +11,11 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from operator import add
-from typing import Any, TypeVar, cast
+from typing import Any, Protocol, TypeVar, cast
 
 import structlog
 from msgspec.structs import replace
 
-from agents.connection.reporter import Reporter
 from agents.health.actions import RunAction
 from agents.health.monitor import HealthMonitor, health_of
 from agents.migration.migrator import Migrator
@@ -30,6 +29,7 @@ from agents.sandboxer.messages import WorkloadRecord
 from agents.sandboxer.protocol import join_name, split_name
 from agents.sandboxer.start_errors import is_node_error
 from agents.sandboxer_client import SandboxClient, SandboxerRefused
+from agents.slots import SharedSlots
 from agents.storage.disk_pressure import DiskCollector
 from agents.storage.volume_mounts import Volumes
 from agents.supervision.containers import ContainerRecords, InitFailed
@@ -49,7 +49,6 @@ from agents.supervision.reconcile import (
 from agents.supervision.restart_inputs import RestartInputs
 from agents.supervision.restart_rules import DETAIL_CHARS_MAX, single_run_fields, single_status
 from agents.supervision.restarts import SupervisedAttempt, restart_single
-from agents.supervision.slots import SharedSlots
 from cluster.runtime.clock import Pacer, WallClock
 from cluster.telemetry import spans
 from scheduler.model.agent_protocol import PROGRESS_CHARS_MAX, PROGRESS_MAX, Assignment, Key
@@ -132,6 +131,16 @@ async def _no_quorum() -> bool:
     return False
 
 
+class ReportQueue(Protocol):
+    """Holds the runner's reports until the cluster has committed them."""
+
+    def add(self, status: AllocationStatus) -> None:
+        """Queue an allocation's status."""
+
+    def add_migration(self, report: MigrationReport) -> None:
+        """Queue a report on a migration."""
+
+
 class AllocRunner:
     """Drive one sandboxer connection until it ends.
 
@@ -145,7 +154,7 @@ class AllocRunner:
         self,
         client: SandboxClient,
         reconciler: Reconciler,
-        reporter: Reporter,
+        reporter: ReportQueue,
         metrics: MetricsTracker,
         *,
         emit: Callable[..., Any],

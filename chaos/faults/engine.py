@@ -37,9 +37,10 @@ from chaos.faults.network import NetworkFault
 from chaos.faults.proof import Proof
 from chaos.faults.registry import FAULTS
 from chaos.faults.resolution import ResolvedFault, check_resolvable, resolve_together, uses_leader
-from chaos.faults.selectors import Member, Roles, job_of, job_selectors
+from chaos.faults.selectors import Member, Roles, job_selectors
 from chaos.faults.steps import ScheduledFault, check_fault, check_steps_supported
 from chaos.faults.triggers import TRIGGERS, wait_for_trigger
+from chaos.trace.members import job_of
 from cluster.errors import SkerryError
 from cluster.faults.effects import LinkTraffic, NodeAction, NodeEffect
 

@@ -13,7 +13,8 @@ from itertools import combinations
 
 from chaos.faults.admin import Apply
 from chaos.faults.resolution import ResolvedFault
-from chaos.faults.selectors import Member, job_of
+from chaos.faults.selectors import Member
+from chaos.trace.members import job_of
 from cluster.faults.effects import Pair
 
 MEMBERS_MIN = 3

@@ -23,17 +23,8 @@ from msgspec.structs import asdict
 
 from chaos.backends.protocols import Allocation, Emitter, Workloads
 from chaos.errors import SelectorUnresolved
-from chaos.faults.selectors import (
-    JobSelector,
-    Member,
-    Roles,
-    is_sample,
-    job_of,
-    job_selectors,
-    parts_of,
-    resolve,
-    terms_of,
-)
+from chaos.faults.selectors import JobSelector, Member, Roles, is_sample, job_selectors, parts_of, resolve, terms_of
+from chaos.trace.members import job_of
 from cluster.errors import SkerryError
 
 INTERVAL_S: Final = 1.0

@@ -17,6 +17,7 @@ OFFSET_S_MAX: Final = 400 * 86_400.0
 PERIOD_MS_MIN: Final = 50
 DRIFT_PERCENT_MAX: Final = 50
 BYTES_PER_S_MAX: Final = 100_000_000_000
+RATE_MAX: Final = 10_000
 TEXT_LENGTH_MAX: Final = 16_384
 CRASH_POINTS: Final = 5
 """The number of the sandboxer's crash points (`chaos.simulation.os.syscalls.CRASH_POINTS`)."""
@@ -24,6 +25,7 @@ CRASH_POINTS: Final = 5
 _NUMBER = r"([0-9]{1,12}(?:\.[0-9]{1,9})?)"
 _DURATION = r"(?:[0-9]+|[0-9.]+(?:[eE][+-]?[0-9]+)? *(?:ns|us|ms|s|m|min|h|d))"
 _PERCENT = re.compile(rf"([+-]?){_NUMBER}%")
+_RATE = re.compile(rf"{_NUMBER}/s")
 _BANDWIDTH = re.compile(rf"{_NUMBER} ?(KB|kB|MB|KiB|MiB)/s")
 _BYTES = {"KB": 1_000, "kB": 1_000, "MB": 1_000_000, "KiB": 1 << 10, "MiB": 1 << 20}
 
@@ -193,3 +195,11 @@ PARAMETERS: Final = {
         Parameter("file", "A job file, manifest or Compose file, relative to the scenario.", _text),
     )
 }
+
+
+def parse_rate(text: str, where: str) -> float:
+    """Return the number in a rate such as ``20/s``. Raise ScenarioInvalid."""
+    found = _RATE.fullmatch(text)
+    if found is None or float(found.group(1)) > RATE_MAX:
+        raise ScenarioInvalid(f'{where} must be like "20/s" and at most {RATE_MAX}/s, not {text!r}')
+    return float(found.group(1))

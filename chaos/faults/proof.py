@@ -19,10 +19,9 @@ from chaos.faults.base import WatchingFault
 from chaos.faults.network import PAIRED_TARGETS_MAX, Ring
 from chaos.faults.node_proof import describe_evidence, why_unproven
 from chaos.faults.resolution import ResolvedFault, list_names
-from chaos.faults.selectors import job_of
 from chaos.trace.events import Trace
 from chaos.trace.faults import fault_intervals
-from chaos.trace.members import member_name
+from chaos.trace.members import job_of, member_name
 from cluster.faults.effects import LinkEffect, NodeEvidence, Pair
 
 LINES_MAX: Final = 12

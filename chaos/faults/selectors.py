@@ -113,11 +113,6 @@ class Roles(Struct, frozen=True):
         return tuple(replica for replica in self.replicas if replica != self.leader)
 
 
-def job_of(allocation: str) -> str:
-    """Return the ``NAMESPACE/NAME`` of an allocation's job."""
-    return allocation.rpartition(".")[0]
-
-
 def parts_of(selector: str) -> list[str]:
     """Split a union: ``a+(b+c)/any`` has the parts ``a`` and ``(b+c)/any``."""
     return _PLUS_OUTSIDE_PARENTHESES.split(selector)

@@ -9,10 +9,10 @@ from typing import Any
 
 from chaos.backends import paths
 from chaos.backends.protocols import Api, Emitter, Gateway
+from chaos.faults.cluster_status import StatusReader, until
 from chaos.faults.steps import ScheduledFault
-from chaos.scenario.cluster_status import StatusReader, until
-from chaos.scenario.load import is_set_within
 from chaos.scenario.schema import CRASH_LEAD_S, HttpLoad, parse_seconds
+from chaos.system.waiting import is_set_within
 from chaos.verdict.claims import Claim, Status
 from scheduler.model.responses.services import ServiceResponse
 

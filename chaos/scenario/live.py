@@ -10,11 +10,11 @@ from random import Random
 from msgspec.structs import replace
 
 from chaos.backends.live import Cluster, open_backend
+from chaos.faults.cluster_status import StatusReader
 from chaos.faults.engine import Engine
 from chaos.faults.members import MemberWatcher
 from chaos.faults.proof import Proof
 from chaos.faults.steps import ScheduledFault, Step
-from chaos.scenario.cluster_status import StatusReader
 from chaos.scenario.results import RunResult
 from chaos.scenario.runner import Progress, Run, evaluate_run, no_progress
 from chaos.scenario.schema import Scenario

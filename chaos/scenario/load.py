@@ -19,6 +19,7 @@ from chaos.backends.protocols import Api, Emitter, NoResponse, NotSent
 from chaos.history.recorder import Recorder
 from chaos.scenario.clients import LockClient
 from chaos.scenario.schema import Load, parse_seconds
+from chaos.system.waiting import is_set_within
 from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED
 from cluster.serialization.encoding import without_defaults
 from scheduler.model.containers.task import GRACE_DEFAULT_S
@@ -279,14 +280,3 @@ def _jobs(load: Load, run: str) -> dict[str, dict[str, Any]]:
         name = f"{run}-{number}-{template.get('name', '')}"[:NAME_LENGTH_MAX].rstrip("-")
         jobs[f"{template.get('namespace', 'default')}/{name}"] = template | {"name": name}
     return jobs
-
-
-async def is_set_within(event: asyncio.Event, wait_s: float) -> bool:
-    """Wait up to `wait_s` for the event and return whether it is set."""
-    if wait_s > 0 and not event.is_set():
-        try:
-            async with asyncio.timeout(wait_s):
-                await event.wait()
-        except TimeoutError:
-            return False
-    return event.is_set()

@@ -9,13 +9,13 @@ from itertools import pairwise
 
 from chaos.checkers.client_requests import lost_writes
 from chaos.checkers.harness import full_cuts
+from chaos.history.client_operations import measured_operations, measured_outages
 from chaos.scenario.recovery import Recovery, measure_recovery
 from chaos.trace.attempts import Attempt, attempts, gap_ms, overlap_candidates, overlap_ms, placed_attempts, successions
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import ROUNDING_S, fault_intervals
 from chaos.trace.http_requests import http_requests
 from chaos.trace.members import member_restarts
-from chaos.trace.operations import measured_operations, measured_outages
 from chaos.trace.outages import outages_of
 from chaos.trace.provisional import dropped_requests, is_provisional_ack, merge_decisions
 from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED, Write, load_note, measured_writes, percentile

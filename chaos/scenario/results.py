@@ -29,19 +29,16 @@ from msgspec.structs import replace
 from chaos.checkers import Finding
 from chaos.errors import RunDirectoryError
 from chaos.history.jepsen import Verdict
+from chaos.params import Value
 from chaos.verdict.claims import Claim, decide, objections
 
 RUNS: Final = "runs"
 SCENARIO_FILE: Final = "scenario.toml"
 TRACE_DIRECTORY: Final = "trace"
-OUTPUT_DIRECTORY: Final = "output"
 REPORT_FILE: Final = "report.html"
 JUNIT_FILE: Final = "junit.xml"
 RESULT_FILE: Final = "result.json"
 RESULT_BYTES_MAX: Final = 8 << 20
-
-Value = str | int | float | bool
-"""The value of a scenario parameter or a cluster setting."""
 
 
 class RunResult(Struct, frozen=True):

@@ -18,11 +18,11 @@ from chaos.backends.leases import BY_HAND, EXPIRED
 from chaos.backends.protocols import Backend, LiveBackend, failed_starts
 from chaos.checkers.runner import check_trace
 from chaos.errors import FaultUnsupported, ResponseInvalid, SelectorUnresolved
+from chaos.faults.cluster_status import StatusReader, until
 from chaos.faults.engine import Engine
 from chaos.faults.proof import Proof, idle_cuts
 from chaos.faults.selectors import Roles, needs_leader, resolve_groups
 from chaos.history.jepsen import Verdict
-from chaos.scenario.cluster_status import StatusReader, until
 from chaos.scenario.expectations import budget_claim, invariant_claims, stall_behind_elections
 from chaos.scenario.http_load import HttpLoadGenerator
 from chaos.scenario.load import LoadGenerator
@@ -30,7 +30,7 @@ from chaos.scenario.metrics import client_recoveries, metrics, recovery, sides, 
 from chaos.scenario.purge import purge_jobs
 from chaos.scenario.results import RunResult
 from chaos.scenario.schema import ClusterSize, Scenario, fault_schedule, parse_seconds
-from chaos.system.experiment import SystemExperiment
+from chaos.system.experiment import SystemExperiment, SystemScenario
 from chaos.trace.events import Trace
 from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED, load_note
 from chaos.verdict.claims import EXERCISED, HARNESS, HEALED, UNDISTURBED, Claim, validity_claim
@@ -86,7 +86,10 @@ class Run:
         self.system: SystemExperiment | None = None
         if (system := scenario.system) is not None:
             scenario = scenario.in_namespace(id)
-            self.system = SystemExperiment(scenario, system, backend, id, say, self.stalls)
+            parts = SystemScenario(
+                scenario.bundles(id), scenario.clients, scenario.at, scenario.duration, scenario.seed
+            )
+            self.system = SystemExperiment(parts, system, backend, id, say, self.stalls)
         self._scenario = scenario
         self._say = say
         self._api = backend.api

@@ -24,15 +24,14 @@ from chaos.backends.support import BACKENDS
 from chaos.checkers import CHECKERS
 from chaos.errors import FaultUnsupported, ScenarioInvalid
 from chaos.faults.clock import ONLY_SKERRY, ONLY_SKERRY_HINT
-from chaos.faults.parameters import Duration, Rate
+from chaos.faults.parameters import Duration, Rate, parse_rate
 from chaos.faults.parameters import parse_seconds as parse_seconds
 from chaos.faults.registry import FAULTS
 from chaos.faults.selectors import check_role, check_selector, in_namespace, job_selectors, terms_of
 from chaos.faults.steps import Id, ScheduledFault, Step, check_fault, check_steps_supported
 from chaos.faults.triggers import TRIGGERS
 from chaos.history.check import MODELS
-from chaos.scenario.params import apply_params
-from chaos.scenario.results import Value
+from chaos.params import Value, apply_params
 from chaos.scenario.settings import check_settings, flatten
 from chaos.system.schema import Clients, Command, System
 from chaos.verdict.claims import EXERCISED, WAIVABLE
@@ -51,7 +50,6 @@ from scheduler.model.networking.routes import RouteSpec
 FILE_BYTES_MAX = 256 << 10
 STEPS_MAX = 256
 APPLIED_FILES_MAX = 16
-RATE_MAX = 10_000
 HTTP_RATE_MAX = 1_000
 CLIENT_RATE_MAX = 1_000
 CRASH_LEAD_S = 10
@@ -60,7 +58,6 @@ SYSTEM_AGENTS = 3
 """The default of ``cluster.agents`` in a scenario with a system."""
 
 _BUILTIN_NAME = re.compile(r"[a-z0-9-]{1,63}")
-_RATE = re.compile(r"([0-9]{1,12}(?:\.[0-9]{1,9})?)/s")
 
 EVENTUALLY = ("leader", "all-placed", "state-hash-equal")
 SOMETIMES = (
@@ -249,14 +246,6 @@ class Load(Struct, frozen=True, forbid_unknown_fields=True):
             except SkerryError as error:
                 raise ScenarioInvalid(f"{file}: {error.message}", hint=error.hint or "") from None
         return specs
-
-
-def parse_rate(text: str, where: str) -> float:
-    """Return the number in a rate such as ``20/s``. Raise ScenarioInvalid."""
-    found = _RATE.fullmatch(text)
-    if found is None or float(found.group(1)) > RATE_MAX:
-        raise ScenarioInvalid(f'{where} must be like "20/s" and at most {RATE_MAX}/s, not {text!r}')
-    return float(found.group(1))
 
 
 class Expect(Struct, frozen=True, forbid_unknown_fields=True):

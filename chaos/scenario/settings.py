@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from chaos.errors import ScenarioInvalid
-from chaos.scenario.results import Value
+from chaos.params import Value, as_text
 from cluster.config.loader import load
 from cluster.errors import ConfigError
 
@@ -34,11 +34,6 @@ def flatten(table: Any) -> Any:
         else:
             flat[key] = value
     return flat
-
-
-def as_text(value: Value) -> str:
-    """Write a value as on the command line."""
-    return str(value).lower() if isinstance(value, bool) else str(value)
 
 
 def check_settings(settings: Mapping[str, Value], processes: Sequence[str], source: str) -> None:

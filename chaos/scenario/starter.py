@@ -11,7 +11,7 @@ from typing import Final
 from msgspec import Struct
 
 from chaos.errors import ScenarioInvalid
-from chaos.scenario.params import escape_references
+from chaos.params import escape_references
 from scheduler.jobspec.compose.project import listed
 from scheduler.jobspec.manifest import Bundle, Json
 

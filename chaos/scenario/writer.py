@@ -8,7 +8,7 @@ import msgspec
 import tomli_w
 from msgspec import Struct
 
-from chaos.scenario.params import escape_references
+from chaos.params import escape_references
 from chaos.scenario.schema import Scenario
 
 

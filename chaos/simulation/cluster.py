@@ -16,7 +16,7 @@ import msgspec
 import structlog
 
 from chaos.backends.protocols import ApiResponse, NoResponse, NotSent
-from chaos.scenario.results import Value
+from chaos.params import Value
 from chaos.scenario.settings import settings_of
 from chaos.simulation.configs import DATA, SECRETS_KEY, agent_settings, override_agent, override_config, replica_config
 from chaos.simulation.effects import EffectStore

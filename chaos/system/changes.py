@@ -13,12 +13,12 @@ from pathlib import PurePath
 from chaos.faults.activity import OtherFaults, Outcome, Status
 from chaos.faults.members import MemberWatcher
 from chaos.faults.resolution import list_names
-from chaos.faults.selectors import job_of, job_selector, parts_of
+from chaos.faults.selectors import job_selector, parts_of
 from chaos.system.deployment import READY_POLL_S, Deployment
 from chaos.system.logs import LogCollector
 from chaos.system.pool import ProcessPool
 from chaos.system.waiting import Obstacle, Wait
-from chaos.trace.members import member_name
+from chaos.trace.members import job_of, member_name
 from chaos.verdict.stalls import now_s
 from scheduler.jobspec.manifest import Bundle
 from scheduler.model.containers.task import GRACE_DEFAULT_S

@@ -16,14 +16,14 @@ from msgspec.structs import replace
 from chaos.backends import paths
 from chaos.backends.protocols import ApiResponse, LiveApi, NoResponse, NotSent, Workloads
 from chaos.errors import ChaosError
+from chaos.faults.cluster_status import StatusReader, until
 from chaos.faults.parameters import DURATION_S_MAX
-from chaos.faults.selectors import job_of
-from chaos.scenario.cluster_status import StatusReader, until
 from chaos.system.connections import excerpt
 from chaos.system.logs import last_lines
 from chaos.system.rollouts import ALIVE, Rollouts
 from chaos.system.schema import System
 from chaos.system.waiting import Obstacle, Wait
+from chaos.trace.members import job_of
 from chaos.trace.sentence import pluralise
 from chaos.verdict.stalls import Deadline, now_s
 from cluster.serialization.encoding import without_defaults

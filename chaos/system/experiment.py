@@ -17,21 +17,22 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
+from msgspec import Struct
 from msgspec.structs import asdict, replace
 
 from chaos.backends.protocols import Backend, LiveBackend
 from chaos.errors import WORKLOADS_HINT, FaultUnsupported, ResponseInvalid, SelectorUnresolved
+from chaos.faults.cluster_status import StatusReader
 from chaos.faults.members import MemberWatcher
 from chaos.faults.parameters import parse_seconds
 from chaos.faults.proof import Proof
 from chaos.faults.selectors import job_selectors
+from chaos.faults.steps import Step
 from chaos.history.check import MODELS, check_history
+from chaos.history.client_operations import numbered_operations
 from chaos.history.formats import nemesis_ops, write_histories
 from chaos.history.jepsen import Op, Verdict
 from chaos.history.wording import operation_rows
-from chaos.scenario.cluster_status import StatusReader
-from chaos.scenario.results import OUTPUT_DIRECTORY
-from chaos.scenario.schema import Scenario
 from chaos.system.capture import TrafficRecorder
 from chaos.system.changes import Changes
 from chaos.system.clients import ClientPool
@@ -47,7 +48,6 @@ from chaos.system.schema import Clients, System
 from chaos.system.waiting import Obstacle, Wait
 from chaos.trace.events import Trace
 from chaos.trace.members import OBSERVATION_ENDED, member_name
-from chaos.trace.operations import numbered_operations
 from chaos.trace.reader import CAPTURE_FILE
 from chaos.trace.sentence import pluralise
 from chaos.verdict.claims import COMPLETE_HISTORY, CONVERGED, RECOVERED, STATUS_OF, Claim
@@ -55,15 +55,27 @@ from chaos.verdict.exits import MemberExits
 from chaos.verdict.full_disks import UNNOTICED, has_other_cause, has_target_reacted, have_operations_failed
 from chaos.verdict.stalls import Deadline, StallMeter, now_s
 from chaos.verdict.steps import failed_step
+from scheduler.jobspec.manifest import Bundle
 
 STABLE_S: Final = 5.0
 """A member that has restarted must stay up for this long. In a crash loop, it works now and then."""
 MAYBE_EPHEMERAL: Final = (
     "the first holder's connection may have closed; set clients.ephemeral to true if that frees the lock, or to false"
 )
+OUTPUT_DIRECTORY: Final = "output"
 
 
-def _paused_s(scenario: Scenario) -> float:
+class SystemScenario(Struct, frozen=True):
+    """The parts of a `Scenario` that an experiment needs."""
+
+    bundles: dict[str, Bundle]
+    clients: Clients | None
+    at: tuple[Step, ...]
+    duration: str
+    seed: int
+
+
+def _paused_s(scenario: SystemScenario) -> float:
     """Return an upper bound on the time for which the steps pause any one process."""
     duration_s = parse_seconds(scenario.duration, "duration")
     pauses = (step for step in scenario.at if step.fault and step.definition.effect().paused)
@@ -84,12 +96,11 @@ class SystemExperiment:
 
     Raises:
         FaultUnsupported: The backend cannot reach workloads.
-        ScenarioInvalid: A file of the system is unreadable or invalid.
     """
 
     def __init__(
         self,
-        scenario: Scenario,
+        scenario: SystemScenario,
         system: System,
         backend: Backend,
         run: str,
@@ -101,7 +112,7 @@ class SystemExperiment:
                 f"[system] needs access to workloads, but {backend.workloads_unavailable}",
                 hint=WORKLOADS_HINT,
             )
-        bundles = scenario.bundles(run)
+        bundles = scenario.bundles
         bundle = bundles[""]
         self._system = system
         self._clients = scenario.clients

@@ -16,15 +16,13 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from chaos.backends.protocols import Emitter, Workloads
-from chaos.faults.parameters import parse_seconds
+from chaos.faults.parameters import parse_rate, parse_seconds
 from chaos.faults.proof import Proof
 from chaos.history.jepsen import Op
 from chaos.history.wording import summarise
-from chaos.scenario.load import is_set_within
-from chaos.scenario.schema import parse_rate
 from chaos.system.connections import Connection, Outcome, Request
 from chaos.system.schema import Clients
-from chaos.system.waiting import Wait
+from chaos.system.waiting import Wait, is_set_within
 from chaos.trace.members import member_name
 from chaos.verdict.stalls import now_s
 

@@ -16,9 +16,7 @@ from chaos.faults.parameters import Duration, Rate, parse_seconds
 from chaos.history.check import MODELS
 from chaos.history.jepsen import ModelName
 from chaos.history.models.base import Delivery, Isolation, Model, Options
-from chaos.scenario.params import substitute_known
-from chaos.scenario.results import Value
-from chaos.scenario.settings import as_text
+from chaos.params import Value, as_text, substitute_known
 from chaos.system.custom import CustomOperation, OperationName
 from cluster.errors import SkerryError
 from scheduler.jobspec.compose.convert import convert_compose

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from typing import Final
 
@@ -46,3 +47,14 @@ class Wait:
     def claim(self, name: str, summary: str, *, is_met: bool) -> Claim:
         """Return the claim that the wait ended in time."""
         return self.deadline.claim(name, summary, is_met=is_met).excused(self.obstacle.excuse)
+
+
+async def is_set_within(event: asyncio.Event, wait_s: float) -> bool:
+    """Wait up to `wait_s` for the event and return whether it is set."""
+    if wait_s > 0 and not event.is_set():
+        try:
+            async with asyncio.timeout(wait_s):
+                await event.wait()
+        except TimeoutError:
+            return False
+    return event.is_set()

@@ -174,3 +174,8 @@ def member_phase(trace: Trace, phase: Phase) -> Phase:
             pair = member_name(source), member_name(target)
             links[pair] = links.get(pair, HEALTHY).combined(fault.link_state)
     return replace(phase, voters=tuple(sorted(set(map(member_name, names)))), links=links, routes={})
+
+
+def job_of(allocation: str) -> str:
+    """Return the ``NAMESPACE/NAME`` of an allocation's job."""
+    return allocation.rpartition(".")[0]

@@ -244,3 +244,20 @@ def _components(nodes: Sequence[str], linked: Callable[[str, str], bool]) -> tup
         groups = [group for group in groups if group not in joined]
         groups.append(sorted([node, *(other for group in joined for other in group)]))
     return tuple(sorted(map(tuple, groups), key=lambda group: (len(group), group)))
+
+
+def failed_direction(phase: Phase, node: str, other: str = "") -> str:
+    """Return ``hear`` if a disconnected node's messages arrive but the responses do not, and otherwise ``reach``.
+
+    The destination is `other`, or a majority if that is "".
+    """
+    is_delivered = phase.delivers(node, other) if other else phase.delivers_to_majority(node)
+    return "hear" if is_delivered else "reach"
+
+
+def by_failed_direction(nodes: Sequence[str], direction: Callable[[str], str]) -> dict[str, list[str]]:
+    """Group nodes by their `failed_direction`."""
+    groups: dict[str, list[str]] = {}
+    for node in nodes:
+        groups.setdefault(direction(node), []).append(node)
+    return groups

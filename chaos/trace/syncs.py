@@ -9,8 +9,8 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from agents.faults.syncs.protocol import GATE_DIED, INTERCEPTED, SYNC_FAILED, SYNC_INTERRUPTED
-from chaos.faults.selectors import job_of
 from chaos.trace.events import Event, Trace
+from chaos.trace.members import job_of
 
 FAILURE_REACTION_S: Final = 2.5
 """How soon after a failed sync an exit can count as a reaction. The trace has at most two failures a second."""

@@ -13,10 +13,10 @@ from itertools import groupby, zip_longest
 from msgspec import Struct
 from msgspec.structs import replace
 
-from chaos.report.story.faults import by_failed_direction, described_faults, failed_direction
+from chaos.faults.descriptions import described_faults
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import FaultInterval, fault_intervals
-from chaos.trace.reachability import Phase, phase_at, phases_between
+from chaos.trace.reachability import Phase, by_failed_direction, failed_direction, phase_at, phases_between
 from chaos.trace.sentence import duration, join_names, join_some
 from cluster.faults.effects import LinkEffect, NodeEffect
 

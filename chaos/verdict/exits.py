@@ -13,10 +13,9 @@ from typing import Any, Final, Literal
 
 from agents.sandboxer.protocol import MAIN
 from chaos.backends.link_matrix import is_allocation
-from chaos.faults.selectors import job_of
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import FaultInterval, fault_intervals
-from chaos.trace.members import OBSERVATION_ENDED, member_name, member_restarts
+from chaos.trace.members import OBSERVATION_ENDED, job_of, member_name, member_restarts
 from chaos.trace.syncs import FAILURE_REACTION_S, IO_ERROR, SyncErrors
 from chaos.trace.writes import LOAD_STARTED, load_note
 from chaos.verdict.claims import NO_CRASH, Claim

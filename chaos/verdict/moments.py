@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from chaos.checkers import Finding
+from chaos.history.client_operations import measured_outages
 from chaos.trace.events import Event, Trace
 from chaos.trace.members import member_histories, member_name
-from chaos.trace.operations import measured_outages
 from chaos.trace.outages import outages, outages_by_side
 from chaos.trace.writes import LOAD_STARTED, load_note
 from chaos.verdict.claims import Claim

@@ -8,9 +8,9 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from chaos.faults.selectors import job_of
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import FaultInterval
+from chaos.trace.members import job_of
 from chaos.verdict.claims import STEPS, Claim
 
 LINES_MAX: Final = 12

@@ -17,10 +17,10 @@ from msgspec import Struct
 
 from chaos.backends.protocols import Backend, failed_starts
 from chaos.errors import ChaosError, FaultUnsupported
+from chaos.faults.cluster_status import StatusReader, until
 from chaos.faults.engine import Engine
 from chaos.faults.parameters import DURATION_S_MAX, parse_seconds
 from chaos.faults.steps import ScheduledFault, Step, check_fault
-from chaos.scenario.cluster_status import StatusReader, until
 from chaos.scenario.load import LoadGenerator
 from chaos.scenario.purge import purge_jobs
 from chaos.scenario.schema import STEPS_MAX, Load

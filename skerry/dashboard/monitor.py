@@ -19,8 +19,9 @@ from typing import Any
 from msgspec.structs import asdict
 
 from chaos.backends.protocols import Allocation, ApiResponse, LiveBackend, NotSent, WorkloadFault
-from chaos.faults.selectors import Roles, job_of
-from chaos.scenario.cluster_status import StatusReader
+from chaos.faults.cluster_status import StatusReader
+from chaos.faults.selectors import Roles
+from chaos.trace.members import job_of
 from cluster.errors import OutcomeUnknown, SkerryError
 from cluster.faults.effects import LinkEffect
 from cluster.sharding import SPACE, position, ring_of

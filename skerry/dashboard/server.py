@@ -33,7 +33,6 @@ from cluster.http.problems import PROBLEM_TYPE, problem_of
 from cluster.serialization.encoding import without_defaults
 from scheduler.jobspec.resolve import parse_job
 from skerry.client.transport import new_request_id
-from skerry.dashboard.access import login_token, matches, sign
 from skerry.dashboard.manual import BackgroundLoad, ManualFaults, scenario_text
 from skerry.dashboard.monitor import Monitor, ring_document
 from skerry.dashboard.runs import Library, ScenarioRunner, SearchRequest
@@ -48,6 +47,7 @@ from skerry.dashboard.workloads import (
     with_application,
 )
 from skerry.errors import ApiError, DashboardConflict, DashboardError, DashboardNotFound, Unreachable, UsageError
+from skerry.tokens import login_token, matches, sign
 
 BODY_BYTES_MAX = 512 << 10
 BODY_TIMEOUT_S = 10.0

@@ -25,9 +25,9 @@ from cluster.net.tcp import join_address
 from skerry.client.client import Client
 from skerry.client.connection import CA_VARIABLE, Connection
 from skerry.client.trace_fetch import fetch_trace
-from skerry.dashboard.access import agent_chaos_token, chaos_token, supervisor_token
 from skerry.dev.child_process import LINE_BYTES_MAX, RESTART_TIMEOUT_S, Handler, Reply, Request, serve_requests
 from skerry.errors import DevError, NoProcessControl, Unreachable, UsageError
+from skerry.tokens import agent_chaos_token, chaos_token, supervisor_token
 
 SOCKET = "control.sock"
 RESPONSE_TIMEOUT_S = RESTART_TIMEOUT_S + 5.0

@@ -15,7 +15,7 @@ from cluster.config.settings import CERTIFICATE_LIFETIME_S
 from cluster.identity.certificates import Authority, write_secret
 from cluster.identity.principal import Role
 from cluster.identity.tls import API_TOKEN, CA, SECRETS_KEY
-from skerry.dashboard.access import agent_chaos_token, chaos_token, supervisor_token
+from skerry.tokens import agent_chaos_token, chaos_token, supervisor_token
 
 
 def provision(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
 import os
 import re
@@ -15,18 +14,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from agents.prestart.secret_files import SecretFiles
+from agents.cleanup import has_sandboxer, stop_sandboxer
 from agents.sandboxer.linux.network import Bridge
-from agents.sandboxer_client import (
-    OPTIONS_NAME,
-    SandboxClient,
-    SandboxerGone,
-    SandboxerUnavailable,
-    dial,
-    launch,
-    options_of_killed,
-)
-from agents.storage.experiment_disks import release_disks
 from cluster.runtime import linux_fds
 from skerry.client.discovery import read_cluster_info
 from skerry.dev.control import DevControl
@@ -36,8 +25,6 @@ from skerry.errors import DevError
 START_S = 120.0
 STOP_S = 60.0
 POLL_S = 0.1
-HELLO_S = 10.0
-"""How long a shutdown waits for a sandboxer to respond at all."""
 NON_PROGRESS_PREFIXES = ("ready:", "  ", "for other", "try:", "{", "error:", "hint:")
 """Prefixes of the supervisor's output lines that are not progress messages."""
 
@@ -151,42 +138,6 @@ def remove_networks(directory: Path) -> bool:
         raise DevError(f"cannot remove the cluster's network: {error}", hint="run `skerry dev stop` as root") from None
 
 
-def has_sandboxer(directory: Path) -> bool:
-    """Return whether an agent's directory has a sandboxer that has not shut down. It may be hung or killed."""
-    try:
-        dial(directory).close()
-    except ConnectionRefusedError:
-        return (directory / OPTIONS_NAME).exists()
-    except OSError:
-        return False
-    return True
-
-
 async def _stop_orphans(directories: Sequence[Path]) -> bool:
     """Stop the sandboxers and workloads that outlived their cluster, and return whether there were any."""
     return any(await asyncio.gather(*map(stop_sandboxer, directories)))
-
-
-async def stop_sandboxer(directory: Path) -> bool:
-    """Stop an agent's sandboxer and its workloads, and remove their secret files and loop devices.
-
-    A killed sandboxer is started again first, so that it adopts what it left behind.
-
-    Returns:
-        False if there is no sandboxer or it does not respond.
-    """
-    if options := options_of_killed(directory):
-        await asyncio.to_thread(launch, directory, options)
-    try:
-        async with asyncio.timeout(HELLO_S):  # a hung sandboxer must not block the rest of the shutdown
-            client = await SandboxClient.connect(directory, start_if_absent=False)
-    except (SandboxerUnavailable, SandboxerGone, TimeoutError):
-        return False
-    else:
-        with contextlib.suppress(SandboxerGone):
-            await client.shutdown(stop_workloads=True)
-        await client.close()
-        return True
-    finally:
-        SecretFiles(directory).remove_except()
-        await asyncio.to_thread(release_disks, directory)

@@ -43,9 +43,9 @@ from cluster.config.loader import load
 from cluster.identity.principal import node_token
 from cluster.runtime.files import write_private
 from cluster.runtime.installation import SHARE
-from skerry.dashboard.access import agent_chaos_token, chaos_token
 from skerry.dev.credentials import provision
 from skerry.errors import DevError
+from skerry.tokens import agent_chaos_token, chaos_token
 
 HOST = "127.0.0.1"
 UPLINK = "uplink"

@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 
 from msgspec.structs import asdict, replace
 
+from agents.cleanup import stop_sandboxer
 from chaos.backends.netns.namespaces import PrivateNetwork
 from chaos.trace.sentence import pluralise
 from cluster.config.loader import load
@@ -28,16 +29,16 @@ from scheduler.replication.health import UNREACHABLE
 from skerry.client.client import Client
 from skerry.client.connection import CA_VARIABLE
 from skerry.client.discovery import DEV_LOCK
-from skerry.dashboard.access import login_url
 from skerry.dev.child_process import Child, ProcessTable, Reply, Request
 from skerry.dev.control import SOCKET, ControlServer
-from skerry.dev.detached import remove_networks, stop_sandboxer, supervisor_log
+from skerry.dev.detached import remove_networks, supervisor_log
 from skerry.dev.layout import HOST, ClusterLayout, chaos_endpoints, taken_ports, write_files
 from skerry.dev.machine import Machine
 from skerry.dev.network import NodeNamespaces, reserve_range
 from skerry.dev.registry import DevRegistry
 from skerry.dev.replica_disk import ReplicaDisk
 from skerry.errors import ApiError, DevError, Unreachable
+from skerry.tokens import login_url
 
 T = TypeVar("T")
 

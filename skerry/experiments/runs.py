@@ -18,16 +18,17 @@ from msgspec.structs import replace
 from chaos.backends import live
 from chaos.backends.netns.namespaces import check_requirements
 from chaos.errors import FaultUnsupported, RunDirectoryError, TraceUnreadable
+from chaos.params import as_text
 from chaos.report.pages.junit import write_run_junit
 from chaos.report.pages.page import write_report
+from chaos.scenario.check_command import apply_check
 from chaos.scenario.live import run_scenario as run_live
 from chaos.scenario.results import JUNIT_FILE, REPORT_FILE, SCENARIO_FILE, TRACE_DIRECTORY, RunResult, write_result
 from chaos.scenario.runner import Progress
 from chaos.scenario.schema import Scenario, file_warnings, parse_scenario, scenario_directory, scenario_text
-from chaos.scenario.settings import as_text, check_settings
+from chaos.scenario.settings import check_settings
 from chaos.simulation.mutations import LIVE_ROLES, find_mutations
 from chaos.simulation.scenarios import run_scenario
-from chaos.system.check_command import apply_check
 from chaos.trace.reader import CAPTURE_FILE, read_trace
 from cluster.faults import loop_disk
 from skerry.dev.build import build_and_push, push_host_images

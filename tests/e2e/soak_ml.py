@@ -21,7 +21,7 @@ from scheduler.features.learning.policy import choose
 from scheduler.model.features.learning import ACTIONS, FEATURES, LstmModel
 from scheduler.usage.forecast import History
 from scheduler.usage.lstm import changes_ahead, forecast_with
-from skerry.cli.optimise.policy import policy
+from skerry.cli.capacity.policy import policy
 from skerry.replay.training.environment import ClusterEnv
 from skerry.replay.training.lstm import layer_of
 from skerry.replay.training.training import train

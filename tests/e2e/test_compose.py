@@ -19,7 +19,7 @@ import msgspec
 import pytest
 
 from chaos.scenario.results import RunResult
-from skerry.dashboard.access import login_token
+from skerry.tokens import login_token
 from testbed.browser import PageLog, chromium, load, press, shows, tab, wait_for_script
 from testbed.clusters.compose_cluster import (
     SERVICES,

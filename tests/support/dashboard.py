@@ -16,9 +16,9 @@ from chaos.backends.support import POWER_EFFECTS
 from cluster.faults.effects import LinkEffect, NodeEffect, NodeEvidence, Pair
 from scheduler.model.responses.jobs import JobWriteResponse
 from scheduler.model.responses.status import StatusResponse
-from skerry.dashboard.access import login_token
 from skerry.dashboard.server import Dashboard
 from skerry.dev.machine import NOT_DISPOSABLE
+from skerry.tokens import login_token
 from tests.support.fakes.responses import document_of
 from tests.support.traces.emits import validate
 

@@ -18,9 +18,9 @@ from typing import Final
 
 from msgspec import Struct
 
-from agents.faults.netfilter import ShaperProcess
 from agents.faults.packet_rules import random_share
-from agents.faults.shaper import Rule
+from agents.network.netfilter import ShaperProcess
+from agents.network.shaper import Rule
 from chaos.backends.link_matrix import LinkMatrix
 from chaos.backends.netns.namespaces import Namespace
 from chaos.errors import FaultUnsupported, NetnsUnavailable, SelectorUnresolved

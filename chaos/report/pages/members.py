@@ -10,6 +10,7 @@ from itertools import zip_longest
 
 from msgspec.structs import replace
 
+from chaos.history.client_operations import ClientOperation, client_operations, numbered_operations
 from chaos.history.jepsen import Op, Verdict, pair_calls
 from chaos.history.wording import show
 from chaos.report.pages.network import Band, bands
@@ -26,7 +27,6 @@ from chaos.trace.members import (
     members_at,
     state_changes,
 )
-from chaos.trace.operations import ClientOperation, client_operations, numbered_operations
 
 FAULT_LANE = 0
 BULK_KINDS = ("operation", "output")

@@ -22,7 +22,6 @@ from chaos.report.pages.network import Period, bands, describe, describe_members
 from chaos.report.pages.plot import COLOURS, Axis, Buckets, Plot, Point, Series, Span, figure, strips
 from chaos.report.pages.system import SystemReport
 from chaos.report.pages.timeline import Timeline, roles
-from chaos.report.story.faults import by_failed_direction, failed_direction
 from chaos.report.story.headlines import headlines
 from chaos.report.story.system import describe_lasting_failures
 from chaos.scenario.results import RunResult
@@ -32,6 +31,7 @@ from chaos.trace.events import Event
 from chaos.trace.http_requests import http_requests
 from chaos.trace.members import member_roles, system_run
 from chaos.trace.outages import Outage, outages, outages_by_side
+from chaos.trace.reachability import by_failed_direction, failed_direction
 from chaos.trace.sentence import duration, pluralise, wall_time
 from chaos.trace.writes import LOAD_STOPPED, WRITES, Write, load_note, measured_writes, percentile_ms, writes
 

@@ -8,6 +8,13 @@ from itertools import zip_longest
 from markupsafe import Markup
 
 from chaos.history.check import STDERR_SHOWN
+from chaos.history.client_operations import (
+    ClientOperation,
+    by_client,
+    client_operations,
+    measured_outages,
+    numbered_operations,
+)
 from chaos.history.jepsen import Verdict
 from chaos.history.wording import show
 from chaos.report.pages.markup import NOTHING
@@ -38,7 +45,6 @@ from chaos.trace.members import (
     state_changes,
     usual_holders,
 )
-from chaos.trace.operations import ClientOperation, by_client, client_operations, measured_outages, numbered_operations
 from chaos.trace.sentence import duration
 
 LANES_MAX = 24

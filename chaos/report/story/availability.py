@@ -6,10 +6,11 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 
-from chaos.report.story.faults import described_faults, failed_direction, leader_at, majority_contact
+from chaos.faults.descriptions import described_faults, leader_at
+from chaos.report.story.faults import majority_contact
 from chaos.trace.events import Event, Trace
 from chaos.trace.outages import Outage, outages, outages_by_side
-from chaos.trace.reachability import Phase, phase_at, phases_between, reachability
+from chaos.trace.reachability import Phase, failed_direction, phase_at, phases_between, reachability
 from chaos.trace.sentence import TimedSentence, duration, elapsed, join_names, join_some, pluralise, sentence_at
 from chaos.trace.writes import Write, measured_writes, percentile_ms
 from chaos.verdict.causes import (

@@ -10,8 +10,8 @@ from itertools import zip_longest
 import msgspec
 from msgspec import Struct, field
 
+from chaos.faults.descriptions import described_faults
 from chaos.report.story.availability import partial_outages, side_name
-from chaos.report.story.faults import described_faults
 from chaos.trace.events import Event, Trace
 from chaos.trace.outages import outages
 from chaos.trace.sentence import duration, elapsed

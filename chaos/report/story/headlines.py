@@ -9,9 +9,10 @@ from msgspec import Struct
 
 from chaos.checkers import Finding
 from chaos.checkers.runner import check_trace
+from chaos.faults.descriptions import described_faults
 from chaos.history.jepsen import Verdict
 from chaos.report.story.availability import outage_causes, partial_outages, side_name, split_by_faults
-from chaos.report.story.faults import describe_state, described_faults
+from chaos.report.story.faults import describe_state
 from chaos.report.story.provisional import provisional_summary
 from chaos.report.story.system import describe_clients, describe_roles, is_only_host
 from chaos.report.story.users import describe_requests

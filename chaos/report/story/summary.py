@@ -12,9 +12,11 @@ from msgspec.structs import replace
 
 from chaos.checkers.client_requests import acknowledged_writes
 from chaos.checkers.runner import check_trace
+from chaos.faults.descriptions import described_faults
+from chaos.history.client_operations import numbered_operations
 from chaos.history.jepsen import Verdict
 from chaos.report.story.availability import side_outages, slow_writes, stranded_followers, write_outages
-from chaos.report.story.faults import described_faults, faults, network_states
+from chaos.report.story.faults import faults, network_states
 from chaos.report.story.provisional import forks, merges, node_refusals
 from chaos.report.story.raft import (
     election_timeouts,
@@ -45,7 +47,6 @@ from chaos.report.story.workloads import (
 from chaos.trace.clock import run_clock
 from chaos.trace.events import Event, Trace
 from chaos.trace.members import system_run
-from chaos.trace.operations import numbered_operations
 from chaos.trace.sentence import REFS_MAX, Sentence, TimedSentence, duration, elapsed, sentence_at
 from chaos.verdict.claims import Claim
 

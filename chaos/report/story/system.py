@@ -9,7 +9,14 @@ from itertools import groupby, pairwise
 from msgspec.structs import replace
 
 from chaos.checkers import Finding
-from chaos.report.story.faults import TOGETHER_MS, DescribedFault, described_faults
+from chaos.faults.descriptions import TOGETHER_MS, DescribedFault, described_faults
+from chaos.history.client_operations import (
+    ClientOutage,
+    client_operations,
+    lasting_failures,
+    measured_operations,
+    measured_outages,
+)
 from chaos.report.story.workloads import describe_exit, disruption, distinct_exits
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import fault_intervals
@@ -23,23 +30,7 @@ from chaos.trace.members import (
     system_run,
     usual_holders,
 )
-from chaos.trace.operations import (
-    ClientOutage,
-    client_operations,
-    lasting_failures,
-    measured_operations,
-    measured_outages,
-)
-from chaos.trace.sentence import (
-    TimedSentence,
-    bursts,
-    duration,
-    elapsed,
-    join_names,
-    join_some,
-    pluralise,
-    sentence_at,
-)
+from chaos.trace.sentence import TimedSentence, bursts, duration, elapsed, join_names, join_some, pluralise, sentence_at
 from chaos.trace.syncs import SyncErrors
 from chaos.trace.writes import measured_writes
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from chaos.report.story.faults import CLAUSES_MAX, DescribedFault, described_faults, link_blocks, routes
+from chaos.faults.descriptions import CLAUSES_MAX, DescribedFault, described_faults, link_blocks, routes
 from chaos.trace.events import Trace
 from chaos.trace.faults import fault_intervals
 from chaos.trace.members import (

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
-from chaos.report.story.faults import described_faults
+from chaos.faults.descriptions import described_faults
 from chaos.trace.events import Event, Trace
 from chaos.trace.http_requests import HttpRequest, http_requests, latency_percentile_ms
 from chaos.trace.sentence import TimedSentence, duration, join_some, pluralise, sentence_at

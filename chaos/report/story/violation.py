@@ -8,12 +8,12 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Sequence
 
+from chaos.faults.descriptions import described_faults
+from chaos.history.client_operations import ClientOperation, client_operations, numbered_operations
 from chaos.history.jepsen import Verdict
-from chaos.report.story.faults import described_faults
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import FaultInterval, fault_intervals
 from chaos.trace.members import member_links, member_name, member_roles, run_members_at
-from chaos.trace.operations import ClientOperation, client_operations, numbered_operations
 from chaos.trace.packets.links import links_of
 from chaos.trace.sentence import TimedSentence, duration, elapsed, join_names, join_some, pluralise, sentence_at
 

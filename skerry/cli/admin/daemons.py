@@ -239,9 +239,9 @@ def agent(
 
 def _clean_up(loaded: LoadedConfig) -> int:
     """Stop a node's sandboxer and workloads. Raises DirectoryInUse while its agent runs."""
+    from agents.cleanup import has_sandboxer, stop_sandboxer
     from agents.node.data_dir import LockedDirectory
     from agents.sandboxer_client import SandboxerUnavailable
-    from skerry.dev.detached import has_sandboxer, stop_sandboxer
 
     loaded.require("agent.data_dir")
     directory = Path(loaded.config.agent.data_dir).absolute()

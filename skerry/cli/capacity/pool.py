@@ -5,16 +5,8 @@ from __future__ import annotations
 import click
 
 from scheduler.model.responses.pools import PoolSummary
-from skerry.cli.common import (
-    Target,
-    call,
-    format_resources,
-    print_list,
-    print_result,
-    target_options,
-    watch_option,
-)
-from skerry.cli.optimise.rebalance import print_rebalancing, set_rebalancing
+from skerry.cli.capacity.rebalance import print_rebalancing, set_rebalancing
+from skerry.cli.common import Target, call, format_resources, print_list, print_result, target_options, watch_option
 from skerry.cli.output import echo, print_json
 
 

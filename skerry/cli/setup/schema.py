@@ -24,8 +24,8 @@ from chaos.faults.parameters import DURATION_SCHEMA, PARAMETERS
 from chaos.faults.registry import FAULTS
 from chaos.faults.triggers import TRIGGERS
 from chaos.history.check import MODELS
+from chaos.params import NAME_PATTERN
 from chaos.scenario import schema as scenarios
-from chaos.scenario.params import NAME_PATTERN
 from chaos.scenario.settings import RESERVED
 from chaos.verdict.claims import WAIVABLE
 from cluster.config.settings import all_keys

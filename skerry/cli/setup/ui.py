@@ -21,10 +21,10 @@ from skerry.cli.experiments.chaos import remote_options
 from skerry.cli.output import print_json
 from skerry.client.connection import clear_text_allowed
 from skerry.client.discovery import DEV_DIRECTORY, read_cluster_info, token_from_environment
-from skerry.dashboard.access import login_url
 from skerry.dashboard.server import serve
 from skerry.dev.control import DevCluster, connect_remote
 from skerry.errors import OK, UsageError
+from skerry.tokens import login_url
 
 
 @click.command()

@@ -19,9 +19,9 @@ from cluster.faults.effects import LinkEffect
 from scheduler.model.features.autoscaling import AutoscalingStatus, Decision, ForecastStatus, MetricStatus, Point
 from scheduler.model.networking.routes import Backend, Match, RouteSpec
 from scheduler.model.responses.status import StatusResponse
-from skerry.dashboard.access import login_token
 from skerry.dashboard.server import Dashboard
 from skerry.dev.control import DevCluster
+from skerry.tokens import login_token
 from testbed.browser import PageLog, chromium, load, press, shows, tab, type_key, wait_for_script
 from testbed.clusters.isolated_cluster import isolated_cluster
 from tests.support.clusters.large_cluster import get, large_replica

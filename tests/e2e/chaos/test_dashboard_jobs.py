@@ -15,9 +15,9 @@ from playwright.async_api import Page, Route
 from chaos.backends.live import open_backend
 from scheduler.jobspec.resolve import load_job, resolve_object
 from skerry.client.client import Client
-from skerry.dashboard.access import login_token
 from skerry.dashboard.server import Dashboard
 from skerry.dev.control import DevCluster
+from skerry.tokens import login_token
 from testbed.browser import PageLog, chromium, load, press, shows, tab, wait_for_script
 from testbed.clusters.dev_cluster import CliCluster
 from testbed.polling import eventually

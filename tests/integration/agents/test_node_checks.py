@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from agents.node import node_health
+from agents.health import node_health
+from agents.health.node_health import NodeHealth
+from agents.network.node_address import NodeAddress
 from agents.node.metrics import Operations
-from agents.node.node_address import NodeAddress
-from agents.node.node_health import NodeHealth
 from agents.sandboxer_client import SandboxerRefused
 from agents.settings import AgentSettings
 from testbed.clusters.isolated_cluster import isolated_network

@@ -25,10 +25,9 @@ from typing import Any, NamedTuple, TypeVar
 import pytest
 from msgspec.structs import replace
 
-from agents.faults import netfilter
 from agents.faults.packets import PacketFaults
 from agents.faults.protocol import RELAY, HostPort, NetworkFault
-from agents.network import host
+from agents.network import host, netfilter
 from agents.network.manager import NodeNetwork
 from agents.prestart.hooks import Launch
 from agents.sandboxer.linux import firewall

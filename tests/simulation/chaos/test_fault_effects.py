@@ -20,9 +20,9 @@ import pytest
 from chaos.backends.protocols import Api, Backend, NoResponse, NotSent
 from chaos.backends.support import ON_NODES
 from chaos.faults.base import Fault, WatchingFault
+from chaos.faults.cluster_status import StatusReader
 from chaos.faults.engine import Engine
 from chaos.faults.registry import FAULTS
-from chaos.scenario.cluster_status import StatusReader
 from chaos.scenario.schema import parse_scenario
 from chaos.simulation.backend import SimLinks, sim_backend
 from chaos.simulation.cluster import SimApi, SimCluster

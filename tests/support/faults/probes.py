@@ -15,9 +15,9 @@ from random import Random
 from typing import Any
 
 from chaos.backends.protocols import ApiResponse, Backend
+from chaos.faults.cluster_status import StatusReader
 from chaos.faults.engine import Engine
 from chaos.faults.steps import ScheduledFault
-from chaos.scenario.cluster_status import StatusReader
 from chaos.scenario.schema import fault_schedule, parse_scenario
 from cluster.faults.effects import Pair
 from scheduler.model.responses.status import ReadinessResponse, StatusResponse

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from agents.sandboxer_client import spec_of
+from agents.prestart.start_request import spec_of
 from agents.settings import settings_from
 from cluster.config.loader import load
 from cluster.errors import ConfigError

@@ -23,8 +23,8 @@ from chaos.backends.live import heal_everything, open_backend
 from chaos.backends.protocols import LiveBackend, MachineFault, NoResponse, NotSent
 from chaos.backends.support import BACKENDS, CLOCK_EFFECTS, ON_NODES, ON_WORKLOADS, POWER_EFFECTS, SYNC_EFFECTS
 from chaos.errors import FaultUnsupported
+from chaos.faults.cluster_status import StatusReader
 from chaos.faults.engine import Engine
-from chaos.scenario.cluster_status import StatusReader
 from cluster.faults.effects import NodeAction, NodeEffect
 from skerry.dev.control import DevCluster
 from skerry.errors import DevError

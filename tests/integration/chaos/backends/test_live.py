@@ -17,10 +17,10 @@ import pytest
 from chaos.backends.live import heal_everything, open_backend
 from chaos.backends.toxiproxy_client import ToxiproxyClient
 from chaos.errors import ProxyRefused, SelectorUnresolved
+from chaos.faults.cluster_status import StatusReader
 from chaos.faults.engine import Engine
 from chaos.faults.steps import ScheduledFault, Step
 from chaos.report.story.summary import explain_trace
-from chaos.scenario.cluster_status import StatusReader
 from chaos.scenario.live import run_scenario
 from chaos.scenario.results import RunResult
 from chaos.scenario.runner import ended_early
@@ -87,7 +87,7 @@ import asyncio, sys
 from pathlib import Path
 from random import Random
 from chaos.backends.live import open_backend
-from chaos.scenario.cluster_status import StatusReader
+from chaos.faults.cluster_status import StatusReader
 from chaos.faults.engine import Engine
 from chaos.faults.steps import ScheduledFault, Step
 from cluster.runtime.compat import patch_asyncio_timeout

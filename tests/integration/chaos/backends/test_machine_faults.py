@@ -13,9 +13,9 @@ from chaos.backends.leases import Lease
 from chaos.backends.live import heal_everything, open_backend
 from chaos.backends.protocols import MachineFault, NoResponse, NotSent
 from chaos.errors import FaultUnsupported
+from chaos.faults.cluster_status import StatusReader
 from chaos.faults.engine import Engine
 from chaos.report.story.faults import faults
-from chaos.scenario.cluster_status import StatusReader
 from chaos.trace.events import Trace
 from chaos.trace.faults import timing_fault
 from chaos.trace.reader import read_trace

@@ -15,13 +15,13 @@ import pytest
 from chaos.backends.leases import FaultEvent, Lease
 from chaos.errors import TraceUnreadable
 from chaos.trace.reader import read_trace
-from skerry.dashboard.access import supervisor_token
 from skerry.dev import child_process
 from skerry.dev.child_process import FAULT_OPS, Child
 from skerry.dev.container import main, supervise
 from skerry.dev.control import RemoteCluster, named_addresses
 from skerry.dev.layout import free_ports
 from skerry.errors import DevError, UsageError
+from skerry.tokens import supervisor_token
 from testbed.polling import eventually
 
 CHILD = """

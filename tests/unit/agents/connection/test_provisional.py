@@ -14,8 +14,8 @@ from agents.connection.provisional import MERGE_WAIT_S, ProvisionalWork
 from agents.errors import BadFrame
 from agents.network.addresses import AddressPool
 from agents.node.data_dir import DataDir
+from agents.prestart.start_request import spec_of
 from agents.sandboxer import spec
-from agents.sandboxer_client import spec_of
 from agents.supervision.reconcile import Action, ForgetWorkload, Reconciler, Report, StartWorkload, StopWorkload
 from scheduler.model.agent_protocol import Assignment, Desired, Key, StopOrder
 from scheduler.model.commands import AllocationStatus

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from agents.faults import endpoint
-from agents.health.probes import Checks
+from agents.prestart.checks import Checks
 from agents.sandboxer import events
 from agents.sandboxer.protocol import MAIN, join_name
 from scheduler.model.containers.task import ExecAction, Probe

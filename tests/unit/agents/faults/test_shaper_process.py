@@ -7,7 +7,7 @@ import socket
 import subprocess
 import sys
 
-from agents.faults import shaper
+from agents.network import shaper
 
 RULE_OF_0_1_0 = [1, "a~b", [1, 1], [2, 2], 0.1, 0.0, 0]
 

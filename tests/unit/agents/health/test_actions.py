@@ -15,7 +15,7 @@ from grpclib.health.v1.health_pb2 import HealthCheckResponse
 from grpclib.server import Server
 
 from agents.health import actions
-from agents.health.probes import Checks
+from agents.prestart.checks import Checks
 from scheduler.model.containers.task import GrpcAction, HttpGetAction, HttpHeader
 
 

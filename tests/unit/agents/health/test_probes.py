@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from agents.health.probes import Checks, Kind, Prober
+from agents.health.probes import Prober
+from agents.prestart.checks import Checks, Kind
 from agents.sandboxer.messages import Health
 from scheduler.model.containers.task import Probe, TcpSocketAction
 

@@ -14,7 +14,7 @@ from agents.network.policy import LocalWorkload
 from agents.network.ruleset import Node, Ruleset
 from agents.network.table import Table
 from agents.prestart.hooks import Launch, PrestartFailed
-from agents.sandboxer_client import spec_of
+from agents.prestart.start_request import spec_of
 from agents.settings import AgentSettings
 from scheduler.model.agent_protocol import Assignment
 from scheduler.model.containers.task import Task

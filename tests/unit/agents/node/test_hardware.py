@@ -11,9 +11,9 @@ import pytest
 from agents.node import cpus, gpus
 from agents.node.metrics import MetricsTracker
 from agents.prestart.hooks import Launch, PrestartFailed
+from agents.prestart.start_request import spec_of
 from agents.sandboxer import messages
 from agents.sandboxer.cgroups.kernel import format_cpu_list, oom_rank, oom_score_adj, parse_cpu_list
-from agents.sandboxer_client import spec_of
 from scheduler.api.endpoints.usage import render_node_metrics
 from scheduler.errors import JobFileError
 from scheduler.jobspec.resolve import resolve_object

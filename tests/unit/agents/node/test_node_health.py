@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from agents.node.node_address import choose
-from agents.node.node_health import Condition
+from agents.health.node_health import Condition
+from agents.network.node_address import choose
 
 OLD, NEW = "192.0.2.9", "192.0.2.1"
 

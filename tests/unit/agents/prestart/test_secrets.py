@@ -17,8 +17,8 @@ from agents.prestart.downward import DownwardApi
 from agents.prestart.hooks import Launch, PrestartFailed, sub_path_of
 from agents.prestart.secret_files import SecretFiles
 from agents.prestart.secrets import SecretsHook
+from agents.prestart.start_request import spec_of
 from agents.sandboxer import messages
-from agents.sandboxer_client import spec_of
 from agents.storage import file_updates
 from agents.storage.file_updates import FileUpdater
 from scheduler.errors import JobFileError

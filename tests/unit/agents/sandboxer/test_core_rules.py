@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
+from agents.prestart.start_request import spec_of
 from agents.sandboxer import events
 from agents.sandboxer.core import EXITED_MAX
 from agents.sandboxer.messages import parse
 from agents.sandboxer.spec import PROVISIONAL_BASE
-from agents.sandboxer_client import spec_of
 from cluster.runtime.exits import Exit
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.agent_protocol import Assignment

@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agents.prestart.hooks import POD, Launch
+from agents.prestart.start_request import spec_of
 from agents.sandboxer import events, fence, runtime, stop_reasons
 from agents.sandboxer.adoption import Verdict, classify_process, compact_records, rebuild
 from agents.sandboxer.drivers.process import PRE_EXEC_NAME
@@ -20,7 +21,6 @@ from agents.sandboxer.linux.syscalls import ProcessStat
 from agents.sandboxer.messages import Health
 from agents.sandboxer.protocol import MAIN
 from agents.sandboxer.spec import PROVISIONAL_BASE
-from agents.sandboxer_client import spec_of
 from cluster.runtime.exits import Exit
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.agent_protocol import Assignment

@@ -8,7 +8,8 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from agents.storage.disk_pressure import DISK_PRESSURE_TAINT, TAINT_HOLD_S, DiskCollector, DiskPressure, is_full
+from agents.node.disk_space import is_full
+from agents.storage.disk_pressure import DISK_PRESSURE_TAINT, TAINT_HOLD_S, DiskCollector, DiskPressure
 from scheduler.api.endpoints.status import survey_nodes
 from tests.support.scheduler.scheduler_world import SchedulerWorld
 

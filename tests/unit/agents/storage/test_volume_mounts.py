@@ -11,12 +11,12 @@ from unittest.mock import Mock, patch
 import pytest
 from msgspec.structs import replace
 
+from agents.node.disk_space import FREE_BYTES_MIN
 from agents.prestart.hooks import Launch, NodeFault, PrestartFailed
 from agents.prestart.security_context import apply_security_context
 from agents.sandboxer.linux.mounts import open_source
 from agents.sandboxer.messages import Mount
 from agents.storage import volume_mounts
-from agents.storage.disk_pressure import FREE_BYTES_MIN
 from agents.storage.volume_mounts import Volumes
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.agent_protocol import Assignment

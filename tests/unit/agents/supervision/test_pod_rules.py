@@ -9,9 +9,9 @@ import pytest
 from msgspec.structs import replace
 
 from agents.prestart.hooks import POD, Launch
+from agents.prestart.start_request import spec_of
 from agents.sandboxer.messages import Health, WorkloadRecord
 from agents.sandboxer.protocol import MAIN
-from agents.sandboxer_client import spec_of
 from agents.supervision.pod_rules import Member, deciding_member, hands_back, members_of, pod_health, starts_of
 from agents.supervision.restart_rules import History
 from scheduler.jobspec.resolve import resolve_object

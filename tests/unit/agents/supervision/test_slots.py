@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 from agents.images.store import CONCURRENT_PULLS_MAX, ImageStore
 from agents.sandboxer.execs import EXECS_MAX, Execs
-from agents.supervision.slots import SharedSlots
+from agents.slots import SharedSlots
 from cluster.config.settings import ImagesSection
 
 

@@ -34,11 +34,12 @@ from chaos.faults.activity import Outcome
 from chaos.history.check import check_history
 from chaos.history.formats import read_history
 from chaos.report.pages.junit import write_run_junit
+from chaos.scenario import check_command
 from chaos.scenario.load import LoadGenerator
 from chaos.scenario.results import RunResult
 from chaos.scenario.runner import Run, evaluate_run
 from chaos.scenario.schema import parse_scenario
-from chaos.system import check_command, experiment, pool
+from chaos.system import experiment, pool
 from chaos.trace.reader import read_trace
 from chaos.verdict.claims import Claim, decide
 from chaos.verdict.stalls import now_s

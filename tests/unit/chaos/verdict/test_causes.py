@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from chaos.faults.descriptions import described_faults
 from chaos.faults.registry import FAULTS
-from chaos.report.story.faults import described_faults
 from chaos.report.story.headlines import headlines
 from chaos.report.story.summary import explain_trace
 from chaos.trace.outages import outages, outages_by_side

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from agents.prestart.start_request import spec_of
 from agents.sandboxer import messages
-from agents.sandboxer_client import spec_of
 from scheduler.errors import JobFileError
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands

@@ -13,10 +13,10 @@ import pytest
 from scheduler.model.responses.status import StatusResponse
 from scheduler.model.responses.tokens import WhoamiResponse
 from skerry.cli import output
-from skerry.cli.admin import doctor
 from skerry.cli.main import show_error
 from skerry.cli.monitor.events import format_event, read_events
 from skerry.cli.monitor.status import isolation_problems
+from skerry.cli.setup import doctor
 from skerry.client.event_text import matches
 from skerry.errors import Unreachable, UsageError
 from tests.support.api_calls import fake_response

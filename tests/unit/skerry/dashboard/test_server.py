@@ -19,10 +19,10 @@ from chaos.scenario.schema import fault_schedule, load_scenario, parse_scenario
 from cluster.sharding import SPACE, position, ring_of
 from skerry.cli.main import run
 from skerry.dashboard import monitor, server
-from skerry.dashboard.access import sign
 from skerry.dashboard.manual import Injected, sample, scenario_text
 from skerry.dashboard.server import BODY_BYTES_MAX
 from skerry.errors import Unreachable, UsageError
+from skerry.tokens import sign
 from tests.support.dashboard import API_TOKEN, TOKEN, FakeCluster, dashboard
 
 ISOLATE = {"fault": "isolate", "target": "leader"}

@@ -7,13 +7,13 @@ from itertools import accumulate
 
 import pytest
 
+from chaos.history.client_operations import client_operations
 from chaos.history.jepsen import Op, Verdict
 from chaos.report.pages.members import MemberTimeline, cited_operations
 from chaos.report.pages.page import render, write_report
 from chaos.report.pages.page_data import PageData, system_data
 from chaos.report.pages.timeline import timeline_of
 from chaos.report.story.summary import explain_trace
-from chaos.trace.operations import client_operations
 from chaos.trace.packets.reader import traffic_of
 from testbed.traces.system_runs import LOST_MS, busy_traffic, lossy_run, packet, unix_us
 from testbed.traces.view_runs import SyntheticRun

@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from chaos.checkers import Finding
+from chaos.history.client_operations import client_operations, client_outages
 from chaos.history.jepsen import Op, Verdict
 from chaos.report.pages.network import matrix
 from chaos.report.pages.page_data import page_data
@@ -19,7 +20,6 @@ from chaos.report.story.summary import explain_trace
 from chaos.scenario.metrics import metrics
 from chaos.scenario.results import RunResult
 from chaos.trace.events import Event, Trace
-from chaos.trace.operations import client_operations, client_outages
 from chaos.trace.packets.model import CaptureInfo, Gap, Packet, Traffic
 from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED
 from chaos.verdict.claims import Claim

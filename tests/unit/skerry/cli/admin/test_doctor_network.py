@@ -15,8 +15,8 @@ from scheduler.errors import NodeUnreachable
 from scheduler.model.agent_protocol import PROBE_PEERS_MAX, ProbeReply
 from scheduler.model.networking.network import PeerPath
 from scheduler.model.responses.nodes import NodeProbeResponse, NodeSummary
-from skerry.cli.admin import doctor
-from skerry.cli.admin.doctor_paths import NODES_MAX, check_paths, choose_peers, judge_paths
+from skerry.cli.setup import doctor
+from skerry.cli.setup.doctor_paths import NODES_MAX, check_paths, choose_peers, judge_paths
 from testbed.clusters.isolated_cluster import isolated_network
 from tests.support.api_calls import fake_response
 from tests.support.fakes.client import FakeClient

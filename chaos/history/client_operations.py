@@ -1,7 +1,7 @@
 """The operations of a system's clients, from `operation` events, and the outages that those clients saw.
 
-An outage is defined as in `outages.py`. The trace cannot show which allocations are connected, however, so only the
-clients' own results decide whether one client's trouble was shared by the others.
+An outage is defined as in `chaos.trace.outages`. The trace cannot show which allocations are connected, however, so
+only the clients' own results decide whether one client's trouble was shared by the others.
 """
 
 from __future__ import annotations

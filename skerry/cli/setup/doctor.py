@@ -24,17 +24,17 @@ import click
 import msgspec
 
 from agents.capture.ring import probe_capture
-from agents.faults.netfilter import probe_queue
 from agents.images.pull import TOOLS
 from agents.network.host import OPENED_WITH, blocking_chains, probe_conntrack
 from agents.network.kernel_modules import FAULT_MODULES, find_missing, probe_rules
+from agents.network.netfilter import probe_queue
+from agents.network.node_address import is_local
 from agents.network.routing import find_overlap, hardware_address, list_routes
-from agents.node.node_address import is_local
+from agents.node.disk_space import HEADROOM_PERCENT, is_full
 from agents.sandboxer.cgroups import detect
 from agents.sandboxer.isolation import CAP_SYS_ADMIN
 from agents.sandboxer.linux import firewall, namespaces, network, seccomp, syscalls, uids
 from agents.sandboxer.linux.netlink import Interface, Netlink
-from agents.storage.disk_pressure import HEADROOM_PERCENT, is_full
 from cluster.auth import Caller
 from cluster.errors import SkerryError
 from cluster.identity.certificates import issued_lifetime_s
@@ -44,11 +44,11 @@ from scheduler.model.containers.drivers import AVAILABLE, DRIVERS, OCI, driver_l
 from scheduler.model.networking.network import ClusterNetwork
 from scheduler.model.responses.nodes import NodeSummary
 from scheduler.model.responses.status import StatusResponse
-from skerry.cli.admin.doctor_paths import check_paths
-from skerry.cli.admin.findings import Finding
 from skerry.cli.common import Target, call, connection_options, find_target
 from skerry.cli.monitor.status import format_clock_error, isolation_problems
 from skerry.cli.output import echo, escape_controls, is_terminal, print_json, spinner, styled_state
+from skerry.cli.setup.doctor_paths import check_paths
+from skerry.cli.setup.findings import Finding
 from skerry.client.discovery import NoCluster
 from skerry.errors import FAILED, NOT_ALLOWED, OK, exit_code
 

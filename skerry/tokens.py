@@ -1,4 +1,4 @@
-"""The dashboard's credentials."""
+"""Derive the tokens of the dashboard, the chaos endpoints and the supervisors from a cluster's API token."""
 
 from __future__ import annotations
 

@@ -13,7 +13,7 @@ from cluster.errors import SkerryError
 from scheduler.model.agent_protocol import PROBE_PEERS_MAX, ProbeReply
 from scheduler.model.networking.network import PeerPath
 from scheduler.model.responses.nodes import NodeSummary
-from skerry.cli.admin.findings import Finding
+from skerry.cli.setup.findings import Finding
 from skerry.client.client import Client
 from skerry.client.event_text import some_names
 from skerry.errors import NOT_ALLOWED, exit_code

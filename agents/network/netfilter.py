@@ -21,8 +21,8 @@ from typing import Final
 
 import msgspec
 
-from agents.faults import shaper
-from agents.faults.shaper import message
+from agents.network import shaper
+from agents.network.shaper import message
 from agents.sandboxer.linux.netlink import attribute, attributes, netfilter_socket, text_attribute
 
 HELD_PACKETS_MAX: Final = 16_384

@@ -8,7 +8,6 @@ from collections.abc import Mapping
 from typing import Any
 
 from chaos.errors import ScenarioInvalid
-from chaos.scenario.results import Value
 
 PARAMS_MAX = 32
 NESTING_MAX = 24
@@ -18,6 +17,8 @@ VALUE_LENGTH_MAX = 1000
 NAME_PATTERN = "[a-z][a-z0-9_]{0,31}"
 _NAME = re.compile(NAME_PATTERN)
 _REFERENCE = re.compile(rf"\$(\$?)\{{({_NAME.pattern})\}}")
+Value = str | int | float | bool
+"""The value of a scenario parameter or a cluster setting."""
 
 
 def apply_params(document: dict[str, Any], overrides: Mapping[str, str], source: str) -> dict[str, Any]:
@@ -103,3 +104,8 @@ def _substitute(value: Any, params: Mapping[str, Value], source: str, depth: int
     if (whole := _REFERENCE.fullmatch(value)) and not whole[1]:
         return _lookup(whole[2], params, source)
     return _REFERENCE.sub(lambda found: found[0][1:] if found[1] else str(_lookup(found[2], params, source)), value)
+
+
+def as_text(value: Value) -> str:
+    """Write a value as on the command line."""
+    return str(value).lower() if isinstance(value, bool) else str(value)

@@ -17,8 +17,8 @@ from typing import Final
 
 import structlog
 
+from agents.network.node_address import NodeAddress
 from agents.node.metrics import Operations
-from agents.node.node_address import NodeAddress
 from agents.sandboxer.protocol import OUTPUT_DIRECTORY
 from agents.sandboxer_client import SandboxClient, SandboxerGone, SandboxerRefused
 from scheduler.model.types import UNHEALTHY, Taint, TaintEffect
