@@ -22,14 +22,14 @@ import structlog
 
 from agents.network import files, host, routing
 from agents.network.addresses import AddressPool
+from agents.network.dns.lookups import serve_lookups
+from agents.network.dns.resolv_conf import DOMAIN, resolv_conf
+from agents.network.dns.resolver_launcher import ResolverOptions, ensure_resolver, host_resolvers
 from agents.network.forwarding import PATHS, probe_forwarding
 from agents.network.kernel_modules import NETWORK_MODULES, probe_rules, run_nft
-from agents.network.lookups import serve_lookups
 from agents.network.netfilter import probe_queue
 from agents.network.policy import LocalWorkload, policies_of
 from agents.network.probe import probe_peers
-from agents.network.resolv_conf import DOMAIN, resolv_conf
-from agents.network.resolver_launcher import ResolverOptions, ensure_resolver, host_resolvers
 from agents.network.ruleset import STALE_FLOWS_MAX, USED_SERVICES, ConntrackFilter, Node, Ruleset, flows_of, is_ipv4
 from agents.network.subscription import Subscription
 from agents.network.table import Table

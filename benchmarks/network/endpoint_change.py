@@ -22,10 +22,10 @@ import msgspec
 from msgspec.structs import replace
 
 from agents.network import files, host
+from agents.network.dns.resolv_conf import DOMAIN
+from agents.network.dns.resolver_launcher import DNS_PORT
 from agents.network.manager import CHECK_INTERVAL_S, NodeNetwork
 from agents.network.policy import LocalWorkload
-from agents.network.resolv_conf import DOMAIN
-from agents.network.resolver_launcher import DNS_PORT
 from agents.sandboxer.linux import firewall
 from agents.sandboxer.linux.network import Bridge
 from agents.settings import AgentSettings

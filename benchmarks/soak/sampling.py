@@ -48,7 +48,9 @@ class Sampler:
         for node, pid in self._sandboxers.items():
             self._pids[f"{node} sandboxer"] = pid
             self._pids[f"{node} journal writer"] = _find_process("(skerry-journal)", f"{self._directory / node}\0")
-            self._pids[f"{node} DNS server"] = _find_process("agents.network.resolver", f"{self._directory / node}/")
+            self._pids[f"{node} DNS server"] = _find_process(
+                "agents.network.dns.resolver", f"{self._directory / node}/"
+            )
 
     def exited(self) -> list[str]:
         """Return the sampled processes that have exited."""

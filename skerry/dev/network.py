@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Final
 
 from agents.network import host
-from agents.network.dns_server import DnsServer
-from agents.network.resolver_launcher import listen
+from agents.network.dns.resolver_launcher import listen
+from agents.network.dns.server import DnsServer
 from agents.network.routing import DEFAULT_ROUTE_PREFIX
 from agents.network.ruleset import redirect_dns, uplink_guard
 from agents.network.table import Table

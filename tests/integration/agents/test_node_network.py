@@ -27,7 +27,8 @@ import dns.rcode
 import pytest
 from msgspec.structs import replace
 
-from agents.network import files, manager, resolver_launcher, routing
+from agents.network import files, manager, routing
+from agents.network.dns import resolver_launcher
 from agents.network.manager import NodeNetwork
 from agents.network.ruleset import Ruleset
 from agents.prestart.hooks import Launch, PrestartFailed

@@ -12,7 +12,7 @@ import pytest
 from msgspec.msgpack import encode
 from msgspec.structs import replace
 
-from agents.network.lookups import REPEAT_S, LookupReporter
+from agents.network.dns.lookups import REPEAT_S, LookupReporter
 from agents.network.overlay import NodeCatalog
 from agents.network.subscription import CONFIRM_S, KEPT_S, Subscription
 from scheduler.model.agent_protocol import Desired

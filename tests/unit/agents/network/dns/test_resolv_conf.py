@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from agents.network.resolv_conf import ResolvConf, resolv_conf
+from agents.network.dns.resolv_conf import ResolvConf, resolv_conf
 from scheduler.jobspec.resolve import resolve_object
 
 HOST = ResolvConf.parse("# nameserver x\nnameserver 127.0.0.53 # y\nnameserver\ndomain a\nsearch b c\noptions edns0\n")

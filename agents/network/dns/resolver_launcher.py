@@ -19,7 +19,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from agents.network.resolv_conf import ResolvConf
+from agents.network.dns.resolv_conf import ResolvConf
 from agents.sandboxer.linux import firewall
 
 DNS_PORT: Final = 1023
@@ -39,7 +39,7 @@ class ResolverOptions(Struct, frozen=True, kw_only=True):
     version: str
     """Skerry's version, because the files' format may change with it."""
     lookups_socket: str = ""
-    """See `agents.network.lookups`. It is "" if the agent subscribes to everything anyway."""
+    """See `agents.network.dns.lookups`. It is "" if the agent subscribes to everything anyway."""
 
 
 class _Record(Struct, frozen=True):
@@ -73,9 +73,9 @@ def ensure_resolver(bridge: str, options: ResolverOptions) -> int:
 
 
 def _spawn(bridge: str, options: ResolverOptions, sockets: tuple[int, int], record_fd: int) -> None:
-    command = [sys.executable, "-P", "-m", "agents.network.resolver", msgspec.json.encode(options).decode()]
+    command = [sys.executable, "-P", "-m", "agents.network.dns.resolver", msgspec.json.encode(options).decode()]
     log = Path(firewall.state_path(bridge, firewall.RESOLVER_LOG))
-    root = Path(__file__).resolve().parents[2]
+    root = Path(__file__).resolve().parents[3]
     with log.open("wb") as errors:  # the shell exits at once, so the server is no child of the agent
         started = subprocess.run(  # noqa: S603 - our own module
             ["/bin/sh", "-c", '"$@" >&2 & echo $!', "sh", *command, *map(str, sockets)],

@@ -16,7 +16,7 @@ import dns.message
 import dns.opcode
 import dns.rcode
 
-from agents.network.resolver_launcher import host_resolvers
+from agents.network.dns.resolver_launcher import host_resolvers
 
 TASKS_MAX, TASKS_PER_NAMESPACE_MAX, TASKS_PER_CLIENT_MAX = 512, 128, 64
 """Limits on open TCP connections plus waiting or forwarded UDP queries."""

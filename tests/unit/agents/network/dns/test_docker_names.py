@@ -5,7 +5,7 @@ from __future__ import annotations
 import dns.message
 import pytest
 
-from agents.network.dns_answers import Zone
+from agents.network.dns.answers import Zone
 from agents.network.policy import LocalWorkload
 from scheduler.model.containers.task import DockerNames, DockerNetwork
 from scheduler.model.networking.catalog import CatalogUpdate, Endpoint, JobEntry

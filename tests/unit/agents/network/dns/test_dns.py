@@ -14,10 +14,10 @@ import dns.message
 import dns.rcode
 import pytest
 
-from agents.network import dns_server
-from agents.network.dns_answers import Zone
-from agents.network.dns_server import DnsServer
-from agents.network.resolver_launcher import listen
+from agents.network.dns import server as dns_server
+from agents.network.dns.answers import Zone
+from agents.network.dns.resolver_launcher import listen
+from agents.network.dns.server import DnsServer
 from scheduler.model.networking.catalog import CatalogUpdate, Endpoint, JobEntry, Service, ServicePort
 from scheduler.model.networking.network import ClusterNetwork
 from scheduler.model.types import PortMapping

@@ -18,12 +18,12 @@ from typing import Final
 import dns.message
 import msgspec
 
-from agents.network.dns_answers import Zone
-from agents.network.dns_server import DnsServer
+from agents.network.dns.answers import Zone
+from agents.network.dns.lookups import LookupReporter
+from agents.network.dns.resolver_launcher import ResolverOptions
+from agents.network.dns.server import DnsServer
 from agents.network.files import CatalogReader, read_workloads
-from agents.network.lookups import LookupReporter
 from agents.network.policy import LocalWorkload
-from agents.network.resolver_launcher import ResolverOptions
 from cluster.runtime.compat import patch_asyncio_timeout
 
 CHECK_INTERVAL_S: Final = 1.0
