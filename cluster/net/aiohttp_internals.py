@@ -1,4 +1,4 @@
-"""The only code that reads private attributes of aiohttp's server, which has no public hooks for these checks.
+"""The only code that uses private attributes of aiohttp's server, which has no public hooks for what it does.
 
 ``tests/unit/cluster/net/test_aiohttp_internals.py`` fails if one of them changes. Run it before raising aiohttp's upper
 bound in ``pyproject.toml``.
@@ -6,10 +6,49 @@ bound in ``pyproject.toml``.
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import aiohttp
 from aiohttp import web
+
+
+class _RequestHandler(web.RequestHandler):
+    """A server connection whose request may finish just as `shutdown` stops waiting for it.
+
+    `shutdown` awaits the future ``_handler_waiter``. A timeout or a cancellation cancels that future at once, but
+    aiohttp drops it only in the next iteration of the loop. A request that finished in between would set its result,
+    which raises InvalidStateError. No choice of timeouts rules that out, because a stall makes them expire together.
+    """
+
+    _shutdown_waiter: asyncio.Future[None] | None
+
+    @property
+    def _handler_waiter(self) -> asyncio.Future[None] | None:
+        waiter = self._shutdown_waiter
+        return None if waiter is None or waiter.done() else waiter
+
+    @_handler_waiter.setter
+    def _handler_waiter(self, waiter: asyncio.Future[None] | None) -> None:
+        self._shutdown_waiter = waiter
+
+
+class _ApplicationServer(web.Server):
+    def __call__(self) -> web.RequestHandler:
+        return _RequestHandler(self, loop=self._loop, **self._kwargs)
+
+
+class AppRunner(web.AppRunner):
+    """Use this instead of aiohttp's runner, whose shutdown has the race that `_RequestHandler` describes."""
+
+    async def _make_server(self) -> web.Server:
+        server = await super()._make_server()
+        return _ApplicationServer(
+            server.request_handler,
+            request_factory=server.request_factory,
+            handler_cancellation=server.handler_cancellation,
+            **server._kwargs,
+        )
 
 
 class CountingServer(web.Server):
@@ -21,7 +60,7 @@ class CountingServer(web.Server):
         return len(self._connections)
 
 
-class CheckedRequestHandler(web.RequestHandler):
+class CheckedRequestHandler(_RequestHandler):
     """A server connection that limits the size of a request's head, and reports a malformed body to its reader.
 
     It reads these attributes of its base class:

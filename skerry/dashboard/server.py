@@ -30,6 +30,7 @@ from chaos.trace.events import FLUSH_MS
 from cluster.auth import ISSUED_PREFIX
 from cluster.errors import SkerryError
 from cluster.http.problems import PROBLEM_TYPE, problem_of
+from cluster.net.aiohttp_internals import AppRunner
 from cluster.serialization.encoding import without_defaults
 from scheduler.jobspec.resolve import parse_job
 from skerry.client.transport import new_request_id
@@ -545,7 +546,7 @@ async def _add_headers(_: web.Request, response: web.StreamResponse) -> None:
 async def _serving(pages: _Pages, listener: socket.socket) -> AsyncIterator[None]:
     """Serve on a duplicate of `listener`, which stays open afterwards."""
     # An access log would record the token.
-    runner = web.AppRunner(pages.application(), access_log=None, shutdown_timeout=1.0)
+    runner = AppRunner(pages.application(), access_log=None, shutdown_timeout=1.0)
     await runner.setup()
     try:
         await web.SockSite(runner, listener.dup()).start()

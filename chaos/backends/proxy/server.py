@@ -28,6 +28,7 @@ from chaos.backends.proxy.proxies import AlreadyExists, NotFound, Proxy, Registr
 from chaos.backends.proxy.toxics import STREAMS, BadRequest, parse_address
 from chaos.errors import ProxyConfigInvalid
 from cluster.identity.tls import is_loopback
+from cluster.net.aiohttp_internals import AppRunner
 from cluster.runtime.clock import SystemClock
 from cluster.runtime.rng import SystemRng
 from cluster.telemetry.trace import ROLL_BYTES_DEFAULT, file_tracer, new_incarnation
@@ -297,7 +298,7 @@ async def run_proxy(config: ProxyConfig, *, stop: asyncio.Event | None = None) -
         meta={"backend": "proxy", "seed": config.seed},
     )
     registry = Registry(tracer, seed=config.seed, run_id=incarnation)
-    runner = web.AppRunner(
+    runner = AppRunner(
         application(registry, token=config.token),
         access_log=None,
         shutdown_timeout=SHUTDOWN_S,

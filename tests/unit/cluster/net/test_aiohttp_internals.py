@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 from aiohttp import web
 
-from cluster.net.aiohttp_internals import CheckedRequestHandler, CountingServer
+from cluster.net.aiohttp_internals import AppRunner, CheckedRequestHandler, CountingServer
 from testbed.polling import eventually
 
 HEAD_BYTES_MAX = 200
@@ -95,3 +95,42 @@ async def test_malformed_body_raises_an_error_in_its_reader(exchange: Exchange) 
     await eventually(exchange.is_handling.is_set, "the handler runs")
     exchange.send(b"not a chunk size\r\n")
     await eventually(lambda: exchange.handled == ["the request body is malformed"], "the reader fails")
+
+
+@pytest.mark.parametrize("is_application", [False, True], ids=["listener", "application"])
+@pytest.mark.parametrize("is_cancelled", [False, True], ids=["timeout", "cancellation"])
+async def test_request_may_finish_just_as_shutdown_stops_waiting(is_application: bool, is_cancelled: bool) -> None:
+    loop, logger = asyncio.get_running_loop(), Mock()
+    is_handling, may_finish = asyncio.Event(), asyncio.Event()
+
+    async def handle(request: web.BaseRequest) -> web.StreamResponse:
+        is_handling.set()
+        await may_finish.wait()
+        return web.Response()
+
+    if is_application:
+        application = web.Application()
+        application.router.add_post("/", handle)
+        runner = AppRunner(application, access_log=None, logger=logger)
+        await runner.setup()
+        connection = runner.server()
+    else:
+        connection = CheckedRequestHandler(
+            CountingServer(handle), head_bytes_max=HEAD_BYTES_MAX, loop=loop, access_log=None, logger=logger
+        )
+    transport = Mock(is_closing=lambda: False, get_extra_info=lambda *_: None)
+    connection.connection_made(transport)
+    connection.data_received(POST + b"\r\n")
+    await is_handling.wait()
+
+    shutdown = asyncio.create_task(connection.shutdown(60 if is_cancelled else 1e-9))
+    await asyncio.sleep(0)  # it now waits for the request, and the short timeout expires in this iteration
+    may_finish.set()
+    if is_cancelled:
+        shutdown.cancel()
+    await asyncio.wait([shutdown])
+    connection.connection_lost(None)
+
+    assert transport.write.call_args.args[0].startswith(b"HTTP/1.1 200")
+    assert connection.logger is logger
+    logger.exception.assert_not_called()
