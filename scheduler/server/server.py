@@ -161,8 +161,8 @@ class Replica:
         try:
             async with asyncio.timeout(STOP_S):
                 self.api.events.close()
-                await self.sessions.regular.close()
-                await self.sessions.provisional.close()
+                await self.sessions.regular_acceptor.close()
+                await self.sessions.provisional_acceptor.close()
                 await self.replication.driver.stop()
                 await self.replication.links.close()
         except TimeoutError:

@@ -16,7 +16,7 @@ _admit = Gate.admit
 
 @mutation(
     "hello-trusted",
-    replaces="scheduler.sessions.registry:check_identity",
+    replaces="scheduler.sessions.handshake:check_identity",
     checker="no-impersonation",
     lesson="a node that may choose its name and pool can obtain the work and the secrets of any other",
 )

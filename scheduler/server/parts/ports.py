@@ -54,8 +54,8 @@ class Ports:
         context = self._context
         limits = ListenLimits(connections_max=context.config.links.connections_max, pace_anonymous=True)
         settings = context.config.replica
-        sockets = {**self._links.sockets(), **sessions.regular.sockets()}
-        sockets[PROVISIONAL_PATH] = sessions.provisional.sockets()[SESSION_PATH]
+        sockets = {**self._links.sockets(), **sessions.regular_acceptor.sockets()}
+        sockets[PROVISIONAL_PATH] = sessions.provisional_acceptor.sockets()[SESSION_PATH]
         network, credentials, issuer = context.host.network, context.credentials, self.issuer
         guard = LinkGuard(context.gate, context.log, context.now_s, context.audit_log.add)
         self._listeners.append(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 
 from cluster.config.settings import Config
@@ -13,14 +13,19 @@ from scheduler.provisional.catalog import ForkFeed
 from scheduler.provisional.journal import Journal
 from scheduler.provisional.service import ProvisionalService
 from scheduler.replication.consistency import ConsistencyGuard
+from scheduler.replication.proposals import Proposer
 from scheduler.server.parts.context import ReplicaContext
 from scheduler.server.parts.fork_policy import ForkPolicy
 from scheduler.server.parts.leases import Leases, lease_timing
 from scheduler.server.parts.replication import LINK_HEALTHY_NS, ReplicationLayer
+from scheduler.sessions.acceptor import SessionAcceptor
+from scheduler.sessions.handshake import Handshake, SessionDenied
 from scheduler.sessions.redirect import Redirector
-from scheduler.sessions.registry import SessionDenied, SessionRegistry
+from scheduler.sessions.registry import SessionRegistry
 from scheduler.sessions.relay import SESSION_REQUEST, AgentRelay
 from scheduler.sessions.secrets import ValueService
+from scheduler.sessions.session import AgentSession
+from scheduler.state import ClusterState
 from scheduler.state.catalog import CatalogFeed
 
 REDIRECT_ROUND_TRIP_S_MAX = 0.5
@@ -47,6 +52,9 @@ class AgentSessions:
         relay: Sends a request to an agent through whichever replica has its session.
     """
 
+    regular: SessionRegistry
+    provisional: SessionRegistry
+
     def __init__(
         self,
         context: ReplicaContext,
@@ -57,24 +65,20 @@ class AgentSessions:
     ) -> None:
         self._context = context
         self._replication = replication
-        registry = self._registry_factory()
         fork_policy = ForkPolicy(context, replication, has_diverged=lambda: bool(self.consistency_guard.alert))
-        self._add_provisional(registry, fork_policy)
-        self.regular: SessionRegistry = registry(
+        self._add_provisional(fork_policy)
+        self.regular, self.regular_acceptor = self._create_sessions(
             state=context.state,
             proposer=replication.proposals,
             wait_applied=replication.driver.wait_applied,
-            renewals=leases.node_renewals,
-            values=ValueService(context.state, context.keyring, context.tracer),
-            check_open=partial(self._check_sessions_open, provisional=False),
-            is_catching_up=self._is_catching_up,
-            is_member=fork_policy.is_member_origin,
+            new_session=partial(AgentSession, renewals=leases.node_renewals, is_member=fork_policy.is_member_origin),
+            provisional=False,
             catalog=CatalogFeed(context.state, name_all_jobs=context.config.network.name_all_jobs),
         )
         self.consistency_guard: ConsistencyGuard = ConsistencyGuard(
             node=context.node,
             status=lambda: replication.driver.consistency,
-            sessions=self.regular,
+            sessions=self.regular_acceptor,
             pause=pause_scheduling,
             log=context.log,
         )
@@ -90,28 +94,66 @@ class AgentSessions:
         self.relay = AgentRelay(others=replication.roster.peer_ids, sessions=self.regular, peers=replication.links)
         replication.replicas.add_handler(SESSION_REQUEST, self.relay.serve)
 
-    def _registry_factory(self) -> Callable[..., SessionRegistry]:
-        """Return the constructor of `SessionRegistry`, with the arguments that both kinds of session share."""
+    def _create_sessions(
+        self,
+        *,
+        state: ClusterState,
+        proposer: Proposer,
+        wait_applied: Callable[..., Awaitable[None]],
+        new_session: Callable[..., AgentSession],
+        catalog: CatalogFeed,
+        provisional: bool,
+    ) -> tuple[SessionRegistry, SessionAcceptor]:
+        """Create the registry and the acceptor for one kind of session."""
         context, config, replication = self._context, self._context.config, self._replication
-        return partial(
-            SessionRegistry,
+        check_open = partial(self._check_sessions_open, provisional=provisional)
+        registry = SessionRegistry(
+            state=state,
+            proposer=proposer,
+            new_session=partial(
+                new_session,
+                state=state,
+                proposer=proposer,
+                log=context.log,
+                wall_ms=context.wall_ms,
+                wait_applied=wait_applied,
+                joined_addresses=replication.roster.added_addresses,
+                values=ValueService(state, context.keyring, context.tracer),
+            ),
+            generation=replication.roster.generation,
+            wall_ms=context.wall_ms,
+            timing=lease_timing(config),
+            check_open=check_open,
+            catalog=catalog,
+            catalog_messages_per_s=config.links.catalog_messages_per_s,
+        )
+        handshake = Handshake(
             replica=context.node,
+            state=state,
+            proposer=proposer,
+            gate=context.gate,
+            cluster_id=replication.roster.cluster_id,
+            leader=replication.leader,
+            wait_applied=wait_applied,
+            wall_ms=context.wall_ms,
+            timing=lease_timing(config),
+            network=cluster_network(config),
+            check_open=check_open,
+        )
+        return registry, SessionAcceptor(
+            replica=context.node,
+            registry=registry,
+            handshake=handshake,
             trace=context.tracer,
             log=context.log,
             gate=context.gate,
             error_response=lambda error: problem(error, replication.leader()),
-            cluster=lambda: (replication.roster.cluster_id(), replication.roster.generation()),
-            leader=replication.leader,
-            wall_ms=context.wall_ms,
-            joined_addresses=replication.roster.added_addresses,
-            timing=lease_timing(config),
             sessions_max=config.links.connections_max - min(PEER_CONNECTIONS, config.links.connections_max // 2),
             admissions_per_s=config.links.admissions_per_s,
-            catalog_messages_per_s=config.links.catalog_messages_per_s,
-            network=cluster_network(config),
+            is_catching_up=lambda: not provisional and self._is_catching_up(),
         )
 
-    def _add_provisional(self, registry: Callable[..., SessionRegistry], fork_policy: ForkPolicy) -> None:
+    def _add_provisional(self, fork_policy: ForkPolicy) -> None:
         """Create available mode, and the agent sessions of its fork."""
         context, replication = self._context, self._replication
         self.fork_service = service = ProvisionalService(
@@ -127,14 +169,12 @@ class AgentSessions:
             log=context.log,
             wall_ms=context.wall_ms,
         )
-        self.provisional: SessionRegistry = registry(
+        self.provisional, self.provisional_acceptor = self._create_sessions(
             state=service.state,
             proposer=service,
             wait_applied=service.wait_applied,
-            renewals=service,
-            values=ValueService(service.state, context.keyring, context.tracer),
-            check_open=partial(self._check_sessions_open, provisional=True),
-            for_agent=service.for_agent,
+            new_session=partial(AgentSession, renewals=service, for_agent=service.for_agent),
+            provisional=True,
             catalog=ForkFeed(
                 service.state, lambda: self.regular.catalog, name_all_jobs=context.config.network.name_all_jobs
             ),

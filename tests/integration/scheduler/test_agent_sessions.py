@@ -12,7 +12,7 @@ import aiohttp
 import pytest
 
 from scheduler.model.agent_protocol import Frame, Heartbeat, encode_frame
-from scheduler.sessions.registry import ADMISSION_BURST
+from scheduler.sessions.acceptor import ADMISSION_BURST
 from testbed.clusters.replicas import ProblemResponse, ReplicaCluster
 from tests.support.fakes.agent import FakeAgent, Refused
 

@@ -13,6 +13,7 @@ import pytest
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Frame, Heartbeat, decode_frame, encode_frame
 from scheduler.model.types import Exit
+from scheduler.sessions.handshake import Handshake
 from scheduler.sessions.registry import SessionRegistry
 from scheduler.sessions.session import AgentSession, SessionLost
 from scheduler.state.results import StatusResult
@@ -29,7 +30,7 @@ def test_progress_counts_only_for_the_nodes_own_allocations() -> None:
     world = SchedulerWorld("a1")
     world.submit(job())
     world.schedule()
-    registry = build(SessionRegistry, state=world.state, admissions_per_s=1, catalog_messages_per_s=0)
+    registry = build(SessionRegistry, state=world.state, catalog_messages_per_s=0)
     for node in ("a1", "a2"):
         registry._by_node[node] = Mock(node=node, progress={"default/web.0": node, "default/other.0": node})
     assert registry.progress() == {"default/web.0": "a1"}
@@ -57,6 +58,5 @@ def test_a_report_is_truncated_before_it_enters_the_log() -> None:
 
 
 async def test_connection_that_closes_before_its_hello_is_not_reported_as_a_bad_frame() -> None:
-    registry = build(SessionRegistry, state=SchedulerWorld("a1").state, admissions_per_s=1, catalog_messages_per_s=0)
     with pytest.raises(SessionLost, match="before its hello"):
-        await registry._hello(Mock(receive=AsyncMock(return_value=None)))
+        await build(Handshake).begin(Mock(receive=AsyncMock(return_value=None)), Mock())

@@ -112,12 +112,11 @@ async def test_token_sees_only_its_namespaces() -> None:
 
 
 async def test_replica_exports_neither_a_new_session_nor_a_silent_one() -> None:
-    names = (
-        "replica state proposer trace log gate error_response cluster leader wait_applied wall_ms renewals "
-        "joined_addresses values sessions_max admissions_per_s"
-    )
+    names = "proposer new_session generation wall_ms check_open catalog"
     timing = LeaseTiming(lease_ns=90 * 10**9, reconnect_ns=0, drift_ppm=0, fence_margin_ns=0)
-    registry = SessionRegistry(**dict.fromkeys(names.split(), MagicMock()) | {"state": FSM()}, timing=timing)
+    registry = SessionRegistry(
+        **dict.fromkeys(names.split(), MagicMock()), state=FSM(), timing=timing, catalog_messages_per_s=0
+    )
     now_s = asyncio.get_running_loop().time()
     for node, (age_s, silent_s) in {"steady": (99, 1), "new": (29, 1), "silent": (99, 31)}.items():
         beat = Heartbeat(1, {}, (0, 0), metrics=MagicMock())
