@@ -17,7 +17,7 @@ from benchmarks.scale.kinds import KINDS
 from benchmarks.scale.mix import Mix
 from benchmarks.scale.phases import LOSS_S_MAX, Phase, Recorder, Unfinished
 from benchmarks.submit.cluster import TIMEOUT_S, Cluster, allow_connections
-from benchmarks.submit.load import JOB, LoadGenerator
+from benchmarks.submit.load import JOB, LoadGenerator, no_overrides
 from benchmarks.submit.nodes import CORES, node_name
 from cluster.runtime.clock import SystemClock
 from skerry.errors import UsageError
@@ -95,7 +95,7 @@ class Runs(Recorder):
 
     async def offered(self) -> None:
         """Submit at a fixed rate."""
-        await self._offer("offered", dict)
+        await self._offer("offered", no_overrides)
 
     async def mixed(self) -> None:
         """Submit unlike jobs with ports and placement rules at the same rate."""
@@ -111,7 +111,7 @@ class Runs(Recorder):
                     if not (await neighbours.submit(time.monotonic(), job_file)).acknowledged:
                         raise Unfinished(f"{kind}: a job was not accepted")
                 await asyncio.sleep(RESERVED_AFTER_S if kind == "reservation" else self._options.seconds / 5)
-            await self._offer(f"beside {kind}", dict, seed="kinds")
+            await self._offer(f"beside {kind}", no_overrides, seed="kinds")
 
     async def _offer(self, name: str, draw: Callable[[], dict[str, Any]], seed: str = "") -> None:
         load = self._load(name.replace(" ", "-"), seed=seed)

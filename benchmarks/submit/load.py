@@ -116,6 +116,11 @@ class Events:
                 self.gaps += 1
 
 
+def no_overrides() -> Mapping[str, Any]:
+    """Draw the default job."""
+    return {}
+
+
 class LoadGenerator:
     """Submit jobs whose names start with `name`. `events` records when they are placed.
 
@@ -180,7 +185,9 @@ class LoadGenerator:
             for _ in range(CLOG_CALLERS):
                 group.create_task(caller())
 
-    async def closed_loop(self, callers: int, seconds: float, draw: Callable[[], Mapping[str, Any]] = dict) -> None:
+    async def closed_loop(
+        self, callers: int, seconds: float, draw: Callable[[], Mapping[str, Any]] = no_overrides
+    ) -> None:
         """A closed load: each caller submits the next job once all of its last one is placed."""
         end_s = time.monotonic() + seconds
 
@@ -195,7 +202,9 @@ class LoadGenerator:
             for _ in range(callers):
                 group.create_task(caller())
 
-    async def open_loop(self, per_s: float, seconds: float, draw: Callable[[], Mapping[str, Any]] = dict) -> None:
+    async def open_loop(
+        self, per_s: float, seconds: float, draw: Callable[[], Mapping[str, Any]] = no_overrides
+    ) -> None:
         """Submit Poisson arrivals at `per_s` placements a second. Return when all are placed or late.
 
         `draw` returns each job's `job_file`, as for `submit`.

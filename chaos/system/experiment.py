@@ -55,6 +55,7 @@ from chaos.verdict.exits import MemberExits
 from chaos.verdict.full_disks import UNNOTICED, has_other_cause, has_target_reacted, have_operations_failed
 from chaos.verdict.stalls import Deadline, StallMeter, now_s
 from chaos.verdict.steps import failed_step
+from cluster.constant_functions import always_empty
 from scheduler.jobspec.manifest import Bundle
 
 STABLE_S: Final = 5.0
@@ -146,7 +147,7 @@ class SystemExperiment:
         self._possible_tasks: set[str] = set()
         """The members that may be one-off tasks even if a network fault aims at them, because a pattern chose them."""
         self._is_ready = False
-        self._proofs: Callable[[], Iterable[Proof]] = tuple
+        self._proofs: Callable[[], Iterable[Proof]] = always_empty
         self._logs = LogCollector(
             StatusReader(backend.api), self._deployment.jobs, self._fault_times_s, self._deployment.spec_at
         )

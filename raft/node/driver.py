@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Protocol
 
+from cluster.constant_functions import always_zero
 from cluster.errors import SkerryError, StoreError
 from cluster.protocols import Clock, File, Rng
 from cluster.runtime.threads import SystemThreads, Threads, Worker
@@ -120,8 +121,8 @@ class Driver:
         machine: StateMachine,
         observer: Observer,
         threads: Threads | None = None,
-        admit: Callable[[bytes], bytes] = bytes,
-        off_cpu_ns: Callable[[], int] = int,
+        admit: Callable[[bytes], bytes] = lambda command: command,
+        off_cpu_ns: Callable[[], int] = always_zero,
     ) -> None:
         self._node = RawNode(
             config=config,

@@ -10,6 +10,7 @@ import structlog
 from msgspec import Struct
 
 from cluster.config.settings import Topology
+from cluster.constant_functions import always_empty, always_zero
 from cluster.identity.principal import Gate
 from cluster.net.interfaces import Network, UpgradeHandler
 from cluster.net.topology import PeerRoute
@@ -52,8 +53,8 @@ class LinkIdentity(Struct, frozen=True):
     store_id: str
     cluster_name: str
     cluster_id: Callable[[], str]
-    generation: Callable[[], int] = int
-    retired: Callable[[], tuple[str, ...]] = tuple
+    generation: Callable[[], int] = always_zero
+    retired: Callable[[], tuple[str, ...]] = always_empty
     address: str = ""
     command_version: int = 0
 

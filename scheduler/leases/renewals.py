@@ -14,6 +14,7 @@ from typing import Protocol
 import msgspec
 from msgspec import Struct
 
+from cluster.constant_functions import always_zero
 from cluster.errors import SkerryError
 from cluster.runtime.clock import Wakeup
 from cluster.serialization.decoding import DECODE_ERRORS
@@ -195,7 +196,7 @@ class RenewalForwarder:
         manager: RenewalHandler,
         method: str = RENEW,
         slack_s: Callable[[], float] = lambda: 0.0,
-        lease_bound_ms: Callable[[], int] = int,
+        lease_bound_ms: Callable[[], int] = always_zero,
     ) -> None:
         self._slack_s = slack_s
         self._lease_bound_ms = lease_bound_ms

@@ -15,6 +15,7 @@ from math import inf
 import msgspec
 from msgspec import Struct
 
+from cluster.constant_functions import always_zero
 from cluster.errors import SkerryError
 from scheduler.replication.proposals import Peers, decode_rpc
 
@@ -63,7 +64,7 @@ class NodePresence:
         registered: Callable[[], Collection[str]],
         now_s: Callable[[], float],
         on_change: Callable[[], None],
-        slack_s: Callable[[], float] = float,
+        slack_s: Callable[[], float] = always_zero,
     ) -> None:
         self.absent: tuple[str, ...] = ()
         self._node = node

@@ -11,6 +11,7 @@ import weakref
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
+from cluster.constant_functions import always_zero
 from cluster.telemetry.log import Logger
 from raft.messages import COMMAND, Entry
 from raft.protocols import Observer
@@ -48,7 +49,7 @@ class RaftStateMachine:
         observer: Observer,
         event_broker: EventBroker,
         log: Logger,
-        now_ns: Callable[[], int] = int,
+        now_ns: Callable[[], int] = always_zero,
         charge: Callable[[str, int], None] = lambda namespace, duration_ns: None,
         is_tracing: bool = True,
     ) -> None:

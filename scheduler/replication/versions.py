@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
+from cluster.constant_functions import always_zero
 from cluster.serialization.decoding import DECODE_ERRORS
 from raft.core.log import Log
 from raft.errors import Overloaded
@@ -38,8 +39,8 @@ class VersionGate:
         node: str,
         others: Callable[[], Mapping[str, int | None]],
         *,
-        reached: Callable[[], int | None] = int,
-        term: Callable[[], int] = int,
+        reached: Callable[[], int | None] = always_zero,
+        term: Callable[[], int] = always_zero,
         rules: int = commands.RULES,
         check: Callable[[commands.Command], None] = lambda _: None,
         stamp: Callable[[commands.Command], int] = lambda _: 0,

@@ -13,6 +13,7 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
+from cluster.constant_functions import always_zero
 from scheduler.model.agent_protocol import REDIRECT_PREFIX
 
 POLL_S = 1.0
@@ -102,7 +103,7 @@ class Redirector:
         owner_of: Callable[[str], str | None],
         targets: Callable[[], Sequence[str]],
         now_s: Callable[[], float],
-        share: Callable[[], float] = float,
+        share: Callable[[], float] = always_zero,
         address_of: Callable[[str], str] = lambda _: "",
     ) -> None:
         self._address_of = address_of

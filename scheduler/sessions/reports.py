@@ -38,8 +38,8 @@ class ReportBatcher:
         self,
         proposer: Proposer,
         wall_ms: Callable[[], int],
-        nodes: Callable[[], int] = int,
-        owners: Callable[[], int] = int,
+        nodes: Callable[[], int],
+        owners: Callable[[], int],
     ) -> None:
         self._owners = owners
         self._nodes = nodes

@@ -13,6 +13,7 @@ from unittest.mock import Mock
 
 import structlog
 
+from cluster.constant_functions import always_empty
 from cluster.errors import OutcomeUnknown
 from cluster.runtime.rng import SeededRng
 from raft.errors import NotLeader
@@ -48,7 +49,7 @@ class SimReplica:
         presence = NodePresence(
             node=self.name,
             peers=Mock(),
-            linked=list,
+            linked=always_empty,
             connected=lambda: self.cluster.sessions,
             registered=lambda: self.state.store.nodes.slot_of,
             now_s=self.cluster.now_s,

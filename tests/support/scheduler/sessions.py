@@ -8,6 +8,7 @@ from unittest.mock import AsyncMock, Mock
 
 from msgspec.structs import replace
 
+from cluster.constant_functions import always_empty, always_zero
 from scheduler.model.agent_protocol import PROTOCOL_VERSION, AgentHello, Desired
 from scheduler.model.types import Capacity
 from scheduler.sessions.session import AgentSession
@@ -44,7 +45,12 @@ class FakeConnection:
 
 def session_of(world: SchedulerWorld, wire: FakeConnection, node: str = "a1", **given: Any) -> AgentSession:
     parts: dict[str, Any] = dict.fromkeys(("proposer", "log", "renewals", "values", "reports", "catalog"), Mock())
-    parts |= {"wall_ms": int, "wait_applied": AsyncMock(), "joined_addresses": tuple, "mark_dirty": Mock()}
+    parts |= {
+        "wall_ms": always_zero,
+        "wait_applied": AsyncMock(),
+        "joined_addresses": always_empty,
+        "mark_dirty": Mock(),
+    }
     parts["subscribe"] = Mock()
     parts |= {"connection": wire, "hello": replace(HELLO, node=node), "generation": 1, "state": world.state}
     return AgentSession(**parts | given)

@@ -7,6 +7,7 @@ import asyncio
 import uvloop
 
 from benchmarks.submit.replica import Counts, Steps
+from cluster.constant_functions import always_zero
 
 
 def test_every_kind_of_step_is_timed_once_and_by_itself() -> None:
@@ -40,7 +41,7 @@ def test_starts_and_resumptions_of_tasks_are_counted_but_plain_callbacks_are_not
     async def main() -> int:
         loop = asyncio.get_running_loop()
         counts.count_task_switches(loop)
-        loop.call_soon(int)
+        loop.call_soon(always_zero)
         await asyncio.create_task(asyncio.sleep(0.001))  # it starts and resumes, and then this task resumes
         await asyncio.sleep(0)
         return counts.task_switches

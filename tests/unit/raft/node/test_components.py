@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from chaos.simulation.os.disk import FaultyDisk
+from cluster.constant_functions import always_zero
 from cluster.errors import OutcomeUnknown, SkerryError
 from cluster.runtime.rng import SeededRng
 from cluster.telemetry.histogram import BOUNDS_NS, Histogram, quantile_ns
@@ -282,7 +283,7 @@ class Wire:
         pass
 
 
-def formed_turns(clock: Clock, wire: Wire, cost_ns: int = 0, off_cpu_ns: Callable[[], int] = int) -> RawNode:
+def formed_turns(clock: Clock, wire: Wire, cost_ns: int = 0, off_cpu_ns: Callable[[], int] = always_zero) -> RawNode:
     """A follower of a formed cluster, its election deadline set."""
     store = opened_store()
     voters = {"n1": store.store_id, "n2": "b" * 32, "n3": "c" * 32}

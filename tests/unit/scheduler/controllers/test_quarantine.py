@@ -10,6 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from cluster.constant_functions import always_empty
 from scheduler.controllers import periodic
 from scheduler.controllers.deployment import DeploymentController
 from scheduler.controllers.eviction import EvictionController
@@ -95,9 +96,9 @@ def test_planner_error_leaks_no_capacity(monkeypatch: pytest.MonkeyPatch, gang: 
     engine = StateEngine(
         "",
         world.state,
-        absent=tuple,
-        is_responsible=bool,
-        ownership=tuple,
+        absent=always_empty,
+        is_responsible=lambda _: True,
+        ownership=always_empty,
         fresh=lambda: True,
         wall_ms=lambda: world.now_ms,
     )
@@ -121,7 +122,7 @@ def test_error_leaves_no_partial_counts_for_apply(monkeypatch: pytest.MonkeyPatc
 
 
 def rebalancer(**shared: Any) -> Rebalancer:
-    return Rebalancer(Mock(absent=tuple, **shared))
+    return Rebalancer(Mock(absent=always_empty, **shared))
 
 
 @pytest.mark.parametrize(

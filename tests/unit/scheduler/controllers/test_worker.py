@@ -10,6 +10,7 @@ from unittest.mock import Mock
 import pytest
 import structlog
 
+from cluster.constant_functions import always_zero
 from cluster.errors import OutcomeUnknown
 from raft.errors import NotLeader
 from scheduler.controllers.worker import (
@@ -265,7 +266,7 @@ def test_slow_planning_ends_a_plan_early_or_pauses_the_worker(places: bool) -> N
             engine=SlowEngine(),
             propose=propose,
             now_s=lambda: len(calls_s) * PLANNING_S * 0.6,
-            wall_ms=int,
+            wall_ms=always_zero,
             log=structlog.get_logger(),
         )
         with pytest.raises(TimeoutError):

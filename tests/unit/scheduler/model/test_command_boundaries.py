@@ -39,6 +39,10 @@ NUMBERS = (-(1 << 63), -1, 0, 1 << 31, 1 << 47, 1 << 53, 1 << 60, (1 << 63) - 1,
 TEXTS = ("", "\0/.²", "a2", "default/web.²", "default/web.99999", "default/web." + "9" * 5000)
 
 
+def no_peers() -> dict:
+    return {}
+
+
 def variants(value: Any) -> Iterator[Any]:
     """Copies of decoded MessagePack with one value replaced."""
     match value:
@@ -192,7 +196,7 @@ def test_boundary_values_are_rejected_or_harmless(command: commands.Command) -> 
     admitted = {}
     for variant in variants(msgspec.msgpack.decode(commands.encode(command))[1]):
         try:
-            admitted[VersionGate("n1", dict).admit(msgspec.msgpack.encode((1, variant)))] = variant
+            admitted[VersionGate("n1", no_peers).admit(msgspec.msgpack.encode((1, variant)))] = variant
         except BadCommand:
             continue
     assert admitted

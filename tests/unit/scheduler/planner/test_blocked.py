@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
+from cluster.constant_functions import always_zero
 from scheduler.controllers import worker as placing_module
 from scheduler.controllers.worker import SchedulingService
 from scheduler.engine.selection import NodePicker
@@ -213,7 +214,7 @@ def test_long_queue_skips_the_ownership_check_per_entry() -> None:
         state=world.state,
         presence=none,
         now_s=lambda: 0.0,
-        wall_ms=int,
+        wall_ms=always_zero,
         log=none,
     )
     world.submit(job("x"))

@@ -7,6 +7,7 @@ from collections import Counter
 
 import pytest
 
+from cluster.constant_functions import always_empty, always_zero
 from raft.errors import Overloaded
 from scheduler.controllers.worker import StateEngine
 from scheduler.replication.overload import (
@@ -22,7 +23,7 @@ from tests.support.virtual_loop import run_virtually
 
 
 async def test_burst_is_spread_over_loop_iterations_and_its_excess_is_rejected() -> None:
-    limiter, started, iteration = SubmissionLimiter(backlog=int), Counter[int](), 0
+    limiter, started, iteration = SubmissionLimiter(backlog=always_zero), Counter[int](), 0
     committed = asyncio.Event()
 
     async def submit() -> None:
@@ -65,7 +66,13 @@ def test_submissions_are_rejected_while_the_scheduler_stays_behind() -> None:
 def test_jobs_that_wait_for_capacity_are_not_a_backlog() -> None:
     world = SchedulerWorld()
     engine = StateEngine(
-        "n1", world.state, absent=tuple, is_responsible=bool, ownership=int, fresh=lambda: True, wall_ms=int
+        "n1",
+        world.state,
+        absent=always_empty,
+        is_responsible=lambda _: True,
+        ownership=always_zero,
+        fresh=lambda: True,
+        wall_ms=always_zero,
     )
     for number in range(5):
         world.submit(job(f"job-{number}"))

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import structlog
 
+from cluster.constant_functions import always_zero
 from raft.core.events import Apply
 from raft.messages import COMMAND, CONFIGURATION, NOOP, Entry
 from raft.node.state_machine import Applier
@@ -145,7 +146,7 @@ def test_expensive_entries_end_a_batch_early_and_are_charged_to_their_namespace(
         now_ns=lambda: state.index * BATCH_NS_MAX // 2,
         charge=lambda namespace, duration_ns: charged.append((namespace, duration_ns)),
     )
-    applier = Applier(made, SimpleNamespace(now_ns=int), 1 << 30)
+    applier = Applier(made, SimpleNamespace(now_ns=always_zero), 1 << 30)
     applier.add(Apply(tuple(entries(REGISTER, SUBMIT, None, None, None))))
     batches = []
     while applier.has_work:

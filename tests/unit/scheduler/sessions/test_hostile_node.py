@@ -10,6 +10,7 @@ from unittest.mock import AsyncMock, Mock
 import msgspec
 import pytest
 
+from cluster.constant_functions import always_zero
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Frame, Heartbeat, decode_frame, encode_frame
 from scheduler.model.types import Exit
@@ -49,7 +50,7 @@ def test_a_report_is_truncated_before_it_enters_the_log() -> None:
 
     async def commit() -> None:
         session = build(
-            AgentSession, hello=Mock(node="a1", incarnation="i", catalog=None), reports=reports, wall_ms=int
+            AgentSession, hello=Mock(node="a1", incarnation="i", catalog=None), reports=reports, wall_ms=always_zero
         )
         await session._commit_reports([report])
 

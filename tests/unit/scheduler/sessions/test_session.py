@@ -11,6 +11,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
+from cluster.constant_functions import always_zero
 from cluster.errors import NoQuorum
 from scheduler.leases.renewals import GRANTED, Grant
 from scheduler.model.agent_protocol import Desired, Heartbeat, Status, StatusCommitted
@@ -183,7 +184,7 @@ def test_report_is_acknowledged_only_after_it_is_committed() -> None:
     wire, log = FakeConnection(), Log()
 
     async def serve() -> None:
-        reports = ReportBatcher(log, int)  # type: ignore[arg-type]
+        reports = ReportBatcher(log, always_zero, always_zero, always_zero)  # type: ignore[arg-type]
         committing = asyncio.create_task(reports.run())
         status = Status(1, 0, (AllocationStatus("default/web.0", 3, 1, "running", 7, "", None),), ())
         async with serving(session_of(SchedulerWorld("a1"), wire, proposer=log, reports=reports)):
@@ -305,7 +306,7 @@ def commit_reports(
     log, codes = RecordingLog(SchedulerWorld("a1", "a2")), []
 
     async def main() -> None:
-        batcher = ReportBatcher(log, int, lambda: nodes, lambda: owners)  # type: ignore[arg-type]
+        batcher = ReportBatcher(log, always_zero, lambda: nodes, lambda: owners)  # type: ignore[arg-type]
         began_s = asyncio.get_running_loop().time()
         running = asyncio.create_task(batcher.run())
 

@@ -17,6 +17,10 @@ ALLOCATIONS = [f"default/{name}.{ordinal}" for name in ("api", "web") for ordina
 SELECTIONS = [InPools(("default",)), OfJobs((1, 2))]
 
 
+def no_heartbeats() -> dict:
+    return {}
+
+
 class Cluster:
     """Node `aN` runs the allocations with index N and uses N millicores for each, but it reports all allocations."""
 
@@ -26,7 +30,7 @@ class Cluster:
             self.world.submit(job(name, replicas=4))
         self.world.plan(*(self.world.at(name, f"a{name[-1]}") for name in ALLOCATIONS))
         self.beats = {node: Heartbeat(1, dict.fromkeys(ALLOCATIONS, (int(node[1]), 0, 1)), (0, 0)) for node in NODES}
-        self.feed = UsageFeed(self.replicas.by_id["n1"], self.world.state, dict)
+        self.feed = UsageFeed(self.replicas.by_id["n1"], self.world.state, no_heartbeats)
         UsageFeed(self.replicas.by_id["n2"], self.world.state, self.beats.copy)
 
 

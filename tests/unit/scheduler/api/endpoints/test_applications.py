@@ -12,6 +12,7 @@ import msgspec
 import pytest
 
 from cluster.auth import Caller, Permission, Scope
+from cluster.constant_functions import always_zero
 from cluster.errors import NoQuorum, SkerryError
 from cluster.runtime.rng import SystemRng
 from raft.errors import Overloaded
@@ -86,7 +87,7 @@ class Replica:
             proposer=SimpleNamespace(propose=propose, barrier=barrier),
             read_barrier=barrier,
             trace=SimpleNamespace(emit=lambda *_, **__: None),
-            submissions=SubmissionLimiter(int),
+            submissions=SubmissionLimiter(always_zero),
             dry_runs=dry_run_turns(),
             keyring=KEYRING,
         )

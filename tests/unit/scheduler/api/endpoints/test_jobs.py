@@ -10,6 +10,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from cluster.constant_functions import always_zero
 from cluster.errors import NoQuorum, OutcomeUnknown
 from scheduler.api.endpoints.jobs import JobHandlers, JobQuery, JobWriteResponse, RollbackRequest, SubmitRequest
 from scheduler.api.heavy_reads import dry_run_turns
@@ -40,7 +41,7 @@ def jobs(world: SchedulerWorld, barrier: Callable[[], object] = lambda: None, ou
     services: Any = SimpleNamespace(
         node="n2", state=world.state, wall_ms=lambda: 0, proposer=SimpleNamespace(propose=propose, barrier=confirm),
         trace=SimpleNamespace(emit=lambda *_, **__: None, incarnation=1), read_barrier=fresh,
-        submissions=SubmissionLimiter(int), submit=lambda command: propose(command, timeout_s=1),
+        submissions=SubmissionLimiter(always_zero), submit=lambda command: propose(command, timeout_s=1),
     )  # fmt: skip
     return JobHandlers(services)
 
@@ -143,7 +144,10 @@ def test_a_job_that_is_being_stopped_has_no_next_run() -> None:
 def test_schedule_that_fired_only_under_past_zone_rules_is_rejected(endpoint: str) -> None:
     spec = {"name": "a", "kind": "batch", "command": ["x"], "schedule": "* 2 * 3 0#2", "timeZone": "America/New_York"}
     services: Any = AsyncMock(
-        state=FSM(), wall_ms=lambda: 1_800_000_000_000, submissions=SubmissionLimiter(int), dry_runs=dry_run_turns()
+        state=FSM(),
+        wall_ms=lambda: 1_800_000_000_000,
+        submissions=SubmissionLimiter(always_zero),
+        dry_runs=dry_run_turns(),
     )
     with pytest.raises(JobFileError, match="never fires"):
         asyncio.run(getattr(JobHandlers(services), endpoint)(api_call(body=SubmitRequest(spec, "r"))))

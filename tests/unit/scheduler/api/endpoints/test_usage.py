@@ -23,6 +23,10 @@ from tests.support.scheduler.linked_replicas import LinkedReplicas
 from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 
 
+def no_metrics() -> dict:
+    return {}
+
+
 async def usage(beats: dict[str, dict[str, Heartbeat]], *namespaces: str, **query: Any) -> dict[str, Any]:
     """Ask n1 of three replicas. One that is not in `beats` is unreachable."""
     world = SchedulerWorld("a1", "a2", "a3")
@@ -33,7 +37,7 @@ async def usage(beats: dict[str, dict[str, Heartbeat]], *namespaces: str, **quer
     replicas.down = replicas.by_id.keys() - beats.keys()
     feeds = {name: UsageFeed(replicas.by_id[name], world.state, beats[name].copy) for name in beats}
     call = SimpleNamespace(query=UsageQuery(**query), caller=Caller(namespaces=namespaces))
-    return msgspec.to_builtins(await UsageHandlers(world.state, feeds["n1"], dict).show(call))
+    return msgspec.to_builtins(await UsageHandlers(world.state, feeds["n1"], no_metrics).show(call))
 
 
 BEATS = {
@@ -69,7 +73,9 @@ async def test_large_cluster_lists_the_busiest(monkeypatch: pytest.MonkeyPatch) 
     world.submit(job(replicas=150))
     world.plan(*(world.at(f"default/web.{number}", f"a{number}") for number in range(150)))
     beats = {f"a{n}": Heartbeat(1, {f"default/web.{n}": (load, 0, 1)}, (0, 0)) for n, load in enumerate(loads)}
-    handlers = UsageHandlers(world.state, UsageFeed(LinkedReplicas("n1").by_id["n1"], world.state, beats.copy), dict)
+    handlers = UsageHandlers(
+        world.state, UsageFeed(LinkedReplicas("n1").by_id["n1"], world.state, beats.copy), no_metrics
+    )
     found = msgspec.to_builtins(await handlers.show(SimpleNamespace(query=UsageQuery(limit=3), caller=Caller())))
     assert [allocation["usage"]["cpu_millicores"] for allocation in found["allocations"]] == [149, 148, 147]
     assert sorted(node["usage"]["cpu_millicores"] for node in found["nodes"]) == [*range(50, 150)]
