@@ -12,7 +12,7 @@ from collections.abc import Hashable
 from typing import Any
 
 from chaos.history.check import check_history
-from chaos.history.jepsen import ModelName, Op
+from chaos.history.jepsen import Op
 from chaos.history.models.base import NO_OPTIONS, Isolation, Options
 
 SIZES = ((10_000, 10), (100_000, 100))
@@ -138,7 +138,7 @@ def _transactions_row(database: Isolation, checked: Isolation, runs: int) -> str
     return f"| {database} | {checked} | {verdict} | {small:.2f} s | {large:.2f} s | {large / small:.1f} |"
 
 
-def _cpu_seconds(ops: list[Op], model: ModelName = "register", options: Options = NO_OPTIONS, ok: bool = True) -> float:
+def _cpu_seconds(ops: list[Op], model: str = "register", options: Options = NO_OPTIONS, ok: bool = True) -> float:
     gc.collect()
     started = time.process_time()
     verdict = check_history(ops, model, options)

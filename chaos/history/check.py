@@ -9,7 +9,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from chaos.errors import HistoryInvalid
-from chaos.history.jepsen import Call, KeyVerdict, ModelName, Op, Verdict, hashable, pair_calls
+from chaos.history.jepsen import Call, KeyVerdict, Op, Verdict, hashable, pair_calls
 from chaos.history.models.base import NO_OPTIONS, Model, Options
 from chaos.history.models.leases import LockModel
 from chaos.history.models.list_append import ListAppendModel
@@ -20,7 +20,7 @@ from chaos.history.models.sets import SetModel
 from chaos.history.wording import abbreviate, abbreviate_around, show
 from cluster.runtime.collector import gc_disabled
 
-MODELS: Final[dict[ModelName, type[Model]]] = {
+MODELS: Final[dict[str, type[Model]]] = {
     "register": RegisterModel,
     "set": SetModel,
     "log": LogModel,
@@ -32,7 +32,7 @@ STDERR_SHOWN: Final = 200
 
 
 @gc_disabled()  # the collector would scan a large history again and again, and find nothing to free
-def check_history(ops: Sequence[Op], model: ModelName, options: Options = NO_OPTIONS) -> Verdict:
+def check_history(ops: Sequence[Op], model: str, options: Options = NO_OPTIONS) -> Verdict:
     """Check a history. A malformed history, or one that gives the model nothing to check, is `unknown`."""
     try:
         calls = valid_calls(ops, model)
@@ -41,10 +41,10 @@ def check_history(ops: Sequence[Op], model: ModelName, options: Options = NO_OPT
     checker = MODELS[model](options)
     by_key: dict[Hashable, list[Call]] = {}
     for call in calls:
-        by_key.setdefault(None if checker.spans_keys else hashable(call.invocation.key), []).append(call)
+        by_key.setdefault(None if checker.has_transactions else hashable(call.invocation.key), []).append(call)
     verdicts = [checker.check(key_calls) for key_calls in by_key.values()]
     counts = Counter({"operations": len(calls), "ok": 0, "fail": 0, "info": 0, "keys": 0, "checked": 0})
-    if not checker.spans_keys:  # otherwise only the model knows the keys
+    if not checker.has_transactions:  # otherwise only the model knows the keys
         counts["keys"] = len(by_key)
     counts.update(call.outcome for call in calls)
     for verdict in verdicts:
@@ -63,7 +63,7 @@ def check_history(ops: Sequence[Op], model: ModelName, options: Options = NO_OPT
     return Verdict(True, model, checker.describe_pass(counts), (), dict(counts))
 
 
-def valid_calls(ops: Sequence[Op], model: ModelName) -> list[Call]:
+def valid_calls(ops: Sequence[Op], model: str) -> list[Call]:
     """Pair the events of a history, and check that the calls have the form that the model needs.
 
     Raises:
@@ -85,9 +85,7 @@ def _events(verdict: KeyVerdict, model: Model) -> tuple[Op, ...]:
     evidence = [*verdict.elements, *(call.value for call in calls if call.f in model.writes)]
 
     def shortened(op: Op) -> Any:
-        has_elements = (
-            isinstance(model, SetModel | QueueModel) and op.f in model.reads and isinstance(op.value, list | tuple)
-        )
+        has_elements = model.has_elements and op.f in model.reads and isinstance(op.value, list | tuple)
         return abbreviate_around(op.value, evidence) if has_elements else abbreviate(op.value)
 
     events: dict[float, Op] = {call.start: call.invocation for call in calls}

@@ -21,8 +21,8 @@ from edn_format import Keyword, edn_lex
 from msgspec.structs import replace
 
 from chaos.errors import HistoryInvalid
-from chaos.history.check import valid_calls
-from chaos.history.jepsen import NOT_RECORDED, READS, ModelName, Op, hashable
+from chaos.history.check import MODELS, valid_calls
+from chaos.history.jepsen import NOT_RECORDED, READS, Op, hashable
 
 JSON_FILE = "history.jsonl"
 CLIENTS_FILE = "history-clients.jsonl"
@@ -80,7 +80,7 @@ def write_histories(ops: Sequence[Op], directory: Path, faults: Sequence[Op] = (
             file.write("{" + ", ".join(f":{name} {edn_format.dumps(value)}" for name, value in fields.items()) + "}\n")
 
 
-def read_history(path: Path, model: ModelName) -> list[Op]:
+def read_history(path: Path, model: str) -> list[Op]:
     """Read the clients' operations from an EDN or JSON file, as one map after another or as one list of maps.
 
     The file may be compressed with gzip. `BYTES_MAX` then limits its contents.
@@ -88,6 +88,7 @@ def read_history(path: Path, model: ModelName) -> list[Op]:
     Raises:
         HistoryInvalid: The file is unreadable, too large or malformed. The message names the line.
     """
+    has_transactions = MODELS[model].has_transactions
     text = _read_text(path)
     reader = _JsonReader(text) if _JSON_START.match(text) else _EdnReader(text)
     ops: list[Op] = []
@@ -98,12 +99,12 @@ def read_history(path: Path, model: ModelName) -> list[Op]:
                 raise ValueError("an operation must be a map")
             if len(ops) == EVENTS_MAX:
                 raise ValueError(f"the history has more than {EVENTS_MAX:,} events")
-            if model == "list-append":  # Elle ignores the function, and its own examples may have no process
+            if has_transactions:  # Elle ignores the function, and its own examples may have no process
                 fields |= {"f": "txn", "process": fields.get("process") or 0}
             if fields.get("process") != NEMESIS:  # faults are not client operations
                 ops.append(_op(fields))
                 offsets.append(offset)
-        if model != "list-append":  # a transaction names its keys in its steps
+        if not has_transactions:  # a transaction names its keys in its steps
             ops = _split_keys(ops)
         elif all(op.type != "invoke" for op in ops):
             # A history for Elle may have only completions. Each gets an invocation at the same offset, marked so that

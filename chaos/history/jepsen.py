@@ -11,7 +11,6 @@ from msgspec import Struct
 from chaos.errors import HistoryInvalid
 from chaos.history.operations import NEVER
 
-ModelName = Literal["register", "set", "log", "queue", "lock", "list-append"]
 READS = ("read", "poll", "dequeue", "drain")
 """The functions whose value is a result, and not an argument."""
 Anomaly = Literal["", "loss", "divergence"]

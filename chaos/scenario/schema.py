@@ -33,6 +33,7 @@ from chaos.faults.triggers import TRIGGERS
 from chaos.history.check import MODELS
 from chaos.params import Value, apply_params
 from chaos.scenario.settings import check_settings, flatten
+from chaos.system.generators import GENERATORS
 from chaos.system.schema import Clients, Command, System
 from chaos.verdict.claims import EXERCISED, WAIVABLE
 from cluster.errors import SkerryError
@@ -428,9 +429,14 @@ def _rename_majority_role(scenario: Scenario) -> Scenario:
 
 
 def _check_judgeable(clients: Clients, system: System, check: str | None, source: str) -> None:
-    if clients.model == "custom" and check is None:
+    if clients.model not in GENERATORS:
         raise ScenarioInvalid(
-            f"{source}: the model custom needs expect.check", hint="only your own command can judge its history"
+            f"{source}: clients.model has no option {clients.model!r}", hint=f"the models are {', '.join(GENERATORS)}"
+        )
+    if not clients.claims and check is None:
+        raise ScenarioInvalid(
+            f"{source}: the model {clients.model} needs expect.check",
+            hint="only your own command can judge its history",
         )
     if 2 * (clients.options.lease_s or 0) > parse_seconds(system.timeout, f"{source}: system.timeout"):
         raise ScenarioInvalid(
@@ -467,6 +473,7 @@ def _with_system(scenario: Scenario, source: str, confined: bool) -> Scenario:
     _check_system_files(scenario, system, source, confined)
     if clients is not None:
         clients.check(source)
+        GENERATORS[clients.model].check(clients, source)
         if not 0 < parse_rate(clients.rate, f"{source}: clients.rate") <= CLIENT_RATE_MAX:
             raise ScenarioInvalid(f"{source}: clients.rate must be above 0/s and at most {CLIENT_RATE_MAX}/s")
     cluster = scenario.cluster if scenario.cluster.agents else replace(scenario.cluster, agents=SYSTEM_AGENTS)

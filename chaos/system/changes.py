@@ -16,7 +16,7 @@ from chaos.faults.resolution import list_names
 from chaos.faults.selectors import job_selector, parts_of
 from chaos.system.deployment import READY_POLL_S, Deployment
 from chaos.system.logs import LogCollector
-from chaos.system.pool import ProcessPool
+from chaos.system.pool import ClientPool
 from chaos.system.waiting import Obstacle, Wait
 from chaos.trace.members import job_of, member_name
 from chaos.verdict.stalls import now_s
@@ -43,7 +43,7 @@ class Changes:
         deployment: Deployment,
         members: MemberWatcher,
         logs: LogCollector,
-        pool: ProcessPool | None,
+        pool: ClientPool | None,
         per: str,
         new_wait: Callable[[float], Wait],
     ) -> None:

@@ -8,18 +8,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import re
-from typing import Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
 from chaos.backends.protocols import Completed, NoResponse, NotSent, Program, Workloads
-from chaos.history.check import MODELS
-from chaos.system.custom import RESULT_BYTES_MAX, RESULT_DEPTH_MAX, is_recordable, result_of, variables_of
+from chaos.system.custom import variables_of
 from chaos.system.schema import Clients
 from chaos.verdict.stalls import now_s
+
+if TYPE_CHECKING:
+    from chaos.system.generators.base import Generator
 
 FAIL_CODE: Final = 111
 EXCERPT_LENGTH_MAX: Final = 200
@@ -29,7 +30,6 @@ COMMAND_SLACK_S: Final = 0.5
 """A command's own timeout must expire first, because only that one returns the command's error output."""
 
 _NOT_EXECUTABLE: Final = (126, 127)
-_INTEGER: Final = re.compile(rb"-?[0-9]{1,18}")
 _TOO_LONG: Final = "too much output"
 
 
@@ -92,7 +92,9 @@ class Connection:
         failures: How many operations in a row have not succeeded.
     """
 
-    def __init__(self, clients: Clients, workloads: Workloads, allocation: str, process: int) -> None:
+    def __init__(
+        self, clients: Clients, generator: Generator, workloads: Workloads, allocation: str, process: int
+    ) -> None:
         self.process = process
         self.opened_s = now_s()
         self.polled = 0
@@ -101,7 +103,7 @@ class Connection:
         self._clients = clients
         self._workloads = workloads
         self._allocation = allocation
-        self._result_type = Any if clients.model == "custom" else MODELS[clients.model].result_type
+        self._generator = generator
         self._stack = contextlib.AsyncExitStack()
         self._program: Program | None = None
 
@@ -128,10 +130,8 @@ class Connection:
         except NoResponse as error:
             outcome = Outcome("info", error=error.code, delivery="timeout" if error.code == "timeout" else "lost")
             outcome, stderr = _defective("printed too much") if error.code == _TOO_LONG else outcome, error.stderr
-        if self._clients.custom and not is_recordable(outcome.value):
-            outcome = _defective(
-                f"returned more than {RESULT_BYTES_MAX >> 20} MiB, or {RESULT_DEPTH_MAX} nested levels"
-            )
+        if defect := self._generator.result_defect(outcome.value):
+            outcome = _defective(defect)
         if self._program is not None:
             stderr, self._program.stderr = self._program.stderr, b""
         return replace(outcome, stderr=excerpt(stderr, STDERR_LENGTH_MAX)) if stderr.strip() else outcome
@@ -156,16 +156,12 @@ class Connection:
             return _defective(error)
         if done.code:
             return Outcome("fail" if done.code == FAIL_CODE else "info", error=error)
-        if not self._clients.returns(request.f):
+        if not self._generator.returns(request.f):
             return Outcome("ok")
-        if self._clients.custom:
-            return Outcome("ok", result_of(done.stdout))
-        words = done.stdout.split()
-        is_list = self._result_type == list[int]
-        if not all(map(_INTEGER.fullmatch, words)) or (not is_list and len(words) > 1):
+        try:
+            return Outcome("ok", self._generator.parse_output(done.stdout))
+        except ValueError:
             return _defective(f"printed no result of a {request.f}: {excerpt(done.stdout)}")
-        values = list(map(int, words))
-        return Outcome("ok", values if is_list else next(iter(values), None))
 
     async def _ask_program(self, program: str | tuple[str, ...], request: Request) -> Outcome:
         if self._program is None:
@@ -179,10 +175,8 @@ class Connection:
             return _defective(f"exited with {self._program.code}: {excerpt(self._program.stderr)}", crashed=True)
         try:
             response = msgspec.json.decode(line, type=_Response)
-            has_result = response.type == "ok" and self._clients.returns(request.f)
-            value = response.value if has_result else None
-            if has_result and self._clients.model != "custom":
-                value = MODELS[self._clients.model].decode_result(request.value, value)
+            has_result = response.type == "ok" and self._generator.returns(request.f)
+            value = self._generator.decode_result(request.value, response.value) if has_result else None
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             return _defective(f"printed no valid response ({excerpt(str(error).encode())}): {excerpt(line)}")
         # Without the ID, one extra line would make every later operation appear to end before it had begun.

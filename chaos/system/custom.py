@@ -70,14 +70,6 @@ def variables_of(argument: Any) -> dict[str, str]:
     }
 
 
-def result_of(output: bytes) -> Any:
-    """Return a command's output as JSON data if it is that, and otherwise as text. No output gives None."""
-    try:
-        return msgspec.json.decode(output)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
-        return output.decode(errors="replace").strip() or None
-
-
 def is_recordable(result: Any) -> bool:
     """Return whether JSON data is within the limits on a result."""
     return not _is_too_deep(result, RESULT_DEPTH_MAX) and len(msgspec.json.encode(result)) <= RESULT_BYTES_MAX

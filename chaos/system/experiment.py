@@ -3,7 +3,7 @@
 1. Start: deploy, set up, wait until the system is ready, and warm up the clients. Only then does the run's clock start.
 2. Load: the clients work while the faults happen.
 3. Recovery: wait until the system is ready again, and each kind of operation has succeeded.
-4. Convergence: with no more writes, repeat the final reads until the members agree.
+4. Convergence: with no more writes, run the model's ending, such as final reads until the members agree.
 """
 
 from __future__ import annotations
@@ -35,15 +35,12 @@ from chaos.history.jepsen import Op, Verdict
 from chaos.history.wording import operation_rows
 from chaos.system.capture import TrafficRecorder
 from chaos.system.changes import Changes
-from chaos.system.clients import ClientPool
-from chaos.system.convergence import FinalReads
 from chaos.system.deployment import READY_POLL_S, Deployment, Incarnations
 from chaos.system.disks import SystemDisks
-from chaos.system.endings import finish
-from chaos.system.generated import GENERATORS, GeneratorPool
+from chaos.system.generators import GENERATORS
 from chaos.system.log_limits import OutputLine
 from chaos.system.logs import LogCollector
-from chaos.system.pool import PROCESSES_MAX
+from chaos.system.pool import PROCESSES_MAX, ClientPool
 from chaos.system.schema import Clients, System
 from chaos.system.waiting import Obstacle, Wait
 from chaos.trace.events import Trace
@@ -60,9 +57,6 @@ from scheduler.jobspec.manifest import Bundle
 
 STABLE_S: Final = 5.0
 """A member that has restarted must stay up for this long. In a crash loop, it works now and then."""
-MAYBE_EPHEMERAL: Final = (
-    "the first holder's connection may have closed; set clients.ephemeral to true if that frees the lock, or to false"
-)
 OUTPUT_DIRECTORY: Final = "output"
 
 
@@ -132,14 +126,11 @@ class SystemExperiment:
         self._all_jobs = [job for part in bundles.values() for job in part.jobs]
         self._traffic = TrafficRecorder(backend.workloads, run, has_payloads=system.capture == "payloads")
         self._per_rng = Random(f"per:{scenario.seed}")  # noqa: S311
-        self._pool: ClientPool | GeneratorPool | None = None
+        self._pool: ClientPool | None = None
         if scenario.clients is not None:
             rng = Random(f"clients:{scenario.seed}")  # noqa: S311
-            if scenario.clients.model in GENERATORS:
-                paused_s = _paused_s(scenario)
-                self._pool = GeneratorPool(scenario.clients, backend.workloads, backend.tracer, run, rng, paused_s)
-            else:
-                self._pool = ClientPool(scenario.clients, backend.workloads, backend.tracer, run, rng)
+            generator, paused_s = GENERATORS[scenario.clients.model], _paused_s(scenario)
+            self._pool = ClientPool(scenario.clients, generator, backend.workloads, backend.tracer, run, rng, paused_s)
         self._allocations: list[str] = []
         self._incarnations: Incarnations = {}
         selectors = job_selectors([selector for step in scenario.at for selector in step.selectors])
@@ -275,8 +266,7 @@ class SystemExperiment:
             tasks.create_task(self.members.run(done))
             if pool is not None:
                 await pool.run(stop, lambda: any(proofs()))
-            # Pollers outlast the load, because convergence requires that they receive every entry.
-            polling = tasks.create_task(pool.keep_polling()) if isinstance(pool, ClientPool) else None
+            background = tasks.create_task(pool.generator.outlast_load()) if pool is not None else None
             await healed.wait()
             if pool is not None and not pool.processes:
                 self.unknowns.append("the steps removed every member that had clients; widen clients.per")
@@ -284,10 +274,10 @@ class SystemExperiment:
                 return
             self._set_recovery_goal()
             self._claims.append(await self._with_changes(await self._recover()))
-            if pool is not None and self._clients is not None and self._clients.has_final_phase:
+            if pool is not None and pool.generator.has_ending:
                 self._claims.append(await self._converge(pool))
-            if polling is not None:
-                polling.cancel()
+            if background is not None:
+                background.cancel()
             done.set()
         if pool is not None:
             self.unknowns += await pool.problems()
@@ -305,9 +295,9 @@ class SystemExperiment:
         )
         if self._pool is not None:
             first_fault_s = min((proof.began_s for proof in proofs if proof.began_s), default=math.inf)
-            self._pool.count_serving(first_fault_s)
+            self._pool.generator.count_serving(first_fault_s)
 
-    def _add_faults_to_history(self, pool: ClientPool | GeneratorPool) -> None:
+    def _add_faults_to_history(self, pool: ClientPool) -> None:
         """Record the faults that began as Jepsen's nemesis operations, for the exported history."""
         for proof in self._proofs():
             if not proof.began_s:
@@ -394,23 +384,16 @@ class SystemExperiment:
                 return restarted[0]
         return ""
 
-    async def _converge(self, pool: ClientPool | GeneratorPool) -> Claim:
-        assert self._clients is not None, "there is a pool"
+    async def _converge(self, pool: ClientPool) -> Claim:
         if not self._is_ready:  # a system that is still recovering may lack data that it has not lost
             return Claim(CONVERGED, "liveness", "undecided", "there were no final reads, as the system was not ready")
-        if self._clients.settle_s:
-            self._say(f"waiting for {self._clients.settle_s:g} s (clients.settle)")
-        await asyncio.sleep(self._clients.settle_s)
+        if pool.clients.settle_s:
+            self._say(f"waiting for {pool.clients.settle_s:g} s (clients.settle)")
+        await asyncio.sleep(pool.clients.settle_s)
         self._say("reading the final state")
         wait = self._new_wait()
         async with self._deployment.pausing(wait.deadline):
-            if isinstance(pool, GeneratorPool):
-                claim, self._why_reads_not_final = await finish(pool, wait)
-                return claim
-            reads = FinalReads(pool, wait)
-            claim = await reads.repeat()
-        self._why_reads_not_final = reads.why_not_final
-        self._disputed_writes = reads.affected
+            claim, self._why_reads_not_final, self._disputed_writes = await pool.generator.finish(wait)
         return claim
 
     def _fault_times_s(self) -> list[float]:
@@ -481,25 +464,25 @@ class SystemExperiment:
         claims = [claim.excused(self._disk_limit) for claim in claims]
         if self._clients is None or self._pool is None:
             return None, claims
-        if self._clients.model == "custom":  # the user's command judges the history, so only report its gaps
-            why_not_final = self._why_reads_not_final if self._clients.has_final_phase else ""
+        if not self._clients.claims:  # the user's command judges the history, so only report its gaps
+            why_not_final = self._why_reads_not_final if self._pool.generator.has_ending else ""
             if gap := excuse or self._disk_limit or why_not_final:
                 claims.append(Claim(COMPLETE_HISTORY, "validity", "undecided", gap))
             return None, claims
-        history, history_claim = self._judge_history(self._clients, self._pool.history, trace, exits, unhealed)
+        history, history_claim = self._judge_history(self._pool, trace, exits, unhealed)
         # Also mark the writes on which the members disagreed, which the model may have accepted.
         if any(other.name == CONVERGED and other.status == "violated" for other in claims):
             history = replace(history, affected=tuple(sorted({*history.affected, *self._disputed_writes})))
         return history, [history_claim, *claims]
 
     def _judge_history(
-        self, clients: Clients, ops: list[Op], trace: Trace, exits: MemberExits, unhealed: str
+        self, pool: ClientPool, trace: Trace, exits: MemberExits, unhealed: str
     ) -> tuple[Verdict, Claim]:
         """Check the clients' operations against their model. Excuse a violation only by what could have caused it."""
-        assert clients.model != "custom", "only the user's command can judge a custom history"
+        clients = pool.clients
         model = MODELS[clients.model](clients.options)
         options = replace(clients.options, has_final_reads=True)
-        history = check_history(ops, clients.model, options)
+        history = check_history(pool.history, clients.model, options)
         if history.anomaly == "divergence":  # nothing is lost, and `converged` judges the member that lags
             history = Verdict(True, history.model, model.describe_pass(Counter(history.counts)), counts=history.counts)
         operations = tuple(" | ".join(row) for row in operation_rows(history.operations))
@@ -514,10 +497,8 @@ class SystemExperiment:
             # An eviction before the violation may have taken data with it.
             violated_s = max((op.time or 0 for op in history.operations), default=0) / 1e9
             claim = claim.excused(exits.interference(until_s=violated_s) or self._disk_limit)
-        if history.ok is False and clients.may_be_ephemeral:
-            # The scenario does not say whether a closed connection frees the lock, so both readings must fail.
-            if_ephemeral = check_history(ops, "lock", replace(options, ephemeral=True))
-            claim = claim.excused("" if if_ephemeral.ok is False else MAYBE_EPHEMERAL)
+        if history.ok is False:
+            claim = claim.excused(pool.generator.excuse_violation(options))
         if history.anomaly == "loss":  # a write is lost only if the last reads were final and all members were back
             claim = claim.excused(self._why_reads_not_final or unhealed)
         if claim.status == "undecided":

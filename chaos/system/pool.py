@@ -1,16 +1,19 @@
-"""The client processes of a run: they perform operations, and record the history. Subclasses choose the operations."""
+"""The client processes of a run: they perform the operations that a `Generator` chooses, and record the history.
+
+Before and after the load, the processes *probe*: they repeat each kind of operation until it has succeeded. They keep
+their connections from one phase to the next, so that no program is still starting when the first fault begins.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
 import math
-from abc import ABC, abstractmethod
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from random import Random
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -22,10 +25,14 @@ from chaos.history.jepsen import Op
 from chaos.history.wording import summarise
 from chaos.system.connections import Connection, Outcome, Request
 from chaos.system.schema import Clients
-from chaos.system.waiting import Wait, is_set_within
+from chaos.system.waiting import Obstacle, Wait, is_set_within
 from chaos.trace.members import member_name
 from chaos.verdict.stalls import now_s
 
+if TYPE_CHECKING:
+    from chaos.system.generators.base import Generator
+
+KEY: Final = "k0"
 PROCESSES_MAX: Final = 128
 HISTORY_SIZE_MAX: Final = 500_000
 """Events, plus the entries that were polled, plus error output and custom values in units of 100 characters."""
@@ -89,6 +96,15 @@ class Process:
         return f"in {member_name(self.allocation)}: {why}"
 
 
+class Step(NamedTuple):
+    """An operation to perform. With `outlasts_pauses`, it does not time out because the scenario pauses its client."""
+
+    function: str
+    argument: Any = None
+    key: str = KEY
+    outlasts_pauses: bool = False
+
+
 class _Attempt(NamedTuple):
     """The period in which an operation was in the hands of a running client."""
 
@@ -97,37 +113,53 @@ class _Attempt(NamedTuple):
     ended_s: float
 
 
-class ProcessPool(ABC):
+class ClientPool:
     """The client processes in all selected allocations.
+
+    Args:
+        paused_s: The longest time for which the scenario can pause a client.
 
     Attributes:
         history: The invocations and completions, in the order in which they happened.
         serving: At how many allocations at once each kind of operation worked before the faults.
+        size: That of the history, in the units of `HISTORY_SIZE_MAX`.
     """
 
-    def __init__(self, clients: Clients, workloads: Workloads, tracer: Emitter, run: str, rng: Random) -> None:
+    def __init__(
+        self,
+        clients: Clients,
+        generator: type[Generator],
+        workloads: Workloads,
+        tracer: Emitter,
+        run: str,
+        rng: Random,
+        paused_s: float,
+    ) -> None:
         self.history: list[Op] = []
         self.serving: dict[str, int] = {}
-        self._clients = clients
+        self.clients = clients
         self._workloads = workloads
         self._tracer = tracer
         self._run = run
-        self._rng = rng
+        self.rng = rng
+        self._paused_s = paused_s
         self._period_s = 1 / parse_rate(clients.rate, "clients.rate")
-        self._timeout_s = parse_seconds(clients.timeout, "clients.timeout")
+        self.timeout_s = parse_seconds(clients.timeout, "clients.timeout")
         self.processes: list[Process] = []
         self.process_numbers = itertools.count()
         self._request_numbers = itertools.count(1)
         self._origin_s = now_s()
-        self._has_begun = False
-        self._size = 0
-        self._working: defaultdict[str, set[str]] = defaultdict(set)
+        self.has_begun = False
+        self.size = 0
+        self.working: defaultdict[str, set[str]] = defaultdict(set)
         """The allocations at which each operation has succeeded in the current phase."""
+        self._failures: defaultdict[str, dict[Process, Obstacle]] = defaultdict(dict)
+        """Describes the last failure of each function in each process."""
         self._fastest_s: dict[str, float] = {}
         """The shortest time in which each operation has succeeded."""
         self._first_allocations: set[str] = set()
-        self._pattern: list[tuple[tuple[str, ...], list[list[Process]]]] = []
-        """The processes that a new allocation gets: the functions of each, and the `_lists` that hold it."""
+        self._pattern: list[tuple[str, ...]] = []
+        """The functions of each process that a new allocation gets."""
         self._start_work: Callable[[Process], object] | None = None
         self._attempts: list[_Attempt] = []
         self._start_s: float | None = None
@@ -136,19 +168,20 @@ class ProcessPool(ABC):
         """The first problem of each kind."""
         self._crashes: dict[Process, tuple[tuple[int, int] | None, str]] = {}
         """The incarnation and the description of each exit of a program that has not been judged."""
+        self.generator = generator(self)
 
     @property
     def is_full(self) -> bool:
         """Whether the history has reached its limit, which ends the load and the polling."""
-        return self._size > HISTORY_SIZE_MAX
+        return self.size > HISTORY_SIZE_MAX
 
-    @abstractmethod
     def place(self, allocations: Sequence[str]) -> None:
         """Create the processes."""
+        self.processes = self.generator.place([*allocations] * self.clients.concurrency)
 
-    def _lists(self) -> list[list[Process]]:
-        """Return every list that holds processes."""
-        return [self.processes]
+    def performing(self, function: str) -> list[Process]:
+        """Return the processes that perform a function during the load."""
+        return [process for process in self.processes if function in process.functions]
 
     def add(self, allocations: Sequence[str]) -> str:
         """Start processes in further allocations during the load. Return why that is impossible, or ""."""
@@ -156,19 +189,17 @@ class ProcessPool(ABC):
             return "the load ended before the new members had clients"
         if len(self.processes) + len(allocations) * len(self._pattern) > PROCESSES_MAX:
             return f"the clients would need more than {PROCESSES_MAX} processes"
-        for allocation, (functions, lists) in itertools.product(allocations, self._pattern):
+        for allocation, functions in itertools.product(allocations, self._pattern):
             process = Process(allocation, functions)
-            for processes in lists:
-                processes.append(process)
+            self.processes.append(process)
             self._start_work(process)
         return ""
 
     def retire(self, allocations: Collection[str]) -> None:
         """Stop the processes in these allocations for good, after their current operations."""
-        for processes in self._lists():
-            processes[:] = [process for process in processes if process.allocation not in allocations]
+        self.processes = [process for process in self.processes if process.allocation not in allocations]
 
-    def _for_current_members(self, serving: int) -> int:
+    def for_current_members(self, serving: int) -> int:
         """Convert a number of allocations that served before the faults, now that some may have joined or left."""
         first, current = self._first_allocations, {process.allocation for process in self.processes}
         if serving == len(first) > 1:  # the system has no standbys
@@ -181,42 +212,49 @@ class ProcessPool(ABC):
 
     # Before and after the load.
 
-    @abstractmethod
     async def warm_up(self, wait: Wait) -> bool:
         """Probe until every client has answered, and each operation has succeeded somewhere.
 
         Returns False if a client is defective. The caller sets the time limit.
         """
-
-    @abstractmethod
-    def count_serving(self, first_fault_s: float) -> None:
-        """Set `serving` from the operations before the first fault."""
-
-    @abstractmethod
-    async def recover(self, wait: Wait) -> bool:
-        """Probe until each operation works at as many members as before the faults. Returns as `warm_up` does."""
-
-    def _forget_problems(self) -> None:
+        if not await self.generator.warm_up(wait):
+            return False
         # A client may well have tripped over a server that was still starting.
         self._problems.clear()
         self._crashes.clear()
+        return True
 
-    def _count_serving(self, functions: Iterable[str], first_fault_s: float) -> list[Op]:
+    async def recover(self, wait: Wait) -> bool:
+        """Probe until each operation works at as many members as before the faults. Returns as `warm_up` does."""
+        self.working.clear()
+        self._failures.clear()
+        return await self.generator.recover(wait)
+
+    def why_too_few(self, function: str, working: set[str]) -> Obstacle | None:
+        """Describe the failure of a function if it works in fewer allocations than before the faults."""
+        needed = self.serving.get(function, 1)
+        if len(working) >= needed:
+            return None
+        text = f"no {function} succeeded"
+        if working:
+            text = f"{function} worked at {needed} members before the faults, and now at {len(working)}"
+        failing = [process for process in self.processes if process.allocation not in working]
+        failures = [why for process, why in self._failures[function].items() if process in failing]
+        text += f"; the last one, {failures[0].text}" if failures else ""
+        excuse = next((failure.excuse for failure in failures if failure.excuse), "")
+        return Obstacle(text, "the history grew too large" if self.is_full else excuse)
+
+    def count_serving(self, functions: Iterable[str], first_fault_s: float) -> list[Op]:
         """Set `serving` for these functions, and return the events before the first fault."""
         # The fault's time is that of its full effect, which it may take a moment to reach.
         until_ns = max(0, first_fault_s - self._origin_s - PROBE_RETRY_S) * 1e9
         before = [op for op in self.history if (op.time or 0) <= until_ns]
         for function in functions:
-            serving = max(1, _most_serving_at_once([op for op in before if self._function_of(op) == function]))
-            self.serving[function] = self._for_current_members(serving)
+            serving = max(1, _most_serving_at_once([op for op in before if self.generator.function_of(op) == function]))
+            self.serving[function] = self.for_current_members(serving)
         return before
 
-    def _function_of(self, op: Op) -> str:
-        """Tell read-only transactions from the others: a standby serves only those."""
-        is_read_only = self._clients.model == "list-append" and all(step[0] == "r" for step in op.value)
-        return "read" if is_read_only else op.f
-
-    def _silent_processes(self) -> list[Process]:
+    def silent_processes(self) -> list[Process]:
         """Return the processes that have not answered, except those that block beside one that works."""
         answering = {process.allocation for process in self.processes if process.has_answered}
         return [
@@ -225,13 +263,17 @@ class ProcessPool(ABC):
             if not process.has_answered and not (process.timeouts > 1 and process.allocation in answering)
         ]
 
-    async def _prepare_probe(self, process: Process, wait: Wait | None) -> float:
+    async def probe_once(self, process: Process, step: Step, wait: Wait) -> Outcome:
+        """Perform an operation outside the load."""
+        return await self.perform(process, step, await self.prepare_probe(process, wait))
+
+    async def prepare_probe(self, process: Process, wait: Wait | None) -> float:
         """Get a process ready for an operation outside the load, and return that operation's timeout in seconds."""
-        if self._has_begun:
+        if self.has_begun:
             await self._reconnect_if_stuck(process, wait)
-        timeout_s = self._timeout_s * min(TIMEOUT_FACTOR_MAX, 1 << min(process.timeouts, TIMEOUT_FACTOR_MAX))
+        timeout_s = self.timeout_s * min(TIMEOUT_FACTOR_MAX, 1 << min(process.timeouts, TIMEOUT_FACTOR_MAX))
         if wait is not None:  # leave time for another attempt
-            timeout_s = min(timeout_s, max(self._timeout_s, wait.deadline.remaining_s / 2))
+            timeout_s = min(timeout_s, max(self.timeout_s, wait.deadline.remaining_s / 2))
         return timeout_s
 
     async def _reconnect_if_stuck(self, process: Process, wait: Wait | None) -> None:
@@ -256,20 +298,20 @@ class ProcessPool(ABC):
         """Start the run's clock, and run the processes at their rate until they are stopped."""
         warm_up_ns = int((now_s() - self._origin_s) * 1e9)
         self.history = [replace(op, time=(op.time or 0) - warm_up_ns) for op in self.history]
-        self._origin_s, self._has_begun = now_s(), True
+        self._origin_s, self.has_begun = now_s(), True
         self._first_allocations = {process.allocation for process in self.processes}
         self._pattern = [
-            (process.functions, [processes for processes in self._lists() if process in processes])
-            for process in self.processes
-            if process.allocation == self.processes[0].allocation
+            process.functions for process in self.processes if process.allocation == self.processes[0].allocation
         ]
 
         async def work(process: Process) -> None:
-            due_s = now_s() + self._rng.random() * self._period_s
+            due_s = now_s() + self.rng.random() * self._period_s
             try:
                 while not await is_set_within(stop, due_s - now_s()) and not self.is_full and process in self.processes:
                     due_s = max(due_s, now_s()) + self._period_s
-                    await self._take_turn(process, have_faults_begun)
+                    await self._take_turn(process)
+                    if not have_faults_begun():
+                        await self.generator.look_for_late_member(process)
             finally:
                 if process not in self.processes:
                     await self._disconnect(process)
@@ -284,53 +326,51 @@ class ProcessPool(ABC):
             finally:
                 self._start_work = None
 
-    @abstractmethod
-    async def _take_turn(self, process: Process, have_faults_begun: Callable[[], bool]) -> None:
-        """Perform the next operation of the load."""
+    async def _take_turn(self, process: Process) -> None:
+        await self.connect(process)  # first, so that no time passes between the choice and its invocation
+        if step := self.generator.next_step(process, now_s()):
+            await self.perform(process, step, self.timeout_s + (self._paused_s if step.outlasts_pauses else 0))
 
     # One operation.
 
-    async def _connect(self, process: Process) -> Connection:
+    async def connect(self, process: Process) -> Connection:
+        """Return the process's connection, which is made if there is none."""
         if process.connection is None:
-            process.incarnation = await self._incarnation(process.allocation) if self._clients.program else None
+            process.incarnation = await self._incarnation(process.allocation) if self.clients.program else None
             number = next(self.process_numbers)
-            process.connection = Connection(self._clients, self._workloads, process.allocation, number)
+            process.connection = Connection(self.clients, self.generator, self._workloads, process.allocation, number)
         return process.connection
 
-    async def _exchange(
-        self,
-        process: Process,
-        function: str,
-        key: str | None,
-        argument: Any,
-        timeout_s: float,
-        observe: Callable[[Outcome], bool] = lambda _: False,
-    ) -> Outcome:
-        """Perform and record an operation.
-
-        `observe` gets the outcome, even after a cancellation, and returns whether it is a refusal under contention.
-        """
-        connection = await self._connect(process)
-        shown = connection.polled if (self._clients.model, function) == ("log", "poll") else argument
-        invocation = Op(connection.process, "invoke", function, shown, key, node=process.allocation)
+    async def perform(self, process: Process, step: Step, timeout_s: float) -> Outcome:
+        """Perform and record an operation."""
+        sent_s = now_s()
+        connection = await self.connect(process)
+        invocation = Op(connection.process, "invoke", step.function, step.argument, step.key, node=process.allocation)
+        invocation = self.generator.as_recorded(invocation, connection)
+        request = Request(next(self._request_numbers), invocation.f, invocation.key, step.argument)
         invoked_s, is_start = now_s(), connection.must_start_program
         if is_start:  # or a program that is slow to start would stay away for the rest of the load
             timeout_s += self._start_s or 0
         self.record(invocation)
         outcome = Outcome("info", error="the harness stopped waiting", delivery="timeout")
         try:
-            outcome = await connection.perform(Request(next(self._request_numbers), function, key, argument), timeout_s)
+            outcome = await connection.perform(request, timeout_s)
         finally:
-            value = outcome.value if outcome.type == "ok" and self._clients.returns(function) else argument
+            value = outcome.value if outcome.type == "ok" and self.generator.returns(request.f) else step.argument
             completion = replace(invocation, type=outcome.type, value=value, error=outcome.error, stderr=outcome.stderr)
-            self.record(completion, is_contended=observe(outcome))
+            self.record(completion, is_contended=self.generator.observe(process, step, outcome, sent_s, now_s()))
             self._note_outcome(process, outcome, invoked_s, is_start=is_start)
             connection.failures = 0 if outcome.type == "ok" else connection.failures + 1
             if outcome.type == "info":
                 await self._disconnect(process)
         if outcome.type == "ok":
-            function = self._function_of(invocation)
-            self._fastest_s[function] = min(now_s() - invoked_s, self._fastest_s.get(function, math.inf))
+            self._fastest_s[step.function] = min(now_s() - invoked_s, self._fastest_s.get(step.function, math.inf))
+            self._failures[step.function].pop(process, None)
+            if self.generator.note_success(process, step, value):
+                self.working[step.function].add(process.allocation)
+            await self._judge_crash(process)  # now, as a later kill would hide that the allocation outlived the program
+        else:
+            self._failures[step.function][process] = Obstacle(process.describe_failure(), process.excuse)
         return outcome
 
     def time_ns(self, at_s: float) -> int:
@@ -342,17 +382,15 @@ class ProcessPool(ABC):
         op = replace(op, time=self.time_ns(now_s()))
         self.history.append(op)
         # A whole set can exceed the limit on a line, which would make the cluster's trace unreadable.
-        fields: dict[str, Any] = {"value": summarise(op.value), "time": op.time if self._has_begun else None}
+        fields: dict[str, Any] = {"value": summarise(op.value), "time": op.time if self.has_begun else None}
         if is_contended:
             fields["contended"] = True
-        if self._clients.model == "list-append":
-            fields["read_only"] = self._function_of(op) == "read"
-            self._size += len(msgspec.json.encode(op.value)) // 1000
-        if custom := self._clients.custom.get(op.f):
-            fields["read_only"] = custom.read_only
-            self._size += len(msgspec.json.encode(op.value)) // 100
+        if (read_only := self.generator.is_read_only(op)) is not None:
+            fields["read_only"] = read_only
+        if unit_bytes := self.generator.value_unit_bytes:
+            self.size += len(msgspec.json.encode(op.value)) // unit_bytes
         self._tracer.emit("operation", run=self._run, **asdict(op) | fields)
-        self._size += 1 + len(op.stderr) // 100
+        self.size += 1 + len(op.stderr) // 100
 
     def _note_outcome(self, process: Process, outcome: Outcome, invoked_s: float, *, is_start: bool) -> None:
         process.last = outcome
@@ -397,7 +435,7 @@ class ProcessPool(ABC):
         too_slow = [
             f"the fastest {function} took {took_s:.1f} s, so none could succeed during the load; raise clients.timeout"
             for function, took_s in self._fastest_s.items()
-            if took_s > self._timeout_s and any(function in process.functions for process in self.processes)
+            if took_s > self.timeout_s and any(function in process.functions for process in self.processes)
         ]
         return [*too_large, *too_slow, *self._problems.values()]
 

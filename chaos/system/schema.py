@@ -14,8 +14,7 @@ from agents.faults.protocol import LOOP_BYTES_MAX, LOOP_BYTES_MIN, Name
 from chaos.errors import ScenarioInvalid
 from chaos.faults.parameters import Duration, Rate, parse_seconds
 from chaos.history.check import MODELS
-from chaos.history.jepsen import ModelName
-from chaos.history.models.base import Delivery, Isolation, Model, Options
+from chaos.history.models.base import Delivery, Isolation, Options
 from chaos.params import Value, as_text, substitute_known
 from chaos.system.custom import CustomOperation, OperationName
 from cluster.errors import SkerryError
@@ -164,7 +163,7 @@ def _in_namespace(document: Any, namespace: str) -> Any:
 class Clients(Struct, frozen=True, forbid_unknown_fields=True):
     """The clients of the system: a shell command for each operation, or a program that speaks JSON lines."""
 
-    model: Literal[ModelName, "custom"]
+    model: str
     per: str
     """Selects the allocations in which clients run."""
     read: Command | None = None
@@ -213,25 +212,9 @@ class Clients(Struct, frozen=True, forbid_unknown_fields=True):
         return REDELIVERY_S if self.delivery == "exactly-once" else 0
 
     @property
-    def may_be_ephemeral(self) -> bool:
-        """Whether the end of a client program may free a lock."""
-        return self.model == "lock" and self.program is not None and self.ephemeral is not False
-
-    @property
     def claims(self) -> tuple[str, ...]:
         """The name of the model's property, unless the user's check replaces it."""
-        return () if self.model == "custom" else (MODELS[self.model].claim,)
-
-    @property
-    def has_final_phase(self) -> bool:
-        """Whether anything is read after the recovery."""
-        if self.model == "custom":
-            return any(operation.final for operation in self.custom.values())
-        return self.model != "lock"
-
-    def returns(self, function: str) -> bool:
-        """Return whether an operation has a result."""
-        return self.model == "custom" or function in (*MODELS[self.model].reads, *MODELS[self.model].returning_writes)
+        return (MODELS[self.model].claim,) if self.model in MODELS else ()
 
     @property
     def options(self) -> Options:
@@ -245,61 +228,13 @@ class Clients(Struct, frozen=True, forbid_unknown_fields=True):
         custom = {name: operation.run for name, operation in self.custom.items() if operation.run}
         return custom | {name: command for name in get_args(Function) if (command := getattr(self, name))}
 
-    @property
-    def functions(self) -> tuple[str, ...]:
-        """The operations that the clients perform."""
-        if self.model == "custom":
-            return tuple(self.custom)
-        model = MODELS[self.model]
-        required = [name for name in (*model.writes, *model.reads) if name not in model.optional]
-        return tuple(dict.fromkeys((*required, *self.commands, *self.operations)))
-
     def check(self, source: str) -> None:
-        """Raise ScenarioInvalid unless the fields fit each other and the model."""
+        """Raise ScenarioInvalid unless the fields fit each other. `Generator.check` compares them with the model."""
         if self.program is not None and (self.commands or self.fail_on):
             raise ScenarioInvalid(f"{source}: clients.program replaces {next(iter(self.commands), 'fail_on')}")
         if self.program is None and self.operations:
             raise ScenarioInvalid(f"{source}: clients.operations needs clients.program")
-        if self.model == "custom":
-            self._check_custom(source)
-        else:
-            self._check_model(MODELS[self.model], source)
         if not parse_seconds(self.timeout, f"{source}: clients.timeout"):
             raise ScenarioInvalid(f"{source}: clients.timeout must be longer than zero")
         if self.settle is not None:
             parse_seconds(self.settle, f"{source}: clients.settle")
-
-    def _check_model(self, model: type[Model], source: str) -> None:
-        if self.custom:
-            raise ScenarioInvalid(f'{source}: clients.custom needs model = "custom"')
-        if self.model == "lock" and not self.options.lease_s:
-            hint = "set it to the least time for which the service keeps a lock whose holder has died"
-            raise ScenarioInvalid(f"{source}: the model lock needs a clients.lease above zero", hint=hint)
-        if self.hold is not None and self.model != "lock":
-            raise ScenarioInvalid(f"{source}: the model {self.model} does not use clients.hold")
-        if self.hold is not None:
-            parse_seconds(self.hold, f"{source}: clients.hold")
-        if problem := model.options_problem(self.options, "clients."):
-            raise ScenarioInvalid(f"{source}: the model {self.model} {problem}")
-        if self.program is None and self.model == "list-append":
-            raise ScenarioInvalid(f"{source}: the model list-append needs clients.program")
-        if self.program is None and self.ephemeral:
-            raise ScenarioInvalid(f"{source}: clients.ephemeral needs clients.program, which keeps its connection open")
-        known = [name for name in (*model.writes, *model.reads) if name != "drain"]  # a run drains with dequeues
-        hint = f"a {self.model} has the operations {', '.join(known)}"
-        for name in self.functions:
-            if name not in known:
-                raise ScenarioInvalid(f"{source}: the model {self.model} has no operation {name}", hint=hint)
-            if self.program is None and name not in self.commands:
-                raise ScenarioInvalid(f"{source}: clients needs a command for `{name}`, or a program", hint=hint)
-
-    def _check_custom(self, source: str) -> None:
-        hint = "define each operation in a table [clients.custom.NAME]"
-        for name in (*get_args(Function), "operations", "isolation", "delivery", "lease", "hold", "ephemeral"):
-            if getattr(self, name):
-                raise ScenarioInvalid(f"{source}: the model custom does not use clients.{name}", hint=hint)
-        if not any(operation.weight for operation in self.custom.values()):
-            raise ScenarioInvalid(f"{source}: the model custom needs an operation for the load", hint=hint)
-        for name, operation in self.custom.items():
-            if self.program is None and operation.run is None:
-                raise ScenarioInvalid(f"{source}: clients.custom.{name} needs `run`, or clients needs a program")

@@ -2,56 +2,28 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
-from random import Random
-from typing import Any, Final
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any
 
 import msgspec
 
 from chaos.errors import HistoryInvalid
-from chaos.history.jepsen import Call, KeyVerdict, Op, hashable
-from chaos.history.models.base import NO_OPTIONS, Model, Options
-from chaos.history.models.sets import SetModel
+from chaos.history.jepsen import Call, KeyVerdict, hashable
+from chaos.history.models.base import Model
 from chaos.history.transactions.isolation import check_isolation
 from chaos.history.wording import show
 
-ACTIVE_KEYS: Final = 4
-STEPS_MAX: Final = 4
-
 
 class ListAppendModel(Model):
-    """Transactions over lists. To a run, a `read` of a key is a read-only `txn` whose first step reads that key."""
+    """Transactions over lists."""
 
     claim = "isolation"
     writes = returning_writes = ("txn",)
-    read_under_load = "read"
     result_type = list[int]
-    has_many_keys = True
-    spans_keys = True
+    has_transactions = True
     accepted_options = required_options = ("isolation",)
     nothing_checked = "the history needs an append, and a read in an acknowledged transaction"
-
-    def __init__(self, options: Options = NO_OPTIONS) -> None:
-        super().__init__(options)
-        self._rng = Random(0)  # noqa: S311
-        self._written: defaultdict[str, set[int]] = defaultdict(set)
-
-    def generate(self, function: str, key: str) -> tuple[str, Any]:
-        """Return steps on `key` and the keys just before it. The warm-up's key, k0, stays apart."""
-        newest = int(key.removeprefix("k"))
-        keys = [*self.keys[max(1, newest + 1 - ACTIVE_KEYS) : newest], key]
-        steps: list[list[Any]] = [["r", self._rng.choice(keys), None] for _ in range(self._rng.randint(2, STEPS_MAX))]
-        if function == "read":
-            steps[0][1] = key
-        else:
-            for step in self._rng.sample(steps, self._rng.choice((1, 1, 2))):
-                step[0], step[2] = "append", next(self._values)
-        return function, steps
-
-    def address(self, function: str, key: str) -> tuple[str, str | None]:
-        """See `Model.address`."""
-        return "txn", None
 
     @classmethod
     def decode_result(cls, argument: Any, value: Any) -> Any:
@@ -61,32 +33,6 @@ class ListAppendModel(Model):
         if requested != argument:
             raise ValueError("the value must be the request's steps, with the result of each read")
         return [[f, key, [] if item is None else item] for f, key, item in steps]
-
-    def key_result(self, value: Any) -> Any:
-        """See `Model.key_result`."""
-        return value[0][2]
-
-    def written(self, op: Op) -> list[tuple[str, Any]]:
-        """See `Model.written`."""
-        return [(key, element) for f, key, element in op.value if f == "append"]
-
-    def observe(self, function: str, key: str, value: Any) -> None:
-        """See `Model.observe`."""
-        for f, name, item in value:
-            self._written[name].update([item] if f == "append" else item)
-
-    def is_written(self, key: str) -> bool:
-        """See `Model.is_written`."""
-        return bool(self._written[key])
-
-    def disagreement(self, key: str, results: Mapping[str, Any]) -> str:
-        """Compare only the elements. Different orders violate the model itself."""
-        difference = SetModel().disagreement(key, results)
-        return difference and f"in {key}, {difference}"
-
-    def is_incomplete(self, key: str, result: Any) -> bool:
-        """See `Model.is_incomplete`."""
-        return not self._written[key].issubset(result)
 
     def validate(self, call: Call) -> None:
         """Set the call's value to its steps: those of an `ok`, and otherwise those that were requested."""

@@ -38,7 +38,6 @@ class LogModel(SetModel):
     writes = ("append",)
     reads = ("read", "poll")
     optional = ("poll",)
-    read_under_load = "poll"
     nothing_checked = "no read returned an entry, and no poller received two"
 
     def describe_pass(self, counts: Counter[str]) -> str:

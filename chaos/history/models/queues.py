@@ -29,6 +29,7 @@ class QueueModel(Model):
     reads = ("dequeue", "drain")
     optional = ("drain",)
     result_type = int | None
+    has_elements = True
     nothing_checked = "no message was delivered"
     accepted_options = required_options = ("delivery",)
 

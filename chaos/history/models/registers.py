@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter, defaultdict
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Hashable, Sequence
 from itertools import accumulate
 from typing import Any
 
@@ -85,38 +85,13 @@ class RegisterModel(Model):
     claim = "linearizable"
     writes = ("write", "cas")
     optional = ("cas",)
-    read_under_load = "read"
     result_type = int | None
-    has_many_keys = True  # the search for a linearization is exponential in the unanswered writes of one key
     nothing_checked = "no read or compare-and-set observed a written value"
     accepted_options = ("initial",)
 
     def __init__(self, options: Options = NO_OPTIONS) -> None:
         super().__init__(options)
-        self._latest: dict[str, int] = {}
         self._reserve = STEPS_MAX
-
-    def generate(self, function: str, key: str) -> tuple[str, Any]:
-        """See `Model.generate`. A `cas` expects the value that was seen last, so that it can succeed."""
-        if function == "cas" and key in self._latest:
-            return function, [self._latest[key], next(self._values)]
-        return super().generate("write" if function == "cas" else function, key)
-
-    def observe(self, function: str, key: str, value: Any) -> None:
-        """See `Model.observe`."""
-        if value is not None:
-            self._latest[key] = value[1] if function == "cas" else value
-
-    def is_written(self, key: str) -> bool:
-        """See `Model.is_written`."""
-        return key in self._latest
-
-    def disagreement(self, key: str, results: Mapping[str, Any]) -> str:
-        """See `Model.disagreement`."""
-        holders = {value: member for member, value in results.items()}
-        if len(holders) < 2:
-            return ""
-        return f"the key {key} is " + ", but ".join(f"{show(value)} at {member}" for value, member in holders.items())
 
     def validate(self, call: Call) -> None:
         """See `Model.validate`."""

@@ -3,54 +3,27 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Hashable, Mapping, Sequence
-from typing import Any, ClassVar
+from collections.abc import Hashable, Sequence
+from typing import ClassVar
 
 from msgspec.structs import replace
 
 from chaos.errors import HistoryInvalid
 from chaos.history.jepsen import Call, KeyVerdict
-from chaos.history.models.base import NO_OPTIONS, Model, Options
+from chaos.history.models.base import Model
 from chaos.history.wording import client, interval, key_of, no_source, show
 
 LOST_SHOWN = 3
 
 
 class SetModel(Model):
-    """A grow-only set, which may be eventually consistent. It is not read under load, as a read returns everything."""
+    """A grow-only set, which may be eventually consistent."""
 
     claim = "no-lost-elements"
     writes: ClassVar[tuple[str, ...]] = ("add",)
     result_type = list[int]
+    has_elements = True
     nothing_checked = "no add was acknowledged before a final read"
-
-    def __init__(self, options: Options = NO_OPTIONS) -> None:
-        super().__init__(options)
-        self._written: set[int] = set()
-
-    def observe(self, function: str, key: str, value: Any) -> None:
-        """See `Model.observe`."""
-        self._written.update([value] if function in self.writes else value)
-
-    def is_written(self, key: str) -> bool:
-        """See `Model.is_written`."""
-        return bool(self._written)
-
-    def disagreement(self, key: str, results: Mapping[str, Any]) -> str:
-        """See `Model.disagreement`."""
-        present = {element for result in results.values() for element in result}
-        for member, result in results.items():
-            if missing := present.difference(result):
-                example = min(missing)
-                holder = next(other for other, elements in results.items() if example in elements)
-                return (
-                    f"{member} lacks {len(missing):,} of {len(present):,} values, such as {example}, which {holder} has"
-                )
-        return ""
-
-    def is_incomplete(self, key: str, result: Any) -> bool:
-        """See `Model.is_incomplete`."""
-        return not self._written.issubset(result)
 
     def validate(self, call: Call) -> None:
         """See `Model.validate`."""

@@ -1,27 +1,58 @@
-"""The interface between a model's choice of operations and the pool that performs them."""
+"""The interface between a model and the pool that performs its operations."""
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import itertools
+import re
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Sequence
-from random import Random
-from typing import Any, ClassVar, NamedTuple
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, ClassVar, Final, NamedTuple, get_args
 
-from chaos.system.connections import Outcome
-from chaos.system.pool import Process
-from chaos.system.schema import Clients
+from chaos.errors import ScenarioInvalid
+from chaos.history.check import MODELS
+from chaos.history.jepsen import Op
+from chaos.history.models.base import Options
+from chaos.system.connections import Connection, Outcome
+from chaos.system.pool import (
+    DEFECTS_MAX,
+    PROBE_RETRY_S,
+    ClientPool,
+    Process,
+    Step,
+    excuse_of,
+    for_all,
+)
+from chaos.system.schema import Clients, Function
+from chaos.system.waiting import Obstacle, Wait
+from chaos.verdict.claims import Claim
+from chaos.verdict.stalls import now_s
+
+CONFIRMATIONS: Final = 2
+"""Members that succeed in two rounds serve at the same time, unlike a primary and its successor."""
+
+_INTEGER: Final = re.compile(rb"-?[0-9]{1,18}")
 
 
-class Step(NamedTuple):
-    """An operation to perform."""
+class Ending(NamedTuple):
+    """The result of a run's last phase.
 
-    function: str
-    argument: Any = None
+    Attributes:
+        claim: The claim `converged`.
+        why_not_final: Why data that the history lacks may still exist, or "".
+        affected: The writes that did not reach every member or poller, numbered as in `Verdict.affected`.
+    """
+
+    claim: Claim
+    why_not_final: str = ""
+    affected: tuple[int, ...] = ()
 
 
 class Generator(ABC):
-    """Decide what each process does next, as a generator does in Jepsen. Times are those of the event loop.
+    """A model's part in a run: what each process does next, as in Jepsen, and how the run ends.
+
+    Only `next_step` is required. Times are those of the event loop.
 
     Attributes:
         probed: The functions that must succeed before the faults, and again after them.
@@ -29,29 +60,184 @@ class Generator(ABC):
 
     takes_turns: ClassVar[bool] = False
     """Whether processes must probe one at a time, because they would spoil each other's operations."""
+    uses_hold: ClassVar[bool] = False
+    value_unit_bytes: ClassVar[int | None] = None
+    """If values can be large, this many bytes of them count as one event towards the limit on the history."""
+    has_ending = False
+    """Whether the run calls `finish`."""
 
-    def __init__(self, clients: Clients, rng: Random) -> None:
-        self.probed = clients.functions
-        self._clients = clients
-        self._rng = rng
+    def __init__(self, pool: ClientPool) -> None:
+        self.pool = pool
+        self.probed = self.functions_of(pool.clients)
+        self._clients = pool.clients
         self._values = itertools.count(1)
+        self._turn = asyncio.Lock() if self.takes_turns else contextlib.nullcontext()
 
-    @abstractmethod
+    # The scenario.
+
+    @classmethod
+    def functions_of(cls, clients: Clients) -> tuple[str, ...]:
+        """Return the operations that the clients perform."""
+        model = MODELS[clients.model]
+        required = [name for name in (*model.writes, *model.reads) if name not in model.optional]
+        return tuple(dict.fromkeys((*required, *clients.commands, *clients.operations)))
+
+    @classmethod
+    def check(cls, clients: Clients, source: str) -> None:
+        """Raise ScenarioInvalid unless ``[clients]`` fits the model."""
+        model = MODELS[clients.model]
+        if clients.custom:
+            raise ScenarioInvalid(f'{source}: clients.custom needs model = "custom"')
+        if clients.hold is not None and not cls.uses_hold:
+            raise ScenarioInvalid(f"{source}: the model {clients.model} does not use clients.hold")
+        if problem := model.options_problem(clients.options, "clients."):
+            raise ScenarioInvalid(f"{source}: the model {clients.model} {problem}")
+        functions, commands = cls.functions_of(clients), get_args(Function)
+        if clients.program is None and any(name not in commands for name in functions):
+            raise ScenarioInvalid(f"{source}: the model {clients.model} needs clients.program")
+        known = [name for name in (*model.writes, *model.reads) if name in commands or name not in model.optional]
+        hint = f"a {clients.model} has the operations {', '.join(known)}"
+        for name in functions:
+            if name not in known:
+                raise ScenarioInvalid(f"{source}: the model {clients.model} has no operation {name}", hint=hint)
+            if clients.program is None and name not in clients.commands:
+                raise ScenarioInvalid(f"{source}: clients needs a command for `{name}`, or a program", hint=hint)
+
+    # The load.
+
     def place(self, allocations: Sequence[str]) -> list[Process]:
         """Create the processes. Each allocation is listed `concurrency` times."""
+        return [Process(allocation, self.probed) for allocation in allocations]
 
     @abstractmethod
     def next_step(self, process: Process, now_s: float) -> Step | None:
         """Return a process's next operation during the load, or None if it skips this turn."""
 
-    @abstractmethod
+    def observe(self, process: Process, step: Step, outcome: Outcome, sent_s: float, now_s: float) -> bool:
+        """Take note of any outcome, even a cancellation. Return whether it is a refusal under contention."""
+        return False
+
+    def note_success(self, process: Process, step: Step, value: Any) -> bool:
+        """Take note of a result, or else of the argument. Return whether it shows that the function works."""
+        return True
+
+    async def look_for_late_member(self, process: Process) -> None:  # noqa: B027
+        """Try functions that the load does not use. This follows each of a process's turns until the first fault."""
+
+    # Results and the history.
+
+    def returns(self, function: str) -> bool:
+        """Return whether an operation has a result."""
+        model = MODELS[self._clients.model]
+        return function in (*model.reads, *model.returning_writes)
+
+    def parse_output(self, output: bytes) -> Any:
+        """Return the result that a command printed. Raises ValueError if it is malformed."""
+        words = output.split()
+        is_list = MODELS[self._clients.model].result_type == list[int]
+        if not all(map(_INTEGER.fullmatch, words)) or (not is_list and len(words) > 1):
+            raise ValueError("not a result")
+        values = list(map(int, words))
+        return values if is_list else next(iter(values), None)
+
+    def decode_result(self, argument: Any, value: Any) -> Any:
+        """See `Model.decode_result`."""
+        return MODELS[self._clients.model].decode_result(argument, value)
+
+    def result_defect(self, value: Any) -> str:
+        """Say why a well-formed result cannot be recorded, as in `Outcome.defect`, or return ""."""
+        return ""
+
+    def as_recorded(self, invocation: Op, connection: Connection) -> Op:
+        """Return a step's invocation as the history has it. The request gets the same `f` and `key`."""
+        return invocation
+
+    def function_of(self, op: Op) -> str:
+        """Return the function of the step that a recorded operation came from."""
+        return op.f
+
+    def is_read_only(self, op: Op) -> bool | None:
+        """Return whether an operation changes nothing, or None if a reader of the trace can tell from its name."""
+        return None
+
+    def excuse_violation(self, options: Options) -> str:
+        """Say why the history's violation of the model may not be the system's fault, or return ""."""
+        return ""
+
+    # Before and after the load.
+
     def probe(self, process: Process) -> Iterator[Step]:
         """Yield operations that try each of a process's functions. Each one ends before the next is requested."""
-
-    def observe(self, process: Process, step: Step, outcome: Outcome, sent_s: float, now_s: float) -> bool:
-        """Take note of an outcome. Return whether it is a failure that a working system may well give."""
-        return False
+        if step := self.next_step(process, now_s()):
+            yield step
 
     def why_unfit(self) -> str:
         """Say what the probes have yet to show about the clients, besides a success of each function, or return ""."""
         return ""
+
+    async def warm_up(self, wait: Wait) -> bool:
+        """See `ClientPool.warm_up`."""
+
+        def why_not_warm() -> Obstacle | None:
+            silent = (
+                f"a client has not answered {process.describe_failure()}" for process in self.pool.silent_processes()
+            )
+            problem = self.why_unfit() or next(silent, "")
+            return self._why_not_working() or (Obstacle(problem) if problem else None)
+
+        if not await self._probe_while(why_not_warm, wait):
+            return False
+        for _ in range(CONFIRMATIONS):
+            await for_all(self.pool.processes, lambda process: self._probe(process, wait, lambda: process.has_answered))
+        return True
+
+    def count_serving(self, first_fault_s: float) -> None:
+        """Set the pool's `serving` from the operations before the first fault."""
+        self.pool.count_serving(self.probed, first_fault_s)
+
+    async def recover(self, wait: Wait) -> bool:
+        """See `ClientPool.recover`."""
+        return await self._probe_while(self._why_not_working, wait)
+
+    def _why_not_working(self) -> Obstacle | None:
+        obstacles = (self.pool.why_too_few(function, self.pool.working[function]) for function in self.probed)
+        return next(filter(None, obstacles), None)
+
+    async def _probe_while(self, find_obstacle: Callable[[], Obstacle | None], wait: Wait) -> bool:
+        """Probe in all processes until there is no obstacle. Return False if a defective client ends that early."""
+
+        async def repeat(process: Process) -> None:
+            while (obstacle := find_obstacle()) and not self.pool.is_full:
+                wait.report(obstacle)
+                if process.defects >= DEFECTS_MAX:
+                    return
+                await self._probe(process, wait, lambda: bool(find_obstacle()) and not self._has_recovered(process))
+                await asyncio.sleep(PROBE_RETRY_S if find_obstacle() else 0)
+
+        async with asyncio.TaskGroup() as tasks:
+            probes = [tasks.create_task(repeat(process)) for process in self.pool.processes]
+            await asyncio.wait(probes, return_when=asyncio.FIRST_COMPLETED)
+            # A member that blocks an operation must not use up the time of those that serve it.
+            await asyncio.wait(probes, timeout=min(self.pool.timeout_s, wait.deadline.remaining_s / 4))
+            for probe in probes:
+                probe.cancel()
+        if obstacle := find_obstacle():
+            excuse = obstacle.excuse or excuse_of(self.pool.processes) or "a client does not work"
+            wait.report(Obstacle(obstacle.text, excuse))
+        return obstacle is None
+
+    def _has_recovered(self, process: Process) -> bool:
+        """Return whether a process can stop probing, which leaves a lock to the others."""
+        return self.pool.has_begun and all(process.allocation in self.pool.working[name] for name in self.probed)
+
+    async def _probe(self, process: Process, wait: Wait, is_needed: Callable[[], bool]) -> None:
+        async with self._turn:
+            for step in self.probe(process) if is_needed() else ():
+                await self.pool.probe_once(process, step, wait)
+
+    async def outlast_load(self) -> None:  # noqa: B027
+        """Work from the end of the load until cancelled, which is after `finish`."""
+
+    async def finish(self, wait: Wait) -> Ending:
+        """Run the last phase, after the recovery."""
+        raise NotImplementedError

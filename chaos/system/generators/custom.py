@@ -2,13 +2,28 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator, Sequence
-from random import Random
+from typing import Any, get_args
 
-from chaos.system.custom import draw
-from chaos.system.generators.base import Generator, Step
-from chaos.system.pool import Process
-from chaos.system.schema import Clients
+import msgspec
+
+from chaos.errors import ScenarioInvalid
+from chaos.history.jepsen import Op
+from chaos.system.custom import RESULT_BYTES_MAX, RESULT_DEPTH_MAX, draw, is_recordable
+from chaos.system.generators.base import Ending, Generator
+from chaos.system.pool import (
+    DEFECTS_MAX,
+    PROBE_RETRY_S,
+    ClientPool,
+    Process,
+    Step,
+    for_all,
+)
+from chaos.system.schema import Clients, Function
+from chaos.system.waiting import Obstacle, Wait
+from chaos.trace.sentence import join_names
+from chaos.verdict.claims import CONVERGED
 
 
 class CustomGenerator(Generator):
@@ -18,12 +33,33 @@ class CustomGenerator(Generator):
         final: The functions that run at the end, in order.
     """
 
-    def __init__(self, clients: Clients, rng: Random) -> None:
-        super().__init__(clients, rng)
-        self._operations = clients.custom
+    value_unit_bytes = 100
+
+    def __init__(self, pool: ClientPool) -> None:
+        super().__init__(pool)
+        self._operations = pool.clients.custom
         # An operation that is only final may do what cannot be undone, such as draining a queue.
         self.probed = tuple(name for name, given in self._operations.items() if given.weight or given.read_only)
         self.final = tuple(name for name, given in self._operations.items() if given.final)
+        self.has_ending = bool(self.final)
+
+    @classmethod
+    def functions_of(cls, clients: Clients) -> tuple[str, ...]:
+        """See `Generator.functions_of`."""
+        return tuple(clients.custom)
+
+    @classmethod
+    def check(cls, clients: Clients, source: str) -> None:
+        """See `Generator.check`."""
+        hint = "define each operation in a table [clients.custom.NAME]"
+        for name in (*get_args(Function), "operations", "isolation", "delivery", "lease", "hold", "ephemeral"):
+            if getattr(clients, name):
+                raise ScenarioInvalid(f"{source}: the model custom does not use clients.{name}", hint=hint)
+        if not any(operation.weight for operation in clients.custom.values()):
+            raise ScenarioInvalid(f"{source}: the model custom needs an operation for the load", hint=hint)
+        for name, operation in clients.custom.items():
+            if clients.program is None and operation.run is None:
+                raise ScenarioInvalid(f"{source}: clients.custom.{name} needs `run`, or clients needs a program")
 
     def place(self, allocations: Sequence[str]) -> list[Process]:
         """See `Generator.place`. Writers and readers are separate, so that a blocked write delays no read."""
@@ -36,7 +72,7 @@ class CustomGenerator(Generator):
     def next_step(self, process: Process, now_s: float) -> Step:
         """See `Generator.next_step`."""
         weights = [self._operations[name].weight for name in process.functions]
-        return self.step(self._rng.choices(process.functions, weights)[0])
+        return self.step(self.pool.rng.choices(process.functions, weights)[0])
 
     def probe(self, process: Process) -> Iterator[Step]:
         """See `Generator.probe`."""
@@ -46,4 +82,57 @@ class CustomGenerator(Generator):
 
     def step(self, function: str) -> Step:
         """Return an operation with a new argument."""
-        return Step(function, draw(self._operations[function].value, self._rng, self._values))
+        return Step(function, draw(self._operations[function].value, self.pool.rng, self._values))
+
+    def returns(self, function: str) -> bool:
+        """See `Generator.returns`."""
+        return True
+
+    def parse_output(self, output: bytes) -> Any:
+        """Return a command's output as JSON data if it is that, and otherwise as text. No output gives None."""
+        try:
+            return msgspec.json.decode(output)
+        except (msgspec.MsgspecError, ValueError, RecursionError):
+            return output.decode(errors="replace").strip() or None
+
+    def decode_result(self, argument: Any, value: Any) -> Any:
+        """Accept any JSON data."""
+        return value
+
+    def result_defect(self, value: Any) -> str:
+        """See `Generator.result_defect`."""
+        if is_recordable(value):
+            return ""
+        return f"returned more than {RESULT_BYTES_MAX >> 20} MiB, or {RESULT_DEPTH_MAX} nested levels"
+
+    def is_read_only(self, op: Op) -> bool:
+        """See `Generator.is_read_only`."""
+        return self._operations[op.f].read_only
+
+    async def finish(self, wait: Wait) -> Ending:
+        """Run the final operations."""
+        for function in self.final:
+            if obstacle := await self._run_final(self.step(function), wait):
+                wait.report(obstacle)
+                claim = wait.claim(CONVERGED, f"in the final operations, {obstacle.text}", is_met=False)
+                excuse = "" if function in self.pool.serving else "it was not tried before the faults"
+                return Ending(claim.excused(excuse), f"the final {function} did not succeed")
+        return Ending(wait.claim(CONVERGED, f"the final {join_names(self.final)} succeeded", is_met=True))
+
+    async def _run_final(self, step: Step, wait: Wait) -> Obstacle | None:
+        """Try an operation in each allocation, until it has succeeded in as many as before the faults."""
+        pending = {process.allocation: process for process in self.pool.processes}
+        succeeded: set[str] = set()
+
+        async def attempt(process: Process) -> None:
+            if (await self.pool.probe_once(process, step, wait)).type == "ok":
+                succeeded.add(pending.pop(process.allocation).allocation)
+
+        while True:
+            await for_all(list(pending.values()), attempt)
+            obstacle = self.pool.why_too_few(step.function, succeeded)
+            is_hopeless = all(process.defects >= DEFECTS_MAX for process in pending.values())
+            if obstacle is None or wait.deadline.has_passed or is_hopeless:
+                return obstacle
+            wait.report(obstacle)
+            await asyncio.sleep(PROBE_RETRY_S)

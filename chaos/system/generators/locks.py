@@ -5,13 +5,21 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from random import Random
 from typing import Final
 
+from msgspec.structs import replace
+
+from chaos.errors import ScenarioInvalid
 from chaos.faults.parameters import parse_seconds
+from chaos.history.check import check_history
+from chaos.history.models.base import Options
 from chaos.system.connections import Outcome
-from chaos.system.generators.base import Generator, Step
-from chaos.system.pool import Process
+from chaos.system.generators.base import Generator
+from chaos.system.pool import (
+    ClientPool,
+    Process,
+    Step,
+)
 from chaos.system.schema import Clients
 
 HOLD: Final = "1s"
@@ -19,6 +27,9 @@ RENEW_AFTER: Final = 1 / 3
 """The share of its lease after which a holder interrupts its uses to renew."""
 EXPIRY_DELAY_S: Final = 1.0
 """Refusals are no outage for this long after a lease, because services look for expired leases only periodically."""
+MAYBE_EPHEMERAL: Final = (
+    "the first holder's connection may have closed; set clients.ephemeral to true if that frees the lock, or to false"
+)
 
 
 @dataclass
@@ -43,9 +54,13 @@ class LockGenerator(Generator):
     """Acquire the lock, renew and use it for `hold`, and release it."""
 
     takes_turns = True
+    uses_hold = True
 
-    def __init__(self, clients: Clients, rng: Random) -> None:
-        super().__init__(clients, rng)
+    def __init__(self, pool: ClientPool) -> None:
+        super().__init__(pool)
+        clients = pool.clients
+        self._may_be_ephemeral = clients.program is not None and clients.ephemeral is not False
+        """Whether the end of a client program may free the lock."""
         self._lease_s = clients.options.lease_s or 0
         self._hold_s = parse_seconds(clients.hold or HOLD, "clients.hold")
         self._attempts: dict[Process, _Attempt] = {}
@@ -53,10 +68,21 @@ class LockGenerator(Generator):
         self._taken_until_s = -math.inf
         """When the last holder released the lock, or when its lease ends."""
 
+    @classmethod
+    def check(cls, clients: Clients, source: str) -> None:
+        """See `Generator.check`."""
+        if not clients.options.lease_s:
+            hint = "set it to the least time for which the service keeps a lock whose holder has died"
+            raise ScenarioInvalid(f"{source}: the model lock needs a clients.lease above zero", hint=hint)
+        if clients.hold is not None:
+            parse_seconds(clients.hold, f"{source}: clients.hold")
+        if clients.program is None and clients.ephemeral:
+            raise ScenarioInvalid(f"{source}: clients.ephemeral needs clients.program, which keeps its connection open")
+        super().check(clients, source)
+
     def place(self, allocations: Sequence[str]) -> list[Process]:
         """See `Generator.place`. A single process would have no competitor."""
-        places = allocations if len(allocations) > 1 else [*allocations] * 2
-        return [Process(allocation, self.probed) for allocation in places]
+        return super().place(allocations if len(allocations) > 1 else [*allocations] * 2)
 
     def next_step(self, process: Process, now_s: float) -> Step | None:
         """See `Generator.next_step`.
@@ -76,7 +102,9 @@ class LockGenerator(Generator):
         is_renewal_due = not can_use or age >= 1 or (age >= RENEW_AFTER and attempt.latest != "renew")
         if can_renew and is_renewal_due:
             return Step("renew", attempt.holder)
-        return Step("use", attempt.holder) if can_use else None  # like a careful client: only within the lease
+        # Like a careful client, it uses the lock only within the lease.
+        # A timeout kills the client. That would fence off a paused holder, which is the system's job.
+        return Step("use", attempt.holder, outlasts_pauses=True) if can_use else None
 
     def probe(self, process: Process) -> Iterator[Step]:
         """See `Generator.probe`."""
@@ -97,7 +125,7 @@ class LockGenerator(Generator):
         """See `Generator.observe`. An acquire may fail while another client holds the lock, or is acquiring it."""
         attempt = self._attempts[process]
         attempt.latest = step.function
-        if outcome.type == "info" and self._clients.may_be_ephemeral:
+        if outcome.type == "info" and self._may_be_ephemeral:
             attempt.is_disconnected = True
         match step.function, outcome.type:
             case "acquire", "fail":
@@ -116,3 +144,10 @@ class LockGenerator(Generator):
                 if outcome.type == "ok" and attempt.holder == self._last_holder:
                     self._taken_until_s = min(self._taken_until_s, now_s)
         return False
+
+    def excuse_violation(self, options: Options) -> str:
+        """If the scenario does not say whether a closed connection frees the lock, both readings must fail."""
+        if not self._may_be_ephemeral:
+            return ""
+        if_ephemeral = check_history(self.pool.history, self._clients.model, replace(options, ephemeral=True))
+        return "" if if_ephemeral.ok is False else MAYBE_EPHEMERAL

@@ -11,7 +11,6 @@ import msgspec
 from chaos.faults.parameters import parse_seconds
 from chaos.history.check import MODELS, check_history
 from chaos.history.formats import read_history
-from chaos.history.jepsen import ModelName
 from chaos.history.models.base import Delivery, Isolation, Options
 from chaos.history.wording import COLUMNS, draw_cycles, operation_rows
 from chaos.report.pages.junit import write_history_junit
@@ -48,7 +47,7 @@ def history() -> None:
 @output_option
 def check(
     file: Path,
-    model: ModelName,
+    model: str,
     initial: str | None,
     isolation: Isolation | None,
     delivery: Delivery | None,

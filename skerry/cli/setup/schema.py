@@ -27,6 +27,7 @@ from chaos.history.check import MODELS
 from chaos.params import NAME_PATTERN
 from chaos.scenario import schema as scenarios
 from chaos.scenario.settings import RESERVED
+from chaos.system.generators import GENERATORS
 from chaos.verdict.claims import WAIVABLE
 from cluster.config.settings import all_keys
 from scheduler.jobspec.schema import JobSpec, job_schemas
@@ -70,6 +71,7 @@ def scenario_schema() -> Schema:
     _, definitions = msgspec.json.schema_components([scenarios.Scenario], ref_template=_DEFINITION)
     _add_faults(definitions["Step"])
     _add_expectations(definitions["Expect"]["properties"])
+    definitions["Clients"]["properties"]["model"] = _one_of(sorted(GENERATORS))
     definitions["Scenario"]["properties"]["settings"] = _settings()
     definitions["Scenario"]["properties"]["params"]["propertyNames"] = {"pattern": f"^{NAME_PATTERN}$"}
     for definition in definitions.values():

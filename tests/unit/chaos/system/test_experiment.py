@@ -31,8 +31,10 @@ from chaos.backends.protocols import (
 )
 from chaos.errors import ChaosError, FaultUnsupported
 from chaos.faults.activity import Outcome
-from chaos.history.check import check_history
+from chaos.history.check import MODELS, check_history
 from chaos.history.formats import read_history
+from chaos.history.jepsen import KeyVerdict
+from chaos.history.models.base import Model
 from chaos.report.pages.junit import write_run_junit
 from chaos.scenario import check_command
 from chaos.scenario.load import LoadGenerator
@@ -40,6 +42,8 @@ from chaos.scenario.results import RunResult
 from chaos.scenario.runner import Run, evaluate_run
 from chaos.scenario.schema import parse_scenario
 from chaos.system import experiment, pool
+from chaos.system.generators import GENERATORS
+from chaos.system.generators.base import Ending, Generator
 from chaos.trace.reader import read_trace
 from chaos.verdict.claims import Claim, decide
 from chaos.verdict.stalls import now_s
@@ -1599,6 +1603,53 @@ def test_custom_operations_record_arguments_and_results(run, tmp_path):
 def test_check_reports_no_violation_without_the_final_operations(run, tmp_path):
     result = run(Services(always("close", REFUSED)), CUSTOM)
     assert asyncio.run(check_command.apply_check(result, "false", tmp_path, tmp_path)).verdict == "unknown"
+
+
+class UniqueIds(Model):
+    claim = "unique-ids"
+    writes = returning_writes = ("allocate",)
+    reads = ()
+    result_type = int
+
+    def validate(self, call):
+        pass
+
+    def check(self, calls):
+        ids = [call.completion.value for call in calls if call.outcome == "ok"]
+        return KeyVerdict(len(set(ids)) == len(ids), {"checked": len(ids)}, "An ID was allocated twice.")
+
+    def describe_pass(self, counts):
+        return "All IDs are unique."
+
+
+class UniqueIdGenerator(Generator):
+    has_ending = True
+
+    def next_step(self, process, now_s):
+        return pool.Step("allocate")
+
+    async def finish(self, wait):
+        outcome = await self.pool.probe_once(self.pool.processes[0], pool.Step("allocate"), wait)
+        return Ending(wait.claim("converged", "asked for a last ID", is_met=outcome.type == "ok"))
+
+
+@pytest.mark.parametrize(
+    ("behaviour", "failed"), [("correct", ()), ("repeats", ("unique-ids",)), ("refuses", ("recovered", "converged"))]
+)
+def test_new_model_needs_only_its_checker_and_generator(run, monkeypatch, behaviour, failed):
+    monkeypatch.setitem(MODELS, "ids", UniqueIds)
+    monkeypatch.setitem(GENERATORS, "ids", UniqueIdGenerator)
+    cluster, ids = Cluster(), itertools.count(1)
+
+    async def readline(program):
+        outcome = "fail" if behaviour == "refuses" and cluster.is_healed else "ok"
+        value = 1 if behaviour == "repeats" and cluster.is_healed else next(ids)
+        return json.dumps(program.op | {"type": outcome, "value": value}).encode()
+
+    monkeypatch.setattr(Program, "readline", readline)
+    result = run(cluster, 'model = "ids"\nprogram = "client"', KILL)
+    assert (result.verdict, result.failed) == ("fail" if failed else "pass", failed), result.reasons
+    assert claim_of(result, "converged").summary == "asked for a last ID"
 
 
 def test_violated_claims_have_a_moment_and_a_member(run):

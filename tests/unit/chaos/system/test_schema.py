@@ -94,6 +94,7 @@ def test_manifests_move_to_the_namespace_and_mount_the_scripts(tmp_path):
         ('per = "job:db"', 'per = "agent:a1"', "must select allocations"),
         ("roles.leader", "roles.primary", "no probe detects the role"),
         ("roles.leader", "ready.web", "system.ready names no job"),
+        ('"register"', '"registre"', "clients.model has no option 'registre'"),
         ('write = "put"', "", "needs a command for `write`"),
         ('write = "put"', 'write = "put"\nadd = "x"', "has no operation add"),
         ('write = "put"', 'program = "client"', "clients.program replaces read"),

@@ -1,0 +1,76 @@
+"""Clients that run Elle's list-append transactions."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from random import Random
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from chaos.history.jepsen import Op
+from chaos.system.connections import Connection
+from chaos.system.generators.sets import SetGenerator
+from chaos.system.pool import (
+    ClientPool,
+    Process,
+    Step,
+)
+
+ACTIVE_KEYS: Final = 4
+STEPS_MAX: Final = 4
+
+
+class ListAppendGenerator(SetGenerator):
+    """Draw transactions. A `read` of a key is a read-only `txn` whose first step reads that key."""
+
+    read_under_load = "read"
+    has_many_keys = True
+    value_unit_bytes = 1000
+
+    def __init__(self, pool: ClientPool) -> None:
+        super().__init__(pool)
+        self._rng = Random(0)  # noqa: S311
+
+    def step(self, function: str, key: str) -> Step:
+        """Return steps on `key` and the keys just before it. The warm-up's key, k0, stays apart."""
+        newest = int(key.removeprefix("k"))
+        keys = [*self.keys[max(1, newest + 1 - ACTIVE_KEYS) : newest], key]
+        steps: list[list[Any]] = [["r", self._rng.choice(keys), None] for _ in range(self._rng.randint(2, STEPS_MAX))]
+        if function == "read":
+            steps[0][1] = key
+        else:
+            for step in self._rng.sample(steps, self._rng.choice((1, 1, 2))):
+                step[0], step[2] = "append", next(self._values)
+        return Step(function, steps, key)
+
+    def as_recorded(self, invocation: Op, connection: Connection) -> Op:
+        """See `Generator.as_recorded`."""
+        return replace(invocation, f="txn", key=None)
+
+    def function_of(self, op: Op) -> str:
+        """Tell read-only transactions from the others: a standby serves only those."""
+        return "read" if self.is_read_only(op) else op.f
+
+    def is_read_only(self, op: Op) -> bool:
+        """See `Generator.is_read_only`."""
+        return all(step[0] == "r" for step in op.value)
+
+    def note_success(self, process: Process, step: Step, value: Any) -> bool:
+        """See `Generator.note_success`."""
+        for f, name, item in value:
+            self._written[name].update([item] if f == "append" else item)
+        return True
+
+    def key_result(self, value: Any) -> Any:
+        """See `ReadableGenerator.key_result`."""
+        return value[0][2]
+
+    def written(self, op: Op) -> list[tuple[str, Any]]:
+        """See `ReadableGenerator.written`."""
+        return [(key, element) for f, key, element in op.value if f == "append"]
+
+    def disagreement(self, key: str, results: Mapping[str, Any]) -> str:
+        """Compare only the elements. Different orders violate the model itself."""
+        difference = super().disagreement(key, results)
+        return difference and f"in {key}, {difference}"

@@ -1,0 +1,67 @@
+"""Clients that read, write and compare-and-set registers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from typing import Any
+
+from chaos.history.wording import show
+from chaos.system.generators.readable import ReadableGenerator
+from chaos.system.pool import (
+    ClientPool,
+    Process,
+    Step,
+)
+from chaos.system.waiting import Wait
+
+
+class RegisterGenerator(ReadableGenerator):
+    """Work on one register after another."""
+
+    read_under_load = "read"
+    has_many_keys = True  # the search for a linearization is exponential in the unanswered writes of one key
+
+    def __init__(self, pool: ClientPool) -> None:
+        super().__init__(pool)
+        self._latest: dict[str, int] = {}
+        self._cas_turn = asyncio.Lock()
+
+    def step(self, function: str, key: str) -> Step:
+        """See `ReadableGenerator.step`. A `cas` expects the value that was seen last, so that it can succeed."""
+        if function == "cas" and key in self._latest:
+            return Step(function, [self._latest[key], next(self._values)], key)
+        return super().step("write" if function == "cas" else function, key)
+
+    def note_success(self, process: Process, step: Step, value: Any) -> bool:
+        """See `Generator.note_success`."""
+        if value is not None:
+            self._latest[step.key] = value[1] if step.function == "cas" else value
+        return True
+
+    def count_serving(self, first_fault_s: float) -> None:
+        """See `Generator.count_serving`."""
+        before = self.pool.count_serving(("read", "write"), first_fault_s)
+        if "cas" in self._writes:  # it often fails at a healthy member, so its failures say nothing
+            succeeded = {op.node for op in before if (op.f, op.type) == ("cas", "ok")}
+            self.pool.serving["cas"] = min(self.pool.for_current_members(len(succeeded)), self.pool.serving["write"])
+
+    async def _retry(self, process: Process, function: str, wait: Wait, members: int, key: str | None = None) -> None:
+        if function != "cas":
+            await self.try_once(process, function, wait, key)
+            return
+        # A write makes the value known. The processes take turns, or they would spoil each other's `cas`.
+        async with self._cas_turn:
+            if len(self.pool.working["cas"]) < members and (await self.try_once(process, "write", wait)).type == "ok":
+                await self.try_once(process, function, wait)
+
+    def is_written(self, key: str) -> bool:
+        """See `ReadableGenerator.is_written`."""
+        return key in self._latest
+
+    def disagreement(self, key: str, results: Mapping[str, Any]) -> str:
+        """See `ReadableGenerator.disagreement`."""
+        holders = {value: member for member, value in results.items()}
+        if len(holders) < 2:
+            return ""
+        return f"the key {key} is " + ", but ".join(f"{show(value)} at {member}" for value, member in holders.items())
