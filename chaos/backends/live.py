@@ -88,8 +88,8 @@ class Cluster(Protocol):
         """See `LiveNodes.end`."""
         ...
 
-    async def impaired(self) -> list[str]:
-        """Return the replicas and agents that have a fault on their clock or disk."""
+    async def impaired(self) -> dict[str, list[MachineFault]]:
+        """See `LiveNodes.impaired`."""
         ...
 
     async def refusals(self) -> dict[str, dict[str, str]]:
@@ -232,6 +232,10 @@ class LeasedProcesses:
     async def faults(self) -> list[str]:
         """Describe the active faults on processes, from any injector."""
         return await self._cluster.faults()
+
+    async def impaired(self) -> dict[str, list[MachineFault]]:
+        """See `LiveNodes.impaired`."""
+        return await self._cluster.impaired()
 
     async def renew(self) -> None:
         """Extend the leases of the active faults."""

@@ -265,6 +265,10 @@ class LiveNodes(Nodes, Protocol):
         """Return the state of each replica and agent that can be controlled."""
         ...
 
+    async def impaired(self) -> dict[str, list[MachineFault]]:
+        """Return the faults on the clock or disk of each replica and agent that has any, from any injector."""
+        ...
+
     async def faults(self) -> list[str]:
         """Describe the active faults on processes, from any injector."""
         ...

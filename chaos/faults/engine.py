@@ -153,6 +153,10 @@ class Engine:
         """Describe what the faults did not reach, where that does not invalidate them."""
         return [*self._skipped, *(note for proof in self.proofs.values() for note in proof.notes)]
 
+    def resolved(self, id: str) -> ResolvedFault:
+        """Return one of `active_ids`, with the nodes and allocations that its selectors chose."""
+        return self._active[id].fault
+
     async def check(self, schedule: Sequence[ScheduledFault]) -> None:
         """Check a schedule against the cluster without injecting anything.
 

@@ -19,13 +19,15 @@ from chaos.backends.protocols import Backend, failed_starts
 from chaos.errors import ChaosError, FaultUnsupported
 from chaos.faults.cluster_status import StatusReader, until
 from chaos.faults.engine import Engine
-from chaos.faults.parameters import DURATION_S_MAX, parse_seconds
+from chaos.faults.parameters import DURATION_S_MAX, PARAMETERS, Value, parse_seconds
+from chaos.faults.registry import FAULTS
 from chaos.faults.steps import ScheduledFault, Step, check_fault
 from chaos.scenario.load import LoadGenerator
 from chaos.scenario.purge import purge_jobs
 from chaos.scenario.schema import STEPS_MAX, Load
 from chaos.trace.writes import percentile
 from cluster.errors import SkerryError
+from cluster.faults.effects import LinkEffect, NodeAction, NodeEffect
 from skerry.errors import DashboardConflict
 
 RATE_DEFAULT = 20
@@ -39,6 +41,47 @@ LEAD_S, IDLE_S_MAX, TAIL_S = 2.0, 5.0, 5.0
 log = structlog.get_logger()
 
 
+class FaultForm(Struct, frozen=True, kw_only=True):
+    """What the form for a kind of `Fault` needs. `supported` says whether the dashboard can inject it."""
+
+    name: str
+    group: str
+    description: str
+    example: dict[str, Value | tuple[str, ...]]
+    parameters: tuple[str, ...]
+    required: tuple[str, ...]
+    directional: bool
+    supported: bool
+
+
+class FaultForms(Struct, frozen=True):
+    """The kinds of faults, the description of each parameter, and the parameters that take a selector."""
+
+    faults: list[FaultForm]
+    parameters: dict[str, str]
+    selector_parameters: list[str]
+
+
+def fault_forms() -> FaultForms:
+    """Describe the registry's faults, except those that run a command or apply a file."""
+    faults = [
+        FaultForm(
+            name=fault.name,
+            group=fault.group,
+            description=fault.description,
+            example=fault.example,
+            parameters=fault.parameters,
+            required=fault.required,
+            directional=fault.directional,
+            supported="proxy" in fault.backends and not fault.effect().powered_off,
+        )
+        for fault in FAULTS.values()
+        if fault.group != "admin"
+    ]
+    descriptions = {name: parameter.description for name, parameter in PARAMETERS.items()}
+    return FaultForms(faults, descriptions, [name for name, parameter in PARAMETERS.items() if parameter.parse is None])
+
+
 class Injected(Struct):
     """A fault injected by hand. Times are Unix seconds, and `end_s` is None while the fault is active."""
 
@@ -49,6 +92,10 @@ class Injected(Struct):
     end_s: float | None = None
     notes: tuple[str, ...] = ()
     """What the fault did not reach."""
+    targets: tuple[str, ...] = ()
+    """The replicas, nodes and allocations that its selectors chose."""
+    effect: LinkEffect | NodeEffect = NodeEffect()
+    action: NodeAction = NodeAction()
     is_healed: bool = False
     """Whether it has ended, and the allocations that it took down have started again."""
     backend_id: str = ""
@@ -97,10 +144,21 @@ class ManualFaults:
             except BaseException:
                 await self._engine.heal(id)  # it may have taken effect in part
                 raise
-            notes = tuple(self._engine.proofs[id].notes)
-            self.history.append(Injected(id, step, description, start_s, notes=notes, backend_id=f"{self._run}-{id}"))
+            resolved = self._engine.resolved(id)
+            fault = Injected(
+                id,
+                step,
+                description,
+                start_s,
+                notes=tuple(self._engine.proofs[id].notes),
+                targets=tuple(member for group in resolved.groups for member in group),
+                effect=resolved.effect or resolved.definition.effect(),
+                action=resolved.definition.action(),
+                backend_id=f"{self._run}-{id}",
+            )
+            self.history.append(fault)
             self._timers[id] = asyncio.create_task(self._expire(id, duration_s))
-            return self.history[-1]
+            return fault
 
     async def _expire(self, id: str, duration_s: float) -> None:
         await asyncio.sleep(duration_s)
@@ -168,12 +226,22 @@ def scenario_text(faults: Sequence[Injected], *, now_s: float, replicas: int, ag
     )
 
 
+class LoadSample(Struct, frozen=True):
+    """The writes per second until the Unix time `time_s`. Without an acknowledged write, there is no latency."""
+
+    time_s: float
+    ok: int
+    failed: int
+    p50_ms: float | None
+    p99_ms: float | None
+
+
 class LoadStatus(Struct, frozen=True):
     """The load's rate in writes per second, and its latest samples."""
 
     running: bool
     rate: int
-    samples: list[dict[str, float | None]]
+    samples: list[LoadSample]
 
 
 class BackgroundLoad:
@@ -185,7 +253,7 @@ class BackgroundLoad:
     def __init__(self, backend: Backend) -> None:
         self.rate = RATE_DEFAULT
         self._backend = backend
-        self._samples: deque[dict[str, float | None]] = deque(maxlen=SAMPLES_KEPT)
+        self._samples: deque[LoadSample] = deque(maxlen=SAMPLES_KEPT)
         self._latencies_ms: list[float] = []
         self._failed = 0
         self._stop = asyncio.Event()
@@ -261,13 +329,18 @@ class BackgroundLoad:
             await asyncio.sleep(1.0)
             if stop.is_set():
                 return
-            self._samples.append(sample(self._latencies_ms, self._failed, clock() - start_s) | {"time_s": time.time()})
+            self._samples.append(sample(self._latencies_ms, self._failed, clock() - start_s, time.time()))
             self._latencies_ms, self._failed = [], 0
         stop.set()
 
 
-def sample(latencies_ms: Sequence[float], failed: int, elapsed_s: float) -> dict[str, float | None]:
-    """Return rates per second and nearest-rank percentiles. Without an acknowledged write, there is no latency."""
-    percentiles = {f"p{percent}_ms": percentile(latencies_ms, percent) for percent in (50, 99)}
-    rounded = {name: ms and round(ms, 1) for name, ms in percentiles.items()}
-    return {"ok": round(len(latencies_ms) / elapsed_s), "failed": round(failed / elapsed_s), **rounded}
+def sample(latencies_ms: Sequence[float], failed: int, elapsed_s: float, now_s: float) -> LoadSample:
+    """Return rates per second and nearest-rank percentiles."""
+    p50_ms, p99_ms = percentile(latencies_ms, 50), percentile(latencies_ms, 99)
+    return LoadSample(
+        time_s=now_s,
+        ok=round(len(latencies_ms) / elapsed_s),
+        failed=round(failed / elapsed_s),
+        p50_ms=p50_ms and round(p50_ms, 1),
+        p99_ms=p99_ms and round(p99_ms, 1),
+    )

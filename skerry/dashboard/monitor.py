@@ -16,17 +16,37 @@ from functools import lru_cache, partial, reduce
 from itertools import permutations, product
 from typing import Any
 
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
-from chaos.backends.protocols import Allocation, ApiResponse, LiveBackend, NotSent, WorkloadFault
+from chaos.backends.protocols import (
+    Allocation,
+    ApiResponse,
+    LiveBackend,
+    MachineFault,
+    NotSent,
+    ProcessState,
+    WorkloadFault,
+)
+from chaos.errors import ResponseInvalid
 from chaos.faults.cluster_status import StatusReader
 from chaos.faults.selectors import Roles
 from chaos.trace.members import job_of
 from cluster.errors import OutcomeUnknown, SkerryError
 from cluster.faults.effects import LinkEffect
 from cluster.sharding import SPACE, position, ring_of
-from scheduler.model.responses.status import StatusResponse
+from scheduler.model.responses.nodes import NodeSummary
+from scheduler.model.responses.status import ReplicaSummary, StatusResponse
 from scheduler.replication.health import UNREACHABLE
+from skerry.dashboard.views import (
+    AllocationView,
+    ClusterView,
+    ImpairedLink,
+    NetworkView,
+    NodeView,
+    ReplicaView,
+    RingOwner,
+    RingView,
+)
 from skerry.errors import ApiError, Unreachable
 
 FRESH_S = 0.8
@@ -43,8 +63,6 @@ READ_TIMEOUT_S = 5.0
 WRITE_TIMEOUT_S = 15.0
 ALLOCATIONS_DRAWN_MAX = 32
 """Each has a link to every other."""
-
-Document = dict[str, Any]
 
 
 def _now_s() -> float:
@@ -84,15 +102,15 @@ class Monitor(StatusReader):
     def __init__(self, backend: LiveBackend) -> None:
         super().__init__(backend.api)
         self._backend = backend
-        self._views: dict[str, Document] = {}
+        self._views: dict[str, StatusResponse] = {}
         """Each replica's last response."""
         self._seen_s: dict[str, float] = {}
         self._has_failed: dict[str, bool] = {}
-        self._refusal: ApiResponse | None = None
-        """The latest refusal of the dashboard's token, unless a replica has accepted it since."""
-        self._links: list[Document] = []
-        self._processes: dict[str, str] = {}
-        self._node_faults: list[str] = []
+        self._error: SkerryError | None = None
+        """The latest refusal of the dashboard's token or malformed status, unless a valid status has followed."""
+        self._links: list[ImpairedLink] = []
+        self._processes: dict[str, ProcessState] = {}
+        self._machine_faults: dict[str, list[MachineFault]] = {}
         self._workload_faults = 0
         self._chaos_error = ""
         self._polls = {id: _Poll(partial(self._poll_replica, id), FRESH_S) for id in backend.api.replicas}
@@ -103,7 +121,7 @@ class Monitor(StatusReader):
     async def _refresh(self, wait_s: float) -> None:
         self._refreshed_s = _now_s()
         await asyncio.gather(self._faults_poll.run(WAIT_S), *(poll.run(wait_s) for poll in self._polls.values()))
-        self._check_token()
+        self._check_access()
 
     async def _poll_replica(self, replica: str) -> None:
         try:
@@ -113,25 +131,27 @@ class Monitor(StatusReader):
             return
         self._has_failed[replica] = response.status != 200
         if response.status == 200:
-            self._views[replica], self._seen_s[replica] = response.document, _now_s()
-            self._refusal = None
+            try:
+                self._views[replica], self._seen_s[replica] = response.decode(StatusResponse), _now_s()
+                self._error = None
+            except ResponseInvalid as error:
+                self._has_failed[replica], self._error = True, error
         elif response.status in (401, 403):
-            self._refusal = response
-
-    def _check_token(self) -> None:
-        """Raise ApiError if no replica accepts the token. One that lags may refuse a token that is only new."""
-        if self._refusal is not None and not self._live_views():
-            problem = self._refusal.document
-            detail = f"the replicas refuse the dashboard's API token: {problem.get('detail')}"
+            detail = f"the replicas refuse the dashboard's API token: {response.error_detail}"
             hint = "start `skerry ui` with a valid token that is not limited to namespaces"
-            raise ApiError(problem | {"detail": detail, "hint": hint}, self._refusal.status)
+            self._error = ApiError(response.document | {"detail": detail, "hint": hint}, response.status)
+
+    def _check_access(self) -> None:
+        """Raise the latest error if no replica is usable. One that lags may refuse a token that is only new."""
+        if self._error is not None and not self._live_views():
+            raise self._error.with_traceback(None)  # each raise would lengthen the traceback
 
     async def _poll_faults(self) -> None:
         try:
             async with asyncio.timeout(READ_TIMEOUT_S):
                 links = await self._backend.links.active()
-                self._links = [{"from": a, "to": b, **asdict(link)} for (a, b), link in links.items()]
-                self._node_faults = await self._backend.nodes.faults()
+                self._links = [ImpairedLink(source=a, target=b, **asdict(link)) for (a, b), link in links.items()]
+                self._machine_faults = await self._backend.nodes.impaired()
                 self._processes, self._chaos_error = dict(await self._backend.nodes.states()), ""
         except (SkerryError, OSError) as error:
             self._chaos_error = str(error) or "the chaos API does not respond"
@@ -156,20 +176,15 @@ class Monitor(StatusReader):
     def _age_s(self, replica: str) -> float:
         return _now_s() - self._seen_s[replica]
 
-    def _live_views(self) -> dict[str, Document]:
+    def _live_views(self) -> dict[str, StatusResponse]:
         """Return the views of the replicas that are worth asking, even if they are slow."""
         running = [id for id in self._views if self._processes.get(id, "running") == "running"]
         return {id: self._views[id] for id in running if not self._has_failed[id]}
 
-    def _current_views(self) -> dict[str, Document]:
+    def _current_views(self) -> dict[str, StatusResponse]:
         return {id: view for id, view in self._live_views().items() if self._age_s(id) < CURRENT_S}
 
     async def status(self) -> StatusResponse | None:
-        """Return `best_view` as a struct."""
-        view = await self.best_view()
-        return None if view is None else ApiResponse(200, view).decode(StatusResponse)
-
-    async def best_view(self) -> Document | None:
         """Return the best view of a replica that responds."""
         await self._refresh(WAIT_S)
         views = self._current_views() or self._live_views()
@@ -179,66 +194,74 @@ class Monitor(StatusReader):
         """Return the current roles, because agents may join while the dashboard runs."""
         return await self.roles()
 
-    async def snapshot(self) -> Document:
-        """Return the cluster's status, each replica's own view, the nodes and the faults in effect.
-
-        A replica that is not `responding` has its last known view. If none responds, the status and the nodes are the
-        last known ones too, and `stale_s` is their age.
-        """
+    async def snapshot(self) -> ClusterView:
+        """Return the cluster's status, each replica's own view, the nodes and the faults in effect."""
         is_watched = _now_s() - self._refreshed_s < CURRENT_S
         await asyncio.gather(self._refresh(SNAPSHOT_WAIT_S if is_watched else WAIT_S), self._workloads_poll.run(0))
         views = self._current_views()
         source = _best_informed(views) if views else min(self._views, key=self._age_s, default="")
         best = self._views.get(source)
-        replicas = [self._replica(id, responding=id in views) for id in self._polls]
-        committed = max(replica.get("commit_index", 0) for replica in replicas)
-        for replica in replicas:
-            if replica["responding"]:
-                replica["lag"] = committed - replica["commit_index"]
         # A node may have its session with a replica on the other side of a partition.
-        sessions = {node["id"]: id for id, view in views.items() for node in view["nodes"] if node["session"] == id}
+        sessions = {node.id: id for id, view in views.items() for node in view.nodes if node.session == id}
         provisional = {
-            node["id"]: id
-            for id, view in views.items()
-            for node in view["nodes"]
-            if node.get("provisional_session") == id
+            node.id: id for id, view in views.items() for node in view.nodes if node.provisional_session == id
         }
-        return {
-            "status": best and _without_lists(best),
-            "stale_s": self._age_s(source) if best and not views else None,
-            "replicas": replicas,
-            "nodes": [self._node(node, sessions, provisional) for node in (best["nodes"] if best else ())],
-            "links": self._links,
-            "node_faults": self._node_faults,
-            "workload_faults": self._workload_faults,
-            "chaos_error": self._chaos_error,
-        }
+        return ClusterView(
+            status=replace(best, nodes=[]) if best else None,
+            stale_s=self._age_s(source) if best and not views else None,
+            replicas=[self._replica(id, responding=id in views) for id in self._polls],
+            nodes=[self._node(node, sessions, provisional) for node in (best.nodes if best else ())],
+            links=self._links,
+            machine_faults=self._machine_faults,
+            workload_faults=self._workload_faults,
+            chaos_error=self._chaos_error,
+        )
 
-    def _replica(self, id: str, *, responding: bool) -> Document:
-        known = _own_view(id, self._views[id]) | {"age_s": self._age_s(id)} if id in self._views else {}
-        return known | {"id": id, "responding": responding, "process": self._processes.get(id)}
+    def _own_report(self, id: str) -> ReplicaSummary | None:
+        return next((row for row in self._views[id].replicas if row.id == id), None)
 
-    def _node(self, node: Document, sessions: dict[str, str], provisional: dict[str, str]) -> Document:
-        id = node["id"]
-        kept = {key: node[key] for key in ("id", "state", "connected", "owner", "pool", "allocations")}
-        return kept | {
-            "failing_check": node.get("failing_check"),
-            "offered": node["offered"],
-            "allocated": node["allocated"],
-            "session": provisional.get(id) or node["session"] or sessions.get(id),
-            "provisional": id in provisional,
-            "position": position(id) / SPACE,
-            "process": self._processes.get(id),
-        }
+    def _replica(self, id: str, *, responding: bool) -> ReplicaView:
+        if id not in self._views:
+            return ReplicaView(id=id, process=self._processes.get(id))
+        view, report = self._views[id], self._own_report(id)
+        committed = max((row.commit_index for row in map(self._own_report, self._views) if row), default=0)
+        return ReplicaView(
+            id=id,
+            process=self._processes.get(id),
+            responding=responding,
+            age_s=self._age_s(id),
+            role=report.role if report else "removed",
+            report=report,
+            lag=committed - report.commit_index if report and responding else None,
+            reaches=[row.id for row in view.replicas if row.id != id and row.role != UNREACHABLE],
+            summary=view.summary,
+        )
 
-    async def network(self, jobs: Sequence[str]) -> Document:
+    def _node(self, node: NodeSummary, sessions: dict[str, str], provisional: dict[str, str]) -> NodeView:
+        return NodeView(
+            id=node.id,
+            process=self._processes.get(node.id),
+            state=node.state,
+            connected=node.connected,
+            failing_check=node.failing_check,
+            owner=node.owner,
+            pool=node.pool,
+            allocations=node.allocations,
+            offered=node.offered,
+            allocated=node.allocated,
+            session=provisional.get(node.id) or node.session or sessions.get(node.id),
+            provisional=node.id in provisional,
+            position=position(node.id) / SPACE,
+        )
+
+    async def network(self, jobs: Sequence[str]) -> NetworkView:
         """Return the allocations of jobs and the impaired links between them, or why they are `unavailable`.
 
         If there are too many, those that are down come first, and then the jobs take turns in the given order.
         """
-        self._check_token()  # the agents are asked with other credentials
+        self._check_access()  # the agents are asked with other credentials
         if (workloads := self._backend.workloads) is None:
-            return {"unavailable": self._backend.workloads_unavailable}
+            return NetworkView(unavailable=self._backend.workloads_unavailable)
         allocations, faults = await asyncio.gather(workloads.allocations(), workloads.active())
         killed = {id for fault in faults if fault.kind in ("kill", "restart") for id in fault.allocations}
         affected = {fault.id: set(fault.allocations).union(*fault.pairs) for fault in faults}
@@ -255,22 +278,26 @@ class Monitor(StatusReader):
             is_down = allocation.id in killed or allocation.state == "paused"
             return not is_down, int(allocation.id.rpartition(".")[2]), rank[job_of(allocation.id)]
 
-        def describe(allocation: Allocation) -> Document:
-            state = "restarting" if allocation.is_backing_off else allocation.state
-            return asdict(allocation) | {
-                "state": "killed" if allocation.id in killed else state,
-                "faults": [fault for fault, members in affected.items() if allocation.id in members],
-            }
+        def describe(allocation: Allocation) -> AllocationView:
+            id = allocation.id
+            return AllocationView(
+                id=id,
+                node=allocation.node,
+                attempt=allocation.attempt,
+                address=allocation.address,
+                state="killed" if id in killed else "restarting" if allocation.is_backing_off else allocation.state,
+                faults=[fault for fault, members in affected.items() if id in members],
+            )
 
         drawn = sorted(found, key=priority)[:ALLOCATIONS_DRAWN_MAX]
-        return {
-            "allocations": [describe(allocation) for allocation in drawn],
-            "total": len(found),
-            "links": list(_impaired_links(drawn, faults)),
-            "is_faulty": bool(faults),
-        }
+        return NetworkView(
+            allocations=[describe(allocation) for allocation in drawn],
+            total=len(found),
+            links=list(_impaired_links(drawn, faults)),
+            is_faulty=bool(faults),
+        )
 
-    async def request(self, path: str, body: Document | None = None) -> Any:
+    async def request(self, path: str, body: object = None) -> ApiResponse:
         """Send a request to the replica with the best view, and return its response.
 
         Raises:
@@ -278,10 +305,10 @@ class Monitor(StatusReader):
             OutcomeUnknown: A write was sent, but not answered.
             ApiError: The replica rejected the request.
         """
-        best = await self.best_view()
+        best = await self.status()
         if best is None:
             raise Unreachable("no replica responds", hint="heal the cluster, or check that it is running")
-        replica, timeout_s = best["answered_by"], READ_TIMEOUT_S if body is None else WRITE_TIMEOUT_S
+        replica, timeout_s = best.answered_by, READ_TIMEOUT_S if body is None else WRITE_TIMEOUT_S
         try:
             response = await self._api.request(replica, path, body=body, timeout_s=timeout_s)
         except ConnectionError as error:
@@ -290,56 +317,45 @@ class Monitor(StatusReader):
             raise Unreachable(f"no response from {replica}") from None
         if response.status >= 400:
             raise ApiError(response.document, response.status)
-        return response.document
+        return response
 
-    async def provisional(self, path: str) -> list[Document]:
-        """Send a read to every replica without a quorum. Return the successful responses, each with its `replica`."""
+    async def provisional(self, path: str) -> dict[str, ApiResponse]:
+        """Send a read to every replica without a quorum. Return the successful responses by replica."""
 
-        async def ask(replica: str) -> list[Document]:
+        async def ask(replica: str) -> ApiResponse | None:
             try:
                 response = await self._api.request(replica, path, timeout_s=PROVISIONAL_TIMEOUT_S)
             except ConnectionError:
-                return []
-            return [response.document | {"replica": replica}] if response.status == 200 else []
+                return None
+            return response if response.status == 200 else None
 
         await self._refresh(WAIT_S)
-        answers = await asyncio.gather(*(ask(id) for id, view in self._live_views().items() if not view["available"]))
-        return [document for answer in answers for document in answer]
+        replicas = [id for id, view in self._live_views().items() if not view.available]
+        responses = await asyncio.gather(*map(ask, replicas))
+        return {id: response for id, response in zip(replicas, responses, strict=True) if response}
 
 
-def _without_lists(view: Document) -> Document:
-    """Return a status without its nodes and replicas, but with the IDs of the `unreachable` replicas."""
-    status = {key: value for key, value in view.items() if key not in ("nodes", "replicas")}
-    return status | {"unreachable": [row["id"] for row in view["replicas"] if row["role"] == UNREACHABLE]}
-
-
-def _best_informed(views: Mapping[str, Document]) -> str:
+def _best_informed(views: Mapping[str, StatusResponse]) -> str:
     """Return the replica with the best view: with a quorum, in the latest term, and the leader if possible."""
-    return max(sorted(views), key=lambda id: (views[id]["available"], views[id]["term"], views[id]["leader"] == id))
+    return max(sorted(views), key=lambda id: (views[id].available, views[id].term, views[id].leader == id))
 
 
-def _impaired_links(allocations: Sequence[Allocation], faults: Sequence[WorkloadFault]) -> Iterator[Document]:
+def _impaired_links(allocations: Sequence[Allocation], faults: Sequence[WorkloadFault]) -> Iterator[ImpairedLink]:
     """Yield the `faults` on each link, and their combined effect. A fault on a node includes its allocations."""
     by_pairs = [(frozenset(fault.pairs), fault) for fault in faults]
     for source, target in permutations(allocations, 2):
         ends = list(product((source.id, source.node), (target.id, target.node)))
         if on_link := [fault for pairs, fault in by_pairs if not pairs.isdisjoint(ends)]:
             effect = reduce(LinkEffect.combined, (fault.effect for fault in on_link))
-            yield {"from": source.id, "to": target.id, "faults": [fault.id for fault in on_link], **asdict(effect)}
-
-
-def _own_view(id: str, view: Document) -> Document:
-    """Return what a replica says about itself and the cluster."""
-    own: Document = next((row for row in view["replicas"] if row["id"] == id), {"role": "removed", "commit_index": 0})
-    reaches = [row["id"] for row in view["replicas"] if row["id"] != id and row["role"] != UNREACHABLE]
-    return own | {"reaches": reaches, "summary": view["summary"]}
+            ids = tuple(fault.id for fault in on_link)
+            yield ImpairedLink(source=source.id, target=target.id, faults=ids, **asdict(effect))
 
 
 @lru_cache(maxsize=8)
-def ring_document(owners: tuple[str, ...]) -> Document:
-    """Return each owner's share of the hash ring and its arcs, as [start, end] fractions of the circle."""
+def ring_view(owners: tuple[str, ...]) -> RingView:
+    """Return each owner's part of the hash ring."""
     if not owners:
-        return {"owners": []}
+        return RingView([])
     ring = ring_of(owners)
     arcs: dict[str | None, list[list[float]]] = {owner: [] for owner in owners}
     start = 0.0
@@ -350,4 +366,4 @@ def ring_document(owners: tuple[str, ...]) -> Document:
         else:
             own.append([start, end])
         start = end
-    return {"owners": [{"id": owner, "share": share, "arcs": arcs[owner]} for owner, share in ring.shares().items()]}
+    return RingView([RingOwner(owner, share, arcs[owner]) for owner, share in ring.shares().items()])

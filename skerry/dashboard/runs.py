@@ -18,7 +18,7 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from importlib import resources
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 from msgspec import Meta, Struct
 from msgspec.structs import replace
@@ -26,9 +26,19 @@ from msgspec.structs import replace
 from chaos.backends.protocols import Backend
 from chaos.errors import ScenarioInvalid
 from chaos.faults.parameters import parse_seconds
+from chaos.params import Value
 from chaos.scenario.results import REPORT_FILE, RESULT_FILE, RunResult, list_runs, new_run_directory, read_result
-from chaos.scenario.schema import FILE_BYTES_MAX, Scenario, parse_scenario
-from chaos.search.results import MINIMAL_FILE, STATE_FILE, SearchState, is_running, read_state, summarize
+from chaos.scenario.schema import FILE_BYTES_MAX, ClusterSize, parse_scenario
+from chaos.search.results import (
+    MINIMAL_FILE,
+    STATE_FILE,
+    Outcome,
+    Phase,
+    SearchState,
+    is_running,
+    read_state,
+    summarize,
+)
 from cluster.errors import SkerryError
 from skerry.errors import DashboardConflict, DashboardError, DashboardNotFound
 
@@ -42,6 +52,86 @@ STOP_S = 60.0
 REPORT_S = 280.0
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._=+-]{0,199}")
+
+
+class ScenarioSummary(Struct, frozen=True, kw_only=True):
+    """A scenario file. `not_simulated` and `not_live` say why the simulator or this cluster cannot run it, if so."""
+
+    name: str
+    saved: bool
+    text: str
+    lesson: str
+    duration: str
+    seed: int
+    params: dict[str, Value]
+    faults: list[str]
+    cluster: ClusterSize
+    backends: list[str]
+    not_simulated: str
+    not_live: str
+
+
+class ScenarioList(Struct, frozen=True):
+    """The valid scenarios, an error for each other file, and the directory of the saved ones."""
+
+    scenarios: list[ScenarioSummary]
+    errors: list[str]
+    directory: str
+
+
+class ResultSummary(Struct, frozen=True, kw_only=True):
+    """The directory of a run or search, last updated at the Unix time `time_s`. The server signs `report_url`."""
+
+    id: str
+    directory: str
+    time_s: float
+    scenario: str
+    backend: str
+    has_report: bool
+    report_url: str | None = None
+
+
+class RunSummary(ResultSummary, frozen=True, kw_only=True):
+    """The part of a `RunResult` that is shown outside its report."""
+
+    verdict: str
+    reasons: tuple[str, ...]
+    metrics: dict[str, int | None]
+
+
+class SearchSummary(ResultSummary, frozen=True, kw_only=True):
+    """A `SearchState`. `finding` is the number of the smallest failing trial, and `minimal` is its scenario file."""
+
+    running: bool
+    phase: Phase
+    outcome: Outcome
+    trials: int
+    trials_max: int
+    passed: int
+    runs: int
+    summary: list[str]
+    finding: int | None
+    minimal: str | None = None
+
+
+class RunProgress(Struct, frozen=True, kw_only=True):
+    """A run or search that the dashboard has started.
+
+    Attributes:
+        search: The ID of the search, if it is one.
+        id: The ID of the run, once it has a result.
+        outcome: Once it has ended: a run's verdict, a search's outcome, ``cancelled`` or ``error``.
+    """
+
+    scenario: str
+    backend: str
+    duration_s: float
+    search: str | None
+    id: str | None = None
+    outcome: str = "error"
+    running: bool = True
+    elapsed_s: float = 0.0
+    lines: tuple[str, ...] = ()
 
 
 def _child_of(directory: Path, name: str) -> Path:
@@ -64,18 +154,16 @@ class Library:
         """Return the file of a built-in or saved scenario. Raise DashboardNotFound if there is none."""
         return _child_of(self._folder(saved), f"{name}.toml")
 
-    def scenarios(self, backend: Backend) -> dict[str, Any]:
+    def scenarios(self, backend: Backend) -> ScenarioList:
         """Describe all scenarios, saved ones first, and whether `backend` can run them. Report the invalid files."""
         found, errors = [], []
         for saved in (True, False):
             for file in sorted(self._folder(saved).glob("*.toml"), key=lambda file: file.stem)[:SAVED_MAX]:
                 try:
-                    text = _read(self.scenario_file(file.stem, saved=saved))
-                    described = _describe(parse_scenario(text, str(file), confined=True), backend)
-                    found.append(described | {"name": file.stem, "saved": saved, "text": text})
+                    found.append(_describe(self.scenario_file(file.stem, saved=saved), backend, saved=saved))
                 except (SkerryError, OSError) as error:
                     errors.append(str(error))
-        return {"scenarios": found, "errors": errors, "directory": str(self._folder(saved=True))}
+        return ScenarioList(found, errors, str(self._folder(saved=True)))
 
     def save(self, name: str, text: str) -> Path:
         """Validate a scenario, given without its name, and save it. An existing file is never replaced."""
@@ -94,30 +182,30 @@ class Library:
             raise DashboardConflict(f"the scenario {name} already exists", hint="choose another name") from None
         return folder / f"{name}.toml"
 
-    def runs(self) -> list[dict[str, Any]]:
+    def runs(self) -> list[RunSummary]:
         """Describe the latest runs, newest first."""
         return [_describe_run(directory, result) for directory, result in list_runs(self.directory)]
 
-    def run(self, id: str) -> dict[str, Any]:
+    def run(self, id: str) -> RunSummary:
         """Describe one run. Raise DashboardNotFound if there is none."""
         directory = _child_of(self.directory, id)
         if (result := read_result(directory)) is None:
             raise DashboardNotFound(f"the run {id} has no result")
         return _describe_run(directory, result)
 
-    def searches(self) -> list[dict[str, Any]]:
+    def searches(self) -> list[SearchSummary]:
         """Describe the latest searches, newest first, including those that were started on the command line."""
         directories = sorted((file.parent for file in self.directory.glob(f"*/{STATE_FILE}")), reverse=True)
         states = ((directory, read_state(directory)) for directory in directories[:SEARCHES_MAX])
         return [_describe_search(directory, state) for directory, state in states if state is not None]
 
-    def search(self, id: str) -> dict[str, Any]:
+    def search(self, id: str) -> SearchSummary:
         """Describe one search, with the text of its smallest failing scenario. Raise DashboardNotFound."""
         directory = _child_of(self.directory, id)
         if (state := read_state(directory)) is None:
             raise DashboardNotFound(f"{id} is not a search")
         minimal = _read(_child_of(directory, MINIMAL_FILE)) if state.finding else None
-        return _describe_search(directory, state) | {"minimal": minimal}
+        return replace(_describe_search(directory, state), minimal=minimal)
 
     def report(self, id: str) -> Path:
         """Return the report of a run, or of a search's finding. Raise DashboardNotFound if there is none."""
@@ -147,7 +235,9 @@ def _read(file: Path) -> str:
         return stream.read(FILE_BYTES_MAX + 1).decode(errors="replace")
 
 
-def _describe(scenario: Scenario, backend: Backend) -> dict[str, Any]:
+def _describe(file: Path, backend: Backend, *, saved: bool) -> ScenarioSummary:
+    text = _read(file)
+    scenario = parse_scenario(text, str(file), confined=True)
     has_real_programs = bool(scenario.system) or any(step.workloads_only for step in scenario.at)
     refused = (step for step in scenario.at if backend.name not in step.backends or step.destroys_replica_data)
     unsupported = list(dict.fromkeys(str(step.fault) for step in refused))
@@ -157,42 +247,54 @@ def _describe(scenario: Scenario, backend: Backend) -> dict[str, Any]:
     if has_real_programs and backend.workloads is None:
         unsupported.append(f"faults on workloads: {backend.workloads_unavailable}")
     real = "real programs" if has_real_programs else "HTTP load" if scenario.load.http else ""
-    return {
-        "lesson": scenario.lesson,
-        "duration": scenario.duration,
-        "seed": scenario.seed,
-        "params": scenario.params,
-        "faults": list(dict.fromkeys(step.fault for step in scenario.at if step.fault)),
-        "cluster": scenario.cluster,
-        "backends": scenario.backends,
-        "not_simulated": f"The simulator does not support {real}." if real else "",
-        "not_live": f"This cluster does not support {', '.join(unsupported)}." if unsupported else "",
-    }
+    return ScenarioSummary(
+        name=file.stem,
+        saved=saved,
+        text=text,
+        lesson=scenario.lesson,
+        duration=scenario.duration,
+        seed=scenario.seed,
+        params=scenario.params,
+        faults=list(dict.fromkeys(step.fault for step in scenario.at if step.fault)),
+        cluster=scenario.cluster,
+        backends=scenario.backends,
+        not_simulated=f"The simulator does not support {real}." if real else "",
+        not_live=f"This cluster does not support {', '.join(unsupported)}." if unsupported else "",
+    )
 
 
-def _describe_run(directory: Path, result: RunResult) -> dict[str, Any]:
-    fields = {name: getattr(result, name) for name in ("scenario", "verdict", "reasons", "backend", "metrics")}
-    return fields | {
-        "id": directory.name,
-        "directory": str(directory),
-        "time_s": (directory / RESULT_FILE).stat().st_mtime,
-        "has_report": (directory / REPORT_FILE).is_file(),
-    }
+def _describe_run(directory: Path, result: RunResult) -> RunSummary:
+    return RunSummary(
+        id=directory.name,
+        directory=str(directory),
+        time_s=(directory / RESULT_FILE).stat().st_mtime,
+        scenario=result.scenario,
+        backend=result.backend,
+        verdict=result.verdict,
+        reasons=result.reasons,
+        metrics=result.metrics,
+        has_report=(directory / REPORT_FILE).is_file(),
+    )
 
 
-def _describe_search(directory: Path, state: SearchState) -> dict[str, Any]:
-    fields = {name: getattr(state, name) for name in ("scenario", "phase", "outcome", "trials", "passed", "runs")}
-    return fields | {
-        "id": directory.name,
-        "directory": str(directory),
-        "time_s": (directory / STATE_FILE).stat().st_mtime,
-        "running": is_running(directory),
-        "backend": state.options.backend,
-        "trials_max": state.options.trials,
-        "summary": summarize(state),
-        "finding": state.finding and state.finding.trial.number,
-        "has_report": (directory / REPORT_FILE).is_file(),
-    }
+def _describe_search(directory: Path, state: SearchState) -> SearchSummary:
+    return SearchSummary(
+        id=directory.name,
+        directory=str(directory),
+        time_s=(directory / STATE_FILE).stat().st_mtime,
+        scenario=state.scenario,
+        phase=state.phase,
+        outcome=state.outcome,
+        trials=state.trials,
+        passed=state.passed,
+        runs=state.runs,
+        running=is_running(directory),
+        backend=state.options.backend,
+        trials_max=state.options.trials,
+        summary=summarize(state),
+        finding=state.finding.trial.number if state.finding else None,
+        has_report=(directory / REPORT_FILE).is_file(),
+    )
 
 
 async def _spawn(module: str, *arguments: str, environment: Mapping[str, str] = {}) -> asyncio.subprocess.Process:
@@ -229,7 +331,7 @@ class ScenarioRunner:
     def __init__(self, library: Library, environment: Mapping[str, str]) -> None:
         self._library = library
         self._environment = environment
-        self._current: dict[str, Any] | None = None
+        self._current: RunProgress | None = None
         self._lines: deque[str] = deque(maxlen=LINES_KEPT)
         self._started_s = 0.0
         self._cancelled = asyncio.Event()
@@ -243,12 +345,14 @@ class ScenarioRunner:
     @property
     def live(self) -> str:
         """The name of the scenario that is running on the live cluster, or ""."""
-        return self._current["scenario"] if self.running and self._current and self._current["backend"] != "sim" else ""
+        return self._current.scenario if self.running and self._current and self._current.backend != "sim" else ""
 
-    def describe(self) -> dict[str, Any] | None:
+    def describe(self) -> RunProgress | None:
         """Return the progress or the outcome of the latest run."""
-        progress = {"running": self.running, "elapsed_s": time.monotonic() - self._started_s}
-        return self._current and self._current | progress | {"lines": list(self._lines)}
+        if self._current is None:
+            return None
+        elapsed_s = time.monotonic() - self._started_s
+        return replace(self._current, running=self.running, elapsed_s=elapsed_s, lines=tuple(self._lines))
 
     def start(
         self, file: Path, backend: str, seed: int | None, params: Mapping[str, str], search: SearchRequest | None = None
@@ -274,15 +378,14 @@ class ScenarioRunner:
             arguments += [f"--trials={search.trials}", f"--max-faults={search.max_faults}"]
             arguments += ["--keep-majority"] * search.keep_majority
         duration_s = parse_seconds(scenario.duration, "duration")
-        self._current = {"scenario": scenario.name, "backend": backend, "duration_s": duration_s}
-        self._current["search"] = search and directory.name
+        search_id = directory.name if search else None
+        self._current = RunProgress(scenario=scenario.name, backend=backend, duration_s=duration_s, search=search_id)
         self._lines.clear()
         self._started_s, self._cancelled = time.monotonic(), asyncio.Event()
         self._task = asyncio.create_task(self._run(arguments, directory, self._current))
 
-    async def _run(self, arguments: Sequence[str], directory: Path, current: dict[str, Any]) -> None:
-        current["outcome"] = "error"
-        environment = {} if current["backend"] == "sim" else self._environment
+    async def _run(self, arguments: Sequence[str], directory: Path, current: RunProgress) -> None:
+        environment = {} if current.backend == "sim" else self._environment
         process = await _spawn("skerry", "chaos", *arguments, environment=environment)
         stopping = asyncio.create_task(self._stop_when_cancelled(process))
         assert process.stderr is not None, "it is a pipe"
@@ -293,12 +396,12 @@ class ScenarioRunner:
         await process.wait()
         stopping.cancel()
         if (result := read_result(directory)) is not None:
-            current |= {"outcome": result.verdict, "id": directory.name}
+            self._current = replace(current, outcome=result.verdict, id=directory.name)
             self._lines.extend(reason[:LINE_LENGTH_MAX] for reason in result.reasons)
         elif self._cancelled.is_set():
-            current["outcome"] = "cancelled"
+            self._current = replace(current, outcome="cancelled")
         elif (state := read_state(directory)) is not None and state.phase == "done":
-            current["outcome"] = state.outcome
+            self._current = replace(current, outcome=state.outcome)
 
     async def _stop_when_cancelled(self, process: asyncio.subprocess.Process) -> None:
         await self._cancelled.wait()

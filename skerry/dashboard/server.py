@@ -19,12 +19,11 @@ import structlog
 from aiohttp import web
 from aiohttp.typedefs import Handler
 from msgspec import Meta, Struct
+from msgspec.structs import asdict, replace
 
 from chaos.backends.live import Cluster, heal_everything, open_backend
-from chaos.backends.protocols import LiveBackend
-from chaos.errors import SelectorUnresolved
-from chaos.faults.parameters import PARAMETERS
-from chaos.faults.registry import FAULTS
+from chaos.backends.protocols import ApiResponse, LiveBackend
+from chaos.errors import ResponseInvalid, SelectorUnresolved
 from chaos.faults.steps import Step
 from chaos.trace.events import FLUSH_MS
 from cluster.auth import ISSUED_PREFIX
@@ -33,17 +32,43 @@ from cluster.http.problems import PROBLEM_TYPE, problem_of
 from cluster.net.aiohttp_internals import AppRunner
 from cluster.serialization.encoding import without_defaults
 from scheduler.jobspec.resolve import parse_job
+from scheduler.model.redaction import PLACEHOLDER
+from scheduler.model.responses.base import Response
+from scheduler.model.responses.jobs import JobDetail, JobList, JobSpecification
+from scheduler.model.responses.usage import UsageResponse
 from skerry.client.transport import new_request_id
-from skerry.dashboard.manual import BackgroundLoad, ManualFaults, scenario_text
-from skerry.dashboard.monitor import Monitor, ring_document
-from skerry.dashboard.runs import Library, ScenarioRunner, SearchRequest
+from skerry.dashboard.manual import (
+    BackgroundLoad,
+    FaultForms,
+    Injected,
+    LoadStatus,
+    ManualFaults,
+    fault_forms,
+    scenario_text,
+)
+from skerry.dashboard.monitor import Monitor, ring_view
+from skerry.dashboard.runs import (
+    Library,
+    ResultSummary,
+    RunProgress,
+    RunSummary,
+    ScenarioRunner,
+    SearchRequest,
+    SearchSummary,
+)
+from skerry.dashboard.views import ClusterView, NetworkView, RingView
 from skerry.dashboard.workloads import (
     RUN_ID,
+    EventList,
+    JobFile,
+    JobsPage,
+    JobWithSides,
+    UsageSample,
     application_jobs,
     is_load_job,
+    job_file,
     list_jobs,
     select_events,
-    specification,
     total_usage,
     with_application,
 )
@@ -80,6 +105,7 @@ _STATUSES = {
     DashboardNotFound.code: 404,
     DashboardConflict.code: 409,
     DashboardError.code: 500,
+    ResponseInvalid.code: 502,
 }
 _NAME = "[a-z0-9][a-z0-9-]*"
 _NODE = f"/api/nodes/{{node:{_NAME}}}"
@@ -88,6 +114,7 @@ _APPLICATION = f"/api/applications/{{application:{_NAME}/{_NAME}|{RUN_ID}}}"
 _READ_PARAMETERS = ("container", "cursor", "limit", "next_token", "prefix", "previous", "state")
 
 T = TypeVar("T")
+Summary = TypeVar("Summary", bound=ResultSummary)
 RECORDED_BEFORE_S = 2.0
 """How long before its load or first fault the trace of an experiment by hand begins."""
 
@@ -121,6 +148,49 @@ class _Run(Struct, forbid_unknown_fields=True):
     seed: Annotated[int, Meta(ge=0, le=1 << 53)] | None = None
     params: dict[str, Annotated[str, Meta(pattern=r"^[ -~]{1,200}$")]] = {}
     search: SearchRequest | None = None
+
+
+class DashboardState(ClusterView, frozen=True, kw_only=True):
+    """What every page polls: the cluster, and the faults, the load and the run that the dashboard has started.
+
+    Attributes:
+        locked: Why no fault can be injected now, or "".
+        redacted_value: What the API shows to a read-only token in place of a sensitive value.
+    """
+
+    time_s: float
+    faults: list[Injected]
+    load: LoadStatus
+    run: RunProgress | None
+    locked: str
+    redacted_value: str = PLACEHOLDER
+
+
+class _Application(Struct, frozen=True):
+    jobs: dict[str, str]
+    network: NetworkView
+
+
+class _RecordedScenario(Struct, frozen=True):
+    text: str
+
+
+class _RecordedRun(Struct, frozen=True):
+    id: str
+
+
+class _SavedScenario(Struct, frozen=True):
+    path: str
+
+
+class _RunList(Struct, frozen=True):
+    runs: list[RunSummary]
+    directory: str
+
+
+class _SearchList(Struct, frozen=True):
+    searches: list[SearchSummary]
+    directory: str
 
 
 class _Pages:
@@ -293,87 +363,86 @@ class Dashboard(_Pages):
 
     # --- the cluster --------------------------------------------------------------------------
 
-    async def _state(self, _: web.Request) -> Any:
+    async def _state(self, _: web.Request) -> DashboardState:
         snapshot = await self._monitor.snapshot()
-        return snapshot | {
-            "time_s": time.time(),
-            "faults": self._faults.history,
-            "load": self._load.describe(),
-            "run": self._runner.describe(),
-            "locked": self._runner.live and f"The scenario {self._runner.live} is running on this cluster.",
-        }
+        return DashboardState(
+            **asdict(snapshot),
+            time_s=time.time(),
+            faults=self._faults.history,
+            load=self._load.describe(),
+            run=self._runner.describe(),
+            locked=self._runner.live and f"The scenario {self._runner.live} is running on this cluster.",
+        )
 
-    async def _ring(self, _: web.Request) -> Any:
+    async def _ring(self, _: web.Request) -> RingView:
         status = await self._monitor.status()
-        return ring_document(status.shard_owners if status else ())
+        return ring_view(status.shard_owners if status else ())
 
-    def _read(self, template: str) -> Callable[[web.Request], Awaitable[Any]]:
+    def _read(self, template: str) -> Callable[[web.Request], Awaitable[ApiResponse]]:
         """Return a handler that forwards a read. Stale reads work without a quorum and cost Raft nothing."""
 
-        async def read(request: web.Request) -> Any:
+        async def read(request: web.Request) -> ApiResponse:
             path = _stale_read(template.format_map(request.match_info), request)
             try:
                 return await self._monitor.request(path)
             except ApiError as error:  # a provisional job may exist only on the other side of a partition
                 if error.code != "no-such-job" or not (answers := await self._monitor.provisional(path)):
                     raise
-                return answers[0]
+                return next(iter(answers.values()))
 
         return read
 
-    async def _list_jobs(self, request: web.Request) -> Any:
-        """List the jobs. `provisional` has the jobs that replicas without a quorum have changed, with the `replica`.
-
-        The load generator's jobs are only counted as `hidden`, unless ``?load=true``.
-        """
+    async def _list_jobs(self, request: web.Request) -> JobsPage:
+        """List the jobs. The load generator's jobs are only counted, unless ``?load=true``."""
         path, shows_load = _stale_read("/v1/jobs", request), request.query.get("load") == "true"
         listed = await list_jobs(self._monitor.request, path, shows_load=shows_load)
-        answers = await self._monitor.provisional(path)
-        rows = [
-            job | {"replica": answer["replica"]} for answer in answers for job in answer["jobs"] if "provisional" in job
-        ]
-        return listed | {
-            "jobs": [with_application(job) for job in listed["jobs"] if "provisional" not in job],
-            "provisional": [job for job in rows if shows_load or not is_load_job(job["job"])],
-        }
+        provisional = {}
+        for replica, response in (await self._monitor.provisional(path)).items():
+            changed = [job for job in response.decode(JobList).jobs if job.provisional]
+            provisional[replica] = [job for job in changed if shows_load or not is_load_job(job.job)]
+        return replace(listed, provisional=provisional)
 
-    async def _show_job(self, request: web.Request) -> Any:
-        """Show a job. `sides` has the provisional views of replicas without a quorum."""
-        job = with_application(await self._read("/v1/jobs/{job}")(request))
-        if job.get("consistency") != "available":
-            return job
-        answers = await self._monitor.provisional(_stale_read(f"/v1/jobs/{request.match_info['job']}", request))
-        return job | {"sides": [answer for answer in answers if answer.get("provisional")]}
+    async def _show_job(self, request: web.Request) -> JobWithSides:
+        job = (await self._read("/v1/jobs/{job}")(request)).decode(JobDetail)
+        sides = {}
+        if job.consistency == "available":
+            responses = await self._monitor.provisional(_stale_read(f"/v1/jobs/{job.job}", request))
+            views = {replica: response.decode(JobDetail) for replica, response in responses.items()}
+            sides = {replica: view for replica, view in views.items() if view.provisional}
+        return JobWithSides(**asdict(with_application(job)), sides=sides)
 
-    async def _show_application(self, request: web.Request) -> Any:
+    async def _show_application(self, request: web.Request) -> _Application:
         """Show the states of an application's `jobs`, and their `network`, which always includes ``?job=``."""
         jobs = await application_jobs(self._monitor.request, request.match_info["application"])
         by_priority = sorted(jobs, key=lambda job: job != request.query.get("job"))
-        return {"jobs": jobs, "network": await self._monitor.network(by_priority)}
+        return _Application(jobs, await self._monitor.network(by_priority))
 
-    async def _specification(self, request: web.Request) -> Any:
-        return specification(await self._read("/v1/jobs/{job}/specification")(request))
+    async def _specification(self, request: web.Request) -> JobFile:
+        response = await self._read("/v1/jobs/{job}/specification")(request)
+        return job_file(response.decode(JobSpecification))
 
-    async def _events(self, request: web.Request) -> Any:
+    async def _events(self, request: web.Request) -> EventList:
         query = urlencode({"follow": "false", "since": request.query.get("since", "0")})
-        return select_events(await self._monitor.request(f"/v1/events?{query}"), **_subject(request))
+        response = await self._monitor.request(f"/v1/events?{query}")
+        return select_events(response.document, **_subject(request))
 
-    async def _usage(self, request: web.Request) -> Any:
+    async def _usage(self, request: web.Request) -> UsageSample:
         subject = _subject(request)
         query = urlencode(subject | {"limit": MEASURED_MAX if subject["job"] else 0})
-        return total_usage(await self._monitor.request(f"/v1/usage?{query}"), time.time(), subject["node"])
+        response = await self._monitor.request(f"/v1/usage?{query}")
+        return total_usage(response.decode(UsageResponse), time.time(), subject["node"])
 
-    async def _submit_job(self, request: web.Request) -> Any:
+    async def _submit_job(self, request: web.Request) -> ApiResponse:
         body = await _body(request, _Job)
         job = without_defaults(parse_job(body.text))
         return await self._monitor.request("/v1/jobs", {"job": job, "request_id": body.request_id})
 
-    async def _change_job(self, request: web.Request) -> Any:
+    async def _change_job(self, request: web.Request) -> ApiResponse:
         """Forward a write, which the replica validates. The browser chooses the request ID, so that it can retry."""
         path = "/v1/jobs/{job}/{action}".format_map(request.match_info)
         return await self._monitor.request(path, await _body(request, dict[str, Any]))
 
-    async def _change_node(self, request: web.Request) -> Any:
+    async def _change_node(self, request: web.Request) -> ApiResponse:
         query = "?live=true" if (await _body(request, _NodeChange)).live else ""
         try:
             return await self._monitor.request("/v1/nodes/{node}/{action}".format_map(request.match_info) + query, {})
@@ -386,22 +455,10 @@ class Dashboard(_Pages):
         if self._runner.live:
             raise DashboardConflict(f"the scenario {self._runner.live} is running", hint="wait for it, or cancel it")
 
-    async def _registry(self, _: web.Request) -> Any:
-        shown = ("name", "group", "description", "example", "parameters", "required", "directional")
-        return {
-            "faults": [
-                {name: getattr(spec, name) for name in shown}
-                | {"supported": "proxy" in spec.backends and not spec.effect().powered_off}
-                for spec in FAULTS.values()
-                if spec.group != "admin"
-            ],
-            "parameters": {
-                name: {"description": parameter.description, "selector": parameter.parse is None}
-                for name, parameter in PARAMETERS.items()
-            },
-        }
+    async def _registry(self, _: web.Request) -> FaultForms:
+        return fault_forms()
 
-    async def _inject(self, request: web.Request) -> Any:
+    async def _inject(self, request: web.Request) -> Injected:
         step = _convert(await _body(request, dict[str, Any]) | {"t": "0s"}, Step)
         self._check_no_live_run()
         try:
@@ -409,7 +466,7 @@ class Dashboard(_Pages):
         finally:
             self._monitor.invalidate()
 
-    async def _heal(self, request: web.Request) -> Any:
+    async def _heal(self, request: web.Request) -> Response:
         """Heal one fault, or else all faults, including the faults of other clients."""
         id = (await _body(request, _Heal)).id
         self._check_no_live_run()
@@ -420,20 +477,20 @@ class Dashboard(_Pages):
             await self._faults.confirm(ended)
         finally:
             self._monitor.invalidate()
-        return {}
+        return Response()
 
-    async def _start_load(self, request: web.Request) -> Any:
+    async def _start_load(self, request: web.Request) -> Response:
         rate = (await _body(request, _Load)).rate
         self._check_no_live_run()
         self._load.start(rate)
-        return {}
+        return Response()
 
-    async def _recorded_scenario(self, _: web.Request) -> Any:
+    async def _recorded_scenario(self, _: web.Request) -> _RecordedScenario:
         roles = await self._monitor.roles()
         size = {"replicas": len(roles.replicas), "agents": len(roles.agents)}
-        return {"text": scenario_text(self._faults.history, now_s=time.time(), rate=self._load.rate, **size)}
+        return _RecordedScenario(scenario_text(self._faults.history, now_s=time.time(), rate=self._load.rate, **size))
 
-    async def _record_trace(self, _: web.Request) -> Any:
+    async def _record_trace(self, _: web.Request) -> _RecordedRun:
         if self._recording.locked():
             raise DashboardConflict("a trace is already being collected", hint="it will appear under Runs")
         async with self._recording:
@@ -443,51 +500,54 @@ class Dashboard(_Pages):
             run = self._load.run_covering(self._faults.history)
             starts_s = [self._load.started_s] if run else [fault.start_s for fault in self._faults.history]
             since_s = min(starts_s) - RECORDED_BEFORE_S if starts_s else 0.0
-            return {"id": await self._library.record(self._cluster.trace, run, since_s, until_s)}
+            return _RecordedRun(await self._library.record(self._cluster.trace, run, since_s, until_s))
 
     # --- scenarios and runs -------------------------------------------------------------------
 
-    async def _save_scenario(self, request: web.Request) -> Any:
+    async def _save_scenario(self, request: web.Request) -> _SavedScenario:
         body = await _body(request, _Save)
-        return {"path": str(await asyncio.to_thread(self._library.save, body.name, body.text))}
+        return _SavedScenario(str(await asyncio.to_thread(self._library.save, body.name, body.text)))
 
-    def _with_report_url(self, run: dict[str, Any]) -> dict[str, Any]:
-        url = f"/reports/{sign(self._token, run['id'])}/{quote(run['id'], safe='')}"
-        return run | {"report_url": url if run["has_report"] else None}
+    def _with_report_url(self, run: Summary) -> Summary:
+        url = f"/reports/{sign(self._token, run.id)}/{quote(run.id, safe='')}"
+        return replace(run, report_url=url) if run.has_report else run
 
-    async def _list_runs(self, _: web.Request) -> Any:
+    async def _list_runs(self, _: web.Request) -> _RunList:
         runs = await asyncio.to_thread(self._library.runs)
-        return {"runs": [self._with_report_url(run) for run in runs], "directory": str(self._library.directory)}
+        return _RunList([self._with_report_url(run) for run in runs], str(self._library.directory))
 
-    async def _show_run(self, request: web.Request) -> Any:
+    async def _show_run(self, request: web.Request) -> RunSummary:
         return self._with_report_url(await asyncio.to_thread(self._library.run, request.match_info["id"]))
 
-    async def _list_searches(self, _: web.Request) -> Any:
-        return {"searches": await asyncio.to_thread(self._library.searches), "directory": str(self._library.directory)}
+    async def _list_searches(self, _: web.Request) -> _SearchList:
+        return _SearchList(await asyncio.to_thread(self._library.searches), str(self._library.directory))
 
-    async def _show_search(self, request: web.Request) -> Any:
+    async def _show_search(self, request: web.Request) -> SearchSummary:
         return self._with_report_url(await asyncio.to_thread(self._library.search, request.match_info["id"]))
 
-    async def _start_run(self, request: web.Request) -> Any:
+    async def _start_run(self, request: web.Request) -> Response:
         body = await _body(request, _Run)
         if body.backend != "sim" and (self._faults.active or self._load.running):
             raise DashboardConflict("a scenario needs an undisturbed cluster", hint="heal all faults and stop the load")
         file = self._library.scenario_file(body.scenario, saved=body.saved)
         self._runner.start(file, body.backend, body.seed, body.params, body.search)
-        return {}
+        return Response()
 
 
-def _as_json(handler: Callable[[web.Request], Awaitable[Any]]) -> Handler:
+def _as_json(handler: Callable[[web.Request], Awaitable[Struct]]) -> Handler:
     async def respond(request: web.Request) -> web.Response:
-        return web.Response(body=msgspec.json.encode(await handler(request)), content_type="application/json")
+        response = await handler(request)
+        # A replica's response that the dashboard does not read is forwarded as it is.
+        body = response.document if isinstance(response, ApiResponse) else response
+        return web.Response(body=msgspec.json.encode(body), content_type="application/json")
 
     return respond
 
 
-def _command(action: Callable[[], None]) -> Callable[[web.Request], Awaitable[Any]]:
-    async def handle(_: web.Request) -> Any:
+def _command(action: Callable[[], None]) -> Callable[[web.Request], Awaitable[Struct]]:
+    async def handle(_: web.Request) -> Response:
         action()
-        return {}
+        return Response()
 
     return handle
 

@@ -4,14 +4,20 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 import yaml
+from msgspec import Struct
+from msgspec.structs import replace
 from yarl import URL
 
+from chaos.backends.protocols import ApiResponse
+from scheduler.model.responses.applications import ApplicationResponse
+from scheduler.model.responses.base import PageResponse
+from scheduler.model.responses.jobs import JobDetail, JobList, JobSpecification, JobSummary
+from scheduler.model.responses.usage import CpuAndMemory, UsageLimits, UsageResponse
 from skerry.client.event_text import INTERNAL_KINDS, Event, describe, matches
 from skerry.client.transport import PAGE_ITEMS_MAX
-from skerry.dashboard.monitor import Document
 
 EVENTS_MAX = 200
 PAGES_MAX = 10
@@ -22,19 +28,74 @@ RUN_ID = "c[0-9a-f]{7}[a-f]"
 _LOAD_JOB = re.compile(rf"[^/]+/(skerry-load-[0-9a-f]{{6}}|{RUN_ID})-([0-9]+(-.+)?|http)")
 """The generators name their jobs after the run: that of `BackgroundLoad`, or that of a scenario."""
 
+Job = TypeVar("Job", JobSummary, JobDetail)
+Read = Callable[[str], Awaitable[ApiResponse]]
+
+
+class JobsPage(PageResponse, frozen=True, kw_only=True):
+    """A page of jobs.
+
+    Attributes:
+        hidden: How many jobs of a load generator were left out.
+        provisional: The jobs that each replica without a quorum has changed.
+    """
+
+    jobs: list[JobSummary]
+    hidden: int
+    provisional: dict[str, list[JobSummary]]
+
+
+class JobWithSides(JobDetail, frozen=True, kw_only=True):
+    """A job, with the provisional view of each replica that has no quorum."""
+
+    sides: dict[str, JobDetail]
+
+
+class JobFile(Struct, frozen=True):
+    """A version of a job as YAML."""
+
+    version: int
+    text: str
+
+
+class EventRow(Struct, frozen=True):
+    """An event in words."""
+
+    time_ms: int | None
+    subject: str
+    message: str
+
+
+class EventList(Struct, frozen=True):
+    """Events, oldest first. `index` is where to continue. With `has_gap`, the replica no longer has some of them."""
+
+    events: list[EventRow]
+    index: int
+    has_gap: bool
+
+
+class UsageSample(Struct, frozen=True):
+    """The totals of the `measured` nodes or allocations. A total is None if any part is, or if there are no parts."""
+
+    time_s: float
+    measured: dict[str, CpuAndMemory]
+    usage: UsageLimits
+    requests: UsageLimits
+    limits: UsageLimits
+
 
 def is_load_job(job: str) -> bool:
     """Return whether a job ID is one that a load generator chooses."""
     return _LOAD_JOB.fullmatch(job) is not None
 
 
-def with_application(job: Document) -> Document:
+def with_application(job: Job) -> Job:
     """Make the system of an experiment an `application` too. Its ID is the run's, without a slash."""
-    namespace = job["job"].partition("/")[0]
-    return {"application": namespace} | job if re.fullmatch(RUN_ID, namespace) else job
+    namespace = job.job.partition("/")[0]
+    return replace(job, application=job.application or namespace) if re.fullmatch(RUN_ID, namespace) else job
 
 
-async def application_jobs(read: Callable[[str], Awaitable[Any]], application: str) -> dict[str, str]:
+async def application_jobs(read: Read, application: str) -> dict[str, str]:
     """Return the state of each job of an application or experiment."""
     if "/" in application:
         url = URL("/v1/applications") / application
@@ -42,37 +103,42 @@ async def application_jobs(read: Callable[[str], Awaitable[Any]], application: s
         url = URL("/v1/jobs").with_query(namespace=application)
     states: dict[str, str] = {}
     for _ in range(PAGES_MAX):
-        page: Document = await read(str(url.update_query(stale="true")))
-        states |= {job["job"]: job["state"] for job in page.get("jobs", ())}
-        for row in page.get("members", ()):
-            if row["member"]["kind"] == "job":
-                states["{namespace}/{name}".format_map(row["member"])] = row["state"]
-        if not page.get("next_token"):
+        response = await read(str(url.update_query(stale="true")))
+        page: ApplicationResponse | JobList
+        if "/" in application:
+            page = response.decode(ApplicationResponse)
+            jobs = [row for row in page.members if row.member.kind == "job"]
+            states |= {f"{row.member.namespace}/{row.member.name}": row.state for row in jobs}
+        else:
+            page = response.decode(JobList)
+            states |= {job.job: job.state for job in page.jobs}
+        if not page.next_token:
             break
-        url = url.update_query(next_token=page["next_token"])
+        url = url.update_query(next_token=page.next_token)
     return states
 
 
-async def list_jobs(read: Callable[[str], Awaitable[Any]], path: str, *, shows_load: bool) -> Document:
+async def list_jobs(read: Read, path: str, *, shows_load: bool) -> JobsPage:
     """Read a page of jobs. Unless `shows_load`, the load generator's are counted as `hidden`, and others fill up."""
-    jobs: list[Document] = []
+    jobs: list[JobSummary] = []
     url, hidden = URL(path), 0
     for _ in range(PAGES_MAX):
-        page: Document = await read(str(url))
-        kept = [job for job in page["jobs"] if shows_load or not is_load_job(job["job"])]
-        left_out = len(page["jobs"]) - len(kept)
+        page = (await read(str(url))).decode(JobList)
+        kept = [job for job in page.jobs if shows_load or not is_load_job(job.job)]
+        left_out = len(page.jobs) - len(kept)
         jobs, hidden = jobs + kept, hidden + left_out
-        if not left_out or "next_token" not in page:
+        if not left_out or not page.next_token:
             break
         missing = int(url.query.get("limit", PAGE_ITEMS_MAX)) - len(kept)
-        url = url.update_query(next_token=page["next_token"], limit=missing)
-    return page | {"jobs": jobs, "hidden": hidden}
+        url = url.update_query(next_token=page.next_token, limit=missing)
+    committed = [with_application(job) for job in jobs if not job.provisional]
+    return JobsPage(index=page.index, next_token=page.next_token, jobs=committed, hidden=hidden, provisional={})
 
 
-def specification(response: Document) -> Document:
-    """Return the `version` of a `JobSpecification`, and its job file as YAML `text`."""
-    text = yaml.dump(response["specification"], Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=1 << 20)
-    return {"version": response["version"], "text": text}
+def job_file(response: JobSpecification) -> JobFile:
+    """Write a specification as YAML."""
+    text = yaml.dump(response.specification, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=1 << 20)
+    return JobFile(response.version, text)
 
 
 class _Dumper(yaml.SafeDumper):
@@ -82,40 +148,33 @@ class _Dumper(yaml.SafeDumper):
         return super().represent_scalar(tag, value, "|" if "\n" in value else style)
 
 
-def select_events(lines: Sequence[Event], namespace: str, job: str, node: str) -> Document:
-    """Describe the latest events of a job or node, oldest first.
-
-    `index` is where to continue, and `has_gap` says that the replica no longer has some of the requested events.
-    """
+def select_events(lines: Sequence[Event], namespace: str, job: str, node: str) -> EventList:
+    """Describe the latest events of a job or node."""
     ignored = ("heartbeat", "gap", "dropped", "end", *INTERNAL_KINDS)
     events = [line for line in lines if line["k"] not in ignored and matches(line, namespace, job, node)]
-    rows = []
-    for event in events[-EVENTS_MAX:]:
-        subject, message = describe(event)
-        rows.append({"time_ms": event.get("time_ms"), "subject": subject, "message": message})
+    rows = [EventRow(event.get("time_ms"), *describe(event)) for event in events[-EVENTS_MAX:]]
     has_gap = any(line["k"] == "gap" and "since" in line for line in lines)
-    return {"events": rows, "index": lines[-1]["index"], "has_gap": has_gap}
+    return EventList(rows, lines[-1]["index"], has_gap)
 
 
-def total_usage(usage: Document, now_s: float, node: str) -> Document:
-    """Return one sample for the charts of a node or, without `node`, of the listed allocations.
-
-    An amount is None if nothing was measured, and a limit also if some allocation has none.
-    """
+def total_usage(usage: UsageResponse, now_s: float, node: str) -> UsageSample:
+    """Return one sample for the charts of a node or, without `node`, of the listed allocations."""
     if node:
-        rows = [row | {"limits": row["capacity"]} for row in usage["nodes"] if row["usage"]]
+        measured = {row.id: row.usage for row in usage.nodes if row.usage}
+        requests = _total([row.requests for row in usage.nodes if row.usage])
+        limits = _total([row.capacity for row in usage.nodes if row.usage])
     else:
-        rows = usage["allocations"]
+        measured = {row.id: row.usage for row in usage.allocations}
+        requests = _total([row.requests for row in usage.allocations])
+        limits = _total([row.limits for row in usage.allocations])
+    return UsageSample(now_s, measured, _total(list(measured.values())), requests, limits)
 
-    def total(kind: str, resource: str) -> int | None:
-        amounts = [row[kind][resource] for row in rows]
-        return sum(amounts) if amounts and None not in amounts else None
 
-    return {
-        "time_s": now_s,
-        "measured": {row["id"]: row["usage"] for row in rows},
-        **{
-            resource: {kind: total(kind, resource) for kind in ("usage", "requests", "limits")}
-            for resource in ("cpu_millicores", "memory_bytes")
-        },
-    }
+def _total(parts: Sequence[CpuAndMemory | UsageLimits]) -> UsageLimits:
+    def add(amounts: list[int | None]) -> int | None:
+        return sum(filter(None, amounts)) if amounts and None not in amounts else None
+
+    return UsageLimits(
+        cpu_millicores=add([part.cpu_millicores for part in parts]),
+        memory_bytes=add([part.memory_bytes for part in parts]),
+    )

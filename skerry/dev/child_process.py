@@ -69,7 +69,7 @@ class Reply(Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         error, hint: Why the request was rejected, unless it is `ok`.
         faults: For states, the active faults, such as ``kill of a1``.
-        impaired: For states, the processes with a fault on their clock or disk.
+        impaired: For states, the faults on the clock or disk of each process that has any.
         refusals: The `Machine.refusals` of each process.
         evidence: For end-impair.
         others: For stop, the replicas and agents that were started manually and keep running.
@@ -81,7 +81,7 @@ class Reply(Struct, frozen=True, kw_only=True, omit_defaults=True):
     pids: dict[str, int] = {}
     states: dict[str, ProcessState] = {}
     faults: list[str] = []
-    impaired: list[str] = []
+    impaired: dict[str, list[MachineFault]] = {}
     refusals: dict[str, dict[str, str]] = {}
     evidence: NodeEvidence = NodeEvidence()
     others: list[str] = []
@@ -350,7 +350,7 @@ class ProcessTable:
             return Reply(ok=True, pids=self.pids())
         if op == "states":
             states = {name: child.state for name, child in self._children.items()}
-            impaired = [name for name, child in self._children.items() if child.machine.faults]
+            impaired = {name: child.machine.faults for name, child in self._children.items() if child.machine.faults}
             return Reply(ok=True, states=states, faults=self.faults(), impaired=impaired)
         if op == "refusals":
             return Reply(ok=True, refusals={name: child.machine.refusals() for name, child in self._children.items()})

@@ -129,8 +129,8 @@ class ProcessControl(abc.ABC):
         """Undo the fault with this ID, and return what the process has met of it."""
         return (await self.request("end-impair", name, lease, MachineFault(fault))).evidence
 
-    async def impaired(self) -> list[str]:
-        """Return the replicas and agents that have a fault on their clock or disk."""
+    async def impaired(self) -> dict[str, list[MachineFault]]:
+        """Return the faults on the clock or disk of each replica and agent that has any, from any injector."""
         return (await self.request("states")).impaired
 
     async def refusals(self) -> dict[str, dict[str, str]]:
@@ -301,7 +301,7 @@ class RemoteCluster(ProcessControl):
             pids = {process: pid for response in responses for process, pid in response.pids.items()}
             states = {process: state for response in responses for process, state in response.states.items()}
             faults = [fault for response in responses for fault in response.faults]
-            impaired = [process for response in responses for process in response.impaired]
+            impaired = {process: active for response in responses for process, active in response.impaired.items()}
             refusals = {process: why for response in responses for process, why in response.refusals.items()}
             return Reply(ok=True, pids=pids, states=states, faults=faults, impaired=impaired, refusals=refusals)
         if name not in self._supervisors:

@@ -14,8 +14,9 @@ from chaos.backends.link_matrix import LinkMatrix
 from chaos.backends.protocols import ApiResponse, LiveBackend, MachineFault, NotSent
 from chaos.backends.support import POWER_EFFECTS
 from cluster.faults.effects import LinkEffect, NodeEffect, NodeEvidence, Pair
-from scheduler.model.responses.jobs import JobWriteResponse
+from scheduler.model.responses.jobs import JobDetail, JobList, JobWriteResponse
 from scheduler.model.responses.status import StatusResponse
+from scheduler.model.responses.usage import UsageResponse
 from skerry.dashboard.server import Dashboard
 from skerry.dev.machine import NOT_DISPOSABLE
 from skerry.tokens import login_token
@@ -25,6 +26,8 @@ from tests.support.traces.emits import validate
 API_TOKEN = "the-api-token"
 TOKEN = login_token(API_TOKEN)
 RESOURCES = {"cpu_millicores": 1000, "memory_bytes": 1 << 30}
+DECODED = {"/v1/jobs": JobList, "/v1/jobs/default/web": JobDetail}
+"""The documents that the dashboard decodes. The fake fills in the fields that a test leaves out."""
 
 
 class FakeCluster:
@@ -42,7 +45,7 @@ class FakeCluster:
         self.responsive.set()
         self.requests: list[tuple[str, str, Any]] = []
         self.documents: dict[str, Any] = {}
-        self.impaired: dict[str, tuple[Sequence[Pair], LinkEffect]] = {}
+        self.link_faults: dict[str, tuple[Sequence[Pair], LinkEffect]] = {}
         self.machine_faults: dict[tuple[str, str], MachineFault] = {}
         self.processes = dict.fromkeys((*self.replicas, "a1"), "running")
         self.views = {name: self.view(name, "n1", 1, self.replicas) for name in self.replicas}
@@ -76,11 +79,12 @@ class FakeCluster:
             view = {"node_counts": {"total": len(self.views[replica]["nodes"])}} | self.views[replica]
             return ApiResponse(200, document_of(StatusResponse, **view))
         if route in self.documents:
-            return ApiResponse(200, self.documents[route])
+            document = self.documents[route]
+            return ApiResponse(200, document_of(DECODED[route], **document) if route in DECODED else document)
         if route in ("/v1/pools", "/v1/sites", "/v1/scheduler"):
             return ApiResponse(200, {})
         if route == "/v1/usage":
-            return ApiResponse(200, {"nodes": [], "allocations": []})
+            return ApiResponse(200, document_of(UsageResponse))
         if route == "/v1/events":
             return ApiResponse(200, [{"k": "heartbeat", "index": 7}])
         if route.startswith("/v1/migrations/"):
@@ -91,13 +95,13 @@ class FakeCluster:
         return LinkMatrix((a, b) for a in self.processes for b in self.replicas if a != b)
 
     async def impair(self, fault: str, pairs: Sequence[Pair], effect: LinkEffect) -> None:
-        self.impaired[fault] = (pairs, effect)
+        self.link_faults[fault] = (pairs, effect)
 
     async def heal(self, fault: str) -> None:
-        self.impaired.pop(fault, None)
+        self.link_faults.pop(fault, None)
 
     async def active(self) -> dict[Pair, LinkEffect]:
-        return {pair: effect for pairs, effect in self.impaired.values() for pair in pairs}
+        return {pair: effect for pairs, effect in self.link_faults.values() for pair in pairs}
 
     async def refusals(self) -> dict[str, dict[str, str]]:
         return {name: dict.fromkeys(POWER_EFFECTS, NOT_DISPOSABLE) for name in self.processes}
@@ -109,8 +113,11 @@ class FakeCluster:
         del self.machine_faults[name, fault]
         return NodeEvidence()
 
-    async def faults(self) -> list[str]:
-        return [f"{fault.kind} of {name}" for (name, _), fault in self.machine_faults.items()]
+    async def impaired(self) -> dict[str, list[MachineFault]]:
+        faults: dict[str, list[MachineFault]] = {}
+        for (name, _), fault in self.machine_faults.items():
+            faults.setdefault(name, []).append(fault)
+        return faults
 
     async def states(self) -> dict[str, str]:
         return dict(self.processes)

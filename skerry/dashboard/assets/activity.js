@@ -48,14 +48,14 @@ export function usageCard(state, { samples, measured, error }, { limit, running 
   const axis = { now, pastS: WINDOWS_S.find((each) => each > now - samples[0]?.time_s) ?? WINDOWS_S.at(-1), gapS: GAP_S };
   function draw({ title, resource, scale }) {
     function line(label, colour, kind) {
-      const points = samples.map((each) => [each.time_s, each[resource][kind] === null ? null : scale * each[resource][kind]]);
+      const points = samples.map((each) => [each.time_s, each[kind][resource] === null ? null : scale * each[kind][resource]]);
       const latest = error ? null : points.at(-1)[1];
       return { label, colour, points, latest: latest === null ? null : rounded(latest), stepped: kind !== 'usage', dashed: kind !== 'usage' };
     }
-    const hasLimit = samples.some((each) => each[resource].limits !== null);
+    const hasLimit = samples.some((each) => each.limits[resource] !== null);
     return chart(title, [line('used', 'series-0', 'usage'), line('requested', 'plain', 'requests'), ...(hasLimit ? [line(limit, 'series-1', 'limits')] : [])], axis);
   }
   return card('Usage', [!error && count < running && h('span.badge.warn', `${amount(count)} of ${amount(running)} allocations measured`), h('span.soft', 'recorded while this page is open')],
     error && problem(error),
-    samples.some((each) => each.memory_bytes.usage !== null) ? h('div.columns', CHARTS.map(draw)) : !error && empty('No measurements yet.'));
+    samples.some((each) => each.usage.memory_bytes !== null) ? h('div.columns', CHARTS.map(draw)) : !error && empty('No measurements yet.'));
 }

@@ -34,14 +34,14 @@ function splitDialog(state) {
 
 /** A form for any fault, built from the registry. */
 async function faultDialog(state) {
-  const { faults, parameters } = await api('faults');
+  const { faults, parameters, selector_parameters: selectorParameters } = await api('faults');
   const chosen = (values) => faults.find(({ name }) => name === values.fault) ?? faults[0];
   const selectors = ['leader', 'follower', 'followers', 'replicas', 'minority', 'majority', 'rest', 'agent:*',
     'replicas/any', 'agent:*/any', 'agent:*/minority', 'agent:*/majority', 'job:*', 'job:*/any',
     ...[...state.replicas, ...state.nodes.slice(0, 32)].map(({ id }) => selector(state, id))];
   function input(fault, name) {
-    const control = h('input', { name, key: fault.name, value: [fault.example[name] ?? []].flat().join(', '), required: fault.required.includes(name), list: parameters[name].selector ? 'selectors' : null, autocomplete: 'off' });
-    return field(name, control, parameters[name].description + (name === 'groups' ? ' Separate them with commas.' : ''));
+    const control = h('input', { name, key: fault.name, value: [fault.example[name] ?? []].flat().join(', '), required: fault.required.includes(name), list: selectorParameters.includes(name) ? 'selectors' : null, autocomplete: 'off' });
+    return field(name, control, parameters[name] + (name === 'groups' ? ' Separate them with commas.' : ''));
   }
   const body = (values) => [
     field('Fault', h('select', { name: 'fault' }, [...new Set(faults.map(({ group }) => group))].map((group) => h('optgroup', { label: group },
@@ -63,10 +63,10 @@ function inspector(state) {
   const [replica, node] = [state.replicas, state.nodes].map((list) => list.find(({ id }) => id === selected?.id));
   if (!replica && !node) return card('Selection', null, empty('Select a replica, node or link in the topology to cut, delay, pause or kill it.'));
   const target = selector(state, selected.id);
-  const { process } = replica ?? node;
+  const { process, report } = replica ?? node;
   const unless = state.locked || (!process ? 'This process cannot be controlled from here.' : process === 'stopped' && 'This process is not running.');
   return card(`${replica ? 'Replica' : 'Node'} ${selected.id}`, [badge(replica ? replicaState(replica) : nodeState(node)), !halted(process) && effectTag(effectOn(state, replica ?? node))],
-    facts(replica ? { Term: replica.term, Leader: replica.leader, Committed: replica.commit_index, Applied: replica.applied_index, ...(!replica.responding && { 'As of': asOf(replica) }) }
+    facts(replica ? { Term: report?.term, Leader: report?.leader, Committed: report?.commit_index, Applied: report?.applied_index, ...(!replica.responding && { 'As of': asOf(replica) }) }
       : { Details: nodeLink(node.id), Allocations: node.allocations, 'Session with': node.session }),
     h('div.actions', faultButton(state, 'Isolate', () => ({ fault: 'isolate', target }), { kind: 'danger' }),
       faultButton(state, 'Kill', () => ({ fault: 'kill', target }), { kind: 'danger', unless }),
@@ -89,17 +89,17 @@ function loadCard(state) {
 function views(state) {
   return card('What each replica sees', h('span.soft', 'each one is asked directly'),
     table(['Replica', 'Role', '#Term', 'Leader', '#Committed', '#Lag', 'Reaches', 'Its view of the cluster'], state.replicas.map((replica) => [
-      replica.id, badge(replicaState(replica)), replica.term, replica.role && (replica.leader ?? 'none'), replica.commit_index, replica.lag,
+      replica.id, badge(replicaState(replica)), replica.report?.term, replica.role && (replica.report?.leader ?? 'none'), replica.report?.commit_index, replica.lag,
       replica.role && (replica.reaches.join(', ') || 'no peer'), replica.role && [!replica.responding && h('strong', `${asOf(replica)}: `), replica.summary]])),
     h('div', [...(state.status?.alerts ?? []), ...(state.status?.warnings ?? [])].map((alert) => h('p.notice.warn', capital(alert)))));
 }
 
 /** Every replica's route to every other. A star has only direct ones. */
 function routes(state) {
-  const names = [...new Set(state.replicas.map((replica) => replica.topology).filter(Boolean))];
+  const names = [...new Set(state.replicas.map((replica) => replica.report?.topology).filter(Boolean))];
   if (names.every((name) => name === 'star')) return null;
   const cell = (replica, to) => {
-    const route = replica.routes?.find((each) => each.to === to);
+    const route = replica.report?.routes.find((each) => each.to === to);
     if (!route || !replica.responding) return null;
     if (route.round_trip_ms === null) return h('span.badge.bad', 'no route');
     return [`${route.round_trip_ms.toFixed(1)} ms `, route.via.length > 0 && h('span.badge.relayed', `via ${route.via.join(', ')}`)];
@@ -112,11 +112,12 @@ function routes(state) {
 function comparison(state) {
   const faults = injected(state);
   const troubled = state.nodes.map((node) => [node.id, reportedState(node)]).filter(([, word]) => word !== 'ready').map((each) => each.join(' '));
+  const unreachable = state.status?.replicas.filter(({ role }) => role === 'unreachable');
   const isCurrent = state.status && state.stale_s === null;
   return h('dl.comparison',
     h('div', { class: faults.length ? 'bad' : 'plain' }, h('dt', 'Injected'), h('dd', { title: faults.join('; ') }, faults.join('; ') || (state.chaos_error ? 'unknown' : 'nothing'))),
     h('div', { class: isCurrent ? tone(state.status.health) : 'plain' }, h('dt', 'The cluster reports'),
-      h('dd', isCurrent ? [state.status.health, ...state.status.unreachable.map((id) => `${id} unreachable`), ...troubled].join('; ') : 'nothing: no replica responds')));
+      h('dd', isCurrent ? [state.status.health, ...unreachable.map(({ id }) => `${id} unreachable`), ...troubled].join('; ') : 'nothing: no replica responds')));
 }
 
 export const clusterPage = {

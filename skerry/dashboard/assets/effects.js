@@ -2,6 +2,33 @@
 
 import { plural } from './widgets.js';
 
+const BLOCKING = ['cut', 'reset'];
+const severe = (label, fields) => ({ label, fields, mark: '✕', tone: 'bad' });
+const mild = (label, fields, mark = '≈') => ({ label, fields, mark, tone: 'warn' });
+
+// How each effect is drawn. `fields` are those of the structs in cluster/faults/effects.py that can cause it.
+export const EFFECTS = {
+  killed: severe('killed', ['killed', 'stopped', 'powered_off']),
+  paused: mild('paused', ['paused'], '‖'),
+  isolated: severe('isolated', BLOCKING),
+  noPeers: severe('no peers', BLOCKING),
+  minority: severe('minority', BLOCKING),
+  outboundBlocked: severe('can’t send', BLOCKING),
+  inboundBlocked: severe('can’t hear', BLOCKING),
+  slowLinks: mild('slow links', ['latency_ms', 'jitter_ms', 'loss', 'bytes_per_s']),
+};
+
+// The worst comes first, because a shape has room for one tag.
+const MACHINE_EFFECTS = [
+  severe('hung disk', ['disk_hung']),
+  severe('bad disk', ['fail_write']),
+  severe('full disk', ['disk_full']),
+  mild('slow disk', ['sync_latency_ms']),
+  severe('bad clock', ['clock_offset_ms', 'clock_drift_ppm']),
+];
+
+const causes = (fault, { fields }) => fields.some((field) => fault.effect[field] || fault.action[field]);
+
 const indexes = new WeakMap();
 
 /** Return the fault on the link from one process to another, if any. `network.links` has the impaired links. */
@@ -25,14 +52,14 @@ export function describeLink(link) {
   ].filter(Boolean).join(', ') || 'impaired';
 }
 
-/** Name the fault that affects all links between `id` and `peers`, in at least one direction. */
+/** Return the effect on all links between `id` and `peers`, in at least one direction. */
 export function linksEffect(network, id, peers) {
   const others = peers.filter((peer) => peer !== id);
   if (!others.length) return null;
   const [outbound, inbound] = [others.map((peer) => impairment(network, id, peer)), others.map((peer) => impairment(network, peer, id))];
-  if (outbound.every(isBlocked)) return inbound.every(isBlocked) ? 'isolated' : 'can’t send';
-  if (inbound.every(isBlocked)) return 'can’t hear';
-  return outbound.every(Boolean) || inbound.every(Boolean) ? 'slow links' : null;
+  if (outbound.every(isBlocked)) return inbound.every(isBlocked) ? EFFECTS.isolated : EFFECTS.outboundBlocked;
+  if (inbound.every(isBlocked)) return EFFECTS.inboundBlocked;
+  return outbound.every(Boolean) || inbound.every(Boolean) ? EFFECTS.slowLinks : null;
 }
 
 /** Whether no chain of open links connects a replica to a majority of `replicas`. */
@@ -44,35 +71,32 @@ function isInMinority(state, id, replicas) {
   return 2 * side.length <= replicas.length;
 }
 
-const MACHINE_EFFECTS = {
-  'hung-disk': 'hung disk', 'failing-disk': 'bad disk', 'full-disk': 'full disk', 'slow-disk': 'slow disk', 'clock-offset': 'bad clock', 'clock-drift': 'bad clock',
-};
-
-/** Name the worst fault on the disk or the clock of a replica or node, or return null. */
+/** Return the worst effect on the disk or the clock of a replica or node, or null. */
 function machineEffect(state, id) {
-  const kind = Object.keys(MACHINE_EFFECTS).find((name) => state.node_faults?.includes(`${name} of ${id}`));
-  return kind ? MACHINE_EFFECTS[kind] : null;
+  const faults = state.machine_faults[id] ?? [];
+  return MACHINE_EFFECTS.find((effect) => faults.some((fault) => causes(fault, effect))) ?? null;
 }
 
-/** Name what has been done to a replica or node as a whole, or return null. */
+/** Return the effect on a replica or node as a whole, or null. */
 export function effectOn(state, { id, process }) {
+  if (halted(process)) return EFFECTS[halted(process)];
   const replicas = state.replicas.map((replica) => replica.id);
-  const effect = halted(process) ?? linksEffect(state, id, replicas);
-  if (!replicas.includes(id) || halted(process)) return effect ?? machineEffect(state, id);
+  const effect = linksEffect(state, id, replicas);
+  if (!replicas.includes(id)) return effect ?? machineEffect(state, id);
   // A replica that still reaches a node is not isolated.
-  if (effect === 'isolated') return state.nodes.every((node) => isBlocked(impairment(state, node.id, id))) ? effect : 'minority';
-  return effect ?? (isInMinority(state, id, replicas) ? 'minority' : machineEffect(state, id));
+  if (effect === EFFECTS.isolated) return state.nodes.every((node) => isBlocked(impairment(state, node.id, id))) ? effect : EFFECTS.minority;
+  return effect ?? (isInMinority(state, id, replicas) ? EFFECTS.minority : machineEffect(state, id));
 }
 
 /** List the faults in effect. Those of other clients have no description, so their effects are listed instead. */
 export function injected(state) {
-  const own = state.faults.filter((fault) => fault.end_s === null).map((fault) => fault.description);
+  const own = state.faults.filter((fault) => fault.end_s === null);
   // A partition names a process too, but does not explain why it is down.
-  const isExplained = (id, effect) => own.some((text) => text.split(/[ ,]+/).includes(id) && text.match({ killed: /^(kill|restart)/, paused: /^pause/ }[effect] ?? ''));
+  const isExplained = (id, effect) => own.some((fault) => fault.targets.includes(id) && causes(fault, effect));
   const effects = [...state.replicas, ...state.nodes].map((each) => [each.id, effectOn(state, each)]).filter(([, effect]) => effect);
-  const listed = effects.filter(([id, effect]) => !isExplained(id, effect)).map(([id, effect]) => `${id} ${effect}`);
-  if (own.length) return [...own, ...listed];
-  const links = state.links.filter((link) => !effects.some(([id, effect]) => effect === 'isolated' && (id === link.from || id === link.to)));
+  const listed = effects.filter(([id, effect]) => !isExplained(id, effect)).map(([id, effect]) => `${id} ${effect.label}`);
+  if (own.length) return [...own.map((fault) => fault.description), ...listed];
+  const links = state.links.filter((link) => !effects.some(([id, effect]) => effect === EFFECTS.isolated && (id === link.from || id === link.to)));
   const blocked = links.filter(isBlocked).length;
   return [...listed, blocked && `${plural(blocked, 'link')} cut`, links.length > blocked && `${plural(links.length - blocked, 'link')} slow`,
     state.workload_faults && `${plural(state.workload_faults, 'fault')} on workloads`].filter(Boolean);

@@ -30,7 +30,8 @@ function placement(explained) {
       row.need === null ? null : `needs ${(format[row.filter] ?? String)(row.need)}, has ${(format[row.filter] ?? String)(row.have)}`]),
   ];
   return card('Placement', explained.profile && h('span.soft', `profile ${explained.profile}`),
-    h('p.text', capital(explained.reason), explained.nearest && !explained.reason.includes(explained.nearest.change) && ` Nearest fit: ${explained.nearest.node} (${explained.nearest.change}).`),
+    h('p.text', capital(explained.reason)),
+    explained.nearest && facts({ 'Nearest fit': [nodeLink(explained.nearest.node), ` (${explained.nearest.change})`] }),
     explained.profile_reason && h('p.text', capital(explained.profile_reason)),
     rows.length > 0 && table(['Node', 'Result', '#Score', 'Why'], rows),
     rows.length > 0 && rows.length < explained.counts?.nodes && empty(`Showing ${rows.length} of ${plural(explained.counts.nodes, 'node')}.`),
@@ -114,7 +115,7 @@ const overviewTab = {
     summaryCard(job),
     card('Allocations', job.next_token && h('span.soft', `first ${job.allocations.length} of ${amount(job.replicas)}; for all, use skerry job show --all`),
       h('div.allocations', allocations(job, usage.measured))),
-    (job.sides ?? []).filter(() => !job.provisional || job.sides.length > 1).map((side) => card(`On ${side.replica}, without a quorum`,
+    Object.entries(job.sides).filter(() => !job.provisional || Object.keys(job.sides).length > 1).map(([replica, side]) => card(`On ${replica}, without a quorum`,
       [h('span.soft', `version ${side.version}`), marked(side.state, true)], h('div.allocations', allocations(side)))),
     !ENDED.includes(job.state) && usageCard(state, usage, { limit: 'limit', running: job.counts.running + job.counts.unknown }),
     scaling && autoscalingCards(state, scaling),
@@ -134,9 +135,9 @@ function yamlLine(line) {
 
 const specificationTab = {
   load: ({ job }) => api(`jobs/${job}/specification`),
-  view: (_, job, { text, version }) => card('Specification', h('span.soft', `version ${version}, with defaults filled in`),
+  view: (state, job, { text, version }) => card('Specification', h('span.soft', `version ${version}, with defaults filled in`),
     h('pre.specification', text.trimEnd().split('\n').map(yamlLine)),
-    h('footer.soft', text.includes('(hidden)') ? 'A read-only token does not see the values that are marked (hidden).' : 'This is a complete job file, which you can change and submit.')),
+    h('footer.soft', text.includes(state.redacted_value) ? `A read-only token does not see the values that are marked ${state.redacted_value}.` : 'This is a complete job file, which you can change and submit.')),
 };
 
 const eventsTab = { load: ({ job }, before) => readEvents(`jobs/${job}`, before), view: (_, job, events) => eventsCard(events) };

@@ -2,7 +2,7 @@
 // A shape's text is what the cluster reports. Its tag and outline are what has been injected.
 
 import { h } from './dom.js';
-import { describeLink, effectOn, halted, impairment, isBlocked, linksEffect } from './effects.js';
+import { EFFECTS, describeLink, effectOn, halted, impairment, isBlocked, linksEffect } from './effects.js';
 import { badge, empty, isPhone, nodeCount, plural, seconds, table, tone } from './widgets.js';
 
 const RADIUS = 52;
@@ -13,15 +13,13 @@ const CIRCLES_MAX = 7; // with more, the arrows are too close to each other to b
 const LARGE_NAME_MAX = 7;
 const [UPPER_LINE_MAX, LOWER_LINE_MAX] = [9, 12]; // a circle is narrower near its top
 const GRID_STEPS = { ArrowUp: [-1, 0], ArrowDown: [1, 0], ArrowLeft: [0, -1], ArrowRight: [0, 1] };
-const MARKS = { paused: '‖', 'slow links': '≈', 'slow disk': '≈' };
 
 /** An allocation's ID without its namespace. The IDs of replicas and nodes have none. */
 export const shortName = (id) => id.split('/').pop();
 
 const linkTone = (link) => (!link ? 'plain' : isBlocked(link) ? 'bad' : 'warn');
-const effectTone = (effect) => (effect in MARKS ? 'warn' : 'bad');
-const effectText = (effect) => `${MARKS[effect] ?? '✕'} ${effect}`;
-export const effectTag = (effect) => effect && h('span.tag', { class: effectTone(effect) }, effectText(effect));
+const effectText = (effect) => `${effect.mark} ${effect.label}`;
+export const effectTag = (effect) => effect && h('span.tag', { class: effect.tone }, effectText(effect));
 export const replicaState = (replica) => halted(replica.process) ?? (replica.responding ? replica.role : 'no response');
 const ownState = (node) => (node.failing_check && node.state === 'ready' ? 'unhealthy' : node.state);
 export const reportedState = (node) => (node.provisional ? 'provisional' : node.connected || node.state === 'lost' ? ownState(node) : 'disconnected');
@@ -29,14 +27,14 @@ export const nodeState = (node) => halted(node.process) ?? reportedState(node);
 
 /** Describe how one replica reaches another, as it reports it. */
 export function describeRoute(state, from, to) {
-  const route = state.replicas.find(({ id, responding }) => id === from && responding)?.routes?.find((each) => each.to === to);
+  const route = state.replicas.find(({ id, responding }) => id === from && responding)?.report?.routes.find((each) => each.to === to);
   if (!route) return null;
   const delay = route.round_trip_ms === null ? 'no response' : `${route.round_trip_ms.toFixed(1)} ms round trip`;
   return `${route.via.length ? `via ${route.via.join(', ')}` : 'direct'}, ${delay}`;
 }
 
 /** The relayed routes, each as a list of replicas from its origin to its destination. */
-export const relayedPaths = (state) => state.replicas.filter(({ responding }) => responding).flatMap(({ id, routes }) => (routes ?? []).filter(({ via }) => via.length).map(({ to, via }) => [id, ...via, to]));
+export const relayedPaths = (state) => state.replicas.filter(({ responding }) => responding).flatMap(({ id, report }) => (report?.routes ?? []).filter(({ via }) => via.length).map(({ to, via }) => [id, ...via, to]));
 
 /**
  * Place circles on an ellipse. Return each one's position and the drawing's size.
@@ -110,7 +108,7 @@ function circle(props, [name, role, detail], effect) {
   const nameText = (line, n) => h('text.name', { y: top + 13 * n - 7 * (lines.length - 1), class: name.length > LARGE_NAME_MAX && 'long' }, line);
   return h('g.replica', props, h('title', props['aria-label']), h('circle.halo', { r: RADIUS + 6 }), h('circle.body', { r: RADIUS }),
     lines.map(nameText), h('text.role', { y: top + 19 }, role), h('text.detail', { y: top + 33 }, detail),
-    effect && h('g.effect', { class: effectTone(effect) }, h('circle', { r: RADIUS }),
+    effect && h('g.effect', { class: effect.tone }, h('circle', { r: RADIUS }),
       h('rect', { x: -46, y: 19, width: 92, height: 21, rx: 5 }), h('text', { y: 29.5 }, effectText(effect))));
 }
 
@@ -157,7 +155,8 @@ export function workloadTopology(network, selected, select) {
   const members = allocations.map(({ id, state, node }) => {
     const job = id.slice(0, id.lastIndexOf('.'));
     const name = ids.some((other) => other.startsWith(`${job}.`) && other !== `${job}.0`) ? id : job;
-    const effect = down[id] || linksEffect(network, id, ids)?.replace('isolated', 'no peers'); // other jobs may still reach it
+    const onLinks = linksEffect(network, id, ids);
+    const effect = EFFECTS[down[id]] ?? (onLinks === EFFECTS.isolated ? EFFECTS.noPeers : onLinks); // other jobs may still reach it
     return { id, state, node, effect, name: spansNamespaces ? name : shortName(name), label: `Allocation ${shortName(id)}: ${state} on ${node}` };
   });
   const areNamesDistinct = new Set(members.map(({ name }) => nameLines(name).join(''))).size === ids.length;
@@ -209,20 +208,20 @@ export function topology(state, selected, select) {
   }
 
   function replicaShape(replica) {
-    const { id, responding, role, term, lag, age_s: ageS } = replica;
+    const { id, responding, role, report, lag, age_s: ageS } = replica;
     const [word, effect] = [replicaState(replica), effectOn(state, replica)];
     const lastKnown = role ? [`was ${role.replace('pre-', '')}`, `${seconds(ageS)} ago`] : ['no response', ''];
-    const lines = responding ? [role, `term ${term}${lag ? `, lag ${lag > 999 ? `${Math.round(lag / 1000)}k` : lag}` : ''}`] : lastKnown;
-    return circle({ ...pick({ id }, `Replica ${id}: ${[effect, ...lines].filter(Boolean).join(', ')}`), class: responding ? tone(word) : 'plain stale', 'data-id': id, 'data-role': word, transform: `translate(${at[id]})` },
+    const lines = responding ? [role, `term ${report?.term ?? '–'}${lag ? `, lag ${lag > 999 ? `${Math.round(lag / 1000)}k` : lag}` : ''}`] : lastKnown;
+    return circle({ ...pick({ id }, `Replica ${id}: ${[effect?.label, ...lines].filter(Boolean).join(', ')}`), class: responding ? tone(word) : 'plain stale', 'data-id': id, 'data-role': word, transform: `translate(${at[id]})` },
       [id, ...lines], effect);
   }
 
   function nodeShape(node) {
     const [word, effect] = [reportedState(node), effectOn(state, node)];
     const report = state.stale_s !== null ? `was ${word}` : word !== 'ready' ? word : effect ? 'still seen as ready' : `ready, ${plural(node.allocations, 'alloc')}`;
-    const kind = effect ? `faulty ${effectTone(effect)}` : state.stale_s !== null ? 'plain stale' : tone(word);
+    const kind = effect ? `faulty ${effect.tone}` : state.stale_s !== null ? 'plain stale' : tone(word);
     return h('div.node', { key: node.id, class: kind },
-      h('div', pick({ id: node.id }, `Node ${node.id}: ${effect ? `${effect}, ` : ''}${report}`), h('div.title', h('b', node.id), effectTag(effect)), h('small', report)),
+      h('div', pick({ id: node.id }, `Node ${node.id}: ${effect ? `${effect.label}, ` : ''}${report}`), h('div.title', h('b', node.id), effectTag(effect)), h('small', report)),
       h('div.links', ids.map((id) => nodeLink(node, id))));
   }
 

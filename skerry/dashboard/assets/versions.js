@@ -17,12 +17,12 @@ function diff(changes) {
 }
 
 /** What returning to `version` changes: the later revisions, undone from the newest to the oldest. */
-function undone(revisions, version) {
+function undone(state, revisions, version) {
   const changes = new Map();
   for (const change of revisions.filter((each) => each.version > version).flatMap((each) => each.changes)) {
     changes.set(change.field, { before: change.after, ...changes.get(change.field), field: change.field, after: change.before });
   }
-  const mayDiffer = ({ before, after }) => text(before) !== text(after) || text(before).includes('(hidden)');
+  const mayDiffer = ({ before, after }) => text(before) !== text(after) || text(before).includes(state.redacted_value);
   return [...changes.values()].filter((change) => mayDiffer(change) && !KEPT.test(change.field));
 }
 
@@ -37,9 +37,9 @@ async function rollBack(state, job, version) {
   let basis = await readBasis(job);
   const earlier = basis.revisions.slice(1);
   if (!earlier.length) return toast('This job has no earlier revision.', 'warn');
-  const first = version ?? (earlier.find((each) => undone(basis.revisions, each.version).length) ?? earlier[0]).version;
+  const first = version ?? (earlier.find((each) => undone(state, basis.revisions, each.version).length) ?? earlier[0]).version;
   function body(values) {
-    const changes = undone(basis.revisions, Number(values.version ?? first));
+    const changes = undone(state, basis.revisions, Number(values.version ?? first));
     return [
       isStopped(basis.detail) && h('p.notice.warn', 'This job is stopped. A rollback starts it again.'),
       field('Version', h('select', { name: 'version' }, earlier.map((each) => h('option', { value: each.version, selected: each.version === first },

@@ -120,7 +120,8 @@ export const jobsPage = {
   load: () => jobPager.load('jobs', 'jobs', { ...jobFilters(), load: showsLoad }),
   size: ({ jobs }) => jobs.length,
   view(state, page) {
-    const { jobs, provisional } = page;
+    const { jobs } = page;
+    const provisional = Object.entries(page.provisional).flatMap(([replica, changed]) => changed.map((job) => ({ ...job, replica })));
     const shown = jobs.filter((job) => `${job.job} ${job.state}`.includes(filter)).sort((a, b) => ENDED.includes(a.state) - ENDED.includes(b.state) || !a.replicas - !b.replicas);
     const oninput = (event) => { filter = event.target.value; redraw(); if (jobPager.isLong) dispatchEvent(new Event('refresh')); };
     const onchange = (event) => { showsLoad = event.target.checked; dispatchEvent(new Event('refresh')); };

@@ -242,7 +242,7 @@ async def test_job_page_shows_drivers_and_migrations_and_reports_broken_response
 
 async def test_untrusted_text_and_reports_cannot_run_in_the_page(browser, tmp_path):
     cluster = FakeCluster(tmp_path)
-    job = {"job": "default/web", "state": HOSTILE, "command": [HOSTILE], "counts": {"running": 0}}
+    job = {"job": "default/web", "kind": HOSTILE, "command": [HOSTILE], "counts": {"running": 0}}
     job["allocations"] = [{"id": "default/web.0", "node": "a1"}]
     line = {"t": 0, "allocation": "default/web.0", "stream": "stdout", "text": f"log {HOSTILE}"}
     cluster.documents = {

@@ -11,8 +11,10 @@ import pytest
 from playwright.async_api import Page
 
 from chaos.backends.link_matrix import both_ways
+from chaos.backends.protocols import MachineFault
+from chaos.faults.base import Fault
 from chaos.faults.registry import FAULTS
-from cluster.faults.effects import LinkEffect
+from cluster.faults.effects import LinkEffect, NodeEffect
 from skerry.dashboard import monitor
 from testbed.browser import PageLog, chromium, load, press, settle, shows, tab, wait_for_script
 from tests.support.dashboard import TOKEN, FakeCluster, dashboard
@@ -108,6 +110,36 @@ async def test_every_live_fault_is_marked_before_the_cluster_notices(browser, tm
             assert await page.locator(".comparison dd").last.inner_text() == "healthy"
             assert "killed" not in await page.locator(".comparison dd").first.inner_text(), "it is listed twice"
             await page.click(".faults button")
+
+
+class WornDisk(Fault, frozen=True):
+    """The example of CONTRIBUTING.md, which the pages do not know."""
+
+    name = "worn-disk"
+    group = "disk"
+    acts_on = "replica"
+    values = {"latency": ("200ms", "20ms")}  # noqa: RUF012
+    latency_ms: int
+
+    def effect(self) -> NodeEffect:
+        return NodeEffect(disk_full=True, sync_latency_ms=self.latency_ms)
+
+
+async def test_new_fault_is_offered_and_drawn_from_its_effects(browser, tmp_path, monkeypatch):
+    worn = WornDisk(latency_ms=200)
+    monkeypatch.setitem(FAULTS, worn.name, worn)
+    cluster = FakeCluster(tmp_path)
+    async with opened(browser, cluster) as page:
+        await page.click("[data-key=f]")
+        await page.select_option("[name=fault]", worn.name)
+        await page.click("dialog [type=submit]")
+        await page.wait_for_selector("[data-id=n1] .effect:has-text('full disk')")
+        await press(page, "Link from n2 to n3")
+        await press(page, "Cut")
+        await cluster.begin("n2", MachineFault("other-f1", worn.name, worn.effect()))
+        await page.wait_for_selector("[data-id=n2] .effect:has-text('full disk')")
+        await shows(page, "n2 | n3; n2 full disk")  # the dashboard's own faults explain the disk of n1, but not this
+        assert await page.locator("[data-id=n3] .effect").count() == 0
 
 
 async def test_faults_of_other_clients_are_drawn_and_named(browser, tmp_path):

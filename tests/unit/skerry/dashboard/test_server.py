@@ -19,7 +19,7 @@ from chaos.scenario.schema import fault_schedule, load_scenario, parse_scenario
 from cluster.sharding import SPACE, position, ring_of
 from skerry.cli.main import run
 from skerry.dashboard import monitor, server
-from skerry.dashboard.manual import Injected, sample, scenario_text
+from skerry.dashboard.manual import Injected, LoadSample, sample, scenario_text
 from skerry.dashboard.server import BODY_BYTES_MAX
 from skerry.errors import Unreachable, UsageError
 from skerry.tokens import sign
@@ -84,7 +84,7 @@ async def test_no_route_acts_without_the_token_or_for_another_origin(client, clu
         response = await client.request(route.method, path, json=ISOLATE, headers=headers)
         assert response.status == status, path
         assert "Access-Control-Allow-Origin" not in response.headers
-    assert (cluster.requests, cluster.impaired) == ([], {})
+    assert (cluster.requests, cluster.link_faults) == ([], {})
 
 
 async def test_a_dashboard_without_the_bootstrap_token_only_forwards_to_the_api(client, cluster):
@@ -92,7 +92,7 @@ async def test_a_dashboard_without_the_bootstrap_token_only_forwards_to_the_api(
     for path in ("/api/faults", "/api/heal", "/api/load", "/api/runs", "/api/scenarios", "/api/recording/trace"):
         assert (await client.post(path, json=ISOLATE)).status == 403, path
     assert (await client.get("/api/runs/x")).status == 403
-    assert (cluster.requests, cluster.impaired) == ([], {})
+    assert (cluster.requests, cluster.link_faults) == ([], {})
     for path in ("/api/jobs/default/web/stop", "/api/nodes/a1/drain"):
         assert (await client.post(path, json={})).status == 200
 
@@ -147,7 +147,7 @@ async def test_state_shows_both_sides_of_a_partition(client, cluster):
     cluster.views |= {name: cluster.view(name, "n3", 2, ["n2", "n3"], commit=12) for name in ("n2", "n3")}
     state = await call(client, "state")
     assert (state["status"]["leader"], state["status"]["answered_by"]) == ("n3", "n3")
-    assert [(row["role"], row["term"], row["lag"], row["reaches"]) for row in state["replicas"]] == [
+    assert [(row["role"], row["report"]["term"], row["lag"], row["reaches"]) for row in state["replicas"]] == [
         ("leader", 1, 5, []), ("follower", 2, 0, ["n3"]), ("leader", 2, 0, ["n2"]),
     ]  # fmt: skip
 
@@ -163,9 +163,9 @@ async def test_slow_replicas_delay_no_fault_and_keep_their_last_view(client, clu
     cluster.processes |= dict.fromkeys(cluster.replicas, "paused")
     state = await state_when(client, lambda state: state["stale_s"])
     assert (state["status"]["leader"], state["nodes"][0]["state"]) == ("n1", "ready")
-    assert [(replica["responding"], replica["term"], replica["age_s"] > 0) for replica in state["replicas"]] == [
-        (False, 1, True)
-    ] * 3
+    assert [
+        (replica["responding"], replica["report"]["term"], replica["age_s"] > 0) for replica in state["replicas"]
+    ] == [(False, 1, True)] * 3
 
 
 async def test_state_after_an_injection_is_not_from_an_earlier_poll(client, cluster, monkeypatch):
@@ -173,6 +173,23 @@ async def test_state_after_an_injection_is_not_from_an_earlier_poll(client, clus
     await call(client, "state")
     await call(client, "faults", ISOLATE)
     assert (await call(client, "state"))["links"]
+
+
+async def test_state_has_the_effects_and_targets_of_faults(client):
+    await call(client, "faults", {"fault": "slow-disk", "target": "leader", "latency": "200ms"})
+    await call(client, "faults", {"fault": "cut", "from": "replica:n2", "to": "replica:n3"})
+    state = await call(client, "state")
+    assert [(fault["targets"], fault["effect"]) for fault in state["faults"]] == [
+        (["n1"], {"sync_latency_ms": 200}),
+        (["n2", "n3"], {"cut": True}),
+    ]
+    assert [fault["effect"] for fault in state["machine_faults"]["n1"]] == [{"sync_latency_ms": 200}]
+
+
+async def test_malformed_status_is_not_reported_as_an_outage(client, cluster):
+    for view in cluster.views.values():
+        view["health"] = "excellent"
+    assert "not a valid StatusResponse" in (await call(client, "state", status=502))["detail"]
 
 
 async def test_scenarios_say_what_this_cluster_lacks(client):
@@ -216,8 +233,9 @@ async def test_provisional_jobs_come_from_replicas_without_a_quorum(client, clus
     cluster.views["n3"] = cluster.view("n3", "", 1, ["n3"])
     cluster.documents["/v1/jobs"] = {"jobs": [{"job": "default/db"}, {"job": "default/web", "provisional": True}]}
     listed = await call(client, "jobs")
-    assert listed["jobs"] == [{"job": "default/db"}]
-    assert listed["provisional"] == [{"job": "default/web", "provisional": True, "replica": "n3"}]
+    assert [job["job"] for job in listed["jobs"]] == ["default/db"]
+    assert list(listed["provisional"]) == ["n3"]
+    assert [(job["job"], job["provisional"]) for job in listed["provisional"]["n3"]] == [("default/web", True)]
 
 
 async def test_forms_come_from_the_registry(client):
@@ -239,7 +257,7 @@ async def test_forms_come_from_the_registry(client):
 )
 async def test_bad_fault_is_rejected_before_injection(client, cluster, step):
     await call(client, "faults", step, 400)
-    assert (cluster.impaired, (await call(client, "state"))["faults"]) == ({}, [])
+    assert (cluster.link_faults, (await call(client, "state"))["faults"]) == ({}, [])
 
 
 async def test_fault_says_that_it_missed_the_workloads(client, cluster):
@@ -255,15 +273,15 @@ async def test_faults_end_on_request_on_time_and_at_exit(cluster, tmp_path):
         first = await call(client, "faults", ISOLATE)
         assert len((await call(client, "state"))["links"]) == 6
         await call(client, "heal", {"id": first["id"]})
-        assert cluster.impaired == {}
+        assert cluster.link_faults == {}
         await call(client, "faults", ISOLATE | {"for": "10ms"})
         await state_when(client, lambda state: state["faults"][1]["end_s"])
-        assert cluster.impaired == {}
+        assert cluster.link_faults == {}
         await call(client, "faults", {"fault": "pause", "target": "replica:n2"})
         await call(client, "faults", ISOLATE)
         assert [replica["process"] for replica in (await call(client, "state"))["replicas"]][1] == "paused"
         await call(client, "runs", {"scenario": "minority-leader"}, 409)
-    assert (cluster.impaired, cluster.processes["n2"]) == ({}, "running")
+    assert (cluster.link_faults, cluster.processes["n2"]) == ({}, "running")
 
 
 async def test_load_reports_failures_and_stops_its_jobs(cluster, tmp_path):
@@ -281,8 +299,8 @@ async def test_load_reports_failures_and_stops_its_jobs(cluster, tmp_path):
 
 
 def test_second_without_a_write_has_no_latency():
-    assert sample([], 4, 2.0) == {"ok": 0, "failed": 2, "p50_ms": None, "p99_ms": None}
-    assert sample(range(200, 0, -1), 0, 1.0) == {"ok": 200, "failed": 0, "p50_ms": 100, "p99_ms": 198}
+    assert sample([], 4, 2.0, 9.0) == LoadSample(9.0, ok=0, failed=2, p50_ms=None, p99_ms=None)
+    assert sample(range(200, 0, -1), 0, 1.0, 9.0) == LoadSample(9.0, ok=200, failed=0, p50_ms=100, p99_ms=198)
 
 
 def test_scenario_keeps_overlaps_and_shortens_idle_time():

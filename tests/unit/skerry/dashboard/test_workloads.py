@@ -2,13 +2,25 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 from yarl import URL
 
 from chaos.backends.protocols import ApiResponse, NoResponse, NotSent
+from scheduler.model.responses.jobs import JobList
+from scheduler.model.responses.usage import UsageResponse
 from skerry.dashboard import monitor
-from skerry.dashboard.workloads import EVENTS_MAX, PAGES_MAX, is_load_job, list_jobs, select_events, total_usage
+from skerry.dashboard.workloads import (
+    EVENTS_MAX,
+    PAGES_MAX,
+    EventRow,
+    is_load_job,
+    list_jobs,
+    select_events,
+    total_usage,
+)
 from tests.support.dashboard import FakeCluster, dashboard
+from tests.support.fakes.responses import document_of
 
 
 @pytest.fixture
@@ -38,15 +50,15 @@ async def test_page_is_filled_with_other_jobs_within_a_limit():
         reads.append(query := URL(path).query)
         first = int(query.get("next_token", 0))
         end = first + int(query["limit"])
-        page = {"jobs": [{"job": name} for name in names[first:end]]}
-        return page | ({"next_token": str(end)} if end < len(names) else {})
+        jobs = [{"job": name} for name in names[first:end]]
+        return ApiResponse(200, document_of(JobList, jobs=jobs, next_token=str(end) if end < len(names) else ""))
 
     page = await list_jobs(read, "/v1/jobs?limit=3", shows_load=False)
-    assert [job["job"] for job in page["jobs"]] == ["default/api", "default/web", "default/x"]
-    assert (page["hidden"], page["next_token"]) == (5, "8")
-    assert (await list_jobs(read, "/v1/jobs?limit=3", shows_load=True))["jobs"][1] == {"job": names[1]}
+    assert [job.job for job in page.jobs] == ["default/api", "default/web", "default/x"]
+    assert (page.hidden, page.next_token) == (5, "8")
+    assert (await list_jobs(read, "/v1/jobs?limit=3", shows_load=True)).jobs[1].job == names[1]
     names[:], reads[:] = [names[1]] * 100, []
-    assert "next_token" in await list_jobs(read, "/v1/jobs?limit=3", shows_load=False)
+    assert (await list_jobs(read, "/v1/jobs?limit=3", shows_load=False)).next_token
     assert len(reads) == PAGES_MAX
 
 
@@ -54,22 +66,23 @@ def test_events_are_selected_and_limited_and_a_gap_is_reported():
     stops = [{"k": "job", "do": "stop", "job": job, "index": 5} for job in ("shop/web", "default/web")]
     lines = [*stops * (EVENTS_MAX + 1), {"k": "heartbeat", "index": 9}]
     selected = select_events(lines, "shop", "web", "")
-    assert (
-        selected["events"] == [{"time_ms": None, "subject": "job shop/web", "message": "stop requested"}] * EVENTS_MAX
-    )
-    assert (selected["index"], selected["has_gap"]) == (9, False)
-    assert select_events([{"k": "gap", "index": 4, "since": 0}, *lines], "shop", "web", "")["has_gap"]
+    assert selected.events == [EventRow(None, "job shop/web", "stop requested")] * EVENTS_MAX
+    assert (selected.index, selected.has_gap) == (9, False)
+    assert select_events([{"k": "gap", "index": 4, "since": 0}, *lines], "shop", "web", "").has_gap
 
 
 def test_missing_measurements_and_limits_are_not_counted_as_zero():
+    def usage(**fields):
+        return msgspec.convert(document_of(UsageResponse, **fields), UsageResponse)
+
     amounts = {"cpu_millicores": 10, "memory_bytes": 100}
     row = {"id": "default/web.0", "usage": amounts, "requests": amounts, "limits": amounts}
     rows = [row, row | {"id": "default/web.1", "limits": amounts | {"cpu_millicores": None}}]
-    sample = total_usage({"allocations": rows}, 0.0, "")
-    assert sample["cpu_millicores"] == {"usage": 20, "requests": 20, "limits": None}
-    assert sample["memory_bytes"]["limits"] == 200
+    sample = total_usage(usage(allocations=rows), 0.0, "")
+    assert [total.cpu_millicores for total in (sample.usage, sample.requests, sample.limits)] == [20, 20, None]
+    assert sample.limits.memory_bytes == 200
     silent = {"id": "a1", "usage": None, "requests": amounts, "capacity": amounts}
-    assert total_usage({"nodes": [silent]}, 0.0, "a1")["memory_bytes"]["usage"] is None
+    assert total_usage(usage(nodes=[silent]), 0.0, "a1").usage.memory_bytes is None
 
 
 @pytest.mark.parametrize(
