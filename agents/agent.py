@@ -433,7 +433,7 @@ class Agent:
         info = self._client.hello
         taints, problems, address = self.conditions()
         lacking = self._lacking_controllers(info.controllers)
-        detected = driver_labels(info.drivers, info.driver_costs, missing_packages())
+        detected = driver_labels(info.drivers, info.driver_costs, missing_packages(), info.driver_packages)
         if len(info.drivers) > 1:  # a simulated node must not depend on the machine that simulates it
             detected |= fingerprint.PLATFORM_LABELS
         labels = dict([*self._settings.labels.items(), *detected.items()][:LABELS_MAX])

@@ -168,7 +168,7 @@ class ExecSession:
         elif (error := task.exception()) is not None:
             self._error = error.message if isinstance(error, SkerryError) else str(error)
             if isinstance(error, SandboxerRefused):  # exec-failed also covers a monitor that died later
-                self.never_started = error.reason != events.EXEC_FAILED or error.message.startswith("executing ")
+                self.never_started = error.reason != events.EXEC_FAILED or bool(error.exec_error)
         else:
             self._status = task.result()
         self._input.close()

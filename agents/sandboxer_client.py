@@ -28,6 +28,7 @@ from agents.sandboxer import messages, protocol
 from agents.sandboxer.messages import Health, SandboxerHello, Usage, WorkloadEvent, WorkloadRecord
 from agents.sandboxer.stop_reasons import STOPPED
 from cluster.errors import SkerryError
+from cluster.runtime.exits import Eviction
 from cluster.runtime.files import rotate_log
 from scheduler.model.agent_protocol import Assignment
 from scheduler.model.containers.drivers import WASM
@@ -284,10 +285,14 @@ class SandboxerRefused(SkerryError):
 
     code = "sandboxer-refused"
 
-    def __init__(self, reason: str, message: str, *, hint: str = "", retryable: bool = False) -> None:
+    def __init__(
+        self, reason: str, message: str, *, hint: str = "", retryable: bool = False, exec_error: str = ""
+    ) -> None:
         super().__init__(message, hint=hint, reason=reason, retryable=retryable)
         self.reason = reason
         self.retry_may_help = retryable
+        self.exec_error = exec_error
+        """See `events.Reject.exec_error`."""
 
 
 class TraceClocks(Protocol):
@@ -394,7 +399,13 @@ class SandboxClient:
         await self._request(messages.Limit(pids))
 
     async def stop(
-        self, allocation: str, epoch: int, grace_s: float | None = None, eviction: str = "", *, reason: str = STOPPED
+        self,
+        allocation: str,
+        epoch: int,
+        grace_s: float | None = None,
+        eviction: Eviction | None = None,
+        *,
+        reason: str = STOPPED,
     ) -> WorkloadRecord | None:
         """Fence `allocation` up to `epoch` and stop its attempts: SIGTERM, then SIGKILL after the grace period.
 
@@ -403,7 +414,8 @@ class SandboxClient:
         is with the `reason` unhealthy, but not with killed.
         """
         grace_ms = None if grace_s is None else int(grace_s * 1000)
-        response = await self._request(messages.Stop(allocation, epoch, grace_ms, eviction, reason))
+        message, limit = (eviction.message, eviction.limit) if eviction else ("", None)
+        response = await self._request(messages.Stop(allocation, epoch, grace_ms, message, reason, limit))
         record = response["record"]
         return None if record is None else msgspec.convert(record, WorkloadRecord)
 
@@ -549,6 +561,7 @@ class SandboxClient:
                 str(response.get("message")),
                 hint=str(response.get("hint", "")),
                 retryable=bool(response.get("retryable")),
+                exec_error=str(response.get("exec_error", "")),
             )
         return response
 

@@ -12,9 +12,10 @@ import json
 import re
 import textwrap
 from collections.abc import Iterable, Iterator, Sequence
+from enum import StrEnum
 from itertools import groupby
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 from unittest.mock import MagicMock
 
 import click
@@ -561,6 +562,15 @@ def checkers_page() -> Iterator[str]:
         yield table(("Checker", "Invariant"), ((f"`{name}`", summary(CHECKERS[name])) for name in names))
 
 
+def event_field_type(annotation: Any) -> str:
+    """Describe the type of a trace event's field. For an enumeration, list its codes."""
+    for option in (annotation, *get_args(annotation)):
+        if inspect.isclass(option) and issubclass(option, StrEnum):
+            return codes(option)
+    name = annotation.__name__ if type(annotation) is type else str(annotation)
+    return f"`{name.replace('typing.', '')}`"
+
+
 def events_page() -> Iterator[str]:
     """Document the declarations of trace events."""
     yield "# Trace events"
@@ -585,8 +595,7 @@ def events_page() -> Iterator[str]:
             docs, rows = field_docs(KINDS[kind]), []
             for field in msgspec.structs.fields(KINDS[kind]):
                 name = f"`{field.name}`" if field.required else f"[`{field.name}`]"
-                annotation = field.type.__name__ if type(field.type) is type else str(field.type)
-                rows.append((name, f"`{annotation.replace('typing.', '')}`", docs.get(field.name, "")))
+                rows.append((name, event_field_type(field.type), docs.get(field.name, "")))
             yield f"### `{kind}`"
             yield summary(KINDS[kind])
             yield table(("Field", "Type", "Meaning"), rows)

@@ -30,7 +30,6 @@ from cluster.serialization.decoding import DECODE_ERRORS
 from scheduler.model.agent_protocol import (
     FRAME_BYTES_MAX,
     PROVISIONAL_REFUSAL,
-    REDIRECT_PREFIX,
     SESSION_PATH,
     AgentHello,
     AgentReply,
@@ -308,9 +307,8 @@ class Session:
                 case SessionRefused():
                     raise SessionLost(f"{self._replica} ended the session: {message.message}")
                 case Goodbye():
-                    owner = message.why.removeprefix(REDIRECT_PREFIX) if message.why.startswith(REDIRECT_PREFIX) else ""
                     why = f"{self._replica} closed the session: {message.why}"
-                    raise SessionLost(why, owner=owner, owner_address=message.address, goodbye=True)
+                    raise SessionLost(why, owner=message.owner, owner_address=message.address, goodbye=True)
                 case _:
                     raise BadFrame(f"{self._replica} sent {type(message).__name__} in a session")
 

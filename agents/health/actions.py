@@ -130,8 +130,8 @@ async def _execute(client: SandboxClient, record: WorkloadRecord, command: Seque
             code = await client.exec(record.allocation, record.epoch, command, (null, writer, writer))
             read()
     except SandboxerRefused as error:
-        if error.message.startswith("executing "):
-            return f"cannot run the command: {error.message.rpartition(': ')[2]}"
+        if error.exec_error:
+            return f"cannot run the command: {error.exec_error}"
         return error.message
     except OSError as error:
         return f"cannot run the command: {error.strerror}"

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from agents.errors import BadAgentConfig
 from agents.sandboxer.cgroups.base import MEMORY_RESERVED_SHARE
-from agents.sandboxer.spec import INSTALL, TESTING
+from agents.sandboxer.spec import TESTING
 from scheduler.model.containers.drivers import (
     AVAILABLE,
     CRIU,
@@ -143,7 +143,10 @@ def _read_text(path: Path) -> str:
 
 
 def driver_labels(
-    reasons: Mapping[str, str], costs: Mapping[str, tuple[int, int]], image_packages: Sequence[str]
+    reasons: Mapping[str, str],
+    costs: Mapping[str, tuple[int, int]],
+    image_packages: Sequence[str],
+    driver_packages: Mapping[str, str],
 ) -> dict[str, str]:
     """Return the node's driver labels. See `drivers.driver_label`.
 
@@ -151,12 +154,13 @@ def driver_labels(
         reasons: For each enabled driver, "" or why it is unavailable.
         costs: The start time in milliseconds and the memory in KiB of each driver that works.
         image_packages: The missing packages that pulling images needs.
+        driver_packages: The package to install, for each driver that lacks one.
     """
     labels = {}
     for name, reason in reasons.items():
         if name == PROCESS or name not in (*DRIVERS, CRIU):
             continue
-        packages = reason.partition(INSTALL)[2].split()[:1]
+        packages = [driver_packages[name]] if name in driver_packages else []
         if reason and not packages:
             labels[driver_label(name)] = "testing" if reason == TESTING else "unavailable"
             continue

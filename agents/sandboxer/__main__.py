@@ -142,6 +142,7 @@ class Sandboxer:
             controllers=tuple(self._isolation.backend.controllers()),
             drivers=prober.availability,
             driver_costs=prober.costs,
+            driver_packages=prober.missing_packages,
             sequence=0,
         )
         self._network = Network(

@@ -294,6 +294,7 @@ def _from_exit_record(meta: AttemptMeta, record: Record) -> RecoveredAttempt:
         ended.get("code") if known else None,
         ended.get("signal") if known else None,
         str(ended.get("detail", "")),
+        ended.get("limit"),
     )
     return RecoveredAttempt(
         meta,

@@ -40,7 +40,7 @@ from agents.sandboxer import events, fence, stop_reasons
 from agents.sandboxer.fence import Lease
 from agents.sandboxer.messages import AttemptMeta, Health, Spec, WorkloadRecord
 from agents.sandboxer.spec import ANY_ALLOCATION, STOP, Key, fence_scope, merge_old_fences
-from cluster.runtime.exits import Exit
+from cluster.runtime.exits import Eviction, Exit
 
 SIGKILL: Final = 9
 
@@ -85,7 +85,7 @@ class Attempt:
     adopted: bool = False
     stop_reason: str = ""
     """The first reason for stopping it (STOPPED, LEASE, TIMEOUT, EVICTED, UNHEALTHY or KILLED), or ""."""
-    eviction: str = ""
+    eviction: Eviction | None = None
     node_fault: bool = False
     """Whether the node caused its `failure` to start."""
     killed: bool = False
@@ -203,18 +203,20 @@ def exit_of(attempt: Attempt) -> Exit:
     if attempt.reason == stop_reasons.TIMEOUT:
         notes.append(f"ran longer than its activeDeadlineSeconds of {attempt.meta.active_deadline_ms // 1000}")
     if attempt.reason == stop_reasons.EVICTED and not detail:
-        notes.append(attempt.eviction or "it exceeded a storage limit")
+        notes.append(attempt.eviction.message if attempt.eviction else "it exceeded a storage limit")
     if attempt.reason == stop_reasons.UNHEALTHY and attempt.health is not None:
         notes.append(attempt.health.failure)
     if attempt.oom_kills and attempt.reason != "oom":
         notes.append(f"the OOM killer killed {attempt.oom_kills} of its processes")
     detail = "; ".join(filter(None, (detail, *(note for note in notes if note not in detail))))
+    limit = attempt.eviction.limit if attempt.eviction else status.limit
     return Exit(
         code=None if failed else status.code,
         signal=None if failed else status.signal,
         reason=attempt.reason,
         status_known=status.known and not failed,
         detail=detail,
+        limit=limit if limit and attempt.reason == stop_reasons.EVICTED else msgspec.UNSET,
     )
 
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from agents.sandboxer.fence import NO_LEASE, Lease
 from agents.sandboxer.spec import SIGTERM, Key
 from agents.sandboxer.stop_reasons import STOPPED
+from cluster.runtime.exits import Eviction, EvictionLimit
 
 if TYPE_CHECKING:  # the cgroup backends import this module, and must work without msgspec
     from agents.sandboxer.messages import AttemptMeta, Health, Spec, WorkloadRecord
@@ -63,6 +64,8 @@ class ExitStatus:
     code: int | None
     signal: int | None
     detail: str = ""
+    limit: EvictionLimit | None = None
+    """The `Exit.limit` of an exit that was recovered from the journal."""
 
     @property
     def known(self) -> bool:
@@ -109,8 +112,8 @@ class StopRequested:
     epoch: int
     grace_ms: int | None
     """None means the workload's own grace period."""
-    eviction: str = ""
-    """The storage limit that it exceeded, if that is the reason. The attempt then counts as failed."""
+    eviction: Eviction | None = None
+    """The limit that it exceeded, if that is the reason. The attempt then counts as failed."""
     reason: str = STOPPED
 
 
@@ -314,6 +317,8 @@ class Reject:
     message: str
     hint: str
     retryable: bool
+    exec_error: str = ""
+    """With EXEC_FAILED, why the program could not be executed. Without it, the command may have run."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -63,9 +63,9 @@ class Execs:
         self._kernel.close(fd)
         ended("why" not in result)
         if "why" in result:
-            self._fail(caller, result["why"])
+            self._fail(caller, result["why"], result.get("exec_error", ""))
         else:
             self._notify(events.Reply(caller, result))
 
-    def _fail(self, caller: events.Caller, reason: str) -> None:
-        self._notify(events.Reject(caller, events.EXEC_FAILED, reason, "check the command", False))
+    def _fail(self, caller: events.Caller, reason: str, exec_error: str = "") -> None:
+        self._notify(events.Reject(caller, events.EXEC_FAILED, reason, "check the command", False, exec_error))

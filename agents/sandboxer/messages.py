@@ -29,7 +29,7 @@ from agents.sandboxer.spec import (
     Key,
 )
 from agents.sandboxer.stop_reasons import KILLED, STOPPED
-from cluster.runtime.exits import Exit
+from cluster.runtime.exits import EvictionLimit, Exit
 
 EPOCH_MAX: Final = 1 << 62
 AMOUNT_MAX: Final = 1 << 60
@@ -421,6 +421,8 @@ class SandboxerHello(Struct, frozen=True):
     """For each driver: "" if it works on this node, or else the reason and what to install."""
     driver_costs: dict[str, tuple[int, int]] = {}
     """The start time in milliseconds and the memory in KiB that each driver's smoke run measured."""
+    driver_packages: dict[str, str] = {}
+    """The package to install, for each driver that lacks one."""
 
 
 class WorkloadRecord(Struct, frozen=True):
@@ -541,7 +543,10 @@ class Stop(AttemptRequest, frozen=True):
 
     grace_ms: Annotated[int, Meta(ge=0, le=GRACE_MS_MAX)] | None = None
     eviction: str = ""
+    """The message that goes with `limit`."""
     reason: str = STOPPED
+    limit: EvictionLimit | None = None
+    """The limit that the attempt exceeded, if this is an eviction."""
 
 
 class Exec(AttemptRequest, frozen=True):

@@ -25,6 +25,7 @@ from agents.sandboxer.linux.sync_filter import Interception
 from agents.sandboxer.messages import AttemptMeta, Spec, Usage, WorkloadRecord
 from agents.sandboxer.pauses import Pauses
 from agents.sandboxer.spec import Key
+from cluster.trace_codes import NoteCode
 
 if TYPE_CHECKING:
     from agents.sandboxer.interfaces import EventLoop, Journal, Kernel, Network, Outputs, Tracer
@@ -323,7 +324,7 @@ class Runtime:
     def dispatch(self, event: events.Event) -> None:
         """Apply an event and execute its effects. Events raised by those effects are queued, not nested."""
         if isinstance(event, events.ShutdownRequested) and event.stop_workloads:
-            self._tracer.emit("note", text="sandboxer stops its workloads")
+            self._tracer.emit("note", code=NoteCode.SANDBOXER_SHUTDOWN, text="sandboxer stops its workloads")
         self._events.append(event)
         if self._stepping:
             return

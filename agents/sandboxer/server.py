@@ -30,6 +30,7 @@ from agents.sandboxer.loop import Loop
 from agents.sandboxer.messages import BadSpec, Health, SandboxerHello, WorkloadEvent
 from agents.sandboxer.runtime import Runtime
 from agents.sandboxer.trace import Tracer
+from cluster.runtime.exits import Eviction
 
 if TYPE_CHECKING:
     from agents.sandboxer.interfaces import EventLoop
@@ -117,6 +118,8 @@ class RequestHandler:
 
     def _reject(self, rejection: events.Reject) -> None:
         fields = {"code": rejection.code, "message": rejection.message, "hint": rejection.hint}
+        if rejection.exec_error:
+            fields["exec_error"] = rejection.exec_error
         response = {"re": rejection.caller.request, "ok": False, **fields, "retryable": rejection.retryable}
         self._send(rejection.caller.client, response)
 
@@ -160,7 +163,7 @@ class RequestHandler:
         self._runtime.dispatch(events.RenewRequested(caller, request.deadline_ns, request.registration))
 
     def _stop(self, caller: events.Caller, request: messages.Stop) -> None:
-        eviction = request.eviction[:FAILURE_CHARS_MAX]
+        eviction = Eviction(request.limit, request.eviction[:FAILURE_CHARS_MAX]) if request.limit else None
         is_known = request.reason in (stop_reasons.UNHEALTHY, stop_reasons.KILLED, stop_reasons.FINISHED)
         reason = request.reason if is_known else stop_reasons.STOPPED
         self._runtime.dispatch(events.StopRequested(caller, *request.key, request.grace_ms, eviction, reason))

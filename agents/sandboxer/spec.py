@@ -30,8 +30,6 @@ RLIMITS: Final = {
 PROCESS: Final = "process"
 OCI: Final = "oci"
 WASM: Final = "wasm"
-INSTALL: Final = "install the package "
-"""Precedes the package's name at the end of the reason why a driver is unavailable."""
 TESTING: Final = "its smoke run has not finished"
 SIGTERM: Final = 15
 

@@ -12,7 +12,8 @@ import time
 from collections.abc import Callable
 from typing import Any, Final
 
-VERSION: Final = 1
+from cluster.trace_codes import TRACE_VERSION
+
 ROLL_BYTES: Final = 64 << 20
 FILES_MAX: Final = 16
 _CLOCK_SKEW_MS_MAX: Final = 60_000
@@ -92,7 +93,7 @@ class TraceFiles:
 def meta_fields(node: str, revision: str) -> dict[str, Any]:
     """Return the fields of the trace's initial ``meta`` event."""
     return {
-        "version": VERSION,
+        "version": TRACE_VERSION,
         "backend": "real",
         "scenario": "",
         "seed": 0,

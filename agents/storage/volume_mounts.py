@@ -40,6 +40,7 @@ from agents.storage.container_files import IMAGE_VOLUMES, LAYERS, image_volumes,
 from agents.storage.experiment_disks import EXPERIMENTS, link_of
 from agents.storage.local_volume_inventory import volume_ids
 from agents.storage.writable_copies import update_copies
+from cluster.runtime.exits import Eviction, EvictionLimit
 from cluster.runtime.files import sync_path
 from scheduler.model.agent_protocol import Assignment, Key
 from scheduler.model.containers.task import HostPath, SecurityContext, Volume, VolumeMount, is_pod, writes_volume
@@ -232,11 +233,11 @@ class Volumes:
 
     async def _check_room(self, assignment: Assignment, volume: Path, original: Path) -> None:
         """Raise OSError if a copy of `original` in `volume` would exceed a limit of the attempt, or fill the disk."""
-        limits = [limit for limit in self._limits(assignment) if volume in limit[2]]
+        limits = [limit for limit in self._limits(assignment) if volume in limit[-1]]
         used = await _measure([original, *(directory for *_, directories in limits for directory in directories)])
         size_bytes = used.get(original, 0)
         copy = f"the {-(-size_bytes >> 20)}Mi that copy_from_image would add"
-        for description, limit, directories in limits:
+        for _, description, limit, directories in limits:
             if size_bytes + sum(used.get(directory, 0) for directory in directories) > limit:
                 raise OSError(f"with {copy}, {description} of {format_memory(limit)}")
         if size_bytes > shutil.disk_usage(volume).free - FREE_BYTES_MIN:
@@ -318,7 +319,7 @@ class Volumes:
             return {}
         return {key: used[path] for key, path in paths.items() if used.get(path)}
 
-    async def over_limit(self, assignments: Iterable[Assignment]) -> dict[Key, str]:
+    async def over_limit(self, assignments: Iterable[Assignment]) -> dict[Key, Eviction]:
         """Return the attempts that exceed ``ephemeral-storage`` or a ``sizeLimit``, each with the reason."""
         limits = [
             ((assignment.allocation, assignment.epoch), *limit)
@@ -331,15 +332,15 @@ class Volumes:
             log.warning("cannot measure storage", why=repr(error))
             return {}
         exceeded = {}
-        for key, description, limit, directories in limits:
+        for key, limit, description, limit_bytes, directories in limits:
             used_bytes = sum(used.get(directory, 0) for directory in directories)
-            if used_bytes > limit:
+            if used_bytes > limit_bytes:
                 used_mib = -(-used_bytes >> 20)  # rounded up
-                exceeded[key] = f"{description} of {format_memory(limit)}: it held {used_mib}Mi"
+                exceeded[key] = Eviction(limit, f"{description} of {format_memory(limit_bytes)}: it held {used_mib}Mi")
         return exceeded
 
-    def _limits(self, assignment: Assignment) -> list[tuple[str, int, list[Path]]]:
-        """Return (description, bytes, directories that count) for each limit of an attempt."""
+    def _limits(self, assignment: Assignment) -> list[tuple[EvictionLimit, str, int, list[Path]]]:
+        """Return (kind, description, bytes, directories that count) for each limit of an attempt."""
         found = []
         workload, task = assignment.workload, assignment.workload.task
 
@@ -353,7 +354,7 @@ class Volumes:
             # A request without a limit is the limit. Volumes are shared, so they count only towards the total.
             if limit := amounts.limits.storage_bytes or amounts.storage_bytes:
                 what = f"container {amounts.name or task.container_name} exceeded its ephemeral-storage"
-                found.append((what, limit, [output(amounts.name or main)]))
+                found.append((EvictionLimit.EPHEMERAL_STORAGE, what, limit, [output(amounts.name or main)]))
         for volume in assignment.workload.task.volumes:
             if volume.empty_dir is not None:
                 path = self._empty_dir(assignment, volume)
@@ -362,17 +363,20 @@ class Volumes:
                 on_disk += [] if volume.empty_dir.medium else [path]
                 if volume.empty_dir.size_limit is not None:
                     what = f"the storage in volume {volume.name} exceeded its sizeLimit"
-                    found.append((what, parse_memory_bytes(volume.empty_dir.size_limit), [path]))
+                    found.append(
+                        (EvictionLimit.VOLUME_SIZE, what, parse_memory_bytes(volume.empty_dir.size_limit), [path])
+                    )
         in_memory = [
             self._empty_dir(assignment, volume)
             for volume in task.volumes
             if volume.empty_dir and volume.empty_dir.medium
         ]
         if in_memory and workload.limits.memory_bytes:  # after a restart, the kernel no longer counts the older files
-            found.append(("its volumes in memory exceeded its memory limit", workload.limits.memory_bytes, in_memory))
+            what = "its volumes in memory exceeded its memory limit"
+            found.append((EvictionLimit.MEMORY, what, workload.limits.memory_bytes, in_memory))
         # Where containers have their own amounts, one without any leaves the total unlimited.
         if limit := workload.limits.storage_bytes or (0 if workload.amounts else assignment.requests.storage_bytes):
-            found.append(("it exceeded its ephemeral-storage", limit, on_disk))
+            found.append((EvictionLimit.EPHEMERAL_STORAGE, "it exceeded its ephemeral-storage", limit, on_disk))
         return found
 
 

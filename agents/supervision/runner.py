@@ -50,6 +50,7 @@ from agents.supervision.restart_inputs import RestartInputs
 from agents.supervision.restart_rules import DETAIL_CHARS_MAX, single_run_fields, single_status
 from agents.supervision.restarts import SupervisedAttempt, restart_single
 from cluster.runtime.clock import Pacer, WallClock
+from cluster.runtime.exits import Eviction, EvictionLimit
 from cluster.telemetry import spans
 from scheduler.model.agent_protocol import PROGRESS_CHARS_MAX, PROGRESS_MAX, Assignment, Key
 from scheduler.model.commands import AllocationStatus
@@ -713,16 +714,16 @@ class AllocRunner:
             migrating = self._migrator.live()
             await self._release_memory(volumes)
             exceeded = await volumes.over_limit(assignments) | await self._over_memory_limit(volumes, assignments)
-            for key, reason in exceeded.items():
+            for key, eviction in exceeded.items():
                 if key in migrating or key in self._migrator.live():  # its checkpoint is in its directory
                     continue
                 allocation, epoch = key
-                log.warning("storage limit exceeded", allocation=allocation, epoch=epoch, why=reason)
+                log.warning("storage limit exceeded", allocation=allocation, epoch=epoch, why=eviction.message)
                 # While init containers run, the sandboxer knows only them, and not the attempt itself.
                 names = self._containers.live_names(key) if key in self._initializing else [allocation]
                 with suppress(SandboxerRefused):
                     for name in names:
-                        await self._client.stop(name, epoch, grace_s=0, eviction=reason)
+                        await self._client.stop(name, epoch, grace_s=0, eviction=eviction)
             await asyncio.sleep(max(COLLECT_INTERVAL_S, STORAGE_IDLE_FACTOR * (loop.time() - began_s)))
 
     async def _release_memory(self, volumes: Volumes) -> None:
@@ -740,7 +741,7 @@ class AllocRunner:
             else:
                 self._restartable.pop(key, None)
 
-    async def _over_memory_limit(self, volumes: Volumes, assignments: Iterable[Assignment]) -> dict[Key, str]:
+    async def _over_memory_limit(self, volumes: Volumes, assignments: Iterable[Assignment]) -> dict[Key, Eviction]:
         """Return the restarted attempts that exceed their memory limit together with their volumes in memory.
 
         The kernel charges the files of earlier runs to those runs' cgroups. A pod has a parent cgroup that covers them.
@@ -757,7 +758,8 @@ class AllocRunner:
                 room_bytes = limits[key] - await self._client.anonymous_bytes(*key)
                 # It may have deleted files since they were measured, and only then allocated its memory.
                 if files_bytes > room_bytes and (await volumes.in_memory([key])).get(key, 0) > room_bytes:
-                    exceeded[key] = f"it exceeded its memory limit of {format_memory(limits[key])} with its volumes"
+                    message = f"it exceeded its memory limit of {format_memory(limits[key])} with its volumes"
+                    exceeded[key] = Eviction(EvictionLimit.MEMORY, message)
         return exceeded
 
     def _was_restarted(self, assignment: Assignment) -> bool:
@@ -804,5 +806,6 @@ class AllocRunner:
         for name in pid_pressure.evictions(used, self._pids):
             reason = "the node was short of PIDs, and it used {} with a request of {}".format(*used[name])
             log.warning("evicting a workload", allocation=name, why=reason)
+            eviction = Eviction(EvictionLimit.NODE_PIDS, reason)
             with suppress(SandboxerRefused):
-                await self._client.stop(name, epochs[split_name(name)[0]], grace_s=0, eviction=reason)
+                await self._client.stop(name, epochs[split_name(name)[0]], grace_s=0, eviction=eviction)

@@ -10,20 +10,13 @@ from collections.abc import Iterator
 from typing import Any
 
 from chaos.checkers.base import ORDER_TOLERANCE_S, Finding, Verdict
-from chaos.trace.attempts import (
-    SHUTDOWN_NOTE,
-    Attempt,
-    all_attempts,
-    attempts,
-    overlap_candidates,
-    overlap_ms,
-    powered_off,
-)
+from chaos.trace.attempts import Attempt, all_attempts, attempts, overlap_candidates, overlap_ms, powered_off
 from chaos.trace.capacity import Allocatable
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import FaultInterval, fault_intervals, timing_fault
 from chaos.trace.migrations import is_destination, stopped_epochs, surplus_copies
 from chaos.trace.provisional import NOT_ADOPTED, fork_events, is_adopted_between, log_position
+from cluster.trace_codes import NoteCode
 from scheduler.model.provisional import is_provisional
 from scheduler.state.apply.placement.surplus import DEFERRAL_MS_MAX
 
@@ -42,8 +35,6 @@ DEFAULT_LEASE_S = 10.0
 """Lease duration to assume if the trace has none."""
 SETTLE_S = 5.0
 """Time allowed beyond two leases for an election, the grace period and committing the reports."""
-SETTLED_NOTE = "final-state: holds"
-"""The note that the fuzzer's `Phases` traces once a run has converged. No further wait is needed after it."""
 
 
 def at_most_one_process(trace: Trace) -> Finding:
@@ -262,7 +253,7 @@ def is_stop_ordered(trace: Trace, stop: Event) -> bool:
 
 
 def _shutdowns(trace: Trace) -> list[Event]:
-    return [event for event in trace.kind("note") if event.text("text") == SHUTDOWN_NOTE]
+    return [event for event in trace.kind("note") if event.text("code") == NoteCode.SANDBOXER_SHUTDOWN]
 
 
 def _note_lease(event: Event, expired: dict[str, Event]) -> None:
@@ -515,7 +506,7 @@ def no_orphan(trace: Trace) -> Finding:
     verdict = Verdict("no-orphan")
     faults = trace.derive(fault_intervals)
     last_heal_s = max((fault.until_s for fault in faults if fault.heal is not None), default=0.0)
-    has_converged = any(event.text("text") == SETTLED_NOTE for event in trace.kind("note"))
+    has_converged = any(event.text("code") == NoteCode.SETTLED for event in trace.kind("note"))
     cutoff_s = _orphan_cutoff_s(trace, has_converged=has_converged)
     if last_heal_s > cutoff_s and not has_converged:
         return verdict.finding("the trace ends too soon after the last heal")

@@ -33,6 +33,7 @@ class Finding(Struct, frozen=True):
         refs: The events (``node/incarnation/number``) that prove a violation.
         detail: A description for the user.
         at: The latest event of the violation that `detail` describes.
+        gave_up: No violation was found, but a search for one ran out of steps.
     """
 
     name: str
@@ -41,6 +42,7 @@ class Finding(Struct, frozen=True):
     refs: tuple[str, ...] = ()
     detail: str = ""
     at: str = ""
+    gave_up: bool = False
 
 
 Checker = Callable[[Trace], Finding]
@@ -58,6 +60,7 @@ class Verdict:
         self._at = ""
         self.undecided = 0
         self._unknown_detail = ""
+        self._gave_up = False
 
     def violated(self, detail: str, *events: Event) -> None:
         """Record a violation and the events that prove it, unless they all precede the run."""
@@ -77,6 +80,11 @@ class Verdict:
         self.undecided += 1
         self._unknown_detail = self._unknown_detail or detail
 
+    def give_up(self, detail: str) -> None:
+        """Like `unknown`, for a search that ran out of steps."""
+        self._gave_up = True
+        self.unknown(detail)
+
     def retract(self, detail: str, comparisons: int = 1) -> None:
         """Like `unknown`, for comparisons that were already counted as checked."""
         self.checked = max(0, self.checked - comparisons)
@@ -88,9 +96,9 @@ class Verdict:
             more = f" (and {self.violations - 1} more)" if self.violations > 1 else ""
             return Finding(self.name, False, self.checked, tuple(self._refs), self._detail + more, self._at)
         if self.checked == 0:
-            return Finding(self.name, None, 0, (), self._unknown_detail or empty_reason)
+            return Finding(self.name, None, 0, (), self._unknown_detail or empty_reason, gave_up=self._gave_up)
         detail = f"undecided: {self.undecided} ({self._unknown_detail})" if self.undecided else ""
-        return Finding(self.name, True, self.checked, (), detail)
+        return Finding(self.name, True, self.checked, (), detail, gave_up=self._gave_up)
 
 
 class Rule:

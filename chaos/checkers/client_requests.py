@@ -21,17 +21,12 @@ WRITES = ("submit", "stop")
 
 EFFECTIVE_OUTCOMES = ("created", "replaced", "stopped")
 
-AT_SUBMISSION = "planned at submission"
-"""The `why` of a placement that was committed by a submission."""
-
 DEDUP_WINDOW = 64
 """Number of request IDs per job that the scheduler remembers for deduplication."""
 STATE_DEPENDENT_ERRORS = ("version-conflict", "over-quota", "over-limit", "deadline-infeasible")
 """Errors that depend on the job's state, which the original request may itself have changed."""
 
 STEPS_MAX = 200_000
-SEARCH_GAVE_UP = "gave up after"
-"""Part of a finding's detail if the linearizability search used up `STEPS_MAX`. The fuzzer looks for it."""
 
 
 def acknowledged_writes(trace: Trace) -> list[Event]:
@@ -255,7 +250,7 @@ def _check_planned_submissions(verdict: Verdict, trace: Trace) -> None:
         (event.text("job"), event.number("index")) for event in trace.kind("job") if event.get("outcome") == "created"
     }
     for event in trace.kind("place"):
-        if event.get("why") != AT_SUBMISSION:
+        if not event.get("at_submission"):
             continue
         verdict.checked += 1
         job, index = event.text("job"), event.number("index")
@@ -323,7 +318,7 @@ def linearizable(trace: Trace) -> Finding:
     events = {event.ref: event for event in trace.kind("op")}
     for outcome in check(job_history(trace), Job(), STEPS_MAX):
         if outcome.ok is None:
-            verdict.unknown(f"the linearizability search on {outcome.key} {SEARCH_GAVE_UP} {outcome.steps} steps")
+            verdict.give_up(f"the linearizability search on {outcome.key} gave up after {outcome.steps} steps")
             continue
         verdict.checked += outcome.operations
         if outcome.ok is False:
@@ -339,7 +334,7 @@ def locks_linearizable(trace: Trace) -> Finding:
     events = {event.ref: event for event in trace.kind("op")}
     for outcome in check(lock_history(trace), Lock(), STEPS_MAX):
         if outcome.ok is None:
-            verdict.unknown(f"the linearizability search on {outcome.key} {SEARCH_GAVE_UP} {outcome.steps} steps")
+            verdict.give_up(f"the linearizability search on {outcome.key} gave up after {outcome.steps} steps")
             continue
         verdict.checked += outcome.operations
         if outcome.ok is False:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from chaos.checkers.agent_processes import SETTLED_NOTE, AttemptId, attempt_of, lifecycle_actions
+from chaos.checkers.agent_processes import AttemptId, attempt_of, lifecycle_actions
 from chaos.checkers.base import Finding, Verdict
 from chaos.checkers.scheduler.placement import applied_from_start
 from chaos.trace.events import Event, Trace
 from chaos.trace.migrations import is_paused, is_resumed, phases
-from scheduler.model.migration import RESTART, STOP_START, Phase
+from cluster.trace_codes import NoteCode
+from scheduler.model.migration import LIVE_DRAIN, RESTART, STOP_START, Phase
 
 
 def resumed_by_decision(trace: Trace) -> Finding:
@@ -49,7 +50,7 @@ def migration_outcome(trace: Trace) -> Finding:
         if event.get("do") in ("began", "switched", "ended", "emptied"):
             history.setdefault((event.n, attempt_of(event)), []).append(event)
     # Only a run that has converged shows that something never happens.
-    settled = next((event for event in trace.kind("note") if event.text("text") == SETTLED_NOTE), None)
+    settled = next((event for event in trace.kind("note") if event.text("code") == NoteCode.SETTLED), None)
     for number, events in trace.derive(phases).items():
         outcomes = [events[phase] for phase in (Phase.SUCCEEDED, Phase.FAILED) if phase in events]
         latest = outcomes[0] if outcomes else list(events.values())[-1]
@@ -113,7 +114,7 @@ def live_drain_keeps_memory(trace: Trace) -> Finding:
             do = event.text("do")
             if event.k == "migrate":
                 source, number = event.text("source"), event.number("id")
-                is_for_drain = do == Phase.RESERVED and event.text("why") == f"{source} is drained"
+                is_for_drain = do == Phase.RESERVED and event.get("requester") == LIVE_DRAIN
                 if source in migrations and (is_for_drain or number in migrations[source]):
                     migrations[source][number] = event
             elif do == "began":

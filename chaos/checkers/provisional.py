@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from chaos.checkers.agent_processes import SETTLED_NOTE
 from chaos.checkers.base import Finding, Verdict
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import fault_intervals
 from chaos.trace.provisional import edit_decisions, fork_events, is_provisional_ack
 from chaos.trace.raft_state import AppliedRanges, configuration_of
+from cluster.trace_codes import NoteCode
 from scheduler.model.provisional import origin_replica
 
 EDITS = ("submit", "scale", "stop")
@@ -48,7 +48,7 @@ def _check_undecided(verdict: Verdict, trace: Trace, response: Event, replica: s
     merge, the edit exists only in that replica's journal, so it may be lost with the disk or with the membership.
     """
     merges = [merge for merge in fork_events(trace, "merged") if merge.n == replica and merge.t > response.t]
-    convergence = [note for note in trace.kind("note") if note.text("text") == SETTLED_NOTE]
+    convergence = [note for note in trace.kind("note") if note.text("code") == NoteCode.SETTLED]
     deadlines = [*merges, *convergence]
     stores = [store for store in trace.kind("store") if store.n == replica]
     text = f"{replica} acknowledged {request} provisionally"

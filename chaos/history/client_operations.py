@@ -20,7 +20,8 @@ from chaos.trace.events import Event, Trace
 from chaos.trace.faults import fault_intervals
 from chaos.trace.members import member_name
 from chaos.trace.outages import OUTAGE_MIN_MS, STALL_MS
-from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED, load_note
+from chaos.trace.writes import load_note
+from cluster.trace_codes import NoteCode
 
 STALL_FACTOR = 4
 """A stalled operation also waited for this many times the usual latency. Some clients take `STALL_MS` just to start."""
@@ -58,7 +59,7 @@ class ClientOperation(Struct, frozen=True):
         if self.ended.get("contended"):
             return True
         is_failed_cas = (self.sent.text("f"), self.outcome) == ("cas", "fail")
-        return is_failed_cas and not self.ended.text("error").startswith("not sent")
+        return is_failed_cas and not self.ended.get("unsent")
 
 
 class ClientOutage(Struct, frozen=True):
@@ -116,7 +117,7 @@ def measured_operations(trace: Trace) -> dict[str, dict[str, list[ClientOperatio
     """Return the operations that began during the load, by run and client. The client "" stands for all."""
     by_run = {}
     for run, operations in trace.derive(client_operations).items():
-        started, stopped = load_note(trace, run, LOAD_STARTED), load_note(trace, run, LOAD_STOPPED)
+        started, stopped = load_note(trace, run, NoteCode.LOAD_STARTED), load_note(trace, run, NoteCode.LOAD_STOPPED)
         first_hlc, last_hlc = started.hlc if started else 0, stopped.hlc if stopped else math.inf
         measured = [operation for operation in operations if first_hlc <= operation.sent.hlc < last_hlc]
         by_run[run] = {"": measured, **by_client(measured)}
@@ -134,7 +135,7 @@ def measured_outages(trace: Trace) -> dict[str, dict[str, list[ClientOutage]]]:
 
 def lasting_failures(trace: Trace, run: str) -> dict[str, ClientOutage]:
     """Return the functions, such as `read`, that stopped working for good. Unlike outages, these outlast the load."""
-    stopped = load_note(trace, run, LOAD_STOPPED)
+    stopped = load_note(trace, run, NoteCode.LOAD_STOPPED)
     by_function: dict[str, list[ClientOperation]] = {}
     for operation in trace.derive(client_operations).get(run, []):
         if not operation.is_mismatch:

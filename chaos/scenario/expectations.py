@@ -10,10 +10,11 @@ from chaos.scenario.metrics import counted_elections
 from chaos.scenario.recovery import Recovery
 from chaos.scenario.schema import MINIMUMS
 from chaos.trace.events import Trace
-from chaos.trace.writes import LOAD_STARTED, load_note
+from chaos.trace.writes import load_note
 from chaos.verdict.causes import election_timeout_ms, leader_losses
 from chaos.verdict.claims import STATUS_OF, Claim, Kind
 from chaos.verdict.stalls import OVERLOAD_SHARE, StallMeter, describe_stall
+from cluster.trace_codes import NoteCode
 
 SAFETY_BUDGETS: Final = ("acked_lost", "double_run_ms", "overlap_ms")
 TIMED_INVARIANTS: Final = (
@@ -85,7 +86,7 @@ def stall_behind_elections(trace: Trace, run: str, limit: int, stalls: StallMete
     Args:
         load_began_s: When the load began, on the clock of `stalls`.
     """
-    started = load_note(trace, run, LOAD_STARTED)
+    started = load_note(trace, run, NoteCode.LOAD_STARTED)
     if started is None:
         return ""
     elections = counted_elections(trace, run)

@@ -20,8 +20,8 @@ from chaos.history.recorder import Recorder
 from chaos.scenario.clients import LockClient
 from chaos.scenario.schema import Load, parse_seconds
 from chaos.system.waiting import is_set_within
-from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED
 from cluster.serialization.encoding import without_defaults
+from cluster.trace_codes import NoteCode
 from scheduler.model.containers.task import GRACE_DEFAULT_S
 from scheduler.model.provisional import is_provisional
 from scheduler.model.responses.jobs import JobDetail, JobWriteResponse
@@ -100,7 +100,11 @@ class LoadGenerator:
         ]
         self._started_s = asyncio.get_running_loop().time()
         self._trace.emit(
-            "note", text=LOAD_STARTED, run=self._run, sides={side: list(replicas) for side, replicas in sides.items()}
+            "note",
+            code=NoteCode.LOAD_STARTED,
+            text="load started",
+            run=self._run,
+            sides={side: list(replicas) for side, replicas in sides.items()},
         )
         async with asyncio.TaskGroup() as tasks:
             for number, client in enumerate(self._clients):
@@ -112,7 +116,7 @@ class LoadGenerator:
                     tasks.create_task(contender.run(stop))
             tasks.create_task(self._retry_unknown(stop))
             await stop.wait()
-            self._trace.emit("note", text=LOAD_STOPPED, run=self._run)
+            self._trace.emit("note", code=NoteCode.LOAD_STOPPED, text="load stopped", run=self._run)
 
     async def _send_at_rate(self, number: int, per_second: float, request: Request, stop: asyncio.Event) -> None:
         """Send one client's share of the requests on schedule, without waiting for responses (an open loop)."""

@@ -18,8 +18,9 @@ from chaos.trace.http_requests import http_requests
 from chaos.trace.members import member_restarts
 from chaos.trace.outages import outages_of
 from chaos.trace.provisional import dropped_requests, is_provisional_ack, merge_decisions
-from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED, Write, load_note, measured_writes, percentile
+from chaos.trace.writes import Write, load_note, measured_writes, percentile
 from chaos.verdict.causes import leader_losses, leadership_trigger, node_trigger
+from cluster.trace_codes import NoteCode
 
 
 def _faults(trace: Trace, run: str) -> list[Event]:
@@ -36,21 +37,21 @@ def _requests(trace: Trace, run: str, phase: str, op: str = "submit") -> dict[st
     return found
 
 
-def _note_ms(trace: Trace, run: str, text: str) -> int | None:
-    note = load_note(trace, run, text)
+def _note_ms(trace: Trace, run: str, code: NoteCode) -> int | None:
+    note = load_note(trace, run, code)
     return None if note is None else note.ms
 
 
 def sides(trace: Trace, run: str) -> dict[str, tuple[str, ...]]:
     """Return the replicas that the clients of each side used."""
-    note = load_note(trace, run, LOAD_STARTED)
+    note = load_note(trace, run, NoteCode.LOAD_STARTED)
     return {} if note is None else {side: tuple(replicas) for side, replicas in note.mapping("sides").items()}
 
 
 def _start_ms(trace: Trace, run: str) -> int | None:
     """The time of the first fault or, without faults, the start of the load."""
     faults = _faults(trace, run)
-    return faults[0].ms if faults else _note_ms(trace, run, LOAD_STARTED)
+    return faults[0].ms if faults else _note_ms(trace, run, NoteCode.LOAD_STARTED)
 
 
 def _healed_ms(trace: Trace, run: str) -> int | None:
@@ -149,7 +150,7 @@ def _client_metrics(trace: Trace, run: str) -> dict[str, int | None]:
 def client_recoveries(trace: Trace, run: str) -> dict[str, Recovery]:
     """Measure how soon after the last heal a client's write succeeded, by the name of the metric."""
     healed_ms = _healed_ms(trace, run)
-    end_ms = _note_ms(trace, run, LOAD_STOPPED)
+    end_ms = _note_ms(trace, run, NoteCode.LOAD_STOPPED)
     if healed_ms is None or end_ms is None:
         return {}
     recoveries = {}
@@ -221,7 +222,7 @@ def _start_latencies_s(trace: Trace, run: str) -> list[float]:
 def recovery(trace: Trace, run: str) -> Recovery | None:
     """Measure the recovery after the run's last heal. None if the run healed nothing."""
     healed_ms = _healed_ms(trace, run)
-    start_ms, end_ms = _note_ms(trace, run, LOAD_STARTED), _note_ms(trace, run, LOAD_STOPPED)
+    start_ms, end_ms = _note_ms(trace, run, NoteCode.LOAD_STARTED), _note_ms(trace, run, NoteCode.LOAD_STOPPED)
     if healed_ms is None or start_ms is None or end_ms is None:
         return None
     attempts = [write for write in measured_writes(trace, run) if not (write.ended and is_provisional_ack(write.ended))]
@@ -325,7 +326,7 @@ def sometimes(trace: Trace, run: str) -> dict[str, bool]:
     """Return which coverage points the run reached. A run that misses the expected ones proves little."""
     faults = _faults(trace, run)
     start, start_hlc = (faults[0].ms, faults[0].hlc) if faults else (None, None)
-    load_ms = _note_ms(trace, run, LOAD_STARTED) or 0
+    load_ms = _note_ms(trace, run, NoteCode.LOAD_STARTED) or 0
     return {
         "leader-changed": start is not None and _leader_changed(trace, start),
         "write-during-fault": _during_fault(trace, run, _completed(trace, run)) > 0,

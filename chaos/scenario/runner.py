@@ -32,13 +32,14 @@ from chaos.scenario.results import RunResult
 from chaos.scenario.schema import ClusterSize, Scenario, fault_schedule, parse_seconds
 from chaos.system.experiment import SystemExperiment, SystemScenario
 from chaos.trace.events import Trace
-from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED, load_note
+from chaos.trace.writes import load_note
 from chaos.verdict.claims import EXERCISED, HARNESS, HEALED, UNDISTURBED, Claim, validity_claim
-from chaos.verdict.foreign_faults import WATCH_BEGAN, WATCH_ENDED, active_fault, foreign_fault
+from chaos.verdict.foreign_faults import active_fault, foreign_fault
 from chaos.verdict.moments import with_moment
 from chaos.verdict.stalls import Deadline, StallMeter, now_s
 from chaos.verdict.steps import failed_step, steps_claim
 from cluster.errors import SkerryError
+from cluster.trace_codes import NoteCode
 
 STEADY_TIMEOUT_S = 15.0
 REGISTRATION_TIMEOUT_S = 5.0
@@ -173,7 +174,9 @@ class Run:
                 await self._settle()
         finally:
             if self._live is not None:
-                self._live.tracer.emit("note", text=WATCH_ENDED, run=self.id)
+                self._live.tracer.emit(
+                    "note", code=NoteCode.WATCH_ENDED, text="no longer watching for other faults", run=self.id
+                )
             await _uninterrupted(self._clean_up())
 
     async def _wait_for_cluster(self) -> Roles | None:
@@ -196,7 +199,9 @@ class Run:
             self.unknowns.append(f"load.sides could not be resolved: {error}")
             return None
         if self._live is not None:
-            self._live.tracer.emit("note", text=WATCH_BEGAN, run=self.id)
+            self._live.tracer.emit(
+                "note", code=NoteCode.WATCH_BEGAN, text="watching for the faults of other clients", run=self.id
+            )
             self.disturbance = await active_fault(self._live)
             if self.disturbance:
                 self.unknowns.append("the scenario was not started")
@@ -453,7 +458,7 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
         measured = {
             name: value for name, value in measured.items() if name.startswith("client_") or name in expect.budget
         }
-    started, ended = load_note(trace, run.id, LOAD_STARTED), load_note(trace, run.id, LOAD_STOPPED)
+    started, ended = load_note(trace, run.id, NoteCode.LOAD_STARTED), load_note(trace, run.id, NoteCode.LOAD_STOPPED)
     return RunResult(
         scenario=scenario.name,
         verdict="unknown",  # `with_claims` sets the verdict and the reasons

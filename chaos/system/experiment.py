@@ -44,7 +44,7 @@ from chaos.system.pool import PROCESSES_MAX, ClientPool
 from chaos.system.schema import Clients, System
 from chaos.system.waiting import Obstacle, Wait
 from chaos.trace.events import Trace
-from chaos.trace.members import OBSERVATION_ENDED, member_name
+from chaos.trace.members import member_name
 from chaos.trace.reader import CAPTURE_FILE
 from chaos.trace.sentence import pluralise
 from chaos.verdict.claims import COMPLETE_HISTORY, CONVERGED, RECOVERED, STATUS_OF, Claim
@@ -53,6 +53,7 @@ from chaos.verdict.full_disks import UNNOTICED, has_other_cause, has_target_reac
 from chaos.verdict.stalls import Deadline, StallMeter, now_s
 from chaos.verdict.steps import failed_step
 from cluster.constant_functions import always_empty
+from cluster.trace_codes import NoteCode
 from scheduler.jobspec.manifest import Bundle
 
 STABLE_S: Final = 5.0
@@ -282,7 +283,7 @@ class SystemExperiment:
         if pool is not None:
             self.unknowns += await pool.problems()
             self._add_faults_to_history(pool)
-        self._tracer.emit("note", text=OBSERVATION_ENDED, run=self._run)
+        self._tracer.emit("note", code=NoteCode.OBSERVATION_ENDED, text="the observation has ended", run=self._run)
         if any(claim.status != "held" for claim in self._claims):
             await self._look_for_lost_agent()  # which would make the failure Skerry's, and not the system's
 

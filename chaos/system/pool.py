@@ -358,7 +358,8 @@ class ClientPool:
         finally:
             value = outcome.value if outcome.type == "ok" and self.generator.returns(request.f) else step.argument
             completion = replace(invocation, type=outcome.type, value=value, error=outcome.error, stderr=outcome.stderr)
-            self.record(completion, is_contended=self.generator.observe(process, step, outcome, sent_s, now_s()))
+            is_contended = self.generator.observe(process, step, outcome, sent_s, now_s())
+            self.record(completion, is_contended=is_contended, is_unsent=outcome.delivery == "unsent")
             self._note_outcome(process, outcome, invoked_s, is_start=is_start)
             connection.failures = 0 if outcome.type == "ok" else connection.failures + 1
             if outcome.type == "info":
@@ -377,7 +378,7 @@ class ClientPool:
         """Convert a time of the event loop to the history's clock."""
         return int((at_s - self._origin_s) * 1e9)
 
-    def record(self, op: Op, *, is_contended: bool = False) -> None:
+    def record(self, op: Op, *, is_contended: bool = False, is_unsent: bool = False) -> None:
         """Add an event to the history and the trace, with the current time."""
         op = replace(op, time=self.time_ns(now_s()))
         self.history.append(op)
@@ -385,6 +386,8 @@ class ClientPool:
         fields: dict[str, Any] = {"value": summarise(op.value), "time": op.time if self.has_begun else None}
         if is_contended:
             fields["contended"] = True
+        if is_unsent:
+            fields["unsent"] = True
         if (read_only := self.generator.is_read_only(op)) is not None:
             fields["read_only"] = read_only
         if unit_bytes := self.generator.value_unit_bytes:

@@ -18,8 +18,6 @@ from chaos.trace.migrations import is_paused, is_resumed
 KEEP = "keep"
 REPLACE = "replace"
 SANDBOXER_ACTIONS = (("start", "adopt"), "exit")
-SHUTDOWN_NOTE = "sandboxer stops its workloads"
-"""The note that a sandboxer traces before it stops all workloads on shutdown."""
 KERNEL_ACTIONS = (("began",), "emptied")
 """(start actions, end action) as traced by the kernel. `SANDBOXER_ACTIONS` has the same shape."""
 

@@ -25,8 +25,8 @@ from chaos.trace.compaction import compact
 from chaos.trace.events import Event, Incarnation, Trace
 from chaos.trace.reader import EVENTS_MAX, FILES_MAX, PAST_FIELD, read_appended
 
-FORMAT: Final = 2
-"""Raise it when `compact` begins to keep more, because older checkpoints lack those events."""
+FORMAT: Final = 3
+"""Raise it with the trace's version, and when `compact` begins to keep more: older checkpoints lack that evidence."""
 BYTES_MAX: Final = 1 << 30
 BATCH_EVENTS: Final = 100_000
 UNCOMPACTED_MS: Final = 1_000

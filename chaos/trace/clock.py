@@ -5,7 +5,8 @@ from __future__ import annotations
 from msgspec import Struct
 
 from chaos.trace.events import Event, Trace
-from chaos.trace.writes import LOAD_STARTED, load_note
+from chaos.trace.writes import load_note
+from cluster.trace_codes import NoteCode
 
 
 class RunClock(Struct, frozen=True):
@@ -24,7 +25,7 @@ def run_clock(trace: Trace, run: str) -> RunClock | None:
     """Return the clock of a run, or None if `run` is "" or the trace does not show its beginning."""
     if not run:
         return None
-    started = load_note(trace, run, LOAD_STARTED)
+    started = load_note(trace, run, NoteCode.LOAD_STARTED)
     own = started or next((event for event in trace.kind("member", "output") if event.text("run") == run), None)
     # A harness opens its trace file with the scenario's name. A run that failed early traces nothing else, but its
     # copy of the trace ends with it, so the last harness is its own.

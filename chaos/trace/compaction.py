@@ -16,10 +16,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from chaos.trace.attempts import SHUTDOWN_NOTE
 from chaos.trace.events import Event, Incarnation, Trace
 from chaos.trace.faults import fault_intervals
 from chaos.trace.raft_state import STATE_REPLACED
+from cluster.trace_codes import NoteCode
 from cluster.trace_events import KINDS
 from cluster.trace_events.base import Applied
 
@@ -346,6 +346,6 @@ def _state_key(event: Event) -> Hashable | None:
             return event.text("to")
         case "note" if event.has("voters") or event.has("waits") or event.has("space") or event.has("step_ms"):
             return event.has("voters"), event.text("waits"), event.has("space"), event.number("step_index")
-        case "note" if event.text("text") == SHUTDOWN_NOTE:
-            return SHUTDOWN_NOTE
+        case "note" if event.text("code") == NoteCode.SANDBOXER_SHUTDOWN:
+            return NoteCode.SANDBOXER_SHUTDOWN
     return None

@@ -15,6 +15,7 @@ from chaos.trace.events import Event, Incarnation, Trace
 from chaos.trace.faults import FaultInterval, fault_intervals
 from chaos.trace.provisional import fork_events
 from chaos.trace.raft_state import SNAPSHOT_INSTALL, SNAPSHOT_WRITE
+from cluster.trace_codes import NoteCode, RoleCause, WinningEdit
 from scheduler.model.provisional import is_provisional
 
 Count = Callable[[Trace], int]
@@ -152,33 +153,8 @@ def _owners_changed(trace: Trace) -> int:
     return max(0, len({event.number("epoch") for event in trace.kind("shard")}) - 1)
 
 
-def _count_notes(start: str) -> Count:
-    return lambda trace: sum(event.text("text").startswith(start) for event in trace.kind("note"))
-
-
-def _count_reasons(kind: str, start: str) -> Count:
-    return lambda trace: sum(event.text("why").startswith(start) for event in trace.kind(kind))
-
-
 def _provisional_starts(trace: Trace) -> int:
     return sum(event.text("do") == "start" and is_provisional(event.number("epoch")) for event in trace.kind("run"))
-
-
-def _count_conflicts(*phrases: str) -> Count:
-    """Return a function that counts the merge conflicts whose reason has one of these phrases."""
-    return lambda trace: sum(
-        event.text("do") == "conflict" and any(phrase in event.text("why") for phrase in phrases)
-        for event in trace.kind("merge")
-    )
-
-
-def _stops_against_updates(trace: Trace) -> int:
-    """Count the conflicts in which exactly one of the two edits was a stop."""
-    conflicts = [event for event in trace.kind("merge") if event.text("do") == "conflict"]
-    return sum(
-        event.text("subject").startswith("stop") != any(phrase in event.text("why") for phrase in ("stop (", "stopped"))
-        for event in conflicts
-    )
 
 
 def _count_forks(wanted: Callable[[Trace, Event, dict[str, Event]], bool]) -> Count:
@@ -253,10 +229,10 @@ COVERAGE_POINTS: Final[dict[str, Count]] = {
     "leader-changed": _leader_changes,
     "elected-under-partition": _elected_under_partition,
     "stale-leader-overlap": _concurrent_leaders,
-    "leader-lost-quorum": _count_reasons("role", "no majority answered within"),
-    "leader-disk-stalled": _count_reasons("role", "its own write hangs"),
+    "leader-lost-quorum": _count_events("role", cause=RoleCause.CHECK_QUORUM),
+    "leader-disk-stalled": _count_events("role", cause=RoleCause.DISK_HUNG),
     "leadership-transferred": _count_events("recv", type="timeout-now"),
-    "vote-rejected": _count_reasons("role", "a majority refused its vote"),
+    "vote-rejected": _count_events("role", cause=RoleCause.VOTE_REJECTED),
     "entry-overwritten": _overwrites,
     "snapshot-written": _count_events("disk", op=SNAPSHOT_WRITE),
     "snapshot-installed": _leader_snapshots,
@@ -264,7 +240,7 @@ COVERAGE_POINTS: Final[dict[str, Count]] = {
         _count_events("disk", op=SNAPSHOT_INSTALL)(trace) - _leader_snapshots(trace)
     ),
     "replica-restarted": _restarts,
-    "store-retired": _count_notes("store "),
+    "store-retired": _count_events("note", code=NoteCode.STORE_RETIRED),
     "learner-caught-up": _learner_configurations,
     "append-rejected": _count_events("recv", type="append-reply", accepted=False),
     "message-dropped": _count_events("drop"),
@@ -292,7 +268,7 @@ COVERAGE_POINTS: Final[dict[str, Count]] = {
     "migrated-by-stop-start": _count_events("migrate", do="succeeded", method="stop-start"),
     "transfer-aborted": _count_events("migrate", do="aborting"),
     "allocation-evicted": lambda trace: sum(event.has("evicted") for event in trace.kind("node")),
-    "disruption-budget-conflict": _count_reasons("place", "budget-used-up"),
+    "disruption-budget-conflict": _count_events("place", code="budget-used-up"),
     "shard-owners-changed": _owners_changed,
     "node-lost": _count_events("lease", do="lost"),
     "node-loss-rate-limited": _count_events("lease", do="storm"),
@@ -312,9 +288,9 @@ COVERAGE_POINTS: Final[dict[str, Count]] = {
     "provisional-evicted-by-merge": _count_events("merge", do="evicted"),
     "provisional-evicted-by-agent": _count_events("provisional", do="evict"),
     "provisional-edit-rejected": _count_events("merge", do="rejected"),
-    "conflict-with-committed-edit": _count_conflicts("with a quorum"),
-    "conflict-between-forks": _count_conflicts("the concurrent"),
-    "stop-against-update": _stops_against_updates,
+    "conflict-with-committed-edit": _count_events("merge", lost_to=WinningEdit.COMMITTED),
+    "conflict-between-forks": _count_events("merge", lost_to=WinningEdit.PROVISIONAL),
+    "stop-against-update": _count_events("merge", stop_against_update=True),
     "three-way-split": _count_forks(_is_third_side),
     "restart-during-split": _count_forks(lambda _, fork, unmerged: _is_resumed(fork, unmerged, restarted=True)),
     "split-during-merge": _count_forks(lambda _, fork, unmerged: _is_resumed(fork, unmerged, restarted=False)),

@@ -51,7 +51,7 @@ _TYPES: Final = {kind: _field_types(declaration) for kind, declaration in KINDS.
 
 FIELDS: Final = FieldsByKind()
 NUMBERS: Final = FieldsByKind(inspect.IntType)
-TEXTS: Final = FieldsByKind(inspect.StrType)
+TEXTS: Final = FieldsByKind(inspect.StrType, inspect.EnumType)
 MAPPINGS: Final = FieldsByKind(inspect.DictType)
 SEQUENCES: Final = FieldsByKind(inspect.ListType, inspect.TupleType)
 

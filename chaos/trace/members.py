@@ -16,11 +16,10 @@ from msgspec.structs import replace
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import HEALTHY, fault_intervals
 from chaos.trace.reachability import Phase
-from chaos.trace.writes import LOAD_STARTED, load_note
+from chaos.trace.writes import load_note
 from cluster.faults.effects import LinkEffect, Pair
+from cluster.trace_codes import NoteCode
 
-OBSERVATION_ENDED = "the observation of the system has ended"
-"""The text of the note after which the harness removes the system."""
 MEMBERS_MAX = 64
 """The most allocations whose links are worked out. The work grows with the square of their number."""
 _DOWN = ("exited", "killed", "stopped")
@@ -122,7 +121,7 @@ def system_run(trace: Trace, run: str = "") -> str:
 
 def observed_period_s(trace: Trace, run: str) -> tuple[float, float]:
     """Return the Unix times at which a run's clock started, and at which the removal of its system began."""
-    started, ended = (load_note(trace, run, text) for text in (LOAD_STARTED, OBSERVATION_ENDED))
+    started, ended = (load_note(trace, run, code) for code in (NoteCode.LOAD_STARTED, NoteCode.OBSERVATION_ENDED))
     return (started or trace.first).t, (ended or trace.events[-1]).t
 
 

@@ -7,8 +7,6 @@ from chaos.trace.events import Event, Trace
 from scheduler.model.migration import RESTART, Phase
 
 COMMITTED_PHASES = (Phase.COMMITTED, Phase.SUCCEEDED)
-NOT_RESUMED = "could not be resumed on {node}"
-"""A part of the error of a migration whose paused workload is lost."""
 
 
 def phases(trace: Trace) -> dict[int, dict[str, Event]]:
@@ -30,8 +28,7 @@ def stopped_epochs(event: Event) -> list[int]:
     if event.get("do") in (Phase.STOPPING, *COMMITTED_PHASES):
         return [source]
     if event.get("do") in (Phase.ABORTING, Phase.FAILED):
-        is_source_lost = NOT_RESUMED.format(node=event.text("source")) in event.text("why")
-        return [source, destination] if is_source_lost else [destination]
+        return [source, destination] if event.get("source_lost") else [destination]
     return []
 
 

@@ -17,6 +17,7 @@ import msgspec
 from chaos.errors import TraceUnreadable
 from chaos.trace.events import Event, Incarnation, Trace
 from chaos.trace.faults import fault_intervals
+from cluster.trace_codes import TRACE_VERSION
 
 CAPTURE_FILE = "traffic.pcapng"
 FILES_MAX = 10_000
@@ -277,6 +278,11 @@ def _event(line: bytes, file: Path, number: int) -> Event:
     texts = all(isinstance(value, str) for value in (n, inc, k))
     if not numbers or not texts or isinstance(t, bool) or not isinstance(t, int | float):
         raise TraceUnreadable(f"{file}:{number}: a common field of the event has the wrong type")
+    if k == "meta" and fields.get("version", TRACE_VERSION) != TRACE_VERSION:
+        raise TraceUnreadable(
+            f"{file} has trace format {fields['version']!r}; this version of Skerry reads only format {TRACE_VERSION}",
+            hint="use the version that recorded it; for new runs, upgrade the cluster and remove its old trace",
+        )
     is_past = fields.pop(PAST_FIELD, False) is True
     event = Event(hlc, n, inc, i, float(t), k, fields, lc, is_past)
     if _is_old_fault(event) and event.text("kind") in _OLD_EFFECTS:

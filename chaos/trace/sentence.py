@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime
-from typing import TypeVar
+from typing import Literal, TypeVar
 
 from msgspec import Struct
 
@@ -13,6 +13,7 @@ from chaos.trace.events import Event
 REFS_MAX = 40
 
 T = TypeVar("T")
+Tone = Literal["", "good", "bad"]
 
 
 class Sentence(Struct, frozen=True):
@@ -22,12 +23,21 @@ class Sentence(Struct, frozen=True):
         refs: Empty if the sentence rests on captured packets.
         at_s: Its Unix time, unless it is about the whole run.
         is_background: It is about Skerry, in a run that tests another system.
+        offset_s: Its time on the run's clock, if it belongs to the chronological part of the story.
+        tone: `bad` if it states a violation, and `good` if it states that a guarantee held.
     """
 
     text: str
     refs: tuple[str, ...]
     at_s: float | None = None
     is_background: bool = False
+    offset_s: float | None = None
+    tone: Tone = ""
+
+    @property
+    def line(self) -> str:
+        """The text, after its time if it has one."""
+        return self.text if self.offset_s is None else f"{self.offset_s:8.3f} s  {self.text}"
 
 
 class TimedSentence(Struct, frozen=True):

@@ -11,10 +11,9 @@ from collections.abc import Iterable
 from msgspec import Struct
 
 from chaos.trace.events import Event, Trace
+from cluster.trace_codes import NoteCode
 
 WRITES = ("submit", "stop")
-LOAD_STARTED, LOAD_STOPPED = "load started", "load stopped"
-"""Texts of the trace notes that delimit the load period."""
 
 
 class Write(Struct, frozen=True):
@@ -86,9 +85,9 @@ def _by_api(event: Event) -> bool:
     return event.text("client").startswith("api-")
 
 
-def load_note(trace: Trace, run: str, text: str) -> Event | None:
-    """Return the run's `LOAD_STARTED` or `LOAD_STOPPED` note."""
-    return next((e for e in trace.kind("note") if e.text("run") == run and e.text("text") == text), None)
+def load_note(trace: Trace, run: str, code: NoteCode) -> Event | None:
+    """Return the run's first note with this code."""
+    return next((e for e in trace.kind("note") if e.text("run") == run and e.text("code") == code), None)
 
 
 def measured_writes(trace: Trace, run: str = "", since_s: float = 0) -> list[Write]:

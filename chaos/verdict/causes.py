@@ -19,10 +19,10 @@ from chaos.trace.faults import FaultInterval, fault_intervals
 from chaos.trace.reachability import Phase, by_failed_direction, failed_direction, phase_at, phases_between
 from chaos.trace.sentence import duration, join_names, join_some
 from cluster.faults.effects import LinkEffect, NodeEffect
+from cluster.trace_codes import NoteCode, RoleCause
 
 DETECTION_TIMEOUTS = 3
 """A fault ends a leadership within this many election timeouts. Timers are randomised up to twice the timeout."""
-TRANSFER_NOTE = "transferring leadership: "
 
 
 class Cause(Struct, frozen=True):
@@ -131,8 +131,7 @@ def _loss(trace: Trace, led: Event, successor: Event | None) -> LeaderLoss | Non
     if not ends:
         return None
     ended = min(ends, key=lambda event: event.hlc)
-    # In a leadership transfer, the candidate records that the old leader asked it to run.
-    if candidacy is not None and candidacy.text("why").startswith(f"{led.n} hands"):
+    if candidacy is not None and _is_transfer(led, candidacy):
         return LeaderLoss(led, ended, successor, _transfer(trace, led, candidacy))
     if ended is kill:
         return LeaderLoss(led, ended, successor, Cause(f"the leader {led.n} {_death(ended)}", (ended,)))
@@ -146,6 +145,11 @@ def _candidacy(elected: Event, roles: list[Event]) -> Event:
     """Return the event with which a leader became a candidate for its term, or `elected` if `roles` lacks it."""
     in_term = (event for event in roles if event.n == elected.n and event.number("term") == elected.number("term"))
     return next((event for event in in_term if event.get("role") == "candidate"), elected)
+
+
+def _is_transfer(led: Event, candidacy: Event) -> bool:
+    """Return whether this leader told the candidate to run. Only the leader of the preceding term can."""
+    return candidacy.get("cause") == RoleCause.TRANSFER and candidacy.number("term") == led.number("term") + 1
 
 
 def _cluster_stopped(trace: Trace, at: Event) -> bool:
@@ -167,11 +171,11 @@ def _transfer(trace: Trace, led: Event, candidacy: Event) -> Cause:
     text = f"{led.n} transferred leadership to {candidacy.n}"
     since_ms = candidacy.ms - DETECTION_TIMEOUTS * election_timeout_ms(trace, led.n, candidacy)
     for note in reversed([e for e in trace.kind("note") if e.n == led.n and led.hlc < e.hlc < candidacy.hlc]):
-        if note.text("text").startswith(TRANSFER_NOTE) and note.ms >= since_ms:
-            return Cause(f"{text} because {note.text('text').removeprefix(TRANSFER_NOTE)}", (candidacy, note))
-        if f"the disk of {led.n} is slow" in note.text("text"):
+        if note.get("code") == NoteCode.TRANSFER_REQUESTED and note.ms >= since_ms:
+            return Cause(f"{text} because {note.text('why')}", (candidacy, note))
+        if led.n in note.sequence("slow_disks"):
             return Cause(f"{text} because its own disk was slow", (candidacy, note))
-        if note.text("text") == "no disk is slow":
+        if note.get("code") == NoteCode.SLOW_DISKS_CHANGED and not note.sequence("slow_disks"):
             break
     return Cause(text, (candidacy,))
 
@@ -182,7 +186,7 @@ def _cause(trace: Trace, led: Event, ended: Event, successor: Event | None) -> C
     Only the last few election timeouts are searched, newest phase first. The most direct evidence is tried first.
     """
     leader, info = led.n, trace.incarnations[led.n, led.inc]
-    if ended.n == leader and ended.text("why").startswith("its own write hangs"):
+    if ended.n == leader and ended.get("cause") == RoleCause.DISK_HUNG:
         return Cause(f"a disk write of the leader {leader} took longer than its election timeout", (ended,))
     timeout_ms = election_timeout_ms(trace, ended.n, ended)
     phases = phases_between(trace, max(led.ms, ended.ms - DETECTION_TIMEOUTS * timeout_ms), ended.ms)[::-1]
@@ -195,7 +199,8 @@ def _cause(trace: Trace, led: Event, ended: Event, successor: Event | None) -> C
                 f"but the election timeout was {timeout_ms} ms"
             )
             return Cause(text, (ended, *_faults_on(phase, leader)))
-    if "check-quorum" in ended.text("why") and (lossy := next((p for p in phases if _unreliable(p, leader)), None)):
+    lossy = next((phase for phase in phases if _unreliable(phase, leader)), None)
+    if lossy and ended.get("cause") == RoleCause.CHECK_QUORUM:
         text = f"the leader {leader} heard from no majority in time, because its links lost or held back traffic"
         return Cause(text, (ended, *_faults_on(lossy, leader)))
     # A trace that stops proves an exit only if it lost no events, or if the next process had already started.

@@ -15,12 +15,14 @@ from agents.sandboxer.protocol import MAIN
 from chaos.backends.link_matrix import is_allocation
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import FaultInterval, fault_intervals
-from chaos.trace.members import OBSERVATION_ENDED, job_of, member_name, member_restarts
+from chaos.trace.members import job_of, member_name, member_restarts
 from chaos.trace.syncs import FAILURE_REACTION_S, IO_ERROR, SyncErrors
-from chaos.trace.writes import LOAD_STARTED, load_note
+from chaos.trace.writes import load_note
 from chaos.verdict.claims import NO_CRASH, Claim
 from chaos.verdict.full_disks import NO_SPACE, REACTION_S
 from chaos.verdict.steps import EXIT_DELAY_S, failed_step, is_announced, is_replacement
+from cluster.runtime.exits import EvictionLimit
+from cluster.trace_codes import NoteCode
 from scheduler.model.containers.task import GRACE_DEFAULT_S
 from scheduler.model.types import ExitReason
 
@@ -75,8 +77,8 @@ class MemberExits:
     def __init__(self, trace: Trace, run: str, jobs: Mapping[str, dict[str, Any]], servers: Collection[str]) -> None:
         self._trace, self._jobs, self._servers = trace, jobs, servers
         self._run = run
-        self._start = load_note(trace, run, LOAD_STARTED) or trace.events[0]
-        self._end = load_note(trace, run, OBSERVATION_ENDED) or trace.events[-1]
+        self._start = load_note(trace, run, NoteCode.LOAD_STARTED) or trace.events[0]
+        self._end = load_note(trace, run, NoteCode.OBSERVATION_ENDED) or trace.events[-1]
         self._faults = [fault for fault in trace.derive(fault_intervals) if fault.fault.hlc > self._start.hlc]
         self._exits = [event for event in trace.kind("run", "note") if event.has("exit") and self._is_observed(event)]
         self._syncs = trace.derive(SyncErrors)
@@ -218,9 +220,9 @@ class MemberExits:
         if reason == ExitReason.OOM:
             return "system" if _limits(container).get("memory") else "skerry"
         if reason == ExitReason.EVICTED:
-            # The detail names the limit that was exceeded. A volume has no `sizeLimit` unless the user sets one.
-            own_limits = {"sizeLimit"}.union(*map(_limits, (job, *_other_containers(job))))
-            return "system" if any(f"its {limit}" in status.get("detail", "") for limit in own_limits) else "skerry"
+            # A volume has no `sizeLimit` unless the user sets one.
+            own_limits = {EvictionLimit.VOLUME_SIZE.value}.union(*map(_limits, (job, *_other_containers(job))))
+            return "system" if status.get("limit") in own_limits else "skerry"
         if reason == ExitReason.EXITED and status.get("code") == 0 and self._may_complete(allocation, job, container):
             return "nobody"  # such as a batch job or an init container; a server must not exit even with code 0
         return "system" if reason in _OWN else "skerry"

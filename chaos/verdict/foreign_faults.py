@@ -7,16 +7,13 @@ proxy that applies it, because another client's own events are not in the trace 
 from __future__ import annotations
 
 import contextlib
-from typing import Final
 
 from chaos.backends.protocols import LiveBackend
 from chaos.errors import ProxyUnreachable
 from chaos.trace.events import Event, Trace
-from chaos.trace.writes import LOAD_STARTED, load_note
+from chaos.trace.writes import load_note
 from cluster.faults.effects import EVERY_NAMESPACE
-
-WATCH_BEGAN: Final = "the run has begun to watch for the faults of other clients"
-WATCH_ENDED: Final = "the run has stopped watching for the faults of other clients"
+from cluster.trace_codes import NoteCode
 
 
 async def active_fault(backend: LiveBackend) -> str:
@@ -35,7 +32,9 @@ async def active_fault(backend: LiveBackend) -> str:
 
 def foreign_fault(trace: Trace, run: str) -> str:
     """Describe the first fault that another client injected during the run, or return ""."""
-    began, ended, load = (load_note(trace, run, text) for text in (WATCH_BEGAN, WATCH_ENDED, LOAD_STARTED))
+    began = load_note(trace, run, NoteCode.WATCH_BEGAN)
+    ended = load_note(trace, run, NoteCode.WATCH_ENDED)
+    load = load_note(trace, run, NoteCode.LOAD_STARTED)
     if began is None or ended is None:
         return ""
     for event in trace.kind("note", "fault"):

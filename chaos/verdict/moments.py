@@ -12,8 +12,9 @@ from chaos.history.client_operations import measured_outages
 from chaos.trace.events import Event, Trace
 from chaos.trace.members import member_histories, member_name
 from chaos.trace.outages import outages, outages_by_side
-from chaos.trace.writes import LOAD_STARTED, load_note
+from chaos.trace.writes import load_note
 from chaos.verdict.claims import Claim
+from cluster.trace_codes import NoteCode
 
 
 def with_moment(claim: Claim, trace: Trace, run: str, findings: Sequence[Finding], *, is_budget: bool) -> Claim:
@@ -33,7 +34,7 @@ def with_moment(claim: Claim, trace: Trace, run: str, findings: Sequence[Finding
         moment = next(reversed(faults), None)
     else:
         moment = _longest_outage(trace, run, claim.name) if "availab" in claim.name else None
-    moment = moment or next(iter(faults), None) or load_note(trace, run, LOAD_STARTED)
+    moment = moment or next(iter(faults), None) or load_note(trace, run, NoteCode.LOAD_STARTED)
     return replace(claim, at_s=moment.t if moment else None, member=_first_member(trace, run, claim.summary))
 
 

@@ -220,10 +220,7 @@ class Renewer:
         credentials, pause_s = self._credentials, RETRY_S
         complete = set(self._hosts) <= set(credentials.hosts)
         while True:
-            if problem := credentials.ca_problem:
-                self._report_invalid_ca(problem)
-                await asyncio.sleep(RETRY_S)
-                continue
+            await self._wait_for_valid_ca()
             if complete and not credentials.problem and (left_s := credentials.renew_s - time.time()) > 0:
                 self.alert = ""
                 await asyncio.sleep(min(left_s, CHECK_S))
@@ -251,11 +248,14 @@ class Renewer:
                     pause_s = min(CHECK_S, max(RETRY_S, (credentials.expires_s - time.time()) / 4))
             await asyncio.sleep(pause_s)
 
-    def _report_invalid_ca(self, problem: str) -> None:
-        is_new = not self.alert.startswith("the CA")
-        self.alert = f"the CA of {self._credentials.principal.name} {problem}"
-        if is_new:
-            log.error(self.alert, hint=f"correct the clock; if it is right, {RENEW_CA_HINT}")
+    async def _wait_for_valid_ca(self) -> None:
+        is_logged = False
+        while problem := self._credentials.ca_problem:
+            self.alert = f"the CA of {self._credentials.principal.name} {problem}"
+            if not is_logged:
+                log.error(self.alert, hint=f"correct the clock; if it is right, {RENEW_CA_HINT}")
+                is_logged = True
+            await asyncio.sleep(RETRY_S)
 
     async def _renew(self) -> None:
         """Install a new certificate. A replica whose clock yields an invalid one is skipped like one that is down."""

@@ -23,6 +23,7 @@ import msgspec
 
 from cluster.protocols import Rng
 from cluster.runtime.clock import WallClock
+from cluster.trace_codes import TRACE_VERSION
 
 HEARTBEAT_SAMPLE_DEFAULT = 50
 LEASE_SAMPLE_FACTOR = 20
@@ -102,7 +103,7 @@ def meta_event(node: str, incarnation: str, wall_ns: int, meta: dict[str, Any]) 
         "lc": 0,
         "hlc": hybrid_floor(wall_ns),
         "k": "meta",
-        "version": 1,
+        "version": TRACE_VERSION,
         "clock": "realtime",
         **meta,
     }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from cluster.trace_codes import RoleCause
 from cluster.trace_events.base import Declaration
 
 
@@ -25,6 +26,7 @@ class Role(Declaration, frozen=True, tag="role"):
     term: int
     leader: str | None
     why: str
+    cause: RoleCause = RoleCause.OTHER
 
 
 class Vote(Declaration, frozen=True, tag="vote"):

@@ -187,6 +187,8 @@ class Operation(Declaration, frozen=True, tag="operation"):
     stderr: str = ""
     contended: bool = False
     """An `acquire` failed while another client had the lock."""
+    unsent: bool = False
+    """The operation failed before it reached the client program."""
     read_only: bool | None = None
     """For the model `custom`, whether the scenario declares that the operation changes nothing."""
 

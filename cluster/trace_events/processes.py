@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from cluster.trace_codes import NoteCode
 from cluster.trace_events.base import Declaration
 
 
@@ -39,6 +40,11 @@ class Note(Declaration, frozen=True, tag="note"):
     """A sentence for the reader of a trace. Some notes also have fields for the checkers."""
 
     text: str
+    code: NoteCode | None = None
+    why: str = ""
+    """The reason for a leadership transfer or for a change of a timeout."""
+    slow_disks: list[str] = []
+    """The replicas whose disks are slow now."""
     dropped: int = 0
     """The number of events that are missing here."""
     omitted: int = 0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from cluster.trace_codes import WinningEdit
 from cluster.trace_events.base import Applied, Declaration
 
 
@@ -125,6 +126,13 @@ class Place(Applied, frozen=True, tag="place"):
     by: str
     """The replica that planned the placement."""
     why: str
+    code: str = ""
+    """The error code of a refusal."""
+    at_submission: bool = False
+    """The placement was committed together with the job's submission."""
+    ended_as: str = ""
+    """The final state of a released attempt, such as `complete` or `failed`."""
+    exit_reason: str = ""
     gpus: dict[str, Any] = {}
     """The `devices`, and the `thousandths` of each."""
     cpus: list[int] = []
@@ -204,6 +212,10 @@ class Migrate(Applied, frozen=True, tag="migrate"):
     destination: str
     method: str
     why: str
+    requester: str = ""
+    """In the first event of a migration that belongs to a batch of moves: the batch's requester."""
+    source_lost: bool = False
+    """After an abort, the paused source could not be resumed, and is stopped."""
 
 
 class LiveDrain(Applied, frozen=True, tag="live-drain"):
@@ -359,6 +371,9 @@ class Merge(Applied, frozen=True, tag="merge"):
     edit_hlc: int = 0
     overridden: bool = False
     """An edit that was merged earlier lost to this fork."""
+    lost_to: WinningEdit | None = None
+    stop_against_update: bool = False
+    """Exactly one of the two conflicting edits is a stop."""
     allocation: str = ""
     epoch: int = 0
     node: str = ""

@@ -8,6 +8,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from cluster.protocols import Rng
+from cluster.trace_codes import RoleCause
 from raft.core.confchange import ConfigurationHistory, MemberRole, halves, member_role, members, observers
 from raft.core.events import (
     Appended,
@@ -365,7 +366,14 @@ class State:
     # -- changes -------------------------------------------------------------------------------
 
     def become(
-        self, role: Role, leader: str | None, reason: str, *, term: int | None = None, vote: str | None = None
+        self,
+        role: Role,
+        leader: str | None,
+        reason: str,
+        *,
+        cause: RoleCause = RoleCause.OTHER,
+        term: int | None = None,
+        vote: str | None = None,
     ) -> None:
         """Change the role, known leader or term. A new term starts with `vote` as its vote (Figure 2)."""
         before = (self.role, self.term, self.leader)
@@ -380,7 +388,7 @@ class State:
             self.reset_election_timer()
         self.role, self.leader, self.is_leader = role, leader, role is Role.LEADER
         if before != (role, self.term, leader):
-            self.effects.append(RoleChanged(role, self.term, leader, reason))
+            self.effects.append(RoleChanged(role, self.term, leader, reason, cause))
 
     def vote(self, candidate: str) -> None:
         """Cast this term's vote. Election Safety requires one vote per term, kept across crashes (§5.2)."""

@@ -287,7 +287,7 @@ class Driver:
             NoSuccessor: No voter took over.
         """
         if why:
-            self._node.tracer.note(f"transferring leadership: {why}")
+            self._node.tracer.transfer_requested(why)
         waiter = self._future()
         self._run_guarded(
             self._node.transfer_leadership, self._register_call(waiter, TRANSFER_S_MAX, no_quorum_error), to

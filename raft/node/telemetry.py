@@ -9,6 +9,7 @@ from msgspec import Struct
 
 from cluster.errors import ProtocolViolation
 from cluster.telemetry.histogram import LONG_BOUNDS_NS, Histogram
+from cluster.trace_codes import NoteCode
 from raft.core.core import Core
 from raft.core.events import (
     Appended,
@@ -193,20 +194,25 @@ class Tracer:
 
     def role(self, effect: RoleChanged) -> None:
         """Trace a change of role, term or known leader."""
-        self._emit("role", role=effect.role.value, term=effect.term, leader=effect.leader, why=effect.why)
+        self._emit(
+            "role", role=effect.role.value, term=effect.term, leader=effect.leader, why=effect.why, cause=effect.cause
+        )
+
+    def transfer_requested(self, why: str) -> None:
+        """Trace why this leader is about to transfer its leadership."""
+        self._emit("note", code=NoteCode.TRANSFER_REQUESTED, text=f"transferring leadership: {why}", why=why)
 
     def timeout(self, effect: TimeoutChanged) -> None:
         """Trace a change of an adaptive timeout."""
         ms = effect.timeout_ns // 1_000_000
         what = "election timeout" if effect.kind is TimeoutKind.ELECTION else "disk write timeout"
-        self._emit("note", text=f"{what} {ms} ms: {effect.why}", waits=effect.kind.value, timeout_ms=ms)
+        self._emit("note", text=f"{what} {ms} ms: {effect.why}", waits=effect.kind.value, timeout_ms=ms, why=effect.why)
 
     def slow_disks(self, effect: SlowDisks) -> None:
         """Trace a change in the set of slow disks."""
         details = describe_slow_disks(effect.disks)
-        self._emit(
-            "note", text=f"{details}; the fastest takes {effect.best_ns / 1e6:.1f} ms" if details else "no disk is slow"
-        )
+        text = f"{details}; the fastest takes {effect.best_ns / 1e6:.1f} ms" if details else "no disk is slow"
+        self._emit("note", code=NoteCode.SLOW_DISKS_CHANGED, text=text, slow_disks=[name for name, _ in effect.disks])
 
     def space(self, space: Space) -> None:
         """Trace a change of the room on the local disk."""

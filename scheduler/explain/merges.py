@@ -56,7 +56,13 @@ def _running_spec(store: StateStore, job: str) -> ResolvedJob | None:
 
 def _describe(store: StateStore, job: str, decision: MergeDecision, exact: bool) -> MergeRecord:
     described = MergeRecord(
-        decision.index, decision.time_ms, decision.replica, decision.subject, decision.decision, decision.reason
+        decision.index,
+        decision.time_ms,
+        decision.replica,
+        decision.subject,
+        decision.decision,
+        decision.reason,
+        request_id=decision.request_id,
     )
     if decision.spec is None or without_pins(decision.spec) == _running_spec(store, job):
         return described

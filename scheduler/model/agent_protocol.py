@@ -60,9 +60,6 @@ Key = tuple[str, int]
 
 NO_CAPACITY = Capacity(0, 0, 0)
 
-REDIRECT_PREFIX = "owner is "
-"""The prefix of a `Goodbye.why` that redirects the agent. The ID of its shard's owner follows."""
-
 
 RENEWALS_PER_LEASE = 6
 """An agent sends at least this many heartbeats per lease duration."""
@@ -467,6 +464,8 @@ class Goodbye(Struct, frozen=True, gc=False, array_like=True, tag=11):
     why: str
     address: str = ""
     """In a redirect, the owner's link address. The agent dials it only if it knows it as a replica's."""
+    owner: str = ""
+    """In a redirect, the replica that owns the node's shard."""
 
 
 SessionMessage = (

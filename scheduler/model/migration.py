@@ -20,6 +20,8 @@ RESTART: Final = "restart"
 """The method that starts a new copy, and stops the old one once the new one is ready."""
 STOP_START: Final = "stop-start"
 """The method that starts a new copy only after the old one has exited."""
+LIVE_DRAIN: Final = "live drain"
+"""The ID of the core's own requester of moves. Its scopes are nodes."""
 TIMEOUT_MS: Final = 300_000
 TIMEOUT_MS_MAX: Final = 24 * 3_600_000
 WHY_CHARS_MAX: Final = 512

@@ -100,3 +100,5 @@ class MergeDecision(Struct, frozen=True, gc=False, array_like=True):
     reason: str
     spec: ResolvedJob | None = None
     """The specification of an edit that was not applied."""
+    request_id: str = ""
+    """The request that made the edit."""

@@ -14,7 +14,6 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
 from cluster.constant_functions import always_zero
-from scheduler.model.agent_protocol import REDIRECT_PREFIX
 
 POLL_S = 1.0
 REDIRECT_AFTER_S = 10.0
@@ -33,7 +32,7 @@ SHARE_TOLERANCE = 1.2
 class Closable(Protocol):
     """An agent session on this replica."""
 
-    async def end(self, reason: str, address: str = "") -> None:
+    async def end(self, reason: str, address: str = "", owner: str = "") -> None:
         """Send `Goodbye` and close."""
         ...
 
@@ -133,5 +132,5 @@ class Redirector:
             async with asyncio.TaskGroup() as group:
                 for node, owner in self._policy.due(sessions, self._owner_of, self._targets(), self._now_s()):
                     self._reconnect_by_s[node] = self._now_s() + RECONNECT_S
-                    group.create_task(sessions[node].end(REDIRECT_PREFIX + owner, self._address_of(owner)))
+                    group.create_task(sessions[node].end(f"owner is {owner}", self._address_of(owner), owner))
                     await asyncio.sleep(REDIRECT_INTERVAL_S)

@@ -161,9 +161,9 @@ class SessionConnection:
         """Send an error and close."""
         await self._send_and_close(SessionRefused(code, message, hint), code)
 
-    async def goodbye(self, why: str, address: str = "") -> None:
+    async def goodbye(self, why: str, address: str = "", owner: str = "") -> None:
         """Send `Goodbye` and close."""
-        await self._send_and_close(Goodbye(why, address), why)
+        await self._send_and_close(Goodbye(why, address, owner), why)
 
     async def close(self, why: str) -> None:
         """Close without sending a message."""
@@ -307,9 +307,9 @@ class AgentSession:
         if self._received_s < since_s and self._idle is not None and self._idle.when() is None:
             self._idle.reschedule(0)
 
-    async def end(self, reason: str, address: str = "") -> None:
+    async def end(self, reason: str, address: str = "", owner: str = "") -> None:
         """Send `Goodbye` and close the connection, which makes `serve` return."""
-        await self._connection.goodbye(reason, address)
+        await self._connection.goodbye(reason, address, owner)
 
     async def request(self, request: AgentRequest, *, timeout_s: float) -> AgentReply:
         """Send a request to the agent, and return its reply of the same kind.

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from enum import Enum
-from typing import ClassVar, Final
+from typing import ClassVar
 
 from msgspec import Struct
 
@@ -30,9 +30,6 @@ from scheduler.model.migration import BatchState, Move, MoveOutcome
 from scheduler.state.pages import NamedRows, Section
 from scheduler.state.results import Change
 from scheduler.state.tables.migrations import MigrationTable
-
-LIVE_DRAIN: Final = "live drain"
-"""The core's own requester. Its scopes are nodes."""
 
 
 class Batch(Struct, frozen=True, kw_only=True):

@@ -26,7 +26,7 @@ from scheduler.model.containers.images import full_name
 from scheduler.model.containers.task import is_pod, shown_task
 from scheduler.model.lifecycle import JobState, job_state, keeps_its_place
 from scheduler.model.limits import LIMITS
-from scheduler.model.migration import LiveDrain
+from scheduler.model.migration import LIVE_DRAIN, LiveDrain
 from scheduler.model.provisional import PROVISIONAL_BASE
 from scheduler.model.resources import amounts_of, capacity_fields, vector
 from scheduler.model.responses.allocations import Allocation, AllocationCounts, Attempt
@@ -58,7 +58,6 @@ from scheduler.model.types import (
     format_taint,
     restarts_of,
 )
-from scheduler.state.moves import LIVE_DRAIN
 from scheduler.state.pages import Int64s
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import IS_LIVE, LIVE_CODES, NONE, STATE_CODE, STATES, AttemptTable

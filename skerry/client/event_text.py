@@ -87,7 +87,7 @@ def describe(event: Event) -> tuple[str, str]:
     key = next((key for key in _SUBJECTS if event.get(key)), "")
     subject = f"{event.get('type', key)} {event[key]}" if key else event["k"]
     fields = {name: _format_field(value) for name, value in event.items()}
-    if fields.get("why") == "stopped: stopped":  # the attempt's state and the reason for its exit
+    if event.get("ended_as") == event.get("exit_reason") == "stopped":  # no need to say it twice
         fields["why"] = "stopped"
     try:
         message = _MESSAGES[event["k"], event.get("do")].format_map(fields)

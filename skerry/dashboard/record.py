@@ -17,9 +17,10 @@ from chaos.trace.checkpoint import Checkpoint, advance, write_trace
 from chaos.trace.compaction import compact
 from chaos.trace.events import Trace
 from chaos.trace.reader import read_trace
-from chaos.trace.writes import LOAD_STARTED, load_note
+from chaos.trace.writes import load_note
 from cluster.errors import SkerryError
 from cluster.telemetry.trace import hybrid_floor
+from cluster.trace_codes import NoteCode
 
 
 def record(source: Path, directory: Path, run: str, since_s: float, until_s: float) -> None:
@@ -35,7 +36,7 @@ def record(source: Path, directory: Path, run: str, since_s: float, until_s: flo
     write_trace(compact(whole, cut_hlc), copy)
     trace = read_trace(copy)
     checked = check_trace(trace)
-    started = load_note(trace, run, LOAD_STARTED)
+    started = load_note(trace, run, NoteCode.LOAD_STARTED)
     result = RunResult(
         scenario="dashboard",
         verdict="unknown",

@@ -14,8 +14,8 @@ from chaos.scenario.results import RunResult
 from chaos.trace.events import Trace
 from chaos.trace.packets.model import CaptureInfo, Gap, Packet, Traffic
 from chaos.trace.packets.reader import traffic_of
-from chaos.trace.writes import LOAD_STARTED
 from chaos.verdict.claims import Claim
+from cluster.trace_codes import NoteCode
 from testbed.traces.faults import KILLED, on_links
 from testbed.traces.view_runs import START_MS, SyntheticRun
 
@@ -73,7 +73,7 @@ def lossy_run(
 
     for index in range(members):
         member(-500, index, roles=["primary"] if index == victim else [])
-    emit(0, "note", text=LOAD_STARTED, run="r")
+    emit(0, "note", code=NoteCode.LOAD_STARTED, text="load started", run="r")
     links = " ".join(f"{primary}=r/db.{index}" for index in range(members) if index != victim)
     emit(2000, "fault", id="r-1", kind="isolate", target=primary, **on_links(links, "workload_links"))
     member(3000, 1, roles=[f"primary{text}"])

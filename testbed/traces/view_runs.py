@@ -8,6 +8,7 @@ from typing import Any
 
 from chaos.report.pages.timeline import Timeline, timeline_of
 from chaos.trace.events import Event, Trace
+from cluster.trace_codes import TRACE_VERSION
 from testbed.traces.faults import on_links
 
 START_MS = 1_790_000_000_000
@@ -87,7 +88,7 @@ def long_run(size: int, *, replicas: int = 5, agents: int = 8, seed: int = 1) ->
         events.append(Event(ms << 16, node, f"{node}-life", number, t, kind, fields, number))
 
     for node in numbers:
-        emit(node, 0, "meta", version=1, **({"role": "replica"} if node in names else {}))
+        emit(node, 0, "meta", version=TRACE_VERSION, **({"role": "replica"} if node in names else {}))
     at, term, index, leader, message = 1000.0, 1, 0, names[0], 0
     emit(leader, at, "role", role="leader", term=term, leader=leader, why="elected")
     alone = ""

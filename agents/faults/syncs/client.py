@@ -17,20 +17,10 @@ from typing import Final
 
 import msgspec
 
-from agents.faults.syncs.protocol import (
-    CONTROL_SOCKET,
-    GATE_DIED,
-    INTERCEPTED,
-    LINE_BYTES_MAX,
-    LISTENER_SOCKET,
-    SYNC_FAILED,
-    SYNC_INTERRUPTED,
-    Request,
-    Response,
-    Rule,
-)
+from agents.faults.syncs.protocol import CONTROL_SOCKET, LINE_BYTES_MAX, LISTENER_SOCKET, Request, Response, Rule
 from agents.sandboxer.linux import sync_filter
 from agents.sandboxer.protocol import split_name
+from cluster.trace_codes import NoteCode
 
 LOG_NAME: Final = "sync-gate.log"
 TIMEOUT_S: Final = 20.0
@@ -64,7 +54,12 @@ class SyncGate:
     async def prepare(self, allocation: str) -> str:
         """Make sure that the gate runs until `close`, and return the path for the allocation's `Interception`."""
         await self._start()
-        self._emit("note", text=INTERCEPTED, allocation=allocation)
+        self._emit(
+            "note",
+            code=NoteCode.SYNCS_INTERCEPTED,
+            text="the sync gate intercepts a workload's syncs",
+            allocation=allocation,
+        )
         return str(self._directory / LISTENER_SOCKET)
 
     async def _start(self) -> None:
@@ -115,14 +110,17 @@ class SyncGate:
         except (FileNotFoundError, ConnectionError, EOFError):
             with contextlib.suppress(FileNotFoundError):
                 path.unlink()
-                self._emit("note", text=GATE_DIED)
+                self._emit("note", code=NoteCode.SYNC_GATE_DIED, text="the sync gate died")
             return None
         if self._watch is None or self._watch.done():
             self._watch = asyncio.create_task(self._watch_gate())
         for failure in response.failures:
             allocation, container = split_name(failure.container)
-            text = SYNC_INTERRUPTED if failure.is_interruption else SYNC_FAILED
-            self._emit("note", text=text, allocation=allocation, container=container, at=failure.at_s)
+            if failure.is_interruption:
+                code, text = NoteCode.SYNC_INTERRUPTED, "a signal interrupted a sync on its way to the sync gate"
+            else:
+                code, text = NoteCode.SYNC_FAILED, "a sync failed with an injected I/O error"
+            self._emit("note", code=code, text=text, allocation=allocation, container=container, at=failure.at_s)
         return response
 
     async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:

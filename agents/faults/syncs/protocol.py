@@ -10,12 +10,6 @@ CONTROL_SOCKET: Final = "sync-gate.sock"
 LISTENER_SOCKET: Final = "sync-listeners.sock"
 LINE_BYTES_MAX: Final = 8 << 20
 
-INTERCEPTED: Final = "the sync gate intercepts a workload's syncs"
-GATE_DIED: Final = "the sync gate died"
-SYNC_FAILED: Final = "a sync failed with an injected I/O error"
-SYNC_INTERRUPTED: Final = "a signal interrupted a sync on its way to the sync gate"
-"""The texts of four notes in the trace, which decide who is to blame for an exit."""
-
 
 class Rule(Struct, frozen=True, kw_only=True):
     """What one fault does to some allocations for the next `ttl_ms`."""

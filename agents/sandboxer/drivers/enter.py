@@ -35,6 +35,7 @@ from cluster.runtime import linux_fds
 CONTEXT_FD: Final = 63
 """The number of the memfd in init."""
 ERROR_BYTES_MAX: Final = 512
+CAUSE_CHARS_MAX: Final = 200
 NAMESPACES: Final = {
     "user": syscalls.CLONE_NEWUSER,
     "pid": syscalls.CLONE_NEWPID,
@@ -149,7 +150,7 @@ def _monitor(config: ExecConfig, restrict: Callable[[Context], None], sock: sock
                 kill(pid, signal.SIGKILL)
     status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
     with contextlib.suppress(BlockingIOError):
-        return {"why": os.read(errors, ERROR_BYTES_MAX).decode(errors="replace")}
+        return dict(json.loads(os.read(errors, select.PIPE_BUF)))
     return {"status": status if status >= 0 else 128 - status}
 
 
@@ -165,7 +166,7 @@ def _run_command(
     *,
     has_cgroup_namespace: bool,
 ) -> NoReturn:
-    step = "entering the workload"
+    step, has_entered = "entering the workload", False
     try:
         os.setsid()
         os.umask(0o022)
@@ -183,11 +184,14 @@ def _run_command(
         syscalls.prctl(syscalls.PR_SET_PDEATHSIG, signal.SIGKILL)
         step = f"entering {context.working_dir[:200]!r}"
         os.chdir(context.working_dir)
+        has_entered = True
         step = f"executing {config.argv[0][:200]!r}"
         env = {"TERM": "xterm", **context.env} if config.tty else context.env
         rlimits.apply(context.ulimits)
         os.execvpe(config.argv[0], config.argv, {**env, **config.env})  # noqa: S606
     except BaseException as error:
-        os.write(report, f"{step}: {getattr(error, 'strerror', None) or error}".encode()[:ERROR_BYTES_MAX])
+        cause = str(getattr(error, "strerror", None) or error)[:CAUSE_CHARS_MAX]
+        failure = {"why": f"{step}: {cause}"[:ERROR_BYTES_MAX], "exec_error": cause if has_entered else ""}
+        os.write(report, json.dumps(failure).encode())
     finally:
         os._exit(1)

@@ -24,7 +24,7 @@ from agents.sandboxer.drivers import migration, process
 from agents.sandboxer.drivers.base import Child, Driver, SpawnConfig, WarmsUp
 from agents.sandboxer.linux import syscalls
 from agents.sandboxer.messages import Task
-from agents.sandboxer.spec import INSTALL, OCI, PROCESS, TESTING
+from agents.sandboxer.spec import OCI, PROCESS, TESTING
 
 MODULES: Final = {
     OCI: "agents.sandboxer.drivers.oci",
@@ -58,6 +58,10 @@ Cost = tuple[int, int]
 class Unavailable(Exception):
     """A driver cannot work on this node. The message says why, and what to do."""
 
+    def __init__(self, message: str, *, missing_package: str = "") -> None:
+        super().__init__(message)
+        self.missing_package = missing_package
+
 
 @dataclass(slots=True)
 class Host:
@@ -88,7 +92,7 @@ class Host:
         name = self.programs.get(program, program)
         path = shutil.which(name) or shutil.which(name, path=process.DEFAULT_PATH)
         if path is None:
-            raise Unavailable(f"{name} was not found; {INSTALL}{package}")
+            raise Unavailable(f"{name} was not found; install the package {package}", missing_package=package)
         self.files.append(path)
         return path
 
@@ -99,6 +103,7 @@ class Prober:
     Attributes:
         drivers: The drivers that work.
         availability: For every enabled driver, "" or why it does not work.
+        missing_packages: The package to install, for each driver that lacks one.
         costs: The measurements of the drivers that work.
     """
 
@@ -111,6 +116,7 @@ class Prober:
     ) -> None:
         self.drivers: dict[str, Driver] = {PROCESS: host.process_driver}
         self.availability = {PROCESS: ""}
+        self.missing_packages: dict[str, str] = {}
         self.costs: dict[str, Cost] = {}
         self._host = host
         self._call_later = call_later
@@ -164,6 +170,7 @@ class Prober:
         """Test one driver, and yield instead of waiting. Without `smoke`, only a kept result can make it available."""
         module, host = importlib.import_module(MODULES[name]), replace(self._host, files=[])
         timeout_s = getattr(module, "SMOKE_TIMEOUT_S", SMOKE_TIMEOUT_S)
+        self.missing_packages.pop(name, None)
         try:
             driver = module.create(host)
             files = [(path, os.stat(path).st_mtime_ns) for path in (*host.files, str(module.__file__))]
@@ -182,6 +189,8 @@ class Prober:
                     json.dump(self._cache, file)
         except Unavailable as error:
             reason = str(error)
+            if error.missing_package:
+                self.missing_packages[name] = error.missing_package
         except TimeoutError:
             reason = f"a test container did not start within {timeout_s:.0f} s; the node may be overloaded"
         except OSError as error:

@@ -268,7 +268,9 @@ def _exec_workload(
     """Become the workload: the idle process of a pod, another driver's `program`, or else the command."""
     if config.task.working_dir:  # after dropping privileges, so that the workload's own permissions apply
         progress.step = f"entering workingDir {config.task.working_dir[:200]!r}"
+        progress.is_entering_directory = True
         os.chdir(config.task.working_dir)
+        progress.is_entering_directory = False
     if config.is_pod:
         syscalls.set_name("skerry-pod")
         exec_init(shared.init_fd)
@@ -278,6 +280,7 @@ def _exec_workload(
     progress.step = "setting its ulimits"  # last, because the setup may need more than they allow
     rlimits.report_lowered(config.task.ulimits, STDIO[2])
     rlimits.apply(config.task.ulimits)
+    progress.is_executing = True
     progress.step = f"executing {config.task.command[0]!r}"
     os.execvpe(config.task.command[0], config.task.command, config.env)  # noqa: S606
 
@@ -288,14 +291,16 @@ class _SetupProgress:
 
     program: str
     step: str = "preparing"
+    is_entering_directory: bool = False
+    is_executing: bool = False
     own_root: bool = False
     """Whether it no longer sees the node's file system."""
 
     def failure(self, error: BaseException) -> str:
         """Format `error` with the step that failed and a hint."""
         reason = error.strerror if isinstance(error, OSError) and error.strerror else repr(error)
-        hint = self._hint(error) if isinstance(error, OSError) and self.step.startswith("executing") else ""
-        if self.own_root and isinstance(error, FileNotFoundError) and self.step.startswith("entering workingDir"):
+        hint = self._hint(error) if isinstance(error, OSError) and self.is_executing else ""
+        if self.own_root and isinstance(error, FileNotFoundError) and self.is_entering_directory:
             hint = NOT_VISIBLE_HINT
         return f"{self.step}: {reason}{hint}"
 

@@ -22,7 +22,6 @@ from agents.sandboxer.drivers.base import ExecConfig, SpawnConfig
 from agents.sandboxer.drivers.probing import Host, Unavailable
 from agents.sandboxer.linux import syscalls
 from agents.sandboxer.messages import Task
-from agents.sandboxer.spec import INSTALL
 from cluster.runtime import linux_fds
 
 FORK_SERVER: Final = "agents.wasm.forkserver"
@@ -136,7 +135,10 @@ def receive(sock: socket.socket) -> tuple[bytes, list[int]]:
 def create(host: Host) -> WasmDriver:
     """See `probing.MODULES`."""
     if not (package := host.programs.get("wasmtime")):
-        raise Unavailable(f"the sandboxer started without Skerry's extra `wasm`; {INSTALL}wasmtime")
+        raise Unavailable(
+            "the sandboxer started without Skerry's extra `wasm`; install the package wasmtime",
+            missing_package="wasmtime",
+        )
     host.files.append(package)
     return WasmDriver(host.shared)
 

@@ -7,6 +7,7 @@ from chaos.checkers.base import Finding, Verdict
 from chaos.checkers.scheduler.placement import committed_changes, has_complete_log
 from chaos.checkers.scheduler.policies import priority_of
 from chaos.trace.events import Event, Trace
+from scheduler.model.types import AllocationState
 
 
 def completion_accurate(trace: Trace) -> Finding:
@@ -23,7 +24,7 @@ def completion_accurate(trace: Trace) -> Finding:
         if event.get("do") == "ended":
             ended.setdefault((event.n, attempt_of(event)), []).append(event)
     for release in committed_changes(trace, "place"):
-        if release.get("do") != "release" or not release.text("why").startswith("complete:"):
+        if release.get("do") != "release" or release.get("ended_as") != AllocationState.COMPLETE:
             continue
         node, (allocation, epoch) = release.text("node"), attempt_of(release)
         exits = ended.get((node, (allocation, epoch)), [])

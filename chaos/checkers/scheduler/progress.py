@@ -9,6 +9,7 @@ from chaos.checkers.scheduler.placement import applied_from_start
 from chaos.trace.events import Event, Trace
 from chaos.trace.migrations import is_destination
 from scheduler.model.provisional import is_provisional
+from scheduler.model.types import AllocationState, ExitReason
 
 
 @dataclass(slots=True)
@@ -31,14 +32,15 @@ class _Run:
 
     def released(self, event: Event) -> None:
         """Count the end of an attempt, and close the run if it exceeds `backoffLimit` or completes a work queue."""
-        allocation, epoch, why = event.text("allocation"), event.number("epoch"), event.text("why")
+        allocation, epoch, state = event.text("allocation"), event.number("epoch"), event.text("ended_as")
         if self.epochs.get(allocation) != epoch:
             return
         self.active.pop(allocation, None)
-        if why.startswith("failed:") and why != "failed: node-fault" and not self.rule("failure_policy"):
+        is_own_failure = state == AllocationState.FAILED and event.get("exit_reason") != ExitReason.NODE_FAULT
+        if is_own_failure and not self.rule("failure_policy"):
             self.failures += 1
         exceeded = 0 <= self.rule("backoff_limit", -1) < self.failures
-        if exceeded or (self.rule("work_queue") and why.startswith("complete:")):
+        if exceeded or (self.rule("work_queue") and state == AllocationState.COMPLETE):
             self.closed_by = self.closed_by or event
 
 

@@ -149,10 +149,7 @@ class MemberTimeline(Timeline):
         """Build a band for every fault, with the members' lanes as its sides and links."""
         events = self.host.trace.events
         return [
-            replace(
-                band, first=self.position.get(id(events[band.first]), -1), label=band.label.removeprefix("workloads: ")
-            )
-            for band in bands(self.host, self.number)
+            replace(band, first=self.position.get(id(events[band.first]), -1)) for band in bands(self.host, self.number)
         ]
 
     def operations(self) -> list[Bar]:

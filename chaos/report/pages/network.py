@@ -120,7 +120,9 @@ def bands(timeline: Timeline, member_lanes: Mapping[str, int] | None = None) -> 
         sides = tuple(tuple(number[name] for name in side if name in number) for side in _sides(phase, agents))
         first = timeline.at(phase.began)
         cut = bool(phase.cuts or period.members.cuts)
-        found.append(Band(period.start, period.end, period.label, first, cut, sides, links))
+        is_only_members = member_lanes and not _impaired(period.phase)
+        label = describe_members(period.members) if is_only_members else period.label
+        found.append(Band(period.start, period.end, label, first, cut, sides, links))
     for interval in timeline.trace.derive(fault_intervals):
         if not interval.on_links or interval.link_effect == HEALTHY:
             start = timeline.us(interval.fault)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from typing import Any
 
@@ -34,14 +33,12 @@ from chaos.report.pages.timeline import (
 )
 from chaos.trace.events import Event, Trace
 from chaos.trace.packets.model import Traffic
-from chaos.trace.sentence import Sentence
+from chaos.trace.sentence import Sentence, Tone
 from chaos.verdict.claims import Claim
 
 VERSION = 1
 AFFECTED_MOMENTS_MAX = 20
 """Packets are kept around this many affected operations, evenly spread, besides those that the verdict cites."""
-
-_TIME = re.compile(r"^ *-?[0-9.]+ s {2}")
 
 
 class EventTable(Struct, frozen=True):
@@ -141,6 +138,7 @@ class StoryLine(Struct, frozen=True):
     x: int
     timed: bool
     text: str
+    tone: Tone
     refs: list[int]
 
 
@@ -402,15 +400,15 @@ def _bars(bars: Sequence[Bar]) -> BarTable:
 
 
 def _story(timeline: Timeline, sentences: Sequence[Sentence], zero_us: int) -> list[StoryLine]:
-    """Encode the summary sentences, converting each time prefix to a position on the axis."""
+    """Encode the summary sentences, converting each time to a position on the axis."""
     positions = {event.ref: at for at, event in enumerate(timeline.trace.events)}
     found = []
     for sentence in sentences:
         refs = [positions[ref] for ref in sentence.refs if ref in positions]
-        head = _TIME.match(sentence.text)
-        at = zero_us + round(float(head[0].strip().split(" ")[0]) * 1e6) if head else timeline.end
-        if head is None and sentence.at_s is not None:
-            at = timeline.place(sentence.at_s)
-        text = sentence.text[head.end() if head else 0 :]
-        found.append(StoryLine(x=min(at, timeline.end), timed=head is not None, text=text, refs=refs))
+        if sentence.offset_s is not None:
+            at = zero_us + round(sentence.offset_s * 1e6)
+        else:
+            at = timeline.end if sentence.at_s is None else timeline.place(sentence.at_s)
+        is_timed = sentence.offset_s is not None
+        found.append(StoryLine(min(at, timeline.end), is_timed, sentence.text, sentence.tone, refs))
     return found

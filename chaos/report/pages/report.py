@@ -33,7 +33,8 @@ from chaos.trace.members import member_roles, system_run
 from chaos.trace.outages import Outage, outages, outages_by_side
 from chaos.trace.reachability import by_failed_direction, failed_direction
 from chaos.trace.sentence import duration, pluralise, wall_time
-from chaos.trace.writes import LOAD_STOPPED, WRITES, Write, load_note, measured_writes, percentile_ms, writes
+from chaos.trace.writes import WRITES, Write, load_note, measured_writes, percentile_ms, writes
+from cluster.trace_codes import NoteCode
 
 AFTER_LOAD_S = 5
 DRAWINGS_MAX = 6
@@ -134,7 +135,7 @@ class Report:
         clock = run_clock(self._trace, self._run)
         first = [self._trace.first] if self._trace.events else []
         self._started = [clock.zero] if clock else first
-        stopped = load_note(self._trace, self._run, LOAD_STOPPED) if self._run else None
+        stopped = load_note(self._trace, self._run, NoteCode.LOAD_STOPPED) if self._run else None
         stopped_s = self._s(stopped) if stopped else self._seconds(timeline.end)
         self._writes = measured_writes(self._trace, self._run) if self._run else self._trace.derive(writes)
         # The ID of the run if it tested a `[system]`, or else "". Without a result, it is the last run that did.

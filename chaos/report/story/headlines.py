@@ -30,7 +30,6 @@ from chaos.verdict.causes import leader_losses, leaders, timeout_growths
 ITEMS_MAX = 3
 FAULT_NAMES_MAX = 12
 LEADERS_MAX = 5
-DURABLE = " No acknowledged write was lost."
 
 
 class Headline(Struct, frozen=True):
@@ -65,13 +64,14 @@ def headlines(
     ]
     findings = trace.derive(check_trace).invariants if findings is None else findings
     safety = _safety(findings)
+    is_durable = any(finding.ok for finding in findings if finding.name == "no-acknowledged-placement-lost")
     lines = {"Faults": _faults(trace, since_s), "Users": describe_requests(requests) if requests else ""}
     own = {
         "Leadership": _leadership(trace, since_s),
         "Availability": _availability(trace, sent, since_s),
         "Latency": _latency(trace, sent, since_s),
         "Workloads": workload_summary(trace, since_s),
-        "Safety": safety,
+        "Safety": f"{safety} No acknowledged write was lost." if is_durable else safety,
     }
     if system := system_run(trace, run):
         lines |= {"Allocations": describe_roles(trace, system), "Clients": describe_clients(trace, system)}
@@ -80,7 +80,7 @@ def headlines(
         has_news = any(loss.ended.t >= since_s for loss in trace.derive(leader_losses))
         has_news = has_news and not is_only_host(trace, run, findings)
         # Readers would take a sentence about Skerry's writes for one about those of their own clients.
-        parts = (own["Leadership"] if has_news else "", disruption(trace, since_s), safety.removesuffix(DURABLE))
+        parts = (own["Leadership"] if has_news else "", disruption(trace, since_s), safety)
         own = {"Skerry": " ".join(filter(None, parts))}
     return [Headline(label, text) for label, text in (lines | own).items() if text]
 
@@ -167,12 +167,11 @@ def _latency(trace: Trace, sent: Sequence[Write], since_s: float) -> str:
 
 def _safety(findings: Sequence[Finding]) -> str:
     held = [finding.name for finding in findings if finding.ok]
-    durable = DURABLE if "no-acknowledged-placement-lost" in held else ""
     if violated := [finding for finding in findings if finding.ok is False]:
         others = f" Also violated: {join_names([finding.name for finding in violated[1:]])}." if violated[1:] else ""
-        return f"Violated {violated[0].name}: {violated[0].detail}.{others}{durable}"
+        return f"Violated {violated[0].name}: {violated[0].detail}.{others}"
     if not held:
         return "No invariant could be checked."
     text = f"{pluralise(len(held), 'invariant')} held, and none was violated"
     text += f"; {len(findings) - len(held)} could not be checked." if len(held) < len(findings) else "."
-    return text + durable
+    return text

@@ -60,7 +60,7 @@ def election_timeouts(trace: Trace) -> list[TimedSentence]:
         peak, nodes = growth.peak, join_names(sorted({note.n for note in growth.notes}))
         text = (
             f"The election timeout of {nodes} grew from {growth.base_ms} ms to as much as "
-            f"{peak.number('timeout_ms')} ms ({peak.n}: {peak.text('text').partition(': ')[2]})."
+            f"{peak.number('timeout_ms')} ms ({peak.n}: {peak.text('why')})."
         )
         narration.append(sentence_at(peak, text, [peak, *growth.notes]))
         if growth.ended is not None:

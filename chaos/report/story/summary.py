@@ -90,7 +90,7 @@ REPEATS_MIN = 3
 def explain_trace(
     trace: Trace, run: str = "", history: Verdict | None = None, claims: Sequence[Claim] = ()
 ) -> list[Sentence]:
-    """Return the summary in chronological order. Each sentence starts with its time.
+    """Return the summary in chronological order.
 
     With `run`, times are on that run's clock, and the cluster's past is left out. `history` is the verdict on the
     run's clients, and `claims` are those of its result.
@@ -129,7 +129,7 @@ def explain_trace(
 def _violated_history(trace: Trace, run: str, history: Verdict) -> list[Sentence]:
     """State how the clients' history violates its model, with one sentence for each step of a dependency cycle."""
     refs = tuple(operation.ended.ref for operation in numbered_operations(trace, run, history.affected[:REFS_MAX]))
-    sentences = [Sentence(f"VIOLATED: {history.summary}", refs)]
+    sentences = [Sentence(f"VIOLATED: {history.summary}", refs, tone="bad")]
     for cycle in history.cycles:
         sentences += [Sentence(f"{step.name} is [{step.steps}]. {step.reason}", refs) for step in cycle]
     return sentences
@@ -138,7 +138,7 @@ def _violated_history(trace: Trace, run: str, history: Verdict) -> list[Sentence
 def _violated_claims(claims: Sequence[Claim], history: Verdict | None) -> list[Sentence]:
     """State the violated claims, except the one about the history, which `_violated_history` tells in more detail."""
     return [
-        Sentence(f"VIOLATED {claim.reason.removesuffix('.')}.", refs=(), at_s=claim.at_s)
+        Sentence(f"VIOLATED {claim.reason.removesuffix('.')}.", refs=(), at_s=claim.at_s, tone="bad")
         for claim in claims
         if claim.status == "violated" and not claim.waived
         if history is None or claim.summary != history.summary
@@ -167,8 +167,7 @@ def _fold_repeats(trace: Trace, entries: list[TimedSentence]) -> list[TimedSente
 
 def _timed(entry: TimedSentence, zero_ms: int) -> Sentence:
     unix_ms = entry.hlc >> 16  # the low 16 bits of a hybrid clock are its counter
-    at = (unix_ms - zero_ms) / 1000
-    return replace(entry.sentence, text=f"{at:8.3f} s  {entry.sentence.text}", at_s=unix_ms / 1000)
+    return replace(entry.sentence, offset_s=(unix_ms - zero_ms) / 1000, at_s=unix_ms / 1000)
 
 
 def _closing(trace: Trace, first: Event) -> list[TimedSentence]:
@@ -178,7 +177,7 @@ def _closing(trace: Trace, first: Event) -> list[TimedSentence]:
     entries = []
     for finding in checked.invariants:
         if finding.ok is False:
-            sentence = Sentence(f"VIOLATED {finding.name}: {finding.detail}.", finding.refs)
+            sentence = Sentence(f"VIOLATED {finding.name}: {finding.detail}.", finding.refs, tone="bad")
             entries.append(TimedSentence(last.hlc, 2, sentence))
     lost = next(f for f in checked.invariants if f.name == "no-acknowledged-placement-lost")
     writes = acknowledged_writes(trace)
@@ -190,5 +189,7 @@ def _closing(trace: Trace, first: Event) -> list[TimedSentence]:
             f"No acknowledged write{whose} was lost: of {lost.checked} writes{scope}, from {writes[0].text('id')} to "
             f"{writes[-1].text('id')}, none is missing on any replica that reached its index{undecided}."
         )
-        entries.append(sentence_at(last, text, [writes[0], writes[-1]], rank=2))
+        entry = sentence_at(last, text, [writes[0], writes[-1]], rank=2)
+        # Skerry's own durability is no good news about a system under test.
+        entries.append(replace(entry, sentence=replace(entry.sentence, tone="" if trace.kind("member") else "good")))
     return entries

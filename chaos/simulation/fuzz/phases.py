@@ -30,6 +30,7 @@ from chaos.simulation.fuzz.workloads.admin import NodeLossWorkload
 from chaos.simulation.fuzz.workloads.clients import Clients
 from chaos.simulation.fuzz.workloads.generator import Call
 from chaos.simulation.membership import Membership
+from cluster.trace_codes import NoteCode
 from scheduler.state.apply.placement.surplus import DEFERRAL_MS_MAX
 
 QUIET_WINDOW_S: Final = 1.5
@@ -139,6 +140,7 @@ class Phases:
         if healed and await self._converges(
             "final-state", profile.replica_names, self._plan.surviving_agents, self._recovery_timeout_s(), at_end=True
         ):
+            self._trace.emit("note", code=NoteCode.SETTLED, text="the cluster has settled")
             state = self._cluster.views(profile.replica_names)[0].state
             self.settled = Settled(state.index, convergence.settled_processes(state, self._cluster.processes()))
             await self._check_quiescence()

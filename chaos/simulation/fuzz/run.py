@@ -12,7 +12,6 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from chaos.checkers.client_requests import SEARCH_GAVE_UP
 from chaos.checkers.runner import check_trace
 from chaos.faults.engine import Engine
 from chaos.simulation.backend import sim_backend
@@ -132,9 +131,7 @@ def _check_run(plan: Plan, recording: Recording, observations: Observations, *, 
         seed=plan.seed,
         transport=plan.profile.transport,
         failures=(*failures, *violations),
-        unknown=tuple(
-            verdict.name for verdict in found if verdict.ok is not False and SEARCH_GAVE_UP in verdict.detail
-        ),
+        unknown=tuple(verdict.name for verdict in found if verdict.gave_up),
         sometimes={name: count > 0 for name, count in sometimes(trace).items()},
         events=recording.events,
         steps=observations.steps,

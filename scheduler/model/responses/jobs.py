@@ -138,6 +138,8 @@ class MergeRecord(Struct, frozen=True, omit_defaults=True):
     """The ID by which an edit that lost can be recovered."""
     changes: list[FieldChange] | None = None
     """What recovering the edit would change."""
+    request_id: str = ""
+    """The request that made the edit."""
 
 
 class RolloutStatus(Struct, frozen=True):

@@ -15,6 +15,7 @@ from cluster.runtime.bounded_clock import BoundedClock
 from cluster.runtime.host import Host, SystemHost
 from cluster.runtime.majority_clock import MajorityClock
 from cluster.telemetry.audit import AuditLog
+from cluster.trace_codes import NoteCode
 from raft.errors import StoreCorrupt
 from raft.storage.log_store import LogStore
 from scheduler.encryption import Keyring, read_key_file
@@ -113,7 +114,9 @@ class ReplicaContext:
             hint=f"its files are kept in {retired.directory} of the data directory; delete them when no longer needed",
             store=store.store_id,
         )
-        self.tracer.emit("note", text=f"{text}; restarting empty as store {store.store_id}")
+        self.tracer.emit(
+            "note", code=NoteCode.STORE_RETIRED, text=f"{text}; restarting empty as store {store.store_id}"
+        )
         return f"replica {self.node} found its log damaged at its start, and began again with an empty one"
 
     def _add_commit_clock(self) -> None:

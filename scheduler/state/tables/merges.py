@@ -36,6 +36,7 @@ class Winner(Struct, frozen=True, gc=False, array_like=True):
     origin: str = ""
     index: int = 0
     subject: str = ""
+    request_id: str = ""
 
 
 class JobVector(Struct, frozen=True, gc=False, array_like=True):

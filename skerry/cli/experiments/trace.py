@@ -145,7 +145,7 @@ def explain(directory: Path, with_skerry: bool, output: str, verbose: bool) -> i
     for sentence in sentences:
         more = f" +{len(sentence.refs) - REFS_SHOWN}" if len(sentence.refs) > REFS_SHOWN else ""
         evidence = ", ".join(sentence.refs[:REFS_SHOWN])
-        echo(f"{sentence.text}  [{evidence}{more}]" if evidence and verbose else sentence.text)
+        echo(f"{sentence.line}  [{evidence}{more}]" if evidence and verbose else sentence.line)
     return OK
 
 

@@ -213,7 +213,7 @@ def _is_broken(allocation: Allocation) -> bool:
 
 def _check_not_lost(current: JobDetail, request_id: str) -> None:
     """Raise JobFailed if a merge has decided against the provisional change that is being waited for."""
-    if (lost := current.lost_edit) and lost.subject.endswith(f"(request {request_id})"):
+    if (lost := current.lost_edit) and request_id and lost.request_id == request_id:
         raise JobFailed(
             f"the provisional change of job {current.job} was not applied: {lost.reason}",
             hint=f"see `skerry job history {current.job}`",

@@ -57,6 +57,7 @@ TOKEN_WARNING_S = 7 * DAY_S
 SKEW_S_MAX = 5.0
 SYNC_CLOCK = "run a time service such as chrony or systemd-timesyncd on every machine"
 LOAD_MODULE = "load it with modprobe, outside any container, or use a kernel that has it"
+NETWORK_REMEDY = f"the agent needs nftables and CAP_NET_ADMIN; if a kernel module is missing, {LOAD_MODULE}"
 GENERAL_CHECKS = ("python", "disk", "clock")
 """The checks of this machine that matter even if it runs no agent."""
 
@@ -194,20 +195,16 @@ def check_modules() -> Iterator[Finding]:
     """Try each kernel module that an agent uses, and say what is lost without it."""
     problem = network.probe_bridge() or asyncio.run(probe_rules())
     problem = problem and f"jobs get no addresses, service names, network policies or network faults: {problem}"
-    yield _judge("network", "bridges and firewall rules can be created", problem, _module_remedy(problem))
+    yield _judge("network", "bridges and firewall rules can be created", problem, NETWORK_REMEDY)
     problem = syscalls.try_in_child(_create_tunnel)
     problem = problem and f"cannot create a tunnel, so jobs cannot reach other nodes: {problem}"
-    yield _judge("vxlan", "tunnels can be created", problem, _module_remedy(problem))
+    yield _judge("vxlan", "tunnels can be created", problem, NETWORK_REMEDY)
     missing = asyncio.run(find_missing(FAULT_MODULES))
     problems = (missing and f"network faults cannot act on jobs: {missing}", probe_queue(), probe_conntrack())
     for problem in filter(None, (*problems, _probe_overlay())):
         yield Finding("kernel modules", "warning", problem, LOAD_MODULE)
     if problem := probe_capture():
         yield Finding("packet capture", "warning", problem, "give the agent CAP_NET_RAW, and load the module af_packet")
-
-
-def _module_remedy(problem: str) -> str:
-    return LOAD_MODULE if "lacks the module" in problem else "the agent needs nftables and CAP_NET_ADMIN"
 
 
 def _probe_overlay() -> str:
@@ -382,8 +379,6 @@ def check_status(status: StatusResponse, own_version: str) -> Iterator[Finding]:
         yield Finding("alert", "warning", alert, "see `skerry events` and the log of the process concerned")
     for why, names in isolation_problems(status.nodes).items():
         remedy = "run `skerry doctor` there, as the agent's user"
-        if "lacks the module" in why:
-            remedy = f"{LOAD_MODULE}; then restart the agent"
         yield Finding("nodes", "warning", f"{names}: {why}", remedy)
     yield from _check_drivers(status.nodes)
     connected = sum(node.connected for node in status.nodes)

@@ -18,8 +18,9 @@ from msgspec.structs import replace
 from agents.faults.syncs.calls import find_synchronous_file
 from agents.faults.syncs.client import SyncGate, why_unavailable
 from agents.faults.syncs.gate import HELD_MAX
-from agents.faults.syncs.protocol import GATE_DIED, INTERCEPTED, SYNC_FAILED, SYNC_INTERRUPTED, Response, Rule
+from agents.faults.syncs.protocol import Response, Rule
 from agents.sandboxer.linux.stopping import thread_states
+from cluster.trace_codes import NoteCode
 from testbed.polling import eventually
 
 pytestmark = pytest.mark.skipif(bool(why_unavailable()), reason=why_unavailable())
@@ -57,7 +58,7 @@ class Node:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.notes: list[str] = []
-        self.gate = SyncGate(directory, lambda _, text, **__: self.notes.append(text))
+        self.gate = SyncGate(directory, lambda _, code, **__: self.notes.append(code))
         self.programs: list[asyncio.subprocess.Process] = []
 
     async def start(self, name: str = MEMBER) -> asyncio.subprocess.Process:
@@ -134,7 +135,7 @@ async def test_every_kind_of_sync_fails_and_other_calls_do_not(node: Node) -> No
     assert await call(other) == 0
     response = await node.gate.remove("failing")
     assert (response.calls, response.bypasses) == ({MEMBER: len(syncs)}, {})
-    assert set(node.notes) == {INTERCEPTED, SYNC_FAILED}
+    assert set(node.notes) == {NoteCode.SYNCS_INTERCEPTED, NoteCode.SYNC_FAILED}
     assert await call(member) == 0
 
 
@@ -175,7 +176,7 @@ async def test_without_an_agent_the_lease_ends_a_hang_and_the_gate_exits_after_i
     member.kill()
     await eventually(lambda: not node.gate_pid())
     assert not (await node.gate.remove("hung")).was_in_place
-    assert node.notes == [INTERCEPTED]
+    assert node.notes == [NoteCode.SYNCS_INTERCEPTED]
 
 
 @pytest.mark.parametrize("then", ["exits", "idles", "syncs"])
@@ -194,7 +195,7 @@ async def test_sync_that_is_interrupted_before_the_gate_runs_is_traced(node: Nod
         await call(member, "threading.Thread(target=os.fsync, args=[fd]).start()")
         await eventually(lambda: thread_states(member.pid) == {"S"})
     os.kill(gate, signal.SIGCONT)
-    await eventually(lambda: SYNC_INTERRUPTED in node.notes)
+    await eventually(lambda: NoteCode.SYNC_INTERRUPTED in node.notes)
 
 
 async def test_only_aio_that_syncs_is_a_bypass(node: Node) -> None:
@@ -212,9 +213,9 @@ async def test_death_of_the_gate_is_traced(node: Node) -> None:
     result = await node.hang(await node.start())
     os.kill(node.gate_pid(), signal.SIGKILL)
     assert await result == errno.ENOSYS
-    await eventually(lambda: GATE_DIED in node.notes)
+    await eventually(lambda: NoteCode.SYNC_GATE_DIED in node.notes)
     assert await node.gate.put("hung", HUNG) == Response()
-    assert node.notes == [INTERCEPTED, GATE_DIED]
+    assert node.notes == [NoteCode.SYNCS_INTERCEPTED, NoteCode.SYNC_GATE_DIED]
 
 
 async def test_synchronous_files_and_too_many_calls_are_reported_as_bypasses(node: Node) -> None:

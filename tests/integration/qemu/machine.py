@@ -53,6 +53,7 @@ MODULES = (
     "agents/entrypoint.py",
     "cluster/faults/fault_file.py",
     "cluster/runtime/exits.py",
+    "cluster/trace_codes.py",
     "cluster/runtime/linux_fds.py",
     "testbed/sandboxer/blocking_client.py",
 )

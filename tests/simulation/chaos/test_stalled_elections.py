@@ -12,8 +12,9 @@ from chaos.scenario.runner import Run, evaluate_run
 from chaos.scenario.schema import Scenario, parse_scenario
 from chaos.simulation import scenarios
 from chaos.trace.events import Trace
-from chaos.trace.writes import LOAD_STARTED, load_note
+from chaos.trace.writes import load_note
 from chaos.verdict.causes import election_timeout_ms, leader_losses
+from cluster.trace_codes import NoteCode
 
 SCENARIO = """
 name = "election"
@@ -45,7 +46,7 @@ def test_election_after_a_short_stall(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def evaluate_with_stall(scenario: Scenario, trace: Trace, run: Run, out: str) -> RunResult:
-        started = load_note(trace, run.id, LOAD_STARTED)
+        started = load_note(trace, run.id, NoteCode.LOAD_STARTED)
         assert started is not None
         ended = next(loss.ended for loss in leader_losses(trace) if loss.ended.t > started.t)
         stall_s = stall_in_timeouts * election_timeout_ms(trace, ended.n, ended) / 1000

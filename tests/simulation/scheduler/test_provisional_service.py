@@ -13,12 +13,12 @@ import pytest
 import structlog
 
 from chaos.checkers import CHECKERS
-from chaos.checkers.agent_processes import SETTLED_NOTE
 from chaos.simulation.mutations import apply_mutations
 from chaos.simulation.net.links import CUT
 from chaos.simulation.os.disk import FaultyDisk
 from chaos.simulation.world import World
 from chaos.trace.events import trace_of
+from cluster.trace_codes import NoteCode
 from scheduler.provisional.fork import Fork
 from scheduler.provisional.journal import FILE_NAME
 from scheduler.server.server import Replica
@@ -242,5 +242,5 @@ def test_edit_that_a_removed_replica_accepts_is_caught(monkeypatch: pytest.Monke
         client = nodes.trace_of(split.caller, "client")
         client.emit("op", ph="invoke", id="stop", client="client", op="stop", key="default/web", value={})
         assert split.ask("/v1/jobs/default/web/stop", {"request_id": "stop"})["provisional"]
-        client.emit("note", text=SETTLED_NOTE)
+        client.emit("note", code=NoteCode.SETTLED, text="")
         assert CHECKERS["edit-decided-once"](trace_of(world.recording.records_by_process)).ok is False

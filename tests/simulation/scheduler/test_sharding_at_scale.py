@@ -125,7 +125,7 @@ def test_every_replica_places_mostly_on_its_own_shards(run: tuple[str, Run]) -> 
 
 
 def test_conflicts_are_few(run: tuple[str, Run]) -> None:
-    refused = Counter(event["why"].partition(":")[0] for event in run[1].cluster.events("place", do="refuse"))
+    refused = Counter(event["code"] for event in run[1].cluster.events("place", do="refuse"))
     assert set(refused) <= {"already-placed", "node-moved"}
     assert refused.total() < JOBS * REPLICAS / 20
 

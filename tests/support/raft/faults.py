@@ -11,6 +11,7 @@ from random import Random
 from typing import Any
 
 from chaos.simulation.os.disk import FaultyDisk
+from cluster.trace_codes import RoleCause
 from raft.core.core import Core
 from raft.core.events import Event, Proposal, Proposed, ReadRequested, Role, Send, Tick, TransferLeadership
 from raft.node.workers import Batch
@@ -85,7 +86,8 @@ class Node:
         self.proposals: dict[int, bytes] = {}
         self.waiting: dict[tuple[int, int], bytes] = {}
         self.reads: dict[int, int] = {}
-        self.crashes = self.why = ""
+        self.crashes = ""
+        self.candidacy_cause = RoleCause.OTHER
         self.base_seen = core.log.base_index
         self.disk_clock = StoppedClock()
         self.machine: Any = None

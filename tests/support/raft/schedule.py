@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from chaos.simulation.os.disk import FaultyDisk
 from cluster.errors import StoreError
+from cluster.trace_codes import RoleCause
 from raft.core.core import Core
 from raft.core.events import (
     Apply,
@@ -294,15 +295,15 @@ class World(Clients, Faults, Snapshots):
             self.sometimes["leader elected"] += 1
             if self._cut:
                 self.sometimes["leader elected during a partition"] += 1
-            if "hands its leadership over" in node.why:
+            if node.candidacy_cause is RoleCause.TRANSFER:
                 self.sometimes["leader elected because another handed over"] += 1
             if sum(core.role is Role.LEADER for core in self.cores.values()) > 1:
                 self.sometimes["an old leader still believes it leads"] += 1
         elif effect.role is Role.CANDIDATE:
-            node.why = effect.why
-        elif "check-quorum" in effect.why:
+            node.candidacy_cause = effect.cause
+        elif effect.cause is RoleCause.CHECK_QUORUM:
             self.sometimes["leader stepped down without a quorum"] += 1
-        elif "hangs" in effect.why:
+        elif effect.cause is RoleCause.DISK_HUNG:
             self.sometimes["leader stepped down for its slow disk"] += 1
 
     def _reconfigured(self, node: Node, effect: Reconfigured) -> None:

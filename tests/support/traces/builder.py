@@ -10,6 +10,7 @@ from typing import Any
 
 from chaos.trace.events import Trace
 from chaos.trace.reader import read_trace
+from cluster.trace_codes import TRACE_VERSION
 from testbed.traces.faults import KILLED, on_links
 
 Line = dict[str, Any]
@@ -24,7 +25,7 @@ class ProcessTrace:
     def __init__(self, maker: TraceBuilder, node: str, inc: str) -> None:
         self.maker, self.node, self.inc = maker, node, inc
         self.lines: list[Line] = []
-        self.line("meta", version=1)
+        self.line("meta", version=TRACE_VERSION)
 
     def line(self, kind: str, /, **fields: Any) -> Line:
         self.maker.ms += 1

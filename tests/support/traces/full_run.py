@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from scheduler.model.migration import LIVE_DRAIN
 from tests.support.traces.builder import ALL, Line, TraceBuilder, good_run
 
 LEASE_MS = 1000
@@ -379,7 +380,7 @@ def moved(made: TraceBuilder) -> None:
     made.append_and_commit(ALL, [("migrate", {"do": "succeeded", **migration})])
     made.emit("a6", "run", do="ended", code=0, signal=None, **destination)
     made.emit("a6", "run", do="emptied", **destination)
-    released = made._place("release", allocation, "a6", 0, 2, destination["epoch"]) | {"why": "complete: exited"}
+    released = made._place("release", allocation, "a6", 0, 2, destination["epoch"]) | {"ended_as": "complete"}
     made.append_and_commit(ALL, [("place", released)])
 
 
@@ -412,7 +413,9 @@ def drained_live(made: TraceBuilder) -> None:
     migration = {"id": 950, "allocation": "default/mover.1", "source_epoch": 850, "source": "a8"}
     made.append_and_commit(ALL, [("live-drain", {"do": "began", "node": "a8"})])
     for phase, method in (("reserved", ""), ("succeeded", "checkpoint")):
-        made.append_and_commit(ALL, [("migrate", {"do": phase, "method": method, "why": "a8 is drained", **migration})])
+        made.append_and_commit(
+            ALL, [("migrate", {"do": phase, "method": method, "requester": LIVE_DRAIN, **migration})]
+        )
     made.append_and_commit(ALL, [("live-drain", {"do": "done", "node": "a8"})])
 
 

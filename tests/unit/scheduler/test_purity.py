@@ -31,6 +31,7 @@ FORBIDDEN = {
 PURE_ELSEWHERE = (
     "cluster.config.quantities",
     "cluster.runtime.exits",
+    "cluster.trace_codes",
     "cluster.sharding",
     "cluster.net.topology",
     "cluster.serialization.decoding",

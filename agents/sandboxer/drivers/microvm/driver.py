@@ -31,7 +31,6 @@ from agents.sandboxer.linux.netlink import Netlink
 from agents.sandboxer.linux.network import WORKLOAD_INTERFACE, VethConfig
 from agents.sandboxer.messages import Task, User
 from agents.sandboxer.output import OOM_KILLS
-from agents.sandboxer.spec import INSTALL
 from cluster.runtime import linux_fds
 
 KVM, TCG = "kvm", "tcg"
@@ -275,11 +274,16 @@ def create(host: Host) -> MicroVmDriver:
     host.require("mksquashfs", "squashfs-tools")
     busybox = host.require("busybox", "busybox-static")
     if not guest.is_static(busybox):
-        raise Unavailable(f"{busybox} is not linked statically; {INSTALL}busybox-static")
+        raise Unavailable(
+            f"{busybox} is not linked statically; install the package busybox-static", missing_package="busybox-static"
+        )
     configured = host.settings.get("microvm_kernel", "")
     kernel = configured or guest.default_kernel()
     if not kernel:
-        raise Unavailable(f"/boot has no guest kernel; set agent.microvm_kernel, or {INSTALL}linux-image-cloud-amd64")
+        raise Unavailable(
+            "/boot has no guest kernel; set agent.microvm_kernel, or install the package linux-image-cloud-amd64",
+            missing_package="linux-image-cloud-amd64",
+        )
     if not os.path.isfile(kernel):
         raise Unavailable(f"the guest kernel {kernel} does not exist; correct agent.microvm_kernel")
     accelerator = host.settings.get("microvm_accelerator", "auto")

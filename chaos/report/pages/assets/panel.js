@@ -44,10 +44,9 @@ class Panel {
 
   story() {
     const list = element('ol', { class: 'story' });
-    const violated = (sentence) => sentence.text.startsWith('VIOLATED');
+    const violated = (sentence) => sentence.tone === 'bad';
     for (const sentence of [...this.run.story].sort((a, b) => violated(b) - violated(a))) { // violations first
-      const tone = violated(sentence) ? 'bad' : sentence.text.startsWith('No acknowledged write was lost') ? 'good' : '';
-      const button = element('button', { type: 'button' }, element('time', {}, sentence.timed ? toSeconds(sentence.x).toFixed(3) : ''), element('span', { class: tone }, sentence.text));
+      const button = element('button', { type: 'button' }, element('time', {}, sentence.timed ? toSeconds(sentence.x).toFixed(3) : ''), element('span', { class: sentence.tone }, sentence.text));
       button.onclick = () => this.actions.tell(sentence);
       const item = element('li', {}, button);
       sentence.item = item;

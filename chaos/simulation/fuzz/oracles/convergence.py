@@ -23,11 +23,10 @@ from chaos.simulation.fuzz.workloads.job_fields import LABELS
 from chaos.simulation.os.kernel import Workload
 from chaos.simulation.profile import EVICTING_TAINT, SPECIAL_TAINT, NodeProfile
 from scheduler.fsm import FSM
-from scheduler.model.migration import BatchState
+from scheduler.model.migration import LIVE_DRAIN, BatchState
 from scheduler.model.provisional import is_provisional
 from scheduler.model.resources import capacity_fields
 from scheduler.model.types import NO_CRON, OUT_OF_SERVICE, AllocationState, NodeState, RestartPolicy, format_taint
-from scheduler.state.moves import LIVE_DRAIN
 from scheduler.state.snapshot import restore_store
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord

@@ -16,11 +16,11 @@ from typing import Final
 from msgspec.structs import replace
 
 from scheduler.model.commands import VERSION_0_2, SetNodeState
-from scheduler.model.migration import BatchState, Move, Phase
+from scheduler.model.migration import LIVE_DRAIN, BatchState, Move, Phase
 from scheduler.model.types import AllocationState, NodeState
 from scheduler.state.apply.nodes import node_lifecycle
 from scheduler.state.apply.placement import migrations
-from scheduler.state.moves import LIVE_DRAIN, Batch, BatchStep, MovePolicy, Obstacle, Reaction
+from scheduler.state.moves import Batch, BatchStep, MovePolicy, Obstacle, Reaction
 from scheduler.state.results import Change, NodeResult
 from scheduler.state.store import StateStore
 

@@ -22,13 +22,13 @@ from scheduler.engine.capacity import NAMES_MAX
 from scheduler.model.commands import VERSION_0_2, Loss, NodeSettled, NodesLost, RegisterNode, RemoveNode, SetNodeState
 from scheduler.model.lifecycle import AttemptEvent, next_state
 from scheduler.model.limits import NODES_MAX
+from scheduler.model.migration import LIVE_DRAIN
 from scheduler.model.provisional import is_provisional
 from scheduler.model.resources import capacity_fields
 from scheduler.model.types import AllocationState, Exit, NodeState
 from scheduler.state.apply.nodes.attributes import evict, labels_taints_event, no_such_node, with_taint_times
 from scheduler.state.apply.nodes.volumes import lose_volumes
 from scheduler.state.apply.placement.surplus import defer_stops
-from scheduler.state.moves import LIVE_DRAIN
 from scheduler.state.results import Change, LossResult, NodeResult
 from scheduler.state.store import LOST_EXIT, StateStore
 from scheduler.state.tables.allocations import NONE

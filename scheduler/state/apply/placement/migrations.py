@@ -44,7 +44,7 @@ HINTS: Final = {
 }
 
 
-def migrate(store: StateStore, index: int, command: Migrate) -> MigrationResult:
+def migrate(store: StateStore, index: int, command: Migrate, requester: str = "") -> MigrationResult:
     """Reserve the destination and begin a migration, or change nothing. A repeated command finds the first."""
     same = store.migrations.of(command.allocation, command.epoch)
     if same is not None and (same.source_epoch, same.destination) == (command.epoch, command.node):
@@ -69,7 +69,8 @@ def migrate(store: StateStore, index: int, command: Migrate) -> MigrationResult:
         command.time_ms,
         command.time_ms + command.timeout_ms,
     )
-    changes = ((kind, {**fields, "migrates": command.epoch}), _save(store, migration, index))
+    reserved = _save(store, migration, index, requester=requester)
+    changes = ((kind, {**fields, "migrates": command.epoch}), reserved)
     return MigrationResult(index=index, migration=index, changes=changes)
 
 
@@ -151,7 +152,8 @@ def report(store: StateStore, index: int, command: ReportMigration) -> Result:
     for reported in command.reports:
         before = store.migrations.get(reported.id)
         if before is not None and (after := _reported(store, before, command.node, reported, index, command.time_ms)):
-            changes.append(_save(store, after, index, command.time_ms))
+            source_lost = reported.step is Step.NOT_RESUMED and command.node == before.source
+            changes.append(_save(store, after, index, command.time_ms, source_lost=source_lost))
     return Result(index=index, changes=tuple(changes))
 
 
@@ -334,7 +336,15 @@ def _stop(store: StateStore, migration: Migration, epoch: int, cause: str, index
         store.update_pending(store.job_of(row), store.attempts.ordinal[row])
 
 
-def _save(store: StateStore, migration: Migration, index: int, time_ms: int = 0) -> Change:
+def _save(
+    store: StateStore,
+    migration: Migration,
+    index: int,
+    time_ms: int = 0,
+    *,
+    requester: str = "",
+    source_lost: bool = False,
+) -> Change:
     """Store the record, have it sent to both agents, and return its trace event."""
     if migration.phase in (Phase.SUCCEEDED, Phase.FAILED):
         migration = replace(migration, ended_ms=time_ms, source_certificate=b"", destination_certificate=b"")
@@ -353,4 +363,6 @@ def _save(store: StateStore, migration: Migration, index: int, time_ms: int = 0)
         "destination": migration.destination,
         "method": migration.method,
         "why": migration.error or migration.reason,
+        "requester": requester,
+        "source_lost": source_lost,
     }

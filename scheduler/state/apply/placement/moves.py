@@ -11,10 +11,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from scheduler.model.commands import AdvanceMoves, Migrate
-from scheduler.model.migration import BatchState, Move, MoveOutcome
+from scheduler.model.migration import LIVE_DRAIN, BatchState, Move, MoveOutcome
 from scheduler.state.apply.nodes.live_drain import LiveDrainPolicy
 from scheduler.state.apply.placement import migrations
-from scheduler.state.moves import LIVE_DRAIN, Batch, BatchStep, MovePolicy, Obstacle, Reaction
+from scheduler.state.moves import Batch, BatchStep, MovePolicy, Obstacle, Reaction
 from scheduler.state.results import Result
 from scheduler.state.store import StateStore
 
@@ -36,7 +36,7 @@ def advance(store: StateStore, index: int, command: AdvanceMoves) -> Result:
         if not move.target and move.allocation != command.allocation:
             return Result(index=index)  # the leader chose a target for another move, and will choose again
         target = move.target or command.target
-        started = _start(store, index, replace(move, target=target), policy, command.time_ms)
+        started = _start(store, index, replace(move, target=target), batch.requester, policy, command.time_ms)
         if not started.ok:
             step = _failed(batch, step.skipped, Obstacle(Reaction.FAIL, started.code, started.message))
     batch = _after(batch, step, policy, index, command.time_ms)
@@ -73,11 +73,11 @@ def _policy(store: StateStore, batch: Batch) -> MovePolicy:
     return next(policy for policy in policies if policy is not None)
 
 
-def _start(store: StateStore, index: int, move: Move, policy: MovePolicy, time_ms: int) -> Result:
+def _start(store: StateStore, index: int, move: Move, requester: str, policy: MovePolicy, time_ms: int) -> Result:
     if not move.target:
         return Result(index=index, code="destination-refused", message=f"{move.allocation} fits on no other node")
     command = Migrate(move.allocation, move.epoch, move.target, move.reason, time_ms, policy.live_only)
-    return migrations.migrate(store, index, command)
+    return migrations.migrate(store, index, command, requester)
 
 
 def _failed(batch: Batch, skipped: dict[Move, str], failure: Obstacle) -> BatchStep:

@@ -21,6 +21,7 @@ from agents.sandboxer.cgroups import base
 from agents.sandboxer.linux import syscalls
 from agents.sandboxer_client import PYTHON_PATH, SandboxerGone, SandboxerRefused
 from cluster.runtime import linux_fds
+from cluster.runtime.exits import Eviction, EvictionLimit
 from testbed.polling import eventually
 from testbed.sandboxer.rig import CLUSTER, Rig, alive, assignment, children, trees
 from tests.support.sandboxer.marks import both_drivers
@@ -34,6 +35,16 @@ WAIT_FOR_FILE = "while [ ! -e {} ]; do sleep 0.02; done; exit {}"
 
 def waits_for(file: Path, code: int) -> tuple[str, ...]:
     return ("/bin/sh", "-c", WAIT_FOR_FILE.format(file, code))
+
+
+async def test_limit_of_an_eviction_survives_a_sandboxer_crash(rig: Rig) -> None:
+    await rig.client.start(assignment("default/w.0", "sleep", "100"))
+    await rig.client.stop("default/w.0", 1, 0, Eviction(EvictionLimit.VOLUME_SIZE, "it wrote too much"))
+    ended = (await rig.exited("default/w.0")).exit
+    assert (ended.reason, ended.limit, ended.detail) == ("evicted", EvictionLimit.VOLUME_SIZE, "it wrote too much")
+    await rig.kill_sandboxer()
+    await rig.connect()
+    assert (await rig.record("default/w.0")).exit == ended
 
 
 async def test_workloads_survive_an_agent_crash(rig: Rig, shared: Path) -> None:

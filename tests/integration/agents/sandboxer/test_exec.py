@@ -67,8 +67,9 @@ async def test_status_terminal_and_errors(rig: Rig) -> None:
     assert await rig.client.exec(NAME, 1, ["sh", "-c", "read x </dev/tty; exit $x"], [slave] * 3, tty=True) == 7
     os.close(master)
     os.close(slave)
-    with pytest.raises(SandboxerRefused, match="executing 'missing': No such file"):
+    with pytest.raises(SandboxerRefused, match="executing 'missing': No such file") as refused:
         await run(rig, "missing")
+    assert refused.value.exec_error == "No such file or directory"
     await rig.client.stop(NAME, 1, 0)
     await rig.exited(NAME)
     with pytest.raises(SandboxerRefused, match="is not running"):

@@ -225,6 +225,7 @@ async def test_driver_needs_a_successful_smoke_run(make_rig: Callable[..., Rig],
     rig.options = msgspec.structs.replace(rig.options, runc=runc)
     await rig.connect()
     assert reason in rig.client.hello.drivers["oci"]
+    assert rig.client.hello.driver_packages.get("oci") == ("runc" if runc == "no-runc" else None)
     ended = (await rig.client.start(assignment(NAME, "true"))).exit
     assert ended is not None
     assert "the oci driver is not available" in ended.detail

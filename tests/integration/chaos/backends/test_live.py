@@ -129,7 +129,7 @@ async def test_a_partitioned_leader_loses_nothing_and_a_cancelled_run_heals(clus
     assert result.metrics["elections"] is not None
     assert result.metrics["elections"] >= 1
     assert {finding.name for finding in result.invariants if finding.ok is False} == set()
-    story = "\n".join(sentence.text for sentence in explain_trace(read_trace(cluster.trace)))
+    story = "\n".join(sentence.line for sentence in explain_trace(read_trace(cluster.trace)))
     assert "no bytes had crossed" in story
     assert re.search(r"Partial outage: clients of n\d had no write acknowledged for", story)
 

@@ -9,14 +9,18 @@ from typing import Any
 
 import pytest
 
+from chaos.checkers.runner import check_trace
 from chaos.faults.engine import Engine
 from chaos.report.pages.page import render
 from chaos.report.story.headlines import headlines
 from chaos.report.story.summary import explain_trace
 from chaos.scenario.schema import load_scenario, parse_scenario
 from chaos.simulation.scenarios import run_scenario
+from chaos.trace.coverage import sometimes
 from chaos.trace.reader import damage, read_trace
+from chaos.verdict.causes import leader_losses
 from tests.support.budget import sample
+from tests.support.traces.reworded import reworded
 
 
 def step(at: str, fault: str, lasting: str, **values: Any) -> str:
@@ -32,7 +36,7 @@ def told(
     run_scenario(parse_scenario(f'{text}[load]\nrate = "15/s"\n{load}\n{"".join(steps)}', "told.toml"), out=out)
     trace = read_trace(out)
     assert damage(trace) == []
-    return "\n".join(sentence.text for sentence in explain_trace(trace)), {
+    return "\n".join(sentence.line for sentence in explain_trace(trace)), {
         sentence.label: sentence.text for sentence in headlines(trace)
     }
 
@@ -161,7 +165,7 @@ def test_summary_tells_what_happened_to_the_workloads_of_a_lost_node(tmp_path: P
 def test_story_and_summary_agree_with_the_metrics(tmp_path: Path) -> None:
     result = run_scenario(load_scenario("two-sites"), out=tmp_path)
     trace, measured = read_trace(tmp_path), result.metrics
-    story = " ".join(sentence.text for sentence in explain_trace(trace))
+    story = " ".join(sentence.line for sentence in explain_trace(trace))
     assert f"sent: {measured['acked']} acknowledged" in story
     assert "leaves out 12 writes outside the load" in story
     workloads = {line.label: line.text for line in headlines(trace)}["Workloads"]
@@ -184,3 +188,16 @@ def test_jobs_of_the_load_are_summarised_together(tmp_path: Path) -> None:
     assert "Nodes:" not in lines["Availability"]
     assert len([line for line in story.splitlines() if re.search(r"placed|attempts? of", line)]) == 2
     assert "12 attempts of the load's jobs" in story
+
+
+def test_rewording_a_trace_changes_no_finding_coverage_point_or_cause(tmp_path: Path) -> None:
+    faults = step("1s", "isolate", "1s", target="leader"), step("3s", "hung-disk", "2s", target="leader")
+    told(tmp_path, *faults, seconds=6, agents=1)
+    original, changed = read_trace(tmp_path), read_trace(tmp_path)
+    for event in changed:
+        event.raw.update(reworded(event.raw))
+    assert check_trace(changed).invariants == check_trace(original).invariants
+    points = sometimes(changed)
+    assert points == sometimes(original)
+    assert points["leader-lost-quorum"] == points["leader-disk-stalled"] == 1
+    assert [loss.cause.text for loss in leader_losses(changed)] == [loss.cause.text for loss in leader_losses(original)]

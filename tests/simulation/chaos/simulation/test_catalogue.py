@@ -70,7 +70,7 @@ def test_scenario_has_its_documented_verdict_and_shows_its_lesson(name, tmp_path
     for metric, (low, high) in RANGES.get(name, {}).items():
         assert low <= result.metrics[metric] <= high, metric
     if name in STORIES:
-        assert re.search(STORIES[name], "\n".join(sentence.text for sentence in explain_trace(read_trace(tmp_path))))
+        assert re.search(STORIES[name], "\n".join(sentence.line for sentence in explain_trace(read_trace(tmp_path))))
 
 
 def test_partial_partition_deposes_the_leader_without_pre_vote(tmp_path):

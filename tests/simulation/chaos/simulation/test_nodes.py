@@ -14,7 +14,6 @@ from chaos.simulation.net.links import CUT
 from chaos.simulation.os.syscalls import CRASH_POINTS
 from chaos.simulation.world import World
 from chaos.trace.events import trace_of
-from scheduler.model.agent_protocol import REDIRECT_PREFIX
 from scheduler.sessions.redirect import RECONNECT_S
 from testbed.sim.settings import REPLICAS, quiet
 from tests.support.budget import sample, seeds
@@ -72,7 +71,7 @@ def test_redirected_node_raises_an_alert_only_if_it_does_not_reconnect() -> None
 
         def redirected() -> list[str]:
             events = trace_of(world.recording.records_by_process).kind("conn")
-            return [event.n for event in events if event.n in cluster.nodes and REDIRECT_PREFIX in event.text("why")]
+            return [event.n for event in events if event.n in cluster.nodes and "owner is " in event.text("why")]
 
         world.run_for(9.0)
         for _ in range(200):

@@ -54,7 +54,7 @@ def test_slow_links_appear_in_the_summary(tmp_path):
     delay = 'fault = "delay"\nfrom = "leader"\nto = "followers"\nlatency = "40ms"'
     text = BROKEN_PROMISE.replace('fault = "isolate"\ntarget = "leader"', delay)
     run_scenario(parse_scenario(text, "x.toml"), out=tmp_path)
-    story = "\n".join(sentence.text for sentence in explain_trace(read_trace(tmp_path)))
+    story = "\n".join(sentence.line for sentence in explain_trace(read_trace(tmp_path)))
     assert "(the leader) to n2 and n3 was delayed by 40 ms one way" in story
     assert "The delay fault (n1 -> n2, n3) ended after 4.0 s" in story
 

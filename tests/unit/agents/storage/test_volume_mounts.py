@@ -130,7 +130,7 @@ async def test_empty_dir_is_measured_and_deleted_with_its_attempt(hook: Volumes,
     path = await mounted(hook, launch)
     assert await hook.over_limit([launch.assignment]) == {}
     (path / "big").write_bytes(os.urandom(2 << 20))
-    assert "volume v exceeded its sizeLimit of 1Mi" in (await hook.over_limit([launch.assignment]))[key]
+    assert "volume v exceeded its sizeLimit of 1Mi" in (await hook.over_limit([launch.assignment]))[key].message
     await hook.collect(frozenset([key]))
     assert (path / "big").exists()
     await hook.collect(frozenset())
@@ -154,7 +154,7 @@ async def test_restart_in_place_takes_over_all_volumes_or_none(hook: Volumes, tm
 async def test_volumes_in_memory_are_bounded_by_the_memory_limit(hook: Volumes) -> None:
     launch = launch_of({"emptyDir": {"medium": "Memory"}}, resources={"limits": {"memory": "8Mi"}})
     (await mounted(hook, launch) / "big").write_bytes(os.urandom(9 << 20))
-    assert "exceeded its memory limit" in (await hook.over_limit([launch.assignment]))["default/web.0", 5]
+    assert "exceeded its memory limit" in (await hook.over_limit([launch.assignment]))["default/web.0", 5].message
 
 
 @pytest.mark.parametrize("target", ["/", "..", "inner/../..", "/proc/self/root", "planted"])

@@ -19,6 +19,7 @@ from chaos.report.story import workloads
 from chaos.scenario.metrics import metrics, sometimes
 from chaos.trace.attempts import attempts, gap_ms, overlap_ms, successions
 from chaos.trace.events import Event, Trace
+from cluster.trace_codes import NoteCode
 from testbed.traces.faults import KILLED
 
 START_MS = 1_790_000_000_000
@@ -193,8 +194,8 @@ def test_unrelated_change_does_not_explain_a_stop(ms, kind, fields):
 
 
 def test_sandboxer_may_stop_workloads_on_shutdown():
-    assert _stopped(Run().start(10, "a1", 5).at(50, "a1", "note", text="sandboxer stops its workloads")) is True
-    assert _stopped(Run().start(10, "a1", 5).at(50, "a2", "note", text="sandboxer stops its workloads")) is False
+    assert _stopped(Run().start(10, "a1", 5).at(50, "a1", "note", code=NoteCode.SANDBOXER_SHUTDOWN, text="")) is True
+    assert _stopped(Run().start(10, "a1", 5).at(50, "a2", "note", code=NoteCode.SANDBOXER_SHUTDOWN, text="")) is False
 
 
 def test_a_timeout_accounts_for_the_stop_of_its_own_attempt():

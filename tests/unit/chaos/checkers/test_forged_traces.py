@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from chaos.checkers import CHECKERS, Finding
-from chaos.checkers.agent_processes import SETTLED_NOTE
 from chaos.checkers.runner import check_trace
 from chaos.checkers.scheduler.policies import RunningAllocations
 from chaos.report.story.summary import explain_trace
 from chaos.trace.events import Event, Trace, trace_of
+from cluster.trace_codes import NoteCode
 from scheduler.model.provisional import PROVISIONAL_BASE
 from tests.support.budget import sample
 from tests.support.traces.builder import ALL, Line, TraceBuilder
@@ -77,18 +77,18 @@ def succeeded_without_a_destination(made: TraceBuilder) -> None:
 
 def source_survives_its_migration(made: TraceBuilder) -> None:
     made.remove(lambda line: line["n"] == "a5" and line.get("do") == "emptied")
-    made.emit("client", "note", text="final-state: holds")
+    made.emit("client", "note", code=NoteCode.SETTLED, text="")
 
 
 def migration_never_ends(made: TraceBuilder) -> None:
     made.remove(lambda line: line["k"] == "migrate" and line["do"] == "succeeded")
-    made.emit("client", "note", text="final-state: holds")
+    made.emit("client", "note", code=NoteCode.SETTLED, text="")
 
 
 def destination_survives_a_failure(made: TraceBuilder) -> None:
     drained_after_a_failed_migration(made)
     made.remove(lambda line: line["n"] == "a6" and line.get("do") in ("ended", "emptied"))
-    made.emit("client", "note", text="final-state: holds")
+    made.emit("client", "note", code=NoteCode.SETTLED, text="")
 
 
 def failed_migration_stops_its_source(made: TraceBuilder) -> None:
@@ -109,7 +109,7 @@ def _first_of_queue_released(made: TraceBuilder, **changes: Any) -> None:
 
 
 def placed_beyond_the_backoff_limit(made: TraceBuilder) -> None:
-    _first_of_queue_released(made, why="failed: exited")
+    _first_of_queue_released(made, ended_as="failed", exit_reason="exited")
 
 
 def placed_beyond_the_parallelism(made: TraceBuilder) -> None:
@@ -117,7 +117,7 @@ def placed_beyond_the_parallelism(made: TraceBuilder) -> None:
 
 
 def placed_after_a_work_queue_succeeded(made: TraceBuilder) -> None:
-    _first_of_queue_released(made, why="complete: exited")
+    _first_of_queue_released(made, ended_as="complete", exit_reason="exited")
     for line in made.lines("job"):
         if line["job"] == "default/queue":
             line["rules"] = line["rules"] | {"work_queue": 1}
@@ -368,7 +368,7 @@ def refused_but_done(made: TraceBuilder) -> None:
 
 
 def placed_by_losing_submission(made: TraceBuilder) -> None:
-    last(made, "place", "n1", do="bind")["why"] = "planned at submission"
+    last(made, "place", "n1", do="bind")["at_submission"] = True
 
 
 def done_and_refused_again(made: TraceBuilder) -> None:
@@ -1472,7 +1472,7 @@ def test_removed_replica_loses_its_edit_but_must_not_fork_once_it_knows(knew: bo
     made.emit("g1" if knew else "n1", "note", **without)
     made.emit("g1", "provisional", do="fork", origin="g1/s2", base=8)
     made.emit("g1", "provisional", do="edit", origin="g1/s2", base=8, job="default/web", request_id="r", edit=1)
-    made.emit("client", "note", text=SETTLED_NOTE)
+    made.emit("client", "note", code=NoteCode.SETTLED, text="")
     assert finding(made, "edit-decided-once").ok is ok
 
 
@@ -1504,5 +1504,5 @@ def test_active_fork_may_lose_only_edits_sent_before_its_removal(order: str, ok:
     for step in order.split():
         node, kind, fields = steps[step]
         made.emit(node, kind, **fields)
-    made.emit("client", "note", text=SETTLED_NOTE)
+    made.emit("client", "note", code=NoteCode.SETTLED, text="")
     assert finding(made, "edit-decided-once").ok is ok

@@ -13,7 +13,7 @@ from chaos.checkers.runner import CheckResult, check_trace
 from chaos.errors import ScenarioInvalid, TraceUnreadable
 from chaos.report.story.summary import explain_trace
 from chaos.trace.events import Event, Trace
-from chaos.trace.reader import read_trace
+from chaos.trace.reader import read_appended, read_trace
 from testbed.traces.faults import KILLED
 from tests.support.traces.builder import ALL, REST, TraceBuilder, good_run
 from tests.support.traces.forgeries import FORGERIES, another_node_on_one_replica, message_crossed, second_leader
@@ -417,3 +417,13 @@ def test_entry_on_a_stalled_disk_is_dated_by_its_leaders_step_down(
     ]
     (found,) = check_trace(Trace(events), ["leader-lease-wait"]).invariants
     assert found.ok is holds, found.detail
+
+
+def test_trace_from_before_the_codes_is_refused(tmp_path: Path) -> None:
+    made = good_run()
+    made.lines("meta")[-1]["version"] = 1
+    made.write(tmp_path)
+    with pytest.raises(TraceUnreadable, match="has trace format 1"):
+        read_trace(tmp_path)
+    with pytest.raises(TraceUnreadable, match="has trace format 1"):
+        list(read_appended(tmp_path, {}))

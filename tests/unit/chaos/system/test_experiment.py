@@ -6,8 +6,10 @@ import asyncio
 import contextlib
 import itertools
 import json
+import os
 from collections import defaultdict
 from functools import partial
+from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
@@ -16,8 +18,10 @@ import msgspec
 import pytest
 
 from agents.faults.protocol import DiskProof, ExperimentReport, LeasedFault, MemberVolumes, NetworkFault, ProcessFault
-from agents.faults.syncs.protocol import GATE_DIED, INTERCEPTED, SYNC_FAILED, SYNC_INTERRUPTED
 from agents.faults.table import FaultTable
+from agents.prestart.hooks import Launch
+from agents.sandboxer.events import ExitStatus, StopRequested
+from agents.storage.volume_mounts import Volumes
 from chaos.backends.link_matrix import LinkMatrix
 from chaos.backends.protocols import (
     Allocation,
@@ -32,6 +36,7 @@ from chaos.backends.protocols import (
 from chaos.errors import ChaosError, FaultUnsupported
 from chaos.faults.activity import Outcome
 from chaos.history.check import MODELS, check_history
+from chaos.history.client_operations import client_operations
 from chaos.history.formats import read_history
 from chaos.history.jepsen import KeyVerdict
 from chaos.history.models.base import Model
@@ -48,13 +53,18 @@ from chaos.trace.reader import read_trace
 from chaos.verdict.claims import Claim, decide
 from chaos.verdict.stalls import now_s
 from cluster.faults.effects import LinkEffect
+from cluster.runtime.exits import EvictionLimit
 from cluster.telemetry.trace import file_tracer
+from cluster.trace_codes import NoteCode
+from scheduler.jobspec.resolve import resolve_object
+from scheduler.model.agent_protocol import Assignment
 from scheduler.model.responses.jobs import JobDetail, JobList, JobWriteResponse
 from scheduler.model.responses.logs import LogPage
 from scheduler.model.responses.nodes import NodeList
 from scheduler.model.responses.status import ReadinessResponse, StatusResponse
 from scheduler.model.responses.volumes import VolumeList
 from tests.support.fakes.responses import document_of
+from tests.support.sandboxer_driver import CALLER, Driver
 from tests.support.virtual_loop import run_virtually
 
 IDS = ("c1/db.0", "c1/db.1")
@@ -813,26 +823,26 @@ def test_run_is_refused_if_a_node_may_discard_an_empty_dir(run, tmp_path):
 @pytest.mark.parametrize(
     ("note", "member", "ago_s", "signal", "logged", "verdict"),
     [
-        (SYNC_FAILED, 0, 0.1, 6, "fsync: Input/output error", "pass"),
-        (SYNC_FAILED, 0, 0.1, 6, "panic: sync wal: input/output error", "pass"),
-        (SYNC_FAILED, 0, 0.1, 6, "sync wal: input/output error\npanic: index out of range", "unknown"),
-        (SYNC_FAILED, 0, 0.1, 6, "", "unknown"),
-        (SYNC_INTERRUPTED, 0, 0.1, 6, "", "unknown"),
-        (SYNC_INTERRUPTED, 1, 0.1, 6, "", "fail"),
-        (SYNC_INTERRUPTED, 0, 20, 6, "", "fail"),
-        (SYNC_FAILED, 0, 0.1, 11, "", "fail"),
-        (SYNC_FAILED, 1, 0.1, 6, "", "fail"),
-        (SYNC_FAILED, 0, 5, 6, "", "unknown"),
-        (SYNC_FAILED, 0, 5, 6, "fsync: Input/output error", "unknown"),
-        (INTERCEPTED, 0, 0, 6, "", "fail"),
-        (INTERCEPTED, 0, 0, 6, "fsync: Interrupted system call", "unknown"),
-        (GATE_DIED, 0, 0, 6, "", "unknown"),
+        (NoteCode.SYNC_FAILED, 0, 0.1, 6, "fsync: Input/output error", "pass"),
+        (NoteCode.SYNC_FAILED, 0, 0.1, 6, "panic: sync wal: input/output error", "pass"),
+        (NoteCode.SYNC_FAILED, 0, 0.1, 6, "sync wal: input/output error\npanic: index out of range", "unknown"),
+        (NoteCode.SYNC_FAILED, 0, 0.1, 6, "", "unknown"),
+        (NoteCode.SYNC_INTERRUPTED, 0, 0.1, 6, "", "unknown"),
+        (NoteCode.SYNC_INTERRUPTED, 1, 0.1, 6, "", "fail"),
+        (NoteCode.SYNC_INTERRUPTED, 0, 20, 6, "", "fail"),
+        (NoteCode.SYNC_FAILED, 0, 0.1, 11, "", "fail"),
+        (NoteCode.SYNC_FAILED, 1, 0.1, 6, "", "fail"),
+        (NoteCode.SYNC_FAILED, 0, 5, 6, "", "unknown"),
+        (NoteCode.SYNC_FAILED, 0, 5, 6, "fsync: Input/output error", "unknown"),
+        (NoteCode.SYNCS_INTERCEPTED, 0, 0, 6, "", "fail"),
+        (NoteCode.SYNCS_INTERCEPTED, 0, 0, 6, "fsync: Interrupted system call", "unknown"),
+        (NoteCode.SYNC_GATE_DIED, 0, 0, 6, "", "unknown"),
     ],
 )
 def test_failing_disk_excuses_only_an_exit_on_its_own_error(run, note, member, ago_s, signal, logged, verdict):
     def exit_after_the_note():
-        for text in (INTERCEPTED, note):
-            cluster.tracer.emit("note", text=text, allocation=IDS[member], at=1000 + now_s() - ago_s)
+        for code in (NoteCode.SYNCS_INTERCEPTED, note):
+            cluster.tracer.emit("note", code=code, text="", allocation=IDS[member], at=1000 + now_s() - ago_s)
         cluster.log = [{"stream": "stderr", "text": logged, "t": 1000 + now_s()}]
         cluster.trace_exit(reason="signaled", signal=signal)
 
@@ -841,10 +851,10 @@ def test_failing_disk_excuses_only_an_exit_on_its_own_error(run, note, member, a
     assert run(cluster, SET, KILL.replace("kill", "failing-disk").replace("db/1", "db/0")).verdict == verdict
 
 
-@pytest.mark.parametrize(("note", "verdict"), [(SYNC_INTERRUPTED, "unknown"), (SYNC_FAILED, "fail")])
+@pytest.mark.parametrize(("note", "verdict"), [(NoteCode.SYNC_INTERRUPTED, "unknown"), (NoteCode.SYNC_FAILED, "fail")])
 def test_only_an_exit_on_an_interrupted_sync_excuses_what_follows(run, note, verdict):
     def exit_twice_and_lose_data():
-        cluster.tracer.emit("note", text=note, allocation=IDS[0], at=1000 + now_s() - 0.1)
+        cluster.tracer.emit("note", code=note, text="", allocation=IDS[0], at=1000 + now_s() - 0.1)
         cluster.trace_exit(reason="exited", code=1)
         cluster.trace_exit(reason="exited", code=1)
         cluster.entries.clear()
@@ -1112,18 +1122,40 @@ def test_panic_during_a_graceful_restart_is_a_crash(run, code, text, logged_s, v
 
 
 @pytest.mark.parametrize(
-    ("field", "detail", "verdict"),
+    ("field", "limit", "verdict"),
     [
-        ("limits", "container db exceeded its ephemeral-storage of 1Mi: it held 2Mi", "fail"),
-        ("requests", "container db exceeded its ephemeral-storage of 1Mi: it held 2Mi", "pass"),
-        ("requests", "the storage in volume data exceeded its sizeLimit of 1Mi: it held 2Mi", "fail"),
-        ("limits", "the node was short of PIDs, and it used 9 with a request of 8", "pass"),
+        ("limits", EvictionLimit.EPHEMERAL_STORAGE, "fail"),
+        ("requests", EvictionLimit.EPHEMERAL_STORAGE, "pass"),
+        ("requests", EvictionLimit.VOLUME_SIZE, "fail"),
+        ("limits", EvictionLimit.NODE_PIDS, "pass"),
     ],
 )
-def test_exceeding_a_storage_limit_that_the_user_set_is_a_crash(run, tmp_path, field, detail, verdict):
+def test_exceeding_a_storage_limit_that_the_user_set_is_a_crash(run, tmp_path, field, limit, verdict):
     job = tmp_path / "db.yaml"
     job.write_text(f"{job.read_text()}\nresources:\n  {field}:\n    ephemeral-storage: 1Mi")
-    assert run(exiting(reason="evicted", signal=9, detail=detail), SET, KILL).verdict == verdict
+    assert run(exiting(reason="evicted", signal=9, limit=limit), SET, KILL).verdict == verdict
+
+
+@pytest.mark.parametrize("wording", [{}, {"message": "it wrote too much"}], ids=["original", "reworded"])
+def test_verdict_on_a_size_limit_does_not_depend_on_the_agents_message(run, tmp_path, wording):
+    volume, mount = {"name": "v", "emptyDir": {"sizeLimit": "1Mi"}}, {"name": "v", "mountPath": "/v"}
+    job = resolve_object({"name": "db", "command": ["db"], "volumes": [volume], "volumeMounts": [mount]})
+    launch, volumes = Launch.of(Assignment("default/db.0", 5, 1, job.workload)), Volumes(tmp_path, [])
+    asyncio.run(volumes.prestart(launch))
+    Path(launch.mounts[0].source, launch.mounts[0].sub_path, "big").write_bytes(os.urandom(2 << 20))
+    [eviction] = asyncio.run(volumes.over_limit([launch.assignment])).values()
+    sandboxer = Driver()
+    attempt = sandboxer.running()
+    sandboxer.step(StopRequested(CALLER, *attempt.key, 0, msgspec.structs.replace(eviction, **wording)))
+    status = msgspec.to_builtins(sandboxer.end(attempt, ExitStatus(None, 9)))
+    assert run(exiting(**status), SET, KILL).failed == ("no-crash",)
+
+
+def test_cas_that_was_never_sent_is_no_mismatch(run, tmp_path):
+    run(Cluster(once("cas", NotSent("paused"))), REGISTER, KILL)
+    operations = client_operations(read_trace(tmp_path / "trace"))["c1"]
+    [unsent] = [operation for operation in operations if "paused" in operation.ended.text("error")]
+    assert not unsent.is_mismatch
 
 
 @pytest.mark.parametrize(("crashes", "failed"), [(1, ()), (100, ("recovered",))])

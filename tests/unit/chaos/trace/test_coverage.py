@@ -8,6 +8,7 @@ import pytest
 
 from chaos.trace.coverage import COVERAGE_POINTS, sometimes
 from chaos.trace.events import Event, Trace, trace_of
+from cluster.trace_codes import NoteCode, RoleCause, WinningEdit
 from testbed.traces.faults import on_links
 from tests.support.traces.full_run import full_run
 from tests.support.traces.long_run import records
@@ -22,16 +23,16 @@ HEAL: Told = ("c", "heal", {"id": "f", "kind": "partition", "target": "n1"})
 ALIVE: Told = ("n1", "note", {"text": "still here"})
 
 
-def follows(why: str) -> Told:
-    return "n1", "role", {"role": "follower", "term": 1, "leader": None, "why": why}
+def follows(cause: RoleCause) -> Told:
+    return "n1", "role", {"role": "follower", "term": 1, "leader": None, "cause": cause}
 
 
 def fork(process: str) -> Told:
     return process, "provisional", {"do": "fork", "edits": 1}
 
 
-def conflict(subject: str, why: str) -> Told:
-    return "n1", "merge", {"do": "conflict", "subject": subject, "why": why}
+def conflict(lost_to: WinningEdit, *, stop_against_update: bool = False) -> Told:
+    return "n1", "merge", {"do": "conflict", "lost_to": lost_to, "stop_against_update": stop_against_update}
 
 
 def op(op: str, phase: str) -> Told:
@@ -64,19 +65,19 @@ REPORT_SENT: Told = ("a1", "send", {"type": "Status", "m": "a1/1"})
 REPORT_RECEIVED: Told = ("n1", "recv", {"type": "Status", "m": "a1/1"})
 HAS_TWO: Told = ("n1", "node", {"do": "register", "node": "a1", "capacity": {"cpu_millicores": 2000}})
 REACHED: dict[str, list[Told]] = {
-    "leader-changed": [LEADS, follows("x"), LEADS_TOO],
-    "elected-under-partition": [LEADS, follows("x"), CUT, LEADS_TOO, HEAL],
+    "leader-changed": [LEADS, follows(RoleCause.OTHER), LEADS_TOO],
+    "elected-under-partition": [LEADS, follows(RoleCause.OTHER), CUT, LEADS_TOO, HEAL],
     "stale-leader-overlap": [LEADS, LEADS_TOO, ALIVE],
-    "leader-lost-quorum": [LEADS, follows("no majority answered within the election timeout (check-quorum)")],
-    "leader-disk-stalled": [LEADS, follows("its own write hangs longer than the election timeout")],
+    "leader-lost-quorum": [LEADS, follows(RoleCause.CHECK_QUORUM)],
+    "leader-disk-stalled": [LEADS, follows(RoleCause.DISK_HUNG)],
     "leadership-transferred": [("n2", "recv", {"type": "timeout-now", "fr": "n1"})],
-    "vote-rejected": [follows("a majority refused its vote")],
+    "vote-rejected": [follows(RoleCause.VOTE_REJECTED)],
     "entry-overwritten": [append(1, 5), append(4, 6)],
     "snapshot-written": [("n1", "disk", {"op": "snapshot-write", "index": 4})],
     "snapshot-installed": [append(4, 4, snapshot=4, recovered=True)],
     "state-restored-at-start": [("n1", "disk", {"op": "snapshot-install", "index": 4})],
     "replica-restarted": [("n1", "store", {"id": "s", "index": 4})],
-    "store-retired": [("n1", "note", {"text": "store 123 is damaged; goes on empty"})],
+    "store-retired": [("n1", "note", {"code": NoteCode.STORE_RETIRED})],
     "learner-caught-up": [("n1", "note", {"text": "configuration 4", "voters": {"n1": "a"}, "learners": {"n2": "b"}})],
     "append-rejected": [("n1", "recv", {"type": "append-reply", "accepted": False})],
     "message-dropped": [("n1", "drop", {"why": "down"})],
@@ -94,7 +95,7 @@ REACHED: dict[str, list[Told]] = {
     "migrated-by-stop-start": [("n1", "migrate", {"do": "succeeded", "method": "stop-start"})],
     "transfer-aborted": [("n1", "migrate", {"do": "aborting"})],
     "allocation-evicted": [("n1", "node", {"do": "marks", "node": "a1", "evicted": ["default/j.0"]})],
-    "disruption-budget-conflict": [("n1", "place", {"do": "refuse", "why": "budget-used-up: default/j"})],
+    "disruption-budget-conflict": [("n1", "place", {"do": "refuse", "code": "budget-used-up"})],
     "shard-owners-changed": [("n1", "shard", {"epoch": 1}), ("n1", "shard", {"epoch": 2})],
     "node-lost": [("n1", "lease", {"do": "lost", "node": "a1"})],
     "node-loss-rate-limited": [("n1", "lease", {"do": "storm"})],
@@ -120,9 +121,9 @@ REACHED: dict[str, list[Told]] = {
     "provisional-evicted-by-merge": [("n1", "merge", {"do": "evicted"})],
     "provisional-evicted-by-agent": [("a1", "provisional", {"do": "evict"})],
     "provisional-edit-rejected": [("n1", "merge", {"do": "rejected"})],
-    "conflict-with-committed-edit": [conflict("submit", "the job was changed with a quorum")],
-    "conflict-between-forks": [conflict("submit", "the concurrent scale to 2 on n2 was later")],
-    "stop-against-update": [conflict("submit", "the job was stopped with a quorum")],
+    "conflict-with-committed-edit": [conflict(WinningEdit.COMMITTED)],
+    "conflict-between-forks": [conflict(WinningEdit.PROVISIONAL)],
+    "stop-against-update": [conflict(WinningEdit.COMMITTED, stop_against_update=True)],
     "three-way-split": [
         CUT,
         ("c", "fault", {"id": "g", "kind": "isolate", "target": "n3", **on_links("n3=n1 n3=n2")}),
@@ -182,10 +183,10 @@ def test_coverage_point_is_counted_once(name: str) -> None:
         ("three-way-split", [CUT, *map(fork, ("n1", "n2", "n3"))]),
         ("restart-during-split", REACHED["split-during-merge"]),
         ("split-during-merge", [fork("n1"), ("n1", "provisional", {"do": "merged"}), fork("n1")]),
-        ("stop-against-update", [conflict("stop (request r)", "the job was stopped with a quorum")]),
+        ("stop-against-update", [conflict(WinningEdit.COMMITTED)]),
         ("elected-under-partition", [CUT, LEADS, HEAL]),
         ("elected-under-partition", [LEADS, CUT, HEAL, LEADS_TOO]),
-        ("stale-leader-overlap", [LEADS, follows("x"), LEADS_TOO]),
+        ("stale-leader-overlap", [LEADS, follows(RoleCause.OTHER), LEADS_TOO]),
         ("stale-leader-overlap", [LEADS, LEADS_TOO]),
         ("entry-overwritten", [append(1, 5), append(6, 8)]),
         ("entry-overwritten", [append(1, 5), append(4, 4, snapshot=4)]),

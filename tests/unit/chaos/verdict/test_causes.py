@@ -11,6 +11,7 @@ from chaos.faults.registry import FAULTS
 from chaos.report.story.headlines import headlines
 from chaos.report.story.summary import explain_trace
 from chaos.trace.outages import outages, outages_by_side
+from cluster.trace_codes import RoleCause
 from testbed.traces.faults import on_links
 from tests.support.traces.builder import ALL, TraceBuilder, started_cluster
 
@@ -18,7 +19,7 @@ BOTH_WAYS = "n1=n2 n1=n3"
 
 
 def story(made: TraceBuilder, directory: Path) -> str:
-    return "\n".join(sentence.text for sentence in explain_trace(made.trace(directory)))
+    return "\n".join(sentence.line for sentence in explain_trace(made.trace(directory)))
 
 
 def write(made: TraceBuilder, replica: str, phase: str, *, took_ms: int = 2, code: str = "timeout") -> None:
@@ -48,7 +49,15 @@ def test_fault_is_blamed_only_if_it_explains_the_election(tmp_path: Path, kind: 
     made = started_cluster()
     made.fault("f", kind, **args)
     made.ms += 400
-    made.emit("n1", "role", role="follower", term=1, leader=None, why="no majority answered (check-quorum)")
+    made.emit(
+        "n1",
+        "role",
+        role="follower",
+        term=1,
+        leader=None,
+        why="no majority answered (check-quorum)",
+        cause=RoleCause.CHECK_QUORUM,
+    )
     made.elect("n2", ALL)
     [election] = [line for line in story(made, tmp_path).splitlines() if "n2 became leader" in line]
     assert cause in election
@@ -151,7 +160,15 @@ def test_cut_elsewhere_does_not_turn_a_slow_write_into_an_outage(tmp_path: Path,
 
 def test_step_down_during_the_shutdown_of_the_cluster_is_no_leader_change(tmp_path: Path) -> None:
     made = started_cluster()
-    made.emit("n1", "role", role="follower", term=1, leader=None, why="no majority answered (check-quorum)")
+    made.emit(
+        "n1",
+        "role",
+        role="follower",
+        term=1,
+        leader=None,
+        why="no majority answered (check-quorum)",
+        cause=RoleCause.CHECK_QUORUM,
+    )
     assert headlines(made.trace(tmp_path))[1].text == "n1 led throughout (term 1)."
     made.emit("n2", "note", text="still running")
     assert headlines(made.trace(tmp_path))[1].text == "n1 (term 1), then no leader. Cause: unknown."
@@ -161,7 +178,15 @@ def test_headline_says_how_many_leader_changes_have_a_known_cause(tmp_path: Path
     made = started_cluster()
     made.fault("f", "partition", **on_links(BOTH_WAYS))
     made.ms += 400
-    made.emit("n1", "role", role="follower", term=1, leader=None, why="no majority answered (check-quorum)")
+    made.emit(
+        "n1",
+        "role",
+        role="follower",
+        term=1,
+        leader=None,
+        why="no majority answered (check-quorum)",
+        cause=RoleCause.CHECK_QUORUM,
+    )
     made.elect("n2", ALL)
     made.emit("client", "heal", id="f")
     made.ms += 3000

@@ -15,6 +15,7 @@ from chaos.trace.reader import read_trace
 from cluster.runtime.rng import SeededRng
 from cluster.telemetry import trace as trace_writer
 from cluster.telemetry.trace import FILES_MAX, file_tracer, new_incarnation
+from cluster.trace_codes import TRACE_VERSION
 
 
 class Clock:
@@ -50,7 +51,7 @@ def test_line_has_common_and_event_fields(tmp_path, clock):
     tracer.close()
     meta, role, note = lines(tmp_path)
     assert [p.name for p in tmp_path.iterdir()] == ["n1-0a0b0c0d.jsonl"]
-    assert (meta["k"], meta["version"], meta["seed"]) == ("meta", 1, 7)
+    assert (meta["k"], meta["version"], meta["seed"]) == ("meta", TRACE_VERSION, 7)
     assert role == {
         "i": 1, "t": 1790000000.123457, "n": "n1", "inc": "0a0b0c0d", "lc": 1,
         "hlc": (1_790_000_000_123 << 16) + 0, "k": "role", "role": "leader", "term": 3,

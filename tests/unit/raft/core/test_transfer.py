@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from cluster.trace_codes import RoleCause
 from raft.core.events import (
     LeadershipTransferred,
     ProposalAppended,
@@ -35,6 +36,7 @@ def test_up_to_date_voter_gets_timeout_now_and_becomes_leader() -> None:
     assert table.seen("n1", LeadershipTransferred) == [LeadershipTransferred(7, "n3")]
     stood = next(effect for effect in table.seen("n3", RoleChanged) if effect.term == term + 1)
     assert stood.why == "n1 hands its leadership over"
+    assert stood.cause is RoleCause.TRANSFER
 
 
 def test_transfer_bypasses_leader_stickiness() -> None:

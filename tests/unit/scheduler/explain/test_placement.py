@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from agents.node.fingerprint import driver_labels
-from agents.sandboxer.spec import INSTALL
 from scheduler.explain.placement import check_feasible, explain, why_not_placed
 from scheduler.jobspec.resolve import load_job
 from scheduler.model.commands import SetNodeTaints
@@ -248,7 +247,7 @@ def test_huge_requests_do_not_overflow_the_distance() -> None:
     ("reason", "packages", "change"),
     [
         ("", ["umoci"], "install umoci on a1"),
-        (f"runc was not found; {INSTALL}runc", ["skopeo"], "install runc and skopeo on a1"),
+        ("runc was not found; install the package runc", ["skopeo"], "install runc and skopeo on a1"),
         ("it needs full isolation", [], "its agent must run as root"),
     ],
 )
@@ -257,9 +256,11 @@ def test_image_is_placed_only_on_a_node_with_the_driver(
     reason: str, packages: list[str], change: str, fields: str
 ) -> None:
     world = SchedulerWorld()
-    world.register("a1", labels=driver_labels({"oci": reason}, {}, packages))
+    world.register(
+        "a1", labels=driver_labels({"oci": reason}, {}, packages, {"oci": "runc"} if "runc" in change else {})
+    )
     world.submit(job(node_selector=load_job(f"name: web\n{fields}").node_selector))
     assert world.schedule().placed == ()
     assert change in of(world).nearest.change
-    world.register("a2", labels=driver_labels({"oci": ""}, {}, []))
+    world.register("a2", labels=driver_labels({"oci": ""}, {}, [], {}))
     assert len(world.schedule().placed) == 1

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from chaos.trace.coverage import sometimes
 from scheduler.errors import JobFileError
 from scheduler.explain.placement import explain
 from scheduler.jobspec.resolve import resolve_object
@@ -20,6 +21,7 @@ from scheduler.state.apply.jobs.deployment import rollout_due
 from tests.support.budget import examples
 from tests.support.scheduler.scheduler_world import BAD, STOPPED, SchedulerWorld, fits_on, job
 from tests.support.scheduler.state_queries import node_detail
+from tests.support.traces.reworded import reworded_trace
 
 
 def guarded(*nodes: str, replicas: int, needed: int, name: str = "low", **changes: Any) -> SchedulerWorld:
@@ -91,7 +93,9 @@ def test_two_plans_of_two_replicas_do_not_break_a_budget_together() -> None:
              ("default/one", "default/two")]  # fmt: skip
     assert [len(made[0].victims or ()) for made in plans] == [1, 1]
     assert world.plan(*plans[0]).refused == ()
-    (refusal,) = world.plan(*plans[1]).refused
+    result = world.plan(*plans[1])
+    assert sometimes(reworded_trace(result.changes))["disruption-budget-conflict"] == 1
+    (refusal,) = result.refused
     assert refusal.code == "budget-used-up"
     assert refusal.reason == "the disruption budget of default/low: 3 available, 3 required"
     assert running(world) == 3

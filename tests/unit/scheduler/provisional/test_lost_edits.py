@@ -6,13 +6,15 @@ from itertools import permutations
 
 import pytest
 
+from chaos.trace.coverage import sometimes
 from scheduler.explain.merges import losing_spec, lost_edit, merge_history
 from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
-from scheduler.model.commands import MergeProvisional, SubmitJob
+from scheduler.model.commands import MergeProvisional, StopJob, SubmitJob
 from scheduler.model.provisional import PROVISIONAL_BASE, Edit, JobMerge
 from tests.support.api_calls import as_json
+from tests.support.traces.reworded import reworded_trace
 
 JOB = "default/web"
 
@@ -24,7 +26,7 @@ def spec(replicas):
 
 
 def apply(state, command):
-    state.apply(state.index + 1, 1, commands.encode(command))
+    return state.apply(state.index + 1, 1, commands.encode(command))
 
 
 def merge(origin, *edits, tokens=()):
@@ -75,3 +77,25 @@ def test_submission_that_two_forks_accepted_does_not_hide_their_later_conflict(m
         apply(state, command)
     assert state.store.jobs.get(JOB).replicas == 9
     assert lost_edit(state.store, JOB).subject == "submit (request b)"
+
+
+@pytest.mark.parametrize(
+    ("earlier", "lost_request", "points"),
+    [
+        ([SubmitJob(spec(2), "a", -1, 0)], "b", {"conflict-with-committed-edit"}),
+        (
+            [SubmitJob(spec(2), "a", -1, 0), StopJob("default", "web", "s", 0)],
+            "b",
+            {"conflict-with-committed-edit", "stop-against-update"},
+        ),
+        ([merge("n1", ("a", 1, 2))], "a", {"conflict-between-forks"}),
+        ([merge("n1", ("a", 9, 2))], "b", {"conflict-between-forks"}),
+    ],
+)
+def test_conflict_has_codes_for_its_kind_and_its_request(earlier, lost_request, points):
+    state = FSM()
+    for command in earlier:
+        apply(state, command)
+    trace = reworded_trace(apply(state, merge("n2", ("b", 5, 3))).changes)
+    assert {point for point, count in sometimes(trace).items() if count} == points
+    assert lost_edit(state.store, JOB).request_id == lost_request

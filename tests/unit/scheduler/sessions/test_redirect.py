@@ -10,7 +10,6 @@ import pytest
 
 from agents.connection.session import ReplicaRotation
 from cluster.runtime.rng import SeededRng
-from scheduler.model.agent_protocol import REDIRECT_PREFIX
 from scheduler.sessions.redirect import (
     REDIRECT_AFTER_S,
     REDIRECT_AFTER_S_MAX,
@@ -74,8 +73,8 @@ def test_the_goodbye_names_the_owner() -> None:
     class Session:
         said = ""
 
-        async def end(self, reason: str, address: str = "") -> None:
-            self.said = reason
+        async def end(self, reason: str, address: str = "", owner: str = "") -> None:
+            self.said = owner
 
     async def main() -> None:
         mine, other = Session(), Session()
@@ -87,7 +86,7 @@ def test_the_goodbye_names_the_owner() -> None:
         )
         task = asyncio.create_task(redirector.run())
         await asyncio.sleep(REDIRECT_AFTER_S + 2.0)
-        assert (mine.said, other.said) == ("", REDIRECT_PREFIX + "n2")
+        assert (mine.said, other.said) == ("", "n2")
         task.cancel()
 
     run_virtually(main())
@@ -97,7 +96,7 @@ def test_redirects_are_spaced_out() -> None:
     ended_s: list[float] = []
 
     class Session:
-        async def end(self, reason: str, address: str = "") -> None:
+        async def end(self, reason: str, address: str = "", owner: str = "") -> None:
             ended_s.append(asyncio.get_running_loop().time())
             await asyncio.sleep(60.0)  # its agent's machine hangs
 

@@ -9,8 +9,8 @@ from chaos.checkers.base import Verdict
 from chaos.report.pages.report import Report, violations
 from chaos.scenario.results import RunResult
 from chaos.trace.outages import outages_by_side
-from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED
 from chaos.verdict.claims import Claim
+from cluster.trace_codes import NoteCode
 from testbed.traces.faults import KILLED
 from testbed.traces.view_runs import START_MS, SyntheticRun, partitioned_run
 
@@ -92,9 +92,9 @@ def test_election_timeout_is_plotted_when_it_changes():
 
 def test_plots_cover_only_this_run_of_a_long_lived_cluster():
     made = partitioned_run()
-    made.at(60_200, "client", "note", text=LOAD_STARTED, run="r")
+    made.at(60_200, "client", "note", code=NoteCode.LOAD_STARTED, text="", run="r")
     made.write(61_000, 3, "n1")
-    made.at(65_000, "client", "note", text=LOAD_STOPPED, run="r")
+    made.at(65_000, "client", "note", code=NoteCode.LOAD_STOPPED, text="", run="r")
     made.at(90_000, "client", "note", text="later")
     report = Report(made.line(), _result(run="r"), ())
     assert report.until_s == 4.8
@@ -108,17 +108,17 @@ def test_figures_leave_out_earlier_loads_retries_and_idle_time():
         .fault(1000, 2000, "kill", target="n1", **KILLED)
         .fault(62_000, 63_000, "partition", "n2=n3")
     )
-    made.at(0, "client", "note", text=LOAD_STARTED, run="old")
+    made.at(0, "client", "note", code=NoteCode.LOAD_STARTED, text="", run="old")
     made.write(900, 2, "n1", id="old.1")
     made.write(990, 300, "n1", "info", id="old.2")
     made.at(2500, "n1", "role", role="leader", term=2)
-    made.at(60_000, "client", "note", text=LOAD_STARTED, run="r")
+    made.at(60_000, "client", "note", code=NoteCode.LOAD_STARTED, text="", run="r")
     made.write(60_100, 400, "n1", id="r.slow")
     for number in range(9):
         made.write(62_100 + number, 50, "n2", "info", id=f"r.{number}")
         made.write(65_100 + number, 3, "n1", id=f"r.{number}")
         made.write(66_000 + number, 3, "n1", id=f"r-{number}.stop")
-    made.at(65_000, "client", "note", text=LOAD_STOPPED, run="r")
+    made.at(65_000, "client", "note", code=NoteCode.LOAD_STOPPED, text="", run="r")
     text = _text(made, _result(run="r", started_s=START_MS / 1000 + 60))
     assert "14:14:20 UTC" in text, "the time of the run, not of the cluster"
     assert "took 400 ms (p99 400 ms) without faults and 3.0 s (p99 3.0 s) during faults" in text

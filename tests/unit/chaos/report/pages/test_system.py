@@ -21,8 +21,8 @@ from chaos.scenario.metrics import metrics
 from chaos.scenario.results import RunResult
 from chaos.trace.events import Event, Trace
 from chaos.trace.packets.model import CaptureInfo, Gap, Packet, Traffic
-from chaos.trace.writes import LOAD_STARTED, LOAD_STOPPED
 from chaos.verdict.claims import Claim
+from cluster.trace_codes import NoteCode
 from testbed.traces.faults import KILLED, PAUSED, on_links
 from testbed.traces.view_runs import START_MS, SyntheticRun
 
@@ -55,7 +55,7 @@ def write(made: SyntheticRun, ms: int, took_ms: int, index: int, outcome: str = 
 
 
 def story(made: SyntheticRun) -> str:
-    return "\n".join(sentence.text for sentence in explain_trace(made.trace()))
+    return "\n".join(sentence.line for sentence in explain_trace(made.trace()))
 
 
 def report(trace: Trace, reasons: tuple[str, ...] = (), **fields) -> str:
@@ -171,7 +171,7 @@ def test_result_story_and_page_all_leave_out_the_final_reads():
     made = system()
     write(made, 100, 5, 1)
     write(made, 1000, 900, 0, "info")
-    made.at(2000, "client", "note", text=LOAD_STOPPED, run="r")
+    made.at(2000, "client", "note", code=NoteCode.LOAD_STOPPED, text="", run="r")
     write(made, 3000, 5, 1, "fail", f="read")
     measured = metrics(made.trace(), "r")
     assert (measured["client_unavailable_ms"], measured["client_availability_pct"]) == (0, 50)
@@ -215,13 +215,13 @@ def test_story_report_and_timeline_count_from_the_start_of_the_scenario():
     made = old_cluster()
     member(made, 64_000, 0, roles=["primary"])
     member(made, 64_000, 1)
-    made.at(65_000, "client", "note", text=LOAD_STARTED, run="r")
+    made.at(65_000, "client", "note", code=NoteCode.LOAD_STARTED, text="", run="r")
     args = on_links("r/db.0~r/db.1", "workload_links")
     made.at(67_000, "client", "fault", id="r-f", kind="isolate", target="r/db.0", **args)
     made.at(69_000, "client", "heal", id="r-f", kind="isolate", target="r/db.0")
     trace = made.trace()
     sentences = explain_trace(trace, "r")
-    assert [sentence.text.split()[0] for sentence in sentences[:3]] == ["-5.000", "-1.000", "2.000"]
+    assert [sentence.line.split()[0] for sentence in sentences[:3]] == ["-5.000", "-1.000", "2.000"]
     assert "2.0 s to 4.0 s" in report(trace)
     data = page_data(trace, sentences, run="r")
     assert (data.zero, [line.x for line in data.story[:3]]) == (65e6, [60e6, 64e6, 67e6])
@@ -330,7 +330,7 @@ def test_story_and_plots_show_every_affected_operation(monkeypatch, packets, gap
     for ms in (500, 1500, 2000, 2500):
         write(made, ms, 5, 0)
     history = Verdict(False, "set", "Lost.", affected=(1, 2, 3))
-    (text,) = (line.text for line in explain_trace(made.trace(), "r", history) if "Affected" in line.text)
+    (text,) = (told.line for told in explain_trace(made.trace(), "r", history) if "Affected" in told.text)
     assert "1.505 s  Affected: 3 writes" in text
     assert "db.0 was seen as leader, and was cut off from db.1, and could not send to db.2." in text
     assert ("none of them gave the answer" in text) == is_alone
@@ -389,7 +389,7 @@ def test_story_tells_each_violated_claim_once():
         Claim("recovered", "liveness", "undecided", "the machine stalled"),
     ]
     sentences = explain_trace(system().trace(), "r", Verdict(False, "set", "Lost."), claims)
-    violations = [sentence.text for sentence in sentences if "VIOLATED" in sentence.text]
+    violations = [sentence.text for sentence in sentences if sentence.tone == "bad"]
     assert violations == ["VIOLATED: Lost.", "VIOLATED converged: db.0 lacks 7."]
 
 
@@ -456,7 +456,7 @@ def test_reads_that_never_recover_are_reported_after_the_load_ends(client, last,
     made = system()
     write(made, 100, 5, 0, f="read")
     write(made, 1000, 5, client, "fail", f="read")
-    made.at(2000, "client", "note", text=LOAD_STOPPED, run="r")
+    made.at(2000, "client", "note", code=NoteCode.LOAD_STOPPED, text="", run="r")
     write(made, 31_000, 5, client, last, f="read")
     assert ("1.000 s  From here on, no read of any client succeeded" in story(made)) == is_lasting
     assert "Under load, 1 of 2 succeeded." in story(made)

@@ -12,7 +12,7 @@ from tests.support.traces.builder import ALL, TraceBuilder, good_run
 
 
 def story(made: TraceBuilder, directory: Path) -> str:
-    return "\n".join(sentence.text for sentence in explain_trace(made.trace(directory)))
+    return "\n".join(sentence.line for sentence in explain_trace(made.trace(directory)))
 
 
 def test_summary_covers_elections_partitions_kills_and_writes(tmp_path: Path) -> None:

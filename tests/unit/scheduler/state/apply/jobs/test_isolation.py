@@ -33,7 +33,7 @@ def spec(runtime: str | None = "auto", **fields: Any) -> ResolvedJob:
 
 def world_with(*drivers: str, **costs: tuple[int, int]) -> SchedulerWorld:
     world = SchedulerWorld()
-    world.register("a1", labels=driver_labels(dict.fromkeys(drivers, ""), COSTS | costs, []))
+    world.register("a1", labels=driver_labels(dict.fromkeys(drivers, ""), COSTS | costs, [], {}))
     return world
 
 
@@ -108,7 +108,7 @@ def test_choice_survives_new_measurements_and_a_snapshot() -> None:
     world = world_with("oci")
     world.submit(spec(security_weight=1))
     world.schedule()
-    world.register("a1", labels=driver_labels(dict.fromkeys(COSTS, ""), COSTS, []))
+    world.register("a1", labels=driver_labels(dict.fromkeys(COSTS, ""), COSTS, [], {}))
     restored = SchedulerWorld().state
     restored.restore(world.state.index, world.state.term, world.state.freeze().chunks())
     assert assigned_driver(world.state) == assigned_driver(restored) == "oci"
@@ -121,7 +121,7 @@ def test_auto_waits_for_a_node_instead_of_falling_back() -> None:
     assert world.submit(spec(security_weight=0)).outcome == "unchanged"
     assert world.schedule().placed == ()
     assert "add gvisor to agent.drivers" in explain(world.state, "default/web", 0).nearest.change
-    world.register("a2", labels=driver_labels({"oci": "", "gvisor": ""}, COSTS, []))
+    world.register("a2", labels=driver_labels({"oci": "", "gvisor": ""}, COSTS, [], {}))
     world.schedule()
     assert assigned_driver(world.state) == "gvisor"
 

@@ -7,15 +7,18 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from chaos.checkers.migrations import live_drain_keeps_memory
+from chaos.trace.migrations import stopped_epochs
 from scheduler.controllers.migration import advance_due
 from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.model.containers.drivers import AVAILABLE, CRIU, OCI, driver_label
-from scheduler.model.migration import BatchState, MigrationReport, Step
+from scheduler.model.migration import LIVE_DRAIN, BatchState, MigrationReport, Step
 from scheduler.state.apply.nodes import live_drain
 from scheduler.state.apply.placement.moves import STALLED_MS
-from scheduler.state.moves import LIVE_DRAIN, Batch
+from scheduler.state.moves import Batch
 from tests.support.scheduler.scheduler_world import SchedulerWorld, job
+from tests.support.traces.reworded import reworded_trace
 
 
 class Drained(SchedulerWorld):
@@ -209,3 +212,34 @@ def test_number_of_live_drains_is_limited(monkeypatch: pytest.MonkeyPatch) -> No
     world.now_ms += STALLED_MS
     world.advance()
     assert (world.drain("a2").ok, len(world.state.store.moves.named)) == (True, 1)
+
+
+class Traced(Drained):
+    def __init__(self) -> None:
+        self.events: list[Any] = []
+        super().__init__()
+
+    def apply(self, command: Any) -> Any:
+        result = super().apply(command)
+        self.events += result.changes
+        return result
+
+
+def test_checker_finds_the_migrations_of_a_drain_whatever_their_reason() -> None:
+    world = Traced()
+    world.advance()
+    too_early = ("live-drain", {"do": "done", "index": world.state.index + 1, "node": "a1", "why": ""})
+    applied = ("apply", {"first": 1, "index": world.state.index + 1, "ph": ""})
+    assert live_drain_keeps_memory(reworded_trace([*world.events, too_early, applied])).ok is False
+
+
+@pytest.mark.parametrize("step", [Step.RESUMED, Step.NOT_RESUMED])
+def test_trace_shows_whether_an_aborted_migration_stopped_its_source(step: Step) -> None:
+    world = Traced()
+    world.advance()
+    world.tell("a1", Step.OFFERED, "checkpoint")
+    world.tell("a2", Step.PREPARED)
+    world.tell("a1", Step.FAILED)
+    world.tell("a1", step)
+    failed = reworded_trace(world.events).kind("migrate")[-1]
+    assert (failed.number("source_epoch") in stopped_epochs(failed)) == (step is Step.NOT_RESUMED)

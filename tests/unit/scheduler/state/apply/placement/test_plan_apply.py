@@ -5,9 +5,12 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from chaos.checkers.scheduler.outcomes import completion_accurate
 from scheduler.model.commands import Placement
+from scheduler.model.types import Exit
 from scheduler.planner.planner import make_plan
-from tests.support.scheduler.scheduler_world import GIB, MIB, OK, SchedulerWorld, job
+from tests.support.scheduler.scheduler_world import BAD, GIB, MIB, OK, SchedulerWorld, job
+from tests.support.traces.reworded import reworded_trace
 
 
 def refusals(world: SchedulerWorld, *placements: Placement) -> list[str]:
@@ -179,3 +182,14 @@ def test_plans_name_fallback_nodes_only_on_small_clusters() -> None:
     (placement,) = make_plan(few.state, few.now_ms).placements
     assert sorted([placement.node, *(node for node, _ in placement.spares)]) == ["a1", "a2", "a3"]
     assert make_plan(many.state, many.now_ms).placements[0].spares == ()
+
+
+@pytest.mark.parametrize(("end", "ok"), [(OK, False), (BAD, None)])
+def test_checker_reads_the_final_state_of_a_released_attempt(end: Exit, ok: bool | None) -> None:
+    world = SchedulerWorld()
+    world.register("n1")
+    world.submit(job())
+    world.plan(world.at("default/web.0", "n1"))
+    never_ended = ("run", {"do": "began", "pid": 1})
+    trace = reworded_trace([never_ended, *world.ends("default/web.0", end).changes])
+    assert completion_accurate(trace).ok is ok

@@ -1,0 +1,54 @@
+"""The codes in trace events. Readers decide from these, so the sentence beside a code can be reworded freely.
+
+They are kept apart from `cluster.trace_events`, so that the sandboxer and Raft's core load no declarations.
+"""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import Final
+
+TRACE_VERSION: Final = 2
+"""Raise it when a reader begins to rely on a new code or field. It would miss violations in a trace without them."""
+
+
+class NoteCode(StrEnum):
+    """What a `note` event records."""
+
+    LOAD_STARTED = "load-started"
+    LOAD_STOPPED = "load-stopped"
+    WATCH_BEGAN = "watch-began"
+    """A run began to watch for the faults of other clients."""
+    WATCH_ENDED = "watch-ended"
+    OBSERVATION_ENDED = "observation-ended"
+    """The harness is about to remove the system under test."""
+    SETTLED = "settled"
+    """A fuzzer run has converged to its final state."""
+    SANDBOXER_SHUTDOWN = "sandboxer-shutdown"
+    """A sandboxer is about to stop all of its workloads."""
+    SYNCS_INTERCEPTED = "syncs-intercepted"
+    SYNC_GATE_DIED = "sync-gate-died"
+    SYNC_FAILED = "sync-failed"
+    SYNC_INTERRUPTED = "sync-interrupted"
+    TRANSFER_REQUESTED = "transfer-requested"
+    """A leader was asked to transfer its leadership."""
+    SLOW_DISKS_CHANGED = "slow-disks-changed"
+    STORE_RETIRED = "store-retired"
+
+
+class RoleCause(StrEnum):
+    """Why a replica changed its Raft role."""
+
+    TRANSFER = "transfer"
+    """The leader of the previous term told it to become a candidate."""
+    CHECK_QUORUM = "check-quorum"
+    DISK_HUNG = "disk-hung"
+    VOTE_REJECTED = "vote-rejected"
+    OTHER = "other"
+
+
+class WinningEdit(StrEnum):
+    """The kind of edit to which a provisional edit lost in a merge."""
+
+    COMMITTED = "committed"
+    PROVISIONAL = "provisional"
