@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from traceback import walk_tb
 from typing import Final
 
 from msgspec import Struct
@@ -14,7 +13,7 @@ from raft.messages import Entry
 from scheduler.errors import REASON_MAX, CommandTooNew
 from scheduler.model import commands
 from scheduler.model.types import ResolvedJob, job_id
-from scheduler.state.tables.jobs import JobRecord
+from scheduler.state.blame import blamed
 
 NAMES_MAX: Final = 20
 _JOB_CHANGES: Final = (commands.StopJob, commands.ScaleJob, commands.RestartJob, commands.PromoteJob, commands.PurgeJob)
@@ -40,14 +39,9 @@ def describe_failure(entry: Entry, error: Exception) -> FailedEntry:
         return FailedEntry(f"log entry {entry.index} cannot be applied: {cause}", discard)
     command = getattr(outer, "command", outer)
 
-    # One entry may hold the reports or placements of many jobs, and others, such as `NodesLost`, name no job at all.
-    # The stack shows which was being applied. Tracking that in every rule would slow down the entries that succeed.
-    frames = [frame for frame, _ in walk_tb(error.__traceback__)][1:]  # the first is the caller's
-    in_use = [value for frame in reversed(frames) for value in frame.f_locals.values()]
-    jobs = _distinct(map(_job_of, in_use))[:1] or _distinct(map(_job_of, _parts(command)))
-    # A plan commits its placements in runs, so the placement on the stack may already be a later one.
-    nodes = [] if isinstance(command, commands.Plan) else _nodes_of(in_use, jobs)[:1]
-    nodes = nodes or _nodes_of(_parts(command), jobs)
+    job, node = blamed(error)
+    jobs = [job] if job else _distinct(map(_job_of, _parts(command)))
+    nodes = [node] if node else _nodes_of(_parts(command), jobs)
 
     subjects = [type(command).__name__, *(f"job {job}" for job in jobs), *(f"node {node}" for node in nodes)]
     if isinstance(command, _CLIENT_REQUESTS) or not (jobs or nodes):
@@ -76,8 +70,6 @@ def _parts(value: object) -> Iterator[Struct]:
 
 
 def _job_of(value: object) -> str:
-    if isinstance(value, JobRecord):
-        return value.id
     if isinstance(value, ResolvedJob):
         return job_id(value.workload.namespace, value.workload.job)
     if isinstance(value, _JOB_CHANGES):

@@ -40,6 +40,7 @@ from scheduler.engine.rules.resources import Amounts
 from scheduler.engine.usage import dominant_share, total_capacity
 from scheduler.model.commands import VERSION_0_2
 from scheduler.model.types import ALL_POOLS
+from scheduler.state.blame import WorkingOn, blame
 from scheduler.state.claims import Claim, FreeCapacity
 from scheduler.state.estimates import NEVER, Estimates
 from scheduler.state.pages import Objects, Section
@@ -189,7 +190,8 @@ class Holds:
         kept = [reservation.job.number for reservation in self.reservations() if not reservation.concerns(pool)]
         for number in list(self._counts[HoldKind.RESERVATION]):
             if number not in kept:
-                self.release(self._jobs.by_number[number], (HoldKind.RESERVATION,))
+                with WorkingOn(self._jobs.by_number[number].id):
+                    self.release(self._jobs.by_number[number], (HoldKind.RESERVATION,))
 
     def book(self, job: JobRecord, nodes: Sequence[BookedNode]) -> None:
         """Replace the job's bookings by `nodes`, which are ordered by start time."""
@@ -316,20 +318,21 @@ class Holds:
         Once nothing is stopping there or moving away, only those that fit stay valid. A higher-priority allocation may
         have taken the capacity in the meantime.
         """
-        current = [
-            (job, hold)
-            for job, hold in self.on_node(slot, NOMINATED)
-            if self._is_current(job, hold) and self._namespaces.quota_left(job.namespace, job.usage) != 0
-        ]
+        current = []
+        for job, hold in self.on_node(slot, NOMINATED):
+            with WorkingOn(job.id):
+                if self._is_current(job, hold) and self._namespaces.quota_left(job.namespace, job.usage) != 0:
+                    current.append((job, hold))
         current.sort(key=lambda nomination: -nomination[0].spec.priority)
         stop_index = self._attempts.stop_index
         if not current or any(stop_index[row] for row in self._nodes.rows[slot]) or self._is_being_vacated(slot):
             return current
         free, fitting = FreeCapacity(self._nodes, self._attempts, slot), []
         for job, hold in current:
-            if free.check(job) is None:
-                free.take([self.claim_of(job)])
-                fitting.append((job, hold))
+            with WorkingOn(job.id):
+                if free.check(job) is None:
+                    free.take([self.claim_of(job)])
+                    fitting.append((job, hold))
         return fitting
 
     def reservations(self) -> list[Reservation]:
@@ -338,7 +341,8 @@ class Holds:
 
     def _reservation_of(self, number: int) -> Reservation | None:
         job, holds = self._jobs.by_number[number], self.of(number, HoldKind.RESERVATION)
-        return Reservation(job, tuple(holds)) if all(self._is_current(job, hold) for hold in holds) else None
+        with WorkingOn(job.id):
+            return Reservation(job, tuple(holds)) if all(self._is_current(job, hold) for hold in holds) else None
 
     def bookings_on(self, slot: int, end_ms: int, select: Callable[[int], bool]) -> list[tuple[JobRecord, Hold]]:
         """Return the bookings on a node that start before `end_ms`, of the jobs whose numbers are selected."""
@@ -471,7 +475,11 @@ class Holds:
 
     def claim_of(self, job: JobRecord) -> Claim:
         """Return the claim for one allocation."""
-        return Claim(job.id, self._nodes.vector(job.need), job.spec.gpu_thousandths, job.exclusive_cpus, job.ports)
+        try:
+            return Claim(job.id, self._nodes.vector(job.need), job.spec.gpu_thousandths, job.exclusive_cpus, job.ports)
+        except Exception as error:
+            blame(error, job.id)
+            raise
 
     def _reserved_against(self, job: JobRecord, slot: int, now_ms: int) -> list[Claim]:
         claims: list[Claim] = []
@@ -522,7 +530,8 @@ class Holds:
         estimates = self._estimates
         steps: list[tuple[int, int, tuple[int, ...]]] = []
         for holder, hold in bookings:
-            start_ms, booked = max(hold.start_ms, now_ms), (*estimates.need(holder), holder.exclusive_cpus)
+            with WorkingOn(holder.id):
+                start_ms, booked = max(hold.start_ms, now_ms), (*estimates.need(holder), holder.exclusive_cpus)
             steps += [(start_ms, hold.count, booked), (start_ms + holder.spec.estimate_ms, -hold.count, booked)]
         for row in self._nodes.rows[slot]:
             used = (*estimates.held_by(row), len(self._attempts.cpus.get(row, ())))

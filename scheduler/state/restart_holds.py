@@ -28,6 +28,7 @@ from scheduler.engine.rules.taints import untolerated
 from scheduler.engine.usage import Usage, allocation_usage
 from scheduler.model.containers.task import has_local_volumes
 from scheduler.model.types import ALL_POOLS, NodeState
+from scheduler.state.blame import WorkingOn
 from scheduler.state.claims import FreeCapacity
 from scheduler.state.evaluations import expects_attempt
 from scheduler.state.holds import HoldKind, Holds, RestartHold
@@ -87,34 +88,36 @@ class RestartHolds(Struct, frozen=True):
         active.sort(key=lambda hold: (-hold.job.spec.priority, hold.grows, not hold.is_tied))
         free = FreeCapacity(self.nodes, self.attempts, slot)
         for position, hold in enumerate(active):
-            if free.check(hold.sized_as) is None:
-                free.take([self.holds.claim_of(hold.sized_as)])
-                active[position] = replace(hold, fits=True)
+            with WorkingOn(hold.job.id):
+                if free.check(hold.sized_as) is None:
+                    free.take([self.holds.claim_of(hold.sized_as)])
+                    active[position] = replace(hold, fits=True)
         return active
 
     def _active(self, job: JobRecord, ordinal: int, slot: int) -> RestartHold | None:
         """Evaluate a stored hold, or return None if it is dormant."""
-        node, attempts = self.nodes.entries[slot], self.attempts
-        if node.state is not NodeState.READY or not self.is_awaited(job, ordinal, slot):
-            return None
-        rule, row = self.volumes.rule(claims_of(job.spec.workload, ordinal)), job.newest_row(ordinal)
-        is_tied, is_updated = bool(rule.node), attempts.version[row] < job.revision_start
-        if rule.objection(node.node) or (node.lost_index and not is_tied):
-            return None
-        previous = self.jobs.spec_of(job, attempts.version[row])
-        sized_as, grows = job, False
-        if not self._could_run(job, slot, waits=is_tied):
-            may_roll_back = is_updated and job.rollout.is_active and job.spec.update.auto_rollback
-            if not (is_tied and may_roll_back):
+        with WorkingOn(job.id):
+            node, attempts = self.nodes.entries[slot], self.attempts
+            if node.state is not NodeState.READY or not self.is_awaited(job, ordinal, slot):
                 return None
-            sized_as = JobRecord(job.number, previous)
-        elif is_updated:
-            before = allocation_usage(attempts.need(row), previous.gpu_thousandths)
-            grows = any(amount > before.get(name, 0) for name, amount in job.usage.items())
-            grows = grows or any(port not in attempts.ports.get(row, ()) for port in job.ports)
-        if not (grows and is_tied) and self.namespaces.quota_left(job.namespace, sized_as.usage) == 0:
-            return None
-        return RestartHold(job, job.version, ordinal, slot, sized_as, is_tied, grows)
+            rule, row = self.volumes.rule(claims_of(job.spec.workload, ordinal)), job.newest_row(ordinal)
+            is_tied, is_updated = bool(rule.node), attempts.version[row] < job.revision_start
+            if rule.objection(node.node) or (node.lost_index and not is_tied):
+                return None
+            previous = self.jobs.spec_of(job, attempts.version[row])
+            sized_as, grows = job, False
+            if not self._could_run(job, slot, waits=is_tied):
+                may_roll_back = is_updated and job.rollout.is_active and job.spec.update.auto_rollback
+                if not (is_tied and may_roll_back):
+                    return None
+                sized_as = JobRecord(job.number, previous)
+            elif is_updated:
+                before = allocation_usage(attempts.need(row), previous.gpu_thousandths)
+                grows = any(amount > before.get(name, 0) for name, amount in job.usage.items())
+                grows = grows or any(port not in attempts.ports.get(row, ()) for port in job.ports)
+            if not (grows and is_tied) and self.namespaces.quota_left(job.namespace, sized_as.usage) == 0:
+                return None
+            return RestartHold(job, job.version, ordinal, slot, sized_as, is_tied, grows)
 
     def _could_run(self, job: JobRecord, slot: int, *, waits: bool) -> bool:
         """Return whether a node suits the job. One that `waits` needs only what higher priorities leave."""

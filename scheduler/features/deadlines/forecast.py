@@ -31,6 +31,7 @@ from scheduler.features.deadlines.timeline import Timeline
 from scheduler.model.types import DEADLINE_REPLICAS_MAX, ResolvedJob
 from scheduler.model.units import format_duration
 from scheduler.state.apply.jobs.deployment import still_awaited
+from scheduler.state.blame import WorkingOn
 from scheduler.state.estimates import NEVER
 from scheduler.state.evaluations import due_ms
 from scheduler.state.holds import BookedNode
@@ -95,21 +96,22 @@ class Forecaster:
 
     def demand(self, job: JobRecord) -> Demand:
         """Return the demand of a stored job."""
-        store, awaited = self._store, job.status.awaited
-        rows = self._table.live_rows(job)
-        if awaited:  # nothing is pending until the dependencies are complete
-            count = job.replicas
-        elif job.gang_failed:
-            count = len(job.pending)
-        else:  # a stopping attempt will be replaced once it has exited
-            stopping = sum(store.attempts.stop_index[row] > 0 and store.is_holding(row) for row in rows)
-            count = len(job.pending) + stopping
-        pending = chain(job.pending.ready(), job.pending.in_backoff())
-        retry_ms = max((due_ms(job, store.attempts, ordinal) or 0 for ordinal in pending), default=0)
-        earliest_ms = max(self._now_ms, retry_ms, job.delay.until_ms, self._dependencies_done_ms(awaited))
-        until_ms = max((store.estimates.expected_end_ms(row, self._now_ms) for row in rows), default=0)
-        before = self._current_booking(job)
-        return Demand(job, self._table.deadline_ms(job), count, earliest_ms, until_ms, awaited, before)
+        with WorkingOn(job.id):
+            store, awaited = self._store, job.status.awaited
+            rows = self._table.live_rows(job)
+            if awaited:  # nothing is pending until the dependencies are complete
+                count = job.replicas
+            elif job.gang_failed:
+                count = len(job.pending)
+            else:  # a stopping attempt will be replaced once it has exited
+                stopping = sum(store.attempts.stop_index[row] > 0 and store.is_holding(row) for row in rows)
+                count = len(job.pending) + stopping
+            pending = chain(job.pending.ready(), job.pending.in_backoff())
+            retry_ms = max((due_ms(job, store.attempts, ordinal) or 0 for ordinal in pending), default=0)
+            earliest_ms = max(self._now_ms, retry_ms, job.delay.until_ms, self._dependencies_done_ms(awaited))
+            until_ms = max((store.estimates.expected_end_ms(row, self._now_ms) for row in rows), default=0)
+            before = self._current_booking(job)
+            return Demand(job, self._table.deadline_ms(job), count, earliest_ms, until_ms, awaited, before)
 
     def _current_booking(self, job: JobRecord) -> Booking:
         """Return the job's booking. A placement since the job became idle shows that the job is not stalled."""
@@ -207,16 +209,18 @@ class Forecaster:
         for _, same_priority in groupby(demands, key=lambda demand: demand.job.spec.priority):
             late = []
             for demand in same_priority:
-                booking = self._fit_on_time(demand, same_nodes=same_nodes)
-                if booking is None:
-                    late.append(demand)
-                else:
+                with WorkingOn(demand.job.id):
+                    booking = self._fit_on_time(demand, same_nodes=same_nodes)
+                    if booking is None:
+                        late.append(demand)
+                    else:
+                        forecast[demand.job.number] = booking
+                        timeline.book(demand.job, booking.nodes)
+            for demand in late:
+                with WorkingOn(demand.job.id):
+                    booking = self._kept(demand) if self.is_exhausted else self._fit(demand)
                     forecast[demand.job.number] = booking
                     timeline.book(demand.job, booking.nodes)
-            for demand in late:
-                booking = self._kept(demand) if self.is_exhausted else self._fit(demand)
-                forecast[demand.job.number] = booking
-                timeline.book(demand.job, booking.nodes)
         return forecast
 
     def _fit_on_time(self, demand: Demand, *, same_nodes: bool) -> Booking | None:

@@ -12,6 +12,7 @@ from scheduler.features.deadlines.table import Booking, DeadlineTable, deadline_
 from scheduler.model.responses.jobs import DeadlineForecast
 from scheduler.model.types import NO_CRON, ResolvedJob
 from scheduler.model.units import format_time
+from scheduler.state.blame import WorkingOn
 from scheduler.state.estimates import NEVER
 from scheduler.state.hooks import FollowUp
 from scheduler.state.results import Change, JobResult
@@ -64,10 +65,11 @@ class DeadlineHooks(DeadlineTable):
         """Move the deadlines that were given as durations, and drop all delays and booked times."""
         for number, deadline in list(self.deadlines.items()):
             job = self._store.jobs.by_number[number]
-            after_ms = job.spec.deadline_after_ms
-            self.set_deadline(job, move(deadline.at_ms - after_ms) + after_ms if after_ms else deadline.at_ms)
-            if number in self.bookings and self.outcome(job) is None:
-                self.put_booking(job, Booking())  # the next forecast makes a new booking
+            with WorkingOn(job.id):
+                after_ms = job.spec.deadline_after_ms
+                self.set_deadline(job, move(deadline.at_ms - after_ms) + after_ms if after_ms else deadline.at_ms)
+                if number in self.bookings and self.outcome(job) is None:
+                    self.put_booking(job, Booking())  # the next forecast makes a new booking
 
     def needs_refresh(self, now_ms: int) -> bool:
         """Return whether the bookings are outdated."""

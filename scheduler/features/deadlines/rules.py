@@ -31,6 +31,7 @@ from scheduler.model.commands import DelayJob
 from scheduler.model.types import NO_CRON, ResolvedJob
 from scheduler.model.units import format_time
 from scheduler.state.apply.placement.reservation import bookings_in_the_way
+from scheduler.state.blame import WorkingOn
 from scheduler.state.holds import NOMINATED
 from scheduler.state.results import Change, JobResult
 from scheduler.state.store import StateStore
@@ -110,7 +111,8 @@ def refresh(store: StateStore, index: int, now_ms: int) -> Iterator[Change]:
     """End the delays that keep a starving job waiting, and store a new forecast. Yield the trace events."""
     for job in _delays_in_the_way(store, now_ms):
         why = "another job needs the capacity that it had booked"
-        yield from delay(store, index, DelayJob(job.id, job.version, 0, why, now_ms)).changes
+        with WorkingOn(job.id):
+            yield from delay(store, index, DelayJob(job.id, job.version, 0, why, now_ms)).changes
     yield from commit(store, index, forecast_all(store, now_ms))
 
 
@@ -125,19 +127,20 @@ def commit(store: StateStore, index: int, forecast: Forecast) -> list[Change]:
     changes: list[Change] = []
     for number, booking in sorted(forecast.items()):
         job = store.jobs.by_number[number]
-        before = table.booking(job)
-        if before is None:
-            continue
-        if table.outcome(job) is not None:
-            table.put_booking(job, None)
-        elif booking != before:
-            table.put_booking(job, booking)
-        if booking.nodes != before.nodes:
-            changes.append(_booking_event(store, job, index, booking))
-        if booking.state != before.state:
-            table.missed_count += booking.state == "missed"
-            fields = {"deadline": format_time(table.deadline_ms(job)), "why": booking.reason}
-            changes.append(("deadline", {"do": booking.state, "index": index, "job": job.id, **fields}))
+        with WorkingOn(job.id):
+            before = table.booking(job)
+            if before is None:
+                continue
+            if table.outcome(job) is not None:
+                table.put_booking(job, None)
+            elif booking != before:
+                table.put_booking(job, booking)
+            if booking.nodes != before.nodes:
+                changes.append(_booking_event(store, job, index, booking))
+            if booking.state != before.state:
+                table.missed_count += booking.state == "missed"
+                fields = {"deadline": format_time(table.deadline_ms(job)), "why": booking.reason}
+                changes.append(("deadline", {"do": booking.state, "index": index, "job": job.id, **fields}))
     return changes
 
 

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from scheduler.model.lifecycle import LIVE
 from scheduler.model.types import AllocationState, ResolvedJob
+from scheduler.state.blame import WorkingOn
 from scheduler.state.estimates import NEVER
 from scheduler.state.holds import BookedNode
 from scheduler.state.hooks import FeatureState
@@ -119,9 +120,10 @@ class DeadlineTable(FeatureState):
         """Return how the job's current run ended with respect to its deadline, or None if the run has not ended."""
         if not job.stopped and (job.live or len(job.pending) or job.status.awaited or job.quarantine):
             return None
-        attempts, rows = self._store.attempts, job.newest[: job.replicas].tolist()
-        end_ms = max((attempts.ended_ms[row] for row in rows if row != NONE), default=0)
-        completed = all(row != NONE and attempts.state(row) is AllocationState.COMPLETE for row in rows)
-        if end_ms > self.deadline_ms(job):
-            return Booking("missed", end_ms if completed else NEVER, reason="it ended after its deadline")
-        return Booking("met", end_ms or NEVER) if completed else Booking("abandoned")
+        with WorkingOn(job.id):
+            attempts, rows = self._store.attempts, job.newest[: job.replicas].tolist()
+            end_ms = max((attempts.ended_ms[row] for row in rows if row != NONE), default=0)
+            completed = all(row != NONE and attempts.state(row) is AllocationState.COMPLETE for row in rows)
+            if end_ms > self.deadline_ms(job):
+                return Booking("missed", end_ms if completed else NEVER, reason="it ended after its deadline")
+            return Booking("met", end_ms or NEVER) if completed else Booking("abandoned")

@@ -16,6 +16,7 @@ from scheduler.model.types import ALL_POOLS, RestartPolicy
 from scheduler.state.apply.placement import migrations
 from scheduler.state.apply.placement.plan_apply import check_constraints, check_job, check_node, check_quota
 from scheduler.state.apply.placement.preemption import Rejection, check_capacity
+from scheduler.state.blame import WorkingOn
 from scheduler.state.evaluations import next_attempt
 from scheduler.state.moves import Batch, BatchStep, MovePolicy, Obstacle, Reaction
 from scheduler.state.results import Change, Result
@@ -55,7 +56,8 @@ def start_round(store: StateStore, index: int, command: Rebalance) -> Result:
     store.moves.put(batch)
     job, ordinal = store.locate(command.beneficiary)
     if job is not None:
-        store.holds.nominate(job, ordinal, store.nodes.slot_of[moves[0].source])
+        with WorkingOn(job.id):
+            store.holds.nominate(job, ordinal, store.nodes.slot_of[moves[0].source])
     fields = {"do": "round", "index": index, "pool": command.pool, "strategy": command.strategy, "moves": len(moves)}
     return Result(index=index, changes=(("rebalance", {**fields, "at_ms": command.time_ms}),))
 
@@ -79,8 +81,9 @@ def _check_round(store: StateStore, command: Rebalance) -> Rejection | None:
     if len(moves) > most or len({move.allocation: None for move in moves}) < len(moves):
         return "too-many-moves", f"a round moves at most {most} different allocations"
     for move in moves:
-        if (found := check_move(store, command.pool, move, command.time_ms)) is not None:
-            return found
+        with WorkingOn(allocation=move.allocation):
+            if (found := check_move(store, command.pool, move, command.time_ms)) is not None:
+                return found
     if command.strategy != "defragment" and not command.beneficiary:
         return None
     (job, ordinal), rows = (
@@ -89,7 +92,8 @@ def _check_round(store: StateStore, command: Rebalance) -> Rejection | None:
     )
     if job is None or not may_benefit(job, command.pool) or any(move.source != moves[0].source for move in moves):
         return "may-not-move", f"nothing is moved for {command.beneficiary}"
-    return check_beneficiary(store, job, ordinal, store.nodes.slot_of[moves[0].source], rows)
+    with WorkingOn(job.id):
+        return check_beneficiary(store, job, ordinal, store.nodes.slot_of[moves[0].source], rows)
 
 
 def forget_round(store: StateStore, pool: str) -> None:

@@ -24,6 +24,7 @@ from msgspec.structs import replace
 
 from scheduler.model import commands
 from scheduler.model.commands import ApiToken, Command, JoinToken
+from scheduler.state.blame import WorkingOn
 from scheduler.state.pages import NamedRows
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
@@ -79,8 +80,9 @@ def _skip_gap(store: StateStore, by_ms: int, now_ms: int) -> None:
     _move_expiring(store, lambda time_ms: min(time_ms + by_ms, now_ms))
     for number in sorted(store.jobs.rolling):
         job = store.jobs.by_number[number]
-        job.rollout = replace(job.rollout, resumed_ms=now_ms)
-        store.jobs.save(job)
+        with WorkingOn(job.id):
+            job.rollout = replace(job.rollout, resumed_ms=now_ms)
+            store.jobs.save(job)
 
 
 def _move_expiring(store: StateStore, move: Callable[[int], int]) -> None:
@@ -89,8 +91,9 @@ def _move_expiring(store: StateStore, move: Callable[[int], int]) -> None:
         store.attempts.deferred_ms[row] = move(since_ms)
     for number in sorted(store.jobs.timers):
         job = store.jobs.by_number[number]
-        job.progress = replace(job.progress, since_ms=move(job.progress.since_ms))
-        store.jobs.save(job)
+        with WorkingOn(job.id):
+            job.progress = replace(job.progress, since_ms=move(job.progress.since_ms))
+            store.jobs.save(job)
     store.jobs.finished = {number: move(since_ms) for number, since_ms in store.jobs.finished.items()}
     for slot in store.nodes.slot_of.values():
         entry = store.nodes.entries[slot]
@@ -112,11 +115,13 @@ def _set_back(store: StateStore, by_ms: int, now_ms: int) -> None:
     for feature in store.features:  # before the jobs are requeued, because a feature may end their delays
         feature.clock_set_back(move)
     for job in store.jobs:
-        _set_job_back(store, job, move, forget_after_ms=now_ms if -by_ms > RERUN_AFTER_MS else None)
+        with WorkingOn(job.id):
+            _set_job_back(store, job, move, forget_after_ms=now_ms if -by_ms > RERUN_AFTER_MS else None)
     for migration in store.migrations.active:
-        moved_ms = move(migration.began_ms) - migration.began_ms
-        began_ms, deadline_ms = migration.began_ms + moved_ms, migration.deadline_ms + moved_ms
-        store.migrations.put(replace(migration, began_ms=began_ms, deadline_ms=deadline_ms))
+        with WorkingOn(allocation=migration.allocation):
+            moved_ms = move(migration.began_ms) - migration.began_ms
+            began_ms, deadline_ms = migration.began_ms + moved_ms, migration.deadline_ms + moved_ms
+            store.migrations.put(replace(migration, began_ms=began_ms, deadline_ms=deadline_ms))
     store.holds.end_reservations()  # the controller chooses them again
     for number, _ in list(store.holds.expiry_ms.items()):
         store.holds.expiry_ms.discard(number)
@@ -145,10 +150,11 @@ def _restart_timestamps(store: StateStore, stamp_us: int) -> None:
     for job in jobs:
         row = jobs.rows[job.number]
         if max([row.timestamp_us, *(request.timestamp_us for request in job.requests.values())]) > last_us:
-            for request_id, request in job.requests.items():
-                job.requests[request_id] = replace(request, timestamp_us=min(request.timestamp_us, last_us))
-            timestamp_us = min(row.timestamp_us, last_us)
-            jobs.rows[job.number] = replace(row, timestamp_us=timestamp_us, requests=tuple(job.requests.items()))
+            with WorkingOn(job.id):
+                for request_id, request in job.requests.items():
+                    job.requests[request_id] = replace(request, timestamp_us=min(request.timestamp_us, last_us))
+                timestamp_us = min(row.timestamp_us, last_us)
+                jobs.rows[job.number] = replace(row, timestamp_us=timestamp_us, requests=tuple(job.requests.items()))
 
 
 def _move_tokens(tokens: NamedRows[Token], by_ms: int, now_ms: int) -> None:

@@ -14,6 +14,7 @@ import numpy as np
 from msgspec import Struct
 from numpy.typing import NDArray
 
+from scheduler.state.blame import WorkingOn
 from scheduler.state.pages import Int64s
 from scheduler.state.tables.allocations import NONE, AttemptTable
 from scheduler.state.tables.jobs import JobRecord, JobTable
@@ -60,8 +61,9 @@ class Budgets:
         """Describe the budget that stopping these attempts would violate, or return ""."""
         for number, job_rows in self.charged_rows(rows).items():
             job = self._jobs.by_number[number]
-            if len(job_rows) > (now := self.status(job)).allowed:
-                return f"the disruption budget of {job.id}: {now}"
+            with WorkingOn(job.id):
+                if len(job_rows) > (now := self.status(job)).allowed:
+                    return f"the disruption budget of {job.id}: {now}"
         return ""
 
     def protected(self) -> ProtectedAttempts | None:

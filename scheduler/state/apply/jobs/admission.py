@@ -14,6 +14,7 @@ from scheduler.engine.rules.resources import Amounts
 from scheduler.model.provisional import is_provisional
 from scheduler.model.types import ResolvedJob, job_id
 from scheduler.state.apply.jobs import deployment, gc
+from scheduler.state.blame import blame
 from scheduler.state.results import JobResult
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
@@ -27,9 +28,14 @@ def find_room(
     growths: dict[str, Counter[str]] = {}
     needed: dict[str, None] = {}
     for spec in specs:
-        growth = deployment.growth(store, spec, restarts=restarts)
+        name = job_id(spec.workload.namespace, spec.workload.job)
+        try:
+            growth = deployment.growth(store, spec, restarts=restarts)
+        except Exception as error:
+            blame(error, name)
+            raise
         growths.setdefault(spec.workload.namespace, Counter()).update(growth)
-        needed |= dict.fromkeys((job_id(spec.workload.namespace, spec.workload.job), *spec.depends_on))
+        needed |= dict.fromkeys((name, *spec.depends_on))
     garbage: list[JobRecord] = []
     others = Counter[str]()
     for namespace, growth in growths.items():

@@ -16,6 +16,7 @@ from scheduler.model.resources import requests_of
 from scheduler.model.types import ResolvedJob, job_id
 from scheduler.state.apply.jobs import admission, gc, job_lifecycle
 from scheduler.state.apply.jobs.dependencies import check_cycle
+from scheduler.state.blame import WorkingOn
 from scheduler.state.results import AtomicResult, JobResult
 from scheduler.state.store import StateStore
 from scheduler.state.tables.namespaces import format_amount
@@ -34,10 +35,10 @@ def submit_all(store: StateStore, index: int, command: SubmitJobs) -> AtomicResu
     digest = job_lifecycle.request_digest("submit-all", [command.jobs])
     if repeated := _repeated_result(store, index, submissions, command.request_id, digest):
         return repeated
-    submissions = {
-        name: replace(submission, job=job_lifecycle.submitted_spec(store, store.jobs.get(name), submission.job))
-        for name, submission in submissions.items()
-    }
+    for name, submission in submissions.items():
+        with WorkingOn(name):
+            spec = job_lifecycle.submitted_spec(store, store.jobs.get(name), submission.job)
+        submissions[name] = replace(submission, job=spec)
     if rejection := first_rejection(store, index, submissions):
         return _rejected(rejection)
     # Finished jobs may have to be collected to keep the namespaces within their limits.
@@ -45,11 +46,13 @@ def submit_all(store: StateStore, index: int, command: SubmitJobs) -> AtomicResu
     if isinstance(garbage, JobResult):
         return _rejected(garbage)
     # Every check has passed. The state changes only from here on, so nothing ever needs to be undone.
-    results = [
-        job_lifecycle.put_checked(store, store.jobs.get(name), index, submission, digest)
-        for name, submission in submissions.items()
-    ]
-    results = [job_lifecycle.notify_accepted(store, index, result, command.time_ms) for result in results]
+    results = []
+    for name, submission in submissions.items():
+        with WorkingOn(name):
+            results.append(job_lifecycle.put_checked(store, store.jobs.get(name), index, submission, digest))
+    for position, result in enumerate(results):
+        with WorkingOn(result.job):
+            results[position] = job_lifecycle.notify_accepted(store, index, result, command.time_ms)
     collected = gc.remove_jobs(store, index, garbage)
     return AtomicResult(
         index=index,
@@ -66,9 +69,10 @@ def _repeated_result(
 
     The request was atomic, so one job that remembers it proves that it was applied to all.
     """
-    earlier = {
-        name: job_lifecycle.repeated_result(store.jobs.get(name), name, request_id, digest, index) for name in names
-    }
+    earlier = {}
+    for name in names:
+        with WorkingOn(name):
+            earlier[name] = job_lifecycle.repeated_result(store.jobs.get(name), name, request_id, digest, index)
     remembered = [result for result in earlier.values() if result is not None]
     if not remembered:
         return None
@@ -89,10 +93,11 @@ def _checks(store: StateStore, index: int, submissions: Mapping[str, SubmitJob])
     specs = {name: submission.job for name, submission in submissions.items()}
     for name, submission in submissions.items():
         job = store.jobs.get(name)
-        yield job_lifecycle.check_replaces(job, name, submission, index)
-        yield check_cycle(store, submission.job, index, specs)
-        yield job_lifecycle.check_limits(store, job, index, submission.job)
-        verdict = job_lifecycle.admit_by_features(store, job, index, submission)
+        with WorkingOn(name):
+            yield job_lifecycle.check_replaces(job, name, submission, index)
+            yield check_cycle(store, submission.job, index, specs)
+            yield job_lifecycle.check_limits(store, job, index, submission.job)
+            verdict = job_lifecycle.admit_by_features(store, job, index, submission)
         if isinstance(verdict, JobResult):
             yield verdict
     yield _over_quota(store, index, specs)
@@ -128,6 +133,7 @@ def _service_usage(specs: list[ResolvedJob]) -> Counter[tuple[str, str]]:
     total: Counter[tuple[str, str]] = Counter()
     for spec in specs:
         if spec.workload.kind == "service":
-            for resource, amount in allocation_usage(requests_of(spec), spec.gpu_thousandths).items():
-                total[spec.workload.namespace, resource] += amount * spec.replicas
+            with WorkingOn(job_id(spec.workload.namespace, spec.workload.job)):
+                for resource, amount in allocation_usage(requests_of(spec), spec.gpu_thousandths).items():
+                    total[spec.workload.namespace, resource] += amount * spec.replicas
     return total

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from scheduler.model.types import ResolvedJob, job_id
 from scheduler.state import views
+from scheduler.state.blame import WorkingOn
 from scheduler.state.results import JobResult
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
@@ -57,12 +58,12 @@ def release_dependents(store: StateStore, changed: Iterable[str], time_ms: int) 
     """Start the waiting jobs that are among the `changed` jobs or wait for one of them, if they may start now."""
     # Many jobs can wait for the same large one, so each dependency is examined once.
     complete: dict[str, bool] = {}
-    is_ready = cache(lambda name: _is_ready(store, store.jobs.get(name)))
-    has_started = cache(lambda name: _has_started(store, store.jobs.get(name)))
+    is_ready = cache(lambda name: _evaluate(_is_ready, store, name))
+    has_started = cache(lambda name: _evaluate(_has_started, store, name))
 
     def is_complete(name: str) -> bool:
         if name not in complete:
-            complete[name] = _is_complete(store, store.jobs.get(name))
+            complete[name] = _evaluate(_is_complete, store, name)
         return complete[name]
 
     def is_over(job: JobRecord, name: str) -> bool:
@@ -80,6 +81,11 @@ def release_dependents(store: StateStore, changed: Iterable[str], time_ms: int) 
                 complete.pop(job.id, None)  # a batch job without replicas is complete at once
 
 
+def _evaluate(condition: Callable[[StateStore, JobRecord | None], bool], store: StateStore, name: str) -> bool:
+    with WorkingOn(name):
+        return condition(store, store.jobs.get(name))
+
+
 def _release(
     store: StateStore,
     job: JobRecord,
@@ -87,17 +93,18 @@ def _release(
     is_over: Callable[[JobRecord, str], bool],
     is_ready: Callable[[str], bool],
 ) -> bool:
-    awaited = tuple(name for name in job.status.awaited if not is_over(job, name))
-    if all(map(is_ready, awaited)):
-        awaited = ()
-    if awaited != job.status.awaited:
-        job.status = replace(job.status, awaited=awaited)
-        store.jobs.save(job)
-    if awaited:
-        return False
-    store.update_pending_many(job)
-    store.note_finished(job, time_ms)
-    return True
+    with WorkingOn(job.id):
+        awaited = tuple(name for name in job.status.awaited if not is_over(job, name))
+        if all(map(is_ready, awaited)):
+            awaited = ()
+        if awaited != job.status.awaited:
+            job.status = replace(job.status, awaited=awaited)
+            store.jobs.save(job)
+        if awaited:
+            return False
+        store.update_pending_many(job)
+        store.note_finished(job, time_ms)
+        return True
 
 
 def _is_complete(store: StateStore, job: JobRecord | None) -> bool:

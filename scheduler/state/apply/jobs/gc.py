@@ -9,6 +9,7 @@ from scheduler.model.commands import Collect, PurgeJob
 from scheduler.model.limits import FINISHED_KEPT
 from scheduler.model.types import job_id
 from scheduler.state.apply.nodes.volumes import remove_container_volumes
+from scheduler.state.blame import WorkingOn
 from scheduler.state.results import Change, CollectResult, OutcomeResult
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
@@ -56,7 +57,8 @@ def remove_jobs(store: StateStore, index: int, jobs: list[JobRecord]) -> list[Ch
     store.remove_jobs(jobs)
     attempts, changes = store.attempts, list[Change]()
     for job in jobs:
-        changes += store.services.release_job(job.id, index)
+        with WorkingOn(job.id):
+            changes += store.services.release_job(job.id, index)
         rows = {"rows": attempts.table.rows_used() - attempts.dropped} if job is jobs[-1] else {}
         changes.append(("job", {"do": "collect", "index": index, "job": job.id, "version": job.version, **rows}))
     return changes

@@ -15,6 +15,7 @@ from scheduler.model.commands import SetNamespace
 from scheduler.model.containers.drivers import AUTO, DRIVERS, PROCESS, WASM, driver_label, drivers_of, is_weaker
 from scheduler.model.networking.routes import RouteSpec
 from scheduler.model.types import ResolvedJob, job_id
+from scheduler.state.blame import WorkingOn
 from scheduler.state.results import JobResult, NamespaceResult, ServiceResult
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
@@ -99,6 +100,7 @@ def check_minimum(store: StateStore, index: int, command: SetNamespace) -> Names
 def _is_weak(store: StateStore, job: JobRecord, minimum: str) -> bool:
     is_over = job.stopped or (job.number in store.jobs.finished and job.spec.workload.kind == "batch")
     rows = (row for slot in job.per_node for row in store.nodes.rows[slot] if store.job_of(row) is job)
-    return (not is_over and bool(weak_driver(job.spec, minimum))) or any(
-        is_weaker(store.attempts.drivers.get(row) or PROCESS, minimum) for row in rows
-    )
+    with WorkingOn(job.id):
+        return (not is_over and bool(weak_driver(job.spec, minimum))) or any(
+            is_weaker(store.attempts.drivers.get(row) or PROCESS, minimum) for row in rows
+        )

@@ -50,6 +50,7 @@ from scheduler.state.apply import services
 from scheduler.state.apply.jobs import admission, deployment, gc, isolation, pinning
 from scheduler.state.apply.jobs.dependencies import check_cycle
 from scheduler.state.apply.nodes.status_reports import stop_unknown
+from scheduler.state.blame import WorkingOn
 from scheduler.state.evaluations import due_ms
 from scheduler.state.hooks import FollowUp
 from scheduler.state.results import Change, JobResult, Result
@@ -262,7 +263,8 @@ def stop(store: StateStore, index: int, command: StopJob) -> JobResult:
 def _stop_overlapping_runs(store: StateStore, job: JobRecord, index: int, request_id: str, now_ms: int) -> list[Change]:
     changes: list[Change] = []
     for run in store.jobs.overlapping_runs(job):
-        changes += _stop(store, run, index, StopJob(run.namespace, run.name, request_id, now_ms), b"").changes
+        with WorkingOn(run.id):
+            changes += _stop(store, run, index, StopJob(run.namespace, run.name, request_id, now_ms), b"").changes
     return changes
 
 
@@ -549,17 +551,18 @@ def start_runs(store: StateStore, index: int, command: StartRuns) -> Result:
     """
     changes: list[Change] = []
     for run in command.runs:
-        job = store.jobs.get(run.job)
-        if job is None or not _is_due(job, run):
-            continue
-        job.runs = replace(job.runs, cursor_ms=run.due_ms)
-        if run.rewind or run.due_ms in job.runs.recent_ms:
-            store.jobs.save(job)
-            changes.append(_run_event(job, run, index, "schedule-rewound" if run.rewind else "run-left-out"))
-        else:
-            changes += _start_run(store, job, run, index, command.time_ms)
-            if job.runs.start_index == index:
-                changes += _job_accepted(store, index, job, command.time_ms)
+        with WorkingOn(run.job):
+            job = store.jobs.get(run.job)
+            if job is None or not _is_due(job, run):
+                continue
+            job.runs = replace(job.runs, cursor_ms=run.due_ms)
+            if run.rewind or run.due_ms in job.runs.recent_ms:
+                store.jobs.save(job)
+                changes.append(_run_event(job, run, index, "schedule-rewound" if run.rewind else "run-left-out"))
+            else:
+                changes += _start_run(store, job, run, index, command.time_ms)
+                if job.runs.start_index == index:
+                    changes += _job_accepted(store, index, job, command.time_ms)
     return Result(index=index, changes=tuple(changes))
 
 

@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 from scheduler.model.batch import Outcome, SuccessRule
 from scheduler.model.commands import VERSION_0_2, RollOut, RolloutTarget
 from scheduler.model.types import AllocationState, RestartPolicy
+from scheduler.state.blame import WorkingOn
 from scheduler.state.pages import Int64s
 from scheduler.state.results import Change
 from scheduler.state.store import StateStore
@@ -39,15 +40,16 @@ def follow(store: StateStore, index: int, now_ms: int) -> list[Change]:
         job = store.jobs.by_number.get(number)
         if job is None or job.stopped or job.quarantine or job.status.awaited:
             continue
-        if job.spec.workload.kind != "batch":
-            _update(store, job, replace(job.progress, recreating=_is_recreating(store, job)), now_ms)
-            if job.spec.ordered:
-                _start_in_order(store, job, now_ms)
-                _stop_in_order(store, job, index)
-        elif not job.replicas:
-            _update(store, job, initial_progress(job.spec), now_ms)
-        elif job.progress.outcome is None:
-            changes += _follow_batch(store, job, index, now_ms)
+        with WorkingOn(job.id):
+            if job.spec.workload.kind != "batch":
+                _update(store, job, replace(job.progress, recreating=_is_recreating(store, job)), now_ms)
+                if job.spec.ordered:
+                    _start_in_order(store, job, now_ms)
+                    _stop_in_order(store, job, index)
+            elif not job.replicas:
+                _update(store, job, initial_progress(job.spec), now_ms)
+            elif job.progress.outcome is None:
+                changes += _follow_batch(store, job, index, now_ms)
     store.jobs.touched.clear()
     return changes
 

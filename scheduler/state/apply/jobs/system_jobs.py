@@ -15,6 +15,7 @@ import numpy as np
 from scheduler.engine.rules import selectors
 from scheduler.engine.rules.taints import untolerated
 from scheduler.model.types import ALL_POOLS
+from scheduler.state.blame import WorkingOn
 from scheduler.state.holds import NOMINATED
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import IS_LIVE, NONE
@@ -37,7 +38,9 @@ def follow_changed_nodes(store: StateStore, index: int, *, attempts_only: bool) 
         entries = store.nodes.entries
         slots = [slot for slot in slots if not entries[slot].is_schedulable or entries[slot].all_taints()]
     for number in sorted(store.jobs.system) if slots else ():
-        follow_nodes(store, store.jobs.by_number[number], slots, index)
+        job = store.jobs.by_number[number]
+        with WorkingOn(job.id):
+            follow_nodes(store, job, slots, index)
     return bool(slots) or not attempts_only
 
 

@@ -23,6 +23,7 @@ from scheduler.engine.rules.taints import is_tolerated, tolerated_s
 from scheduler.model.commands import Evict, SetNodeImages, SetNodeLabels, SetNodeTaints
 from scheduler.model.types import LABELS_MAX, NODE_LABEL, OUT_OF_SERVICE, TAINTS_MAX, Taint, TaintEffect, format_taint
 from scheduler.state.apply.placement.surplus import send_due_stops
+from scheduler.state.blame import WorkingOn
 from scheduler.state.results import Change, NodeResult, Result
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
@@ -36,13 +37,16 @@ def evict_expired(store: StateStore, index: int, command: Evict) -> Result:
     changes = []
     for node in command.nodes:
         slot = store.nodes.slot_of.get(node)
-        expired = [] if slot is None else [row for row, ms in _eviction_deadlines(store, slot) if ms <= command.time_ms]
-        if slot is not None and expired:
-            changes.append(
-                labels_taints_event(
-                    store.nodes.entries[slot], index, command.time_ms, _stop(store, slot, expired, index)
+        if slot is None:
+            continue
+        with WorkingOn(node=node):
+            expired = [row for row, ms in _eviction_deadlines(store, slot) if ms <= command.time_ms]
+            if expired:
+                changes.append(
+                    labels_taints_event(
+                        store.nodes.entries[slot], index, command.time_ms, _stop(store, slot, expired, index)
+                    )
                 )
-            )
     return Result(index=index, changes=tuple(changes))
 
 
@@ -54,9 +58,10 @@ def evict(store: StateStore, slot: int, index: int) -> list[str]:
     leaving = []
     for row in sorted(store.nodes.rows[slot]):
         job = store.job_of(row)
-        spec = store.jobs.spec_of(job, store.attempts.version[row])
-        if not all(is_tolerated(spec.tolerations, taint) for taint in taints):
-            leaving.append(row)
+        with WorkingOn(job.id):
+            spec = store.jobs.spec_of(job, store.attempts.version[row])
+            if not all(is_tolerated(spec.tolerations, taint) for taint in taints):
+                leaving.append(row)
     return _stop(store, slot, leaving, index)
 
 
@@ -68,10 +73,11 @@ def _stop(store: StateStore, slot: int, rows: list[int], index: int) -> list[str
     store.order_stop_rows(np.array(rows, dtype=np.int64), index)
     out_of_service = _is_out_of_service(entry)
     for row in rows:
-        if out_of_service and not store.attempts.fence[row]:
-            store.attempts.fence[row] = 1  # it ended when its machine was switched off
-            store.jobs.touch(store.job_of(row))
-        store.update_pending(store.job_of(row), store.attempts.ordinal[row])
+        with WorkingOn(store.job_of(row).id):
+            if out_of_service and not store.attempts.fence[row]:
+                store.attempts.fence[row] = 1  # it ended when its machine was switched off
+                store.jobs.touch(store.job_of(row))
+            store.update_pending(store.job_of(row), store.attempts.ordinal[row])
     return evicted
 
 

@@ -29,6 +29,7 @@ from scheduler.model.types import AllocationState, Exit, NodeState
 from scheduler.state.apply.nodes.attributes import evict, labels_taints_event, no_such_node, with_taint_times
 from scheduler.state.apply.nodes.volumes import lose_volumes
 from scheduler.state.apply.placement.surplus import defer_stops
+from scheduler.state.blame import WorkingOn, blame
 from scheduler.state.results import Change, LossResult, NodeResult
 from scheduler.state.store import LOST_EXIT, StateStore
 from scheduler.state.tables.allocations import NONE
@@ -41,13 +42,14 @@ def mark_lost(store: StateStore, index: int, command: NodesLost) -> LossResult:
     refused: list[tuple[str, str]] = []
     changes: list[Change] = []
     for loss in command.losses:
-        entry = store.nodes.entry(loss.node)
-        code = _check_loss(entry, loss)
-        if code or entry is None:
-            refused.append((loss.node, code))
-            continue
-        lost.append(loss.node)
-        changes.append(_mark_node_lost(store, entry, index, command.declared_by, loss.silent_ms))
+        with WorkingOn(node=loss.node):
+            entry = store.nodes.entry(loss.node)
+            code = _check_loss(entry, loss)
+            if code or entry is None:
+                refused.append((loss.node, code))
+                continue
+            lost.append(loss.node)
+            changes.append(_mark_node_lost(store, entry, index, command.declared_by, loss.silent_ms))
     return LossResult(index=index, lost=tuple(lost), refused=tuple(refused), changes=tuple(changes))
 
 
@@ -128,7 +130,11 @@ def reset_attempts(store: StateStore, slot: int) -> None:
         attempts.sequence[row] = NONE
         attempts.lost_index[row] = 0
         if attempts.state(row) is AllocationState.UNKNOWN:
-            store.update_pending(store.job_of(row), attempts.ordinal[row])
+            try:
+                store.update_pending(store.job_of(row), attempts.ordinal[row])
+            except Exception as error:
+                blame(error, store.job_of(row).id)
+                raise
 
 
 def unknown_attempts(store: StateStore, slot: int) -> tuple[tuple[str, int], ...]:
@@ -165,13 +171,17 @@ def _mark_node_lost(store: StateStore, entry: Registration, index: int, by: str,
     nodes.touch(slot, index)
     rows = sorted(nodes.rows[slot])
     for row in rows:
-        after = next_state(attempts.state(row), AttemptEvent.NODE_LOST)
-        assert after is not None, "only live attempts are on a node"
-        attempts.set_state(row, after)
-        attempts.sequence[row] = NONE  # not needed, but the value is part of the state digest
-        attempts.lost_index[row] = index
-        store.update_pending(store.job_of(row), attempts.ordinal[row])
-        store.jobs.touch(store.job_of(row))
+        try:
+            after = next_state(attempts.state(row), AttemptEvent.NODE_LOST)
+            assert after is not None, "only live attempts are on a node"
+            attempts.set_state(row, after)
+            attempts.sequence[row] = NONE  # not needed, but the value is part of the state digest
+            attempts.lost_index[row] = index
+            store.update_pending(store.job_of(row), attempts.ordinal[row])
+            store.jobs.touch(store.job_of(row))
+        except Exception as error:
+            blame(error, store.job_of(row).id)
+            raise
     return "node", {
         "do": "lost",
         "index": index,
@@ -387,7 +397,11 @@ def _end_attempts(
     store: StateStore, slot: int, index: int, time_ms: int, end: Exit = LOST_EXIT, *, kept: Collection[int] = ()
 ) -> list[Change]:
     rows = sorted(store.nodes.rows[slot])  # the order decides which rows are reused, so it must survive a restart
-    changes = [store.end(row, end, index=index, time_ms=time_ms) for row in rows if row not in kept]
+    changes = []
+    for row in rows:
+        if row not in kept:
+            with WorkingOn(store.job_of(row).id):
+                changes.append(store.end(row, end, index=index, time_ms=time_ms))
     assert len(store.nodes.rows[slot]) == len(kept), "nothing else is left there"
     store.nodes.stops.clear(slot)
     return changes

@@ -11,6 +11,7 @@ from scheduler.model.applications import Member
 from scheduler.model.commands import AdoptVolume, RemoveVolume, ReportVolumes
 from scheduler.model.types import AllocationState
 from scheduler.model.volumes import ABSENT, VolumeState
+from scheduler.state.blame import WorkingOn
 from scheduler.state.results import Change, Result, VolumeResult
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
@@ -122,7 +123,8 @@ def _check_unused(store: StateStore, index: int, row: VolumeRow, *, stops_waitin
 def _will_return(store: StateStore, allocation: str, volume: str) -> bool:
     """Return whether the allocation is only between two attempts, as during a restart or an update."""
     job, ordinal = store.locate(allocation)
-    return job is not None and ordinal in job.pending and volume in claims_of(job.spec.workload, ordinal)
+    with WorkingOn(allocation=allocation):
+        return job is not None and ordinal in job.pending and volume in claims_of(job.spec.workload, ordinal)
 
 
 def _remove(store: StateStore, index: int, row: VolumeRow) -> Change:

@@ -27,6 +27,7 @@ from scheduler.model.shares import is_within_share, namespace_of
 from scheduler.model.types import AllocationState, RestartPolicy
 from scheduler.state.apply.placement.plan_apply import bind_event, check_rules, ignoring_attempts
 from scheduler.state.apply.placement.preemption import Rejection
+from scheduler.state.blame import WorkingOn
 from scheduler.state.evaluations import next_attempt
 from scheduler.state.results import Change, MigrationResult, Result
 from scheduler.state.store import StateStore
@@ -151,9 +152,12 @@ def report(store: StateStore, index: int, command: ReportMigration) -> Result:
     changes = []
     for reported in command.reports:
         before = store.migrations.get(reported.id)
-        if before is not None and (after := _reported(store, before, command.node, reported, index, command.time_ms)):
-            source_lost = reported.step is Step.NOT_RESUMED and command.node == before.source
-            changes.append(_save(store, after, index, command.time_ms, source_lost=source_lost))
+        if before is None:
+            continue
+        with WorkingOn(allocation=before.allocation):
+            if after := _reported(store, before, command.node, reported, index, command.time_ms):
+                source_lost = reported.step is Step.NOT_RESUMED and command.node == before.source
+                changes.append(_save(store, after, index, command.time_ms, source_lost=source_lost))
     return Result(index=index, changes=tuple(changes))
 
 
@@ -250,9 +254,9 @@ def abort(store: StateStore, index: int, command: AbortMigration) -> Result:
     migration = store.migrations.get(command.id)
     if migration is None or not can_abort(migration):
         return Result(index=index)
-    return Result(
-        index=index, changes=(_save(store, _abort(store, migration, command.why, index), index, command.time_ms),)
-    )
+    with WorkingOn(allocation=migration.allocation):
+        aborted = _abort(store, migration, command.why, index)
+        return Result(index=index, changes=(_save(store, aborted, index, command.time_ms),))
 
 
 def can_abort(migration: Migration) -> bool:
@@ -262,8 +266,13 @@ def can_abort(migration: Migration) -> bool:
 
 def follow(store: StateStore, index: int, time_ms: int) -> list[Change]:
     """Advance or abort the migrations whose job, attempts or nodes the command at `index` has changed."""
-    followed = ((migration, _followed(store, migration, index, time_ms)) for migration in store.migrations.active)
-    return [_save(store, after, index, time_ms) for before, after in followed if after is not before]
+    changes = []
+    for before in store.migrations.active:
+        with WorkingOn(allocation=before.allocation):
+            after = _followed(store, before, index, time_ms)
+            if after is not before:
+                changes.append(_save(store, after, index, time_ms))
+    return changes
 
 
 def _followed(store: StateStore, migration: Migration, index: int, time_ms: int) -> Migration:

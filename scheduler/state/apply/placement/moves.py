@@ -14,6 +14,7 @@ from scheduler.model.commands import AdvanceMoves, Migrate
 from scheduler.model.migration import LIVE_DRAIN, BatchState, Move, MoveOutcome
 from scheduler.state.apply.nodes.live_drain import LiveDrainPolicy
 from scheduler.state.apply.placement import migrations
+from scheduler.state.blame import WorkingOn
 from scheduler.state.moves import Batch, BatchStep, MovePolicy, Obstacle, Reaction
 from scheduler.state.results import Result
 from scheduler.state.store import StateStore
@@ -36,7 +37,8 @@ def advance(store: StateStore, index: int, command: AdvanceMoves) -> Result:
         if not move.target and move.allocation != command.allocation:
             return Result(index=index)  # the leader chose a target for another move, and will choose again
         target = move.target or command.target
-        started = _start(store, index, replace(move, target=target), batch.requester, policy, command.time_ms)
+        with WorkingOn(allocation=move.allocation, node=target):
+            started = _start(store, index, replace(move, target=target), batch.requester, policy, command.time_ms)
         if not started.ok:
             step = _failed(batch, step.skipped, Obstacle(Reaction.FAIL, started.code, started.message))
     batch = _after(batch, step, policy, index, command.time_ms)
@@ -56,7 +58,8 @@ def next_step(store: StateStore, batch: Batch, time_ms: int) -> BatchStep | None
         return None if obstacle.reaction is Reaction.WAIT else _failed(batch, {}, obstacle)
     skipped: dict[Move, str] = {}
     for move in batch.waiting:
-        obstacle = policy.check_move(batch, move, time_ms)
+        with WorkingOn(allocation=move.allocation):
+            obstacle = policy.check_move(batch, move, time_ms)
         if obstacle is None:
             return BatchStep(skipped, start=move)
         if obstacle.reaction is Reaction.FAIL:

@@ -44,6 +44,7 @@ from scheduler.model.types import NO_CRON, RestartPolicy
 from scheduler.state.apply.clock_steps import STEP_MS
 from scheduler.state.apply.jobs import gang_lifecycle
 from scheduler.state.apply.placement import plan_apply
+from scheduler.state.blame import WorkingOn
 from scheduler.state.claims import FreeCapacity
 from scheduler.state.estimates import NEVER
 from scheduler.state.evaluations import due_ms
@@ -97,9 +98,11 @@ def reserve(store: StateStore, index: int, command: Reserve) -> Result:
     changes: list[Change] = []
     try:
         for gang, action in _gang_actions(store, command.time_ms):
-            changes += gang_lifecycle.apply_gang_action(store, gang, action, index, command.time_ms)
+            with WorkingOn(gang.id):
+                changes += gang_lifecycle.apply_gang_action(store, gang, action, index, command.time_ms)
         for job, ordinals in _useless_restart_holds(store, command.time_ms):
-            store.holds.release(job, (HoldKind.RESTART,), ordinals=ordinals)
+            with WorkingOn(job.id):
+                store.holds.release(job, (HoldKind.RESTART,), ordinals=ordinals)
             changes.append(("hold-released", {"index": index, "job": job.id}))
         for feature in store.features:
             changes.extend(feature.refresh(index, command.time_ms))
@@ -109,7 +112,8 @@ def reserve(store: StateStore, index: int, command: Reserve) -> Result:
     if decision.expiring is not None:
         store.holds.expiry_ms[decision.expiring.number] = decision.expiry_ms
     if decision.given_up is not None:
-        store.holds.release(decision.given_up, (HoldKind.RESERVATION,))
+        with WorkingOn(decision.given_up.id):
+            store.holds.release(decision.given_up, (HoldKind.RESERVATION,))
         changes.append(("hold-released", {"index": index, "job": decision.given_up.id}))
     if (reservation := decision.replacement) is not None:
         nodes = sorted(dict.fromkeys(store.nodes.names[hold.slot] for hold in reservation.holds))
@@ -118,7 +122,8 @@ def reserve(store: StateStore, index: int, command: Reserve) -> Result:
             store.holds.end_reservations()
         else:
             fields["pool"] = reservation.job.spec.pool
-        store.holds.reserve(reservation)
+        with WorkingOn(reservation.job.id):
+            store.holds.reserve(reservation)
         changes.append(("reserve", fields))
     return Result(index=index, changes=tuple(changes))
 
@@ -531,7 +536,8 @@ def bookings_in_the_way(store: StateStore, now_ms: int, select: Callable[[JobRec
     numbers: dict[int, None] = {}
     for reservation in store.holds.reservations() if store.holds.has_bookings() else ():
         if reservation.job.number not in store.holds.due_ms:
-            numbers |= dict.fromkeys(_booked_ahead_of(store, reservation, now_ms, select))
+            with WorkingOn(reservation.job.id):
+                numbers |= dict.fromkeys(_booked_ahead_of(store, reservation, now_ms, select))
     return [store.jobs.by_number[number] for number in sorted(numbers)]
 
 

@@ -13,6 +13,7 @@ from collections.abc import Collection
 from typing import Final
 
 from scheduler.model.commands import VERSION_0_2
+from scheduler.state.blame import WorkingOn
 from scheduler.state.store import StateStore
 
 DEFERRAL_MS_MAX: Final = 120_000
@@ -46,22 +47,23 @@ def send_due_stops(store: StateStore, slots: Collection[int], index: int, now_ms
 def _is_needed(store: StateStore, row: int) -> bool:
     """Return whether a copy can serve in place of a replacement that is not ready, and may run beside it."""
     attempts, job = store.attempts, store.job_of(row)
-    slot, ordinal = attempts.node[row], attempts.ordinal[row]
-    if not attempts.replaceable[row] or job.spec.workload.kind != "service" or job.spec.gang:
-        return False
-    if job.stopped or job.quarantine or not job.wants(ordinal):
-        return False
-    if slot in store.nodes.draining or slot in store.nodes.evicting:
-        return False
-    can_serve = attempts.address[row] and (attempts.ready_ms[row] or row in attempts.restarting)
-    newest = job.newest_row(ordinal)
-    # A node starts an attempt only after the allocation's previous one there has exited.
-    if not can_serve or attempts.is_ready(newest) or attempts.node[newest] == slot or attempts.fence[newest]:
-        return False
-    version = attempts.version[row]
-    if version >= job.revision_start:
-        return True
-    # An outdated copy needs its specification to be retained. `Recreate` forbids two revisions to run side by side.
-    revisions = store.jobs.revisions.get(job.number) or ()
-    is_retained = any(revision.version <= version <= revision.last_version for revision in revisions)
-    return is_retained and not job.spec.recreates
+    with WorkingOn(job.id):
+        slot, ordinal = attempts.node[row], attempts.ordinal[row]
+        if not attempts.replaceable[row] or job.spec.workload.kind != "service" or job.spec.gang:
+            return False
+        if job.stopped or job.quarantine or not job.wants(ordinal):
+            return False
+        if slot in store.nodes.draining or slot in store.nodes.evicting:
+            return False
+        can_serve = attempts.address[row] and (attempts.ready_ms[row] or row in attempts.restarting)
+        newest = job.newest_row(ordinal)
+        # A node starts an attempt only after the allocation's previous one there has exited.
+        if not can_serve or attempts.is_ready(newest) or attempts.node[newest] == slot or attempts.fence[newest]:
+            return False
+        version = attempts.version[row]
+        if version >= job.revision_start:
+            return True
+        # An outdated copy needs its specification to be retained. `Recreate` forbids two revisions to run side by side.
+        revisions = store.jobs.revisions.get(job.number) or ()
+        is_retained = any(revision.version <= version <= revision.last_version for revision in revisions)
+        return is_retained and not job.spec.recreates

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from raft.messages import COMMAND, Entry
 from scheduler.fsm import FSM
 from scheduler.model import commands
+from scheduler.model.types import Taint, TaintEffect
 from scheduler.replication.failed_entries import FailedEntry, describe_failure
 from scheduler.state.apply.jobs.job_lifecycle import set_aside
+from scheduler.state.blame import WorkingOn
 from scheduler.state.store import StateStore
 from tests.support.scheduler.scheduler_world import BAD, OK, SchedulerWorld, job
 
 NODES = {"first": "a1", "bad": "a2", "last": "a3"}
+EVICTING = Taint(key="broken", value="", effect=TaintEffect.NO_EXECUTE)
 
 
 @pytest.fixture
@@ -108,3 +112,56 @@ def test_request_of_a_client_needs_no_quarantine(world: SchedulerWorld, monkeypa
     failure = crash_and_recover(world, commands.ScaleJob("default", "bad", 7, "scale", 1))
     assert "(ScaleJob, job default/bad)" in failure.message
     assert "--quarantine" not in failure.hint
+
+
+def crash(world: SchedulerWorld, action: Any) -> FailedEntry:
+    with pytest.raises(Exception, match="planted") as raised:
+        action()
+    entry = Entry(1, world.state.index + 1, COMMAND, world.log[-1])
+    return describe_failure(entry, raised.value.with_traceback(None))
+
+
+@pytest.mark.parametrize(
+    "action",
+    [
+        lambda world: world.lose(*NODES.values()),
+        lambda world: world.register("a2", incarnation="i2", boot="b2"),
+        lambda world: world.apply(commands.SetNodeTaints(node="a2", put=(EVICTING,), remove=(), time_ms=1)),
+    ],
+    ids=["loss", "reboot", "taint"],
+)
+def test_change_of_a_node_names_the_job_without_a_traceback(
+    world: SchedulerWorld, monkeypatch: pytest.MonkeyPatch, action: Any
+) -> None:
+    world.apply(plan_all(world))
+    plant(monkeypatch, "update_pending", lambda store, record, _: record.name == "bad")
+    assert ", job default/bad, node a2)" in crash(world, lambda: action(world)).message
+
+
+def test_crash_in_a_dependent_job_is_not_blamed_on_the_reported_one(
+    world: SchedulerWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world.apply(plan_all(world))
+    world.submit(job("dependent", depends_on=("default/first",)))
+    plant(monkeypatch, "note_finished", lambda store, record, _: record.name == "dependent")
+    assert "--quarantine default/dependent " in crash(world, lambda: world.ends("default/first.0")).hint
+
+
+def test_crash_after_the_work_on_a_job_is_not_blamed_on_it(
+    world: SchedulerWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world.apply(plan_all(world))
+    world.ends("default/first.0")
+    monkeypatch.setattr(type(world.state.store.merges), "prune", Mock(side_effect=AssertionError("planted")))
+    collect = commands.Collect(world.now_ms + 1, 0, 100, world.now_ms)
+    assert "(Collect)" in crash(world, lambda: world.apply(collect)).message
+
+
+def test_guard_inside_the_work_on_another_job_names_its_own(world: SchedulerWorld) -> None:
+    jobs = world.state.store.jobs
+
+    def fail() -> None:
+        with WorkingOn("default/first"), jobs.guard(jobs.by_id["default/bad"], "checking"):
+            raise AssertionError("planted")
+
+    assert ", job default/bad)" in crash(world, fail).message
