@@ -391,11 +391,12 @@ class Holds:
             holder = self._jobs.by_number[number]
             if job.spec.is_available:
                 return False
-            if holder is job or holder.spec.priority != job.spec.priority:
-                return holder.spec.priority > job.spec.priority
-            if holder.namespace == job.namespace or job.number in self.due_ms:
-                return True
-            return self._share(holder.namespace) <= self._share(job.namespace)
+            with WorkingOn(holder.id):
+                if holder is job or holder.spec.priority != job.spec.priority:
+                    return holder.spec.priority > job.spec.priority
+                if holder.namespace == job.namespace or job.number in self.due_ms:
+                    return True
+                return self._share(holder.namespace) <= self._share(job.namespace)
 
         return outranks
 

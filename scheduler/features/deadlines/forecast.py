@@ -138,14 +138,15 @@ class Forecaster:
         """Return a lower bound for when these jobs are complete. A job without an estimate adds nothing."""
         ends_ms = [0]
         for job in filter(None, map(self._store.jobs.get, awaited)):
-            booking = self._table.bookings.get(job.number)
-            if booking is not None and booking.finish_ms < NEVER:
-                ends_ms.append(booking.finish_ms)
-            elif job.spec.estimate_ms and (len(job.pending) or job.status.awaited):
-                ends_ms.append(self._now_ms + job.spec.estimate_ms)
-            elif job.spec.estimate_ms and job.replicas <= DEADLINE_REPLICAS_MAX:
-                rows = self._table.live_rows(job)
-                ends_ms += [self._store.estimates.expected_end_ms(row, self._now_ms) for row in rows]
+            with WorkingOn(job.id):
+                booking = self._table.bookings.get(job.number)
+                if booking is not None and booking.finish_ms < NEVER:
+                    ends_ms.append(booking.finish_ms)
+                elif job.spec.estimate_ms and (len(job.pending) or job.status.awaited):
+                    ends_ms.append(self._now_ms + job.spec.estimate_ms)
+                elif job.spec.estimate_ms and job.replicas <= DEADLINE_REPLICAS_MAX:
+                    rows = self._table.live_rows(job)
+                    ends_ms += [self._store.estimates.expected_end_ms(row, self._now_ms) for row in rows]
         return max(ends_ms)
 
     def unfinished(self, but: int = 0) -> list[Demand]:

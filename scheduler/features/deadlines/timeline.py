@@ -21,6 +21,7 @@ from msgspec import Struct
 
 from scheduler.engine import filters
 from scheduler.features.deadlines.table import DeadlineTable
+from scheduler.state.blame import WorkingOn
 from scheduler.state.estimates import NEVER
 from scheduler.state.holds import BookedNode
 from scheduler.state.pages import Int64s
@@ -107,7 +108,10 @@ class Timeline:
         """Replace all bookings by these, which are given by job number."""
         jobs = self._store.jobs.by_number
         self._bookings = {number: nodes for number, nodes in bookings.items() if nodes}
-        parts = [self._intervals(jobs[number], nodes) for number, nodes in self._bookings.items()]
+        parts = []
+        for number, nodes in self._bookings.items():
+            with WorkingOn(jobs[number].id):
+                parts.append(self._intervals(jobs[number], nodes))
         self._booked = np.concatenate([self._live[:0], *parts])
 
     def book(self, job: JobRecord, nodes: Sequence[BookedNode]) -> None:
