@@ -22,9 +22,10 @@ import msgspec
 
 from cluster.runtime.compat import patch_asyncio_timeout
 from skerry.cli import main as root
-from skerry.cli.common import output_option, rewrite_table
+from skerry.cli.common import output_option
 from skerry.cli.output import print_json, print_table, progress
 from skerry.errors import UsageError
+from testbed.doc_tables import rewrite_table
 
 if TYPE_CHECKING:
     from benchmarks.policies.results import Cell

@@ -1,1 +1,1 @@
-"""Skerry's user-facing package: the command line, the Python client and the local development cluster."""
+"""What users run: the command line, the dashboard, development clusters, the gateway and the Python client."""

@@ -1,1 +1,1 @@
-"""Probes and lifecycle hooks."""
+"""The workloads' probes and lifecycle hooks, and the checks of the node itself."""

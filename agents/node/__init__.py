@@ -1,1 +1,1 @@
-"""The machine that an agent runs on: its identity, capacity, address, health and resource usage."""
+"""The machine that an agent runs on: its identity, capacity, hardware and resource usage."""

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from benchmarks.spread import Spread
-from skerry.cli.common import rewrite_table
+from testbed.doc_tables import rewrite_table
 
 Result = Mapping[str, Any]
 CHART: Final = "charts/peers.svg"

@@ -9,7 +9,7 @@ from typing import Any, Final
 from benchmarks.scale.phases import Phase
 from benchmarks.scale.report import summarize
 from chaos.report.pages.plot import Axis, Plot, Series, image
-from skerry.cli.common import rewrite_table
+from testbed.doc_tables import rewrite_table
 
 SIZING: Final = "guides/sizing.md"
 CHARTS: Final = "charts"

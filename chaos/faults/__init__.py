@@ -1,1 +1,1 @@
-"""The fault registry, and the links that each network fault affects."""
+"""One class for each fault, and the engine that selects targets, injects faults, heals them and proves their effect."""

@@ -1,4 +1,4 @@
-"""A wait for the system under test, which remembers what it is waiting for."""
+"""Bounded waits. A `Wait` for the system under test remembers what it is waiting for."""
 
 from __future__ import annotations
 

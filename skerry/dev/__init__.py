@@ -1,1 +1,1 @@
-"""`skerry dev`: a local cluster of real processes."""
+"""Start and supervise the processes of a local cluster (`skerry dev`) or of the Compose cluster."""

@@ -13,8 +13,8 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
-PRODUCT = PYPROJECT["tool"]["importlinter"]["root_packages"]
 DEVELOPMENT = ["tests", "testbed", "benchmarks", "tools", "spec"]
+PRODUCT = [package for package in PYPROJECT["tool"]["importlinter"]["root_packages"] if package not in DEVELOPMENT]
 OUR_MODULES = {*PRODUCT, *DEVELOPMENT, "conformance"}  # tests/integration/qemu/conformance.py also runs on its own
 PRODUCT_EXTRAS = ["otel", "wasm", "ml"]
 EXTRAS = PYPROJECT["project"]["optional-dependencies"]

@@ -19,7 +19,8 @@ IN_THREADS = sorted(
         *ROOT.glob("chaos/trace/*.py"),
         ROOT / "chaos" / "checkers" / "runner.py",
         ROOT / "agents" / "logs.py",
-        ROOT / "chaos" / "simulation" / "fuzz" / "soak.py",
+        ROOT / "chaos" / "history" / "client_operations.py",
+        ROOT / "tools" / "soak.py",
     )
 )
 CONVERT_KNOWN_TYPES = ("scheduler/state/deduplication.py", "chaos/trace/events.py")

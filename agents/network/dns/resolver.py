@@ -52,14 +52,14 @@ class Resolver:
                 self._workload_at = {workload.address: workload for workload in read_workloads(self._workloads_file)}
 
     def prepare(self, query: dns.message.Message, client: str) -> list[asyncio.Event]:
-        """See `dns_server.Prepare`."""
+        """See `server.Prepare`."""
         if not self._reports_lookups:
             return []
         self.refresh()
         return self.lookups.report(self._zone.topics(query, self.namespace_of(client)))
 
     def resolve(self, query: dns.message.Message, client: str) -> dns.message.Message | None:
-        """See `dns_server.Resolve`."""
+        """See `server.Resolve`."""
         self.refresh()
         return self._zone.answer(query, self.namespace_of(client), self._workload_at.get(client))
 

@@ -1,1 +1,1 @@
-"""Commands that run and administer a cluster: daemons, members, backups, certificates and ``doctor``."""
+"""Commands that operate a cluster: daemons, members, configuration and backups."""

@@ -1,4 +1,4 @@
-"""``skerry sim``: fuzz campaigns, single simulated runs, mutation testing and model checking."""
+"""``skerry sim``: fuzz campaigns, single simulated runs, and the list of deliberate bugs."""
 
 from __future__ import annotations
 
@@ -8,19 +8,15 @@ from pathlib import Path
 from typing import Any
 
 import click
-import msgspec
 
 from chaos.errors import BreakUnknown
-from chaos.modelcheck.search import explore_scopes
-from chaos.modelcheck.state_space import DEFAULT_SCOPE, SCOPES
 from chaos.search.results import describe_step
 from chaos.simulation.fuzz.campaign import Campaign, RunOptions, defer_interrupt, parse_faults
 from chaos.simulation.fuzz.determinism import SecondRun
-from chaos.simulation.fuzz.mutation_score import STARTS, markdown, score_mutations
 from chaos.simulation.fuzz.report import Report, format_report
 from chaos.simulation.fuzz.run import runner
 from chaos.simulation.mutations import MUTATIONS, find_mutations
-from skerry.cli.common import output_option, prepare_trace_dir, rewrite_table
+from skerry.cli.common import output_option, prepare_trace_dir
 from skerry.cli.output import print_json, print_table, progress
 from skerry.errors import FAILED, INTERRUPTED, OK, UNKNOWN, UsageError
 
@@ -125,23 +121,11 @@ def sim(
 
 @sim.command("breaks")
 @click.argument("names", nargs=-1, metavar="[BREAK]...")
-@click.option(
-    "--docs",
-    type=click.Path(path_type=Path, dir_okay=False, exists=True),
-    help="Measure how many seeds each mutation survives, and update the table in this document.",
-)
-@click.option(
-    "--starts",
-    type=click.IntRange(1, 5),
-    default=5,
-    show_default=True,
-    help="With --docs: fuzz campaigns per mutation.",
-)
 @output_option
-def breaks_command(names: tuple[str, ...], docs: Path | None, starts: int, output: str) -> int:
+def breaks_command(names: tuple[str, ...], output: str) -> int:
     """List the deliberate bugs that --break can enable.
 
-    Each is shown with the checker that must catch it. With --docs, measure how quickly it does.
+    Each is shown with the checker that must catch it.
 
     \b
     Examples:
@@ -151,8 +135,6 @@ def breaks_command(names: tuple[str, ...], docs: Path | None, starts: int, outpu
         rows = find_mutations(names) if names else [mutation for _, mutation in sorted(MUTATIONS.items())]
     except BreakUnknown as error:
         raise UsageError(error.message, hint=error.hint or "") from None
-    if docs is not None:
-        return _measure([mutation.name for mutation in rows], docs, starts, output)
     if output == "json":
         found = [{"name": mutation.name, "checker": mutation.checker, "lesson": mutation.lesson} for mutation in rows]
         print_json({"breaks": found})
@@ -162,60 +144,6 @@ def breaks_command(names: tuple[str, ...], docs: Path | None, starts: int, outpu
             [(mutation.name, mutation.checker, mutation.lesson) for mutation in rows],
         )
     return OK
-
-
-def _measure(names: list[str], docs: Path, starts: int, output: str) -> int:
-    """Measure each mutation and update its row in `docs`.
-
-    Fails if a mutation is missed, or if its seed also fails without it.
-    """
-    found = []
-    for name in names:
-        found += score_mutations([name], runner, progress, STARTS[:starts])
-        rewrite_table(docs, "sim breaks", markdown(found, docs.read_text(encoding="utf-8")))
-    if output == "json":
-        print_json({"breaks": msgspec.to_builtins(found)})
-    else:
-        rows = [
-            (result.name, result.checker, str(result.seeds_median), "yes" if result.caught else "no")
-            for result in found
-        ]
-        print_table(("mutation", "caught by", "seeds (median)", "always"), rows)
-    return OK if all(result.caught for result in found) else FAILED
-
-
-@sim.command("exhaustive")
-@click.argument("scopes", nargs=-1, metavar="[SCOPE]...")
-@click.option(
-    "--states", type=click.IntRange(1), default=5_000_000, show_default=True, help="Limit on states per scope."
-)
-@output_option
-def exhaustive(scopes: tuple[str, ...], states: int, output: str) -> int:
-    """Model-check Raft within small bounds.
-
-    Visits every state of a three-replica cluster. A SCOPE names a set of bounds.
-
-    Exits 1 if an invariant is violated, and prints the shortest path to the violation.
-
-    \b
-    Examples:
-      skerry sim exhaustive
-    """
-    if unknown := [name for name in scopes if name not in SCOPES]:
-        raise UsageError(f"unknown scope {unknown[0]!r}", hint=f"use one of: {', '.join(SCOPES)}")
-    found = explore_scopes(scopes or (DEFAULT_SCOPE,), states)
-    if output == "json":
-        print_json(msgspec.to_builtins(found))
-    else:
-        rows = [
-            (scope.scope, scope.states, "yes" if scope.complete else "no", scope.depth, f"{scope.wall_s:.1f} s")
-            for scope in found.scopes
-        ]
-        print_table(("scope", "states", "complete", "depth", "time"), rows)
-        for scope in found.scopes:
-            if scope.violated:
-                print("\n".join([f"{scope.violated}: {scope.why}", *[f"  {line}" for line in scope.path]]))
-    return FAILED if found.violated else OK
 
 
 @sim.command("digests", hidden=True)

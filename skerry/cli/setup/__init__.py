@@ -1,1 +1,1 @@
-"""Commands that set up a machine: a development cluster, the dashboard, the examples and editor schemas."""
+"""Commands that set up a machine: a development cluster, ``doctor``, the dashboard, examples and editor schemas."""

@@ -1,7 +1,7 @@
 """In simulated clusters, each mutation is caught by its checker, and the same seed is clean without it.
 
 This covers a sample, most of it only in `make soak`. In CI, forged traces show that each checker can fail.
-To run all mutations: ``skerry sim breaks --docs docs/reference/mutations.md``.
+To run all mutations: ``python -m tools.mutation_score --docs docs/reference/mutations.md``.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ from chaos.scenario.schema import parse_scenario
 from chaos.simulation.fuzz.campaign import without_gc
 from chaos.simulation.fuzz.faults import step_on
 from chaos.simulation.fuzz.knobs import KNOBS, draw_knobs, override_knobs
-from chaos.simulation.fuzz.mutation_score import Detection, MutationScore, markdown, run_until_caught
 from chaos.simulation.fuzz.plan import Plan, draw_applications, draw_plan
 from chaos.simulation.fuzz.run import runner
 from chaos.simulation.fuzz.workloads.generator import Call
@@ -38,6 +37,7 @@ from scheduler.state.apply.jobs import pinning
 from scheduler.state.apply.placement import plan_apply
 from scheduler.state.store import StateStore
 from tests.support.budget import sample
+from tools.mutation_score import Detection, MutationScore, markdown, run_until_caught
 
 QUICK = (
     "no-pre-vote",

@@ -7,7 +7,6 @@ from functools import partial
 from typing import Any
 from zlib import crc32
 
-from chaos.modelcheck.search import describe_entry, describe_message
 from cluster.errors import ProtocolViolation
 from raft.core.confchange import AddMember, Change, RemoveMember, enter_joint
 from raft.core.core import Core
@@ -43,6 +42,7 @@ from tests.support.raft.manual_cluster import FIXED_T, MS, FixedRng, T, log_of
 from tests.support.raft.stepped_replica import SteppedReplica
 from tests.support.raft.transcript_format import describe_configuration, describe_effect, describe_log, describe_write
 from tests.support.raft.transcript_replica import TranscriptReplica
+from tools.modelcheck.search import describe_entry, describe_message
 
 SNAPSHOT_BYTES = 12
 

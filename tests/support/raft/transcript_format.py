@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from chaos.modelcheck.search import describe_entry, short_store_id
 from raft.core.confchange import members
 from raft.core.core import Core
 from raft.core.events import (
@@ -31,6 +30,7 @@ from raft.core.events import (
     VoteCast,
 )
 from raft.messages import Configuration
+from tools.modelcheck.search import describe_entry, short_store_id
 
 
 def describe_effect(name: str, effect: Effect) -> str:

@@ -1,4 +1,5 @@
-// Decode the packets of a system under test, and the counts of its links. chaos/report/pages/packets.py writes the format.
+// Decode the packets of a system under test, and the counts of its links.
+// chaos/report/pages/packets.py writes the format.
 
 const PACKET_KINDS = { data: 'data', open: 'open connection', accept: 'connection accepted', refuse: 'connection refused', reset: 'connection reset', close: 'close connection' };
 

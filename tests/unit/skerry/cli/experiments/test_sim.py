@@ -8,19 +8,10 @@ from contextlib import contextmanager
 
 import pytest
 
-from chaos.simulation.fuzz import mutation_score
 from chaos.simulation.fuzz.determinism import SecondRun, SecondRunFailed
-from chaos.simulation.fuzz.report import Failure, SeedResult
+from chaos.simulation.fuzz.report import Failure
 from skerry.cli.main import run
-from tests.support.raft.mutations import acknowledgement_before_the_write
-
-
-def result(plan, failures=(), unknown=()):
-    return SeedResult(
-        seed=plan.seed, transport=plan.profile.transport, failures=failures, unknown=unknown,
-        sometimes={"leader-changed": True}, events=10, steps=20, virtual_ms=20_000, replicas=3, agents=4, jobs=50,
-        faults=len(plan.faults), digest="",
-    )  # fmt: skip
+from tests.support.seed_results import seed_result
 
 
 @pytest.fixture
@@ -30,7 +21,7 @@ def seeds(monkeypatch):
 
     def made_up(plan, digest):
         ran.append(plan)
-        return result(plan, failing.get(plan.seed, ()), unknown.get(plan.seed, ()))
+        return seed_result(plan, failing.get(plan.seed, ()), unknown.get(plan.seed, ()))
 
     @contextmanager
     def runner(breaks=(), *, out=None):
@@ -106,50 +97,11 @@ def test_breaks_are_listed_with_the_checker_that_catches_each(capsys):
     ).items()
 
 
-def test_every_state_of_a_small_scope_is_visited(capsys):
-    code, found = answer(capsys, "exhaustive", "replication", "--states", "2000")
-    assert (code, found["violated"], found["scopes"][0]["scope"]) == (0, [], "replication")
-    assert found["states"] >= 2_000
-    assert run(["sim", "exhaustive", "replication", "--states", "2000"]) == 0
-    assert "replication" in capsys.readouterr().out
-    assert run(["sim", "exhaustive", "nonsense"]) == 2
-
-
-def test_violation_is_reported_with_its_counterexample(capsys, monkeypatch):
-    acknowledgement_before_the_write(monkeypatch)
-    assert run(["sim", "exhaustive", "candidacy"]) == 1
-    assert (
-        "vote-persistence: its vote in term 2 is sent before it is on disk\n  timeout n1\n" in capsys.readouterr().out
-    )
-
-
 def test_unknown_mutation_is_rejected(capsys):
     assert run(["sim", "--break", "nonsense", "--seed", "1"]) == 2
     assert "nonsense" in capsys.readouterr().err
     assert run(["sim", "breaks", "nonsense"]) == 2
     assert "nonsense" in capsys.readouterr().err
-
-
-@pytest.mark.parametrize(
-    ("failing", "code", "row"), [({}, 1, "not always caught"), ({1, 1_001}, 0, "| `capacity` | 2 | 2 |")]
-)
-def test_mutation_score_is_written_to_a_document(tmp_path, monkeypatch, capsys, failing, code, row):
-    document = tmp_path / "breaks.md"
-    document.write_text("before\n<!-- begin sim breaks -->\nold\n<!-- end sim breaks -->\nafter\n")
-    monkeypatch.setattr(mutation_score, "SEEDS_MAX", 3)
-
-    @contextmanager
-    def runner(breaks=(), *, out=None):
-        failed = (Failure("capacity", "too much"),)
-        yield lambda plan, digest: result(plan, failed if breaks and plan.seed in failing else ())
-
-    monkeypatch.setattr("skerry.cli.experiments.sim.runner", runner)
-    assert run(["sim", "breaks", "plan-not-rechecked", "--docs", str(document), "--starts", "2"]) == code
-    lines = document.read_text().splitlines()
-    assert (lines[0], lines[-1], len(lines)) == ("before", "after", 7)
-    assert lines[4].startswith("| `plan-not-rechecked` |")
-    assert row in lines[4]
-    capsys.readouterr()
 
 
 def test_a_plan_is_shown_without_running_it(seeds, capsys):

@@ -1,6 +1,6 @@
 """The model checker: the invariants hold, its reductions are sound, and it catches mutations.
 
-For a scope with more than a million states, run ``skerry sim exhaustive``.
+For a scope with more than a million states, run ``python -m tools.modelcheck``.
 """
 
 from __future__ import annotations
@@ -13,7 +13,25 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from chaos.modelcheck.member import (
+from raft.core.core import Core
+from raft.core.events import (
+    Effect,
+    Event,
+    Persist,
+    Persisted,
+    Proposal,
+    Proposed,
+    Received,
+    Role,
+    Send,
+    Tick,
+    TransferLeadership,
+)
+from raft.core.state import CoreConfig, Recovered
+from raft.messages import Entry, HardState, Message
+from tests.support.budget import sample
+from tests.support.raft import mutations
+from tools.modelcheck.member import (
     APPEND_REJECTED,
     COMMITTED,
     CONFIG,
@@ -33,26 +51,8 @@ from chaos.modelcheck.member import (
     mirrored,
     normalize,
 )
-from chaos.modelcheck.search import REELECTED, Report, Search, explore
-from chaos.modelcheck.state_space import DEFAULT_SCOPE, FIGURE_8, SCOPES, Move, Outcome, Scope, StateSpace
-from raft.core.core import Core
-from raft.core.events import (
-    Effect,
-    Event,
-    Persist,
-    Persisted,
-    Proposal,
-    Proposed,
-    Received,
-    Role,
-    Send,
-    Tick,
-    TransferLeadership,
-)
-from raft.core.state import CoreConfig, Recovered
-from raft.messages import Entry, HardState, Message
-from tests.support.budget import sample
-from tests.support.raft import mutations
+from tools.modelcheck.search import REELECTED, Report, Search, explore
+from tools.modelcheck.state_space import DEFAULT_SCOPE, FIGURE_8, SCOPES, Move, Outcome, Scope, StateSpace
 
 EXHAUSTIVE = int(os.environ.get("SKERRY_SEEDS", "0")) > 500
 

@@ -12,11 +12,11 @@ from contextlib import contextmanager
 
 from msgspec import Struct
 
-from chaos.modelcheck.invariants import View, view_of
-from chaos.modelcheck.member import NEXT, PREVIOUS, Fingerprint, InvariantViolation, Member, mirrored
 from raft.core.events import Role
 from raft.core.state import NEVER_NS
 from raft.messages import COMMAND, Message
+from tools.modelcheck.invariants import View, view_of
+from tools.modelcheck.member import NEXT, PREVIOUS, Fingerprint, InvariantViolation, Member, mirrored
 
 
 class Scope(Struct, frozen=True, kw_only=True):

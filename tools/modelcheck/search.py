@@ -9,9 +9,6 @@ from collections.abc import Iterator, Sequence
 
 from msgspec import Struct, field
 
-from chaos.modelcheck.invariants import View, check
-from chaos.modelcheck.member import ELECTED, NAMES, InvariantViolation
-from chaos.modelcheck.state_space import SCOPES, Move, Outcome, Ring, Scope, Spent, StateSpace
 from cluster.runtime.collector import gc_disabled
 from raft.messages import (
     COMMAND,
@@ -35,6 +32,9 @@ from raft.messages import (
     VoteReply,
     VoteRequest,
 )
+from tools.modelcheck.invariants import View, check
+from tools.modelcheck.member import ELECTED, NAMES, InvariantViolation
+from tools.modelcheck.state_space import SCOPES, Move, Outcome, Ring, Scope, Spent, StateSpace
 
 REELECTED = "another leader was elected"
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from chaos.simulation.fuzz import soak
 from chaos.simulation.fuzz.report import FailedSeed, Report
+from tools import soak
 
 
 def part(first: int, failing: int | None = None) -> Report:

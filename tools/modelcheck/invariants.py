@@ -6,9 +6,9 @@ from itertools import permutations
 
 from msgspec import Struct
 
-from chaos.modelcheck.member import InvariantViolation, Member, durable_hashes
 from raft.core.events import Role
 from raft.core.quorum import majority
+from tools.modelcheck.member import InvariantViolation, Member, durable_hashes
 
 
 class View(Struct, frozen=True):

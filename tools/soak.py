@@ -1,6 +1,6 @@
 """Run a long, resumable fuzzing campaign on all CPU cores.
 
-``python -m chaos.simulation.fuzz.soak DIRECTORY SEEDS [FIRST]`` splits the seeds into parts and runs each in a
+``python -m tools.soak DIRECTORY SEEDS [FIRST]`` splits the seeds into parts and runs each in a
 subprocess. Each part writes a log and a report to the directory, and parts that already have a report are skipped.
 ``report.txt`` holds the totals.
 """
@@ -46,7 +46,7 @@ def _part(directory: Path, start: int, seeds: int) -> Report:
     if not file.exists():
         command = [sys.executable, "-P", "-m", "skerry", "sim", f"--from={start}", f"--seeds={seeds}", "-o", "json"]
         with file.with_suffix(".log").open("wb") as progress:
-            done = subprocess.run(command, stdout=subprocess.PIPE, stderr=progress, check=False)  # noqa: S603
+            done = subprocess.run(command, stdout=subprocess.PIPE, stderr=progress, check=False)
         if done.returncode not in COMPLETED_CODES:
             raise SystemExit(f"the part starting at seed {start} exited with code {done.returncode}; rerun to resume")
         unfinished = file.with_suffix(".part")

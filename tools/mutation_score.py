@@ -1,20 +1,31 @@
-"""Measure how many seeds the fuzzer needs to catch each mutation (deliberate bug)."""
+"""Measure how many seeds the fuzzer needs to catch each mutation (deliberate bug).
+
+Usage: ``python -m tools.mutation_score [MUTATION]... --docs docs/reference/mutations.md``.
+"""
 
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
+from pathlib import Path
 from statistics import median
 from typing import Final
 
+import click
 from msgspec import Struct
 
 from chaos.simulation.fuzz.campaign import RunPlan, without_gc
 from chaos.simulation.fuzz.plan import draw_plan
 from chaos.simulation.fuzz.report import SeedResult
+from chaos.simulation.fuzz.run import runner
 from chaos.simulation.mutations import MUTATIONS
 from chaos.simulation.mutations.registry import Mutation
+from cluster.runtime.compat import patch_asyncio_timeout
+from skerry.cli.output import print_table, progress
+from skerry.errors import FAILED, OK
+from testbed.doc_tables import rewrite_table
 
 STARTS: Final = (0, 1_000, 2_000, 3_000, 4_000)
 """The first seed of each campaign in a measurement."""
@@ -113,3 +124,38 @@ def markdown(scores: Sequence[MutationScore], before: str = "") -> str:
         "| --- | --- | --- | --- | --- |",
     ]
     return "\n".join([*head, *[row for _, row in sorted(rows.items())]])
+
+
+@click.command()
+@click.argument("names", nargs=-1, metavar="[MUTATION]...", type=click.Choice(sorted(MUTATIONS)))
+@click.option(
+    "--docs",
+    type=click.Path(path_type=Path, dir_okay=False, exists=True),
+    required=True,
+    help="Update the table in this document.",
+)
+@click.option(
+    "--starts",
+    type=click.IntRange(1, len(STARTS)),
+    default=len(STARTS),
+    show_default=True,
+    help="Fuzz campaigns per mutation.",
+)
+def main(names: tuple[str, ...], docs: Path, starts: int) -> None:
+    """Measure the named mutations, or all of them.
+
+    Exits 1 if a mutation is missed, or if its seed also fails without it.
+    """
+    scores = []
+    for name in names or sorted(MUTATIONS):
+        scores += score_mutations([name], runner, progress, STARTS[:starts])
+        # A full measurement takes hours, so every row is saved at once.
+        rewrite_table(docs, "sim breaks", markdown(scores, docs.read_text(encoding="utf-8")))
+    rows = [(score.name, score.checker, score.seeds_median, "yes" if score.caught else "no") for score in scores]
+    print_table(("mutation", "caught by", "seeds (median)", "always"), rows)
+    sys.exit(OK if all(score.caught for score in scores) else FAILED)
+
+
+if __name__ == "__main__":
+    patch_asyncio_timeout()
+    main()
