@@ -9,7 +9,7 @@ from typing import Any
 
 from chaos.backends import paths
 from chaos.backends.protocols import Api, Emitter, Gateway
-from chaos.faults.cluster_status import StatusReader, until
+from chaos.cluster_status import StatusReader, until
 from chaos.faults.steps import ScheduledFault
 from chaos.scenario.schema import CRASH_LEAD_S, HttpLoad, parse_seconds
 from chaos.system.waiting import is_set_within

@@ -10,7 +10,7 @@ from random import Random
 from msgspec.structs import replace
 
 from chaos.backends.live import Cluster, open_backend
-from chaos.faults.cluster_status import StatusReader
+from chaos.cluster_status import StatusReader
 from chaos.faults.engine import Engine
 from chaos.faults.members import MemberWatcher
 from chaos.faults.proof import Proof

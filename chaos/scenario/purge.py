@@ -7,7 +7,7 @@ from typing import Final
 
 from chaos.backends import paths
 from chaos.backends.protocols import Api
-from chaos.faults.cluster_status import REQUEST_TIMEOUT_S, StatusReader, until
+from chaos.cluster_status import REQUEST_TIMEOUT_S, StatusReader, until
 from scheduler.model.types import run_names
 
 PURGE_TIMEOUT_S: Final = 30.0

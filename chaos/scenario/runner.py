@@ -17,8 +17,8 @@ from msgspec.structs import replace
 from chaos.backends.leases import BY_HAND, EXPIRED
 from chaos.backends.protocols import Backend, LiveBackend, failed_starts
 from chaos.checkers.runner import check_trace
+from chaos.cluster_status import StatusReader, until
 from chaos.errors import FaultUnsupported, ResponseInvalid, SelectorUnresolved
-from chaos.faults.cluster_status import StatusReader, until
 from chaos.faults.engine import Engine
 from chaos.faults.proof import Proof, idle_cuts
 from chaos.faults.selectors import Roles, needs_leader, resolve_groups

@@ -15,8 +15,8 @@ from msgspec.structs import replace
 
 from chaos.backends import paths
 from chaos.backends.protocols import ApiResponse, LiveApi, NoResponse, NotSent, Workloads
+from chaos.cluster_status import StatusReader, until
 from chaos.errors import ChaosError
-from chaos.faults.cluster_status import StatusReader, until
 from chaos.faults.parameters import DURATION_S_MAX
 from chaos.system.connections import excerpt
 from chaos.system.logs import last_lines

@@ -21,8 +21,8 @@ from msgspec import Struct
 from msgspec.structs import asdict, replace
 
 from chaos.backends.protocols import Backend, LiveBackend
+from chaos.cluster_status import StatusReader
 from chaos.errors import WORKLOADS_HINT, FaultUnsupported, ResponseInvalid, SelectorUnresolved
-from chaos.faults.cluster_status import StatusReader
 from chaos.faults.members import MemberWatcher
 from chaos.faults.parameters import parse_seconds
 from chaos.faults.proof import Proof

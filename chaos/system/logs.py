@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from chaos.backends import paths
-from chaos.faults.cluster_status import StatusReader
+from chaos.cluster_status import StatusReader
 from chaos.system.log_limits import Log, Omission, OutputLine, shorten
 from scheduler.model.responses.allocations import Allocation, Attempt
 from scheduler.model.responses.logs import Line, LogPage

@@ -6,7 +6,7 @@ from collections.abc import Collection
 from typing import Final
 
 from chaos.backends import paths
-from chaos.faults.cluster_status import StatusReader
+from chaos.cluster_status import StatusReader
 from chaos.system.waiting import Obstacle
 from chaos.trace.members import member_name
 from scheduler.model.responses.allocations import Allocation

@@ -16,8 +16,8 @@ import structlog
 from msgspec import Struct
 
 from chaos.backends.protocols import Backend, failed_starts
+from chaos.cluster_status import StatusReader, until
 from chaos.errors import ChaosError, FaultUnsupported
-from chaos.faults.cluster_status import StatusReader, until
 from chaos.faults.engine import Engine
 from chaos.faults.parameters import DURATION_S_MAX, PARAMETERS, Value, parse_seconds
 from chaos.faults.registry import FAULTS

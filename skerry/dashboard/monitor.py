@@ -27,8 +27,8 @@ from chaos.backends.protocols import (
     ProcessState,
     WorkloadFault,
 )
+from chaos.cluster_status import StatusReader
 from chaos.errors import ResponseInvalid
-from chaos.faults.cluster_status import StatusReader
 from chaos.faults.selectors import Roles
 from chaos.trace.members import job_of
 from cluster.errors import OutcomeUnknown, SkerryError

@@ -18,7 +18,7 @@ import pytest
 
 from chaos.backends.live import open_backend
 from chaos.backends.protocols import LiveBackend
-from chaos.faults.cluster_status import StatusReader
+from chaos.cluster_status import StatusReader
 from chaos.faults.engine import Engine
 from chaos.scenario.results import read_result
 from cluster.faults.effects import NodeEvidence

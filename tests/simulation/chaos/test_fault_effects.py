@@ -19,8 +19,8 @@ import pytest
 
 from chaos.backends.protocols import Api, Backend, NoResponse, NotSent
 from chaos.backends.support import ON_NODES
+from chaos.cluster_status import StatusReader
 from chaos.faults.base import Fault, WatchingFault
-from chaos.faults.cluster_status import StatusReader
 from chaos.faults.engine import Engine
 from chaos.faults.registry import FAULTS
 from chaos.scenario.schema import parse_scenario

@@ -15,7 +15,7 @@ from random import Random
 from typing import Any
 
 from chaos.backends.protocols import ApiResponse, Backend
-from chaos.faults.cluster_status import StatusReader
+from chaos.cluster_status import StatusReader
 from chaos.faults.engine import Engine
 from chaos.faults.steps import ScheduledFault
 from chaos.scenario.schema import fault_schedule, parse_scenario

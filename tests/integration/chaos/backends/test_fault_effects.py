@@ -22,8 +22,8 @@ import pytest
 from chaos.backends.live import heal_everything, open_backend
 from chaos.backends.protocols import LiveBackend, MachineFault, NoResponse, NotSent
 from chaos.backends.support import BACKENDS, CLOCK_EFFECTS, ON_NODES, ON_WORKLOADS, POWER_EFFECTS, SYNC_EFFECTS
+from chaos.cluster_status import StatusReader
 from chaos.errors import FaultUnsupported
-from chaos.faults.cluster_status import StatusReader
 from chaos.faults.engine import Engine
 from cluster.faults.effects import NodeAction, NodeEffect
 from skerry.dev.control import DevCluster

@@ -16,8 +16,8 @@ import pytest
 
 from chaos.backends.live import heal_everything, open_backend
 from chaos.backends.toxiproxy_client import ToxiproxyClient
+from chaos.cluster_status import StatusReader
 from chaos.errors import ProxyRefused, SelectorUnresolved
-from chaos.faults.cluster_status import StatusReader
 from chaos.faults.engine import Engine
 from chaos.faults.steps import ScheduledFault, Step
 from chaos.report.story.summary import explain_trace
@@ -87,7 +87,7 @@ import asyncio, sys
 from pathlib import Path
 from random import Random
 from chaos.backends.live import open_backend
-from chaos.faults.cluster_status import StatusReader
+from chaos.cluster_status import StatusReader
 from chaos.faults.engine import Engine
 from chaos.faults.steps import ScheduledFault, Step
 from cluster.runtime.compat import patch_asyncio_timeout

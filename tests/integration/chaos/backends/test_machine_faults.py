@@ -12,8 +12,8 @@ import pytest
 from chaos.backends.leases import Lease
 from chaos.backends.live import heal_everything, open_backend
 from chaos.backends.protocols import MachineFault, NoResponse, NotSent
+from chaos.cluster_status import StatusReader
 from chaos.errors import FaultUnsupported
-from chaos.faults.cluster_status import StatusReader
 from chaos.faults.engine import Engine
 from chaos.report.story.faults import faults
 from chaos.trace.events import Trace

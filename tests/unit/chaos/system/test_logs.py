@@ -7,7 +7,7 @@ from urllib.parse import parse_qsl
 import pytest
 
 from chaos.backends.protocols import ApiResponse
-from chaos.faults.cluster_status import StatusReader
+from chaos.cluster_status import StatusReader
 from chaos.system import logs
 from tests.support.fakes.responses import document_of
 from tests.support.virtual_loop import run_virtually
