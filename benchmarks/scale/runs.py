@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory, mkdtemp
@@ -113,7 +113,7 @@ class Runs(Recorder):
                 await asyncio.sleep(RESERVED_AFTER_S if kind == "reservation" else self._options.seconds / 5)
             await self._offer(f"beside {kind}", no_overrides, seed="kinds")
 
-    async def _offer(self, name: str, draw: Callable[[], dict[str, Any]], seed: str = "") -> None:
+    async def _offer(self, name: str, draw: Callable[[], Mapping[str, Any]], seed: str = "") -> None:
         load = self._load(name.replace(" ", "-"), seed=seed)
         await self.cluster.connect()
         async with self.phase(f"filled {name}" if self._filled else name) as found:
