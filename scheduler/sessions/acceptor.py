@@ -15,16 +15,11 @@ from cluster.errors import SkerryError, TooManyRequests
 from cluster.identity.principal import Gate, Principal, Role
 from cluster.net.interfaces import NotAnUpgrade, Response, UpgradeHandler, UpgradeRequest
 from cluster.telemetry.log import Logger
-from scheduler.model.agent_protocol import (
-    FRAME_BYTES_MAX,
-    NODE_HEALTH_PATH,
-    RENEWALS_PER_LEASE,
-    SESSION_PATH,
-)
+from scheduler.model.agent_protocol import FRAME_BYTES_MAX, NODE_HEALTH_PATH, RENEWALS_PER_LEASE, SESSION_PATH
 from scheduler.protocols import Trace
+from scheduler.sessions.connection import CLOSE_S, SessionConnection, SessionLost
 from scheduler.sessions.handshake import Handshake, SessionDenied
 from scheduler.sessions.registry import SessionRegistry
-from scheduler.sessions.session import CLOSE_S, SessionConnection, SessionLost
 
 ADMISSION_BURST = 16
 ADMISSION_WAIT_S = 1.0

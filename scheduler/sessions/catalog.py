@@ -11,8 +11,9 @@ import asyncio
 from collections import deque
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import Final, Protocol
+from typing import Final
 
+from scheduler.sessions.session import AgentSession
 from scheduler.state.catalog import STEP_ENTRIES, CatalogFeed
 
 DELAY_S: Final = 0.05
@@ -25,14 +26,6 @@ BATCH_S_MAX: Final = 10.0
 """A batch reaches all sessions within this time, whatever the budget. A node is thus at most twice that behind."""
 
 
-class Subscriber(Protocol):
-    """What the publisher needs from a session."""
-
-    def push_catalog(self, version: int) -> bool:
-        """Send the changes up to a sealed version without waiting. Return False if the agent has them already."""
-        ...
-
-
 class CatalogPublisher:
     """Publishes the changes of a feed.
 
@@ -42,7 +35,7 @@ class CatalogPublisher:
         messages_per_s: The budget for batches.
     """
 
-    def __init__(self, feed: CatalogFeed, sessions: Mapping[str, Subscriber], messages_per_s: int = 0) -> None:
+    def __init__(self, feed: CatalogFeed, sessions: Mapping[str, AgentSession], messages_per_s: int = 0) -> None:
         self.feed = feed
         self._sessions = sessions
         self._topics_of: dict[str, dict[str, None]] = {}
@@ -143,6 +136,6 @@ class CatalogPublisher:
         messages = 0
         while nodes and (messages < messages_max or nodes[0] not in self._sessions):
             session = self._sessions.get(nodes.popleft())
-            if session is not None and session.push_catalog(version):
+            if session is not None and session.stream.push_catalog(version):
                 messages += 1
         return messages

@@ -9,12 +9,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from itertools import islice
-from typing import Final, Protocol
+from typing import Final
 
 from cluster.errors import SkerryError
 from cluster.runtime.clock import Wakeup
 from scheduler.replication.proposals import Proposer
 from scheduler.sessions.catalog import CatalogPublisher
+from scheduler.sessions.session import AgentSession
 
 BARRIER_S: Final = 2.0
 RETRY_S: Final = 0.2
@@ -24,18 +25,6 @@ PER_ITERATION: Final = 48
 INTERVAL_S_PER_NODE: Final = 0.00006
 INTERVAL_S_MAX: Final = 0.05
 """Batches start this far apart in a large cluster, so that more nodes share each barrier."""
-
-
-class Recipient(Protocol):
-    """What the loop needs from a session."""
-
-    def needs_push(self) -> bool:
-        """Return whether there is something to send."""
-        ...
-
-    def push(self) -> None:
-        """Send it without waiting. Never raises."""
-        ...
 
 
 class Fanout:
@@ -51,7 +40,7 @@ class Fanout:
 
     def __init__(
         self,
-        sessions: Mapping[str, Recipient],
+        sessions: Mapping[str, AgentSession],
         proposer: Proposer,
         catalog: CatalogPublisher,
         check_open: Callable[[], None] = lambda: None,
@@ -91,16 +80,16 @@ class Fanout:
                 interval_s = min(self._nodes() * INTERVAL_S_PER_NODE, INTERVAL_S_MAX)
                 await asyncio.sleep(began_s + interval_s - clock())
 
-    def _take_batch(self) -> dict[str, Recipient]:
+    def _take_batch(self) -> dict[str, AgentSession]:
         batch = {}
         for node in list(islice(self._marked, BATCH_MAX)):
             del self._marked[node]
             session = self._sessions.get(node)
-            if session is not None and session.needs_push():
+            if session is not None and session.stream.needs_push():
                 batch[node] = session
         return batch
 
-    async def _push(self, sessions: list[Recipient]) -> None:
+    async def _push(self, sessions: list[AgentSession]) -> None:
         await self._proposer.barrier(timeout_s=BARRIER_S)
         for first in range(0, len(sessions), PER_ITERATION):
             if first:
@@ -108,4 +97,4 @@ class Fanout:
             await self._catalog.refresh()
             self._check_open()  # a fork may have ended since the barrier
             for session in sessions[first : first + PER_ITERATION]:
-                session.push()
+                session.stream.push()

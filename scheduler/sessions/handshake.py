@@ -14,17 +14,13 @@ from collections.abc import Awaitable, Callable
 from cluster.errors import SkerryError
 from cluster.identity.principal import Gate, Principal
 from scheduler.leases.table import MS_NS, LeaseTiming
-from scheduler.model.agent_protocol import (
-    PROTOCOL_VERSION,
-    AgentHello,
-    SessionAccepted,
-)
+from scheduler.model.agent_protocol import PROTOCOL_VERSION, AgentHello, SessionAccepted
 from scheduler.model.commands import RegisterNode
 from scheduler.model.networking.network import ClusterNetwork
 from scheduler.model.resources import vector
 from scheduler.model.types import NAME_PATTERN
 from scheduler.replication.proposals import Proposer
-from scheduler.sessions.session import BadFrame, SessionConnection, SessionLost
+from scheduler.sessions.connection import BadFrame, SessionConnection, SessionLost
 from scheduler.state import ClusterState
 from scheduler.state.tables.nodes import DESCRIPTION_FIELDS, Registration
 

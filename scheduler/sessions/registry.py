@@ -10,17 +10,15 @@ from itertools import islice
 from msgspec.structs import replace
 
 from scheduler.leases.table import MS_NS, LeaseTiming
-from scheduler.model.agent_protocol import (
-    AgentHello,
-    Heartbeat,
-)
+from scheduler.model.agent_protocol import AgentHello, Heartbeat
 from scheduler.model.node_metrics import NodeMetrics
 from scheduler.replication.health import ReplicaStatus
 from scheduler.replication.proposals import Proposer
 from scheduler.sessions.catalog import CatalogPublisher
+from scheduler.sessions.connection import SessionConnection
 from scheduler.sessions.fanout import Fanout
 from scheduler.sessions.reports import ReportBatcher
-from scheduler.sessions.session import AgentSession, SessionConnection
+from scheduler.sessions.session import AgentSession
 from scheduler.state import ClusterState
 from scheduler.state.catalog import CatalogFeed
 

@@ -16,6 +16,7 @@ from cluster.errors import SkerryError
 from scheduler.errors import NodeUnreachable
 from scheduler.model.agent_protocol import AgentReply, AgentRequest
 from scheduler.replication.proposals import Failure, Peers, RemoteError, decode_rpc
+from scheduler.sessions.session import AgentSession
 
 SESSION_REQUEST = "session-request"
 RESPONSE_S = 2.0
@@ -35,18 +36,10 @@ class PeerResponse(Struct, frozen=True, array_like=True):
     failure: Failure | None = None
 
 
-class Session(Protocol):
-    """An agent session that can carry requests."""
-
-    async def request(self, request: AgentRequest, *, timeout_s: float) -> AgentReply:
-        """Send a request to the agent and return its reply."""
-        ...
-
-
 class SessionLookup(Protocol):
     """This replica's agent sessions."""
 
-    def get(self, node: str) -> Session | None:
+    def get(self, node: str) -> AgentSession | None:
         """Return the session of `node`, if any."""
         ...
 
@@ -74,7 +67,7 @@ class AgentRelay:
         relayed = decode_rpc(_request_decoder.decode, body)
         session = self._sessions.get(relayed.node)
         try:
-            reply = None if session is None else await session.request(relayed.request, timeout_s=RESPONSE_S)
+            reply = None if session is None else await session.requests.send(relayed.request, timeout_s=RESPONSE_S)
         except SkerryError as error:
             failure = Failure(error.code, error.message, error.hint, error.retryable, error.outcome, {})
             return msgspec.msgpack.encode(PeerResponse(failure=failure))
@@ -89,7 +82,7 @@ class AgentRelay:
         """
         session = self._sessions.get(node)
         if session is not None:
-            return await session.request(request, timeout_s=RESPONSE_S)
+            return await session.requests.send(request, timeout_s=RESPONSE_S)
         body = msgspec.msgpack.encode(PeerRequest(node, request))
         timeout_s = RESPONSE_S + request.wait_ms / 1000 + 0.5
         tasks = [asyncio.ensure_future(self._query_peer(peer, body, timeout_s)) for peer in self._others()]

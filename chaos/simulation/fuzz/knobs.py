@@ -38,8 +38,8 @@ KNOBS: Final = (
     # A simulated state never fills a production-size page, so hashing and copying would mostly process empty rows.
     Knob("scheduler.state.pages", "PAGE_ROWS", (64, 256), always=True),
     # Shortened so that these timeouts fire before the agent, with its short lease, switches to another replica.
-    Knob("scheduler.sessions.session", "BARRIER_S", (0.3,)),
-    Knob("scheduler.sessions.session", "PROPOSE_S", (0.3,)),
+    Knob("scheduler.sessions.timeouts", "BARRIER_S", (0.3,)),
+    Knob("scheduler.sessions.timeouts", "PROPOSE_S", (0.3,)),
     Knob("agents.connection.reporter", "RESEND_S", (1,)),
     # Production keeps finished jobs for an hour, which is longer than any simulated run.
     Knob("scheduler.state.apply.jobs.gc", "FINISHED_KEPT_MS", (1_000, 5_000)),

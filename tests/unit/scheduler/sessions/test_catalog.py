@@ -61,7 +61,7 @@ def test_rounds_notify_a_bounded_number_of_sessions_at_a_time() -> None:
         return is_new
 
     versions: dict[int, int] = {}
-    by_node = {str(number): Mock(push_catalog=partial(push, number)) for number in range(sessions)}
+    by_node = {str(number): Mock(stream=Mock(push_catalog=partial(push, number))) for number in range(sessions)}
     publisher = CatalogPublisher(CatalogFeed(world.state), by_node)
     for node in by_node:
         publisher.subscribe(node, [EVERYTHING])

@@ -14,9 +14,10 @@ from cluster.constant_functions import always_zero
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Frame, Heartbeat, decode_frame, encode_frame
 from scheduler.model.types import Exit
+from scheduler.sessions.connection import SessionLost
 from scheduler.sessions.handshake import Handshake
 from scheduler.sessions.registry import SessionRegistry
-from scheduler.sessions.session import AgentSession, SessionLost
+from scheduler.sessions.session import AgentSession
 from scheduler.state.results import StatusResult
 from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 
@@ -52,7 +53,7 @@ def test_a_report_is_truncated_before_it_enters_the_log() -> None:
         session = build(
             AgentSession, hello=Mock(node="a1", incarnation="i", catalog=None), reports=reports, wall_ms=always_zero
         )
-        await session._commit_reports([report])
+        await session._statuses._commit_reports([report])
 
     asyncio.run(commit())
     assert len(commands.encode(reports.commit.call_args.args[0])) < 4096

@@ -22,7 +22,11 @@ class Session:
         self.arrived = asyncio.Event()
         self.waiting = asyncio.Event()
 
-    async def request(self, request: Any, *, timeout_s: float) -> LogsReply:
+    @property
+    def requests(self) -> Any:
+        return self
+
+    async def send(self, request: Any, *, timeout_s: float) -> LogsReply:
         cursor, lines_max, wait_ms = request.cursor, request.lines_max, request.wait_ms
         self.waits.append(wait_ms)
         if self.error is not None:

@@ -20,8 +20,10 @@ from scheduler.model.networking.catalog import CatalogUpdate
 from scheduler.replication.proposals import Applied, Batcher
 from scheduler.sessions.catalog import CatalogPublisher
 from scheduler.sessions.fanout import PER_ITERATION, Fanout
+from scheduler.sessions.heartbeats import RENEWALS_MAX
 from scheduler.sessions.reports import INTERVAL_S_MAX, NODES_MAX, REPORTS_MAX, ReportBatcher
-from scheduler.sessions.session import RENEWALS_MAX, STATUSES_MAX, AgentSession
+from scheduler.sessions.session import AgentSession
+from scheduler.sessions.statuses import STATUSES_MAX
 from scheduler.state.catalog import CatalogFeed
 from scheduler.state.results import StatusesResult, StatusResult
 from tests.support.scheduler.scheduler_world import SchedulerWorld, job
@@ -226,7 +228,7 @@ def test_deferred_acknowledgement_is_sent_once_with_the_next_message(carrier: st
             await asyncio.sleep(30)
             assert wire.sent == []
             if carrier == "Desired":
-                session.push()
+                session.stream.push()
             for number in (1, 2):
                 wire.inbox.put_nowait(Heartbeat(number, {}, (0, 0)))
                 await asyncio.sleep(1)

@@ -9,7 +9,7 @@ import pytest
 from cluster.runtime.clock import SystemClock
 from cluster.telemetry.trace import Tracer
 from scheduler.model.agent_protocol import StatusCommitted
-from scheduler.sessions.session import SEND_S, SessionConnection, SessionLost
+from scheduler.sessions.connection import SEND_S, SessionConnection, SessionLost
 from tests.support.virtual_loop import run_virtually
 
 
