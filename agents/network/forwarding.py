@@ -1,4 +1,4 @@
-"""Test whether the host's firewall forwards the packets of workloads.
+"""Open the host's firewall, and test whether it forwards the packets of workloads.
 
 Reading the rules cannot tell: they may accept by mark, by set, in another chain or through an iptables extension.
 Counting real traffic was rejected too, because a node without work has none, and a job could skew the count.
@@ -15,15 +15,17 @@ import itertools
 import re
 import socket
 import struct
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
 from agents.network import host
 from agents.network.probe import with_checksum
+from agents.network.problems import NetworkProblems
 from agents.network.ruleset import AFTER_FIREWALL, BEFORE_FIREWALL, Ruleset, is_ipv4
 from agents.sandboxer.linux.netlink import Netlink
-from agents.sandboxer.linux.network import FIRST_OFFSET, GATEWAY_OFFSET
+from agents.sandboxer.linux.network import FIRST_OFFSET, GATEWAY_OFFSET, tunnel_name
+from agents.settings import AgentSettings
 
 PATHS: Final = ("each other", "other machines")
 """Where workloads send packets, in the order of the table's counters."""
@@ -36,6 +38,68 @@ _BEYOND_DEFAULT_ROUTE: Final = "203.0.113.1"
 _NUMBER: Final = re.compile(r"(?<![\w./])[1-9][0-9]{0,4}(?![\w.])")
 _ETHERTYPE_IPV4: Final = 0x0800
 _SYN_WITHOUT_OPTIONS: Final = 0x5002
+
+
+class HostFirewall:
+    """Keep the host's own firewall open for the workloads, and warn if it drops their packets."""
+
+    def __init__(self, settings: AgentSettings, bridge_name: str, problems: NetworkProblems) -> None:
+        self._settings = settings
+        self._bridge_name = bridge_name
+        self._problems = problems
+        self.is_check_due = True
+        self.is_blocked = False
+        """Whether the host's firewall has dropped every test packet."""
+
+    async def check(self, rules: Ruleset | None, used: Callable[[], Collection[str]], *, is_written: bool) -> None:
+        """Open and test the firewall. The rules must not change meanwhile.
+
+        Args:
+            rules: The node's rules, or None while it has no subnet.
+            used: Returns the addresses of the node's workloads, which may start during the check.
+            is_written: Whether the kernel has the rules.
+        """
+        remedy = await self._open()
+        try:
+            await self._probe(rules, used, remedy, is_written=is_written)
+        except (OSError, ValueError) as error:  # a firewall that cannot be tested may well be open
+            self.is_check_due, self.is_blocked = True, False
+            self._problems.warn("firewall", f"cannot check the host's firewall: {error}")
+
+    async def _open(self) -> str:
+        """Open the host's firewall if that is allowed. Return the remedy in case it still drops packets."""
+        settings, remedy = self._settings, "accept the interfaces sk* in it"
+        interfaces = self._bridge_name, tunnel_name(settings.cluster)
+        try:
+            chain = await host.open_firewall(interfaces, allowed=settings.open_firewall)
+        except (OSError, ValueError) as error:
+            self.is_check_due |= not isinstance(error, FileNotFoundError)
+            return f"{remedy}, because the agent cannot ({error})"
+        return "set agent.open_firewall=true" if chain in host.OPENED_WITH and not settings.open_firewall else remedy
+
+    async def _probe(
+        self, rules: Ruleset | None, used: Callable[[], Collection[str]], remedy: str, *, is_written: bool
+    ) -> None:
+        """Report the paths on which the host's firewall drops test packets.
+
+        Nodes tend to have the same firewall, so a wrong verdict would stop all scheduling. A node therefore stays
+        healthy if any packet passes.
+        """
+        chains, passed = await host.forward_chains(), {}
+        if chains and rules is not None and is_written:
+            passed = await probe_forwarding(rules, set(used()), "".join(chain.table_rules for chain in chains))
+        # If there is a firewall but no path could be tested, the next check tries again.
+        self.is_check_due |= bool(chains) and not passed
+        dropped = " or ".join(path for path in passed if not passed[path])
+        if chains and rules is None and await host.blocking_chains(self._bridge_name):
+            # The test needs a subnet, but `skerry dev` prints the problems with which a node first registers. The text
+            # is the same as after the test, because a node registers again whenever its problems change.
+            dropped = " or ".join(PATHS)
+        suspects = [chain for chain in chains if chain.drops_by_default] or chains
+        names = " or ".join(chain.name for chain in suspects[:3])
+        problem = f"the host's firewall drops forwarded traffic (chain {names}), so workloads may not reach {dropped}"
+        self._problems.warn("firewall", dropped and f"{problem}: {remedy}")
+        self.is_blocked = bool(passed) and not any(passed.values())
 
 
 async def probe_forwarding(rules: Ruleset, used: Collection[str], host_rules: str) -> dict[str, bool]:

@@ -9,9 +9,10 @@ import json
 import re
 import socket
 import struct
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 from msgspec import Struct
 
@@ -32,6 +33,22 @@ _GENERATION_ID: Final = slice(24, 28)
 _OWN_TABLE: Final = re.compile(r"sk[0-9a-f]{8}")
 _NOT_UPLINKS: Final = re.compile(r'lo$|sk[0-9a-f]{8}|.*["*\\]')
 """Loopback, the interfaces of nodes, and names that nft cannot match literally."""
+
+T = TypeVar("T")
+
+
+class NetworkThread(ThreadPoolExecutor):
+    """The thread for work that blocks or grows with the catalog, so that heartbeats do not wait for it.
+
+    The default pool would not do, because log reads and volumes can fill it.
+    """
+
+    def __init__(self) -> None:
+        super().__init__(1, "network")
+
+    async def run(self, function: Callable[..., T], *arguments: object) -> T:
+        """Call a function in the thread, after all earlier calls. Cancellation does not interrupt it."""
+        return await asyncio.get_running_loop().run_in_executor(self, function, *arguments)
 
 
 async def run(tool: str, *arguments: str, script: str = "") -> str:

@@ -9,41 +9,35 @@ import itertools
 import os
 import re
 import socket
-import time
-from collections import deque
-from collections.abc import Callable, Collection
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Collection
 from ipaddress import IPv4Address, IPv4Network
-from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
-import msgspec
 import structlog
 
 from agents.network import files, host, routing
 from agents.network.addresses import AddressPool
-from agents.network.dns.lookups import serve_lookups
-from agents.network.dns.resolv_conf import DOMAIN, resolv_conf
-from agents.network.dns.resolver_launcher import ResolverOptions, ensure_resolver, host_resolvers
-from agents.network.forwarding import PATHS, probe_forwarding
-from agents.network.kernel_modules import NETWORK_MODULES, probe_rules, run_nft
+from agents.network.dns.node_dns import NodeDns, has_own_resolv_conf
+from agents.network.dns.resolv_conf import DOMAIN
+from agents.network.forwarding import HostFirewall
+from agents.network.kernel_modules import probe_rules
+from agents.network.kernel_table import KernelTable
 from agents.network.netfilter import probe_queue
 from agents.network.policy import LocalWorkload, policies_of
 from agents.network.probe import probe_peers
-from agents.network.ruleset import STALE_FLOWS_MAX, USED_SERVICES, ConntrackFilter, Node, Ruleset, flows_of, is_ipv4
+from agents.network.problems import NetworkProblems
+from agents.network.ruleset import USED_SERVICES, ConntrackFilter, Node, Ruleset, flows_of, is_ipv4
+from agents.network.saved_state import SavedState
+from agents.network.stale_flows import StaleFlows
 from agents.network.subscription import Subscription
 from agents.network.table import Table
 from agents.prestart.hooks import POD, Launch, NodeFault, PrestartDelayed
 from agents.sandboxer.linux import firewall
-from agents.sandboxer.linux.network import BRIDGE, GATEWAY_OFFSET, HOST, HOST_FALLBACK, NONE, Bridge, tunnel_name
-from agents.sandboxer.messages import Mount
-from agents.sandboxer.protocol import directory_name
+from agents.sandboxer.linux.network import BRIDGE, HOST, HOST_FALLBACK, NONE, Bridge
 from agents.settings import AgentSettings
-from cluster.runtime.clock import Wakeup
-from cluster.runtime.version import build_version
 from scheduler.model.agent_protocol import Assignment, Key, ProbeReply, ProbeRequest
-from scheduler.model.containers.task import Task, is_pod
-from scheduler.model.networking.catalog import LISTS, Catalog, CatalogUpdate
+from scheduler.model.containers.task import is_pod
+from scheduler.model.networking.catalog import Catalog, CatalogUpdate
 from scheduler.model.networking.catalog_stream import EVERYTHING, CatalogPage
 from scheduler.model.networking.network import ClusterNetwork
 from scheduler.model.types import PortMapping
@@ -56,17 +50,9 @@ SLOW_CHECK_EVERY: Final = 5
 """The host's own chains and the routes can be many, so only every fifth check lists them."""
 FIREWALL_CHECK_EVERY: Final = 60
 """Changes to iptables-legacy, ipsets and routes do not show in the nftables generation."""
-LISTED_ELEMENTS_MAX: Final = 10_000
-"""Updates wait while nft lists the table, so the check of a larger table covers only its chains, rules and sets."""
 REPLICA_LOOKUP_INTERVAL_S: Final = 30.0
 FIRST_LOOKUP_TIMEOUT_S: Final = 0.5
 """A restarted agent must renew its lease soon, even while DNS is down."""
-RESOLVER_EXITS_MAX: Final = 3
-INCOMPLETE_HOLD_S: Final = 300.0
-"""The least time between two changes of the warning about incomplete rules. Each change makes the agent reconnect."""
-OWN_RESOLV_CONFS: Final = "resolv.d"
-
-T = TypeVar("T")
 
 
 class NodeNetwork:
@@ -74,9 +60,6 @@ class NodeNetwork:
 
     The hook returns once the rules for the workload's address are in the kernel. The rules, the routes and the DNS
     server all stay when the agent exits.
-
-    Work that grows with the catalog runs in a thread, so that heartbeats do not wait for it. It is not the default
-    pool's, which log reads and volumes can fill.
 
     Attributes:
         addresses: The hook that chooses the address. It must run earlier.
@@ -89,48 +72,28 @@ class NodeNetwork:
         self._private_address = ""
         hosts = (address.rpartition(":")[0] for address in settings.replicas)
         self._replica_addresses = {name: [name] if is_ipv4(name) else [] for name in hosts}
-        self._directory = settings.directory.absolute() / "network"
+        directory = settings.directory.absolute() / "network"
         self._bridge = Bridge(settings.cluster, settings.node)
-        self._state_file = Path(firewall.state_path(self._bridge.name))
-        with contextlib.closing(files.CatalogReader(self._directory / "catalog")) as reader:
+        self._thread = host.NetworkThread()
+        self._problems = NetworkProblems()
+        self._saved = SavedState(directory, self._bridge.name, self._thread, self._problems)
+        self._dns = NodeDns(settings, directory, self._bridge.name, self._saved, self._thread, self._problems)
+        self._kernel_table = KernelTable(self._thread, self._problems)
+        self._firewall = HostFirewall(settings, self._bridge.name, self._problems)
+        self._stale_flows = StaleFlows(self._problems)
+        with contextlib.closing(files.CatalogReader(self._saved.catalog_file)) as reader:
             reader.refresh()
         self._catalogs = reader.catalogs
-        self._catalog_file = files.CatalogWriter(self._directory / "catalog")
-        self.addresses = AddressPool(files.read_address_history(self._directory / "addresses"))
-        self._workloads = {
-            (workload.allocation, workload.epoch): workload for workload in files.read_workloads(self._state_file)
-        }
+        self.addresses = AddressPool(files.read_address_history(self._saved.addresses_file))
+        adopted = files.read_workloads(self._saved.workloads_file)
+        self._workloads = {(workload.allocation, workload.epoch): workload for workload in adopted}
         self.subscription = Subscription()
-        self._lookups_socket = Path(firewall.state_path(self._bridge.name, firewall.LOOKUPS))
-        self._lookups: asyncio.Server | None = None
-        self._saved_workloads: tuple[LocalWorkload, ...] | None = None
         self._reserved: dict[Key, contextlib.ExitStack] = {}
-        self._sandboxer_error = ""
-        self._bridge_error = ""
-        """Why the node has no bridge network."""
-        self._failure = ""
-        """Why the last update failed."""
-        self._warnings: dict[str, str] = {}
         self._rules: Ruleset | None = None
         self._tunnel: routing.Tunnel | None = None
         self._mtu = 0
         self._is_set_up = False
         """Whether the bridge, the route to the range and the DNS server are known to exist."""
-        self._is_table_current = False
-        """Whether the kernel has the last script, so that the next needs to hold only the changes."""
-        self._resolver_exits = 0
-        """How many checks in a row have found the DNS server dead."""
-        self._generation = 0
-        """The last nftables generation that is accounted for. Any other means that the table must be checked."""
-        self._firewall_changed = True
-        self._is_blocked = False
-        """Whether the host's firewall has dropped every test packet."""
-        self._uplinks: tuple[str, ...] = ()
-        self._stale_flows: dict[str, deque[ConntrackFilter]] = {}
-        """The conntrack entries to delete, by namespace. The namespaces take turns."""
-        self._has_stale_flows = Wakeup()
-        self._thread = ThreadPoolExecutor(1, "network")
-        self._incomplete_until_s = 0.0
         self._lock = asyncio.Lock()
         self._changed = asyncio.Event()
         self._frozen = False
@@ -148,7 +111,7 @@ class NodeNetwork:
     @property
     def has_bridge(self) -> bool:
         """Whether workloads get the bridge network by default."""
-        return not self._bridge_error
+        return not self._problems.bridge_error
 
     @property
     def workloads(self) -> tuple[LocalWorkload, ...]:
@@ -158,32 +121,18 @@ class NodeNetwork:
     def require_node(self) -> Node:
         """Return the node's name and subnet. Raises OSError if it has no bridge network, or none yet."""
         if self._rules is None:
-            reason = self._bridge_error or self._failure or "it has no subnet yet"
+            reason = self._problems.bridge_error or self._problems.failure or "it has no subnet yet"
             raise OSError(f"{self._settings.node} has no bridge network: {reason}")
         return self._rules.node
 
     @property
     def problems(self) -> list[str]:
         """Network problems and their remedies, for the node's status. The sandboxer reports its own."""
-        problems = [warning for warning in self._warnings.values() if warning]
-        if self._bridge_error and not self._sandboxer_error:
-            problems.append(f"no bridge network ({self._bridge_error}): {HOST_FALLBACK}")
-        if self._bridge_error and self.catalog.policies:
-            problems.append("network policies do not restrict the workloads that already run on this node")
-        if self._failure:
-            problems.append(self.fault())
-        return problems
+        return self._problems.describe(has_policies=bool(self.catalog.policies))
 
     def fault(self) -> str:
         """Return the one of `problems` that keeps the node from connecting any workload, or ""."""
-        if self._failure:
-            return f"the workload network does not work ({self._failure})"
-        not_forwarded = self._warnings["firewall"] if self._is_blocked else self._warnings.get("forwarding")
-        # A node on loopback serves only its own machine, which reaches the workloads without forwarding.
-        if not_forwarded and not self._address.startswith("127."):
-            return not_forwarded
-        # The other warnings, such as one namespace's oversized policies, leave the node usable.
-        return self._warnings.get("dns", "")
+        return self._problems.fault(self._address, is_blocked=self._firewall.is_blocked)
 
     def set_address(self, address: str) -> None:
         """Move the tunnel and the rules to the node's new address."""
@@ -198,17 +147,17 @@ class NodeNetwork:
 
     async def attach(self, bridge_error: str) -> None:
         """Set the network up as far as it is known, unless the sandboxer has no bridge because of `bridge_error`."""
-        self._sandboxer_error = bridge_error
-        self._bridge_error = bridge_error or await self._probe()
-        self.addresses.bridge_error = self._bridge_error
-        if self._bridge_error:
-            log.warning(HOST_FALLBACK, why=self._bridge_error)
+        self._problems.sandboxer_error = bridge_error
+        self._problems.bridge_error = bridge_error or await self._probe()
+        self.addresses.bridge_error = self._problems.bridge_error
+        if self._problems.bridge_error:
+            log.warning(HOST_FALLBACK, why=self._problems.bridge_error)
             return
-        self._warn("conntrack netlink", await self._in_thread(host.probe_conntrack))
+        self._problems.warn("conntrack netlink", await self._thread.run(host.probe_conntrack))
         if self._settings.chaos_listen:
-            self._warn("queue", await self._in_thread(probe_queue))
+            self._problems.warn("queue", await self._thread.run(probe_queue))
         with contextlib.suppress(OSError):  # a killed agent's faults also expire by themselves
-            await self._in_thread(firewall.remove_faults, self._bridge.name)
+            await self._thread.run(firewall.remove_faults, self._bridge.name)
         for key, workload in self._workloads.items():
             with contextlib.suppress(NodeFault):
                 self._reserve(key, workload.ports if workload.address else ())
@@ -227,11 +176,11 @@ class NodeNetwork:
 
     async def run(self) -> None:
         """Apply changes, and repair the network if somebody else changes it, until cancelled."""
-        if self._bridge_error:
+        if self._problems.bridge_error:
             return
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._check_periodically())
-            tasks.create_task(self._delete_stale_flows())
+            tasks.create_task(self._stale_flows.run())
             tasks.create_task(self._follow_replicas())
             tasks.create_task(self._follow_used_services())
             is_firewall_tested = self._rules is not None
@@ -250,7 +199,7 @@ class NodeNetwork:
 
     async def _read_used_services(self) -> None:
         try:
-            self.subscription.use(await self._in_thread(host.list_addresses, self._bridge.name, USED_SERVICES))
+            self.subscription.use(await self._thread.run(host.list_addresses, self._bridge.name, USED_SERVICES))
         except FileNotFoundError:  # there is no table yet
             return
         except OSError:
@@ -288,8 +237,7 @@ class NodeNetwork:
 
     async def aclose(self) -> None:
         """Release the host ports and the DNS server's socket to the agent."""
-        if self._lookups is not None:
-            self._lookups.close()
+        self._dns.close()
         for sockets in self._reserved.values():
             sockets.close()
         self._thread.shutdown(wait=False)
@@ -323,9 +271,11 @@ class NodeNetwork:
 
     async def probe(self, request: ProbeRequest) -> ProbeReply:
         """Ping other nodes through the tunnel."""
-        if self._failure or self._rules is None:
-            return ProbeReply(request.id, failure=self._failure or self._bridge_error or "the node has no subnet yet")
-        if problem := self._warnings.get("firewall"):  # pings between nodes are not forwarded, so they would succeed
+        if self._problems.failure or self._rules is None:
+            failure = self._problems.failure or self._problems.bridge_error or "the node has no subnet yet"
+            return ProbeReply(request.id, failure=failure)
+        # Pings between nodes are not forwarded, so they would pass a firewall that blocks workloads.
+        if problem := self._problems.warnings.get("firewall"):
             return ProbeReply(request.id, failure=problem)
         return await probe_peers(request, self._rules.node, self._mtu, self.catalog.nodes)
 
@@ -340,11 +290,11 @@ class NodeNetwork:
         # loopback would shut out the probes.
         launch.is_loopback_only = not self.has_bridge and self._address == "127.0.0.1"
         launch.env["SKERRY_LISTEN_IP"] = self._address if launch.is_loopback_only else "0.0.0.0"  # noqa: S104
-        if self._bridge_error:
+        if self._problems.bridge_error:
             self._check_host_fallback(assignment)
             launch.spec["network"] = HOST
-            if _has_own_resolv_conf(workload.task):
-                self._mount_resolv_conf(launch, "")
+            if has_own_resolv_conf(workload.task):
+                self._dns.mount_resolv_conf(launch, "")
             launch.env.update(port_variables(assignment.ports, on_host=True))
             return
         key, address = (assignment.allocation, assignment.epoch), launch.spec.get("address", "")
@@ -357,8 +307,8 @@ class NodeNetwork:
         is_restricted = bool(address and policies_of(self.catalog, local, self.catalog.policies.values()))
         if is_restricted:  # the node may not have followed the peers of its rules until now
             await self._follow()
-        if self._failure:
-            raise NodeFault(f"preparing its network: {self._failure}")
+        if self._problems.failure:
+            raise NodeFault(f"preparing its network: {self._problems.failure}")
         if self._rules is None:
             raise PrestartDelayed("waiting for the node's subnet", first_s=0.05, longest_s=2.0)
         if address and IPv4Address(address) not in self._rules.node.subnet:
@@ -366,8 +316,8 @@ class NodeNetwork:
         joins_pod = is_pod(workload.task) and launch.container is not POD  # the flows are those of its other containers
         if is_restricted and not joins_pod:
             # The rules let established flows pass, which must not include the flows of the address's previous owner.
-            await asyncio.gather(*map(self._delete_flows, flows_of(address)))
-        self._mount_resolv_conf(launch, self._rules.node.gateway)
+            await asyncio.gather(*map(self._stale_flows.delete, flows_of(address)))
+        self._dns.mount_resolv_conf(launch, self._rules.node.gateway)
         launch.env.update(port_variables(assignment.ports, on_host=not address))
         if address:
             launch.spec["mtu"] = self._mtu
@@ -377,11 +327,7 @@ class NodeNetwork:
     async def collect(self, live: frozenset[Key]) -> None:
         """See `Hook.collect`."""
         self.retain(live)
-        if paths := list((self._directory / OWN_RESOLV_CONFS).glob("*")):
-            kept = {directory_name(*key) for key in live}
-            for path in paths:
-                if path.name not in kept:
-                    path.unlink()
+        self._dns.collect(live)
 
     def retain(self, live: Collection[Key]) -> None:
         """Release the addresses and ports of all attempts except `live`."""
@@ -394,16 +340,14 @@ class NodeNetwork:
 
     def _check_host_fallback(self, assignment: Assignment) -> None:
         """Raise NodeFault if a workload may not use the host network in place of the missing bridge."""
-        mode = assignment.workload.network
+        mode, reason = assignment.workload.network, self._problems.bridge_error
         workload = LocalWorkload(assignment.allocation, assignment.epoch, "", labels=assignment.labels)
         if mode != HOST and policies_of(self.catalog, workload, self.catalog.policies.values()):
-            raise NodeFault(
-                f"this node cannot enforce network policies, because it has no bridge network: {self._bridge_error}"
-            )
+            raise NodeFault(f"this node cannot enforce network policies, because it has no bridge network: {reason}")
         if mode == BRIDGE:
             remedy = "run its agent as root with nftables" if os.geteuid() else "see `skerry doctor` on the node"
             raise NodeFault(
-                f"this node has no bridge network: {self._bridge_error}; {remedy}, or open "
+                f"this node has no bridge network: {reason}; {remedy}, or open "
                 "the job's ports to other machines with `network: host` (in a manifest, `hostNetwork: true`)"
             )
 
@@ -425,21 +369,6 @@ class NodeNetwork:
                     raise NodeFault(f"port {port.host_port} of this node: {reason}") from None
             self._reserved[key] = sockets.pop_all()
 
-    def _mount_resolv_conf(self, launch: Launch, cluster_server: str) -> None:
-        """Mount the namespace's ``resolv.conf``, or the attempt's if its job has DNS settings. Raises NodeFault."""
-        assignment, workload = launch.assignment, launch.assignment.workload
-        is_own = _has_own_resolv_conf(workload.task)
-        path = self._directory / f"{workload.namespace}.resolv.conf"
-        if is_own:
-            path = self._directory / OWN_RESOLV_CONFS / directory_name(assignment.allocation, assignment.epoch)
-        text = resolv_conf(workload, cluster_server, host_resolvers()).text().encode()
-        try:
-            if not path.exists() or path.read_bytes() != text:
-                files.replace_file(path, text, 0o644)
-        except OSError as error:
-            raise NodeFault(f"preparing its network: {error.strerror or error}") from None
-        launch.mounts.append(Mount(str(path), "/etc/resolv.conf", read_only=True, optional=not is_own))
-
     # Updating the kernel.
 
     async def _update(self) -> None:
@@ -453,38 +382,38 @@ class NodeNetwork:
                 await self._apply()
             except OSError as error:
                 failure = str(error.strerror or error)
-                if failure != self._failure:
+                if failure != self._problems.failure:
                     log.error("cannot update the workload network", why=failure)
-                self._failure = failure
+                self._problems.failure = failure
             except asyncio.CancelledError:  # the thread may still be changing the rules, or the update is lost
                 self._rules = None
                 raise
             else:
-                self._failure = ""
+                self._problems.failure = ""
 
     async def _apply(self) -> None:
         """Write the current catalog and workloads to the files, the nftables table and the tunnel. Raises OSError."""
-        await self._save_workloads()
+        await self._saved.save_workloads(self.workloads, self.addresses)
         own, network = self.catalog.nodes.get(self._settings.node), self.catalog.network
         if own is not None and network is not None:
             await self._set_up(network, IPv4Network(own.subnet))
         if self._rules is None or self._tunnel is None:
             return
         # Workloads may have started or exited during the awaits above.
-        rules, workloads = self._rules, await self._save_workloads()
+        rules, workloads = self._rules, self.workloads
+        await self._saved.save_workloads(workloads, self.addresses)
         update = self._catalogs.take_update()
-        await self._save_catalog(update)  # first, so that the next agent does not go back to older rules
-        delta, stale_flows = await self._in_thread(_update_rules, rules, update, workloads)
+        # The catalog is saved first, so that the next agent does not go back to older rules.
+        await self._saved.save_catalog(self._catalogs, update)
+        delta, stale_flows = await self._thread.run(_update_rules, rules, update, workloads)
         # Faults and captures can involve any workload, and must know its address from their first packet on.
         self.subscription.require([EVERYTHING] if self._settings.chaos_listen else rules.enforcer.topics())
         try:
-            await self._write_table(rules)
+            await self._kernel_table.write(rules)
         finally:
-            await self._in_thread(self._tunnel.update, delta, rules.catalog.nodes)
-        for namespace, flows in stale_flows.items():
-            self._stale_flows.setdefault(namespace, deque(maxlen=STALE_FLOWS_MAX)).extend(flows)
-            self._has_stale_flows.set()
-        self._warn_of_incomplete_rules()
+            await self._thread.run(self._tunnel.update, delta, rules.catalog.nodes)
+        self._stale_flows.add(stale_flows)
+        self._problems.warn_of_incomplete_rules(self._rules)
 
     async def _set_up(self, network: ClusterNetwork, subnet: IPv4Network) -> None:
         """Create the bridge and the DNS server if necessary. Start with new rules if the node has changed."""
@@ -492,24 +421,12 @@ class NodeNetwork:
         known = self._rules and self._rules.node
         if self._is_set_up and known and known == self._node(network, subnet, known.dns_port):
             return
-        settings = self._settings
-        await self._in_thread(routing.claim_range, self._bridge, network.range, subnet)
-        if self._lookups is None:
-            self._lookups = await serve_lookups(self._lookups_socket, self._follow)
-        options = ResolverOptions(
-            gateway=str(subnet[GATEWAY_OFFSET]),
-            subnet=str(subnet),
-            catalog_file=str(self._directory / "catalog"),
-            workloads_file=str(self._state_file),
-            upstream=settings.dns_servers,
-            version=build_version(),
-            lookups_socket="" if settings.chaos_listen else str(self._lookups_socket),
-        )
-        node = self._node(network, subnet, await self._in_thread(ensure_resolver, self._bridge.name, options))
+        await self._thread.run(routing.claim_range, self._bridge, network.range, subnet)
+        node = self._node(network, subnet, await self._dns.ensure_server(subnet, self._follow))
         if node != known:
-            self._mtu = await self._in_thread(routing.workload_mtu, node.address, settings.network_mtu)
+            self._mtu = await self._thread.run(routing.workload_mtu, node.address, self._settings.network_mtu)
             self._rules, self._tunnel = Ruleset(node), routing.Tunnel(node, self._mtu)
-            self._is_table_current = False
+            self._kernel_table.is_current = False
             self._catalogs.start_over()
         self._is_set_up = True
 
@@ -529,81 +446,13 @@ class NodeNetwork:
             translates_remote_ports=bool(settings.chaos_listen),
         )
 
-    async def _write_table(self, rules: Ruleset) -> None:
-        """Send the table's changes to the kernel, or the whole table if the kernel's copy is in doubt."""
-        was_current, self._is_table_current = self._is_table_current, False
-        if was_current:
-            try:
-                await self._run_nft(await self._in_thread(rules.table.take_changes))
-            except OSError as error:
-                log.warning("writing the network rules again, because a change failed", why=str(error))
-                was_current = False
-        if not was_current:
-            self._uplinks = host.uplinks()
-            rules.set_uplinks(self._uplinks)
-            await self._run_nft(await self._in_thread(rules.table.take_all))
-            self._warn("forwarding", host.enable_forwarding(self._uplinks))
-        self._is_table_current = True
-
-    async def _run_nft(self, script: str) -> None:
-        if not script:
-            return
-        await run_nft(script, NETWORK_MODULES)
-        if host.generation() == self._generation + 1:  # nobody else has changed anything
-            self._generation += 1
-
-    async def _in_thread(self, function: Callable[..., T], *arguments: object) -> T:
-        return await asyncio.get_running_loop().run_in_executor(self._thread, function, *arguments)
-
-    def _warn_of_incomplete_rules(self) -> None:
-        problem = ""
-        if self._rules is not None and (incomplete := self._rules.enforcer.incomplete):
-            problem = (
-                f"the network policies of namespace {', '.join(incomplete[:3])} need too many firewall entries, so "
-                "some connections that they allow are dropped: simplify them, or raise agent.namespace_entries"
-            )
-        if problem != self._warnings.get("size", "") and time.monotonic() >= self._incomplete_until_s:
-            self._incomplete_until_s = time.monotonic() + INCOMPLETE_HOLD_S
-            self._warn("size", problem)
-
-    async def _save_workloads(self) -> tuple[LocalWorkload, ...]:
-        """Save the workloads and their addresses if they have changed, and return them.
-
-        Replacing a file can take seconds on a busy disk, and the lease must be renewed meanwhile.
-        """
-        workloads, history = tuple(self._workloads.values()), self.addresses.history()
-        if workloads != self._saved_workloads:
-            self._saved_workloads = None  # the thread goes on if this task is cancelled
-            await self._in_thread(files.replace_file, self._state_file, msgspec.json.encode(workloads))
-            self._saved_workloads = workloads
-            with contextlib.suppress(OSError):  # without it, addresses are only reused sooner
-                await self._in_thread(files.replace_file, self._directory / "addresses", msgspec.json.encode(history))
-        return workloads
-
-    async def _save_catalog(self, update: CatalogUpdate) -> None:
-        """Save an update that has just been taken. A full disk must not keep dead endpoints in the rules."""
-        catalogs, problem = self._catalogs, ""
-        try:
-            if not update.since or self._catalog_file.needs_snapshot:
-                await self._in_thread(self._catalog_file.write_snapshot, (catalogs.committed.full(), catalogs.overlay))
-            elif any(getattr(update, name) for name in LISTS):
-                await self._in_thread(self._catalog_file.append, update)
-        except OSError as error:
-            problem = f"names resolve to outdated addresses, because the catalog cannot be saved: {error.strerror}"
-        self._warn("catalog", problem)
-
-    def _warn(self, topic: str, problem: str) -> None:
-        if problem and problem != self._warnings.get(topic):
-            log.warning("workload networking is limited", why=problem)
-        self._warnings[topic] = problem
-
     # Watching the kernel.
 
     async def _check_periodically(self) -> None:
         for number in itertools.count(1):
             await asyncio.sleep(CHECK_INTERVAL_S)
             await self._check()
-            self._firewall_changed |= number % FIREWALL_CHECK_EVERY == 0
+            self._firewall.is_check_due |= number % FIREWALL_CHECK_EVERY == 0
             if number % SLOW_CHECK_EVERY == 0:
                 await self._check_routes()
                 await self._check_firewall()
@@ -611,134 +460,58 @@ class NodeNetwork:
     async def _check(self) -> None:
         """Notice failed updates, new interfaces, a dead DNS server and other programs' changes to the packet filter."""
         async with self._lock:
-            if self._failure or self._warnings.get("catalog"):
+            if self._problems.failure or self._problems.warnings.get("catalog"):
                 self._changed.set()
             if self._frozen or self._rules is None:
                 return
-            self._warn_of_incomplete_rules()
-            turned_off = "0" in map(firewall.forwarding().get, self._uplinks) and not self._warnings.get("forwarding")
-            if turned_off or host.uplinks() != self._uplinks:
+            self._problems.warn_of_incomplete_rules(self._rules)
+            if self._kernel_table.have_uplinks_changed():
                 self._invalidate()
-            self._check_resolver()
+            if not self._dns.check_server():
+                self._is_set_up = False
+                self._changed.set()
             with contextlib.suppress(OSError):  # the next check tries again
-                if (generation := host.generation()) != self._generation:
-                    self._generation, self._firewall_changed = generation, True
+                if self._kernel_table.take_foreign_change():
+                    self._firewall.is_check_due = True
                     await self._check_table(self._rules.table)
 
-    def _check_resolver(self) -> None:
-        self._resolver_exits = 0 if firewall.resolver_pid(self._bridge.name) else self._resolver_exits + 1
-        if self._resolver_exits:
-            self._is_set_up = False
-            self._changed.set()
-        log_file = firewall.state_path(self._bridge.name, firewall.RESOLVER_LOG)
-        problem = f"names do not resolve, because the DNS server keeps exiting: see {log_file}"
-        self._warn("dns", problem if self._resolver_exits >= RESOLVER_EXITS_MAX else "")
+    async def _check_table(self, table: Table) -> None:
+        if await self._kernel_table.is_damaged(table):
+            log.warning("repairing the network rules, which another program has changed", table=table.name)
+            self._invalidate()
 
     def _invalidate(self) -> None:
         """Make the next update check the bridge and the DNS server, and write the whole table."""
-        self._is_set_up = self._is_table_current = False
-        self._saved_workloads = None
+        self._is_set_up = self._kernel_table.is_current = False
+        self._saved.invalidate()
         self._changed.set()
-
-    async def _check_table(self, table: Table) -> None:
-        """Schedule a rewrite of the table if the kernel's copy has too few or too many objects."""
-        if not self._is_table_current:
-            return
-        with_elements = table.element_count <= LISTED_ELEMENTS_MAX
-        options = ("--handle",) if with_elements else ("--handle", "--terse")
-        try:
-            listing = await host.run("nft", *options, "list", "table", "inet", table.name)
-        except OSError:
-            listing = ""
-        if not table.is_listed_in(listing, with_elements=with_elements):
-            log.warning("repairing the network rules, which another program has changed", table=table.name)
-            self._invalidate()
 
     async def _check_routes(self) -> None:
         async with self._lock:
             if self._frozen or self._rules is None or self._tunnel is None:
                 return
-            addresses = [workload.address for workload in self._workloads.values() if workload.address]
+            addresses = self._used_addresses()
             with contextlib.suppress(OSError):  # the next check tries again
-                routes = await self._in_thread(routing.list_routes)
-                await self._in_thread(self._bridge.restore_routes, addresses, routes)
+                routes = await self._thread.run(routing.list_routes)
+                await self._thread.run(self._bridge.restore_routes, addresses, routes)
                 cluster_range, select_ours = self._rules.node.network.range, self._bridge.cluster_interfaces
-                self._warn("overlap", await self._in_thread(routing.find_overlap, cluster_range, routes, select_ours))
-                if not await self._in_thread(self._tunnel.check, self._bridge, routes):
+                overlap = await self._thread.run(routing.find_overlap, cluster_range, routes, select_ours)
+                self._problems.warn("overlap", overlap)
+                if not await self._thread.run(self._tunnel.check, self._bridge, routes):
                     log.warning("repairing the routes, which another program has changed")
                     self._invalidate()
 
     async def _check_firewall(self) -> None:
-        if not self._firewall_changed:
+        if not self._firewall.is_check_due:
             return
-        self._firewall_changed = False
+        self._firewall.is_check_due = False
         async with self._lock:
             if self._frozen:
                 return
-            remedy = await self._open_firewall()
-            try:
-                await self._probe_firewall(remedy)
-            except (OSError, ValueError) as error:  # a firewall that cannot be tested may well be open
-                self._firewall_changed, self._is_blocked = True, False
-                self._warn("firewall", f"cannot check the host's firewall: {error}")
+            await self._firewall.check(self._rules, self._used_addresses, is_written=self._kernel_table.is_current)
 
-    async def _open_firewall(self) -> str:
-        """Open the host's firewall if that is allowed. Return the remedy in case it still drops packets."""
-        settings, remedy = self._settings, "accept the interfaces sk* in it"
-        interfaces = self._bridge.name, tunnel_name(settings.cluster)
-        try:
-            chain = await host.open_firewall(interfaces, allowed=settings.open_firewall)
-        except (OSError, ValueError) as error:
-            self._firewall_changed |= not isinstance(error, FileNotFoundError)
-            return f"{remedy}, because the agent cannot ({error})"
-        return "set agent.open_firewall=true" if chain in host.OPENED_WITH and not settings.open_firewall else remedy
-
-    async def _probe_firewall(self, remedy: str) -> None:
-        """Report the paths on which the host's firewall drops test packets. The caller must hold the lock.
-
-        Nodes tend to have the same firewall, so a wrong verdict would stop all scheduling. A node therefore stays
-        healthy if any packet passes.
-        """
-        chains, passed = await host.forward_chains(), {}
-        if chains and self._rules is not None and self._is_table_current:
-            used = {workload.address for workload in self.workloads}
-            passed = await probe_forwarding(self._rules, used, "".join(chain.table_rules for chain in chains))
-        # If there is a firewall but no path could be tested, the next check tries again.
-        self._firewall_changed |= bool(chains) and not passed
-        dropped = " or ".join(path for path in passed if not passed[path])
-        if chains and self._rules is None and await host.blocking_chains(self._bridge.name):
-            # The test needs a subnet, but `skerry dev` prints the problems with which a node first registers. The text
-            # is the same as after the test, because a node registers again whenever its problems change.
-            dropped = " or ".join(PATHS)
-        suspects = [chain for chain in chains if chain.drops_by_default] or chains
-        names = " or ".join(chain.name for chain in suspects[:3])
-        problem = f"the host's firewall drops forwarded traffic (chain {names}), so workloads may not reach {dropped}"
-        self._warn("firewall", dropped and f"{problem}: {remedy}")
-        self._is_blocked = bool(passed) and not any(passed.values())
-
-    async def _delete_stale_flows(self) -> None:
-        """Delete the queued conntrack entries in round-robin order, so that no namespace can starve the others."""
-        while True:
-            while self._stale_flows:
-                namespace = next(iter(self._stale_flows))
-                flows = self._stale_flows.pop(namespace)
-                flow = flows.popleft()
-                if flows:
-                    self._stale_flows[namespace] = flows
-                await self._delete_flows(flow)
-            await self._has_stale_flows.wait()
-
-    async def _delete_flows(self, flows: ConntrackFilter) -> None:
-        try:
-            await host.run("conntrack", "-D", *flows)
-        except FileNotFoundError:
-            self._warn("conntrack", f"{host.STALE_FLOWS}: install conntrack")
-        except OSError:
-            return  # it also fails if nothing matches
-
-
-def _has_own_resolv_conf(task: Task) -> bool:
-    return task.dns_config is not None or task.docker_names is not None or task.dns_policy != "ClusterFirstWithHostNet"
+    def _used_addresses(self) -> list[str]:
+        return [workload.address for workload in self._workloads.values() if workload.address]
 
 
 def port_variables(ports: tuple[PortMapping, ...], *, on_host: bool) -> dict[str, str]:

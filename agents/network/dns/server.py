@@ -48,7 +48,7 @@ class DnsServer:
         clients: IPv4Network,
         resolve: Resolve,
         upstream: Sequence[str] = (),
-        namespace_of: Callable[[str], str] = str,
+        namespace_of: Callable[[str], str] = lambda client: client,
         prepare: Prepare = lambda query, client: (),
     ) -> None:
         self._prepare = prepare

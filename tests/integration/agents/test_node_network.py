@@ -28,7 +28,7 @@ import pytest
 from msgspec.structs import replace
 
 from agents.network import files, manager, routing
-from agents.network.dns import resolver_launcher
+from agents.network.dns import node_dns, resolver_launcher
 from agents.network.manager import NodeNetwork
 from agents.network.ruleset import Ruleset
 from agents.prestart.hooks import Launch, PrestartFailed
@@ -678,7 +678,7 @@ async def test_node_reports_why_names_do_not_resolve(world: World, monkeypatch: 
         (firewall, "resolver_pid", lambda _: 0, "the DNS server keeps exiting"),
     ):
         with monkeypatch.context() as patched:
-            patched.setattr(manager, "ensure_resolver", lambda *_: resolver_launcher.DNS_PORT)
+            patched.setattr(node_dns, "ensure_resolver", lambda *_: resolver_launcher.DNS_PORT)
             patched.setattr(target, name, broken)
             network.on_catalog(replace(network.catalog.full(), index=network.catalog.index + 1))
             await eventually(lambda problem=problem: problem in "".join(network.problems), problem)
@@ -749,7 +749,7 @@ async def test_node_is_unhealthy_only_if_the_firewall_really_drops_its_traffic(w
         for path, address in (("each other", neighbour.address), ("other machines", THERE)):
             result = workload.connect(address, 80, timeout_s=0.05 if path in unreachable else TIMEOUT_S)
             assert (result != "open") == (path in unreachable), command
-        node.network._firewall_changed = True
+        node.network._firewall.is_check_due = True
         await node.network._check_firewall()
         assert bool(node.network.fault()) == (unreachable == EVERYTHING), command
         reported = [re.sub(r".*may not reach (.*?):.*", r"\1", problem) for problem in node.network.problems]
