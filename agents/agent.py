@@ -19,10 +19,13 @@ from msgspec.structs import replace
 
 from agents.capture.recorder import Captures
 from agents.connection import lease
+from agents.connection.contact import QuorumContact
+from agents.connection.heartbeats import HeartbeatBuilder
 from agents.connection.provisional import ProvisionalSession, ProvisionalWork
+from agents.connection.registration import Registration
 from agents.connection.reporter import Reporter
 from agents.connection.session import Conditions, Dialer
-from agents.errors import BadFrame, ForeignDirectory, NotAdmitted, SessionRejected, run_in_task, unwrap_group
+from agents.errors import BadFrame, ForeignDirectory, NotAdmitted, run_in_task, unwrap_group
 from agents.exec import ExecService
 from agents.faults.endpoint import ChaosEndpoint
 from agents.faults.experiments import Experiments
@@ -34,7 +37,6 @@ from agents.health import actions
 from agents.health.node_health import NodeHealth
 from agents.images.hook import ImageHook
 from agents.images.pinning import PinningHook
-from agents.images.pull import missing_packages
 from agents.logs import LogFiles, LogService, ReadOutput
 from agents.migration.transfer import Endpoint, TlsEndpoint
 from agents.network.interfaces import WorkloadNetwork
@@ -43,10 +45,8 @@ from agents.network.node_address import NodeAddress
 from agents.node import fingerprint
 from agents.node.data_dir import DataDir
 from agents.node.disk_space import is_full
-from agents.node.fingerprint import driver_labels
 from agents.node.gpus import GpuDevices
 from agents.node.metrics import MetricsTracker, Operations
-from agents.prestart.downward import DownwardApi
 from agents.prestart.hooks import Hook
 from agents.prestart.secret_files import SecretFiles
 from agents.prestart.secrets import SecretsHook
@@ -60,6 +60,7 @@ from agents.supervision.reconcile import Action, Reconciler
 from agents.supervision.restart_inputs import InputFiles, RestartInputs
 from agents.supervision.runner import AllocRunner
 from cluster.config.loader import LoadedConfig
+from cluster.constant_functions import always_empty
 from cluster.errors import ConfigError, SkerryError
 from cluster.faults.fault_file import FaultyClock, path_beside
 from cluster.faults.injection import new_event_loop
@@ -69,9 +70,8 @@ from cluster.runtime.collector import collect_regularly
 from cluster.runtime.host import Host, SystemHost
 from cluster.runtime.readiness import report_ready
 from cluster.telemetry import span_export
-from cluster.telemetry.trace import Tracer, lease_sample
+from cluster.telemetry.trace import Tracer
 from scheduler.model.agent_protocol import (
-    PROTOCOL_VERSION,
     AgentHello,
     Desired,
     ExecReply,
@@ -90,7 +90,6 @@ from scheduler.model.agent_protocol import (
 from scheduler.model.networking.catalog import CatalogGap, CatalogUpdate
 from scheduler.model.networking.catalog_stream import CatalogBatch, CatalogPage, CatalogSubscription
 from scheduler.model.provisional import is_provisional
-from scheduler.model.types import LABELS_MAX, LEAVING, NO_CPUS, TAINTS_MAX, Taint, TaintEffect
 
 log = structlog.get_logger(__name__)
 
@@ -100,9 +99,6 @@ LEAVING_TIMEOUT_S = 2.0
 FINAL_REPORTS_TIMEOUT_S = 3.0
 OVERLAY_KEPT_S = 15.0
 """How long after the quorum's return a fork's catalog may still fill gaps, which a merge normally closes sooner."""
-SESSION_CHECK_S = 0.1
-CUT_OFF_S = 2.0
-"""A node without a session takes its catalog as frozen once no heartbeat has been confirmed for this long."""
 SANDBOXER_RETRY_S = 1.0
 SANDBOXER_RECONNECT_DELAY_S = 0.1
 """Delay before reconnecting, so that a crash-looping sandboxer does not make the agent spin."""
@@ -111,8 +107,6 @@ SANDBOXER_ATTEMPTS = 5
 configured correctly, and keeps trying every `SANDBOXER_SLOW_RETRY_S`.
 """
 SANDBOXER_SLOW_RETRY_S = 5.0
-PROBLEMS_CHARS_MAX = 4096
-"""The limit of a registration's text."""
 
 
 class Agent:
@@ -136,71 +130,69 @@ class Agent:
         local_volumes: LocalVolumes | None = None,
         network: WorkloadNetwork | None = None,
         health: NodeHealth | None = None,
-        cached_images: Callable[[], tuple[str, ...]] = tuple,
+        cached_images: Callable[[], tuple[str, ...]] = always_empty,
         run_action: actions.RunAction = actions.run_action,
         pulls: Operations | None = None,
         new_endpoint: Callable[[], Endpoint] = TlsEndpoint,
         input_files: InputFiles | None = None,
     ) -> None:
-        self._inputs = RestartInputs(input_files)
-        self._next_confirmation = asyncio.Event()
-        self._volumes = volumes
-        self._local_volumes = local_volumes
-        self._new_endpoint = new_endpoint
-        self._cached_images = cached_images
-        self._images_sent: tuple[str, ...] | None = None
-        self._run_action = run_action
-        self.wakeup = asyncio.Event()
-        self._connect = connect
-        self._settings = settings
-        self._data_dir = data_dir
-        self._tracer = tracer
-        self._capacity = fingerprint.capacity(
-            cpu_millicores=settings.cpu_millicores,
-            memory_bytes=settings.memory_bytes,
-            pids=settings.pids,
-            storage_bytes=settings.storage_bytes,
-            extended=settings.extended,
-            directory=data_dir.directory,
-        )
         host = host or SystemHost()
+        self.wakeup = asyncio.Event()
+        self._settings = settings
+        self._connect = connect
         self._clock = host.clock
+        self._local_volumes = local_volumes
+        self._network = network
+        self._health = health
+        pressure = DiskPressure(disk_is_full or partial(is_full, data_dir.directory))
+        self.registration = Registration(settings, data_dir, host.clock, pressure, health, network)
+        capacity, downward = self.registration.capacity, self.registration.downward
+        self._inputs = RestartInputs(input_files)
         self._reconciler = Reconciler(settings.exited_retained)
         self._reporter = Reporter()
         self._metrics = MetricsTracker(self.now_ns, pulls)
-        self._credentials: Credentials | None = None
-        self._lease_sampler = lease.LeaseTraceSampler(lease_sample(tracer.heartbeat_sample))
-        self._pressure = DiskPressure(disk_is_full or partial(is_full, data_dir.directory))
-        self._collector = collector
         self._logs = LogService(read_output or LogFiles(data_dir.directory).read, self._reconciler.live_epochs)
         self._execs = ExecService()
         self._dialer = Dialer(settings.replicas, settings.token, self, tracer, host.rng, host.network)
+        self._contact = QuorumContact(settings.node, self._dialer, host.clock, tracer)
         addresses = None if network is None else network.addresses
-        self._work = ProvisionalWork(self._reconciler, self._capacity, data_dir, self._submit, tracer.emit, addresses)
+        self._work = ProvisionalWork(self._reconciler, capacity, data_dir, self._submit, tracer.emit, addresses)
         self._provisional = ProvisionalSession(self, self._work, self._dialer, settings, tracer, host)
-        self._accepted_ns = 0
-        downward = self._downward = DownwardApi(settings.node, settings.address, self._capacity)
-        secrets = SecretsHook(downward, self.fetch_values, tracer.emit)
-        self._hooks: tuple[Hook, ...] = (secrets, PinningHook(self.fetch_values), *hooks)
+        hooks = (SecretsHook(downward, self.fetch_values, tracer.emit), PinningHook(self.fetch_values), *hooks)
         if network is not None:
-            self._hooks = (network.addresses, *self._hooks, network, *fault_hooks)
+            hooks = (network.addresses, *hooks, network, *fault_hooks)
             network.subscription.on_change = self.wakeup.set
-        self._network = network
-        self._health = health
-        self._address = settings.address
         self._file_updater = None
         if secret_files is not None and addresses is not None:
             running = self._reconciler.running
             self._file_updater = FileUpdater(secret_files, downward, self._dialer.values, running, addresses.address_of)
+        self._heartbeats = HeartbeatBuilder(self._metrics, cached_images, local_volumes, self._file_updater)
+        self._shutdown = GracefulShutdown(
+            self.registration, self._dialer, self.wakeup, self._reconciler, self._reporter, network, hooks
+        )
+        self._new_runner = partial(
+            AllocRunner,
+            reconciler=self._reconciler,
+            reporter=self._reporter,
+            metrics=self._metrics,
+            emit=tracer.emit,
+            on_report=self._on_report,
+            collector=collector,
+            hooks=hooks,
+            volumes=volumes,
+            clock=self._clock,
+            run_action=run_action,
+            withhold=self._provisional.offer,
+            new_endpoint=new_endpoint,
+            memory_bytes=capacity.memory_bytes,
+            pids=capacity.pids,
+            inputs=self._inputs,
+            reaches_quorum=self._contact.reaches_quorum,
+        )
         self._client: SandboxClient | None = None
         self._sandboxer_incarnation = ""
         """Incarnation of the current or most recent sandboxer."""
         self._runner: AllocRunner | None = None
-        self._committed = asyncio.Event()
-        self._drained = asyncio.Event()
-        self._heartbeat_number = 0
-        self._shutting_down = False
-        self._admitted = asyncio.Event()
 
     @property
     def reconciler(self) -> Reconciler:
@@ -215,7 +207,7 @@ class Agent:
 
     def set_address(self, address: str) -> None:
         """Use another address from now on. The session notices it, and registers the node again."""
-        self._address = self._downward.address = address
+        self.registration.downward.address = address
         if self._network is not None:
             self._network.set_address(address)
         self.wakeup.set()
@@ -228,14 +220,14 @@ class Agent:
             SandboxerGone: The sandboxer is running but does not respond.
             NotAdmitted: The cluster permanently rejects this node.
         """
-        self._credentials = credentials
+        self._heartbeats.credentials = credentials
         work = asyncio.create_task(self._connect_loop(), name="agent-work")
         stopped = asyncio.create_task(stop.wait(), name="agent-stop")
         renewing = asyncio.create_task(self._dialer.renew(credentials)) if credentials else None
         try:
             await asyncio.wait((work, stopped), return_when=asyncio.FIRST_COMPLETED)
             if not work.done() and self._settings.stop_workloads_on_exit:
-                await self._stop_workloads()
+                await self._shutdown.stop_workloads(self._client, self._runner)
         finally:
             stopped.cancel()
             if renewing is not None:
@@ -268,25 +260,7 @@ class Agent:
 
     async def _serve(self, client: SandboxClient) -> None:
         """Run with one sandboxer connection. Raises SandboxerGone when the connection ends."""
-        runner = AllocRunner(
-            client,
-            self._reconciler,
-            self._reporter,
-            self._metrics,
-            emit=self._tracer.emit,
-            on_report=self._on_report,
-            collector=self._collector,
-            hooks=self._hooks,
-            volumes=self._volumes,
-            clock=self._clock,
-            run_action=self._run_action,
-            withhold=self._provisional.offer,
-            new_endpoint=self._new_endpoint,
-            memory_bytes=self._capacity.memory_bytes,
-            pids=self._capacity.pids,
-            inputs=self._inputs,
-            reaches_quorum=self._reaches_quorum,
-        )
+        runner = self._new_runner(client)
         addresses = await runner.adopt()
         if self._network is not None:
             self._network.addresses.adopt(addresses)
@@ -303,8 +277,8 @@ class Agent:
             async with asyncio.TaskGroup() as tasks:
                 if self._network is not None:
                     tasks.create_task(self._network.run())
-                    tasks.create_task(self._watch_contact(self._network))
-                tasks.create_task(self._ignore_requested_exit(runner.run(settings.usage_s)))
+                    tasks.create_task(self._contact.watch(self._network))
+                tasks.create_task(self._shutdown.ignore_requested_exit(runner.run(settings.usage_s)))
                 tasks.create_task(
                     self._dialer.run(heartbeat_s=settings.heartbeat_s, confirm_timeout_s=settings.confirm_timeout_s)
                 )
@@ -328,80 +302,10 @@ class Agent:
         if self._runner is not None:
             self._runner.submit(actions)
 
-    async def _watch_contact(self, network: WorkloadNetwork) -> None:
-        """Tell the network when the node loses the quorum, and when it regains it."""
-        is_cut_off = True  # the previous agent may have been
-        while True:
-            confirmation = self._next_confirmation
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(CUT_OFF_S):
-                    await confirmation.wait()
-            if not confirmation.is_set() and not self._dialer.connected:
-                is_cut_off = True
-                network.set_cut_off(True)
-                network.subscription.session_lost()
-            elif confirmation.is_set() and is_cut_off:
-                is_cut_off = False
-                network.set_cut_off(False)
-
-    async def _reaches_quorum(self) -> bool:
-        """Wait for the next confirmed heartbeat. Return False if the session ends first, as it does without them."""
-        confirmation = self._next_confirmation
-        while self._dialer.connected and not confirmation.is_set():
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(SESSION_CHECK_S):
-                    await confirmation.wait()
-        return confirmation.is_set()
-
     async def fetch_values(self, request: PinnedRequest) -> ValuesReply:
         """Ask a replica for an object or a digest. Only provisional attempts may ask a fork. Raises SessionLost."""
         session = self._provisional.session if is_provisional(request.epoch) else None
         return await (session or self._dialer).values(request)
-
-    async def _ignore_requested_exit(self, work: Awaitable[None]) -> None:
-        """Await `work`, treating the sandboxer's exit as success if the agent requested the shutdown."""
-        try:
-            await work
-        except BaseExceptionGroup as group:
-            gone = unwrap_group(group, SandboxerGone)
-            if not self._shutting_down:
-                raise gone from None
-            self._drained.set()
-
-    async def _stop_workloads(self) -> None:
-        """Stop all workloads, then wait briefly for their exits to be committed.
-
-        The node is tainted first. Otherwise the scheduler could place the replacements on this same node.
-        """
-        client, runner = self._client, self._runner
-        if client is None or runner is None:
-            log.warning("cannot stop workloads: not connected to the sandboxer")
-            return
-        self._shutting_down = True
-        runner.starts_allowed = False
-        if self._dialer.connected:
-            self._admitted.clear()
-            self.wakeup.set()  # the session notices the new taint and re-registers
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(LEAVING_TIMEOUT_S):
-                    await self._admitted.wait()
-        if self._network is not None:
-            await self._network.freeze()
-        log.info("stopping all workloads", live=len(self._reconciler.live()))
-        try:
-            await client.shutdown(stop_workloads=True)
-        except SkerryError as error:
-            log.warning("sandboxer exited before responding", why=str(error))
-        try:
-            async with asyncio.timeout(FINAL_REPORTS_TIMEOUT_S):
-                await self._drained.wait()
-                while self._reporter.outstanding and self._dialer.connected:
-                    self._committed.clear()
-                    await self._committed.wait()
-        except TimeoutError:
-            log.warning("exits not committed in time", reports=self._reporter.outstanding)
-        for hook in self._hooks:
-            await hook.collect(frozenset(self._reconciler.live()))
 
     # SessionHandler methods.
 
@@ -412,117 +316,35 @@ class Agent:
     def conditions(self) -> Conditions:
         """Return the taints, problems and address that a hello would carry now."""
         assert self._client is not None, "sessions exist only with a sandboxer"
-        info = self._client.hello
-        leaving = (Taint(LEAVING, "", TaintEffect.NO_SCHEDULE),) if self._shutting_down else ()
-        pressure = self._pressure.taints(self.now_ns() / 1e9)
-        lacking = self._lacking_controllers(info.controllers)
-        unhealthy = self._health.taints if self._health else ()
-        taints = (*leaving, *pressure, *unhealthy, *self._settings.taints)
-        problems = (
-            *(self._health.problems if self._health else ()),
-            info.isolation_why,
-            *lacking.values(),
-            *(self._network.problems if self._network else ()),
-        )
-        text = "; ".join(dict.fromkeys(filter(None, problems)))
-        return taints[:TAINTS_MAX], text[:PROBLEMS_CHARS_MAX], self._address
+        return self.registration.conditions(self._client.hello)
 
     def hello(self) -> AgentHello:
-        """Build the node's registration message. The incarnation in it is the sandboxer's."""
+        """Build the node's registration message for the current sandboxer."""
         assert self._client is not None, "sessions exist only with a sandboxer"
-        info = self._client.hello
-        taints, problems, address = self.conditions()
-        lacking = self._lacking_controllers(info.controllers)
-        detected = driver_labels(info.drivers, info.driver_costs, missing_packages(), info.driver_packages)
-        if len(info.drivers) > 1:  # a simulated node must not depend on the machine that simulates it
-            detected |= fingerprint.PLATFORM_LABELS
-        labels = dict([*self._settings.labels.items(), *detected.items()][:LABELS_MAX])
-        has_bridge = self._network is None or self._network.has_bridge
-        # The sandboxer has tested only the interfaces, and the kernel may have rejected the rules.
-        isolation = info.isolation if has_bridge else info.isolation.replace("network bridge", "network host")
-        return AgentHello(
-            PROTOCOL_VERSION,
-            self._settings.node,
-            info.incarnation,
-            info.boot_id,
-            self._data_dir.cluster_id,
-            self._capacity,
-            isolation,
-            problems,
-            address,
-            labels=labels,
-            taints=taints,
-            installation=self._data_dir.installation,
-            gpus=self._settings.gpus,
-            pool=self._settings.pool,
-            bridge=has_bridge,
-            cpus=NO_CPUS if "cpuset" in lacking else self._settings.cpus,
-            catalog=(0, 0) if self._network is None else self._network.catalog_position,
-        )
-
-    def _lacking_controllers(self, available: tuple[str, ...] | None) -> dict[str, str]:
-        """Return the cgroup controllers that the node's hardware needs and lacks, each with the consequence."""
-        needed = {
-            "cpuset": self._settings.cpus.cores and "the static CPU policy is off",
-            "devices": self._settings.gpu_topology.gpus and "only mount namespaces hide the GPUs of other workloads",
-        }
-        return {
-            name: f"no {name} cgroup controller: {effect}"
-            for name, effect in needed.items()
-            if effect and available is not None and name not in available
-        }
-
-    def bind_cluster(self, response: SessionAccepted) -> None:
-        """Bind the node to the first cluster that accepts it. Raises SessionRejected for any other cluster."""
-        if response.cluster_id and self._data_dir.cluster_id and response.cluster_id != self._data_dir.cluster_id:
-            raise SessionRejected(
-                f"replica {response.replica} is in cluster {response.cluster_id}, "
-                f"this node in {self._data_dir.cluster_id}",
-                hint="point the agent at its own cluster's replicas, or use an empty data directory",
-                refusal="wrong-cluster",
-            )
-        if response.cluster_id:
-            self._data_dir.bind_cluster(response.cluster_id)
+        return self.registration.hello(self._client.hello)
 
     def on_accepted(self, response: SessionAccepted) -> None:
         """Begin a session with the quorum. Raises SessionRejected for another cluster."""
-        self.bind_cluster(response)
-        self._accepted_ns = self.now_ns()
+        self.registration.bind_cluster(response)
+        self._contact.session_started()
         self._reporter.session_started(may_defer=response.supports_deferral)
-        self._images_sent = None
-        if self._local_volumes is not None:
-            self._local_volumes.session_started()
+        self._heartbeats.session_started()
         if self._network is not None:
             self._network.subscription.session_started(is_supported=response.supports_subscriptions)
-        self._admitted.set()
+        self._shutdown.admitted.set()
         self.wakeup.set()
 
     def next_heartbeat(self) -> Heartbeat:
         """Build the next heartbeat for the quorum."""
-        before, self._images_sent = self._images_sent, self._cached_images()
-        images = None if before == self._images_sent else self._images_sent
-        volumes = None if self._local_volumes is None else self._local_volumes.next_update()
-        return replace(self.usage_heartbeat(), images=images, volumes=volumes, undecided=self._work.undecided())
+        return replace(self._heartbeats.with_inventory(self._runner), undecided=self._work.undecided())
 
     def usage_heartbeat(self) -> Heartbeat:
-        """Build a heartbeat with the resource usage and progress."""
-        self._heartbeat_number += 1
-        stale_files = {} if self._file_updater is None else self._file_updater.problems
-        return Heartbeat(
-            self._heartbeat_number,
-            self._metrics.by_allocation(),
-            self._metrics.node(),
-            metrics=self._metrics.report(int(self._credentials.expires_s) if self._credentials else 0),
-            progress=self._runner.progress(stale_files) if self._runner is not None else {},
-            unsteady=self._metrics.unsteady(),
-        )
+        """Build the next heartbeat for a fork."""
+        return self._heartbeats.usage(self._runner)
 
     def on_heartbeat_confirmed(self, message: HeartbeatConfirmed, sent_ns: int) -> None:
         """Renew the lease, counting from when the confirmed heartbeat was sent."""
-        self._dialer.confirmed()
-        self._next_confirmation.set()
-        self._next_confirmation = asyncio.Event()
-        quorum_s = (sent_ns - self._accepted_ns) / 1e9
+        quorum_s = self._contact.confirmed(sent_ns)
         self._work.evict(quorum_s)
         if self._network is not None and quorum_s > OVERLAY_KEPT_S and not self._work.undecided():
             self._network.drop_provisional_catalog()
@@ -533,21 +355,7 @@ class Agent:
         deadline_ns = lease.deadline_ns(sent_ns, message.lease_ms * lease.MS_NS)
         if self._runner is not None:
             self._runner.renew(deadline_ns, message.registration)
-        now_ns = self.now_ns()
-        action = self._lease_sampler.confirmed(now_ns, deadline_ns, message.registration)
-        if action:
-            self._tracer.emit(
-                "lease",
-                do=action,
-                node=self._settings.node,
-                number=message.number,
-                deadline_ns=deadline_ns,
-                registration=message.registration,
-                sent_ns=sent_ns,
-                left_ms=(deadline_ns - now_ns) // lease.MS_NS,
-                lease_ms=message.lease_ms,
-                one_in=self._lease_sampler.sample,
-            )
+        self._contact.trace_lease(message, sent_ns, deadline_ns)
 
     def on_desired(self, desired: Desired) -> None:
         """Reconcile against a desired set. Raises BadFrame for a delta whose base set was never received."""
@@ -597,7 +405,7 @@ class Agent:
         reports = self._reporter.committed(number)
         if self._runner is not None:
             self._runner.submit(self._reconciler.committed(reports, index))
-        self._committed.set()
+        self._shutdown.committed.set()
         self.wakeup.set()
 
     async def logs(self, request: LogsRequest) -> LogsReply:
@@ -614,6 +422,80 @@ class Agent:
         if self._network is None:
             return ProbeReply(request.id, failure="this node has no workload network")
         return await self._network.probe(request)
+
+
+class GracefulShutdown:
+    """Stop the node's workloads before the agent exits, and report their exits.
+
+    Attributes:
+        admitted: To be set whenever a replica accepts a session.
+        committed: To be set whenever a status is committed.
+    """
+
+    def __init__(
+        self,
+        registration: Registration,
+        dialer: Dialer,
+        wakeup: asyncio.Event,
+        reconciler: Reconciler,
+        reporter: Reporter,
+        network: WorkloadNetwork | None,
+        hooks: Sequence[Hook],
+    ) -> None:
+        self._registration = registration
+        self._dialer = dialer
+        self._wakeup = wakeup
+        self._reconciler = reconciler
+        self._reporter = reporter
+        self._network = network
+        self._hooks = hooks
+        self._drained = asyncio.Event()
+        self.admitted = asyncio.Event()
+        self.committed = asyncio.Event()
+
+    async def ignore_requested_exit(self, work: Awaitable[None]) -> None:
+        """Await `work`, treating the sandboxer's exit as success if the agent requested the shutdown."""
+        try:
+            await work
+        except BaseExceptionGroup as group:
+            gone = unwrap_group(group, SandboxerGone)
+            if not self._registration.is_leaving:
+                raise gone from None
+            self._drained.set()
+
+    async def stop_workloads(self, client: SandboxClient | None, runner: AllocRunner | None) -> None:
+        """Stop all workloads, then wait briefly for their exits to be committed.
+
+        The node is tainted first. Otherwise the scheduler could place the replacements on this same node.
+        """
+        if client is None or runner is None:
+            log.warning("cannot stop workloads: not connected to the sandboxer")
+            return
+        self._registration.is_leaving = True
+        runner.starts_allowed = False
+        if self._dialer.connected:
+            self.admitted.clear()
+            self._wakeup.set()  # the session notices the new taint and re-registers
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(LEAVING_TIMEOUT_S):
+                    await self.admitted.wait()
+        if self._network is not None:
+            await self._network.freeze()
+        log.info("stopping all workloads", live=len(self._reconciler.live()))
+        try:
+            await client.shutdown(stop_workloads=True)
+        except SkerryError as error:
+            log.warning("sandboxer exited before responding", why=str(error))
+        try:
+            async with asyncio.timeout(FINAL_REPORTS_TIMEOUT_S):
+                await self._drained.wait()
+                while self._reporter.outstanding and self._dialer.connected:
+                    self.committed.clear()
+                    await self.committed.wait()
+        except TimeoutError:
+            log.warning("exits not committed in time", reports=self._reporter.outstanding)
+        for hook in self._hooks:
+            await hook.collect(frozenset(self._reconciler.live()))
 
 
 async def connect_sandboxer(settings: AgentSettings, tracer: Tracer) -> SandboxClient:

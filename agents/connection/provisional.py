@@ -19,6 +19,7 @@ import msgspec
 import structlog
 from msgspec import Struct
 
+from agents.connection.registration import Registration
 from agents.connection.reporter import Reporter
 from agents.connection.session import Dialer, Session, SessionHandler, dial, jitter_s
 from agents.errors import BadFrame, SessionLost, SessionRejected, run_in_task
@@ -37,7 +38,6 @@ from scheduler.model.agent_protocol import (
     Heartbeat,
     HeartbeatConfirmed,
     Key,
-    SessionAccepted,
     Status,
 )
 from scheduler.model.commands import AllocationStatus, Identity
@@ -423,8 +423,7 @@ def _intact_entries(data: bytes) -> list[Entry]:
 class Node(SessionHandler, Protocol):
     """What a provisional session needs from the agent."""
 
-    def bind_cluster(self, response: SessionAccepted) -> None:
-        """Raise SessionRejected if the replica belongs to another cluster."""
+    registration: Registration
 
     def usage_heartbeat(self) -> Heartbeat:
         """Build a heartbeat with the resource usage and progress."""
@@ -442,7 +441,7 @@ class ProvisionalSession:
         self.wakeup = asyncio.Event()
         self.session: Session | None = None
         self.now_ns, self.hello, self.logs, self.exec = node.now_ns, node.hello, node.logs, node.exec
-        self.on_accepted, self.next_heartbeat = node.bind_cluster, node.usage_heartbeat
+        self.on_accepted, self.next_heartbeat = node.registration.bind_cluster, node.usage_heartbeat
         self.on_catalog, self.offer = node.on_provisional_catalog, work.offer
         self.conditions, self.probe = node.conditions, node.probe
         self._work = work
