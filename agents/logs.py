@@ -247,7 +247,7 @@ def _spans_of(directory: Path, run: int | None) -> list[range]:
     if run is None:
         return [WHOLE_FILE] * len(STREAMS)
     starts, ends_of_files = run_starts(str(directory)), [WHOLE_FILE.stop] * len(STREAMS)
-    # A sandboxer of 0.1.0 records no starts. Too much output is better than none.
+    # The record of starts may be damaged, or too short. Too much output is better than none.
     return list(map(range, starts.get(run, [0] * len(STREAMS)), starts.get(run + 1, ends_of_files)))
 
 

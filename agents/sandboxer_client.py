@@ -497,7 +497,7 @@ class SandboxClient:
         return msgspec.convert(response, Usage)
 
     async def self_test(self, *, thorough: bool) -> str:
-        """Return why workloads cannot start, or "". See `SelfTest.run`. Version 0.1.0 raises SandboxerRefused."""
+        """Return why workloads cannot start, or "". See `SelfTest.run`."""
         return str((await self._request(messages.SelfTest(thorough)))["problem"])
 
     async def anonymous_bytes(self, allocation: str, epoch: int) -> int:

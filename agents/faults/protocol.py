@@ -205,11 +205,8 @@ class LocalAllocation(Struct, frozen=True):
     state: Literal["starting", "running", "paused", "exited", "stopped"]
     restarts: int = 0
     """How often the node has restarted its main container within the attempt."""
-    not_started: str | None = None
-    """Why one of its containers has not been started (again), or "". A program that exited by itself has started.
-
-    None comes from an agent of 0.1.0, which also ignores `LeasedFault.jobs`.
-    """
+    not_started: str = ""
+    """Why one of its containers has not been started (again), or "". A program that exited by itself has started."""
     is_held: bool = False
     """Whether a fault forbids its start."""
     host_ports: tuple[HostPort, ...] = ()

@@ -265,8 +265,7 @@ def _count_processes(cgroup: str) -> int:
 async def _stop_gracefully(client: SandboxClient, record: WorkloadRecord) -> None:
     """Begin a graceful stop. Any hook or delay is left to the runner, so the stop outlives the fault and the agent."""
     health = health_of(record)
-    is_old_sandboxer = record.ran_ms is None
-    if record.checks and not health.migration and not is_old_sandboxer:
+    if record.checks and not health.migration:
         await client.set_health(record.allocation, record.epoch, structs.replace(health, ready=False, fault_stop=True))
     else:
         await client.stop(record.allocation, record.epoch, reason=stop_reasons.KILLED)

@@ -20,7 +20,7 @@ import structlog
 from agents.network.node_address import NodeAddress
 from agents.node.metrics import Operations
 from agents.sandboxer.protocol import OUTPUT_DIRECTORY
-from agents.sandboxer_client import SandboxClient, SandboxerGone, SandboxerRefused
+from agents.sandboxer_client import SandboxClient, SandboxerGone
 from scheduler.model.types import UNHEALTHY, Taint, TaintEffect
 
 log = structlog.get_logger(__name__)
@@ -130,8 +130,6 @@ class NodeHealth:
         watchdog = tasks.create_task(self._report_silence(client))
         try:
             return await client.self_test(thorough=start_failed)
-        except SandboxerRefused:  # an older version has no self-test, but it has responded
-            return ""
         except SandboxerGone:  # the runner notices it too, and knows whether the exit was requested
             return self._conditions["sandboxer"].problem
         finally:

@@ -61,7 +61,7 @@ class ImageHook:
                 raise failure(f"cannot build the disk of {name}: {str(error) or 'it took too long'}") from None
         apply_image(launch, image.config, self.store.rootfs(image))
         overrides = _healthcheck_options(launch)
-        if overrides and image.healthcheck:  # it is unknown only in an attempt that an older agent began
+        if overrides:
             launch.image_probe = image_probe(image.healthcheck, overrides)
 
     async def collect(self, live: frozenset[Key]) -> None:
@@ -122,7 +122,6 @@ class ImageHook:
             uid_base=launch.uid_base,
             progress=lambda status: launch.progress(f"pulling {name}: {status}" if status else f"pulling {name}"),
             local=self._local if is_pushed else None,
-            needs_healthcheck=launch.assignment.workload.task.image_healthcheck is not None,
         )
 
     async def _is_pushed(self, reference: ImageReference) -> bool:

@@ -87,8 +87,7 @@ class Image(Struct):
     """The image's disk usage. Shared blobs count in full."""
     names: list[tuple[str, str]] = []
     """(full name, scope) pairs."""
-    healthcheck: Healthcheck | None = None
-    """None means unknown: 0.1.0 cached the image. The next pull fills it in."""
+    healthcheck: Healthcheck = Healthcheck()
 
     def digest_of(self, reference: ImageReference) -> str:
         """Return the digest through which a reference last led to this image, or "" if that is not known."""
@@ -154,7 +153,6 @@ class ImageStore:
         uid_base: int,
         progress: Callable[[str], None],
         local: LocalRegistry | None = None,
-        needs_healthcheck: bool = False,
     ) -> Image:
         """Return an image, pulling it if necessary, and keep it until `collect` sees that attempt `key` has ended.
 
@@ -166,7 +164,6 @@ class ImageStore:
             uid_base: The host UID of the image's root.
             progress: Called with a percentage or a phase, such as ``unpacking``.
             local: The registry to pull from instead of the one that `reference` names.
-            needs_healthcheck: Ask the registry if the cache does not know `Image.healthcheck`.
 
         Raises:
             PullFailed: The image is not available.
@@ -176,11 +173,8 @@ class ImageStore:
         image = None if policy == "Always" else self._find(reference, scope, uid_base)
         if image is None and policy == "Never":
             raise PullFailed("it is not on this node, and imagePullPolicy is Never")
-        if image is None or (needs_healthcheck and image.healthcheck is None and policy != "Never"):
+        if image is None:
             image = await self._join(_Pull(key[0], reference, auths, scope, uid_base, local), progress)
-        if needs_healthcheck and image.healthcheck is None:
-            failure = PullFailed if policy == "Never" else SourceUnavailable
-            raise failure("an older agent cached it without its HEALTHCHECK, so it must be pulled again")
         (self._leases / f"{directory_name(*key)}+{image.id}").touch()
         return image
 
@@ -292,9 +286,6 @@ class ImageStore:
                 self._add(staging, image)
                 log.info("image pulled", image=str(reference), digest=digest, size_bytes=image.size_bytes)
         image = self._images[pull.image_id]
-        if image.healthcheck is None:
-            image.healthcheck = await puller.healthcheck(digest, manifest)
-            _save(self._cache / image.id, image)
         for alias in (reference, replace(reference, digest=source_digest)):
             self._name(image, (str(alias), pull.scope))
         return image

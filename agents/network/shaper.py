@@ -210,7 +210,6 @@ def main(descriptor: int, number: int) -> None:
         if sys.stdin in readable:
             line = sys.stdin.readline()
             is_open = line.endswith("\n")
-            # During an upgrade, an older agent omits the newer fields.
             rules = [Rule(*fields) for fields in json.loads(line)] if is_open else []
             shaper.configure(rules, time.monotonic())
         _receive(queue, shaper)

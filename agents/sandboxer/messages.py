@@ -461,8 +461,8 @@ class WorkloadRecord(Struct, frozen=True):
     """Whether `SandboxClient.pause` has frozen it."""
     awaits_restart: bool = False
     """Whether the attempt goes on although its only container has exited. It keeps its `address` meanwhile."""
-    ran_ms: int | None = None
-    """After the exit, how long the run lasted. A sandboxer of 0.1.0 does not say."""
+    ran_ms: int = 0
+    """After the exit, how long the run lasted."""
     stop_reason: str = ""
     """The first reason for which it was sent its stop signal, if any."""
     on_disconnect: str = ""

@@ -27,7 +27,6 @@ from agents.supervision import pod_rules
 from agents.supervision.containers import ContainerRecords, InitFailed
 from agents.supervision.pod_rules import Member, Start
 from agents.supervision.restarts import SupervisedAttempt, start_container
-from cluster.runtime.clock import WallClock
 from scheduler.model.agent_protocol import Assignment, Key
 from scheduler.model.lifecycle import is_node_fault
 from scheduler.model.secrets import sees_secrets
@@ -47,7 +46,6 @@ class PodSupervisor:
         records: ContainerRecords,
         *,
         tasks: asyncio.TaskGroup,
-        clock: WallClock,
         attempt: SupervisedAttempt,
         progress: Callable[[str], None],
         handed_back: str = "",
@@ -57,7 +55,6 @@ class PodSupervisor:
         self._client = client
         self._records = records
         self._tasks = tasks
-        self._clock = clock
         self._attempt = attempt
         self._progress = progress
         self._starts: dict[str, tuple[int, asyncio.Task[None]]] = {}
@@ -93,8 +90,7 @@ class PodSupervisor:
         return members
 
     def _members(self) -> list[Member]:
-        now_unix_ms = self._clock.wall_ns() // 1_000_000
-        return pod_rules.members_of(self._assignment, self._records.of(self._key), now_unix_ms)
+        return pod_rules.members_of(self._assignment, self._records.of(self._key))
 
     def _exit_of(self, member: Member) -> Exit:
         record = member.record

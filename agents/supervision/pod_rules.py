@@ -87,7 +87,7 @@ class Start(Struct, frozen=True):
     delay_ms: int = 0
 
 
-def members_of(assignment: Assignment, records: Mapping[str, WorkloadRecord], now_unix_ms: int) -> list[Member]:
+def members_of(assignment: Assignment, records: Mapping[str, WorkloadRecord]) -> list[Member]:
     """Return the containers in the order of their start. `records` has their newest records, by `record_name`."""
     task = assignment.workload.task
     listed: list[tuple[str, str, Container]] = [
@@ -112,17 +112,9 @@ def members_of(assignment: Assignment, records: Mapping[str, WorkloadRecord], no
                 wants_restart = should_restart(assignment.restart_policy, ended, 0, -1)
             if wants_restart:
                 is_sidecar = isinstance(container, InitContainer)
-                history = history_after(record, _ran_ms(record, now_unix_ms), is_sidecar=is_sidecar)
+                history = history_after(record, record.ran_ms, is_sidecar=is_sidecar)
         members.append(Member(name, record_name, container, record, ended, wants_restart, history))
     return members
-
-
-def _ran_ms(record: WorkloadRecord, now_unix_ms: int) -> int:
-    """Return how long an exited container ran. Under a sandboxer of 0.1.0, assume that it has just exited."""
-    if record.ran_ms is not None:
-        return record.ran_ms
-    never_ran = record.exit is not None and record.exit.reason in _START_FAILURES
-    return 0 if never_ran else now_unix_ms - record.started_unix_ms
 
 
 def deciding_member(members: list[Member], retries: int) -> Member | None:

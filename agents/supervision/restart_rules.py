@@ -114,7 +114,7 @@ def single_status(record: WorkloadRecord) -> ContainerStatus | None:
     if not record.restarts and not record.awaits_restart:
         return None
     is_running = record.exit is None
-    history = history_before(record) if is_running else history_after(record, record.ran_ms or 0)
+    history = history_before(record) if is_running else history_after(record, record.ran_ms)
     return ContainerStatus(
         name=history.name,
         state="running" if is_running else "waiting" if record.awaits_restart else "exited",

@@ -78,7 +78,7 @@ async def restart_single(record: WorkloadRecord, attempt: SupervisedAttempt, cli
     key = (record.allocation, record.epoch)
     status = restart_rules.single_status(record)
     assert status is not None, "a container that awaits its restart has a status"
-    history = restart_rules.history_after(record, record.ran_ms or 0)
+    history = restart_rules.history_after(record, record.ran_ms)
     runs = record.restarts + 1
 
     await asyncio.sleep(backoff_ms(history.streak) / 1000)

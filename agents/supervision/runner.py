@@ -543,7 +543,6 @@ class AllocRunner:
             self._client,
             self._containers,
             tasks=tasks,
-            clock=self._clock,
             attempt=attempt,
             handed_back=next((status.name for status in statuses_of(health_of(record)) if status.is_handed_back), ""),
             progress=partial(self._progress.__setitem__, key),
@@ -754,12 +753,11 @@ class AllocRunner:
         }
         exceeded = {}
         for key, files_bytes in (await volumes.in_memory(limits)).items():
-            with suppress(SandboxerRefused):  # by a sandboxer of an older version
-                room_bytes = limits[key] - await self._client.anonymous_bytes(*key)
-                # It may have deleted files since they were measured, and only then allocated its memory.
-                if files_bytes > room_bytes and (await volumes.in_memory([key])).get(key, 0) > room_bytes:
-                    message = f"it exceeded its memory limit of {format_memory(limits[key])} with its volumes"
-                    exceeded[key] = Eviction(EvictionLimit.MEMORY, message)
+            room_bytes = limits[key] - await self._client.anonymous_bytes(*key)
+            # It may have deleted files since they were measured, and only then allocated its memory.
+            if files_bytes > room_bytes and (await volumes.in_memory([key])).get(key, 0) > room_bytes:
+                message = f"it exceeded its memory limit of {format_memory(limits[key])} with its volumes"
+                exceeded[key] = Eviction(EvictionLimit.MEMORY, message)
         return exceeded
 
     def _was_restarted(self, assignment: Assignment) -> bool:

@@ -192,8 +192,7 @@ class ToxiproxyClient:
 
         def remove() -> list[LinkTraffic]:
             response = _api.APIConsumer.delete(f"/faults/{quote(id, safe='')}?holder={holder}")
-            body = response.content or b"[]"  # the proxy of Skerry 0.1 sends none
-            return msgspec.json.decode(body, type=list[LinkTraffic])
+            return msgspec.json.decode(response.content, type=list[LinkTraffic])
 
         return await self._call(remove)
 

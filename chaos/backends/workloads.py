@@ -335,15 +335,7 @@ class AgentWorkloads:
 
     async def _put(self, held: _Held, *, is_renewal: bool) -> dict[str, ChaosError]:
         """Bring a fault up to date, send it to all agents, and return their errors."""
-        members = held.members
         held.follow(list(self._known().values()))
-        added = held.members - members
-        for node, attempt in self._newest().values():
-            is_on_old_agent = attempt.not_started is None  # which does not hold a new allocation back
-            if is_on_old_agent and attempt.id not in members and attempt.state in ("starting", "running"):
-                has_escaped = attempt.id in added if held.fault.pairs else held.holds_back(attempt.id, node)
-                if is_renewal and has_escaped:
-                    held.lapsed.add(node)
         held.involved |= held.members & self._agents.keys()
         addresses = frozenset(item for item in held.addresses.items() if item[0] not in self._agents)
         held.addresses |= {name: agent.report.subnet for name, agent in self._agents.items()}
@@ -455,8 +447,6 @@ class AgentWorkloads:
         has_missed_heal = any(node == unhealed for unhealed, _ in self._unhealed)
         if has_missed_heal or self._agents[node].listed_s < healed_s:  # an old list may show it before the fault
             return f"the agent of {node} does not respond"
-        if attempt.not_started is None:
-            return "" if attempt.state in ("running", "paused") else f"it is {attempt.state}"
         return None if attempt.not_started and attempt.is_held else attempt.not_started
 
     async def _remove(self, node: str, path: str) -> wire.FaultReport | None:

@@ -17,29 +17,22 @@ async def purge_jobs(api: Api, jobs: Collection[str]) -> bool:
     """Purge these jobs and their overlapping runs, as soon as they have finished. Return whether all are gone."""
     own = {name for job in jobs for name in (job, *run_names(job))}
     status = StatusReader(api)
-    is_supported = True
 
     async def purge_through(replica: str) -> bool:
-        nonlocal is_supported
         if (listed := await status.jobs(replica)) is None:
             return False
         left = [job.job for job in listed if job.job in own]
         for job in left:
             try:
-                response = await api.request(
-                    replica, paths.join(paths.JOBS, job, "purge"), body={}, timeout_s=REQUEST_TIMEOUT_S
-                )
+                await api.request(replica, paths.join(paths.JOBS, job, "purge"), body={}, timeout_s=REQUEST_TIMEOUT_S)
             except ConnectionError:
-                break
-            if response.status == 404 or response.error_code == "not-upgraded":  # a replica runs 0.1.0
-                is_supported = False
                 break
         return not left
 
     async def is_over() -> bool:
         for replica in api.replicas:
-            if await purge_through(replica) or not is_supported:
+            if await purge_through(replica):
                 return True
         return False
 
-    return bool(await until(is_over, PURGE_TIMEOUT_S)) and is_supported
+    return bool(await until(is_over, PURGE_TIMEOUT_S))

@@ -418,7 +418,7 @@ def _is_path(name_or_path: str) -> bool:
 
 
 def _rename_majority_role(scenario: Scenario) -> Scenario:
-    """Accept a role named ``majority``, as 0.1.0 did. ``job:db/majority`` then means that role, and not a sample."""
+    """Accept a role named ``majority``. ``job:db/majority`` then means that role, and not a sample."""
     system = scenario.system
     if system is None or "majority" not in system.roles or "majority_" in system.roles:
         return scenario

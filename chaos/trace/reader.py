@@ -31,11 +31,6 @@ PAST_FIELD = "past"
 """The key of `Event.is_past` in a trace file."""
 
 _COMMON = ("i", "t", "n", "lc", "hlc", "inc", "k")
-_OLD_EFFECTS = {"kill": {"killed": True}, "pause": {"paused": True}}
-"""The node effects of faults that Skerry 0.1 recorded, by kind.
-
-An upgraded cluster keeps its old trace. Without the effects, checkers would find violations in that part.
-"""
 _decoder = msgspec.json.Decoder(dict[str, Any])
 
 
@@ -140,17 +135,12 @@ def _unless_rotated_away(file: Path) -> Iterator[None]:
 
 
 def check_version(trace: Trace) -> None:
-    """Raise TraceUnreadable if the trace has faults from Skerry 0.1, unless a newer fault or run follows them."""
-    events = [event for event in trace.kind("fault", "meta") if event.k == "fault" or event.text("scenario")]
-    if events and _is_old_fault(events[-1]):
+    """Raise TraceUnreadable if the trace has faults from Skerry 0.1, which checkers would misread."""
+    if any("by" in fault.raw for fault in trace.kind("fault")):  # now only heals have that field
         raise TraceUnreadable(
             "the faults in this trace were recorded by Skerry 0.1, in a format that this version cannot read",
             hint="run the experiment again, or read the trace with Skerry 0.1",
         )
-
-
-def _is_old_fault(event: Event) -> bool:
-    return event.k == "fault" and "by" in event.raw  # now only heals have that field
 
 
 def damage(trace: Trace) -> list[str]:
@@ -161,8 +151,6 @@ def damage(trace: Trace) -> list[str]:
             warnings.append(f"events are missing from the trace of {node} (process {inc})")
         elif not info.contiguous and any(event.i for event in trace if (event.n, event.inc) == (node, inc)):
             warnings.append(f"events appear twice in the trace of {node} (process {inc})")
-    if any(map(_is_old_fault, trace.kind("fault"))):
-        warnings.append("the effects of network faults that Skerry 0.1 recorded are missing")
     # A message ID starts with "node/incarnation/", so the receiver's trace proves that this process was running.
     for recv in trace.kind("recv"):
         node, _, rest = recv.text("m").partition("/")
@@ -284,7 +272,4 @@ def _event(line: bytes, file: Path, number: int) -> Event:
             hint="use the version that recorded it; for new runs, upgrade the cluster and remove its old trace",
         )
     is_past = fields.pop(PAST_FIELD, False) is True
-    event = Event(hlc, n, inc, i, float(t), k, fields, lc, is_past)
-    if _is_old_fault(event) and event.text("kind") in _OLD_EFFECTS:
-        fields["node_effect"] = _OLD_EFFECTS[event.text("kind")]
-    return event
+    return Event(hlc, n, inc, i, float(t), k, fields, lc, is_past)

@@ -30,8 +30,8 @@ from cluster.telemetry import spans
 from cluster.telemetry.log import Logger
 from cluster.telemetry.metrics import LATENCY_BUCKETS_S, Durations
 from scheduler.controllers.leader import PROPOSE_S, READY_S, RETRY_S
-from scheduler.errors import JobError, NotUpgraded
-from scheduler.model.commands import SUBMIT_PLAN_VERSION, Placement, Plan, QuarantineJob, SubmitJob
+from scheduler.errors import JobError
+from scheduler.model.commands import Placement, Plan, QuarantineJob, SubmitJob
 from scheduler.model.types import ResolvedJob, job_id
 from scheduler.planner.blocked import LONG_QUEUE_JOBS
 from scheduler.planner.inflight import AttemptKey
@@ -513,7 +513,6 @@ class SchedulingService:
         proposer: Commits plans through the leader.
         now_s: Monotonic seconds.
         wall_ms: Unix milliseconds.
-        common_version: Returns the newest command version that every replica is known to support.
     """
 
     def __init__(
@@ -527,10 +526,8 @@ class SchedulingService:
         now_s: Callable[[], float],
         wall_ms: Callable[[], int],
         log: Logger,
-        common_version: Callable[[], int] = lambda: 0,
     ) -> None:
         self._node = node
-        self._common_version = common_version
         self._submissions: list[_PlannedSubmission] = []
         self._unplanned_in_flight = 0
         self._consensus = consensus
@@ -629,10 +626,9 @@ class SchedulingService:
             submission.response = await self._proposer.propose(
                 replace(command, plan=submission.plan), timeout_s=timeout_s
             )
-        except SkerryError as error:
+        except SkerryError:
             self.stats.failed(submission.plan)
-            if error.code != NotUpgraded.code:
-                raise
+            raise
         else:
             self._finish_if_applied(submission)
             return submission.response
@@ -641,12 +637,11 @@ class SchedulingService:
             # plan. Should the plan be applied after all, apply rejects whatever conflicts with it.
             if submission.response is None:
                 self._release(submission)
-        return await self._proposer.propose(command, timeout_s=timeout_s)  # an older replica has just connected
 
     def _plan_submission(self, spec: ResolvedJob) -> _PlannedSubmission | None:
         in_flight_max = PLANNED_SINGLES_MAX if spec.replicas == 1 else PLANNED_SUBMISSIONS_MAX
         is_burst = len(self._submissions) + self._unplanned_in_flight >= in_flight_max
-        if is_burst or self._common_version() < SUBMIT_PLAN_VERSION:
+        if is_burst:
             return None
         owners = self._state.store.shards.owners
         if owners and self._node not in owners and self._consensus.leader == self._node:

@@ -147,9 +147,7 @@ class _Preflight:
         command = self._removal(member)
         result = self._apply(command)
         if result.code == "volume-in-use":
-            # The command line of 0.1.0 responds to "waiting" by asking to remove all volumes.
-            outcome = "stopping" if self._store.volumes.is_container_volume(member.id) else "waiting"
-            return Step(MemberChange(member=member, outcome=outcome, reason=result.message))
+            return Step(MemberChange(member=member, outcome="waiting", reason=result.message))
         _checked(result)
         is_last = not self._store.applications.members(self._intent.application)
         return Step(MemberChange(member=member, outcome="removed"), command, is_last)

@@ -104,7 +104,7 @@ class SessionAccepted(Struct, frozen=True, gc=False, array_like=True, tag=2):
     supports_deferral: bool = False
     """Whether the replica supports `Status.may_defer`."""
     supports_subscriptions: bool = False
-    """False for a fork or a replica of 0.1.0, which send every catalog change at once."""
+    """False for a fork, which sends every catalog change at once."""
 
 
 class SessionRefused(Struct, frozen=True, gc=False, array_like=True, tag=3):

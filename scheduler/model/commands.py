@@ -25,7 +25,6 @@ from scheduler.model.containers.task import (
     DataKey,
     ObjectName,
     VolumeName,
-    containers_of,
     task_fields,
 )
 from scheduler.model.features.learning import LearnedPolicy, Mode, PolicyDecision
@@ -69,61 +68,8 @@ RULES = 6
 
 The leader stamps it on every entry once all replicas support it. Entries with a lower version keep the old behaviour.
 """
-VERSION_0_1 = 5
-"""The command version of the first release, which every replica supports."""
-VERSION_0_2 = 6
-"""The command version of everything that release 0.2.0 added or changed."""
-OVERLAP_VERSION = 5
-"""The command version that introduced overlapping runs, `CronSchedule.suspend` and `Workload.naming`."""
-ON_DELETE_VERSION = 5
-"""The command version that introduced `UpdatePolicy.on_delete` and `ResolvedJob.keep_replicas`."""
-SUBMIT_PLAN_VERSION = 3
-"""The command version that introduced `SubmitJob.plan`."""
-APPLICATIONS_VERSION = 4
-"""The command version that introduced `ChangeMember`."""
-INGRESS_VERSION = 5
-"""The command version that introduced `RouteSpec.ingress`."""
-IMMUTABLE_VERSION = 5
-"""The command version that introduced `PutObject.immutable`."""
-TASK_FIELD_VERSIONS = {
-    "command": 1,
-    "env": 1,
-    "terminationGracePeriodSeconds": 1,
-    "activeDeadlineSeconds": 1,
-    "workingDir": 2,
-    "shutdown_delay_seconds": 2,
-    "image": 2,
-    "runtimeClassName": 2,
-    "function": 2,
-    "security_weight": 2,
-    "imagePullPolicy": 2,
-    "imagePullSecrets": 2,
-    "args": 2,
-    "envFrom": 2,
-    "securityContext": 2,
-    "volumeMounts": 2,
-    "volumes": 2,
-    "initContainers": 2,
-    "containers": 2,
-    "containerName": 2,
-    "startupProbe": 2,
-    "readinessProbe": 2,
-    "livenessProbe": 2,
-    "lifecycle": 2,
-    "hostname": 2,
-    "hostAliases": 2,
-    "dnsPolicy": 2,
-    "dnsConfig": 2,
-    "docker_names": VERSION_0_2,
-    "ulimits": VERSION_0_2,
-    "image_healthcheck": VERSION_0_2,
-    "realtime": 2,
-    "annotations": 2,
-    "pod_resources": 2,
-    "config_updates": 2,
-    "container_volume": VERSION_0_2,
-}
-"""The command version that introduced each field of `Task`."""
+TASK_FIELD_VERSIONS: dict[str, int] = {}
+"""The command version of each field of `Task` that a supported release lacks, by its name in job files."""
 COMMAND_BYTES_MAX = 1 << 20
 ATOMIC_JOBS_MAX = 64
 
@@ -694,7 +640,7 @@ class Reserve(Struct, frozen=True, gc=False, array_like=True, tag=61):
 
     time_ms: TimeMs
     delay_ms: TimeMs = 0
-    """The longest wait before a batch job may get a reservation. The rules before `VERSION_0_2` ignore it."""
+    """The longest wait before a batch job may get a reservation."""
 
 
 class DelayJob(Struct, frozen=True, gc=False, array_like=True, tag=185):
@@ -1086,15 +1032,10 @@ def version_of(command: Command) -> int:
 def _feature_versions(command: Struct) -> Iterator[int]:
     """Yield the version of every newer feature that a command uses, including those of the commands inside it."""
     match command:
-        case Once():
-            yield from _feature_versions(command.command)
-        case ChangeMember():
-            yield APPLICATIONS_VERSION
+        case Once() | ChangeMember():
             yield from _feature_versions(command.command)
         case SubmitJob():
             yield from _job_versions(command.job)
-            if command.plan is not None:
-                yield SUBMIT_PLAN_VERSION
         case SubmitJobs():
             for job, _ in command.jobs:
                 yield from _job_versions(job)
@@ -1102,30 +1043,12 @@ def _feature_versions(command: Struct) -> Iterator[int]:
             for part in command.jobs:
                 for edit in part.edits:
                     yield from _job_versions(edit.spec)
-        case PurgeJob():
-            yield VERSION_0_2
-        case PutObject():
-            if command.immutable:
-                yield IMMUTABLE_VERSION
-        case PutRoute():
-            if command.spec.ingress:
-                yield INGRESS_VERSION
 
 
 def _job_versions(job: ResolvedJob) -> Iterator[int]:
-    if job.cron.overlap == "Allow" or job.cron.suspend or job.workload.naming:
-        yield OVERLAP_VERSION
-    if job.update.on_delete or job.keep_replicas:
-        yield ON_DELETE_VERSION
     for name in task_fields(job.workload.task):
-        yield TASK_FIELD_VERSIONS[name]
-    if volumes := job.workload.task.volumes:
-        mounts = (mount for container in containers_of(job.workload.task).values() for mount in container.volume_mounts)
-        if any(volume.local and volume.local.shared for volume in volumes) or any(mount.copy_from for mount in mounts):
-            yield VERSION_0_2
-    for container in containers_of(job.workload.task).values():
-        if container.security_context and container.security_context.group_add:
-            yield VERSION_0_2
+        if name in TASK_FIELD_VERSIONS:
+            yield TASK_FIELD_VERSIONS[name]
 
 
 def decode(data: bytes) -> Command:

@@ -87,8 +87,9 @@ class VersionGate:
         floor = self._floor()
         if floor is not None and floor >= max(needed, self._rules):
             return floor
-        # A cluster without any command is being installed, not upgraded.
-        assumed = commands.VERSION if floor is None else commands.VERSION_0_1
+        # A cluster without any command is being installed, not upgraded. In any other, a disconnected member is
+        # only known to support the version that the log has reached.
+        assumed = commands.VERSION if floor is None else max(floor, 1)
         others = self._others()
         supported = {node: max(newest or assumed, floor or 0) for node, newest in others.items()}
         behind = sorted(node for node, newest in supported.items() if newest < needed)

@@ -102,11 +102,9 @@ class ClusterState(ABC):
             )
         else:
             self.store.command_version = envelope.version
-            self.store.usage.has_old_messages = envelope.version < commands.VERSION_0_2
-            if envelope.version > commands.VERSION_0_1:
-                if not self.store.log_version:  # see `LOCAL_GATEWAY`
-                    self.store.routes.gateways_changed = True
-                self.store.log_version = max(self.store.log_version, envelope.version)
+            if not self.store.log_version:  # see `LOCAL_GATEWAY`
+                self.store.routes.gateways_changed = True
+            self.store.log_version = max(self.store.log_version, envelope.version)
             self.step_ms = clock_steps.follow(self.store, envelope.stamp_us)
             self.store.jobs.history.advance(envelope.stamp_us)
             if (command := clock_steps.with_leader_time(envelope.command, envelope.stamp_us)) is not envelope.command:
@@ -148,7 +146,7 @@ class ClusterState(ABC):
             attempts_only = isinstance(inner, _ATTEMPTS_ONLY)
             may_differ = system_jobs.follow_changed_nodes(self.store, index, attempts_only=attempts_only)
             # Examining a system job for its dependents counts its allocations on all nodes.
-            if may_differ or self.store.command_version < commands.VERSION_0_2:
+            if may_differ:
                 changed += [jobs.by_number[number].id for number in jobs.system]
         if jobs.awaited_by:
             if isinstance(result, JobResult):

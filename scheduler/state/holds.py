@@ -38,7 +38,6 @@ from msgspec.structs import replace
 from scheduler.engine.rules import gpus
 from scheduler.engine.rules.resources import Amounts
 from scheduler.engine.usage import dominant_share, total_capacity
-from scheduler.model.commands import VERSION_0_2
 from scheduler.model.types import ALL_POOLS
 from scheduler.state.blame import WorkingOn, blame
 from scheduler.state.claims import Claim, FreeCapacity
@@ -133,7 +132,6 @@ class Holds:
     Args:
         is_being_vacated: Whether allocations are moving off the node in a slot, to make room for a nomination.
         restarts_on: Returns the restart holds that are in force on the node in a slot.
-        log_version: Returns `StateStore.log_version`.
     """
 
     def __init__(
@@ -144,7 +142,6 @@ class Holds:
         namespaces: NamespaceTable,
         is_being_vacated: Callable[[int], bool],
         restarts_on: Callable[[int], list[RestartHold]],
-        log_version: Callable[[], int],
     ) -> None:
         self._rows: Objects[tuple[Hold, ...]] = Objects(tuple[Hold, ...])
         """By job number."""
@@ -163,7 +160,6 @@ class Holds:
         self._estimates = Estimates(jobs, nodes, attempts)
         self._is_being_vacated = is_being_vacated
         self._restarts_on = restarts_on
-        self._log_version = log_version
 
     # Creating and releasing holds
 
@@ -366,7 +362,7 @@ class Holds:
         """
         if job.spec.workload.kind == "batch" or job is holder or job.spec.priority > holder.spec.priority:
             return False
-        if self._log_version() < VERSION_0_2 or job.number not in self._jobs.by_number:
+        if job.number not in self._jobs.by_number:
             return False
         has_run = bool((job.newest[: job.replicas] != NONE).all())
         if job.spec.priority == holder.spec.priority:
@@ -466,8 +462,7 @@ class Holds:
         """
         free = FreeCapacity(self._nodes, self._attempts, slot, leaving)
         nominated = [holder for holder, _ in self.nominations_on(slot) if holder is not job]
-        if self._log_version() >= VERSION_0_2:
-            nominated = [holder for holder in nominated if not self.may_preempt(job, holder)]
+        nominated = [holder for holder in nominated if not self.may_preempt(job, holder)]
         free.take(map(self.claim_of, nominated))
         for restart in respected_by(job, NONE, self._restarts_on(slot)):
             if restart.job is not job and restart.job.spec.workload.kind != "batch":

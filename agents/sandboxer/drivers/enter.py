@@ -64,9 +64,6 @@ class Context:
         """Return the context as JSON."""
         values = {field.name: getattr(self, field.name) for field in fields(self)}
         values["user"] = structs.astuple(self.user)
-        for name in ("ulimits", "syncs"):
-            if not values[name]:  # after a downgrade, a sandboxer of 0.1.0 would fail every exec on these fields
-                del values[name]
         return json.dumps(values, default=astuple).encode()
 
     @classmethod
@@ -74,8 +71,8 @@ class Context:
         """Inverse of `encode`."""
         values = json.loads(data)
         uid, gid, groups = values.pop("user")
-        values["ulimits"] = tuple(Ulimit(*limit) for limit in values.get("ulimits", ()))
-        values["syncs"] = Interception(*values["syncs"]) if values.get("syncs") else None
+        values["ulimits"] = tuple(Ulimit(*limit) for limit in values["ulimits"])
+        values["syncs"] = Interception(*values["syncs"]) if values["syncs"] else None
         return cls(user=User(uid, gid, tuple(groups)), capabilities=tuple(values.pop("capabilities")), **values)
 
 

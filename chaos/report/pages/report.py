@@ -169,7 +169,6 @@ class Report:
             history_columns=("", *COLUMNS),
             history_rows=operation_rows(result.history.operations) if result and result.history else (),
             violations=[self._violation(finding, event) for finding, event in self._violations],
-            reasons=self._other_reasons(),
             tiles=_tiles(metrics, result, describe_lasting_failures(self._trace, self._run)) if result else (),
             headlines=headlines(
                 self._trace, self._findings, since_s=since_s, run=self._run, history=result.history if result else None
@@ -214,19 +213,6 @@ class Report:
     def _violation(self, finding: Finding, event: Event | None) -> _Violation:
         ref, at_s = (event.ref, self._s(event)) if event else ("", 0.0)
         return _Violation(finding, _invariant(finding.name), ref, at_s)
-
-    def _other_reasons(self) -> list[str]:
-        """Return the failure reasons that no other part of the report shows.
-
-        Only results that version 0.1.0 wrote need this, because they have no claims.
-        """
-        if (result := self._result) is None or result.claims:
-            return []
-        invariants = tuple(f"{finding.name}: " for finding, _ in self._violations)
-        history = (f": {result.history.summary}",) if result.history is not None else ()
-        return [
-            reason for reason in result.reasons if not reason.startswith(invariants) and not reason.endswith(history)
-        ]
 
     def _link_states(self) -> list[list[Period]]:
         """Group the periods of impaired links by their state, so that a repeated state is drawn once."""

@@ -314,13 +314,10 @@ class ApplicationHandlers(JobHandlers):
         for member in members:
             if member in changes or not call.caller.sees(member.namespace):
                 continue
-            if self._is_container_volume(member):
-                if removes(member):
-                    changes[member] = MemberChange(member=member, outcome="stopping", reason="it was just created")
-            else:
+            if member.kind == "volume" and removes(member):  # a job created it between the preflight and its stop
+                changes[member] = MemberChange(member=member, outcome="waiting", reason="it was just created")
+            elif not self._is_container_volume(member):
                 changes[member] = MemberChange(member=member, outcome="orphaned")
-                if member.kind == "volume" and removes(member):  # a job created it between the preflight and its stop
-                    changes[member] = MemberChange(member=member, outcome="waiting", reason="it was just created")
         return ApplyResponse(
             application_index=commit.index, changes=list(changes.values()), jobs=commit.jobs, warnings=plan.warnings
         )

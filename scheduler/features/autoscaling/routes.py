@@ -12,7 +12,7 @@ from scheduler.api.endpoints.jobs import job_path
 from scheduler.api.route_templates import WRITE_ERRORS, get, read_job, write
 from scheduler.features.autoscaling.controller import Autoscaler
 from scheduler.features.autoscaling.table import ScalingTable
-from scheduler.model.commands import VERSION_0_2, AddGateway, RemoveGateway
+from scheduler.model.commands import AddGateway, RemoveGateway
 from scheduler.model.features.autoscaling import AutoscalingStatus
 from scheduler.model.features.traffic import TrafficReport
 from scheduler.model.responses.base import Response
@@ -72,9 +72,7 @@ class AutoscalingHandlers:
         known = store.feature(ScalingTable).gateways.get(registration.name)
         if known is None:
             return True
-        # Until all replicas are upgraded, apply drops the address, and every report would add a log entry.
-        has_old_rules = 0 < store.command_version < VERSION_0_2
-        return not has_old_rules and registration.address not in ("", known.address)
+        return registration.address not in ("", known.address)
 
     async def forget(self, call: Call) -> GatewayRemovedResponse:
         """Stop waiting for the reports of a gateway that is gone."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from scheduler.features.autoscaling.table import GatewayRow, ScalingTable
-from scheduler.model.commands import VERSION_0_2, AddGateway, AutoscaleJob, RemoveGateway, SubmitJob
+from scheduler.model.commands import AddGateway, AutoscaleJob, RemoveGateway, SubmitJob
 from scheduler.model.features.autoscaling import DECISIONS_KEPT, Decision
 from scheduler.model.limits import GATEWAYS_MAX
 from scheduler.model.proportions import scaled
@@ -51,7 +51,7 @@ def is_outdated(job: JobRecord, command: AutoscaleJob) -> bool:
 def add_gateway(store: StateStore, index: int, command: AddGateway) -> Result:
     """Begin to wait for a gateway's reports, or record its new address."""
     gateways = store.feature(ScalingTable).gateways
-    address = command.address if store.command_version >= VERSION_0_2 else ""  # an older replica ignores the field
+    address = command.address
     if (known := gateways.get(command.name)) is not None:
         if address and address != known.address:
             gateways.put(GatewayRow(known.name, index, address))

@@ -77,7 +77,7 @@ class CatalogBatch(Struct, frozen=True, gc=False, array_like=True, tag=35):
 
 
 CatalogPage = CatalogUpdate | CatalogBatch
-"""Forks, and agents and replicas of 0.1.0, use only the first."""
+"""Sessions without subscriptions, such as those of a fork, use only the first."""
 
 
 def pack(encoded: bytes) -> bytes:

@@ -41,8 +41,8 @@ class MemberChange(Struct, frozen=True, kw_only=True):
 
     Attributes:
         outcome: `created`, `replaced`, `unchanged` or `removed`; `kept` if it is in use or in `keep`; `waiting` for a
-            volume that only exiting allocations use, or `stopping` if it is a `container_volume`; `orphaned` for a
-            member that is neither in the request nor was to be removed.
+            volume that only exiting allocations use; `orphaned` for a member that is neither in the request nor was to
+            be removed.
         reason: Why it was kept or is waiting.
     """
 

@@ -187,11 +187,6 @@ class ReplicationLayer:
         """Return the time to add to a request's timeout for network latency. It rounds to 0 on a fast network."""
         return round(SLACK_ROUND_TRIPS * max(map(self.links.round_trip_s, self.healthy_peers()), default=0.0), 1)
 
-    def common_version(self) -> int:
-        """Return the newest command version that all replicas support. A disconnected one must support the log's."""
-        versions, reached = self.links.command_versions(), self._context.state.store.log_version
-        return min([VERSION, *(versions.get(peer, reached) for peer in self.roster.peer_ids())])
-
     async def transfer_leadership(self) -> None:
         """Try briefly to transfer leadership, so that the shutdown does not cause an election."""
         if self.driver.core.role is not Role.LEADER:

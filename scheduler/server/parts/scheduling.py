@@ -50,7 +50,6 @@ class Scheduling:
             now_s=context.now_s,
             wall_ms=context.wall_ms,
             log=context.log,
-            common_version=replication.common_version,
         )
         self.shard_controller = ShardController(
             node=context.node,

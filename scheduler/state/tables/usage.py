@@ -55,13 +55,12 @@ class Excess(Struct, frozen=True):
     allowed: int
     used: int
     more: int
-    hides_usage: bool = False
 
     @property
     def message(self) -> str:
         """The limit, its usage and the request."""
         allowed, used, more = (format_amount(self.limit, amount) for amount in (self.allowed, self.used, self.more))
-        if self.hides_usage:
+        if self.limit in _SENSITIVE:
             owner, bound = (f"namespace {self.namespace}", "share") if self.namespace else ("the cluster", "limit")
             return f"{owner} would exceed its {bound} of {allowed} {self.limit}"
         if self.namespace:
@@ -76,7 +75,7 @@ class Excess(Struct, frozen=True):
         limit, needed = LIMITS[self.limit], self.used + self.more
         if not self.namespace or needed > limit.cluster:
             return f"{limit.remedy}; the cluster's limit cannot be raised"
-        if self.hides_usage:
+        if self.limit in _SENSITIVE:
             needed = min(max(2 * self.allowed, limit.share), limit.cluster)
         setting = f"{self.limit}={format_amount(self.limit, needed)}"
         return f"{limit.remedy}, or have an operator raise the share: skerry namespace set {self.namespace} {setting}"
@@ -94,8 +93,6 @@ class LimitUsage:
         self.by_namespace: dict[str, dict[str, int]] = {}
         """Without zero amounts and empty namespaces."""
         self.total = Counter[str]()
-        self.has_old_messages = False
-        """Set for the entries of 0.1.0. Some messages become part of the state, so a replay must not change them."""
 
     def of(self, namespace: str) -> Amounts:
         """Return a namespace's non-zero usage, by the name of the limit."""
@@ -124,11 +121,10 @@ class LimitUsage:
         for name, more in growth.items():
             if more <= 0:
                 continue
-            hides_usage = name in _SENSITIVE and not self.has_old_messages
             if namespace and used.get(name, 0) + more > (share := self.share(namespace, name)):
-                return Excess(name, namespace, share, used.get(name, 0), more, hides_usage)
+                return Excess(name, namespace, share, used.get(name, 0), more)
             if (total := self.total[name] + others.get(name, 0)) + more > LIMITS[name].cluster:
-                return Excess(name, "", LIMITS[name].cluster, total, more, hides_usage)
+                return Excess(name, "", LIMITS[name].cluster, total, more)
         return None
 
     def is_above(self, namespace: str, name: str) -> bool:

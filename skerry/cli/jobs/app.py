@@ -138,7 +138,7 @@ def remove_application(target: Target, name: str, volumes: bool, wait_s: float) 
 
 
 def _is_waiting(response: ApplyResponse) -> bool:
-    return any(change.outcome in ("waiting", "stopping") for change in response.changes)
+    return any(change.outcome == "waiting" for change in response.changes)
 
 
 async def _find(client: Client, name: str) -> ApplicationResponse:

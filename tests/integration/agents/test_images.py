@@ -109,7 +109,7 @@ async def test_docker_manifest_zstd_layer_and_owner_outside_the_range(registry: 
         assert owners == {"new": (65_534, 65_534), "own": (65_535, 65_535)}
 
 
-async def test_health_check_is_opt_in_and_is_added_to_an_older_cache_entry(registry: Registry, tmp_path: Path) -> None:
+async def test_health_check_is_opt_in(registry: Registry, tmp_path: Path) -> None:
     name = registry.push(busybox(tmp_path / "a", Healthcheck={"Test": ["CMD", "true"]}), "checked:1")
 
     async def start_job(**fields: Any) -> Launch:
@@ -122,11 +122,6 @@ async def test_health_check_is_opt_in_and_is_added_to_an_older_cache_entry(regis
     plain = await start_job()
     assert plain.image_probe is None
     assert (await start_job(image_healthcheck={}, imagePullPolicy="Never")).image_probe
-    metadata = root_of(plain).parent / store.METADATA
-    metadata.write_text(json.dumps(json.loads(metadata.read_text()) | {"healthcheck": None}))
-    with pytest.raises(PrestartFailed, match="must be pulled again"):
-        await start_job(image_healthcheck={}, imagePullPolicy="Never")
-    assert (await start_job(image_healthcheck={})).image_probe
 
 
 async def test_damaged_cache_entry_is_pulled_again(tmp_path: Path) -> None:

@@ -58,7 +58,6 @@ class SimReplica:
         self.scheduling = SchedulingService(
             node=self.name, consensus=self, proposer=self, state=self.state, presence=presence,  # type: ignore[arg-type]
             now_s=self.cluster.now_s, wall_ms=self.cluster.wall_ms, log=self.cluster.log,
-            common_version=lambda: self.cluster.version,
         )  # fmt: skip
         self.tasks: list[asyncio.Task[None]] = []
 
@@ -129,7 +128,6 @@ class ShardCluster:
         self.rng = SeededRng(seed)
         self.log = structlog.get_logger()
         self.names = [f"n{number}" for number in range(1, replicas + 1)]
-        self.version = commands.VERSION
         self.entries: list[bytes] = []
         self.results: list[Any] = []
         self.grown = asyncio.Event()

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from scheduler.model.batch import Outcome, SuccessRule
-from scheduler.model.commands import VERSION_0_2, RollOut, RolloutTarget
+from scheduler.model.commands import RollOut, RolloutTarget
 from scheduler.model.types import AllocationState, RestartPolicy
 from scheduler.state.blame import WorkingOn
 from scheduler.state.pages import Int64s
@@ -127,7 +127,7 @@ def _follow_batch(store: StateStore, job: JobRecord, index: int, now_ms: int) ->
         succeeded, failed = _finished(store, job)
         outcome = _outcome_by_count(store, job, succeeded, failed)
         if outcome is None and rules.work_queue and succeeded.any():
-            if not job.progress.closed and store.command_version >= VERSION_0_2:
+            if not job.progress.closed:
                 for slot in sorted(job.per_node):
                     store.nodes.touch_stops(slot, index)  # workers in their backoff get `Assignment.hand_back`
             _update(store, job, replace(job.progress, closed=True), now_ms)

@@ -15,7 +15,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from scheduler.model.commands import VERSION_0_2, SetNodeState
+from scheduler.model.commands import SetNodeState
 from scheduler.model.migration import LIVE_DRAIN, BatchState, Move, Phase
 from scheduler.model.types import AllocationState, NodeState
 from scheduler.state.apply.nodes import node_lifecycle
@@ -112,7 +112,7 @@ class LiveDrainPolicy(MovePolicy):
         # A failing readiness probe or a lost node prevents a migration only for now, but the drain would stop the
         # workload for good.
         state = store.attempts.state(row)
-        is_in_backoff = store.command_version >= VERSION_0_2 and store.attempts.awaits_restart(row)
+        is_in_backoff = store.attempts.awaits_restart(row)
         has_memory = state is AllocationState.UNKNOWN or (state is AllocationState.RUNNING and not is_in_backoff)
         if has_memory and not store.attempts.is_ready(row) and migrations.may_keep_memory(store, row):
             why = f"{move.allocation} was not migrated: it is not ready, or {move.source} is lost"

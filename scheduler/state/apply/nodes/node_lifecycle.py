@@ -19,7 +19,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from scheduler.engine.capacity import NAMES_MAX
-from scheduler.model.commands import VERSION_0_2, Loss, NodeSettled, NodesLost, RegisterNode, RemoveNode, SetNodeState
+from scheduler.model.commands import Loss, NodeSettled, NodesLost, RegisterNode, RemoveNode, SetNodeState
 from scheduler.model.lifecycle import AttemptEvent, next_state
 from scheduler.model.limits import NODES_MAX
 from scheduler.model.migration import LIVE_DRAIN
@@ -104,7 +104,7 @@ def is_settled(store: StateStore, slot: int, old: Registration, outcome: str) ->
     a lease. But after an outage, the first node to return must not take over the work of the others. They would return
     a moment later, and stop their servers before the replacements are ready.
     """
-    may_wait = store.command_version >= VERSION_0_2 and not store.is_fork  # only a leader ends the wait
+    may_wait = not store.is_fork  # only a leader ends the wait
     if may_wait and old.lost_index and outcome != "rebooted" and awaits_lost_nodes(store, except_slot=slot):
         return False
     if outcome == "replaced" and not old.lost_index:

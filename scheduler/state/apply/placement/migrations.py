@@ -19,7 +19,7 @@ from typing import Final
 import numpy as np
 from msgspec.structs import replace
 
-from scheduler.model.commands import VERSION_0_2, AbortMigration, Migrate, Placement, Plan, ReportMigration
+from scheduler.model.commands import AbortMigration, Migrate, Placement, Plan, ReportMigration
 from scheduler.model.containers.drivers import AVAILABLE, CRIU, DRIVERS, OCI, PROCESS, driver_label
 from scheduler.model.containers.task import is_pod
 from scheduler.model.migration import RESTART, STOP_START, WHY_CHARS_MAX, Migration, MigrationReport, Phase, Step
@@ -121,8 +121,6 @@ def _check_node_limit(store: StateStore, job: JobRecord, node: str) -> Rejection
 
 def _has_room(store: StateStore, job: JobRecord, active: Iterable[Migration], total: int) -> bool:
     holders = [namespace_of(migration.allocation) for migration in active]
-    if store.command_version < VERSION_0_2:  # all namespaces together had the share of one
-        return len(holders) < total // 2
     return is_within_share(job.namespace, holders, total)
 
 

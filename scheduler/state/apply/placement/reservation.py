@@ -12,7 +12,6 @@ Reserved capacity is idle, so three rules limit the cost:
 
 The leader calls `reservation_due` periodically, and proposes a Reserve command if it would change something. The
 command carries no decision. Every replica makes the decision again in `reserve`, from the state and the command's time.
-Entries that a replica of release 0.1.0 may apply too are decided by that release's rules (`_choose_as_in_0_1`).
 
 The *holder* is the job that has a reservation. A *pass* is one search for a decision. A pass runs on the event loop, so
 it examines only some of the jobs and nodes, and moves on to others with every *turn* of `TURN_MS`.
@@ -39,7 +38,7 @@ from scheduler.engine.profiles import BUILT_IN, profile_name
 from scheduler.engine.rules.selectors import Int64s
 from scheduler.engine.rules.topology_spread import hard
 from scheduler.errors import JobError
-from scheduler.model.commands import VERSION_0_2, Reserve
+from scheduler.model.commands import Reserve
 from scheduler.model.types import NO_CRON, RestartPolicy
 from scheduler.state.apply.clock_steps import STEP_MS
 from scheduler.state.apply.jobs import gang_lifecycle
@@ -74,8 +73,6 @@ UNUSED_MS: Final = 300_000
 """How long a job has to use its reservation, once the work that was in its way has ended."""
 PAUSE_MS: Final = 1_800_000
 """After an unused reservation has expired, the job's wait starts again this much later."""
-TAKEOVER_0_1_MS: Final = 300_000
-"""Under the rules of release 0.1.0, any starving job may take over a reservation of this age."""
 RULES_WAIT_MS: Final = 300_000
 """How long a restart hold waits for affinity and spread to admit it. The workloads it needs may be restarting too."""
 RESERVATIONS_MAX: Final = 16
@@ -117,19 +114,16 @@ def reserve(store: StateStore, index: int, command: Reserve) -> Result:
         changes.append(("hold-released", {"index": index, "job": decision.given_up.id}))
     if (reservation := decision.replacement) is not None:
         nodes = sorted(dict.fromkeys(store.nodes.names[hold.slot] for hold in reservation.holds))
-        fields = {"index": index, "job": reservation.job.id if nodes else "", "nodes": nodes}
-        if _has_rules_of_0_1(store):
-            store.holds.end_reservations()
-        else:
-            fields["pool"] = reservation.job.spec.pool
+        fields = {
+            "index": index,
+            "job": reservation.job.id if nodes else "",
+            "nodes": nodes,
+            "pool": reservation.job.spec.pool,
+        }
         with WorkingOn(reservation.job.id):
             store.holds.reserve(reservation)
         changes.append(("reserve", fields))
     return Result(index=index, changes=tuple(changes))
-
-
-def _has_rules_of_0_1(store: StateStore) -> bool:
-    return (store.command_version or store.log_version) < VERSION_0_2  # a snapshot restores only the latter
 
 
 def reservation_due(store: StateStore, now_ms: int, delay_ms: int = 0) -> Reserve | None:
@@ -190,8 +184,6 @@ class ReservationPass:
         3. Set the expiry time of a reservation whose nodes are clear, in case its job never uses them.
         """
         store = self._store
-        if _has_rules_of_0_1(store):
-            return Decision(_choose_as_in_0_1(store, self._now_ms))
         reservations, decision = store.holds.reservations(), Decision()
         for current in reservations:
             holder, first_hold = current.job, current.holds[0]
@@ -588,33 +580,6 @@ def excluded_nodes(store: StateStore, job: JobRecord) -> list[int]:
     return slots if slots and _choose_nodes(store, job, [0], slots) is not None else []
 
 
-def _choose_as_in_0_1(store: StateStore, time_ms: int) -> Reservation | None:
-    """Return `Decision.replacement` by the rules of release 0.1.0, which has one reservation for the whole cluster.
-
-    Do not improve these rules. During an upgrade, old and new replicas apply the same entries and must agree.
-    """
-    current = next(iter(store.holds.reservations()), None)
-    holder, priority, fallback = None, None, None
-    if current is not None:
-        holder = current.job
-        if store.holds.has_bookings(holder) or not _will_fit(store, current):
-            fallback = Reservation(holder, ())
-        elif time_ms - current.holds[0].since_ms < TAKEOVER_0_1_MS:
-            priority = holder.spec.priority  # only a higher priority may take over a recent reservation
-    classes: dict[Hashable, tuple[JobRecord, list[int]]] = {}
-    for job, ordinals in starving(store, time_ms):
-        if job is not holder and (priority is None or job.spec.priority > priority):
-            with store.jobs.guard(job, "reserving capacity"):
-                classes.setdefault((job.feasibility_key, len(ordinals)), (job, ordinals))
-    first = time_ms // TURN_MS * CLASSES_MAX % len(classes) if len(classes) > CLASSES_MAX else 0
-    for job, ordinals in list(classes.values())[first : first + CLASSES_MAX]:
-        with store.jobs.guard(job, "reserving capacity"):
-            reserved = _choose_nodes(store, job, ordinals, excluded_nodes(store, job))
-        if reserved is not None:
-            return _reservation_of(store, job, reserved, time_ms)
-    return fallback
-
-
 def _reservation_of(store: StateStore, job: JobRecord, holds: Sequence[Hold], now_ms: int) -> Reservation:
     start_ms = _start_ms(store, job, holds, now_ms)
     return Reservation(job, tuple(replace(hold, start_ms=start_ms, since_ms=now_ms) for hold in holds))
@@ -636,10 +601,10 @@ def _start_ms(store: StateStore, job: JobRecord, reserved: Sequence[Hold], now_m
                 return 0
             lacking, start_ms = lacking - estimates.held_by(row), max(start_ms, end_ms)
     # Jobs backfill until then, even if the work in the way ends long before its estimate.
-    return start_ms if _has_rules_of_0_1(store) else min(start_ms, now_ms + LONG_RUN_MS)
+    return min(start_ms, now_ms + LONG_RUN_MS)
 
 
-def _will_fit(store: StateStore, reservation: Reservation, may_end: Callable[[int], bool] | None = None) -> bool:
+def _will_fit(store: StateStore, reservation: Reservation, may_end: Callable[[int], bool]) -> bool:
     """Return whether a reservation can still be met. A higher-priority service may have taken its capacity."""
     job, reserved = reservation.job, Counter(hold.slot for hold in reservation.holds)
     with store.jobs.guard(job, "reserving capacity"):
@@ -647,7 +612,7 @@ def _will_fit(store: StateStore, reservation: Reservation, may_end: Callable[[in
 
 
 def starving(
-    store: StateStore, time_ms: int, only: Callable[[JobRecord], bool] | None = None
+    store: StateStore, time_ms: int, only: Callable[[JobRecord], bool]
 ) -> Iterator[tuple[JobRecord, list[int]]]:
     """Yield each starving job with the ordinals to place together, highest priority first and then oldest first.
 
@@ -663,7 +628,7 @@ def starving(
             and not has_workload_rules(job.spec.rules)
             and not job.is_pinned
             and not store.holds.has_bookings(job)
-            and (only is None or only(job))
+            and only(job)
         ):
             overdue.append((-job.spec.priority, began_ms, job.number))
     nominated = dict.fromkeys(job.number for job, _ in store.holds.nominations())
@@ -782,6 +747,6 @@ def _eventual_fit_count(
 
 def _is_victim(store: StateStore, job: JobRecord, row: int) -> bool:
     """Return whether the job can count on preempting an attempt."""
-    if _has_rules_of_0_1(store) or store.attempts.priority[row] >= job.spec.priority:
+    if store.attempts.priority[row] >= job.spec.priority:
         return False
     return store.holds.may_preempt(job, store.job_of(row))

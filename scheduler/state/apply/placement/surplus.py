@@ -12,7 +12,6 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
-from scheduler.model.commands import VERSION_0_2
 from scheduler.state.blame import WorkingOn
 from scheduler.state.store import StateStore
 
@@ -22,7 +21,7 @@ DEFERRAL_MS_MAX: Final = 120_000
 
 def defer_stops(store: StateStore, slot: int, now_ms: int) -> None:
     """Defer the stops of the copies that still serve on a returning node. Call it before its attempts are reset."""
-    if store.command_version < VERSION_0_2 or store.is_fork:  # only a leader ends the wait
+    if store.is_fork:  # only a leader ends the wait
         return
     attempts = store.attempts
     for row in sorted(store.nodes.rows[slot]):

@@ -18,7 +18,7 @@ from chaos.simulation.world import ProcessHost, World
 from cluster.faults.effects import LinkEffect, NodeEffect
 from raft.transport.transport import PeerTransport
 from scheduler.errors import NotUpgraded
-from scheduler.model.commands import RULES, VERSION, VERSION_0_1
+from scheduler.model.commands import RULES, VERSION
 from testbed.sim.settings import quiet
 from tests.support.sim.replicas import NAMES, SimReplicas
 
@@ -113,7 +113,7 @@ def test_leader_rejects_commands_from_a_newer_version() -> None:
 
 
 def test_rules_version_increases_only_when_every_member_is_upgraded(monkeypatch: pytest.MonkeyPatch) -> None:
-    old = {"n1": VERSION_0_1, "n2": VERSION_0_1, "n3": VERSION_0_1}
+    old = {"n1": RULES - 1, "n2": RULES - 1, "n3": RULES - 1}
     announced = PeerTransport.command_versions
     monkeypatch.setattr(
         PeerTransport, "command_versions", lambda links: {peer: old.get(peer, VERSION) for peer in announced(links)}
@@ -126,10 +126,10 @@ def test_rules_version_increases_only_when_every_member_is_upgraded(monkeypatch:
         return bed.cluster.views([leader])[0].state.store.command_version
 
     async def story(bed: SimReplicas) -> None:
-        assert await rules(bed, "old") == VERSION_0_1
+        assert await rules(bed, "old") == RULES - 1
         del old["n1"], old["n2"]
         bed.cluster.crash("n3")
-        assert await rules(bed, "old-is-down", ("n1", "n2")) == VERSION_0_1
+        assert await rules(bed, "old-is-down", ("n1", "n2")) == RULES - 1
         old.clear()
         bed.cluster.boot("n3")
         assert await rules(bed, "upgraded") == RULES

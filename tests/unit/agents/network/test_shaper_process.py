@@ -1,4 +1,4 @@
-"""The shaper's input, which may come from an agent of the previous release that runs while this one is installed."""
+"""The shaper as a process."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import sys
 
 from agents.network import shaper
 
-RULE_OF_0_1_0 = [1, "a~b", [1, 1], [2, 2], 0.1, 0.0, 0]
+RULE = [1, "a~b", [1, 1], [2, 2], 0.1, 0.0, 0]
 
 
 def test_rule_without_ports_is_confirmed() -> None:
@@ -17,7 +17,7 @@ def test_rule_without_ports_is_confirmed() -> None:
     with queue, kernel:
         finished = subprocess.run(
             [sys.executable, "-P", shaper.__file__, str(queue.fileno()), "0"],
-            input=json.dumps([RULE_OF_0_1_0]) + "\n",
+            input=json.dumps([RULE]) + "\n",
             pass_fds=[queue.fileno()],
             capture_output=True,
             text=True,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import replace
 
 from agents.sandboxer.drivers.enter import Context
@@ -16,8 +15,3 @@ CONTEXT = Context(
 def test_context_survives_encoding() -> None:
     for context in (CONTEXT, replace(CONTEXT, ulimits=(Ulimit("nofile", 10, 20),))):
         assert Context.decode(context.encode()) == context
-
-
-def test_context_without_newer_features_has_exactly_the_fields_of_0_1_0() -> None:
-    fields = {"env", "working_dir", "uid_base", "user", "capabilities", "oom_score", "address_space_bytes"}
-    assert json.loads(CONTEXT.encode()).keys() == fields

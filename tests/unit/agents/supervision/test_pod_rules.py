@@ -35,7 +35,7 @@ def record(code: int | None = None, streak: int = 0, **fields: Any) -> WorkloadR
 
 def members(policy: str = "Always", **records: WorkloadRecord) -> list[Member]:
     assignment = Assignment("default/web.0", 1, 1, JOB.workload, restart_policy=RestartPolicy(policy))
-    return members_of(assignment, {MAIN if name == "main" else name: record for name, record in records.items()}, 1000)
+    return members_of(assignment, {MAIN if name == "main" else name: record for name, record in records.items()})
 
 
 @pytest.mark.parametrize(

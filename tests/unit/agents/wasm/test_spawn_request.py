@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import json
 import os
 import pickle
@@ -48,21 +47,6 @@ CONFIG = SpawnConfig(
     rootfs="/image",
     limits=Limits(100, 200, 300, shared=Limits(1, 2, 3)),
 )
-FROM_0_1_0 = base64.b64decode(
-    "gASVRQIAAAAAAACMHWFnZW50cy5zYW5kYm94ZXIuZHJpdmVycy5iYXNllIwLU3Bhd25Db25maWeUk5QpgZRdlCiMFWFnZW50cy5zYW5kYm94ZXIu"
-    "c3BlY5SMBFRhc2uUk5QpgZRdlCiMDy9hcHAvZ3JlZXQud2FzbZSMBWhlbGxvlIaUfZSMAUGUjAExlHNHQAQAAAAAAABOjAQvYXBwlE5oBYwIRnVu"
-    "Y3Rpb26Uk5QpgZRdlChNkB9N6ANN0AdNuAtLBGViZWJ9lIwBQpSMATKUc4wFL3dvcmuUSwVLBl2USwdhiIwHZ3JlZXQtMJSMBWxvY2FslIwLMTAu"
-    "MC4wLjkgZGKUiYmIjB5hZ2VudHMuc2FuZGJveGVyLmxpbnV4Lm5ldHdvcmuUjApWZXRoQ29uZmlnlJOUKYGUXZQojAV2ZXRoMJSMCzEwLjAuMC4y"
-    "LzI0lIwIMTAuMC4wLjGUTaoFZWKJSv////9K/////0sISwmMCDEwLjAuMC4ylEqghgEAaAWMBFVzZXKUk5QpgZRdlChLRktHS0iFlGVijARLSUxM"
-    "lIWUaAWMBU1vdW50lJOUKYGUXZQojAcvdm9sdW1llGgQiIwDc3VilIllYoWUjAkvZGV2L2Z1c2WUhZSIjAUvZGF0YZSMBi9pbWFnZZSMHWFnZW50"
-    "cy5zYW5kYm94ZXIuY2dyb3Vwcy5iYXNllIwGTGltaXRzlJOUKYGUXZQoS2RLyE0sAUsAKSkpaDopgZRdlChLAUsCSwNLACkpKU6MAJRlYmg/ZWJO"
-    "iWViLg=="
-)
-"""`CONFIG`, pickled with the classes of 0.1.0."""
-
-
-def test_pickled_request_of_0_1_0_keeps_every_value() -> None:
-    assert decode_request(FROM_0_1_0) == CONFIG
 
 
 def test_request_may_lack_a_newer_field_or_have_an_unknown_one() -> None:
@@ -71,7 +55,7 @@ def test_request_may_lack_a_newer_field_or_have_an_unknown_one() -> None:
     assert decode_request(json.dumps(fields).encode()) == CONFIG
 
 
-@pytest.mark.parametrize("data", [b"", b"{}", FROM_0_1_0[:100], pickle.dumps(os.getpid)], ids=range(4))
+@pytest.mark.parametrize("data", [b"", b"{}", pickle.dumps(os.getpid)], ids=range(3))
 def test_unreadable_request_fails_the_start_and_says_what_to_do(data: bytes) -> None:
     with pytest.raises(OSError, match="replace the sandboxer"):
         decode_request(data)

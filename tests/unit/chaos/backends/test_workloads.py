@@ -90,24 +90,14 @@ async def test_agents_without_an_endpoint_or_a_first_response_are_unreached(clus
     assert cluster.workloads.unreached(["a1", "a2", "a3", "a4"]) == ["a2", "a4"]
 
 
-@pytest.mark.parametrize(("fields", "why"), [({"not_started": "no image"}, "no image"), ({}, "it is exited")])
-async def test_healing_by_hand_fails_if_a_killed_allocation_does_not_start(cluster, monkeypatch, fields, why):
+async def test_healing_by_hand_fails_if_a_killed_allocation_does_not_start(cluster, monkeypatch):
     monkeypatch.setattr(module, "START_TIMEOUT_S", 0.05)
     cluster.report = wire.FaultReport(processes={WEB: 1})
     await cluster.workloads.hold("f", [WEB], NodeEffect(killed=True))
     assert await cluster.workloads.heal_all() == [f"kill of {WEB}"]
-    cluster.listed = wire.LocalAllocation(WEB, 1, 1, "", "exited", **fields)  # an agent of 0.1.0 gives no reason
-    with pytest.raises(ChaosError, match=f"{WEB} did not start again: {why}"):
+    cluster.listed = wire.LocalAllocation(WEB, 1, 1, "", "exited", not_started="no image")
+    with pytest.raises(ChaosError, match=f"{WEB} did not start again: no image"):
         await cluster.workloads.heal_all()
-
-
-@pytest.mark.parametrize(("fields", "lapsed"), [({"not_started": ""}, ()), ({}, ("a1",))])
-async def test_later_allocation_escapes_a_fault_on_an_old_agent(cluster, fields, lapsed):
-    scope = mock.Mock(jobs=lambda node: ("default/web",), extend=lambda allocations: ())
-    await cluster.workloads.hold("f", [WEB], NodeEffect(killed=True), scope)
-    cluster.listed = wire.LocalAllocation("default/web.1", 1, 1, "10.0.0.3", "starting", **fields)
-    await cluster.workloads.renew()
-    assert (await cluster.workloads.heal("f")).lapsed == lapsed
 
 
 async def test_pause_is_not_healed_if_a_liveness_probe_has_ended_the_process_for_good(cluster, monkeypatch):

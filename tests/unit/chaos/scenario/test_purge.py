@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
 from chaos.backends.protocols import ApiResponse, NotSent
 from chaos.scenario.purge import purge_jobs
 from scheduler.model.responses.jobs import JobList
@@ -35,10 +33,3 @@ def test_job_and_its_overlapping_runs_are_purged_once_they_have_finished():
     api = Replicas(ApiResponse(409, {"code": "bad-job-change"}))
     assert run_virtually(purge_jobs(api, ["c1/db", "c1/never-submitted"]))
     assert api.jobs == ["c1/mine", "default/db"]
-
-
-@pytest.mark.parametrize(("status", "code"), [(404, "not-found"), (409, "not-upgraded")])
-def test_older_cluster_is_not_asked_again(status, code):
-    api = Replicas(ApiResponse(status, {"code": code}))
-    assert not run_virtually(purge_jobs(api, ["c1/db"]))
-    assert len(api.jobs) == 4

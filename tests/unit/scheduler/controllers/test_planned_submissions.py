@@ -13,9 +13,7 @@ from msgspec.structs import replace
 from cluster.errors import OutcomeUnknown
 from scheduler.controllers.shards import STABLE_LEADER_S
 from scheduler.controllers.worker import SchedulingService
-from scheduler.errors import NotUpgraded
 from scheduler.model import commands
-from scheduler.replication.proposals import Applied
 from tests.support.clusters.shard_cluster import EPOCH_MS, ShardCluster
 from tests.support.scheduler.scheduler_world import job
 from tests.support.virtual_loop import run_virtually
@@ -34,34 +32,16 @@ async def running() -> AsyncIterator[tuple[ShardCluster, SchedulingService]]:
     await cluster.stop()
 
 
-@pytest.mark.parametrize(("version", "entries"), [(commands.SUBMIT_PLAN_VERSION, 1), (2, 2)])
-def test_job_takes_one_entry_once_all_replicas_support_that(version: int, entries: int) -> None:
+def test_job_takes_one_entry() -> None:
     async def main() -> None:
         async with running() as (cluster, scheduling):
-            cluster.version, before = version, len(cluster.entries)
+            before = len(cluster.entries)
             await scheduling.submit(SUBMIT, timeout_s=1)
             await asyncio.sleep(1)
-            assert len(cluster.entries) - before == entries
+            assert len(cluster.entries) - before == 1
             assert len(cluster.events("place", do="bind")) == 3
             assert sum(replica.scheduling.stats.outcomes["placed"] for replica in cluster.replicas.values()) == 3
             assert scheduling.in_flight == 0
-
-    run_virtually(main())
-
-
-def test_plan_that_the_leader_cannot_accept_is_dropped() -> None:
-    async def main() -> None:
-        async with running() as (cluster, scheduling):
-
-            async def propose(command: commands.Command, *, timeout_s: float) -> Applied:
-                if commands.version_of(command) > 2:
-                    raise NotUpgraded("n3 cannot apply this command")
-                return await cluster.propose(cluster.replicas["n2"], command)
-
-            with patch.object(cluster.replicas["n2"], "propose", propose):
-                await scheduling.submit(SUBMIT, timeout_s=1)
-                await asyncio.sleep(1)
-            assert len(cluster.events("place", do="bind")) == 3
 
     run_virtually(main())
 

@@ -18,7 +18,6 @@ from scheduler.state.apply.placement.reservation import (
     LONG_RUN_MS,
     NODES_MAX,
     PAUSE_MS,
-    TAKEOVER_0_1_MS,
     TURN_MS,
     UNUSED_MS,
     WAITED_MS,
@@ -202,13 +201,6 @@ def test_reservation_passes_only_to_a_higher_priority(held, namespace, cpu):
     assert holder_after(held, WAITED_MS) == "urgent"
 
 
-def test_entry_with_the_rules_of_the_first_release_still_passes_the_reservation_on(held):
-    small(held, "later")
-    command = commands.Reserve(held.now_ms + TAKEOVER_0_1_MS, delay_ms=LONG_RUN_MS)
-    held.state.apply(held.state.index + 1, 1, commands.encode(command, commands.VERSION_0_1))
-    assert held.state.store.holds.reservations()[0].job.name == "later"
-
-
 @pytest.mark.parametrize("is_older", [False, True])
 def test_reservation_does_not_keep_a_running_service_down(is_older: bool) -> None:
     world = SchedulerWorld("a1", cpu=1000)
@@ -225,16 +217,6 @@ def test_reservation_does_not_keep_a_running_service_down(is_older: bool) -> Non
     world.ends("default/web.0", STOPPED)
     assert [name for name, _, _ in world.schedule().placed] == ["default/web.0"]
     assert holder_after(world, TURN_MS) == "large"
-
-    first_release = SchedulerWorld().state
-    for index, entry in enumerate(world.log, 1):
-        first_release.apply(index, 1, commands.encode(commands.decode_envelope(entry).command, commands.VERSION_0_1))
-    assert not first_release.store.jobs.by_id["default/web"].live
-
-
-def test_leader_that_has_just_loaded_a_snapshot_follows_the_current_rules(held):
-    held.state.store.command_version = 0  # it is not part of a snapshot
-    assert holder_after(held, LONG_RUN_MS) == ""
 
 
 def test_batch_work_that_does_not_end_blocks_others_only_once(held):

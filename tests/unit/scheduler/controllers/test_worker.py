@@ -23,7 +23,7 @@ from scheduler.controllers.worker import (
     SchedulingService,
     Worker,
 )
-from scheduler.model.commands import VERSION, Placement, Plan, SubmitJob
+from scheduler.model.commands import Placement, Plan, SubmitJob
 from scheduler.planner.inflight import AttemptKey
 from scheduler.replication.proposals import Applied
 from scheduler.state.results import PlanResult, RejectedPlacement
@@ -294,7 +294,6 @@ async def test_no_job_is_planned_at_submission_until_a_burst_is_over() -> None:
         now_s=lambda: 0.0,
         wall_ms=lambda: world.now_ms,
         log=Mock(),
-        common_version=lambda: VERSION,
     )
     service._fresh = True
     unplanned = [job(f"gang{number}", gang=True) for number in range(PLANNED_SUBMISSIONS_MAX)]

@@ -57,12 +57,6 @@ def test_one_entry_creates_and_places_the_job() -> None:
     assert traceparent_of(store, store.find("default/web.0", result.index)) == "trace"
 
 
-def test_only_a_submission_with_a_plan_needs_the_new_version() -> None:
-    command = Bench("a1").command(job())
-    assert commands.version_of(command) == commands.SUBMIT_PLAN_VERSION
-    assert commands.version_of(replace(command, plan=None)) == 1
-
-
 def test_placement_that_no_longer_fits_stays_pending() -> None:
     bench = Bench("a1")
     command = bench.command(job(replicas=2, cpu_millicores=400))

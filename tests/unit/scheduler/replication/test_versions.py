@@ -15,10 +15,11 @@ from scheduler.model.provisional import Edit, JobMerge
 from scheduler.replication.versions import VersionGate, log_version
 from tests.support.scheduler.scheduler_world import job
 
-VERSION = 7
+VERSION = commands.VERSION + 1
 """A future version, which these tests pretend to run."""
 CORDON = encode(SetNodeState("a1", "cordoned", 2))
 NEWER = b"\x93" + bytes([VERSION]) + CORDON[2:]
+PREVIOUS = b"\x93" + bytes([VERSION - 1]) + CORDON[2:]
 
 
 @pytest.fixture(autouse=True)
@@ -60,8 +61,8 @@ def test_new_rules_take_effect_at_the_same_entry_on_all_replicas() -> None:
 
 
 def test_disconnected_member_may_be_old() -> None:
-    gate = agreement(VERSION, n2=VERSION, n3=None)
-    assert gate.admit(CORDON)[1] == commands.VERSION_0_1
+    gate = VersionGate("n1", lambda: {"n2": VERSION, "n3": None}, reached=lambda: VERSION - 1, rules=VERSION)
+    assert gate.admit(CORDON) == PREVIOUS
     with pytest.raises(NotUpgraded, match="cannot reach n3"):
         gate.admit(NEWER)
 
@@ -83,7 +84,7 @@ def test_new_cluster_has_the_new_rules_although_a_member_is_down() -> None:
     assert gate_of(Log(), FSM()).admit(CORDON) == NEWER
 
 
-@pytest.mark.parametrize(("last", "expected"), [(CORDON, commands.VERSION_0_1), (NEWER, VERSION)])
+@pytest.mark.parametrize(("last", "expected"), [(PREVIOUS, VERSION - 1), (NEWER, VERSION)])
 def test_new_leader_takes_the_rules_from_unapplied_entries_or_its_snapshot(last: bytes, expected: int) -> None:
     log, applied, restored = Log([Entry(1, 1, COMMAND, last)]), FSM(), FSM()
     assert gate_of(log, FSM()).admit(CORDON)[1] == expected

@@ -108,8 +108,6 @@ def test_namespace_at_its_share_is_refused_and_others_are_not(limit: str, monkey
     if limit in ("job-bytes", "route-bytes", "object-bytes"):  # the usage would tell the length of hidden values
         assert refused.message == f"namespace noisy would exceed its share of {2 * per_object} {limit}"
         assert refused.hint.endswith(f"skerry namespace set noisy {limit}={4 * per_object}")
-        old_entry = commands.encode(add("noisy", 2), commands.VERSION_0_1)
-        assert world.state.apply(world.state.index + 1, world.state.term, old_entry).message == with_usage
     else:
         assert refused.message == with_usage
         assert refused.hint.endswith(f"skerry namespace set noisy {limit}={3 * per_object}")

@@ -260,13 +260,6 @@ def test_only_untied_holds_are_limited(monkeypatch) -> None:
     assert [count for _, count in world.state.store.holds.restarting()] == [1, 1]
 
 
-def test_entries_of_an_earlier_release_hold_nothing(monkeypatch) -> None:
-    monkeypatch.setattr(commands, "RULES", commands.VERSION_0_2 - 1)
-    world = contested()
-    world.ends(DB, BAD)
-    assert world.settle() == ["web.0"]
-
-
 @pytest.mark.parametrize("mutations", [(), ("restart-holds-ignored",)])
 def test_checker_notices_when_held_capacity_is_taken(mutations: tuple[str, ...]) -> None:
     with apply_mutations(mutations):

@@ -29,11 +29,12 @@ def _text(made: SyntheticRun, result: RunResult | None = None) -> str:
 def test_failed_run_shows_its_reasons_lesson_and_exceeded_budget():
     metrics = {"unavailable_ms": 5476, "acked": 9, "availability_pct": 99}
     budget = {"unavailable_ms": 3000, "acked": 9, "gap_ms": 1, "availability_pct": 90}
-    result = _result("fail", reasons=("too slow",), metrics=metrics, budget=budget, lesson="Delay hurts.")
+    claim = Claim("budget", "liveness", "violated", "too slow")
+    result = _result("fail", claims=(claim,), metrics=metrics, budget=budget, lesson="Delay hurts.")
     text = _text(partitioned_run(), result)
     assert text.startswith("FAIL demo")
     for expected in (
-        "Why it failed too slow",
+        "violated budget too slow",
         "Lesson Delay hurts.",
         "5,476 ms 3,000 ms missed",
         "gap_ms not measured",

@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from scheduler.errors import JobFileError
-from scheduler.features.autoscaling.rules import add_gateway
 from scheduler.features.autoscaling.table import ScalingTable
 from scheduler.fsm import FSM
 from scheduler.jobspec.kubernetes.convert import convert
@@ -170,22 +169,6 @@ def test_catalog_follows_the_addresses_of_gateways() -> None:
     first, second = world.state.store.feature(ScalingTable).gateways
     assert listed_after(commands.RemoveGateway(first.name, first.index)) == ["192.0.2.2"]
     assert listed_after(commands.RemoveGateway(second.name, second.index)) == []
-
-
-def test_catalog_knows_the_gateways_once_all_replicas_are_upgraded() -> None:
-    state = FSM()
-    feed = CatalogFeed(state)
-    for version, expected in ((commands.VERSION_0_1, []), (commands.VERSION_0_2, [LOCAL_GATEWAY])):
-        state.apply(state.index + 1, 1, commands.encode(commands.AddGateway("edge"), version))
-        feed.refresh()
-        assert list(feed.catalog.gateways) == expected
-
-
-def test_old_rules_store_no_address_of_a_gateway() -> None:
-    store = SchedulerWorld().state.store
-    store.command_version = commands.VERSION_0_2 - 1
-    add_gateway(store, 9, commands.AddGateway("edge", "192.0.2.1"))
-    assert store.feature(ScalingTable).gateway_addresses() == []
 
 
 def test_only_active_jobs_are_autoscaled_and_a_removed_job_leaves_no_decisions() -> None:

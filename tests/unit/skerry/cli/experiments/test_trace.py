@@ -15,7 +15,6 @@ import pytest
 from chaos.scenario.results import RunResult, write_result
 from chaos.trace.packets.model import Capture, CaptureInfo, Gap
 from chaos.trace.packets.pcapng import TIME_US_MAX, write_capture
-from chaos.trace.reader import read_trace
 from skerry.cli.main import run
 from tests.support.traces.builder import ALL, good_run
 
@@ -172,14 +171,10 @@ def test_trace_without_events_is_an_error(trace: Run, tmp_path: Path) -> None:
     assert "has no events" in err
 
 
-def test_faults_of_skerry_0_1_are_an_error_unless_a_newer_run_follows(trace: Run, tmp_path: Path) -> None:
+def test_faults_of_skerry_0_1_are_an_error(trace: Run, tmp_path: Path) -> None:
     made = good_run()
     made.fault("old", "kill", args={}, by={"rule": "SIGKILL"})
     made.write(tmp_path / "old")
     code, _, error = trace("explain", tmp_path / "old")
     assert code != 0
     assert "recorded by Skerry 0.1" in error
-    made.emit("client", "meta", scenario="new")
-    made.write(tmp_path / "upgraded")
-    assert trace("check", tmp_path / "upgraded")[0] == 0
-    assert read_trace(tmp_path / "upgraded").incarnations_of("n1")[-1].killed_hlc is not None

@@ -172,4 +172,3 @@ def test_purge_removes_only_the_named_job_and_only_once_its_allocations_have_exi
     world.ends("default/web.0")
     assert [world.apply(purge).outcome for _ in range(2)] == ["removed", "unchanged"]
     assert names(world) == ["other"]
-    assert commands.version_of(purge) == commands.VERSION_0_2

@@ -418,11 +418,6 @@ def test_on_delete_restart_keeps_its_revision_unless_resources_changed(change: d
     assert (cluster.start(), cluster.start(1_000), cluster.versions) == ([], [0], [version])
 
 
-def test_on_delete_needs_upgraded_replicas() -> None:
-    spec = resolve_object({"name": "web", "command": ["/bin/true"]} | ON_DELETE)
-    assert commands.version_of(commands.SubmitJob(spec, "", -1, 0)) == commands.ON_DELETE_VERSION
-
-
 def test_on_delete_keeps_a_revision_in_the_history_while_it_runs() -> None:
     cluster = Cluster(**ON_DELETE)
     cluster.start()

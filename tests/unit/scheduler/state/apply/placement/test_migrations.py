@@ -141,8 +141,7 @@ def test_refused_migration_changes_nothing() -> None:
     assert migrate(running(gang=True, replicas=1)).code == "cannot-migrate"
 
 
-@pytest.mark.parametrize("version", [commands.VERSION_0_2 - 1, commands.VERSION_0_2])
-def test_one_namespace_cannot_take_all_migrations_of_a_node(version: int) -> None:
+def test_one_namespace_cannot_take_all_migrations_of_a_node() -> None:
     world, codes = SchedulerWorld("a1", "a2"), []
     for number, namespace in enumerate(["greedy"] * 5 + ["other"]):
         allocation = f"{namespace}/web{number}.0"
@@ -150,5 +149,5 @@ def test_one_namespace_cannot_take_all_migrations_of_a_node(version: int) -> Non
         world.plan(world.at(allocation, "a1"))
         world.runs(allocation)
         command = commands.Migrate(allocation, world.formatted(allocation).epoch, "a2", "test", world.now_ms)
-        codes.append(world.state.apply(world.state.index + 1, world.state.term, commands.encode(command, version)).code)
-    assert codes == [""] * 4 + ["migration-busy", "" if version == commands.VERSION_0_2 else "migration-busy"]
+        codes.append(world.apply(command).code)
+    assert codes == [""] * 4 + ["migration-busy", ""]
