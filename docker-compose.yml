@@ -177,6 +177,7 @@ services:
       args:
         BASE_IMAGE: ${BASE_IMAGE:-python:3.11-slim-bookworm}
     command: python -m skerry.dev.credentials /run/skerry compose n1,n2,n3 a1,a2,a3,a4
+    labels: [skerry.credentials]  # docker/skerry shows why it failed
     restart: "no"
     network_mode: none
     cap_drop: [ALL]

@@ -327,7 +327,7 @@ class Agent:
         """Begin a session with the quorum. Raises SessionRejected for another cluster."""
         self.registration.bind_cluster(response)
         self._contact.session_started()
-        self._reporter.session_started(may_defer=response.supports_deferral)
+        self._reporter.session_started()
         self._heartbeats.session_started()
         if self._network is not None:
             self._network.subscription.session_started(is_supported=response.supports_subscriptions)

@@ -26,7 +26,7 @@ class DirectoryInUse(AgentError):
 
 
 class ForeignDirectory(AgentError):
-    """The data directory belongs to another node, another cluster or a newer version."""
+    """The data directory belongs to another node, another cluster or an incompatible version."""
 
     code = "agent-dir-foreign"
 

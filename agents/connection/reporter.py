@@ -50,7 +50,6 @@ class Reporter:
         self._in_flight: Status | None = None
         self._sent_at: float | None = None
         self._number = 0
-        self._may_defer = False
         self._unknown_reported_at: dict[Key, int] = {}
 
     @property
@@ -74,14 +73,9 @@ class Reporter:
         """Append a report on a migration to the queue."""
         self._migrations.append(report)
 
-    def session_started(self, *, may_defer: bool = False) -> None:
-        """Prepare for a new session: resend the in-flight message and report unknown attempts again.
-
-        Args:
-            may_defer: Whether the replica supports deferred acknowledgements.
-        """
-        self._may_defer = may_defer
-        if self._in_flight is not None:  # this replica may be older, and would then not retry
+    def session_started(self) -> None:
+        """Prepare for a new session: resend the in-flight message and report unknown attempts again."""
+        if self._in_flight is not None:  # a series of short sessions must not defer it forever
             self._in_flight = replace(self._in_flight, may_defer=False)
         self._sent_at = None
         self._unknown_reported_at = {}
@@ -142,7 +136,7 @@ class Reporter:
         migrations = tuple(self._migrations.popleft() for _ in range(migration_count))
         is_awaited = bool(unreported or migrations) or any(report.state == "exited" for report in reports)
         # A replacement is never deferred, so that no report is repeated in more than one.
-        may_defer = self._may_defer and not is_awaited and replaced is None and count <= DEFERRED_REPORTS_MAX
+        may_defer = not is_awaited and replaced is None and count <= DEFERRED_REPORTS_MAX
         self._in_flight = Status(
             self._number, known_index, reports, unknown=unreported, migrations=migrations, may_defer=may_defer
         )

@@ -32,7 +32,6 @@ from agents.sandboxer.linux.network import FIRST_OFFSET, GATEWAY_OFFSET, Bridge,
 from scheduler.model.agent_protocol import Key
 from scheduler.model.networking.catalog import (
     DYNAMIC_PORTS,
-    LOCAL_GATEWAY,
     SERVICE_RANGE,
     Catalog,
     CatalogChanges,
@@ -207,7 +206,7 @@ class Ruleset:
         started_or_ended = sorted(before.keys() ^ self._workloads.keys())
         if started_or_ended:
             self._publish_host_ports(stale)
-        if started_or_ended or policies_changed or delta.gateways or delta.gone_gateways:
+        if started_or_ended or policies_changed:
             self._classify_host_ports()
 
         # The node knows of its own starts and exits before the catalog does, so they count as changes too.
@@ -305,15 +304,13 @@ class Ruleset:
     def _classify_host_ports(self) -> None:
         """List the host ports that are closed at the node's other addresses, and the ports that are internal."""
         bound, internal = {}, {}
-        # Replicas of 0.1.0 list no gateways. Closing the ports before they are all upgraded would cut the gateways off.
-        knows_gateways = LOCAL_GATEWAY in self.catalog.gateways
         for workload in self._workloads.values():
             for port in workload.ports:
                 key = f"{port.protocol.lower()} . {port.host_port}"
                 # A job on the host network cannot bind a low port. Declaring 22 must not cut off the machine's sshd.
                 if workload.address or port.host_port >= FIRST_UNPRIVILEGED_PORT:
                     bound[key] = ""
-                if knows_gateways and port.host_port in DYNAMIC_PORTS and not self._admits_other_machines(workload):
+                if port.host_port in DYNAMIC_PORTS and not self._admits_other_machines(workload):
                     internal[key] = ""
         self.table.set_elements("bound_ports", bound)
         self.table.set_elements("internal_ports", internal)

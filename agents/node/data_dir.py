@@ -11,16 +11,18 @@ import msgspec
 from msgspec import Struct
 
 from agents.errors import DirectoryInUse, ForeignDirectory
+from agents.sandboxer.protocol import IDENTITY_NAME
+from cluster.compatibility import BASELINE
 from cluster.protocols import Rng
+from cluster.runtime.data_format import is_outdated
 from cluster.runtime.files import sync_path
 from cluster.runtime.rng import SystemRng
 from cluster.serialization.decoding import DECODE_ERRORS
 
 LOCK_NAME = "agent.lock"
-IDENTITY_NAME = "agent.json"
 JOURNAL_NAME = "provisional.json"
 
-FORMAT = 1
+FORMAT = BASELINE
 INSTALLATION_BYTES = 8
 
 
@@ -53,7 +55,13 @@ class LockedDirectory:
 
     @classmethod
     def open(cls, directory: Path) -> Self:
-        """Create or open `directory` and lock it. Raises DirectoryInUse or OSError."""
+        """Create or open `directory` and lock it. Raises DirectoryInUse, ForeignDirectory or OSError."""
+        if is_outdated(directory / IDENTITY_NAME):  # before the lock, which writes to the directory
+            raise ForeignDirectory(
+                f"{directory} was written by an older version of Skerry, and this version cannot use it",
+                hint="stop its workloads with that version's `skerry agent --cleanup`, or reboot; then move it aside "
+                "and start with an empty directory; to keep local volumes, see docs/guides/upgrading.md",
+            )
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         lock = os.open(directory / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
@@ -140,7 +148,7 @@ class DataDir:
 
         Raises:
             DirectoryInUse: Another agent holds the lock.
-            ForeignDirectory: It belongs to another node, cluster or newer version, or is corrupt.
+            ForeignDirectory: It belongs to another node, cluster or version, or is corrupt.
             OSError: It cannot be created or written.
         """
         files = files or LockedDirectory.open(directory)

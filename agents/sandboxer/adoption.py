@@ -23,13 +23,14 @@ from agents.sandboxer.fence import NO_LEASE, Lease
 from agents.sandboxer.linux.syscalls import LINUX, TICK_NS, ProcessStat
 from agents.sandboxer.messages import AttemptMeta, Health
 from agents.sandboxer.spec import Key, fence_scope, merge_old_fences
+from cluster.compatibility import BASELINE
 
 if TYPE_CHECKING:
     from agents.sandboxer.interfaces import Kernel
 
 Record = Mapping[str, Any]
 
-IDENTITY_VERSION: Final = 1
+IDENTITY_VERSION: Final = BASELINE
 NOT_STARTED: Final = "the sandboxer died before the workload started"
 EXIT_UNOBSERVED: Final = "it exited while no sandboxer was running"
 REBOOTED: Final = "the machine rebooted"
@@ -204,14 +205,14 @@ def _fences(journal: _JournalState) -> list[Record]:
 
 
 def _read_identity(backend: CgroupBackend, name: str, boot_id: str) -> dict[str, Any] | None:
-    """Return a cgroup's identity, or None unless it is well-formed, from this boot, and matches the cgroup's name."""
+    """Return a cgroup's identity, or None unless it has this format, is from this boot, and matches its name."""
     try:
         identity = json.loads(backend.identity(name) or b"")
         meta = meta_from_record(identity)
     except (ValueError, KeyError, TypeError):
         return None
     matches = protocol.directory_name(meta.allocation, meta.epoch) == name and identity.get("boot") == boot_id
-    return identity if matches else None
+    return identity if matches and identity.get("v") == IDENTITY_VERSION else None
 
 
 def _from_cgroup(

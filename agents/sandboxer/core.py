@@ -236,10 +236,7 @@ def meta_to_record(meta: AttemptMeta) -> dict[str, Any]:
 
 def health_to_record(key: Key, health: Health) -> dict[str, Any]:
     """Return the journal record of an attempt's health."""
-    fields = msgspec.to_builtins(health)
-    if not health.fault_stop:  # after a downgrade, a sandboxer of 0.1.0 could not read the journal record
-        del fields["fault_stop"]
-    return {"k": "health", "a": key[0], "e": key[1], "s": fields}
+    return {"k": "health", "a": key[0], "e": key[1], "s": msgspec.to_builtins(health)}
 
 
 class SandboxCore:

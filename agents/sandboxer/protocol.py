@@ -18,9 +18,12 @@ from array import array
 from collections.abc import Sequence
 from typing import Any, Final
 
+from cluster.compatibility import BASELINE
 from cluster.runtime import linux_fds
 
-PROTOCOL_VERSION: Final = 5
+PROTOCOL_VERSION: Final = BASELINE
+IDENTITY_NAME: Final = "agent.json"
+"""Written by the agent. Its format is that of the whole directory."""
 SOCKET_NAME: Final = "sandboxer.sock"
 LOCK_NAME: Final = "sandboxer.lock"
 LOG_NAME: Final = "sandboxer.log"

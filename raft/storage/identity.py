@@ -14,13 +14,13 @@ import google_crc32c
 import msgspec
 from msgspec import Struct
 
+from cluster.compatibility import BASELINE
 from cluster.protocols import Disk, Rng
 from raft.errors import StoreCloned, StoreCorrupt, StoreForeign, StoreTooNew, StoreTooOld
 from raft.messages import StoreId
-from raft.storage.segments import create_segment, planned_bytes
+from raft.storage.segments import create_segment, planned_bytes, segment_format
 
-FORMAT_VERSION = 4
-"""The format of 0.1.0. Earlier builds applied some commands differently, so their logs must not be replayed."""
+FORMAT_VERSION = BASELINE
 IDENTITY_NAME = "identity.json"
 _NEW_NAME = "identity.new"
 _BYTES_MAX = 1 << 16
@@ -103,13 +103,23 @@ def read_identity(disk: Disk) -> Identity | None:
     if identity.crc32c != identity.compute_checksum():
         raise _damaged("checksum mismatch")
     if version < FORMAT_VERSION:
-        raise StoreTooOld(
-            f"the data directory has format {version}; this version supports only {FORMAT_VERSION}",
-            hint="start the version of Skerry that wrote it, or start with an empty directory",
-            found=version,
-            expected=FORMAT_VERSION,
-        )
+        raise _too_old(version)
     return identity
+
+
+def check_format(disk: Disk) -> None:
+    """Refuse the directory of an incompatible version, without writing to it.
+
+    Raises:
+        StoreTooOld, StoreTooNew: It has another format.
+        OSError: It cannot be read.
+    """
+    if _readable_identity(disk) is not None:
+        return
+    # Without its identity, an old store would pass for a damaged one, and be retired or salvaged.
+    version = segment_format(disk)
+    if version is not None and version < FORMAT_VERSION:
+        raise _too_old(version)
 
 
 def check_identity(identity: Identity, *, node: str, cluster: str, inode: str) -> None:
@@ -136,6 +146,16 @@ def check_identity(identity: Identity, *, node: str, cluster: str, inode: str) -
             found=identity.inode,
             expected=inode,
         )
+
+
+def _too_old(version: int) -> StoreTooOld:
+    return StoreTooOld(
+        f"an older version of Skerry wrote the data directory: it has format {version}, not {FORMAT_VERSION}",
+        hint="run the cluster with that version (0.2.0 if it is older) and take a `skerry backup`, then "
+        "`skerry restore` it into an empty directory with this version; see docs/guides/upgrading.md",
+        found=version,
+        expected=FORMAT_VERSION,
+    )
 
 
 def _too_new(version: int) -> StoreTooNew:

@@ -33,6 +33,7 @@ from raft.protocols import Frozen
 from raft.storage.identity import (
     Identity,
     Retirement,
+    check_format,
     check_identity,
     new_identity,
     read_identity,
@@ -158,12 +159,13 @@ class LogStore:
             accept_copy: Open a copied directory too. It must not vote before `force_new_cluster`.
 
         Raises:
-            StoreLocked, StoreTooNew, StoreForeign, StoreCloned, DiskFull: See `raft.errors`.
+            StoreLocked, StoreTooOld, StoreTooNew, StoreForeign, StoreCloned, DiskFull: See `raft.errors`.
             StoreCorrupt: The store is corrupt and `retire_damaged` is False.
             StoreError: The disk failed.
         """
-        disk.lock()
         try:
+            check_format(disk)  # before the lock, which may create a file
+            disk.lock()
             try:
                 store = cls._recover(disk, node_id, cluster_name, rng, segment_bytes, accept_copy)
             except StoreCorrupt as damage:

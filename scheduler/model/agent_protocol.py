@@ -13,6 +13,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
+from cluster.compatibility import BASELINE
 from scheduler.model.commands import AllocationStatus, Epoch, Identity, Labels, Serial, Taints
 from scheduler.model.containers.images import ImageNames
 from scheduler.model.containers.task import ObjectName
@@ -48,7 +49,7 @@ UNDECIDED_MAX = 1024
 NODE_HEALTH_PATH = "/v1/agents/health"
 """A GET with a node's credentials returns 200 if this replica holds that node's session, and 503 otherwise."""
 FRAME_BYTES_MAX = 4 << 20
-PROTOCOL_VERSION = 3
+PROTOCOL_VERSION = BASELINE
 PROGRESS_MAX = 256
 PROGRESS_CHARS_MAX = 200
 
@@ -88,7 +89,7 @@ class AgentHello(Struct, frozen=True, gc=False, array_like=True, tag=1):
     """Whether the node has a bridge network. Without one, workloads use the host network by default."""
     cpus: Cpus = NO_CPUS
     catalog: tuple[int, int] | None = None
-    """The (generation, index) of the catalog to continue from, or zeros. None if the agent cannot subscribe."""
+    """The (generation, index) of the catalog to continue from, or zeros. None to get it all without subscribing."""
 
 
 class SessionAccepted(Struct, frozen=True, gc=False, array_like=True, tag=2):
@@ -101,8 +102,6 @@ class SessionAccepted(Struct, frozen=True, gc=False, array_like=True, tag=2):
     """The lease duration, from which the agent derives its heartbeat interval. Each confirmation repeats it."""
     heartbeat_ms: int = 0
     """The heartbeat interval that a large cluster requires, or 0 if the agent's own setting applies."""
-    supports_deferral: bool = False
-    """Whether the replica supports `Status.may_defer`."""
     supports_subscriptions: bool = False
     """False for a fork, which sends every catalog change at once."""
 

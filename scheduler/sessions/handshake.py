@@ -95,7 +95,6 @@ class Handshake:
             self._leader(),
             lease_ms,
             self._timing.heartbeat_ms(lease_ms * MS_NS),
-            supports_deferral=True,
             supports_subscriptions=supports_subscriptions,
         )
         await connection.send(accepted)
@@ -122,7 +121,7 @@ class Handshake:
             raise SessionDenied(
                 "protocol-version",
                 f"the agent speaks session protocol {hello.protocol}, this replica {PROTOCOL_VERSION}",
-                "upgrade the replicas first, then the agents",
+                "run the replicas' version of Skerry on this node; see docs/guides/upgrading.md",
             )
         cluster_id = self._cluster_id()
         if not cluster_id:

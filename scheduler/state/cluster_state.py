@@ -102,8 +102,6 @@ class ClusterState(ABC):
             )
         else:
             self.store.command_version = envelope.version
-            if not self.store.log_version:  # see `LOCAL_GATEWAY`
-                self.store.routes.gateways_changed = True
             self.store.log_version = max(self.store.log_version, envelope.version)
             self.step_ms = clock_steps.follow(self.store, envelope.stamp_us)
             self.store.jobs.history.advance(envelope.stamp_us)

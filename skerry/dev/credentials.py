@@ -6,15 +6,19 @@ mounted as the subdirectories of DIR. It runs at every start, and keeps the CA a
 
 from __future__ import annotations
 
+import json
 import secrets
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from cluster.compatibility import BASELINE
 from cluster.config.settings import CERTIFICATE_LIFETIME_S
 from cluster.identity.certificates import Authority, write_secret
 from cluster.identity.principal import Role
 from cluster.identity.tls import API_TOKEN, CA, SECRETS_KEY
+from cluster.runtime.data_format import is_outdated
+from skerry.errors import DevError
 from skerry.tokens import agent_chaos_token, chaos_token, supervisor_token
 
 
@@ -39,8 +43,20 @@ def provision(
 
 
 def provision_compose(root: Path, cluster: str, replicas: Sequence[str], agents: Sequence[str]) -> None:
-    """Fill ``ca``, ``client``, ``proxy`` and one directory for each replica and agent."""
+    """Fill ``ca``, ``client``, ``proxy`` and one directory for each replica and agent.
+
+    Raises:
+        DevError: An older version created the volumes. All other services wait for this one, so none touches them.
+    """
     ca = root / "ca"
+    marker = ca / "format.json"
+    if (ca / CA).exists() and (not marker.exists() or is_outdated(marker)):
+        raise DevError(
+            "the Compose volumes hold a cluster of an older version of Skerry, and this version cannot use them",
+            hint="delete that cluster and its data with `docker-compose down -v`, then run `docker-compose up -d`",
+        )
+    if not marker.exists():
+        write_secret(marker, json.dumps({"format": BASELINE}))
     provision(ca, root, cluster, dict.fromkeys(replicas, ()), agents)
     for name in (API_TOKEN, SECRETS_KEY):
         if not (ca / name).exists():
@@ -58,4 +74,7 @@ def provision_compose(root: Path, cluster: str, replicas: Sequence[str], agents:
 
 
 if __name__ == "__main__":
-    provision_compose(Path(sys.argv[1]), sys.argv[2], sys.argv[3].split(","), sys.argv[4].split(","))
+    try:
+        provision_compose(Path(sys.argv[1]), sys.argv[2], sys.argv[3].split(","), sys.argv[4].split(","))
+    except DevError as error:
+        sys.exit(f"error: {error.message}\nhint: {error.hint}")

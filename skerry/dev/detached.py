@@ -19,7 +19,7 @@ from agents.sandboxer.linux.network import Bridge
 from cluster.runtime import linux_fds
 from skerry.client.discovery import read_cluster_info
 from skerry.dev.control import DevControl
-from skerry.dev.layout import UPLINK
+from skerry.dev.layout import UPLINK, check_format
 from skerry.errors import DevError
 
 START_S = 120.0
@@ -100,6 +100,7 @@ def stop_detached(directory: Path) -> list[str]:
     """
     info = read_cluster_info(directory)
     if info is None:
+        check_format(directory)
         if any([asyncio.run(_stop_orphans(sorted(directory.glob("*/")))), remove_networks(directory)]):
             return []
         raise DevError(f"no cluster runs in {directory}", hint="it has stopped, or --dir names another directory")

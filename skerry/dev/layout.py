@@ -39,8 +39,10 @@ from msgspec.structs import replace
 
 from agents.node.fingerprint import node_pids
 from chaos.trace.sentence import pluralise
+from cluster.compatibility import BASELINE
 from cluster.config.loader import load
 from cluster.identity.principal import node_token
+from cluster.runtime.data_format import is_outdated
 from cluster.runtime.files import write_private
 from cluster.runtime.installation import SHARE
 from skerry.dev.credentials import provision
@@ -101,6 +103,7 @@ class ClusterLayout(Struct, frozen=True):
     tls: bool = True
     agent_subnet: str = ""
     network_range: str = ""
+    format: int = BASELINE
 
     @property
     def gateway(self) -> str:
@@ -200,7 +203,7 @@ def load_or_make_layout(
     Node capacity may change between runs. The numbers of replicas and agents may not.
 
     Raises:
-        DevError: The directory holds a cluster of another size, a corrupt layout, or unrelated files.
+        DevError: The directory holds a cluster of another size or version, a corrupt layout, or unrelated files.
     """
     file = directory / "plan.json"
     if not file.exists():
@@ -219,6 +222,7 @@ def load_or_make_layout(
         layout = msgspec.json.decode(file.read_bytes(), type=ClusterLayout)
     except msgspec.MsgspecError as error:
         raise DevError(f"{file} is corrupt: {error}", hint="remove the directory to start over") from None
+    check_format(directory)
     if replicas not in (None, len(layout.replicas)) or agents not in (None, len(layout.agents)):
         size = f"{pluralise(len(layout.replicas), 'replica')} and {pluralise(len(layout.agents), 'agent')}"
         raise DevError(
@@ -230,6 +234,16 @@ def load_or_make_layout(
         agent_cpu_millicores=cpu_millicores or layout.agent_cpu_millicores,
         agent_memory_bytes=memory_bytes or layout.agent_memory_bytes,
     )
+
+
+def check_format(directory: Path) -> None:
+    """Raise DevError if an older, incompatible version created the cluster in `directory`."""
+    if is_outdated(directory / "plan.json"):
+        raise DevError(
+            f"{directory} holds a cluster of an older version of Skerry, and this version cannot use it",
+            hint="pass another --dir, or delete the directory; if its workloads still run, first stop them with "
+            "that version's `skerry dev stop`",
+        )
 
 
 def write_layout(directory: Path, layout: ClusterLayout) -> None:

@@ -22,6 +22,7 @@ from agents.network.policy import LocalWorkload
 from agents.node import data_dir
 from agents.sandboxer.messages import SandboxerHello, Usage, WorkloadRecord
 from agents.supervision import restart_inputs, restart_rules
+from cluster.compatibility import BASELINE
 from raft import messages
 from raft.storage import identity, segments
 from raft.transport import framing
@@ -38,8 +39,11 @@ from scheduler.state.pages import Objects, Value
 
 _FIELDS = re.compile(r" \| (?=\w+: )")
 """The separator between fields. A plain `|` also occurs inside union types."""
+_BASELINE = re.compile(r", baseline \d+")
+IN_BACKUPS = ("snapshots:", "results:", "logs: SnapshotHeader", "logs: Base")
+"""Results are included because client sessions cache them."""
 FILE = Path(__file__).with_suffix(".txt")
-COMMANDS = f"commands, version {commands.VERSION}"
+COMMANDS = f"commands, version {commands.VERSION}, baseline {BASELINE}"
 
 
 def _row_types() -> Iterator[Any]:
@@ -89,6 +93,8 @@ def structs_in(roots: tuple[Any, ...]) -> list[type[Struct]]:
 def broken(before: str, now: str) -> list[str]:
     """Return one sentence for each incompatibility between two format descriptions."""
     old, new = _parsed(before), _parsed(now)
+    if _BASELINE.findall(before) != _BASELINE.findall(now):  # only backups cross a baseline
+        old = {name: fields for name, fields in old.items() if name.startswith(IN_BACKUPS)}
     found = []
     for name, fields in old.items():
         there = new.get(name, [])
@@ -98,7 +104,7 @@ def broken(before: str, now: str) -> list[str]:
             found.append(f"{name}: a new field needs a default, which is what older programs mean by leaving it out")
     (version, said), (version_now, says) = (text.partition("\n\n")[0].split("\n", 1) for text in (before, now))
     if version == version_now and said != says:
-        found.append("commands.VERSION: raise it, and have `version_of` give it to what is new")
+        found.append("commands: raise BASELINE or, after the first tag, commands.VERSION")
     return found
 
 

@@ -1,7 +1,7 @@
 """What each release wrote to disks and to the network, frozen so that later code must still read it.
 
-``python -m tests.support.released`` records the version in pyproject.toml, and replaces an earlier recording of it. Run
-it only before that version is published. It starts a sandboxer, so it needs root.
+``python -m tests.support.released`` records the version in pyproject.toml, or ``unreleased`` while the changelog has
+such a section. It replaces an earlier recording, so never run it for a published version. It needs root.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from typing import Any
 import msgspec
 from msgspec import Struct, inspect, msgpack, structs
 
-from agents.node.data_dir import IDENTITY_NAME, DataDir
+from agents.node.data_dir import DataDir
 from agents.sandboxer import adoption, journal, protocol
 from agents.sandboxer.messages import Health
 from cluster.runtime.compat import patch_asyncio_timeout
@@ -81,8 +81,8 @@ def versions() -> list[str]:
 
 
 @functools.cache
-def read(version: str) -> Release:
-    return msgpack.decode(lzma.decompress((DIRECTORY / f"{version}.xz").read_bytes()), type=Release)
+def read(version: str, directory: Path = DIRECTORY) -> Release:
+    return msgpack.decode(lzma.decompress((directory / f"{version}.xz").read_bytes()), type=Release)
 
 
 def protocols() -> dict[str, int]:
@@ -108,7 +108,7 @@ def unreadable_samples(release: Release) -> list[str]:
 
 def check_replica(replica: Replica, directory: Path) -> None:
     """Start from the directory as an upgraded replica does. It must agree with one that applied the whole log."""
-    _unpack(replica.files, directory)
+    unpack(replica.files, directory)
     with contextlib.closing(_open(directory)) as store:
         snapshot, entries = store.recovered.snapshot, store.recovered.entries
         assert snapshot is not None, "the snapshot is not recognised"
@@ -119,7 +119,7 @@ def check_replica(replica: Replica, directory: Path) -> None:
 
 
 def check_agent(release: Release, directory: Path) -> None:
-    _unpack(release.agent, directory)
+    unpack(release.agent, directory)
     with contextlib.closing(DataDir.open(directory, node="a1", cluster_name="release")) as opened:
         assert opened.cluster_id == "cluster-id"
     assert _extends(_attempts(release.agent[protocol.JOURNAL_NAME]), release.attempts), "the journal differs"
@@ -148,7 +148,7 @@ def _extends(new: Any, old: Any) -> bool:
     return bool(new == old)
 
 
-def _unpack(files: Files, directory: Path) -> None:
+def unpack(files: Files, directory: Path) -> None:
     for name, data in files.items():
         (directory / name).parent.mkdir(parents=True, exist_ok=True)
         (directory / name).write_bytes(data)
@@ -242,7 +242,7 @@ async def _record_agent(directory: Path) -> Files:
         await client.forget("default/forgotten.0", 1)
         await client.start(assignment("default/failed.0", "/bin/sh", "-c", "exit 3"))
         await rig.exited("default/failed.0")
-        return {name: (directory / name).read_bytes() for name in (IDENTITY_NAME, protocol.JOURNAL_NAME)}
+        return {name: (directory / name).read_bytes() for name in (protocol.IDENTITY_NAME, protocol.JOURNAL_NAME)}
     finally:
         await rig.end()
 
@@ -257,7 +257,10 @@ def record(directory: Path) -> Release:
 
 
 def current_version() -> str:
-    return str(tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]["version"])
+    root = Path(__file__).parents[2]
+    if "\n## Unreleased\n" in (root / "CHANGELOG.md").read_text():
+        return "unreleased"
+    return str(tomllib.loads((root / "pyproject.toml").read_text())["project"]["version"])
 
 
 if __name__ == "__main__":

@@ -243,7 +243,7 @@ class FaultyDisk:
     def close(self) -> None:
         """Release the lock. Does nothing on a dead handle."""
         with self._state.mutex:
-            if self._generation == self._state.generation:
+            if self._holds_lock and self._generation == self._state.generation:
                 self._state.locked = self._holds_lock = False
 
     # -- fault injection ------------------------------------------------------------------------

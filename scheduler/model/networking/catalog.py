@@ -38,8 +38,6 @@ from scheduler.model.types import (
     run_names,
 )
 
-LOCAL_GATEWAY: Final = "127.0.0.1"
-"""Always among a catalog's gateways once all replicas record them. Without it, the gateways are unknown."""
 DYNAMIC_PORTS: Final = range(61_000, 65_536)
 """The dynamic host ports. Linux's default ephemeral ports end at 60999."""
 NODE_PORTS: Final = range(30_000, 32_768)

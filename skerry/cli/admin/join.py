@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import closing, suppress
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -11,8 +12,9 @@ from msgspec.structs import replace
 from cluster.config.loader import LoadedConfig
 from cluster.errors import ConfigError, SkerryError
 from cluster.identity.tls import CA
+from cluster.runtime.disk import RealDisk
 from cluster.runtime.rng import SystemRng
-from raft.storage.identity import IDENTITY_NAME
+from raft.storage.identity import IDENTITY_NAME, check_format
 from scheduler.model.responses.members import Member
 from scheduler.server.restore import DirectoryOwner, open_survivor
 from skerry.client.client import Client
@@ -36,6 +38,9 @@ async def join(loaded: LoadedConfig, on_progress: Callable[[str], None]) -> Load
     section = loaded.config.replica
     address = advertised_address(loaded)
     has_identity = (Path(section.data_dir) / IDENTITY_NAME).exists()
+    if has_identity:  # the cluster must not add a member that then refuses to start
+        with closing(RealDisk(Path(section.data_dir))) as disk, suppress(OSError):  # the start reports disk errors
+            check_format(disk)
     security = loaded.config.security
     loaded.require_credentials("security.link_token", (*section.join, section.listen_links, section.listen_api))
     ca_file = Path(security.tls_dir) / CA if security.tls_dir else None

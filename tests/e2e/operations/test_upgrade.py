@@ -23,8 +23,9 @@ from tests.support.clusters.machines import ROOT, Workstation, guide_sections, m
 pytestmark = [pytest.mark.root, pytest.mark.netns, pytest.mark.soak, pytest.mark.timeout(900)]
 
 PACKAGES = ("skerry", "raft", "cluster", "scheduler", "agents", "chaos")
-PREVIOUS_RELEASE = "d93c01b8"
-"""The commit of 0.1.0."""
+PREVIOUS_RELEASE = "HEAD"
+"""The last tag. Until there is one, the last commit stands in for it."""
+COMMIT_OF_0_2_0 = "f96445ab"
 NEXT_RELEASE = (
     # A new command. `skerry tls token revoke` sends it, which saves adding a route.
     ("scheduler/model/commands.py", f"\nVERSION = {VERSION}\n", f"\nVERSION = {VERSION + 1}\n"),
@@ -35,8 +36,8 @@ NEXT_RELEASE = (
     ),
     (
         "scheduler/model/commands.py",
-        "        case Once():\n",
-        "        case Note():\n            yield VERSION\n        case Once():\n",
+        "        case Once() | ChangeMember():\n",
+        "        case Note():\n            yield VERSION\n        case Once() | ChangeMember():\n",
     ),
     ("scheduler/api/security/identities.py", "commands import Command,", "commands import Note, Command,"),
     ("scheduler/api/security/identities.py", "RevokeJoinToken(call", "Note(call"),
@@ -54,7 +55,7 @@ NEXT_RELEASE = (
         "    termination_grace_period_seconds:",
         "    note: str = ''\n    termination_grace_period_seconds:",
     ),
-    ("scheduler/model/commands.py", "TASK_FIELD_VERSIONS = {\n", "TASK_FIELD_VERSIONS = {\n    'note': VERSION,\n"),
+    ("scheduler/model/commands.py", "VERSIONS: dict[str, int] = {", "VERSIONS: dict[str, int] = {'note': VERSION,"),
     # A new section and a new field of a row, and so a new snapshot format.
     ("scheduler/state/snapshot.py", f"\nFORMAT: Final = {FORMAT}\n", f"\nFORMAT: Final = {FORMAT + 1}\n"),
     ("scheduler/state/store.py", "state.pages import ", "state.pages import Objects, "),
@@ -77,6 +78,11 @@ runtimeClassName: wasm
 command: ['(module (memory (export "memory") 1) (func (export "_start")))']
 """
 FENCED_PID = "ssh a1 \"pgrep -f '^/bin/sleep 86401'\" || true"
+VOLUME_JOB = """name: keeper
+command: [/bin/sh, -c, 'echo started >> /data/starts; exec sleep 86403']
+volumes: [{name: data, local: {name: kept}}]
+volumeMounts: [{name: data, mountPath: /data}]
+"""
 LATE_JOB = "name: late\ncommand: [/bin/sleep, '86402']\n"
 """A service that starts after the upgrade, so that the newer sandboxer writes its journal records."""
 LATE_PIDS = "for machine in a1 a2; do ssh $machine \"pgrep -f '^/bin/sleep 86402'\" || true; done"
@@ -121,10 +127,13 @@ def versions(status: dict) -> list[str]:
     return [replica["program"] for replica in status["replicas"]]
 
 
-def deploy_previous_release(workstation: Workstation, builds: Path) -> None:
+def deploy_previous_release(workstation: Workstation, builds: Path, commit: str = PREVIOUS_RELEASE) -> None:
     archive = builds / "released.zip"
-    subprocess.run(["git", "archive", "--output", archive, PREVIOUS_RELEASE, *PACKAGES], cwd=ROOT, check=True)
+    subprocess.run(["git", "archive", "--output", archive, commit, *PACKAGES], cwd=ROOT, check=True)
+    shutil.rmtree(builds / "released", ignore_errors=True)
     shutil.unpack_archive(archive, builds / "released")
+    with (builds / "released/scheduler/fsm.py").open("a") as source:
+        source.write("# This line gives the build another ID than this checkout's.\n")
     workstation("export BUILD=released")
     deployment = guide_sections()
     with_wasm = deployment["Start the agents"].replace(
@@ -148,6 +157,25 @@ def check_exec_and_new_jobs(workstation: Workstation, new_job: str) -> None:
     workstation("for machine in a1 a2; do ssh $machine pkill -KILL skerry-wasm-srv || true; done")
     (workstation.home / "wasm.yaml").write_text(f"name: wasm-{new_job}\n{WASM_JOB}")
     workstation("skerry run ~/wasm.yaml --wait")
+
+
+def test_0_2_0_upgrades_through_a_backup(workstation: Workstation, builds: Path) -> None:
+    deploy_previous_release(workstation, builds, COMMIT_OF_0_2_0)
+    (workstation.home / "keeper.yaml").write_text(VOLUME_JOB)
+    workstation("skerry run ~/keeper.yaml --wait")
+    released = versions(workstation.status())[0]
+
+    switch(workstation, "old", "n3")
+    workstation.wait_for_log("n3", "store-too-old")
+    switch(workstation, "released", "n3")
+    workstation.wait_until_healthy()
+
+    workstation(f"export BUILD=old\n{guide_sections('upgrading.md')['Upgrade through a backup']}", timeout_s=400)
+    until(lambda: len(versions(workstation.status())) == 3, "the other replicas have joined", pause_s=1)
+    check_exec_and_new_jobs(workstation, "restored")
+    starts = workstation("until skerry exec keeper.0 -- /bin/cat /data/starts; do sleep 1; done")
+    assert starts.split() == ["started", "started"]
+    assert released not in versions(workstation.wait_until_healthy())
 
 
 def test_previous_release_upgrades_to_this_checkout(workstation: Workstation, builds: Path) -> None:

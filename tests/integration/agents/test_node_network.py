@@ -40,7 +40,6 @@ from chaos.backends.netns.namespaces import Namespace
 from scheduler.model.agent_protocol import ProbeRequest
 from scheduler.model.containers.task import NamedContainer
 from scheduler.model.networking.catalog import (
-    LOCAL_GATEWAY,
     CatalogUpdate,
     Endpoint,
     JobEntry,
@@ -132,7 +131,6 @@ class World:
         self._index += 1
         own = [NodeSubnet(node.rig.node, HERE, node.subnet) for node in self.nodes]
         more = {"services": (SERVICE,), "nodes": (*own, NodeSubnet("remote", THERE, REMOTE_SUBNET)), **more}
-        more.setdefault("gateways", (LOCAL_GATEWAY,))
         for node in self.nodes:
             node.network.on_catalog(CatalogUpdate(0, self._index, endpoints=endpoints, network=NETWORK, **more))
             await node.network._update()
@@ -315,12 +313,7 @@ async def test_dynamic_ports_accept_only_the_cluster_unless_the_job_names_other_
     await world.publish(policies=(Policy("n/policy:all", everyone, selector=()),))
     assert not is_open_to_stranger()
 
-    await world.publish(gateways=())
-    assert is_open_to_stranger(), "during an upgrade, it may be a gateway"
-    await world.publish()
-    assert not is_open_to_stranger()
-
-    await world.publish(gateways=(LOCAL_GATEWAY, STRANGER))
+    await world.publish(gateways=(STRANGER,))
     await node.stop_agent()
     await node.start_agent()
     assert is_open_to_stranger(), "the saved catalog has the gateways"

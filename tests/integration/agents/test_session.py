@@ -473,7 +473,7 @@ async def test_a_directory_in_use_or_of_another_node_or_cluster_is_refused(tmp_p
         DataDir.open(tmp_path, node="a2", cluster_name="test")
     with pytest.raises(ForeignDirectory, match="cluster 'test'"):
         DataDir.open(tmp_path, node="a1", cluster_name="other")
-    (tmp_path / "agent.json").write_text('{"format":2,"node":"a1","cluster_name":"test","cluster_id":""}')
+    (tmp_path / "agent.json").write_text('{"format":999,"node":"a1","cluster_name":"test","cluster_id":""}')
     with pytest.raises(ForeignDirectory, match="newer version"):
         DataDir.open(tmp_path, node="a1", cluster_name="test")
     (tmp_path / "agent.json").write_text("{")

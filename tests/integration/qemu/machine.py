@@ -52,6 +52,8 @@ MODULES = (
     "agents/__init__.py",
     "agents/entrypoint.py",
     "cluster/faults/fault_file.py",
+    "cluster/compatibility.py",
+    "cluster/runtime/data_format.py",
     "cluster/runtime/exits.py",
     "cluster/trace_codes.py",
     "cluster/runtime/linux_fds.py",

@@ -189,6 +189,7 @@ async def test_status_names_the_replica_that_holds_a_nodes_session(
 async def test_invalid_hello_is_rejected_with_a_code(cluster: ReplicaCluster, agents: dict[str, FakeAgent]) -> None:
     wrong: list[tuple[dict[str, Any], str]] = [
         ({"protocol": 99}, "protocol-version"),
+        ({"protocol": 3}, "protocol-version"),  # 0.2.0
         ({"cluster_id": "0" * 32}, "wrong-cluster"),
         ({"node": "Not A Label"}, "bad-hello"),
     ]

@@ -217,12 +217,11 @@ def test_docs_show_figures_and_failures(tmp_path: Path) -> None:
     minidom.parse(str(tmp_path / "charts" / "latency.svg"))
 
 
-@pytest.mark.parametrize(("supports_deferral", "unreported"), [(True, 0), (False, 1)])
-def test_phase_does_not_wait_for_a_deferred_acknowledgement(supports_deferral: bool, unreported: int) -> None:
+def test_phase_does_not_wait_for_a_deferred_acknowledgement() -> None:
     node = Node("node-0", NodesConfig(("127.0.0.1:1",), "token", 0, 1, "", True), NoTrace(), {})
-    node.on_accepted(SessionAccepted("cluster", "n1", "n1", supports_deferral=supports_deferral))
+    node.on_accepted(SessionAccepted("cluster", "n1", "n1"))
     node.on_desired(Desired(1, 1, (Assignment("default/job.0", 1, 1, cast("Any", None)),), ()))
     assert node.next_status(0.0) is not None
     node._reported_s -= 2 * DEFERRED_COMMIT_S
     node.add_to(census := Census(), 0, node.now_ns())
-    assert census.unreported == unreported
+    assert census.unreported == 0

@@ -30,6 +30,7 @@ FORBIDDEN = {
 
 PURE_ELSEWHERE = (
     "cluster.config.quantities",
+    "cluster.compatibility",
     "cluster.runtime.exits",
     "cluster.trace_codes",
     "cluster.sharding",

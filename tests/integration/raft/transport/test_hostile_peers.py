@@ -14,14 +14,14 @@ from structlog.testing import capture_logs
 
 from cluster.net.interfaces import ListenLimits
 from cluster.net.tcp import AiohttpNetwork, listen
-from raft.transport.framing import Hello, encode_hello
+from raft.transport.framing import PROTOCOL_VERSION, Hello, encode_hello
 from testbed.polling import eventually
 from tests.support.clusters.transport_cluster import TOKEN, Member, append, both_up, pair
 
 
 def hello(**changes) -> str:
     fields = {
-        "protocol": 1,
+        "protocol": PROTOCOL_VERSION,
         "cluster_name": "bed",
         "cluster_id": "",
         "generation": 0,

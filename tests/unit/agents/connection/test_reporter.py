@@ -15,6 +15,11 @@ def status(sequence: int, allocation: str = "default/a.0") -> AllocationStatus:
     return AllocationStatus(allocation, 1, sequence, "running", 1, "/a", None)
 
 
+def exited(sequence: int) -> AllocationStatus:
+    """Return a report whose acknowledgement is never deferred."""
+    return replace(status(sequence), state="exited")
+
+
 def ask(reporter: Reporter, now_s: float = 0.0, known_index: int = 9, unknown=()):
     return reporter.next(now_s, known_index=known_index, unknown=unknown)
 
@@ -25,28 +30,28 @@ def test_empty_queue_yields_no_status():
 
 def test_a_status_keeps_number_and_contents_until_it_is_committed():
     reporter = Reporter()
-    reporter.add(status(1))
+    reporter.add(exited(1))
     first = ask(reporter)
-    reporter.add(status(2))
+    reporter.add(exited(2))
     assert ask(reporter, 1.0) is None, "one in flight"
     assert ask(reporter, RESEND_S + 0.1) == first, "repeated, not renumbered"
     assert reporter.committed(first.number + 1) == ()
-    assert reporter.committed(first.number) == (status(1),)
+    assert reporter.committed(first.number) == (exited(1),)
     second = ask(reporter, RESEND_S)
     assert second.number > first.number
-    assert second.reports == (status(2),)
+    assert second.reports == (exited(2),)
 
 
 def test_report_that_is_already_queued_is_not_queued_again():
     reporter = Reporter()
     for sequence in (1, 2, 1):
-        reporter.add(status(sequence))
-    assert ask(reporter).reports == (status(1), status(2))
+        reporter.add(exited(sequence))
+    assert ask(reporter).reports == (exited(1), exited(2))
 
 
 def test_a_new_session_gets_the_status_in_flight_at_once():
     reporter = Reporter()
-    reporter.add(status(1))
+    reporter.add(exited(1))
     first = ask(reporter)
     reporter.session_started()
     assert ask(reporter, 0.1) == first
@@ -54,21 +59,21 @@ def test_a_new_session_gets_the_status_in_flight_at_once():
 
 def test_sandboxer_change_clears_the_queue_and_uses_a_new_number():
     reporter = Reporter()
-    reporter.add(status(8))
+    reporter.add(exited(8))
     old = ask(reporter)
-    reporter.add(status(9))
+    reporter.add(exited(9))
     reporter.sandboxer_changed()
     assert reporter.outstanding == 0
-    reporter.add(status(1))
+    reporter.add(exited(1))
     new = ask(reporter)
-    assert (new.reports, new.number > old.number) == ((status(1),), True)
+    assert (new.reports, new.number > old.number) == ((exited(1),), True)
     assert reporter.committed(old.number) == ()
-    assert reporter.committed(new.number) == (status(1),)
+    assert reporter.committed(new.number) == (exited(1),)
 
 
 def test_burst_is_split_into_ordered_batches():
     reporter = Reporter()
-    everything = [status(n) for n in range(REPORTS_MAX * 2 + 1)]
+    everything = [exited(n) for n in range(REPORTS_MAX * 2 + 1)]
     for report in everything:
         reporter.add(report)
     got = []
@@ -95,7 +100,7 @@ def test_unknown_workloads_are_reported_once_per_known_index():
 def test_due_in_returns_the_time_until_resend():
     reporter = Reporter()
     assert reporter.due_in(0.0) is None
-    reporter.add(status(1))
+    reporter.add(exited(1))
     ask(reporter, 10.0)
     assert reporter.due_in(11.0) == RESEND_S - 1.0
     reporter.session_started()
@@ -104,7 +109,6 @@ def test_due_in_returns_the_time_until_resend():
 
 def deferring(*reports: AllocationStatus) -> Reporter:
     reporter = Reporter()
-    reporter.session_started(may_defer=True)
     for report in reports:
         reporter.add(report)
     return reporter
@@ -136,20 +140,15 @@ def test_later_report_replaces_a_deferred_status_at_once(state):
     assert reporter.committed(second.number) == second.reports
 
 
-def test_nothing_is_deferred_after_moving_to_an_older_replica():
+def test_status_is_not_deferred_again_in_a_new_session():
     reporter = deferring(status(1))
     first = ask(reporter)
     reporter.session_started()
     assert ask(reporter) == replace(first, may_defer=False)
     assert reporter.due_in(0.0) == RESEND_S
-    reporter.committed(first.number)
-    reporter.add(status(2))
-    assert not ask(reporter).may_defer
 
 
-@given(
-    st.lists(st.sampled_from(["add", "send", "session", "deferring session", "commit", "late", "wait"]), max_size=60)
-)
+@given(st.lists(st.sampled_from(["add", "send", "session", "commit", "late", "wait"]), max_size=60))
 def test_no_report_is_lost_or_reordered_across_sessions(script):
     reporter = Reporter()
     now, added, committed, last = 0.0, [], [], None
@@ -160,8 +159,6 @@ def test_no_report_is_lost_or_reordered_across_sessions(script):
             reporter.add(added[-1])
         elif step == "session":
             reporter.session_started()
-        elif step == "deferring session":
-            reporter.session_started(may_defer=True)
         elif step == "wait":
             now += RESEND_S
         elif step == "commit" and last is not None:

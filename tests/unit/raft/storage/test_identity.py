@@ -18,7 +18,7 @@ from cluster.runtime.disk import RealDisk
 from cluster.runtime.rng import SeededRng
 from raft.errors import StoreCloned, StoreCorrupt, StoreForeign, StoreTooNew, StoreTooOld
 from raft.messages import COMMAND, Entry, HardState
-from raft.storage.identity import IDENTITY_NAME, read_identity, write_identity
+from raft.storage.identity import FORMAT_VERSION, IDENTITY_NAME, read_identity, write_identity
 from raft.storage.log_store import LogStore
 
 
@@ -70,8 +70,8 @@ def test_a_copied_directory_is_refused() -> None:
 
 def test_a_directory_of_a_newer_version_is_refused() -> None:
     disk = closed_store(FaultyDisk(Random(1)))
-    rewrite_identity(disk, format=5)
-    with pytest.raises(StoreTooNew, match="format 5") as caught:
+    rewrite_identity(disk, format=FORMAT_VERSION + 1)
+    with pytest.raises(StoreTooNew, match=f"format {FORMAT_VERSION + 1}") as caught:
         opened(disk)
     assert caught.value.hint
 
@@ -86,8 +86,8 @@ def test_directory_in_an_older_format_is_rejected() -> None:
 
 def test_newer_version_is_detected_even_with_unknown_fields() -> None:
     disk = closed_store(FaultyDisk(Random(1)))
-    disk.open(IDENTITY_NAME).write_at(0, b'{"format": 7, "realm": "x"}'.ljust(400))
-    with pytest.raises(StoreTooNew, match="format 7"):
+    disk.open(IDENTITY_NAME).write_at(0, b'{"format": 700, "realm": "x"}'.ljust(400))
+    with pytest.raises(StoreTooNew, match="format 700"):
         opened(disk)
 
 

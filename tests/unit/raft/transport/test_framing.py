@@ -133,7 +133,7 @@ def test_values_outside_their_limits_are_refused(item):
         decode_item(Raw(msgpack.packb(item)))
 
 
-HELLO = Hello(1, "reef", "", 0, "n2", STORE, "aa", "n1")
+HELLO = Hello(framing.PROTOCOL_VERSION, "reef", "", 0, "n2", STORE, "aa", "n1")
 ME = Identity("n1", "cd" * 16, "bb", "reef", "", 0)
 PEERS = frozenset({"n2", "n3"})
 
@@ -155,7 +155,7 @@ def test_hello_round_trips_and_a_malformed_one_is_a_violation():
         (HELLO, ME, (), None),
         (changed(cluster_id="a"), ME, (), None),
         (HELLO, Identity("n1", "", "bb", "reef", "a", 0), (), None),
-        (changed(protocol=2), ME, (), framing.PROTOCOL_VERSION_DIFFERS),
+        (changed(protocol=1), ME, (), framing.PROTOCOL_VERSION_DIFFERS),
         (changed(cluster_name="other"), ME, (), framing.WRONG_CLUSTER),
         (changed(cluster_id="a"), Identity("n1", "", "bb", "reef", "b", 0), (), framing.WRONG_CLUSTER),
         (changed(cluster_id="a", generation=1), Identity("n1", "", "bb", "reef", "a", 0), (), framing.WRONG_GENERATION),

@@ -8,6 +8,7 @@ import pytest
 from msgspec import defstruct, msgpack, structs
 
 from agents.sandboxer import adoption
+from cluster.compatibility import BASELINE
 from raft.errors import StoreTooOld
 from raft.storage import identity
 from raft.transport import framing
@@ -21,7 +22,8 @@ from scheduler.state.snapshot import FORMAT
 from scheduler.state.store import StateStore
 from tests.support import formats, recorded, released
 
-ADVICE = "see Upgrades in scheduler/DESIGN.md"
+ADVICE = "see Change a format in CONTRIBUTING.md"
+OLDEST = released.versions()[0]
 
 
 def test_formats_only_grow() -> None:
@@ -57,10 +59,17 @@ def test_incompatible_format_changes_are_reported(now: str, problem: str) -> Non
     assert bool(formats.broken(BEFORE, now)) == bool(problem)
 
 
+@pytest.mark.parametrize(("section", "is_allowed"), [("links", True), ("snapshots", False)])
+def test_new_baseline_may_break_everything_but_backups(section: str, is_allowed: bool) -> None:
+    before = BEFORE.replace("version 6", "version 6, baseline 1").replace("links", section)
+    now = before.replace("baseline 1", "baseline 2").replace("node: str", "slot: int").replace("number", "count")
+    assert (formats.broken(before, now) == []) == is_allowed
+
+
 def test_recorded_commands_keep_their_effect() -> None:
     """Otherwise replicas of two versions would diverge at that command, and eventually halt writes."""
     kept = recorded.read()
-    assert kept.format == FORMAT, f"{ADVICE}, then run python -m tests.support.recorded"
+    assert (kept.format, kept.baseline) == (FORMAT, BASELINE), f"{ADVICE}, then run python -m tests.support.recorded"
     for number, history in enumerate(kept.histories):
         now = tuple(recorded.digests(history.log))
         wrong = next((at for at, digest in enumerate(now) if digest != history.digests[at]), None)
@@ -89,7 +98,7 @@ def test_data_directories_of_a_release_keep_their_meaning(version: str, tmp_path
     released.check_agent(released.read(version), tmp_path / "agent")
 
 
-def check_replicas(directory: Path, version: str = "0.1.0") -> None:
+def check_replicas(directory: Path, version: str = OLDEST) -> None:
     for number, replica in enumerate(released.read(version).replicas):
         released.check_replica(replica, directory / str(number))
 
@@ -120,7 +129,7 @@ def test_change_that_breaks_a_released_directory_is_noticed(
 def test_change_that_breaks_a_released_journal_is_noticed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(adoption, "meta_from_record", lambda record: record["new"])
     with pytest.raises(AssertionError, match="journal"):
-        released.check_agent(released.read("0.1.0"), tmp_path)
+        released.check_agent(released.read(OLDEST), tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -137,7 +146,7 @@ def test_change_that_breaks_a_released_message_is_noticed(
 ) -> None:
     changed = defstruct("Ping", fields, array_like=True, tag=framing.Ping.__struct_config__.tag)
     monkeypatch.setattr(formats, "ROOTS", {"links": (changed,)})
-    release = released.read("0.1.0")
+    release = released.read(OLDEST)
     pings = [sample for sample in release.samples if sample[:2] == ("links", "Ping")]
     assert released.unreadable_samples(structs.replace(release, samples=pings)) == ["links: Ping"] * (not is_readable)
 

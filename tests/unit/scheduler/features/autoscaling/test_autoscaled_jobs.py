@@ -13,7 +13,6 @@ from scheduler.jobspec.kubernetes.convert import convert
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.features.autoscaling import DECISIONS_KEPT
-from scheduler.model.networking.catalog import LOCAL_GATEWAY
 from scheduler.model.types import ResolvedJob
 from scheduler.state.catalog import CatalogFeed
 from scheduler.state.tables.jobs import REQUESTS_KEPT, JobRecord
@@ -160,7 +159,7 @@ def test_catalog_follows_the_addresses_of_gateways() -> None:
     def listed_after(command: commands.Command) -> list[str]:
         world.apply(command)
         feed.refresh()
-        return sorted(feed.catalog.gateways.keys() - {LOCAL_GATEWAY})
+        return sorted(feed.catalog.gateways)
 
     assert listed_after(commands.AddGateway("edge")) == []
     assert listed_after(commands.AddGateway("edge", "192.0.2.1")) == ["192.0.2.1"]
