@@ -13,9 +13,13 @@ JOB_EXAMPLES := 10000
 COMMIT = $(shell git rev-parse --short HEAD 2>/dev/null || echo sim)
 PACKAGES := skerry raft cluster scheduler agents chaos
 SYSTEM_TESTS := tests/integration tests/e2e
-PYTEST := $(BIN)/python -m pytest --quiet --numprocesses auto
+# The gate, or a stage of .ci/full. If it is empty, the tests of all stages run.
+STAGE := $(if $(filter 1,$(SKERRY_SOAK)),,gate)
+WORKERS := auto
+BASE := HEAD
+PYTEST := $(BIN)/python -m pytest --quiet --numprocesses $(WORKERS) $(addprefix --stage=,$(STAGE))
 
-.PHONY: install install-dev demo test test-system test-ml test-criu lint bench soak catalogue spec docs reference clean system-packages image
+.PHONY: install install-dev demo quick test test-system test-ml test-criu lint bench soak catalogue spec docs reference clean system-packages image
 .DELETE_ON_ERROR:
 
 install: $(INSTALLED)
@@ -45,6 +49,10 @@ $(STAMP): $(INSTALLED)
 
 demo: $(INSTALLED)
 	@PATH="$(CURDIR)/$(BIN):$$PATH" examples/demo.sh $(DEMO_FLAGS)
+
+# Lints the files that differ from the commit BASE, and runs the fast tests that are closest to them.
+quick: $(STAMP)
+	@$(BIN)/python tools/quick.py $(BASE)
 
 # Unit and simulation tests. They need no root, Docker, QEMU or browser.
 test: $(STAMP)

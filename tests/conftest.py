@@ -1,10 +1,10 @@
-"""Select tests, skip those whose requirements are missing, and group tests for parallel runs.
+"""Skip tests whose requirements are missing, and protect the machine and other tests from each test.
 
 A test marked `root`, `netns`, `qemu`, `browser` or `docker` is skipped, with the reason, where that is unavailable.
 With SKERRY_NO_SKIPS=1, as in CI, a skip is a failure. Only tests marked `external_data` may still skip, because
 their input is not in the repository.
 
-A test marked `soak` is deselected unless SKERRY_SOAK=1, as in `make soak`. See `tests.support.budget`.
+`tests.support.stages` selects the tests of a run.
 """
 
 from __future__ import annotations
@@ -25,14 +25,11 @@ from chaos.backends.netns.namespaces import check_requirements
 from chaos.errors import NetnsUnavailable
 from cluster.runtime.compat import patch_asyncio_timeout
 from testbed.clusters.compose_cluster import why_no_docker
-from tests.support.budget import SOAK
 from tests.support.traces.emits import validating_tracers
 
 NO_SKIPS = os.environ.get("SKERRY_NO_SKIPS") == "1"
-HEAVY = ("test_compose.py", "test_cgroup_v2_in_qemu.py")
-"""System test files that each keep two CPUs busy. They would miss their deadlines if they ran at the same time."""
-SHORT = ("tests/integration/cluster/", "tests/integration/raft/", "tests/integration/skerry/")
-"""Folders of short system test files. They run last, so that no worker is idle while another ends a long file."""
+
+pytest_plugins = ["tests.support.stages"]
 
 patch_asyncio_timeout()
 
@@ -127,19 +124,6 @@ def _protect_host_firewall(tmp_path_factory: pytest.TempPathFactory) -> None:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--rewrite", action="store_true", help="update the expected output of the Raft transcripts")
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Deselect soak tests. Under `--dist loadgroup`, keep each file on one worker, and order the files."""
-    if not SOAK:
-        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("soak")])
-        items[:] = [item for item in items if not item.get_closest_marker("soak")]
-    if config.getoption("loadgroup", False):
-        for item in items:
-            group = "heavy" if item.path.name in HEAVY else item.nodeid.partition("::")[0]
-            item.add_marker(pytest.mark.xdist_group(group))
-        items.sort(key=lambda item: (item.path.name not in HEAVY, item.nodeid.startswith(SHORT)))
 
 
 def pytest_collection_finish() -> None:

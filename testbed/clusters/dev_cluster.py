@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
 from testbed.cgroups import find_cgroups
+from testbed.clusters.fork_server import run_skerry
 from testbed.traces.validation import file_mismatches
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
@@ -28,10 +28,7 @@ class CliCluster:
         self, *arguments: str, stdin: str | None = None, timeout_s: float = COMMAND_S
     ) -> subprocess.CompletedProcess[str]:
         """Run one command. After ``dev stop``, check the cluster's trace against the declarations."""
-        ran = subprocess.run(
-            [sys.executable, "-m", "skerry", *arguments],
-            capture_output=True, text=True, timeout=timeout_s, env=self.environment, input=stdin,
-        )  # fmt: skip
+        ran = run_skerry(arguments, self.environment, stdin=stdin, timeout_s=timeout_s)
         if arguments[:2] == ("dev", "stop"):
             mismatches = file_mismatches(self.directory / "trace")
             assert not mismatches, "\n".join(mismatches)

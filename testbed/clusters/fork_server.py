@@ -1,7 +1,8 @@
-"""Start Python programs by forking a server that has already imported the replica.
+"""Start Python programs by forking a server that has already imported their modules.
 
-The tests start hundreds of replicas, and each would spend most of a second importing. A forked program is still a
-process of its own, with its own environment, signals and exit code. Only its parent and its hash seed differ.
+The tests start hundreds of replicas and thousands of commands, and each would spend most of a second importing. A
+forked program is still a process of its own, with its own environment, signals and exit code, and it is in the caller's
+network namespace. Only its parent and its hash seed differ.
 
 `multiprocessing` has a fork server too, but its children import the caller's main module again, and skip the
 interpreter's normal exit.
@@ -17,16 +18,25 @@ import gc
 import importlib
 import json
 import os
+import select
 import signal
 import socket
 import subprocess
 import sys
+import tempfile
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import BinaryIO
+from typing import IO, Any, BinaryIO
+
+from agents.sandboxer.linux import syscalls
+from skerry.cli.main import COMMANDS
 
 ROOT = Path(__file__).resolve().parents[2]
-PRELOADED = ("cluster.config.loader", "cluster.telemetry.log", "encodings.idna", "scheduler.server.main")
+REPLICA_MODULES = ("cluster.config.loader", "cluster.telemetry.log", "encodings.idna", "scheduler.server.main")
+COMMAND_MODULES = ("encodings.idna", *(module for module, _, _ in COMMANDS.values()))
+NETWORK_NAMESPACE = "/proc/thread-self/ns/net"
 REQUEST_BYTES_MAX = 1 << 17
+START_S = 60
 
 
 class ForkedProcess:
@@ -40,12 +50,11 @@ class ForkedProcess:
     @classmethod
     async def start(cls, program: str, environment: dict[str, str], log: BinaryIO) -> ForkedProcess:
         """Run the Python source `program` in the repository's root, with its output and errors going to `log`."""
-        ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        with theirs:
-            socket.send_fds(_server(), [json.dumps([program, environment]).encode()], [theirs.fileno(), log.fileno()])
+        with open(os.devnull) as nothing:  # noqa: ASYNC230  this never blocks
+            ours = _request(REPLICA_MODULES, program, environment, ROOT, (nothing, log, log))
         atexit.register(ours.close)
         ours.setblocking(False)
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(START_S):
             pid = await asyncio.get_running_loop().sock_recv(ours, 32)
         assert pid, "the fork server has exited"
         return cls(int(pid), ours)
@@ -76,13 +85,60 @@ class ForkedProcess:
         return code
 
 
+def run_skerry(
+    arguments: Sequence[str], environment: Mapping[str, str], *, stdin: str | None = None, timeout_s: float
+) -> subprocess.CompletedProcess[str]:
+    """Run ``skerry`` in the current directory, and capture its output as text.
+
+    Its standard streams are files. A test of pipes, terminals or start-up should start a new interpreter instead.
+
+    Raises:
+        subprocess.TimeoutExpired: The command took too long, and was killed.
+    """
+    command = ["skerry", *map(os.fspath, arguments)]
+    program = f"import sys; sys.argv = {command!r}; from skerry.__main__ import main; main()"
+    with contextlib.ExitStack() as stack:
+        streams = [stack.enter_context(tempfile.TemporaryFile("w+")) for _ in range(3)]
+        streams[0].write(stdin or "")
+        streams[0].seek(0)
+        status = stack.enter_context(_request(COMMAND_MODULES, program, environment, Path.cwd(), streams))
+        status.settimeout(START_S)
+        pid = status.recv(32)
+        assert pid, "the fork server has exited"
+        status.setblocking(False)
+        process = ForkedProcess(int(pid), status)
+        stack.callback(process.kill)
+        exited = select.poll()
+        exited.register(status, select.POLLIN)
+        exited.poll(timeout_s * 1000)
+        code = process.returncode
+        for stream in streams:
+            stream.seek(0)
+        stdout, stderr = streams[1].read(), streams[2].read()
+    if code is None:
+        raise subprocess.TimeoutExpired(command, timeout_s, stdout, stderr)
+    return subprocess.CompletedProcess(command, code, stdout, stderr)
+
+
+def _request(
+    modules: tuple[str, ...], program: str, environment: Mapping[str, str], cwd: Path, streams: Sequence[IO[Any]]
+) -> socket.socket:
+    """Ask the server for `modules` to run a program. Return a socket that receives its PID, and then its exit code."""
+    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    request = json.dumps([program, dict(environment), str(cwd)]).encode()
+    assert len(request) <= REQUEST_BYTES_MAX
+    with theirs, open(NETWORK_NAMESPACE) as network:
+        socket.send_fds(_server(modules), [request], [file.fileno() for file in (theirs, network, *streams)])
+    return ours
+
+
 @functools.cache
-def _server() -> socket.socket:
-    """Start this process's server. It exits when the returned socket closes."""
+def _server(modules: tuple[str, ...]) -> socket.socket:
+    """Start this process's server for `modules`. It exits when the returned socket closes."""
     ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
     environment = {key: value for key, value in os.environ.items() if not key.startswith("SKERRY_")}
     with theirs:
-        process = subprocess.Popen([sys.executable, "-m", __name__], stdin=theirs, cwd=ROOT, env=environment)
+        process = subprocess.Popen([sys.executable, "-m", __name__, *modules], stdin=theirs, cwd=ROOT, env=environment)
     atexit.register(process.wait)
     atexit.register(ours.close)
     return ours
@@ -90,27 +146,30 @@ def _server() -> socket.socket:
 
 def _serve() -> str:
     """Serve requests until the tests end. Returns only in a forked process, with the program that it is to run."""
-    for name in PRELOADED:
+    for name in sys.argv[1:]:
         importlib.import_module(name)
     gc.collect()
+    gc.freeze()  # otherwise the collection at the exit of each child would copy all pages
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel then reaps the monitors
     with socket.socket(fileno=os.dup(0)) as requests:
         while True:
-            request, descriptors, _, _ = socket.recv_fds(requests, REQUEST_BYTES_MAX, 2)
+            request, descriptors, _, _ = socket.recv_fds(requests, REQUEST_BYTES_MAX, 5)
             if not request:
                 os._exit(0)
             if os.fork() == 0:
                 break
             for descriptor in descriptors:
                 os.close(descriptor)
-    status, log = descriptors
-    with open(os.devnull) as nothing:
-        os.dup2(nothing.fileno(), 0)
+    status, network, *streams = descriptors
+    for number, stream in enumerate(streams):
+        os.dup2(stream, number)
+        os.close(stream)
+    if not os.path.samestat(os.fstat(network), os.stat(NETWORK_NAMESPACE)):
+        syscalls.setns(network, syscalls.CLONE_NEWNET)
+    os.close(network)
     _fork_and_monitor(status)
-    os.dup2(log, 1)
-    os.dup2(log, 2)
-    os.close(log)
-    program, environment = json.loads(request)
+    program, environment, cwd = json.loads(request)
+    os.chdir(cwd)
     os.environ.clear()
     os.environ.update(environment)
     return str(program)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -36,27 +35,17 @@ DB = job(
 )
 
 
-@pytest.fixture
-def small(tmp_path: Path) -> Iterator[CliCluster]:
-    cluster = CliCluster(tmp_path / "cluster")
-    try:
-        cluster.start("--replicas", "1", "--agents", "1")
-        yield cluster
-    finally:
-        cluster.run("dev", "stop")
-
-
-def test_application_is_updated_and_removed_as_a_unit(small: CliCluster, tmp_path: Path) -> None:
+def test_application_is_updated_and_removed_as_a_unit(cluster: CliCluster, tmp_path: Path) -> None:
     def run(documents: list[dict[str, Any]], *options: str, code: int = 0) -> dict[str, Any]:
         file = tmp_path / "shop.yaml"
         file.write_text("\n---\n".join(map(json.dumps, documents)))
-        return small.json("run", str(file), *options, code=code)
+        return cluster.json("run", str(file), *options, code=code)
 
     def members() -> dict[str, str]:
-        return {member["member"]["name"]: member["state"] for member in small.json("app", "show", "shop")["members"]}
+        return {member["member"]["name"]: member["state"] for member in cluster.json("app", "show", "shop")["members"]}
 
     def states() -> dict[str, str]:
-        return {job["job"]: job["state"] for job in small.json("job", "ls")["jobs"]}
+        return {job["job"]: job["state"] for job in cluster.json("job", "ls")["jobs"]}
 
     run([job("separate")])
     run([config_map("blue"), web("blue"), DB, job("worker")], "--app", "shop", "--wait")
@@ -70,15 +59,15 @@ def test_application_is_updated_and_removed_as_a_unit(small: CliCluster, tmp_pat
 
     run([config_map("green"), web("green"), DB], "--app", "shop", "--prune", "--wait")
     assert members().keys() == {"green", "web", "db", "data"}, "the old config map goes once the rollout is done"
-    assert [config_map["name"] for config_map in small.json("config-map", "ls")["items"]] == ["green"]
+    assert [config_map["name"] for config_map in cluster.json("config-map", "ls")["items"]] == ["green"]
 
-    removed = small.run("app", "rm", "shop")
+    removed = cluster.run("app", "rm", "shop")
     assert (removed.returncode, "volume default/data: kept" in removed.stdout) == (0, True), removed.stderr
     assert [name for name, state in states().items() if state != "stopped"] == ["default/separate"]
-    assert small.run("app", "ls").stdout.split()[-4:] == ["default/shop", "0", "1", "0"]
-    assert [file.read_text() for file in small.directory.rglob("application-row")] == ["kept\n"]
+    assert cluster.run("app", "ls").stdout.split()[-4:] == ["default/shop", "0", "1", "0"]
+    assert [file.read_text() for file in cluster.directory.rglob("application-row")] == ["kept\n"]
 
     run([DB], "--app", "shop", "--wait")
-    small.json("app", "rm", "shop", "--volumes")
-    assert small.json("volume", "ls")["volumes"] == []
-    assert small.json("app", "rm", "shop", code=1)["error"]["code"] == "no-such-application"
+    cluster.json("app", "rm", "shop", "--volumes")
+    assert cluster.json("volume", "ls")["volumes"] == []
+    assert cluster.json("app", "rm", "shop", code=1)["error"]["code"] == "no-such-application"

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import os
 import re
-import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -18,7 +17,9 @@ from cluster.runtime.disk import RealDisk
 from cluster.runtime.rng import SystemRng
 from raft.messages import COMMAND, Entry
 from raft.storage.log_store import LogStore
-from testbed.clusters.replicas import ROOT, ProblemResponse, ReplicaCluster
+from testbed.clusters.dev_cluster import COMMAND_S
+from testbed.clusters.fork_server import run_skerry
+from testbed.clusters.replicas import ProblemResponse, ReplicaCluster
 from tests.support.clusters.agent_process import AgentProcess
 
 pytestmark = pytest.mark.root
@@ -30,13 +31,9 @@ async def skerry(cluster: ReplicaCluster, node: str, *arguments: str) -> tuple[i
     """Run the command line as an operator of `node` does; returns exit code and answer."""
     settings = {key: value for key, value in cluster.settings(node).items() if not key.endswith("PEERS")}
     environ = {key: value for key, value in os.environ.items() if not key.startswith("SKERRY_")}
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "skerry", *arguments, "-o", "json",
-        cwd=ROOT, env=environ | settings | {"SKERRY_TOKEN": cluster.api_token, "SKERRY_ADDRESS": cluster.url(node)},
-        stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
-    )  # fmt: skip
-    out, _ = await process.communicate()
-    return process.returncode or 0, msgspec.json.decode(out)
+    environ |= settings | {"SKERRY_TOKEN": cluster.api_token, "SKERRY_ADDRESS": cluster.url(node)}
+    ran = await asyncio.to_thread(run_skerry, [*arguments, "-o", "json"], environ, timeout_s=COMMAND_S)
+    return ran.returncode, msgspec.json.decode(ran.stdout)
 
 
 @pytest.fixture

@@ -7,6 +7,8 @@ import sys
 
 import pytest
 
+from skerry.cli.main import COMMANDS
+
 SERVER = {"aiohttp.web", "structlog", "prometheus_client"}
 HEAVY = {"numpy", "jinja2", "requests", "scheduler.state", "scheduler.model.commands"}
 
@@ -31,3 +33,10 @@ print(*sys.modules)
 )
 def test_command_imports_no_heavy_module(command: str, module: str, unwanted: set[str]) -> None:
     assert imported_by(command) & (unwanted | {module}) == {module}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", {module: command for command, (module, _, _) in COMMANDS.items()}.values())
+def test_command_loads_in_a_new_interpreter(command: str) -> None:
+    """Other tests fork commands from a process that has imported all of them, which hides a wrong import order."""
+    assert COMMANDS[command][0] in imported_by(command)
