@@ -29,7 +29,7 @@ from tests.support.traces.emits import validating_tracers
 
 NO_SKIPS = os.environ.get("SKERRY_NO_SKIPS") == "1"
 
-pytest_plugins = ["tests.support.stages"]
+pytest_plugins = ["pytester", "tests.support.stages"]
 
 patch_asyncio_timeout()
 

@@ -23,6 +23,8 @@ class CliCluster:
         self.directory = directory
         clean = {k: v for k, v in os.environ.items() if not k.startswith("SKERRY_")}
         self.environment = clean | {"SKERRY_DIR": str(directory)}
+        # The cluster has its own CA. Parsing the system's CAs is a tenth of the start-up time of each process.
+        self.environment["SSL_CERT_FILE"] = os.devnull
 
     def run(
         self, *arguments: str, stdin: str | None = None, timeout_s: float = COMMAND_S

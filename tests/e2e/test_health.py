@@ -47,6 +47,7 @@ def wait_for(cluster: CliCluster, name: str, condition: Callable[[dict[str, Any]
     deadline = time.monotonic() + 30
     while not condition(shown := cluster.json("job", "show", name)):
         assert time.monotonic() < deadline, shown
+        time.sleep(0.1)
     return shown
 
 

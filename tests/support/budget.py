@@ -20,12 +20,27 @@ def examples(in_soak: int) -> int:
     return in_soak if SOAK else max(in_soak // 8, 10)
 
 
-def sample(cases: Iterable[Any], in_ci: Collection[Any]) -> list[Any]:
-    """Return `cases` for a `parametrize` with one argument. Those that are not in `in_ci` are marked `soak`."""
+def sample(cases: Iterable[Any], in_ci: Collection[Any], in_gate: Collection[Any] | None = None) -> list[Any]:
+    """Return `cases` for a `parametrize` with one argument.
+
+    Cases that are not in `in_ci` are marked `soak`. With `in_gate`, the cases that it lacks are marked `slow`.
+    """
     cases = list(cases)
-    unknown = [case for case in in_ci if case not in cases]
+    in_gate = in_ci if in_gate is None else in_gate
+    unknown = [case for case in (*in_ci, *in_gate) if case not in cases]
     assert not unknown, f"unknown cases: {unknown}"
-    return [case if case in in_ci else pytest.param(case, marks=pytest.mark.soak) for case in cases]
+
+    def marked(case: Any) -> Any:
+        if case in in_gate:
+            return case
+        return slow(case) if case in in_ci else pytest.param(case, marks=pytest.mark.soak)
+
+    return list(map(marked, cases))
+
+
+def slow(case: Any) -> Any:
+    """Return a case for a `parametrize` with one argument that runs in ``.ci/full``, and not in the gate."""
+    return pytest.param(case, marks=pytest.mark.slow)
 
 
 def seeds(count: int, in_ci: int = 1) -> list[Any]:

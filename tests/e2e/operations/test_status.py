@@ -69,3 +69,4 @@ def wait_for_output(cluster: CliCluster, pattern: str, *arguments: str) -> None:
     deadline = time.monotonic() + COMMAND_S
     while not re.search(pattern, output := cluster.run(*arguments).stdout):
         assert time.monotonic() < deadline, output
+        time.sleep(0.1)

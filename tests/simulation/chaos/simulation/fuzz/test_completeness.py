@@ -6,6 +6,7 @@ command, add a call to generator.py or a resource to resources.py, and a seed th
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterable, Iterator
 from typing import Any, get_args
 
@@ -36,6 +37,8 @@ COVERING_SEEDS = (80005, 80166, 80214, 80209, 80046, 80211, 80002, 80084, 80163,
 OTHER_SEEDS = range(100)
 PLANS = range(300)
 
+fields_of = functools.cache(msgspec.structs.fields)  # each call evaluates all annotations again
+
 
 def declared_fields(root: type[Struct]) -> set[str]:
     """Return ``Struct.field`` for the fields of `root` and of every struct that it can contain."""
@@ -58,7 +61,7 @@ def _parts(values: Iterable[Any]) -> Iterator[Any]:
 def used_fields(value: Any) -> Iterator[str]:
     """Yield ``Struct.field`` for each field in `value` that differs from its default."""
     if isinstance(value, Struct):
-        for field in msgspec.structs.fields(value):
+        for field in fields_of(type(value)):
             default = field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
             if (content := getattr(value, field.name)) != default:
                 yield f"{type(value).__name__}.{field.name}"
