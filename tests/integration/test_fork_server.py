@@ -13,11 +13,12 @@ from testbed.clusters.dev_cluster import COMMAND_S
 from testbed.clusters.fork_server import run_skerry
 
 
-@pytest.mark.parametrize("command", ["job validate job.toml", "job validate - -o json", "status"])
+@pytest.mark.parametrize("command", ["convert map.yaml", "convert -", "status"])
 def test_output_and_exit_code_are_the_same(command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    Path("job.toml").write_text('name = "web"\ncommand = ["true"]')
-    environment, stdin = os.environ | {"SKERRY_DIR": str(tmp_path / "absent")}, '{"name": "wéb"}'
+    stdin = "{apiVersion: v1, kind: ConfigMap, metadata: {name: colours}, data: {first: écru}}"
+    Path("map.yaml").write_text(stdin)
+    environment = os.environ | {"SKERRY_DIR": str(tmp_path / "absent")}
     forked = run_skerry(command.split(), environment, stdin=stdin, timeout_s=COMMAND_S)
     started = subprocess.run(
         [sys.executable, "-m", "skerry", *command.split()], env=environment, input=stdin, capture_output=True, text=True

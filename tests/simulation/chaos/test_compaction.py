@@ -39,6 +39,7 @@ def violated(trace: Trace) -> set[str]:
 
 
 @pytest.mark.parametrize("seed", sample(range(40), in_ci=[6]))
+@pytest.mark.slow
 def test_correct_run_stays_clean_and_checked(tmp_path: Path, seed: int) -> None:
     trace = simulate(tmp_path, seed)
     held = {finding.name for finding in check_trace(trace, STATEFUL).invariants if finding.ok}

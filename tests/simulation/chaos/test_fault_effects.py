@@ -702,6 +702,7 @@ def pair_cases() -> Iterator[Any]:
 
 
 @pytest.mark.parametrize(("target", "pairs"), list(pair_cases()))
+@pytest.mark.slow
 def test_healing_one_fault_of_a_pair_leaves_the_other(target: str, pairs: list[tuple[Fault, Fault]]) -> None:
     measure_pairs(target, pairs)
 

@@ -69,6 +69,7 @@ SEEDS_MAX = 60
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", sample(QUICK, in_ci=["no-pre-vote"]))
+@pytest.mark.slow
 def test_mutation_is_caught_by_its_checker_and_seed_is_clean_without_it(name: str) -> None:
     found = run_until_caught(MUTATIONS[name], 0, runner, SEEDS_MAX)
     assert found.seed is not None, f"{SEEDS_MAX} seeds did not show {MUTATIONS[name].checker}"
@@ -102,6 +103,7 @@ def test_lease_read_after_transfer_is_caught() -> None:
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.slow
 def test_overwrite_that_is_repeated_after_an_unknown_outcome_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(proposals, "is_repeatable", lambda command: True)
     saved = Path(__file__).parents[1] / "seeds" / "soak" / "overwrite-applied-twice.json"
@@ -116,6 +118,7 @@ def test_overwrite_that_is_repeated_after_an_unknown_outcome_is_caught(monkeypat
     assert [failure.checker for failure in failures] == ["resources-readable"]
 
 
+@pytest.mark.slow
 def test_application_that_takes_over_a_foreign_object_is_caught() -> None:
     seeds = [seed for seed in range(100) if draw_applications(draw_profile(seed))]
     assert "application-ownership" in _violated(seeds, "foreign-object-taken-over")
@@ -248,6 +251,7 @@ def test_replacement_that_starts_out_of_order_is_caught() -> None:
         assert {failure.checker for failure in failures} == expected, failures
 
 
+@pytest.mark.slow
 def test_recreated_volume_is_caught_when_its_node_is_wiped() -> None:
     plan = draw_plan(5, "direct", available=False)  # its jobs share a local volume
     wipes = tuple(step_on("wipe-agent", 9_128, 1_000, (name,)) for name in plan.profile.agent_names)
@@ -287,6 +291,7 @@ def _assert_caught_only_with(name: str, text: str, tmp_path: Path) -> None:
         assert CHECKERS[MUTATIONS[name].checker](read_trace(tmp_path / str(ok))).ok is ok
 
 
+@pytest.mark.slow
 def test_follower_read_without_a_round_is_caught_in_a_minority_of_five(tmp_path: Path) -> None:
     # Slow clocks keep the old leader and its follower in their term until the majority has committed a write.
     text = """
@@ -301,6 +306,7 @@ def test_follower_read_without_a_round_is_caught_in_a_minority_of_five(tmp_path:
     _assert_caught_only_with("follower-read-without-round", text, tmp_path)
 
 
+@pytest.mark.slow
 def test_observer_that_confirms_a_read_is_caught(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("chaos.scenario.settings.RESERVED", ())
     # The old leader has most of the replicas on its side, but no other voter.

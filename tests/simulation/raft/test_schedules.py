@@ -22,9 +22,12 @@ SEEDS = int(os.environ.get("SKERRY_SEEDS", "250" if SOAK else "25"))
 BREAK_SEEDS = 500
 """The rarest bug shows in one schedule of about 65; the search ends with the first."""
 BEGINS = {
-    "chunk_from_deposed_leader": 150,
-    "read_without_a_round": 65,
-    "log_cut_before_the_snapshot_is_durable": 31,
+    "chunk_at_wrong_offset": 27,
+    "chunk_from_deposed_leader": 216,
+    "joint_quorum_counted_as_a_union": 42,
+    "learner_counted": 19,
+    "read_without_a_round": 84,
+    "log_cut_before_the_snapshot_is_durable": 105,
     "old_snapshot_installed": 13,
 }
 """Where a search begins that would take long from 0."""
@@ -120,6 +123,7 @@ def test_mutation_is_caught(break_it: Callable[[pytest.MonkeyPatch], None], monk
     assert found is not None, f"{BREAK_SEEDS} schedules did not notice: {break_it.__doc__}"
 
 
+@pytest.mark.slow
 def test_seed_is_deterministic_across_processes() -> None:
     program = "from tests.support.raft.schedule import World\nprint(*[World(seed).run() for seed in range(7, 12)])"
     runs = [

@@ -16,6 +16,7 @@ from chaos.simulation.cluster import SimApi
 from chaos.simulation.os import kernel
 from chaos.simulation.world import World
 from testbed.sim.settings import REPLICAS, quiet
+from tests.support.budget import slow
 from tests.support.models import seasonal_lstm
 from tests.support.sim.cluster import SimCluster
 from tests.support.sim.nodes import sim_run
@@ -82,6 +83,7 @@ def service() -> Iterator[Service]:
         assert not world.loop.failures
 
 
+@pytest.mark.slow
 def test_silent_gateway_prevents_scale_down_even_under_a_new_leader(service: Service) -> None:
     service.gateways = {"idle": lambda: 0, "busy": lambda: 40}
     service.submit(REQUESTS, minReplicas=0)
@@ -188,7 +190,7 @@ SLOW_SURGE = {
 }
 
 
-@pytest.mark.parametrize("cause", ["surge", "migration", "lost-node"])
+@pytest.mark.parametrize("cause", ["surge", slow("migration"), slow("lost-node")])
 def test_temporary_copy_is_not_demand(service: Service, cause: str) -> None:
     service.fields = SLOW_SURGE | {"on_disconnect": "replace"}
     # Exactly what a simulated workload uses.
@@ -219,6 +221,7 @@ def test_scale_out_stops_at_the_quota(service: Service) -> None:
     assert "limited to 3 by the quota" in service.status()["reason"]
 
 
+@pytest.mark.slow
 def test_new_leader_scales_out_before_a_peak_that_its_predecessor_learned(service: Service) -> None:
     def phase_s() -> int:
         return service.world.now_ns // 10**9 % 20

@@ -9,6 +9,7 @@ from __future__ import annotations
 import tempfile
 from pathlib import Path
 
+import pytest
 from hypothesis import Phase, example, given, settings
 from hypothesis import strategies as st
 
@@ -58,6 +59,7 @@ def troubled_ms(trace: Trace, replicas: set[str], since_ms: int, until_ms: int) 
     target=st.sampled_from(["follower", "leader", "replicas"]),
     seed=st.integers(1, 1000),
 )
+@pytest.mark.slow
 def test_outages_match_the_true_unavailability(rate, delay_ms, start_ms, fault, target, seed):
     target = "leader" if (fault, target) == ("isolate", "replicas") else target
     text = SCENARIO.format(rate=rate, delay_ms=delay_ms, start_ms=start_ms, fault=fault, target=target)

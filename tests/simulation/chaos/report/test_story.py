@@ -41,6 +41,7 @@ def told(
     }
 
 
+@pytest.mark.slow
 def test_separate_cuts_that_form_a_ring_are_reported_as_a_ring(tmp_path: Path) -> None:
     pairs = ("12", "15", "23", "34", "45")
     cuts = [step("1s", "partition", "2s", groups=[f"replica:n{a}", f"replica:n{b}"]) for a, b in pairs]
@@ -132,6 +133,7 @@ def test_overlapping_faults_are_each_reported_and_explain_a_stall(tmp_path: Path
 
 
 @pytest.mark.parametrize("latency_ms", sample([450, 800], in_ci=[800]))
+@pytest.mark.slow
 def test_high_latency_shows_the_outage_the_latency_and_the_growing_timeout(tmp_path: Path, latency_ms: int) -> None:
     delay = step("1s", "delay", "16s", from_="replicas", to="replicas", latency=f"{latency_ms}ms")
     story, lines = told(tmp_path, delay, seconds=18, load='timeout = "15s"')
@@ -146,6 +148,7 @@ def test_high_latency_shows_the_outage_the_latency_and_the_growing_timeout(tmp_p
         assert re.search(r"election timeout .*grew from 150 ms to (as much as )?\d{4} ms", text)
 
 
+@pytest.mark.slow
 def test_outage_under_a_leader_is_blamed_on_the_short_request_timeout(tmp_path: Path) -> None:
     delay = step("500ms", "delay", "6s", from_="replicas", to="replicas", latency="300ms")
     _, lines = told(tmp_path, delay, seconds=7, load='timeout = "400ms"')
@@ -153,6 +156,7 @@ def test_outage_under_a_leader_is_blamed_on_the_short_request_timeout(tmp_path: 
     assert cause in lines["Availability"]
 
 
+@pytest.mark.slow
 def test_summary_tells_what_happened_to_the_workloads_of_a_lost_node(tmp_path: Path) -> None:
     load = 'jobs = 1\nreplicas = 2\nkind = "service"\ncommand = ["/bin/sleep", "100"]\non_disconnect = "stop"'
     _, lines = told(tmp_path, step("1s", "isolate", "22s", target="agent:a1"), seconds=24, agents=2, load=load)

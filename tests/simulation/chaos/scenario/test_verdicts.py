@@ -178,6 +178,7 @@ def test_all_placed_covers_jobs_submitted_after_the_heal(run):
     assert result.reasons == ("all-placed held after the last heal, but not at the end of the run",)
 
 
+@pytest.mark.slow
 def test_minority_leader_fails_when_every_node_is_cordoned(tmp_path, monkeypatch):
     nodes = ["a1", "a2", "a3"]
 

@@ -38,6 +38,7 @@ def test_deliberate_bug_is_found_and_the_minimal_scenario_fails_anywhere(chaos, 
     assert (code, "cut-off-leader-steps-down" in printed) == (1, True), printed
 
 
+@pytest.mark.slow
 def test_search_that_is_interrupted_in_every_phase_ends_like_an_uninterrupted_one(chaos, tmp_path, monkeypatch):
     assert chaos("search", EXAMPLE, *BUG, "--out", tmp_path / "whole")[0] == 1
     real_run, calls = Runner.run, []
@@ -63,6 +64,7 @@ def test_search_that_is_interrupted_in_every_phase_ends_like_an_uninterrupted_on
     assert sum(result is not None for result in calls) == read_state(parts).runs, "no run was repeated"
 
 
+@pytest.mark.slow
 def test_clean_search_can_be_extended(chaos, tmp_path):
     code, printed = chaos("search", EXAMPLE, *SMALL, "--keep-majority", "--time-limit", "0.001s", "--out", tmp_path)
     assert (code, "time limit" in printed, read_state(tmp_path).trials) == (6, True, 0)

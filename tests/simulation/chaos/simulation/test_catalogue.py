@@ -61,7 +61,7 @@ SIMULATED = [scenario.name for scenario in builtin_scenarios() if "sim" in scena
 IN_CI = ("broken-fencing", "cap-available", "commit-wait", "hung-disk", "two-sites", "wiped-replica")
 
 
-@pytest.mark.parametrize("name", sample(SIMULATED, IN_CI))
+@pytest.mark.parametrize("name", sample(SIMULATED, IN_CI, in_gate=("broken-fencing", "cap-available")))
 def test_scenario_has_its_documented_verdict_and_shows_its_lesson(name, tmp_path):
     scenario = load_scenario(name)
     result = run_scenario(scenario, out=tmp_path)

@@ -31,6 +31,7 @@ def elsewhere(hash_seed: str, names: list[str]) -> dict[str, dict[str, Any]]:
     return found
 
 
+@pytest.mark.slow
 def test_both_transports_are_deterministic_under_every_policy_and_hash_seed() -> None:
     names = TRAFFIC if SOAK else ["pct/direct", "random/http"]
     one, other = elsewhere("0", names), elsewhere("1", list(reversed(names)))

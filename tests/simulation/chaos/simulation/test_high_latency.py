@@ -58,6 +58,7 @@ def replicas_with_writes(events: list[dict[str, Any]]) -> set[str]:
 
 
 @pytest.mark.parametrize(("delay_ms", "outage_ms"), [(750, 9_000), pytest.param(2_000, 20_000, marks=pytest.mark.soak)])
+@pytest.mark.slow
 def test_cluster_adapts_to_a_steady_delay_and_back(delay_ms: int, outage_ms: int, tmp_path: Path) -> None:
     events = run(tmp_path, delay_ms=delay_ms, outage_ms=outage_ms, duration_s=130)
     assert len([e for e in events if e["k"] == "role" and e["role"] == "leader" and e["t"] > 0]) == 1

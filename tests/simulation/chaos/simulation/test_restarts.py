@@ -60,6 +60,7 @@ def job(cluster: SimCluster) -> dict[str, Any]:
 
 
 @both_shapes
+@pytest.mark.slow
 def test_cut_off_node_restarts_a_crash_loop_and_reports_the_counts_afterwards(cluster: SimCluster, shape: Any) -> None:
     start_and_isolate(cluster, **shape)
     cluster.world.run_for(70)
@@ -115,6 +116,7 @@ def test_restart_that_waits_for_a_config_map_says_so(cluster: SimCluster) -> Non
 
 
 @both_shapes
+@pytest.mark.slow
 def test_crash_loop_moves_to_another_node_and_keeps_its_backoff_and_retries(shape: Any) -> None:
     with quiet(), World(1) as world:
         cluster = SimCluster(world, nodes=2)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.stateful import run_state_machine_as_test
 
@@ -106,6 +107,7 @@ OUTCOMES = ("bind", "release", "restart", "collect", "reserve", "evict", "run", 
 )))  # fmt: skip
 
 
+@pytest.mark.slow
 def test_long_seeded_walks_keep_the_invariants_and_reach_every_outcome() -> None:
     seen: Counter[str] = Counter()
     for seed in range(32 if SOAK else 4):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import invariant, precondition, rule, run_state_machine_as_test
@@ -155,6 +156,7 @@ class RandomLosses(RandomCommands):
                 assert sorted(unknown_attempts_on(self.state, node)) == sorted(held)
 
 
+@pytest.mark.slow
 def test_random_node_losses_keep_the_invariants() -> None:
     seen: dict[str, int] = {}
 

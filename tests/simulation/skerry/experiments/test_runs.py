@@ -166,6 +166,7 @@ def test_deliberate_bug_fails_only_the_run_that_enables_it(chaos):
     assert chaos("run", SPLIT)[0] == 0
 
 
+@pytest.mark.slow
 def test_sweep_shows_that_a_write_to_the_leader_takes_one_round_trip(chaos):
     code, sweep = chaos("sweep", DELAY, "--vary", "delay=10ms,50ms", "--seeds", "2", "--out", "out")
     assert code == 0

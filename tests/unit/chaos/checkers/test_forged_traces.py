@@ -1302,6 +1302,7 @@ def test_renewal_numbers_of_an_earlier_agent_incarnation_are_ignored() -> None:
 
 
 @pytest.mark.parametrize("value", sample([None, 7, "x", [[]], [["x", None]], {"x": [1]}], in_ci=[[["x", None]]]))
+@pytest.mark.slow
 def test_wrongly_typed_field_crashes_no_checker_or_narrator(value: Any) -> None:
     """A trace is untrusted input."""
     good = trace_of(records(full_run()))

@@ -15,6 +15,7 @@ from chaos.scenario.schema import ClusterSize, Scenario, builtin_scenarios, load
 from chaos.scenario.writer import format_scenario
 from chaos.search.simplify import fewer_targets, shorter
 from chaos.search.space import Limits, Space
+from tests.support.budget import slow
 
 NODES = parse_scenario('name = "nodes"\nduration = "10s"\ncluster = {replicas = 5, agents = 3}', "nodes.toml")
 REDIS = replace(load_scenario("redis-lost-writes"), at=())
@@ -31,7 +32,7 @@ def parts(step: Step) -> set[str]:
 
 
 @pytest.mark.parametrize(("scenario", "backend"), [*((NODES, name) for name in BACKENDS), (REDIS, "proxy")])
-@pytest.mark.parametrize("faults_max", [1, 4])
+@pytest.mark.parametrize("faults_max", [1, slow(4)])
 def test_schedules_and_their_simplifications_are_valid_scenarios(scenario, backend, faults_max):
     drawn = schedules(scenario, Limits(faults_max=faults_max), backend)
     for schedule in drawn:

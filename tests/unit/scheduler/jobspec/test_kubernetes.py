@@ -351,6 +351,7 @@ def test_two_workloads_with_one_name_are_refused() -> None:
         convert([{"apiVersion": "v1", "kind": "List", "items": [manifest("Pod"), manifest("Job")]}])
 
 
+@pytest.mark.slow
 def test_malformed_manifest_raises_only_job_file_errors() -> None:
     rejected = 0
     projected = manifest("Pod", {"volumes": [{"name": "a", "projected": {"sources": [SECRET]}}]})

@@ -225,6 +225,7 @@ def exercise(world: SchedulerWorld, planner: Planner, spec: ResolvedJob) -> bool
     return placed
 
 
+@pytest.mark.slow
 def test_generated_jobs_raise_nothing_but_validation_errors() -> None:
     rng = random.Random()
     generator, placed = Generator(rng), 0

@@ -146,6 +146,7 @@ def test_snapshot_can_be_written_in_a_thread_while_commands_are_applied() -> Non
     assert sum(len(rows) for rows in again.store.nodes.rows) == placed
 
 
+@pytest.mark.slow
 def test_damage_anywhere_is_noticed_and_changes_nothing() -> None:
     world = busy()
     data = b"".join(world.state.freeze().chunks())

@@ -25,7 +25,7 @@ from skerry.replay.reservations import POLL_MS, pass_after
 from skerry.replay.simulation import Replay
 from skerry.replay.summary import comparison, summarise
 from skerry.replay.workloads import Arrival, Workload
-from tests.support.budget import sample
+from tests.support.budget import sample, slow
 
 START_MS = Description(nodes=()).start_ms
 NODE = Node(4000, 1 << 34)
@@ -66,7 +66,7 @@ def test_large_jobs_and_gangs_start_in_a_stream_of_small_jobs_of_any_length(run_
     assert max(replay.outcomes[f"default/large{number}"].started_ms for number in range(3)) < 4_000 * run_s
 
 
-@pytest.mark.parametrize("options", [{}, {"estimates": True}, {"deadlines": True}])
+@pytest.mark.parametrize("options", [{}, slow({"estimates": True}), slow({"deadlines": True})])
 @pytest.mark.parametrize("seed", sample(range(12), in_ci=[0]))
 def test_skipping_passes_changes_no_start_time(options: Any, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     rng, arrivals = random.Random(seed), [batch(f"vain{cores}", 0, 1, cores) for cores in range(5, 14)]

@@ -134,6 +134,7 @@ def test_minority_starts_available_jobs_and_their_processes_survive_the_heal(tmp
     assert decisions(trace, "secret") == [("submit", "rejected")]
 
 
+@pytest.mark.slow
 def test_three_way_split_keeps_processes_and_the_later_edit_wins(tmp_path: Path) -> None:
     trace = run(THREE_SIDES, tmp_path, "three-way-split", "conflict-between-forks")
     assert processes(trace, "left") == processes(trace, "right") == (1, 1)
@@ -155,6 +156,7 @@ def test_provisional_edit_survives_a_damaged_log(tmp_path: Path) -> None:
     assert decisions(trace, "web") == [("submit", "applied")]
 
 
+@pytest.mark.slow
 def test_agent_evicts_only_what_committed_work_needs_before_the_merge(tmp_path: Path) -> None:
     trace = run(LATE_MERGE, tmp_path, "agent-back-before-merge", "provisional-evicted-by-agent")
     assert [processes(trace, job) for job in ("ours", "theirs", "web")] == [(0, 1), (0, 1), (1, 1)]
@@ -182,6 +184,7 @@ CAUGHT_IN = {
 
 
 @pytest.mark.parametrize("name", CAUGHT_IN)
+@pytest.mark.slow
 def test_mutation_is_caught(name: str) -> None:
     with runner([name]) as run_plan:
         assert MUTATIONS[name].checker in {failure.checker for failure in run_plan(CAUGHT_IN[name], False).failures}

@@ -119,6 +119,7 @@ def test_every_job_field_is_generated():
     assert missing_fields(PLANS) == set()
 
 
+@pytest.mark.slow
 def test_feature_that_is_never_drawn_is_reported_with_its_nested_fields(monkeypatch):
     monkeypatch.delitem(job_fields.REVISION_FEATURES, "init containers")
     monkeypatch.delitem(job_fields.REVISION_FEATURES, "pod")
@@ -132,6 +133,7 @@ def test_some_job_combines_many_features():
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.slow
 def test_every_command_is_committed(monkeypatch):
     plans = map(draw_plan, (*COVERING_SEEDS, *OTHER_SEEDS))
     assert missing_commands(plans, monkeypatch) == set(EXEMPT_COMMANDS)

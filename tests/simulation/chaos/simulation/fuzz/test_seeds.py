@@ -32,6 +32,7 @@ EVENTS_MIN = 10_000
 BUSY = 1
 
 
+@pytest.mark.slow
 def test_fresh_seeds_pass_all_checkers_and_leak_no_memory():
     objects = []
 
@@ -56,6 +57,7 @@ def test_fresh_seeds_pass_all_checkers_and_leak_no_memory():
 @pytest.mark.parametrize(
     "kept", sample(sorted(SAVED.rglob("*.json")), in_ci=list(SAVED.glob("*.json"))), ids=lambda path: path.stem
 )
+@pytest.mark.slow
 def test_saved_regression_plan_passes(kept):
     plan = msgspec.json.decode(kept.read_bytes(), type=Plan)
     with runner():
@@ -113,6 +115,7 @@ with runner() as run:
 """
 
 
+@pytest.mark.slow
 def test_trace_of_a_short_plan_does_not_depend_on_the_process():
     plan = (SAVED / "removed-before-it-was-out.json").read_bytes()
     digests = {

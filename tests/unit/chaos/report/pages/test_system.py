@@ -88,6 +88,7 @@ def test_report_lists_the_differences_from_docker():
     assert page.index("Differences from Docker") < page.index("own copy of")
 
 
+@pytest.mark.slow
 def test_report_size_does_not_grow_with_the_operations():
     events = system().events
     for number in range(40_000):

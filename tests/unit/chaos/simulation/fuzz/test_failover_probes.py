@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from chaos.faults.steps import Step
 from chaos.simulation.fuzz.faults import step_on
 from chaos.simulation.fuzz.plan import (
@@ -64,6 +66,7 @@ def test_probes_accompany_replica_faults_and_prefer_leader_faults():
     assert draw_failover_probes(draw_profile(0), faults[:2]) == ()
 
 
+@pytest.mark.slow
 def test_most_seeds_have_probes_close_to_their_faults():
     plans = [draw_plan(seed) for seed in range(100)]
     assert sum(len(plan.failover_probes) == PROBES_MAX for plan in plans) > 50

@@ -67,6 +67,7 @@ def summary(sightings, **info):
 
 
 @given(st.data(), ROUTES, st.sampled_from([5, 2**31 - 9, 2**32 - 9]), st.integers(0, 14), st.integers(0, 3))
+@pytest.mark.slow
 def test_tcp_agrees_with_a_model_that_tracks_every_byte(data, route, initial, gap_start_s, gap_s):
     called, caller = route
     sightings, messages, in_flight, arrived_s, next_byte = [], [], set(), {}, 0

@@ -522,6 +522,7 @@ def random_history(seed: int) -> str:
     return next((finding.detail for finding in findings if finding.ok is False), "")
 
 
+@pytest.mark.slow
 def test_random_histories_keep_the_rules() -> None:
     assert [problem for seed in range(16) if (problem := random_history(seed))] == []
 
