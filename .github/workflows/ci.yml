@@ -14,9 +14,9 @@ concurrency:
 
 jobs:
   all:
-    name: Lint, documentation and all tests
+    name: Lint, documentation and tests
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 120
     # .ci/run needs root, and installs Debian 12's packages. Its tests create cgroups, namespaces and containers.
     container:
       image: debian:12
@@ -43,7 +43,7 @@ jobs:
           timeout 60 sh -c 'until docker info > /dev/null 2>&1; do sleep 1; done' || { cat /var/log/dockerd.log; exit 1; }
       - run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
-          .ci/run
+          if [ "$GITHUB_EVENT_NAME" = push ]; then .ci/full; else .ci/run; fi
 
   newest-python:
     name: Unit and simulation tests on the newest Python, without root

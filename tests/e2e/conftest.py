@@ -26,8 +26,10 @@ def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CliClus
 
 @pytest.fixture(scope="module")
 def cluster(shared_cluster: CliCluster) -> Iterator[CliCluster]:
-    """The shared cluster, without the jobs of earlier files. A test must heal the faults that it injects."""
+    """The shared cluster, without the jobs and routes of earlier files. A test must heal the faults that it injects."""
     yield shared_cluster
+    for route in shared_cluster.json("route", "ls")["routes"]:
+        shared_cluster.json("route", "rm", route["route"])
     with SyncClient(directory=shared_cluster.directory) as client:
 
         def is_purged(job: str) -> bool:

@@ -21,7 +21,7 @@ from tests.support.clusters.clustered_examples import CLUSTERED, SETTLE_S, addre
 from tests.support.clusters.commands import WAIT, allocations, nodes_of, succeed
 from tests.support.clusters.image_mirror import cluster_with_images
 
-pytestmark = [pytest.mark.root, pytest.mark.netns]
+pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.netns]
 
 NODES = {"a1", "a2", "a3"}
 

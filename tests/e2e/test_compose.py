@@ -107,6 +107,7 @@ def test_workload_runs_in_its_own_cgroup_with_its_limits(cluster: ComposeCluster
     assert min(users) >= 0x7000_0000, users
 
 
+@pytest.mark.slow
 def test_image_runs_inside_an_agents_container(cluster: ComposeCluster, tmp_path: Path) -> None:
     script = "cd /sys/fs/cgroup; echo $(id -un) has $(cat memory.max memory/memory.limit_in_bytes 2>/dev/null)"
     layout = busybox(tmp_path / "images" / "hello", Cmd=["sh", "-c", script], User="nginx")
@@ -118,6 +119,7 @@ def test_image_runs_inside_an_agents_container(cluster: ComposeCluster, tmp_path
     assert [line["text"] for line in cluster.json("logs", "hello")["lines"]] == [f"nginx has {48 << 20}"]
 
 
+@pytest.mark.slow
 def test_image_pushed_through_standard_input_runs(cluster: ComposeCluster, tmp_path: Path) -> None:
     skerry = ["docker", "exec", "-i", cluster.container("cli"), "skerry"]
     archive = docker_archive(busybox(tmp_path / "mine", Cmd=["echo", "mine"]), "myapp:dev")
@@ -144,6 +146,7 @@ def docker_image(cluster: ComposeCluster, layout: Path) -> Iterator[str]:
         cluster.command("docker", "image", "rm", name, code=None)
 
 
+@pytest.mark.slow
 def test_etcd_services_survive_isolation_and_kill_started_from_the_host(
     cluster: ComposeCluster, host: HostUser, tmp_path: Path
 ) -> None:
@@ -166,6 +169,7 @@ def test_etcd_services_survive_isolation_and_kill_started_from_the_host(
     cluster.command("docker", "exec", cluster.container("ui"), "test", "-r", f"{run['directory']}/traffic.pcapng")
 
 
+@pytest.mark.slow
 def test_generated_scenario_builds_on_the_host_and_finds_a_crash(
     cluster: ComposeCluster, host: HostUser, tmp_path: Path
 ) -> None:
@@ -186,6 +190,7 @@ def test_generated_scenario_builds_on_the_host_and_finds_a_crash(
     assert "opened no port" not in printed
 
 
+@pytest.mark.slow
 def test_image_rebuilt_under_the_same_tag_reaches_the_node(
     cluster: ComposeCluster, host: HostUser, tmp_path: Path
 ) -> None:
@@ -205,6 +210,7 @@ def test_image_rebuilt_under_the_same_tag_reaches_the_node(
                 cluster.command("docker", "image", "rm", image)
 
 
+@pytest.mark.slow
 def test_interrupt_stops_the_build_on_the_host(cluster: ComposeCluster, host: HostUser, tmp_path: Path) -> None:
     step = f"sleep 300.{os.getpid()}"
 
@@ -221,6 +227,7 @@ def test_interrupt_stops_the_build_on_the_host(cluster: ComposeCluster, host: Ho
             until(lambda: not is_building())
 
 
+@pytest.mark.slow
 def test_password_is_not_echoed_when_the_output_is_redirected(host: HostUser) -> None:
     keyboard, terminal = os.openpty()
     arguments = ["secret", "put", "login", "--registry=registry.example", "--username=me"]
@@ -249,6 +256,7 @@ def test_host_paths_that_are_not_shared_are_errors(host: HostUser) -> None:
     assert "cannot write" in host.run("chaos", "run", "minority-leader", "--out=/tmp/lost", code=2).stderr
 
 
+@pytest.mark.slow
 def test_cli_service_reads_compose_files(cluster: ComposeCluster) -> None:
     assert "etcd3" in cluster.cli("convert", "/examples/etcd-compose/compose.yaml")
 
@@ -272,6 +280,7 @@ for name in ("greeter", "greeter-0.greeter"):
 """
 
 
+@pytest.mark.slow
 def test_other_node_is_reached_by_service_and_by_real_address(cluster: ComposeCluster, tmp_path: Path) -> None:
     server = {"ports": [{"containerPort": 7}], "readinessProbe": {"tcpSocket": {"port": 7}}}
     client = {"kind": "batch", "restartPolicy": "Never"}
@@ -317,6 +326,7 @@ def test_redis_loses_fewer_writes_if_it_requires_a_replica(cluster: ComposeClust
     assert 0 < limited.history.counts["lost"] < default.history.counts["lost"]
 
 
+@pytest.mark.slow
 def test_gateway_serves_a_route_with_a_token_of_its_own(cluster: ComposeCluster) -> None:
     cluster.cli("run", "/examples/gateway/web.yaml")
     cluster.cli("route", "apply", "/examples/gateway/route.yaml")
@@ -327,6 +337,7 @@ def test_gateway_serves_a_route_with_a_token_of_its_own(cluster: ComposeCluster)
     cluster.cli("stop", "web")
 
 
+@pytest.mark.slow
 def test_function_is_called_through_the_gateway(cluster: ComposeCluster) -> None:
     cluster.cli("run", "/examples/functions/hello.yaml")
     cluster.cli("route", "apply", "/examples/functions/route.yaml")
@@ -336,6 +347,7 @@ def test_function_is_called_through_the_gateway(cluster: ComposeCluster) -> None
     cluster.cli("stop", "hello")
 
 
+@pytest.mark.slow
 def test_workload_over_its_memory_limit_is_killed_and_reported(cluster: ComposeCluster) -> None:
     cluster.cli("run", "/examples/memory-hog.toml", "--wait", code=1)
     [hog] = cluster.json("job", "show", "memory-hog")["allocations"]
@@ -344,6 +356,7 @@ def test_workload_over_its_memory_limit_is_killed_and_reported(cluster: ComposeC
 
 
 @pytest.mark.browser
+@pytest.mark.slow
 async def test_dashboard_isolates_the_leader_heals_and_opens_the_trace(cluster: ComposeCluster) -> None:
     def printed_urls() -> list[str]:
         return re.findall(r"http://\S+", cluster.command("docker", "logs", cluster.container("ui")))
@@ -431,6 +444,7 @@ asyncio.run(cluster.pause("n2"))
 """
 
 
+@pytest.mark.slow
 def test_kill_and_pause_go_through_the_supervisors(cluster: ComposeCluster) -> None:
     def process_states(service: str, role: str) -> list[str]:
         rows = cluster.command("docker", "top", cluster.container(service), "-o", "pid,state,args").splitlines()
@@ -450,6 +464,7 @@ def test_kill_and_pause_go_through_the_supervisors(cluster: ComposeCluster) -> N
     until(lambda: json.loads(cluster.cli("status", "-o", "json", code=None)).get("healthy"), timeout_s=300)
 
 
+@pytest.mark.slow
 def test_replica_that_lost_its_volume_restarts_empty_and_catches_up(cluster: ComposeCluster) -> None:
     cluster.command("docker", "rm", "--force", cluster.container("n3"))
     cluster.command("docker", "volume", "rm", f"{cluster.project}_n3")
@@ -464,6 +479,7 @@ def test_replica_that_lost_its_volume_restarts_empty_and_catches_up(cluster: Com
     until(whole, timeout_s=30.0)
 
 
+@pytest.mark.slow
 def test_services_that_start_before_the_replicas_wait_for_them(cluster: ComposeCluster) -> None:
     """The worst order that `docker-compose restart` can have."""
     replicas = [cluster.container(name) for name in ("n1", "n2", "n3", "proxy")]
@@ -529,6 +545,7 @@ def test_killed_agents_leave_no_power_cut_device(cluster: ComposeCluster) -> Non
     until(lambda: loop_devices(cluster))
 
 
+@pytest.mark.slow
 def test_extra_agent_enrols_with_the_join_token(cluster: ComposeCluster) -> None:
     cluster.command(*cluster.compose, "up", "-d", "--no-deps", "--scale", "agent=1", "agent")
     until(lambda: len(cluster.json("node", "ls")["nodes"]) == 5)
@@ -538,8 +555,10 @@ def test_extra_agent_enrols_with_the_join_token(cluster: ComposeCluster) -> None
     until(lambda: " 200 " in cluster.command(*check, code=None))
 
 
+@pytest.mark.slow
 def test_an_agent_killed_outright_leaves_no_cgroup_behind(cluster: ComposeCluster) -> None:
     """This test runs last. It kills an agent with running workloads, and leaves other workloads for the teardown."""
+    cluster.json("run", "/examples/service.toml", "--wait")
     node = cluster.json("job", "show", "ticker")["allocations"][0]["node"]
     container = cluster.container(node)
     assert cgroups_of(container)

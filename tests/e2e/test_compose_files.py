@@ -163,6 +163,7 @@ def test_project_runs_with_the_meaning_that_compose_gives_it(
     assert set(ready_counts(cluster).values()) == {0}
 
 
+@pytest.mark.slow
 def test_files_last_as_long_as_under_docker(cluster: IsolatedCluster, tmp_path: Path) -> None:
     seeded = {"/data": images.directory(owner=999), "/data/seed": images.Entry("image\n", owner=999)}
     image = images.busybox(tmp_path / "image", seeded, Volumes={"/data": {}})
@@ -216,6 +217,7 @@ def test_files_last_as_long_as_under_docker(cluster: IsolatedCluster, tmp_path: 
     [("true", "held"), pytest.param("touch /hang; test -e /hung", "violated", marks=pytest.mark.soak)],
     ids=["works", "hangs"],
 )
+@pytest.mark.slow
 def test_health_check_of_the_image_decides_the_recovery(
     cluster: IsolatedCluster, repository: str, tmp_path: Path, once_healthy: str, status: str
 ) -> None:

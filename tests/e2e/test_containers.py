@@ -55,6 +55,7 @@ def test_job_with_a_sidecar_completes(cluster: IsolatedCluster) -> None:
     assert logs(cluster, "report", "-c", "files") == ["bye"]
 
 
+@pytest.mark.slow
 def test_each_container_is_probed_restarted_and_stopped_on_its_own(cluster: IsolatedCluster) -> None:
     def serve(name: str, before: str = "") -> str:
         """The order of the stops shows in the sidecar's log."""
@@ -181,6 +182,7 @@ def test_image_volume_is_read_only_and_a_missing_sub_path_is_not_created(cluster
     assert "found" in logs(cluster, "boxed")
 
 
+@pytest.mark.slow
 def test_wait_reports_a_deployment_that_exits_soon_after_its_start(cluster: IsolatedCluster) -> None:
     container = {"name": "app", "image": "busybox", "command": ["sh", "-c", "echo no password; sleep 1; exit 3"]}
     labels = {"app": "early"}

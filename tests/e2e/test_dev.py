@@ -110,6 +110,7 @@ def test_logs_are_rotated_while_their_processes_run(tmp_path):
         assert "\0" not in log.read_text()
 
 
+@pytest.mark.slow
 def test_trace_limit_applies_to_the_chaos_proxy(tmp_path):
     cluster = CliCluster(tmp_path / "c")
     dev = DevCluster(cluster.start("--replicas", "3", "--agents", "0", "--set", "trace.roll_bytes=4096"))
@@ -127,6 +128,7 @@ def test_trace_limit_applies_to_the_chaos_proxy(tmp_path):
         cluster.json("dev", "stop")
 
 
+@pytest.mark.slow
 def test_acknowledged_writes_survive_sigkill_of_all_processes(tmp_path):
     cluster = CliCluster(tmp_path / "c")
     facts = cluster.start("--replicas", "3", "--agents", "1")
@@ -147,6 +149,7 @@ def test_acknowledged_writes_survive_sigkill_of_all_processes(tmp_path):
 
 
 @pytest.mark.parametrize("kills_sandboxer", [pytest.param(False, marks=pytest.mark.soak), True])
+@pytest.mark.slow
 def test_stop_terminates_orphaned_workloads(tmp_path, kills_sandboxer):
     cluster = CliCluster(tmp_path / "c")
     facts = cluster.start("--replicas", "1", "--agents", "1")
@@ -202,6 +205,7 @@ def test_cluster_starts_without_a_removed_replica(tmp_path):
         cluster.json("dev", "stop")
 
 
+@pytest.mark.slow
 def test_scratch_files_are_deleted_before_their_storage_is_reused(tmp_path):
     cluster, file = CliCluster(tmp_path / "c"), tmp_path / "big.json"
     cluster.start("--replicas", "1", "--agents", "1")
@@ -216,6 +220,7 @@ def test_scratch_files_are_deleted_before_their_storage_is_reused(tmp_path):
         cluster.run("dev", "stop")
 
 
+@pytest.mark.slow
 def test_drain_without_a_destination_fails_and_names_the_job(tmp_path):
     cluster, file = CliCluster(tmp_path / "c"), tmp_path / "only.yaml"
     file.write_text("{name: only, command: [/bin/sleep, '300'], minReadySeconds: 0}")

@@ -28,7 +28,7 @@ from tests.support import images
 from tests.support.clusters.commands import WAIT, allocations, control, nodes_of, succeed
 from tests.support.clusters.image_mirror import cluster_with_images
 
-pytestmark = [pytest.mark.root, pytest.mark.netns]
+pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.netns]
 
 STACK = EXAMPLES / "stack"
 NODES = ("a1", "a2", "a3")

@@ -57,6 +57,7 @@ def test_database_outlives_its_job_until_the_volume_is_removed(nodes: CliCluster
     until(lambda: not (files / "local/default/postgres").exists() and not (files / "trash").exists())
 
 
+@pytest.mark.slow
 def test_stock_nginx_gives_its_directories_to_its_worker_user(nodes: CliCluster) -> None:
     nodes.json("run", str(EXAMPLES / "storage/nginx.yaml"), "--wait")
     until(lambda: list(nodes.directory.glob("a*/volumes/empty/*/state/lib/uwsgi")))
@@ -72,6 +73,7 @@ def test_exceeding_ephemeral_storage_fails_the_attempt_with_the_reason(nodes: Cl
     assert "evicted: it exceeded its ephemeral-storage of 1Mi" in said
 
 
+@pytest.mark.slow
 def test_drain_names_a_tied_allocation_which_then_waits_for_its_missing_volume(
     nodes: CliCluster, tmp_path: Path
 ) -> None:
@@ -102,6 +104,7 @@ def test_drain_names_a_tied_allocation_which_then_waits_for_its_missing_volume(
     nodes.json("stop", "store")
 
 
+@pytest.mark.slow
 def test_waiting_job_does_not_take_the_place_of_an_updated_database(nodes: CliCluster, tmp_path: Path) -> None:
     def run(name: str, *options: str, **fields: Any) -> None:
         job = {"name": name, "command": ["/bin/sleep", "600"], "resources": {"requests": {"cpu": "600m"}}}

@@ -29,6 +29,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[IsolatedCluste
 
 
 @pytest.mark.parametrize("name", sample(GALLERY, IN_CI))
+@pytest.mark.slow
 def test_experiment_and_its_control_give_the_documented_results(
     cluster: IsolatedCluster, name: str, tmp_path: Path
 ) -> None:

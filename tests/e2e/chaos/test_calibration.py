@@ -40,7 +40,7 @@ def clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Iterator[CliC
         yield rotation
 
 
-@pytest.mark.parametrize("name", sample(VARIANTS, IN_CI))
+@pytest.mark.parametrize("name", sample(VARIANTS, IN_CI, in_gate=("queue-duplicates", "counts-twice")))
 def test_verdict_matches_the_ground_truth(name: str, clusters: Iterator[CliCluster], tmp_path: Path) -> None:
     outcome = run_variant(VARIANTS[name], next(clusters), tmp_path)
     assert outcome.score == Score.RIGHT, str(outcome)

@@ -209,6 +209,7 @@ def own_cluster(tmp_path: Path) -> Iterator[IsolatedCluster]:
         yield made
 
 
+@pytest.mark.slow
 async def test_end_of_a_kill_does_not_start_a_fenced_workload(own_cluster: IsolatedCluster) -> None:
     cluster = own_cluster
     job = logging_container("fenced") | {"on_disconnect": "stop", "nodeSelector": {"skerry/node": "a1"}}

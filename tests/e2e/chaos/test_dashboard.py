@@ -88,6 +88,7 @@ async def test_login_keyboard_and_forms(browser, tmp_path):
 
 @pytest.mark.root
 @pytest.mark.netns
+@pytest.mark.slow
 async def test_clicks_cut_delay_and_kill_real_allocations(tmp_path):
     service = {"command": ["python3", "-m", "http.server"], "terminationGracePeriodSeconds": 0, "minReadySeconds": 0}
     service |= {"ports": [{"containerPort": 8000}], "readinessProbe": {"tcpSocket": {"port": 8000}, "periodSeconds": 1}}
@@ -140,6 +141,7 @@ async def test_clicks_cut_delay_and_kill_real_allocations(tmp_path):
             assert log.errors == []
 
 
+@pytest.mark.slow
 async def test_large_experiment_is_a_grid_that_shows_the_faults_of_other_clients(browser, tmp_path):
     cluster, agents, run = FakeCluster(tmp_path), AsyncMock(), "c0a1b2c3f"
     jobs = [{"job": f"{run}/{name}", "state": "running", "counts": {}} for name in ("api", "db")]
@@ -270,6 +272,7 @@ async def test_untrusted_text_and_reports_cannot_run_in_the_page(browser, tmp_pa
         await shows(page, "denied")
 
 
+@pytest.mark.slow
 async def test_long_and_coloured_log_lines_are_searched_within_limits(browser, tmp_path):
     line = {"t": 0, "allocation": "default/web.0", "stream": "stdout"}
     texts = ["x" * 16_000] * 300 + ["\x1b[1;31mERROR\x1b[0m: " + "z" * 1000]
@@ -354,6 +357,7 @@ def large_cluster(tmp_path):
     return LargeCluster(tmp_path, large_replica(tmp_path))
 
 
+@pytest.mark.slow
 async def test_large_cluster_is_shown_in_pages(browser, large_cluster, tmp_path):
     async def search(text: str) -> None:
         await page.fill("[type=search]", text)
@@ -383,6 +387,7 @@ async def test_large_cluster_is_shown_in_pages(browser, large_cluster, tmp_path)
     assert large_cluster.largest_bytes < 1 << 19
 
 
+@pytest.mark.slow
 async def test_search_is_started_from_a_scenario_and_shows_its_finding(browser, tmp_path):
     (tmp_path / "scenarios").mkdir()
     scenario = 'name = "calm"\nduration = "3s"\nload.jobs = 2\nexpect.budget.elections = 0'

@@ -95,6 +95,7 @@ def drawn(mark: str) -> str:
     return f"{shapes}.some((shape) => shape.textContent.includes({json.dumps(mark)}))"
 
 
+@pytest.mark.slow
 async def test_every_live_fault_is_marked_before_the_cluster_notices(browser, tmp_path):
     # The dashboard does not offer the faults that destroy a replica's data.
     offered = [name for name, spec in FAULTS.items() if "proxy" in spec.backends and not spec.effect().powered_off]
@@ -164,6 +165,7 @@ async def test_faults_of_other_clients_are_drawn_and_named(browser, tmp_path):
 
 
 @pytest.mark.parametrize("size", [3, 5, 7])
+@pytest.mark.slow
 async def test_no_link_passes_behind_a_replica(browser, tmp_path, size):
     async with opened(browser, cluster_of(size, tmp_path)) as page:
         assert await page.evaluate(CLEARANCE) > 2
@@ -185,6 +187,7 @@ async def test_last_known_state_is_shown_with_its_age(browser, tmp_path, monkeyp
         await wait_for_script(page, "!document.body.innerText.includes(' ago')")
 
 
+@pytest.mark.slow
 async def test_scenarios_are_filtered_by_text_and_by_backend(browser, tmp_path):
     cluster = FakeCluster(tmp_path)
     for view in cluster.views.values():
@@ -201,6 +204,7 @@ async def test_scenarios_are_filtered_by_text_and_by_backend(browser, tmp_path):
         assert await page.locator(".places .badge").all_inner_texts() == ["✓ this cluster", "✓ the simulator"]
 
 
+@pytest.mark.slow
 async def test_pages_fit_a_phone_and_a_tap_brings_the_controls_into_view(browser, tmp_path):
     fits = "[...document.querySelectorAll('html, .scroll, dialog')].every((box) => box.scrollWidth <= box.clientWidth)"
     cluster = FakeCluster(tmp_path)

@@ -82,6 +82,7 @@ async def log_is(page: Page, *texts: str) -> None:
     await wait_for_script(page, f"{lines}.sort().join() === {json.dumps(','.join(texts))}")
 
 
+@pytest.mark.slow
 async def test_job_is_scaled_promoted_rolled_back_restarted_and_stopped(browser, dev, client):
     job = service("web", strategy={"canary": 1}, resources={"requests": {"cpu": "100m"}})
     await client.jobs.submit(job)
@@ -122,6 +123,7 @@ async def test_job_is_scaled_promoted_rolled_back_restarted_and_stopped(browser,
         assert await page.get_by_text("version 2 submitted: scaled").count() == 1
 
 
+@pytest.mark.slow
 async def test_logs_are_searched_by_container_allocation_and_stream(browser, dev, client):
     helper = {"name": "helper", "command": ["/bin/sh", "-c", "echo helps; exec sleep 600"]}
     await client.jobs.submit(service("pod", replicas=2, containers=[helper]))
@@ -193,6 +195,7 @@ async def test_node_is_cordoned_drained_and_uncordoned(browser, dev, client):
     await client.nodes.cordon("a1", on=False)
 
 
+@pytest.mark.slow
 async def test_refusals_and_unknown_outcomes_are_told_apart_and_a_retry_applies_once(browser, dev, client):
     await client.jobs.submit(service("idle", replicas=0))
     async with visit(browser, dev, "jobs/default/idle/versions", refusals=True) as page:
@@ -238,6 +241,7 @@ async def test_rollback_does_only_what_its_form_showed(browser, dev, client):
         await shows(page, "back to version 1, as version 4")
 
 
+@pytest.mark.slow
 async def test_load_stays_out_of_the_job_list(browser, dev, client):
     async with visit(browser, dev, "cluster") as page:
         await press(page, "Start load")
@@ -260,6 +264,7 @@ async def test_load_stays_out_of_the_job_list(browser, dev, client):
         await eventually(is_purged, "the load's jobs are gone", 60, pause_s=0.05)
 
 
+@pytest.mark.slow
 async def test_without_a_quorum_a_change_is_provisional_or_fails(browser, dev, client):
     await client.jobs.submit(service("strong", replicas=0))
     await client.jobs.submit(service("either", replicas=0, consistency="available"))

@@ -24,6 +24,7 @@ expect = { always = ["linearizable", "locks-linearizable"], eventually.all-place
 """
 
 
+@pytest.mark.slow
 def test_settings_and_breaks_reach_a_temporary_cluster(tmp_path: Path) -> None:
     (tmp_path / "scenario.toml").write_text(SCENARIO)
     (tmp_path / "job.toml").write_text('name = "once"\nkind = "batch"\ncommand = ["/bin/true"]')

@@ -221,6 +221,7 @@ def test_ephemeral_lock_passes_a_kill_and_changes_of_its_members(cluster, tmp_pa
     assert (cluster.run(*check).returncode, cluster.run(*check, "--ephemeral").returncode) == (1, 0)
 
 
+@pytest.mark.slow
 def test_store_that_loses_data_fails_and_the_users_job_is_untouched(cluster, scenario, tmp_path):
     own = 'name: store\ncommand: [sleep, "600"]\nterminationGracePeriodSeconds: 0'
     assert cluster.run("run", "-", stdin=own).returncode == 0
@@ -266,6 +267,7 @@ def test_fault_waits_for_an_allocation_to_gain_a_role(cluster, scenario, tmp_pat
     assert result["injected"] == {"f1": f"pause {result['run']}/store.0"}
 
 
+@pytest.mark.slow
 def test_slow_role_probe_patterns_and_samples_select_across_jobs(cluster, tmp_path):
     job = 'name: {0}\ncommand: [sleep, "600"]\nenv: {{NAME: {0}}}\nterminationGracePeriodSeconds: 0\n'
     (tmp_path / "members.yaml").write_text("---\n".join(map(job.format, ("m1", "m2", "m3", "other"))))
@@ -280,6 +282,7 @@ def test_slow_role_probe_patterns_and_samples_select_across_jobs(cluster, tmp_pa
     assert {node.rpartition("/")[2] for node in nodes} == {"m1.0", "m2.0", "m3.0"}
 
 
+@pytest.mark.slow
 def test_system_without_clients_must_stay_up(cluster, tmp_path):
     def second_run(then: str) -> dict[str, object]:
         script = f"if [ -e /disk/started ]; then echo bad journal; {then}; fi; touch /disk/started; exec sleep 600"

@@ -118,6 +118,7 @@ def test_only_the_faults_that_need_a_loop_device_are_refused(home: Path) -> None
     assert (code, "loop devices" in output, "deploying" in output) == (2, True, False), output
 
 
+@pytest.mark.slow
 def test_program_in_the_home_directory_is_killed_and_paused_with_its_daemon(home: Path) -> None:
     (home / "app/bin").mkdir(parents=True)
     (home / "app/bin/ticker").write_text(PROGRAM)

@@ -98,6 +98,7 @@ def test_inject_reports_what_a_fault_on_allocations_touched(cluster: IsolatedClu
     assert partial["untouched"] == ["default/left.0"]
 
 
+@pytest.mark.slow
 def test_no_packet_passes_between_two_allocations_that_start_during_a_partition(cluster: IsolatedCluster) -> None:
     addresses = [cluster.json("job", "show", name)["allocations"][0]["address"] for name in ("left", "right")]
     subnets = [address.rpartition(".")[0] for address in addresses]
@@ -113,6 +114,7 @@ def test_no_packet_passes_between_two_allocations_that_start_during_a_partition(
     cluster.run("stop", "left-new", "left-far", "other")
 
 
+@pytest.mark.slow
 def test_allocation_does_not_start_while_its_pattern_is_paused(cluster: IsolatedCluster) -> None:
     with injected(cluster, "pause", "--target", "job:right*"):
         submit(cluster, job("right-new", "sh", "-c", "echo started; exec sleep 600"), wait=False)

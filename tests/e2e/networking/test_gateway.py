@@ -71,6 +71,7 @@ def running(*command: str, **options: Any) -> Iterator[subprocess.Popen[str]]:
             process.kill()
 
 
+@pytest.mark.slow
 def test_no_get_fails_during_an_update_a_crash_and_the_loss_of_all_replicas(tmp_path: Path) -> None:
     (tmp_path / "pace.lua").write_text("function delay() return 20 end")
     allow = "--set=agent.gateway_addresses=198.19.0.0/16"
@@ -128,6 +129,7 @@ def test_no_get_fails_during_an_update_a_crash_and_the_loss_of_all_replicas(tmp_
         assert gateway.wait(30) == 0
 
 
+@pytest.mark.slow
 def test_gateway_that_starts_while_all_nodes_are_lost_uses_the_last_known_endpoints(tmp_path: Path) -> None:
     job = {
         "name": "web",

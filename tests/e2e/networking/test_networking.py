@@ -175,6 +175,7 @@ def machine_state() -> str:
     return shell("ip -br link; ip route show table all type unreachable; ip -4 route; iptables -S; nft list tables")
 
 
+@pytest.mark.slow
 def test_plain_cluster_works_behind_dockers_firewall_and_leaves_nothing(
     tmp_path: Path, sockets: list[socket.socket]
 ) -> None:
@@ -201,6 +202,7 @@ def test_plain_cluster_works_behind_dockers_firewall_and_leaves_nothing(
         until(lambda: not alive(resolver))
 
 
+@pytest.mark.slow
 def test_allocation_has_one_address_that_outlives_agents_and_replicas(tmp_path: Path) -> None:
     (out := tmp_path / "out").mkdir(mode=0o777)
     out.chmod(0o777)
@@ -239,6 +241,7 @@ def test_allocation_has_one_address_that_outlives_agents_and_replicas(tmp_path: 
         assert alive(talker["pid"]), "it would have exited at the first error"
 
 
+@pytest.mark.slow
 def test_provisional_work_gets_addresses_and_names_and_keeps_them_in_the_merge(tmp_path: Path) -> None:
     labels = [f"--set={node}:agent.labels=at={node}" for node in ("a1", "a2")]
     with isolated_cluster(tmp_path, *labels, "--no-gateway", replicas=3, agents=2) as cluster:
@@ -309,6 +312,7 @@ def control(cluster: IsolatedCluster, operation: str, name: str) -> None:
     asyncio.run(getattr(DevControl(cluster.directory), operation)(name))
 
 
+@pytest.mark.slow
 def test_node_reaches_a_new_service_before_the_next_batch_and_an_unused_one_when_cut_off(tmp_path: Path) -> None:
     settings = ["--set=links.catalog_messages_per_s=0"]
     for node in ("a1", "a2"):

@@ -66,6 +66,7 @@ def test_service_scales_from_zero_and_back_behind_a_gateway_without_losing_a_req
     assert "no gateway edge" in cluster.run("service", "forget-gateway", "edge").stderr, "it left when it stopped"
 
 
+@pytest.mark.slow
 def test_autoscaler_does_not_take_the_memory_of_a_surge_for_demand(cluster: CliCluster, tmp_path: Path) -> None:
     job = {
         "name": "cache",

@@ -79,6 +79,7 @@ def test_doctor_finds_a_closed_port_and_a_small_mtu(tmp_path: Path) -> None:
         assert "agent.network_mtu to 1300" in remedy
 
 
+@pytest.mark.slow
 def test_missing_module_is_named_to_the_node_a_client_and_an_experiment(tmp_path: Path, monkeypatch) -> None:
     """test_small_kernel.py has a kernel that really lacks modules."""
     files = {"nft": NFT_WITHOUT_REJECT % find_tool("nft"), "peers.yaml": PEERS, "cut.toml": SCENARIO}

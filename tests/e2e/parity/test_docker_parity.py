@@ -25,7 +25,7 @@ from testbed.polling import until
 from tests.support import images
 from tests.support.faults.injection import injected
 
-pytestmark = [pytest.mark.root, pytest.mark.netns, pytest.mark.docker, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.netns, pytest.mark.docker, pytest.mark.timeout(600)]
 
 KNOWN_DIFFERENCES = {
     "*: is PID 1": "not PID 1",

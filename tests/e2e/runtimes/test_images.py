@@ -71,6 +71,7 @@ def test_failed_init_container_fails_the_attempt(cluster: CliCluster) -> None:
     assert (end["reason"], end["detail"]) == ("start-failed", "init container migrate: exited with code 3: no database")
 
 
+@pytest.mark.slow
 def test_revision_keeps_its_image_and_values_and_a_rollback_returns_to_them(
     cluster: CliCluster, tmp_path: Path
 ) -> None:

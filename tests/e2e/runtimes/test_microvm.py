@@ -14,7 +14,7 @@ from testbed.polling import until
 from testbed.sandboxer.guest_kernel import guest_kernel
 from tests.support.images import Entry, busybox
 
-pytestmark = [pytest.mark.root, pytest.mark.netns, pytest.mark.qemu, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.netns, pytest.mark.qemu, pytest.mark.timeout(900)]
 
 CGI = """#!/bin/sh
 echo

@@ -57,6 +57,7 @@ def test_counter_keeps_its_memory_and_files_and_a_process_is_restarted(tmp_path:
         assert "FAIL" not in cluster.run("trace", "check", str(cluster.directory / "trace")).stdout
 
 
+@pytest.mark.slow
 def test_live_drain_continues_after_its_client_is_killed(tmp_path: Path) -> None:
     with cluster_with_counter(tmp_path) as cluster, SyncClient(directory=cluster.directory, timeout_s=30) as client:
         [allocation] = cluster.json("job", "show", "counter")["allocations"]

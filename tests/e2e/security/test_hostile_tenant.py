@@ -135,6 +135,7 @@ def check_siege(directory: Path, shares: Mapping[str, int], *options: str, attac
     assert all(peak[name] <= 2 * before[name] for name in before)
 
 
+@pytest.mark.slow
 def test_hostile_tenant_is_contained_by_small_shares(tmp_path: Path) -> None:
     """Other tests keep the CPUs busy, so this one tolerates long pauses. It shows that the shares hold end to end."""
     shares = {name: limit.share // 25 for name, limit in LIMITS.items()}

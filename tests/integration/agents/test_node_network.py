@@ -204,6 +204,7 @@ async def test_every_caller_reaches_addresses_ports_and_virtual_ips(world: World
         assert "mtu 1450" in shell("ip link show eth0")
 
 
+@pytest.mark.slow
 async def test_service_spreads_flows_evenly_over_any_number_of_backends(world: World) -> None:
     await world.publish()
     client = await world.nodes[0].run("n/client.0")
@@ -257,6 +258,7 @@ async def test_ports_are_open_only_at_the_address_of_the_node(world: World) -> N
         assert (outside.connect(HERE, port), outside.connect(second_address, port)) == ("refused", "open"), port
 
 
+@pytest.mark.slow
 async def test_node_behind_nat_publishes_where_its_packets_arrive(world: World) -> None:
     node = world.nodes[0]
     await node.stop_agent()
@@ -290,6 +292,7 @@ async def test_node_on_loopback_opens_nothing_to_a_neighbour(world: World) -> No
         assert outside.connect(*destination, timeout_s=SILENCE_S) == "dropped", destination
 
 
+@pytest.mark.slow
 async def test_dynamic_ports_accept_only_the_cluster_unless_the_job_names_other_machines(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -479,6 +482,7 @@ async def test_node_with_another_subnet_gives_up_its_old_address(world: World) -
 
 
 @pytest.mark.parametrize("damage", ["flush chain inet {} forward", "flush map inet {} ingress"])
+@pytest.mark.slow
 async def test_rules_that_are_removed_right_after_an_update_are_restored(world: World, damage: str) -> None:
     await world.publish()
     node = world.nodes[0]
@@ -561,6 +565,7 @@ async def test_nobody_can_forge_a_source_address(world: World) -> None:
     assert on_node.recv(99) == b"honest"
 
 
+@pytest.mark.slow
 async def test_rules_routes_and_names_survive_updates_restarts_and_flushes(world: World) -> None:
     await world.publish()
     first, second = world.nodes
@@ -649,6 +654,7 @@ async def test_tunnel_and_published_ports_follow_a_new_address(world: World) -> 
     assert world.outside.connect(moved, 61000) == world.outside.connect(moved, 30080, STRANGER) == "open"
 
 
+@pytest.mark.slow
 async def test_deleted_bridge_and_tunnel_are_restored(world: World) -> None:
     await world.publish()
     node = world.nodes[0]
@@ -678,6 +684,7 @@ async def test_node_reports_why_names_do_not_resolve(world: World, monkeypatch: 
         await eventually(lambda: not network.problems, "the warning ends")
 
 
+@pytest.mark.slow
 async def test_firewall_that_drops_forwarded_traffic_is_opened_unless_forbidden(world: World) -> None:
     await world.publish(REMOTE)
     for node in world.nodes:
@@ -727,6 +734,7 @@ FIREWALLS = {
 """The command that sets up each firewall, and what workloads cannot reach through it."""
 
 
+@pytest.mark.slow
 async def test_node_is_unhealthy_only_if_the_firewall_really_drops_its_traffic(world: World) -> None:
     await world.publish()
     for node in world.nodes:

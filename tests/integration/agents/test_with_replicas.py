@@ -82,6 +82,7 @@ def limit(cgroup: str, v1: str, v2: str) -> str:
     raise AssertionError(f"{cgroup} has neither {v1} nor {v2}")
 
 
+@pytest.mark.slow
 async def test_a_submitted_job_runs_in_a_cgroup_whose_limit_files_equal_the_spec(small):
     limits = {"cpu": "500m", "memory": "64Mi", "pids": 20}
     await small.submit("bounded", "sleep 300", resources={"requests": {"cpu": "100m"}, "limits": limits})
@@ -98,18 +99,21 @@ async def test_a_submitted_job_runs_in_a_cgroup_whose_limit_files_equal_the_spec
     assert members, "the workload is in it"
 
 
+@pytest.mark.slow
 async def test_batch_job_exit_is_reported_and_job_stays_complete(small):
     await small.submit("once", "exit 0", kind="batch")
     done = await small.allocation("once", lambda a: a["state"] == "complete")
     assert (done["exit"]["code"], done["exit"]["reason"], done["exit"]["status_known"]) == (0, "exited", True)
 
 
+@pytest.mark.slow
 async def test_failed_job_is_restarted_according_to_its_policy_and_limit(small):
     await small.submit("fails", "exit 3", kind="batch", restartPolicy="OnFailure", backoffLimit=1)
     failed = await small.allocation("fails", lambda a: a["state"] == "failed" and a["restarts"] == 1)
     assert failed["exit"]["code"] == 3
 
 
+@pytest.mark.slow
 async def test_a_job_over_its_memory_limit_is_reported_oom(small):
     eater = "dd if=/dev/zero of=/dev/null bs=256M count=1"
     resources = {"requests": {"memory": "32Mi"}, "limits": {"memory": "32Mi"}}
@@ -118,6 +122,7 @@ async def test_a_job_over_its_memory_limit_is_reported_oom(small):
     assert ended["exit"]["reason"] == "oom"
 
 
+@pytest.mark.slow
 async def test_a_stopped_job_ends_and_frees_its_node(small):
     await small.submit("stops", "sleep 300")
     running = await small.allocation("stops", lambda a: a["state"] == "running")
@@ -128,6 +133,7 @@ async def test_a_stopped_job_ends_and_frees_its_node(small):
     assert all(amount == 0 for amount in nodes[0]["allocated"].values() if isinstance(amount, int))
 
 
+@pytest.mark.slow
 async def test_restarted_agent_reports_an_exit_that_it_missed(small, shared):
     gate = shared / "gate"
     os.mkfifo(gate)
@@ -165,6 +171,7 @@ async def test_job_survives_a_sandboxer_kill_and_its_exit_is_reported_later(smal
     assert (ended["exit"]["code"], ended["exit"]["reason"]) in ((0, "exited"), (None, "lost"))
 
 
+@pytest.mark.slow
 async def test_a_replica_killed_and_started_again_finds_the_workload_untouched(small):
     await small.submit("steady", "sleep 300")
     before = await small.allocation("steady", lambda a: a["state"] == "running")
@@ -177,6 +184,7 @@ async def test_a_replica_killed_and_started_again_finds_the_workload_untouched(s
     assert (after["pid"], after["epoch"], after["attempt"]) == (before["pid"], before["epoch"], 1)
 
 
+@pytest.mark.slow
 async def test_output_is_read_through_the_api(small):
     await small.submit("talks", "echo hello; echo oops >&2; exit 0", kind="batch")
     await small.allocation("talks", lambda a: a["state"] == "complete")

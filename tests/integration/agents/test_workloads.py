@@ -71,6 +71,7 @@ def alive(pid: int) -> bool:
     return Path(f"/proc/{pid}").exists()
 
 
+@pytest.mark.slow
 async def test_a_workload_runs_and_its_exit_code_is_reported(node, replica):
     await order(replica, shell("exit 7"))
     await replica.until(lambda: replica.state(ALLOCATION, 50) == "exited")
@@ -80,6 +81,7 @@ async def test_a_workload_runs_and_its_exit_code_is_reported(node, replica):
     )  # fmt: skip
 
 
+@pytest.mark.slow
 async def test_a_program_that_does_not_exist_is_reported_as_failed_start(node, replica):
     work = Workload(
         "web",
@@ -95,6 +97,7 @@ async def test_a_program_that_does_not_exist_is_reported_as_failed_start(node, r
     assert replica.reports(ALLOCATION)[-1].exit.reason == "start-failed"
 
 
+@pytest.mark.slow
 async def test_a_workload_over_its_memory_limit_is_reported_oom(node, replica):
     eater = shell("dd if=/dev/zero of=/dev/null bs=256M count=1; exit 0", memory=32 * MIB)
     await order(replica, shell("sleep 60", epoch=51, allocation="default/web.1"), eater)
@@ -130,6 +133,7 @@ async def test_usage_is_in_the_heartbeats(node, replica):
     assert replica.beats[-1].node_usage[0] > 0
 
 
+@pytest.mark.slow
 async def test_stop_order_stops_the_workload(node, replica):
     await order(replica, shell("trap 'exit 9' TERM; echo ready; while :; do sleep 0.05; done"))
     await replica.until(lambda: replica.state(ALLOCATION, 50) == "running")
@@ -153,6 +157,7 @@ async def wait_for_line(replica: FakeReplica, text: str) -> str:
     raise AssertionError(f"{text!r} never came")
 
 
+@pytest.mark.slow
 async def test_logs_can_be_read_and_followed_to_the_end(node, replica, shared):
     gate = shared / "gate"
     os.mkfifo(gate)
@@ -236,6 +241,7 @@ async def test_an_agent_without_its_settings_says_which_one_is_missing(tmp_path)
     assert "agent.replicas" in agent.log
 
 
+@pytest.mark.slow
 async def test_a_killed_sandboxer_is_replaced_and_its_workloads_are_adopted(node, replica, shared):
     gate = shared / "gate"
     os.mkfifo(gate)
@@ -258,6 +264,7 @@ async def test_a_killed_sandboxer_is_replaced_and_its_workloads_are_adopted(node
     assert sequences == sorted(sequences), "a new sandboxer does not go back"
 
 
+@pytest.mark.slow
 async def test_probes_continue_after_the_agent_and_the_sandboxer_restart(node, replica):
     async def inside(*command: str) -> int:
         """Run a command in the workload, and return the sandboxer's PID."""

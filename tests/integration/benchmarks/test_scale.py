@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 from benchmarks.scale.report import describe
 from benchmarks.scale.runs import Options, run_bench
 from benchmarks.submit.nodes import HEARTBEAT_S
 
 
+@pytest.mark.slow
 async def test_small_cluster_finishes_a_job_update_a_load_and_a_leader_kill() -> None:
     # Placements need no read round. A phase is sure to have one only if the nodes renew their leases during it.
     options = Options(seconds=2 * HEARTBEAT_S, hold_seconds=1, rate=200, per_node=2, copies=8)

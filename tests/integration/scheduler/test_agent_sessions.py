@@ -275,9 +275,14 @@ async def test_log_cursor_of_many_allocations_with_long_names_fits_in_a_request(
     await cluster.submit(name, via="n1", namespace=name, replicas=64, resources={"requests": requests})
     await agent.wait(lambda agent: len(agent.desired) == 64)
     agent.lines |= {f"{name}/{name}.{index}": ["old"] for index in range(64)}
-    first = await cluster.call("GET", f"/v1/logs/{name}/{name}", via="n1")
+    cursor, lines = "", []
+    async with asyncio.timeout(30):
+        while len(lines) < 64:  # a response does not wait for the slowest allocations
+            page = await cluster.call("GET", f"/v1/logs/{name}/{name}?cursor={cursor}", via="n1")
+            cursor = page["cursor"]
+            lines += page["lines"]
     agent.lines[f"{name}/{name}.63"].append("new")
-    more = await cluster.call("GET", f"/v1/logs/{name}/{name}?cursor={first['cursor']}", via="n1")
+    more = await cluster.call("GET", f"/v1/logs/{name}/{name}?cursor={cursor}", via="n1")
     assert [line["text"] for line in more["lines"]] == ["new"]
 
 

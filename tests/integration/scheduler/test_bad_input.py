@@ -330,6 +330,7 @@ async def test_invalid_configuration_is_a_usage_error(tmp_path: Path) -> None:
     assert "replica.peers" in replica.said()
 
 
+@pytest.mark.slow
 def test_a_replica_does_not_start_without_assertions(tmp_path: Path) -> None:
     cluster = ReplicaCluster(tmp_path, 1)
     found = subprocess.run(

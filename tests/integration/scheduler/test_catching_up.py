@@ -33,6 +33,7 @@ ProvisionalService.run = run
 SETTINGS = {"SKERRY_RAFT_SNAPSHOT_ENTRIES": "20", "SKERRY_RAFT_SNAPSHOT_CATCHUP_ENTRIES": "0"}
 
 
+@pytest.mark.slow
 async def test_replica_answers_but_refuses_agents_while_it_loads_a_snapshot(tmp_path: Path) -> None:
     async with ReplicaCluster(tmp_path, more=SETTINGS) as cluster:
         await cluster.start()

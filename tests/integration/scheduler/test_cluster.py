@@ -109,6 +109,7 @@ async def test_the_next_write_after_a_leader_is_killed_is_acknowledged_within_tw
     assert len(await cluster.jobs(leader)) == 18
 
 
+@pytest.mark.slow
 async def test_requests_in_flight_at_leader_death_succeed_or_report_unknown_outcome(
     cluster: ReplicaCluster,
 ) -> None:

@@ -53,6 +53,7 @@ def program(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(normalise, "_find_program", cache(normalise._find_program.__wrapped__))
 
 
+@pytest.mark.slow
 def test_override_file_that_is_not_listed_causes_a_warning(tmp_path: Path) -> None:
     files = [tmp_path / "compose.yaml", tmp_path / "compose.override.yml"]
     for file in files:
@@ -84,6 +85,7 @@ def test_compose_applies_variables_anchors_overrides_and_profiles(tmp_path: Path
     assert bundle.inactive_jobs == ["shop/tracer"]
 
 
+@pytest.mark.slow
 def test_name_may_follow_the_services_and_configs_cause_no_warning(tmp_path: Path) -> None:
     (tmp_path / "a.conf").touch()
     service = "services:\n  web:\n    image: a\n    configs: [a]\n    hostname: shop\n"
@@ -98,6 +100,7 @@ def test_schema_error_names_the_file_the_service_and_the_field(tmp_path: Path) -
         convert_compose(Compose([tmp_path / "compose.yaml"], {}))
 
 
+@pytest.mark.slow
 def test_scenario_deploys_a_project_in_its_own_namespace_with_its_parameters() -> None:
     system = load_scenario(str(EXAMPLES / "compose" / "cut-database.toml")).system
     bundle = system.bundle({"GREETING": "Hi"}, "run1")
@@ -112,6 +115,7 @@ def test_scenario_deploys_a_project_in_its_own_namespace_with_its_parameters() -
 @pytest.mark.parametrize(
     ("field", "named"), [("environment: {P: 'hunter2${'}", "environment"), ("privileged: $P", "privileged")]
 )
+@pytest.mark.slow
 def test_error_names_the_field_without_its_value(tmp_path: Path, field: str, named: str) -> None:
     (tmp_path / "compose.yaml").write_text(f"services:\n  web:\n    image: a\n    {field}")
     with pytest.raises(JobFileError, match=named) as caught:
@@ -119,6 +123,7 @@ def test_error_names_the_field_without_its_value(tmp_path: Path, field: str, nam
     assert "hunter2" not in str(caught.value)
 
 
+@pytest.mark.slow
 def test_build_argument_without_a_value_keeps_the_default_of_the_dockerfile(tmp_path: Path) -> None:
     (tmp_path / "base.yaml").write_text("services: {base: {build: {context: ., args: [INHERITED, BLANK=]}}}")
     (tmp_path / "compose.yaml").write_text(

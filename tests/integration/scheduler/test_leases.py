@@ -184,6 +184,7 @@ async def test_silent_node_fences_its_workload_before_the_replacement_starts(fie
     print("gap ms", {how: round(gap) for how, gap in gaps.items()})
 
 
+@pytest.mark.slow
 async def test_default_policy_replaces_the_workload_and_stops_the_surplus_copy_on_reconnect(field):
     await field.cluster.submit("web", via="n1", command=["sleep", "600"])
     [old] = await field.until("web", lambda rows: rows and rows[0]["state"] == "running")
@@ -210,6 +211,7 @@ async def _until_freed(field: Field, node: str) -> None:
     await field.cluster.until(probe, WAIT_S)
 
 
+@pytest.mark.slow
 async def test_copied_agent_directory_is_rejected_with_an_alert_but_a_restart_is_not(tmp_path, other_cgroups):
     async with ReplicaCluster(tmp_path, 1) as cluster:
         await cluster.start()

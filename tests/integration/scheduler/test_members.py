@@ -113,6 +113,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[GrowingCluster]:
         yield cluster
 
 
+@pytest.mark.slow
 async def test_cluster_grows_to_five_and_shrinks_to_a_different_replica_under_load(cluster: GrowingCluster) -> None:
     async with cluster.writes() as acknowledged:
         for name in ("n2", "n3", "n4", "n5"):
@@ -171,6 +172,7 @@ async def test_a_removed_replica_that_is_started_again_stays_removed(cluster: Gr
     assert sorted(await cluster.members("n1")) == ["n1", "n3"]
 
 
+@pytest.mark.slow
 async def test_replica_first_started_without_join_can_still_join(cluster: GrowingCluster) -> None:
     cluster.link_ports["n2"], cluster.api_ports["n2"] = free_ports(2)
     early = JoiningProcess("n2", cluster.directory, cluster.settings("n2"))

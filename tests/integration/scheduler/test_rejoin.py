@@ -130,6 +130,7 @@ async def _the_old_store_is_refused(cluster: ReplicaCluster, tmp_path: Path) -> 
     await cluster.formed()
 
 
+@pytest.mark.slow
 async def test_a_log_damaged_in_the_middle_retires_its_store_and_the_replica_comes_back(
     cluster: ReplicaCluster, tmp_path: Path
 ) -> None:

@@ -154,6 +154,7 @@ async def test_a_survivor_becomes_a_cluster_of_one_that_the_others_cannot_rejoin
         await cluster.call("GET", "/v1/jobs", via="n1")
 
 
+@pytest.mark.slow
 async def test_recover_until_index_repairs_a_log_that_crashes_the_replica(tmp_path: Path) -> None:
     async with ReplicaCluster(tmp_path, 1) as cluster:
         replica = cluster.replicas["n1"]
@@ -190,6 +191,7 @@ StateStore.end = lambda store, row, exit, **more: 1 / 0 if exit.code == 42 else 
 """
 
 
+@pytest.mark.slow
 async def test_job_whose_report_crashes_apply_is_set_aside(tmp_path: Path, other_cgroups: object) -> None:
     async with ReplicaCluster(tmp_path, 1) as cluster, contextlib.AsyncExitStack() as stack:
         replica = cluster.replicas["n1"]

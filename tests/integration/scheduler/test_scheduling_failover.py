@@ -8,6 +8,8 @@ from collections import Counter
 from itertools import count
 from pathlib import Path
 
+import pytest
+
 from chaos.checkers.runner import check_trace
 from chaos.trace.reader import read_trace
 from testbed.clusters.replicas import ReplicaCluster
@@ -76,6 +78,7 @@ async def test_leader_dies_during_scheduling(tmp_path: Path) -> None:
     assert checked["capacity"] > 0
 
 
+@pytest.mark.slow
 async def test_reservation_outlives_the_leader(tmp_path: Path) -> None:
     agent = FakeAgent("a1", cpu=1000)
     async with ReplicaCluster(tmp_path, more={"SKERRY_CLUSTER_RESERVATION_DELAY_S": "0"}) as cluster:

@@ -6,6 +6,8 @@ import re
 import signal
 from pathlib import Path
 
+import pytest
+
 from testbed.clusters.replicas import ReplicaCluster
 from tests.support.fakes.agent import FakeAgent
 
@@ -60,6 +62,7 @@ async def test_ended_sessions_are_freed_by_reference_counting(tmp_path: Path) ->
         assert "WebSocketResponse" not in garbage
 
 
+@pytest.mark.slow
 async def test_lost_links_and_leadership_are_freed_by_reference_counting(tmp_path: Path) -> None:
     async with ReplicaCluster(tmp_path, election_timeout_ms=500) as cluster:
         for replica in cluster.replicas.values():

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from chaos.checkers.runner import check_trace
 from chaos.trace.reader import read_trace
 from testbed.clusters.replicas import ReplicaCluster
@@ -17,6 +19,7 @@ SMALL = {
 }
 
 
+@pytest.mark.slow
 async def test_a_replica_that_was_down_while_the_log_was_compacted_comes_back_and_leads(tmp_path: Path) -> None:
     async with ReplicaCluster(tmp_path, 3, election_timeout_ms=500, more=SMALL) as cluster:
         await cluster.start()

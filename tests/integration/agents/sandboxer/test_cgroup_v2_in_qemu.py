@@ -17,7 +17,7 @@ from tests.support.scheduler.scheduler_world import MIB, SchedulerWorld, job
 
 BOOT_S_MAX = 500
 
-pytestmark = [pytest.mark.qemu, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.qemu, pytest.mark.timeout(600)]
 
 
 @pytest.fixture(scope="module")

@@ -197,6 +197,7 @@ async def test_fences_and_exits_outlive_the_sandboxer(rig: Rig) -> None:
     ],
 )
 @both_drivers
+@pytest.mark.slow
 async def test_kill_at_every_step_of_a_start_and_an_exit(
     make_rig: Callable[..., Rig], shared: Path, step: str, ran: bool, reasons: set[str]
 ) -> None:

@@ -138,6 +138,7 @@ def on_n1(fault: str, id: str) -> Any:
 
 
 @pytest.mark.parametrize("dev", [case(backend) for backend in LIVE], indirect=True)
+@pytest.mark.slow
 async def test_process_faults_have_their_effect_on_a_replica(dev: dict[str, Any]) -> None:
     async with open_lab(dev) as lab:
         await lab.measure("replica:n1")
@@ -208,6 +209,7 @@ def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[IsolatedCluster
 @pytest.mark.root
 @pytest.mark.netns
 @pytest.mark.parametrize("effect", sorted(ON_WORKLOADS.intersection(LINK_EFFECTS)))
+@pytest.mark.slow
 async def test_link_effect_between_workloads(agents: IsolatedCluster, effect: str) -> None:
     # Between workloads, a one-way cut also stalls TCP in the other direction. So both directions are measured at once.
     fault = {"cut": "isolate", "reset": "refuse"}.get(effect, LINK_EFFECTS[effect])
@@ -252,6 +254,7 @@ async def test_process_effect_on_a_workload(agents: IsolatedCluster, effect: str
 
 @pytest.mark.root
 @pytest.mark.netns
+@pytest.mark.slow
 async def test_process_faults_have_their_effect_on_an_agent(agents: IsolatedCluster) -> None:
     """This comes last, because the agent's shutdown moves its workloads."""
     async with open_lab(agents.info) as lab:

@@ -118,6 +118,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevCluster]:
         dev.run("dev", "stop")
 
 
+@pytest.mark.slow
 async def test_a_partitioned_leader_loses_nothing_and_a_cancelled_run_heals(cluster: DevCluster) -> None:
     said: list[str] = []
     result = await run_scenario(parse_scenario(SHORT, "short.toml"), cluster, seed=3, say=said.append)
@@ -210,6 +211,7 @@ def assert_only_own_trace(result: RunResult) -> None:
         ("pause", "past"),
     ],
 )
+@pytest.mark.slow
 async def test_fault_of_another_client_makes_a_run_unknown(
     cluster: DevCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str, when: str
 ) -> None:

@@ -354,7 +354,6 @@ async def test_scenario_runs_with_progress_and_leaves_a_report(client):
     assert (await state_when(client, lambda state: not state["run"]["running"]))["run"]["outcome"] == "cancelled"
 
 
-@pytest.mark.slow
 async def test_search_shows_its_progress_and_its_finding(client):
     text = 'duration = "3s"\n[load]\njobs = 2\n[expect]\nbudget.elections = 0'
     await call(client, "scenarios", {"name": "calm", "text": text})
