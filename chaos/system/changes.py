@@ -15,6 +15,7 @@ from chaos.faults.members import MemberWatcher
 from chaos.faults.resolution import list_names
 from chaos.faults.selectors import job_selector, parts_of
 from chaos.system.deployment import READY_POLL_S, Deployment
+from chaos.system.generators.base import Generator
 from chaos.system.logs import LogCollector
 from chaos.system.pool import ClientPool
 from chaos.system.waiting import Obstacle, Wait
@@ -43,7 +44,7 @@ class Changes:
         deployment: Deployment,
         members: MemberWatcher,
         logs: LogCollector,
-        pool: ClientPool | None,
+        pool: ClientPool[Generator] | None,
         per: str,
         new_wait: Callable[[float], Wait],
     ) -> None:

@@ -8,19 +8,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, Any, Final, Literal
+import re
+from typing import Any, Final, Literal
 
 import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
 from chaos.backends.protocols import Completed, NoResponse, NotSent, Program, Workloads
+from chaos.history.check import MODELS
 from chaos.system.custom import variables_of
 from chaos.system.schema import Clients
 from chaos.verdict.stalls import now_s
-
-if TYPE_CHECKING:
-    from chaos.system.generators.base import Generator
 
 FAIL_CODE: Final = 111
 EXCERPT_LENGTH_MAX: Final = 200
@@ -29,6 +28,7 @@ STDERR_LENGTH_MAX: Final = 1000
 COMMAND_SLACK_S: Final = 0.5
 """A command's own timeout must expire first, because only that one returns the command's error output."""
 
+_INTEGER: Final = re.compile(rb"-?[0-9]{1,18}")
 _NOT_EXECUTABLE: Final = (126, 127)
 _TOO_LONG: Final = "too much output"
 
@@ -83,6 +83,35 @@ def _defective(defect: str, *, crashed: bool = False) -> Outcome:
     return Outcome("info", error=defect, defect=defect, crashed=crashed, delivery="lost")
 
 
+class ResultParser:
+    """Read the results of a model's operations from a client's output."""
+
+    def __init__(self, clients: Clients) -> None:
+        self._clients = clients
+
+    def returns(self, function: str) -> bool:
+        """Return whether an operation has a result."""
+        model = MODELS[self._clients.model]
+        return function in (*model.reads, *model.returning_writes)
+
+    def parse_output(self, output: bytes) -> Any:
+        """Return the result that a command printed. Raises ValueError if it is malformed."""
+        words = output.split()
+        is_list = MODELS[self._clients.model].result_type == list[int]
+        if not all(map(_INTEGER.fullmatch, words)) or (not is_list and len(words) > 1):
+            raise ValueError("not a result")
+        values = list(map(int, words))
+        return values if is_list else next(iter(values), None)
+
+    def decode_result(self, argument: Any, value: Any) -> Any:
+        """See `Model.decode_result`."""
+        return MODELS[self._clients.model].decode_result(argument, value)
+
+    def result_defect(self, value: Any) -> str:
+        """Say why a well-formed result cannot be recorded, as in `Outcome.defect`, or return ""."""
+        return ""
+
+
 class Connection:
     """One process's way to its allocation. After an `info`, close the connection and make a new one.
 
@@ -93,7 +122,7 @@ class Connection:
     """
 
     def __init__(
-        self, clients: Clients, generator: Generator, workloads: Workloads, allocation: str, process: int
+        self, clients: Clients, parser: ResultParser, workloads: Workloads, allocation: str, process: int
     ) -> None:
         self.process = process
         self.opened_s = now_s()
@@ -103,7 +132,7 @@ class Connection:
         self._clients = clients
         self._workloads = workloads
         self._allocation = allocation
-        self._generator = generator
+        self._parser = parser
         self._stack = contextlib.AsyncExitStack()
         self._program: Program | None = None
 
@@ -130,7 +159,7 @@ class Connection:
         except NoResponse as error:
             outcome = Outcome("info", error=error.code, delivery="timeout" if error.code == "timeout" else "lost")
             outcome, stderr = _defective("printed too much") if error.code == _TOO_LONG else outcome, error.stderr
-        if defect := self._generator.result_defect(outcome.value):
+        if defect := self._parser.result_defect(outcome.value):
             outcome = _defective(defect)
         if self._program is not None:
             stderr, self._program.stderr = self._program.stderr, b""
@@ -156,10 +185,10 @@ class Connection:
             return _defective(error)
         if done.code:
             return Outcome("fail" if done.code == FAIL_CODE else "info", error=error)
-        if not self._generator.returns(request.f):
+        if not self._parser.returns(request.f):
             return Outcome("ok")
         try:
-            return Outcome("ok", self._generator.parse_output(done.stdout))
+            return Outcome("ok", self._parser.parse_output(done.stdout))
         except ValueError:
             return _defective(f"printed no result of a {request.f}: {excerpt(done.stdout)}")
 
@@ -175,8 +204,8 @@ class Connection:
             return _defective(f"exited with {self._program.code}: {excerpt(self._program.stderr)}", crashed=True)
         try:
             response = msgspec.json.decode(line, type=_Response)
-            has_result = response.type == "ok" and self._generator.returns(request.f)
-            value = self._generator.decode_result(request.value, response.value) if has_result else None
+            has_result = response.type == "ok" and self._parser.returns(request.f)
+            value = self._parser.decode_result(request.value, response.value) if has_result else None
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             return _defective(f"printed no valid response ({excerpt(str(error).encode())}): {excerpt(line)}")
         # Without the ID, one extra line would make every later operation appear to end before it had begun.

@@ -38,6 +38,7 @@ from chaos.system.changes import Changes
 from chaos.system.deployment import READY_POLL_S, Deployment, Incarnations
 from chaos.system.disks import SystemDisks
 from chaos.system.generators import GENERATORS
+from chaos.system.generators.base import Generator
 from chaos.system.log_limits import OutputLine
 from chaos.system.logs import LogCollector
 from chaos.system.pool import PROCESSES_MAX, ClientPool
@@ -127,7 +128,7 @@ class SystemExperiment:
         self._all_jobs = [job for part in bundles.values() for job in part.jobs]
         self._traffic = TrafficRecorder(backend.workloads, run, has_payloads=system.capture == "payloads")
         self._per_rng = Random(f"per:{scenario.seed}")  # noqa: S311
-        self._pool: ClientPool | None = None
+        self._pool: ClientPool[Generator] | None = None
         if scenario.clients is not None:
             rng = Random(f"clients:{scenario.seed}")  # noqa: S311
             generator, paused_s = GENERATORS[scenario.clients.model], _paused_s(scenario)
@@ -298,7 +299,7 @@ class SystemExperiment:
             first_fault_s = min((proof.began_s for proof in proofs if proof.began_s), default=math.inf)
             self._pool.generator.count_serving(first_fault_s)
 
-    def _add_faults_to_history(self, pool: ClientPool) -> None:
+    def _add_faults_to_history(self, pool: ClientPool[Generator]) -> None:
         """Record the faults that began as Jepsen's nemesis operations, for the exported history."""
         for proof in self._proofs():
             if not proof.began_s:
@@ -385,7 +386,7 @@ class SystemExperiment:
                 return restarted[0]
         return ""
 
-    async def _converge(self, pool: ClientPool) -> Claim:
+    async def _converge(self, pool: ClientPool[Generator]) -> Claim:
         if not self._is_ready:  # a system that is still recovering may lack data that it has not lost
             return Claim(CONVERGED, "liveness", "undecided", "there were no final reads, as the system was not ready")
         if pool.clients.settle_s:
@@ -477,7 +478,7 @@ class SystemExperiment:
         return history, [history_claim, *claims]
 
     def _judge_history(
-        self, pool: ClientPool, trace: Trace, exits: MemberExits, unhealed: str
+        self, pool: ClientPool[Generator], trace: Trace, exits: MemberExits, unhealed: str
     ) -> tuple[Verdict, Claim]:
         """Check the clients' operations against their model. Excuse a violation only by what could have caused it."""
         clients = pool.clients

@@ -9,11 +9,12 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
+from abc import ABC, abstractmethod
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from random import Random
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -23,14 +24,11 @@ from chaos.faults.parameters import parse_rate, parse_seconds
 from chaos.faults.proof import Proof
 from chaos.history.jepsen import Op
 from chaos.history.wording import summarise
-from chaos.system.connections import Connection, Outcome, Request
+from chaos.system.connections import Connection, Outcome, Request, ResultParser
 from chaos.system.schema import Clients
 from chaos.system.waiting import Obstacle, Wait, is_set_within
 from chaos.trace.members import member_name
 from chaos.verdict.stalls import now_s
-
-if TYPE_CHECKING:
-    from chaos.system.generators.base import Generator
 
 KEY: Final = "k0"
 PROCESSES_MAX: Final = 128
@@ -113,7 +111,56 @@ class _Attempt(NamedTuple):
     ended_s: float
 
 
-class ClientPool:
+class Operations(ResultParser, ABC):
+    """The part of a `Generator` that the pool calls, to choose operations and to record them."""
+
+    value_unit_bytes: ClassVar[int | None] = None
+    """If values can be large, this many bytes of them count as one event towards the limit on the history."""
+
+    @abstractmethod
+    def place(self, allocations: Sequence[str]) -> list[Process]:
+        """Create the processes. Each allocation is listed `concurrency` times."""
+
+    @abstractmethod
+    async def warm_up(self, wait: Wait) -> bool:
+        """See `ClientPool.warm_up`."""
+
+    @abstractmethod
+    async def recover(self, wait: Wait) -> bool:
+        """See `ClientPool.recover`."""
+
+    @abstractmethod
+    def next_step(self, process: Process, now_s: float) -> Step | None:
+        """Return a process's next operation during the load, or None if it skips this turn."""
+
+    def observe(self, process: Process, step: Step, outcome: Outcome, sent_s: float, now_s: float) -> bool:
+        """Take note of any outcome, even a cancellation. Return whether it is a refusal under contention."""
+        return False
+
+    def note_success(self, process: Process, step: Step, value: Any) -> bool:
+        """Take note of a result, or else of the argument. Return whether it shows that the function works."""
+        return True
+
+    async def look_for_late_member(self, process: Process) -> None:
+        """Try functions that the load does not use. This follows each of a process's turns until the first fault."""
+
+    def as_recorded(self, invocation: Op, connection: Connection) -> Op:
+        """Return a step's invocation as the history has it. The request gets the same `f` and `key`."""
+        return invocation
+
+    def function_of(self, op: Op) -> str:
+        """Return the function of the step that a recorded operation came from."""
+        return op.f
+
+    def is_read_only(self, op: Op) -> bool | None:
+        """Return whether an operation changes nothing, or None if a reader of the trace can tell from its name."""
+        return None
+
+
+G = TypeVar("G", bound=Operations)
+
+
+class ClientPool(Generic[G]):
     """The client processes in all selected allocations.
 
     Args:
@@ -128,7 +175,7 @@ class ClientPool:
     def __init__(
         self,
         clients: Clients,
-        generator: type[Generator],
+        generator: Callable[[ClientPool[G]], G],
         workloads: Workloads,
         tracer: Emitter,
         run: str,

@@ -1,24 +1,21 @@
-"""The interface between a model and the pool that performs its operations."""
+"""The base class of the generators: it validates a model's clients, and probes them before and after the load."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import itertools
-import re
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, ClassVar, Final, NamedTuple, get_args
+from typing import ClassVar, Final, NamedTuple, get_args
 
 from chaos.errors import ScenarioInvalid
 from chaos.history.check import MODELS
-from chaos.history.jepsen import Op
 from chaos.history.models.base import Options
-from chaos.system.connections import Connection, Outcome
 from chaos.system.pool import (
     DEFECTS_MAX,
     PROBE_RETRY_S,
     ClientPool,
+    Operations,
     Process,
     Step,
     excuse_of,
@@ -31,8 +28,6 @@ from chaos.verdict.stalls import now_s
 
 CONFIRMATIONS: Final = 2
 """Members that succeed in two rounds serve at the same time, unlike a primary and its successor."""
-
-_INTEGER: Final = re.compile(rb"-?[0-9]{1,18}")
 
 
 class Ending(NamedTuple):
@@ -49,7 +44,7 @@ class Ending(NamedTuple):
     affected: tuple[int, ...] = ()
 
 
-class Generator(ABC):
+class Generator(Operations):
     """A model's part in a run: what each process does next, as in Jepsen, and how the run ends.
 
     Only `next_step` is required. Times are those of the event loop.
@@ -61,15 +56,13 @@ class Generator(ABC):
     takes_turns: ClassVar[bool] = False
     """Whether processes must probe one at a time, because they would spoil each other's operations."""
     uses_hold: ClassVar[bool] = False
-    value_unit_bytes: ClassVar[int | None] = None
-    """If values can be large, this many bytes of them count as one event towards the limit on the history."""
     has_ending = False
     """Whether the run calls `finish`."""
 
-    def __init__(self, pool: ClientPool) -> None:
+    def __init__(self, pool: ClientPool[Generator]) -> None:
+        super().__init__(pool.clients)
         self.pool = pool
         self.probed = self.functions_of(pool.clients)
-        self._clients = pool.clients
         self._values = itertools.count(1)
         self._turn = asyncio.Lock() if self.takes_turns else contextlib.nullcontext()
 
@@ -103,62 +96,11 @@ class Generator(ABC):
             if clients.program is None and name not in clients.commands:
                 raise ScenarioInvalid(f"{source}: clients needs a command for `{name}`, or a program", hint=hint)
 
-    # The load.
+    # The load and its history.
 
     def place(self, allocations: Sequence[str]) -> list[Process]:
-        """Create the processes. Each allocation is listed `concurrency` times."""
+        """See `Operations.place`."""
         return [Process(allocation, self.probed) for allocation in allocations]
-
-    @abstractmethod
-    def next_step(self, process: Process, now_s: float) -> Step | None:
-        """Return a process's next operation during the load, or None if it skips this turn."""
-
-    def observe(self, process: Process, step: Step, outcome: Outcome, sent_s: float, now_s: float) -> bool:
-        """Take note of any outcome, even a cancellation. Return whether it is a refusal under contention."""
-        return False
-
-    def note_success(self, process: Process, step: Step, value: Any) -> bool:
-        """Take note of a result, or else of the argument. Return whether it shows that the function works."""
-        return True
-
-    async def look_for_late_member(self, process: Process) -> None:  # noqa: B027
-        """Try functions that the load does not use. This follows each of a process's turns until the first fault."""
-
-    # Results and the history.
-
-    def returns(self, function: str) -> bool:
-        """Return whether an operation has a result."""
-        model = MODELS[self._clients.model]
-        return function in (*model.reads, *model.returning_writes)
-
-    def parse_output(self, output: bytes) -> Any:
-        """Return the result that a command printed. Raises ValueError if it is malformed."""
-        words = output.split()
-        is_list = MODELS[self._clients.model].result_type == list[int]
-        if not all(map(_INTEGER.fullmatch, words)) or (not is_list and len(words) > 1):
-            raise ValueError("not a result")
-        values = list(map(int, words))
-        return values if is_list else next(iter(values), None)
-
-    def decode_result(self, argument: Any, value: Any) -> Any:
-        """See `Model.decode_result`."""
-        return MODELS[self._clients.model].decode_result(argument, value)
-
-    def result_defect(self, value: Any) -> str:
-        """Say why a well-formed result cannot be recorded, as in `Outcome.defect`, or return ""."""
-        return ""
-
-    def as_recorded(self, invocation: Op, connection: Connection) -> Op:
-        """Return a step's invocation as the history has it. The request gets the same `f` and `key`."""
-        return invocation
-
-    def function_of(self, op: Op) -> str:
-        """Return the function of the step that a recorded operation came from."""
-        return op.f
-
-    def is_read_only(self, op: Op) -> bool | None:
-        """Return whether an operation changes nothing, or None if a reader of the trace can tell from its name."""
-        return None
 
     def excuse_violation(self, options: Options) -> str:
         """Say why the history's violation of the model may not be the system's fault, or return ""."""
@@ -235,7 +177,7 @@ class Generator(ABC):
             for step in self.probe(process) if is_needed() else ():
                 await self.pool.probe_once(process, step, wait)
 
-    async def outlast_load(self) -> None:  # noqa: B027
+    async def outlast_load(self) -> None:
         """Work from the end of the load until cancelled, which is after `finish`."""
 
     async def finish(self, wait: Wait) -> Ending:

@@ -35,7 +35,7 @@ class CustomGenerator(Generator):
 
     value_unit_bytes = 100
 
-    def __init__(self, pool: ClientPool) -> None:
+    def __init__(self, pool: ClientPool[Generator]) -> None:
         super().__init__(pool)
         self._operations = pool.clients.custom
         # An operation that is only final may do what cannot be undone, such as draining a queue.
@@ -62,7 +62,7 @@ class CustomGenerator(Generator):
                 raise ScenarioInvalid(f"{source}: clients.custom.{name} needs `run`, or clients needs a program")
 
     def place(self, allocations: Sequence[str]) -> list[Process]:
-        """See `Generator.place`. Writers and readers are separate, so that a blocked write delays no read."""
+        """See `Operations.place`. Writers and readers are separate, so that a blocked write delays no read."""
         groups: dict[bool, list[str]] = {}
         for name, operation in self._operations.items():
             if operation.weight:
@@ -70,7 +70,7 @@ class CustomGenerator(Generator):
         return [Process(allocation, tuple(names)) for names in groups.values() for allocation in allocations]
 
     def next_step(self, process: Process, now_s: float) -> Step:
-        """See `Generator.next_step`."""
+        """See `Operations.next_step`."""
         weights = [self._operations[name].weight for name in process.functions]
         return self.step(self.pool.rng.choices(process.functions, weights)[0])
 
@@ -85,7 +85,7 @@ class CustomGenerator(Generator):
         return Step(function, draw(self._operations[function].value, self.pool.rng, self._values))
 
     def returns(self, function: str) -> bool:
-        """See `Generator.returns`."""
+        """See `ResultParser.returns`."""
         return True
 
     def parse_output(self, output: bytes) -> Any:
@@ -100,13 +100,13 @@ class CustomGenerator(Generator):
         return value
 
     def result_defect(self, value: Any) -> str:
-        """See `Generator.result_defect`."""
+        """See `ResultParser.result_defect`."""
         if is_recordable(value):
             return ""
         return f"returned more than {RESULT_BYTES_MAX >> 20} MiB, or {RESULT_DEPTH_MAX} nested levels"
 
     def is_read_only(self, op: Op) -> bool:
-        """See `Generator.is_read_only`."""
+        """See `Operations.is_read_only`."""
         return self._operations[op.f].read_only
 
     async def finish(self, wait: Wait) -> Ending:

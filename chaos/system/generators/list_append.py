@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from chaos.history.jepsen import Op
 from chaos.system.connections import Connection
+from chaos.system.generators.base import Generator
 from chaos.system.generators.sets import SetGenerator
 from chaos.system.pool import (
     ClientPool,
@@ -28,7 +29,7 @@ class ListAppendGenerator(SetGenerator):
     has_many_keys = True
     value_unit_bytes = 1000
 
-    def __init__(self, pool: ClientPool) -> None:
+    def __init__(self, pool: ClientPool[Generator]) -> None:
         super().__init__(pool)
         self._rng = Random(0)  # noqa: S311
 
@@ -45,7 +46,7 @@ class ListAppendGenerator(SetGenerator):
         return Step(function, steps, key)
 
     def as_recorded(self, invocation: Op, connection: Connection) -> Op:
-        """See `Generator.as_recorded`."""
+        """See `Operations.as_recorded`."""
         return replace(invocation, f="txn", key=None)
 
     def function_of(self, op: Op) -> str:
@@ -53,11 +54,11 @@ class ListAppendGenerator(SetGenerator):
         return "read" if self.is_read_only(op) else op.f
 
     def is_read_only(self, op: Op) -> bool:
-        """See `Generator.is_read_only`."""
+        """See `Operations.is_read_only`."""
         return all(step[0] == "r" for step in op.value)
 
     def note_success(self, process: Process, step: Step, value: Any) -> bool:
-        """See `Generator.note_success`."""
+        """See `Operations.note_success`."""
         for f, name, item in value:
             self._written[name].update([item] if f == "append" else item)
         return True

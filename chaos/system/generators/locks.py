@@ -56,7 +56,7 @@ class LockGenerator(Generator):
     takes_turns = True
     uses_hold = True
 
-    def __init__(self, pool: ClientPool) -> None:
+    def __init__(self, pool: ClientPool[Generator]) -> None:
         super().__init__(pool)
         clients = pool.clients
         self._may_be_ephemeral = clients.program is not None and clients.ephemeral is not False
@@ -81,11 +81,11 @@ class LockGenerator(Generator):
         super().check(clients, source)
 
     def place(self, allocations: Sequence[str]) -> list[Process]:
-        """See `Generator.place`. A single process would have no competitor."""
+        """See `Operations.place`. A single process would have no competitor."""
         return super().place(allocations if len(allocations) > 1 else [*allocations] * 2)
 
     def next_step(self, process: Process, now_s: float) -> Step | None:
-        """See `Generator.next_step`.
+        """See `Operations.next_step`.
 
         A holder keeps the lock after a failed renewal. Its release would hide that the lease was revoked early.
         """
@@ -122,7 +122,7 @@ class LockGenerator(Generator):
         return Step("acquire", self._attempts[process].holder)
 
     def observe(self, process: Process, step: Step, outcome: Outcome, sent_s: float, now_s: float) -> bool:
-        """See `Generator.observe`. An acquire may fail while another client holds the lock, or is acquiring it."""
+        """See `Operations.observe`. An acquire may fail while another client holds the lock, or is acquiring it."""
         attempt = self._attempts[process]
         attempt.latest = step.function
         if outcome.type == "info" and self._may_be_ephemeral:

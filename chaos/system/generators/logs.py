@@ -9,7 +9,8 @@ from msgspec.structs import replace
 
 from chaos.history.jepsen import Op
 from chaos.system.connections import Connection
-from chaos.system.generators.convergence import CATCHING_UP_S
+from chaos.system.generators.base import Generator
+from chaos.system.generators.readable import CATCHING_UP_S
 from chaos.system.generators.sets import SetGenerator
 from chaos.system.pool import (
     PROBE_RETRY_S,
@@ -29,7 +30,7 @@ class LogGenerator(SetGenerator):
 
     read_under_load = "poll"
 
-    def __init__(self, pool: ClientPool) -> None:
+    def __init__(self, pool: ClientPool[Generator]) -> None:
         super().__init__(pool)
         self._has_followed = False
         self._following_before = 0
@@ -44,11 +45,11 @@ class LogGenerator(SetGenerator):
         return step
 
     def as_recorded(self, invocation: Op, connection: Connection) -> Op:
-        """See `Generator.as_recorded`. A poll shows its offset."""
+        """See `Operations.as_recorded`. A poll shows its offset."""
         return replace(invocation, value=connection.polled) if invocation.f == "poll" else invocation
 
     def note_success(self, process: Process, step: Step, value: Any) -> bool:
-        """See `Generator.note_success`."""
+        """See `Operations.note_success`."""
         super().note_success(process, step, value)
         return step.function != "poll" or self._note_poll(process, value)
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from chaos.history.jepsen import Op
 from chaos.system.connections import Outcome
 from chaos.system.generators.base import Ending, Generator
-from chaos.system.generators.convergence import AGREEMENTS, PAUSE_S_MAX, PAUSE_S_MIN
+from chaos.system.generators.readable import AGREEMENTS, PAUSE_S_MAX, PAUSE_S_MIN
 from chaos.system.pool import (
     DEFECTS_MAX,
     KEY,
@@ -44,7 +44,7 @@ class QueueGenerator(Generator):
 
     has_ending = True
 
-    def __init__(self, pool: ClientPool) -> None:
+    def __init__(self, pool: ClientPool[Generator]) -> None:
         super().__init__(pool)
         self.undelivered: set[int] = set()
         self.delivered_s = -math.inf
@@ -53,11 +53,11 @@ class QueueGenerator(Generator):
         self._has_emptied = False
 
     def place(self, allocations: Sequence[str]) -> list[Process]:
-        """See `Generator.place`."""
+        """See `Operations.place`."""
         return [Process(allocation, (function,)) for function in ("enqueue", "dequeue") for allocation in allocations]
 
     def next_step(self, process: Process, now_s: float) -> Step | None:
-        """See `Generator.next_step`."""
+        """See `Operations.next_step`."""
         if "enqueue" in process.functions:
             return Step("enqueue", next(self._values))
         return Step("dequeue") if len(self.undelivered) >= BACKLOG or self.pool.rng.getrandbits(1) else None
@@ -70,7 +70,7 @@ class QueueGenerator(Generator):
             yield Step("enqueue", next(self._values))
 
     def observe(self, process: Process, step: Step, outcome: Outcome, sent_s: float, now_s: float) -> bool:
-        """See `Generator.observe`."""
+        """See `Operations.observe`."""
         if outcome.type != "ok":
             return False
         if step.function == "enqueue":

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from chaos.history.wording import show
+from chaos.system.generators.base import Generator
 from chaos.system.generators.readable import ReadableGenerator
 from chaos.system.pool import (
     ClientPool,
@@ -22,7 +23,7 @@ class RegisterGenerator(ReadableGenerator):
     read_under_load = "read"
     has_many_keys = True  # the search for a linearization is exponential in the unanswered writes of one key
 
-    def __init__(self, pool: ClientPool) -> None:
+    def __init__(self, pool: ClientPool[Generator]) -> None:
         super().__init__(pool)
         self._latest: dict[str, int] = {}
         self._cas_turn = asyncio.Lock()
@@ -34,7 +35,7 @@ class RegisterGenerator(ReadableGenerator):
         return super().step("write" if function == "cas" else function, key)
 
     def note_success(self, process: Process, step: Step, value: Any) -> bool:
-        """See `Generator.note_success`."""
+        """See `Operations.note_success`."""
         if value is not None:
             self._latest[step.key] = value[1] if step.function == "cas" else value
         return True

@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import Mapping
 from typing import Any, Final
 
+from chaos.system.generators.base import Generator
 from chaos.system.generators.readable import ReadableGenerator
 from chaos.system.pool import (
     ClientPool,
@@ -22,7 +23,7 @@ LATE_READ_S: Final = 1.0
 class SetGenerator(ReadableGenerator):
     """Add unique elements. The load does not read, as a read returns everything."""
 
-    def __init__(self, pool: ClientPool) -> None:
+    def __init__(self, pool: ClientPool[Generator]) -> None:
         super().__init__(pool)
         self._written: defaultdict[str, set[int]] = defaultdict(set)
         self._reads_owed: set[Process] = set()
@@ -30,7 +31,7 @@ class SetGenerator(ReadableGenerator):
         """The readers whose member has accepted a write, and then refused a read."""
 
     def note_success(self, process: Process, step: Step, value: Any) -> bool:
-        """See `Generator.note_success`."""
+        """See `Operations.note_success`."""
         self._written[step.key].update([value] if step.function in self._writes else value)
         return True
 
