@@ -167,5 +167,6 @@ class Driver(Protocol):
 
         Returns:
             A socket that yields one message: ``{"status": N}`` when the command has exited, or ``{"why": TEXT}`` if it
-            could not start. Shutting the socket down or closing it kills the command.
+            could not start. If TEXT quotes the command, ``exec_error`` must hold only the cause, which is what a probe
+            shows to read-only tokens. Shutting the socket down or closing it kills the command.
         """

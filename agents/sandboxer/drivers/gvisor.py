@@ -35,6 +35,7 @@ from cluster.runtime import linux_fds
 SMOKE_TIMEOUT_S: Final = 30.0
 START_TIMEOUT_S: Final = 25
 KILL_TIMEOUT_S: Final = 10
+CAUSE_CHARS_MAX: Final = 64
 CONTAINER_ID: Final = "workload"
 FLAGS: Final = ("--root", f"{bundle.DIRECTORY}/state", "--ignore-cgroups", "--network=sandbox")
 """The platform is runsc's default, ptrace or systrap, which needs no virtualization."""
@@ -125,7 +126,7 @@ class GvisorDriver(monitor.MonitoredDriver):
                     enter_monitor(config.pidfd)
                     result = {"status": self._exec(config, theirs)}
                 except BaseException as error:
-                    result = {"why": str(error)[: oci.ERROR_LENGTH_MAX]}
+                    result = {"why": str(error)[: oci.ERROR_LENGTH_MAX], "exec_error": _exec_error(str(error))}
                 try:
                     theirs.send(json.dumps(result).encode())
                 finally:
@@ -221,6 +222,11 @@ def _last_error(log: str) -> str:
     with contextlib.suppress(OSError, ValueError, IndexError, KeyError), open(log, "rb") as file:
         return str(json.loads(file.readlines()[-1])["msg"])
     return ""
+
+
+def _exec_error(message: str) -> str:
+    """Return only the cause if runsc could not execute a command, or else "". Its message quotes the arguments."""
+    return message.rpartition(": ")[2][:CAUSE_CHARS_MAX] if message.startswith("executing ") else ""
 
 
 def create(host: Host) -> GvisorDriver:

@@ -1,4 +1,4 @@
-"""What only gVisor has: checkpoint and restore, together with the workload's files."""
+"""What only gVisor has: checkpoint and restore with the workload's files, and the errors of runsc."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from unittest import mock
 import pytest
 import pytest_asyncio
 
+from agents.health.actions import _execute
 from agents.prestart.hooks import Launch
 from agents.sandboxer.drivers import checkpoint
 from agents.sandboxer.messages import Mount, WorkloadRecord
@@ -82,3 +83,12 @@ async def test_workload_with_read_only_mounts_is_migrated(node: Rig, tmp_path: P
     assert "secretsecretkept" in lines(source)[0]
     for name in (old, new):
         await node.client.stop(name, 1, 0)
+
+
+async def test_probe_that_cannot_start_does_not_reveal_its_command(node: Rig, tmp_path: Path) -> None:
+    (tmp_path / "key").touch()
+    record = await start(node, "probed", tmp_path, read_only_root=False, incoming=False)
+    for program in ("missing", "/bin/missing"):
+        for argument in ("--password=hunter2", "hunter2" * 100):
+            failure = await _execute(node.client, record, [program, argument], confidential=True)
+            assert failure == "cannot run the command: no such file or directory"
