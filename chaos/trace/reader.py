@@ -134,15 +134,6 @@ def _unless_rotated_away(file: Path) -> Iterator[None]:
         raise TraceUnreadable(f"cannot read {file}: {error.strerror}") from None
 
 
-def check_version(trace: Trace) -> None:
-    """Raise TraceUnreadable if the trace has faults from Skerry 0.1, which checkers would misread."""
-    if any("by" in fault.raw for fault in trace.kind("fault")):  # now only heals have that field
-        raise TraceUnreadable(
-            "the faults in this trace were recorded by Skerry 0.1, in a format that this version cannot read",
-            hint="run the experiment again, or read the trace with Skerry 0.1",
-        )
-
-
 def damage(trace: Trace) -> list[str]:
     """Return a warning for each sign that the trace is incomplete."""
     warnings = [f"{name} is truncated, so its last events are missing" for name in trace.incomplete_files]

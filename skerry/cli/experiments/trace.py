@@ -19,7 +19,7 @@ from chaos.scenario.results import TRACE_DIRECTORY, read_result
 from chaos.trace.clock import run_since_s
 from chaos.trace.events import Trace
 from chaos.trace.export import FORMATS
-from chaos.trace.reader import check_version, damage, read_trace, unexplained_truncations
+from chaos.trace.reader import damage, read_trace, unexplained_truncations
 from skerry.cli.common import REFS_SHOWN, Target, output_option, print_findings, target_options, verbose_option
 from skerry.cli.output import echo, print_json, progress
 from skerry.client.trace_fetch import fetch_trace
@@ -46,7 +46,6 @@ def _read(directory: Path) -> Trace:
     found = read_trace(directory)
     if not found.events:
         raise TraceUnreadable(f"the trace in {directory} has no events", hint="its files are empty or truncated")
-    check_version(found)
     warnings = damage(found)
     for warning in warnings[:WARNINGS_SHOWN]:
         progress(f"warning: {directory}: {warning}")

@@ -169,12 +169,3 @@ def test_trace_without_events_is_an_error(trace: Run, tmp_path: Path) -> None:
     code, _, err = trace("explain", tmp_path)
     assert code != 0
     assert "has no events" in err
-
-
-def test_faults_of_skerry_0_1_are_an_error(trace: Run, tmp_path: Path) -> None:
-    made = good_run()
-    made.fault("old", "kill", args={}, by={"rule": "SIGKILL"})
-    made.write(tmp_path / "old")
-    code, _, error = trace("explain", tmp_path / "old")
-    assert code != 0
-    assert "recorded by Skerry 0.1" in error
