@@ -8,7 +8,7 @@ from typing import Final
 from chaos.checkers.runner import CheckResult
 from chaos.scenario.metrics import counted_elections
 from chaos.scenario.recovery import Recovery
-from chaos.scenario.schema import MINIMUMS
+from chaos.scenario.schema import MINIMUMS, PER_ALLOCATION
 from chaos.trace.events import Trace
 from chaos.trace.writes import load_note
 from chaos.verdict.causes import election_timeout_ms, leader_losses
@@ -39,7 +39,7 @@ def budget_claim(
         recovery: For a time to recovery, how far the recovery got.
         load_s: When the load began and ended, on the clock of `stalls`.
     """
-    metric = name.partition(".")[0]
+    metric, _, scope = name.partition(".")
     kind: Kind = "safety" if metric in SAFETY_BUDGETS else "liveness"
     if recovery is not None and recovery.missing:
         value = recovery.observed_ms
@@ -57,7 +57,7 @@ def budget_claim(
         return Claim(name, kind, "held", f"{value}, with a budget of {limit}")
     else:
         summary = f"{name} is {value}, over its budget of {limit}"
-    claim = Claim(name, kind, "violated", summary)
+    claim = Claim(name, kind, "violated", summary, member=scope if metric in PER_ALLOCATION else "")
     return claim if kind == "safety" else claim.excused(_explaining_stall(metric, limit, value, stalls, load_s))
 
 

@@ -293,7 +293,9 @@ class Deployment:
             if listening[member] and self.jobs[job_of(member)].get("image") in programs
         ]
         if len(silent) > len(successors):
-            return Obstacle(f"{silent[0]} runs but has no open port, although it had one before the faults")
+            return Obstacle(
+                f"{silent[0]} runs but has no open port, although it had one before the faults", member=silent[0]
+            )
         return None
 
     def identify_servers(self, running: Collection[str], called: Collection[str]) -> None:
@@ -402,7 +404,7 @@ class Deployment:
         is_unplaced = job.counts.waiting > job.counts.backing_off and allocation.waiting
         # A node that shuts down stops its workloads, and one without a restart policy then stays down.
         is_lost = allocation.state in ("lost", "stopped") or await self._has_missing_volume(allocation.node)
-        return Obstacle(text, _SKERRY_FAILED if is_unplaced or is_lost else "")
+        return Obstacle(text, _SKERRY_FAILED if is_unplaced or is_lost else "", allocation.id)
 
     async def _describe_state(self, allocation: Allocation) -> str:
         """Ask the node, because the replicas list an attempt as running while its process exits and restarts."""
@@ -426,7 +428,7 @@ class Deployment:
 
     async def _run_probe(self, allocation: Allocation, job: JobDetail, wait: Wait) -> Obstacle | None:
         # The wait may end before the probe's own timeout.
-        unfinished = Obstacle(f"the readiness probe has not finished in {allocation.id}")
+        unfinished = Obstacle(f"the readiness probe has not finished in {allocation.id}", member=allocation.id)
         timer = asyncio.get_running_loop().call_later(SLOW_PROBE_S, wait.report, unfinished)
         try:
             failure = await self._workloads.probe(allocation.id)
@@ -444,10 +446,13 @@ class Deployment:
         except ConnectionError as error:
             hangs = isinstance(error, NoResponse) and error.code == "timeout"
             return Obstacle(
-                f"the ready command did not finish in {allocation}: {error}", "" if hangs else _SKERRY_FAILED
+                f"the ready command did not finish in {allocation}: {error}",
+                "" if hangs else _SKERRY_FAILED,
+                allocation,
             )
         output = excerpt(done.stderr or done.stdout)
-        return Obstacle(f"the ready command exited with {done.code} in {allocation}: {output}") if done.code else None
+        text = f"the ready command exited with {done.code} in {allocation}: {output}"
+        return Obstacle(text, member=allocation) if done.code else None
 
     async def remove(self) -> bool:
         """Stop the jobs, and remove the volumes and all other objects. Return whether everything is gone."""

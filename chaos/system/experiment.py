@@ -338,7 +338,7 @@ class SystemExperiment:
                 break
             # What follows may outlast the deadline, because it only confirms a recovery that came in time.
             if member := await self._first_restart(current, watch_s):
-                wait.report(Obstacle(f"{member_name(member)} has not stayed up for {STABLE_S:.0f} s"))
+                wait.report(Obstacle(f"{member_name(member)} has not stayed up for {STABLE_S:.0f} s", member=member))
                 continue
             confirmation = await self._wait_until_working(self._new_wait())
             if confirmation.status == "held":

@@ -289,7 +289,8 @@ class ClientPool(Generic[G]):
         failures = [why for process, why in self._failures[function].items() if process in failing]
         text += f"; the last one, {failures[0].text}" if failures else ""
         excuse = next((failure.excuse for failure in failures if failure.excuse), "")
-        return Obstacle(text, "the history grew too large" if self.is_full else excuse)
+        member = failures[0].member if failures else ""
+        return Obstacle(text, "the history grew too large" if self.is_full else excuse, member)
 
     def count_serving(self, functions: Iterable[str], first_fault_s: float) -> list[Op]:
         """Set `serving` for these functions, and return the events before the first fault."""
@@ -418,7 +419,8 @@ class ClientPool(Generic[G]):
                 self.working[step.function].add(process.allocation)
             await self._judge_crash(process)  # now, as a later kill would hide that the allocation outlived the program
         else:
-            self._failures[step.function][process] = Obstacle(process.describe_failure(), process.excuse)
+            failure = Obstacle(process.describe_failure(), process.excuse, process.allocation)
+            self._failures[step.function][process] = failure
         return outcome
 
     def time_ns(self, at_s: float) -> int:

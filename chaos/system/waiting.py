@@ -7,7 +7,9 @@ from collections.abc import Callable
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
+from chaos.trace.members import member_name
 from chaos.verdict.claims import Claim
 from chaos.verdict.stalls import Deadline, now_s
 
@@ -16,10 +18,16 @@ PROGRESS_S: Final = 10.0
 
 
 class Obstacle(Struct, frozen=True):
-    """Why a wait goes on. `excuse` says why that may not be the system's fault."""
+    """Why a wait goes on.
+
+    Attributes:
+        excuse: Why that may not be the system's fault.
+        member: The name or allocation ID of the member that the wait is for, if any.
+    """
 
     text: str
     excuse: str = ""
+    member: str = ""
 
 
 class Wait:
@@ -46,7 +54,8 @@ class Wait:
 
     def claim(self, name: str, summary: str, *, is_met: bool) -> Claim:
         """Return the claim that the wait ended in time."""
-        return self.deadline.claim(name, summary, is_met=is_met).excused(self.obstacle.excuse)
+        claim = self.deadline.claim(name, summary, is_met=is_met).excused(self.obstacle.excuse)
+        return replace(claim, member=member_name(self.obstacle.member)) if claim.status == "violated" else claim
 
 
 async def is_set_within(event: asyncio.Event, wait_s: float) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 
 from msgspec.structs import replace
@@ -10,7 +9,6 @@ from msgspec.structs import replace
 from chaos.checkers import Finding
 from chaos.history.client_operations import measured_outages
 from chaos.trace.events import Event, Trace
-from chaos.trace.members import member_histories, member_name
 from chaos.trace.outages import outages, outages_by_side
 from chaos.trace.writes import load_note
 from chaos.verdict.claims import Claim
@@ -18,7 +16,7 @@ from cluster.trace_codes import NoteCode
 
 
 def with_moment(claim: Claim, trace: Trace, run: str, findings: Sequence[Finding], *, is_budget: bool) -> Claim:
-    """Give a violated claim its `at_s` and `member`, unless it has them.
+    """Give a violated claim its `at_s`, unless it has one.
 
     Some violations are not events. A missed recovery gets the last heal, from which it was due. A budget gets the start
     of the longest outage if it is about availability, and otherwise the first fault.
@@ -35,7 +33,7 @@ def with_moment(claim: Claim, trace: Trace, run: str, findings: Sequence[Finding
     else:
         moment = _longest_outage(trace, run, claim.name) if "availab" in claim.name else None
     moment = moment or next(iter(faults), None) or load_note(trace, run, NoteCode.LOAD_STARTED)
-    return replace(claim, at_s=moment.t if moment else None, member=_first_member(trace, run, claim.summary))
+    return replace(claim, at_s=moment.t if moment else None)
 
 
 def _longest_outage(trace: Trace, run: str, metric: str) -> Event | None:
@@ -47,8 +45,3 @@ def _longest_outage(trace: Trace, run: str, metric: str) -> Event | None:
         of_cluster = trace.derive(outages_by_side).get(side, []) if side else trace.derive(outages)
         lengths_ms = {outage.began: outage.duration_ms for outage in of_cluster if outage.run == run}
     return max(lengths_ms, key=lambda began: lengths_ms[began], default=None)
-
-
-def _first_member(trace: Trace, run: str, summary: str) -> str:
-    members = {member_name(allocation) for own, allocation in trace.derive(member_histories) if own == run}
-    return next((name for name in re.findall(r"[\w-]+\.\d+", summary) if name in members), "")

@@ -17,6 +17,7 @@ from chaos.system.pool import (
     Process,
     Step,
 )
+from chaos.system.waiting import Obstacle
 
 ACTIVE_KEYS: Final = 4
 STEPS_MAX: Final = 4
@@ -71,7 +72,7 @@ class ListAppendGenerator(SetGenerator):
         """See `ReadableGenerator.written`."""
         return [(key, element) for f, key, element in op.value if f == "append"]
 
-    def disagreement(self, key: str, results: Mapping[str, Any]) -> str:
+    def disagreement(self, key: str, results: Mapping[str, Any]) -> Obstacle | None:
         """Compare only the elements. Different orders violate the model itself."""
         difference = super().disagreement(key, results)
-        return difference and f"in {key}, {difference}"
+        return Obstacle(f"in {key}, {difference.text}", member=difference.member) if difference else None

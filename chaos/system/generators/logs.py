@@ -101,7 +101,7 @@ class LogGenerator(SetGenerator):
             connected_s = now_s() - poller.connection.opened_s if poller.connection else 0
             if connected_s > wait.deadline.elapsed_s / 2 and now_s() - poller.received_s < CATCHING_UP_S:
                 return Obstacle(text, "it was still catching up")
-        return Obstacle(text, excuse_of(behind))
+        return Obstacle(text, excuse_of(behind), behind[0].allocation)
 
     async def outlast_load(self) -> None:
         """Let the pollers catch up, because convergence requires that they receive every entry."""

@@ -191,7 +191,8 @@ class ReadableGenerator(Generator):
         while len(working) < needed:
             failing = [writer for writer in self._writers if writer.allocation not in working]
             text = f"{function} worked at {needed} members before the faults, and now at {len(working)}"
-            wait.report(Obstacle(f"{text}; the last one, {failing[0].describe_failure()}", excuse_of(failing)))
+            text += f"; the last one, {failing[0].describe_failure()}"
+            wait.report(Obstacle(text, excuse_of(failing), failing[0].allocation))
             if all(writer.defects >= DEFECTS_MAX for writer in failing):
                 return False
             await for_all(failing, lambda writer: self._retry(writer, function, wait, needed))
@@ -255,8 +256,8 @@ class ReadableGenerator(Generator):
         """Return whether a write to the key was acknowledged or observed."""
 
     @abstractmethod
-    def disagreement(self, key: str, results: Mapping[str, Any]) -> str:
-        """Say how the final reads of a key, by member, differ. Return "" if they agree."""
+    def disagreement(self, key: str, results: Mapping[str, Any]) -> Obstacle | None:
+        """Say how the final reads of a key, by member, differ. Return None if they agree."""
 
     def is_incomplete(self, key: str, result: Any) -> bool:
         """Return whether a final read lacks writes that the model allows to appear late."""
@@ -268,7 +269,8 @@ def _no_success(function: str, processes: Sequence[Process]) -> Obstacle:
     excuse = excuse_of(processes)
     if function == "poll" and not processes[0].failures:
         return Obstacle("no poll returned an entry", excuse)
-    return Obstacle(f"no {function} succeeded; the last one, {processes[0].describe_failure()}", excuse)
+    text = f"no {function} succeeded; the last one, {processes[0].describe_failure()}"
+    return Obstacle(text, excuse, processes[0].allocation)
 
 
 class FinalReads:
@@ -394,7 +396,8 @@ class FinalReads:
         if self._generator.is_written(key) and len(results) < self._pool.serving["read"]:
             unread = [reader for reader in self._generator.readers if member_name(reader.allocation) not in results]
             excuse = next((reader.excuse for reader in unread if reader.excuse), "")
-            return Obstacle(f"the final read of {key} fails {unread[0].describe_failure()}", excuse)
+            text = f"the final read of {key} fails {unread[0].describe_failure()}"
+            return Obstacle(text, excuse, unread[0].allocation)
         if self._compared.get(key, results) != results:
             self._changed_s = now_s()
         for member, before in self._compared.get(key, {}).items():
@@ -410,7 +413,7 @@ class FinalReads:
             self._agreements[key] += 1
         if self._agreements[key] >= self._agreements_needed:
             del self._open[key]
-        return Obstacle(disagreement) if disagreement else None
+        return disagreement
 
     def _lagging_poller(self) -> Obstacle | None:
         pollers = self._generator.pollers
@@ -431,6 +434,5 @@ class FinalReads:
             return Obstacle(text, "the history grew too large")
         if not poller.received and not poller.failures:
             return Obstacle(text, "it did not work before the faults either")
-        return Obstacle(
-            text, "it was still catching up" if now_s() - poller.received_s < CATCHING_UP_S else poller.excuse
-        )
+        excuse = "it was still catching up" if now_s() - poller.received_s < CATCHING_UP_S else poller.excuse
+        return Obstacle(text, excuse, poller.allocation)

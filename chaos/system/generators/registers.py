@@ -14,7 +14,7 @@ from chaos.system.pool import (
     Process,
     Step,
 )
-from chaos.system.waiting import Wait
+from chaos.system.waiting import Obstacle, Wait
 
 
 class RegisterGenerator(ReadableGenerator):
@@ -60,9 +60,10 @@ class RegisterGenerator(ReadableGenerator):
         """See `ReadableGenerator.is_written`."""
         return key in self._latest
 
-    def disagreement(self, key: str, results: Mapping[str, Any]) -> str:
+    def disagreement(self, key: str, results: Mapping[str, Any]) -> Obstacle | None:
         """See `ReadableGenerator.disagreement`."""
         holders = {value: member for member, value in results.items()}
         if len(holders) < 2:
-            return ""
-        return f"the key {key} is " + ", but ".join(f"{show(value)} at {member}" for value, member in holders.items())
+            return None
+        values = ", but ".join(f"{show(value)} at {member}" for value, member in holders.items())
+        return Obstacle(f"the key {key} is {values}", member=next(iter(holders.values())))

@@ -14,6 +14,7 @@ from chaos.system.pool import (
     Process,
     Step,
 )
+from chaos.system.waiting import Obstacle
 from chaos.verdict.stalls import now_s
 
 LATE_READ_S: Final = 1.0
@@ -60,17 +61,16 @@ class SetGenerator(ReadableGenerator):
         """See `ReadableGenerator.is_written`."""
         return bool(self._written[key])
 
-    def disagreement(self, key: str, results: Mapping[str, Any]) -> str:
+    def disagreement(self, key: str, results: Mapping[str, Any]) -> Obstacle | None:
         """See `ReadableGenerator.disagreement`."""
         present = {element for result in results.values() for element in result}
         for member, result in results.items():
             if missing := present.difference(result):
                 example = min(missing)
                 holder = next(other for other, elements in results.items() if example in elements)
-                return (
-                    f"{member} lacks {len(missing):,} of {len(present):,} values, such as {example}, which {holder} has"
-                )
-        return ""
+                text = f"{member} lacks {len(missing):,} of {len(present):,} values"
+                return Obstacle(f"{text}, such as {example}, which {holder} has", member=member)
+        return None
 
     def is_incomplete(self, key: str, result: Any) -> bool:
         """See `ReadableGenerator.is_incomplete`."""

@@ -1698,6 +1698,7 @@ def test_member_in_backoff_is_not_called_running(run):
     cluster.backing_off = lambda id: cluster.is_healed and id == IDS[1]
     claim = claim_of(run(cluster, SET, KILL), "recovered")
     assert "db.1 has exited and waits for its restart" in claim.summary
+    assert claim.member == "db.1"
 
 
 def test_check_does_not_take_a_fault_for_an_unknown_outcome(run, tmp_path):
@@ -1709,6 +1710,7 @@ def test_check_does_not_take_a_fault_for_an_unknown_outcome(run, tmp_path):
 def test_divergence_shows_who_wrote_the_missing_elements(run):
     result = run(after_heal("all", EMPTY, IDS[1:]), SET, KILL)
     evidence = claim_of(result, "converged").evidence
+    assert claim_of(result, "converged").member == "db.1"
     assert 0 < len(evidence) < len(result.history.affected)
     assert all(" s | db." in line and " | add " in line for line in evidence)
 
