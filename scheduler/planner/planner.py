@@ -52,7 +52,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 from msgspec import Struct
@@ -1181,9 +1181,3 @@ def _summary(by_slot: Mapping[int, list[RestartHold]]) -> list[tuple[int, ...]]:
     """Reduce restart holds to the fields whose change is a reason to retry blocked jobs."""
     holds = (hold for holds in by_slot.values() for hold in holds)
     return [(hold.job.number, hold.version, hold.ordinal, hold.fits, hold.sized_as is hold.job) for hold in holds]
-
-
-def make_plan(state: ClusterState, now_ms: int, *, in_flight: Sequence[Placement] = (), **options: Any) -> ProposedPlan:
-    """Make one plan with a new planner. `options` are those of `Planner.plan`."""
-    by_key = {(placement.allocation, placement.attempt): placement for placement in in_flight}
-    return Planner(state).plan(now_ms, in_flight=by_key, **options)

@@ -29,11 +29,11 @@ from scheduler.model.types import (
     TaintEffect,
     Toleration,
 )
-from scheduler.planner.planner import make_plan
 from scheduler.sessions.desired_state import DesiredStateTracker
 from scheduler.state.apply.nodes import attributes
 from scheduler.state.evaluations import due_ms
 from scheduler.state.snapshot import FrozenState
+from tests.support.scheduler.planning import make_plan
 from tests.support.scheduler.scheduler_world import BAD, LOST, OK, OOM, STOPPED, job
 from tests.support.scheduler.state_queries import job_detail, node_detail, node_summaries, pending
 from tests.support.scheduler.state_views import whole

@@ -26,8 +26,8 @@ from scheduler.model.types import (
     RestartPolicy,
     Workload,
 )
-from scheduler.planner.planner import make_plan
 from scheduler.state.results import JobResult, LossResult, NodeResult, PlanResult, PoolResult, StatusResult
+from tests.support.scheduler.planning import make_plan
 from tests.support.scheduler.state_queries import node_detail
 
 GIB = 1 << 30

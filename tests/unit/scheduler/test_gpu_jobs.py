@@ -17,9 +17,9 @@ from scheduler.fsm import FSM
 from scheduler.jobspec.resolve import JobFileError, resolve_object
 from scheduler.model.commands import SetNodeTaints
 from scheduler.model.types import GPU_LABEL, Gpus, Taint, TaintEffect
-from scheduler.planner.planner import make_plan
 from tests.support.api_calls import as_json
 from tests.support.budget import seeds
+from tests.support.scheduler.planning import make_plan
 from tests.support.scheduler.scheduler_world import STOPPED, SchedulerWorld, job
 from tests.support.scheduler.state_views import whole
 

@@ -24,11 +24,12 @@ from scheduler.model.types import (
     SpreadConstraint,
     UpdatePolicy,
 )
-from scheduler.planner.planner import Planner, make_plan
+from scheduler.planner.planner import Planner
 from scheduler.planner.preemption import JOB_LABEL
 from scheduler.state.apply.jobs import deployment
 from scheduler.state.apply.placement import reservation
 from tests.support.budget import seeds
+from tests.support.scheduler.planning import make_plan
 from tests.support.scheduler.scheduler_world import BAD, OK, STOPPED, SchedulerWorld, job
 from tests.support.scheduler.state_views import whole
 

@@ -25,9 +25,9 @@ from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.commands import Run, SetNamespace, StartRuns, SubmitJob, decode
 from scheduler.model.networking.catalog import JobEntry
 from scheduler.model.types import CONCURRENT_RUNS_MAX, JOB_LABEL, CronSchedule
-from scheduler.planner.planner import make_plan
 from tests.support.api_calls import as_json
 from tests.support.budget import SOAK
+from tests.support.scheduler.planning import make_plan
 from tests.support.scheduler.scheduler_world import BAD, OK, SchedulerWorld, job
 from tests.support.scheduler.state_queries import job_detail
 from tests.support.scheduler.state_views import whole

@@ -10,9 +10,9 @@ from msgspec.structs import replace
 from scheduler.explain.dry_run import dry_run
 from scheduler.model import commands
 from scheduler.model.responses.plan import JobPlan
-from scheduler.planner.planner import make_plan
 from scheduler.state.snapshot import FrozenState
 from tests.support.api_calls import as_json
+from tests.support.scheduler.planning import make_plan
 from tests.support.scheduler.rollouts import WEB, RolloutWorld, deployed, web
 from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 from tests.support.scheduler.state_queries import job_detail

@@ -36,10 +36,11 @@ from scheduler.model.types import (
     UpdatePolicy,
     WeightedNodeTerm,
 )
-from scheduler.planner.planner import Planner, make_plan
+from scheduler.planner.planner import Planner
 from scheduler.state.apply.placement.moves import STALLED_MS
 from scheduler.state.apply.placement.reservation import WAITED_MS
 from testbed.clusters.dev_cluster import EXAMPLES
+from tests.support.scheduler.planning import make_plan
 from tests.support.scheduler.scheduler_world import BAD, GIB, STOPPED, SchedulerWorld, job
 from tests.support.scheduler.state_views import whole
 

@@ -18,10 +18,11 @@ from scheduler.jobspec.resolve import load_job
 from scheduler.model import commands
 from scheduler.model.responses.explain import Explanation
 from scheduler.model.types import PlacementRules, ResolvedJob
-from scheduler.planner.planner import Planner, make_plan
+from scheduler.planner.planner import Planner
 from scheduler.state.snapshot import restore_store
 from scheduler.state.views import request_for
 from tests.support.api_calls import as_json
+from tests.support.scheduler.planning import make_plan
 from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 from tests.support.scheduler.state_queries import job_detail
 

@@ -16,9 +16,10 @@ from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.commands import Plan
 from scheduler.model.responses.nodes import DrainBlocker
 from scheduler.model.types import Gpus, UpdatePolicy
-from scheduler.planner.planner import Planner, make_plan
+from scheduler.planner.planner import Planner
 from scheduler.state.apply.jobs.deployment import rollout_due
 from tests.support.budget import examples
+from tests.support.scheduler.planning import make_plan
 from tests.support.scheduler.scheduler_world import BAD, STOPPED, SchedulerWorld, fits_on, job
 from tests.support.scheduler.state_queries import node_detail
 from tests.support.traces.reworded import reworded_trace

@@ -14,9 +14,10 @@ from scheduler.engine.rules.cpus import CpuPool, pick_threads
 from scheduler.explain.placement import check_feasible, explain
 from scheduler.fsm import FSM
 from scheduler.model.types import NO_CPUS, Cpus, Gpus, Limits, ResolvedJob
-from scheduler.planner.planner import Planner, make_plan
+from scheduler.planner.planner import Planner
 from tests.support.api_calls import as_json
 from tests.support.budget import seeds
+from tests.support.scheduler.planning import make_plan
 from tests.support.scheduler.scheduler_world import MIB, STOPPED, SchedulerWorld, job
 
 POLICIES = ("none", "best-effort", "restricted", "single-numa-node")

@@ -15,8 +15,9 @@ from scheduler.jobspec.resolve import job_from_object, resolve_object
 from scheduler.model.resources import RESOURCES, amounts_by_name, requests_of
 from scheduler.model.responses.explain import Explanation
 from scheduler.model.types import ResolvedJob
-from scheduler.planner.planner import Planner, make_plan
+from scheduler.planner.planner import Planner
 from tests.support.api_calls import as_json
+from tests.support.scheduler.planning import make_plan
 from tests.support.scheduler.scheduler_world import GIB, STOPPED, SchedulerWorld, job
 from tests.support.scheduler.state_queries import node_detail
 from tests.support.scheduler.state_views import whole

@@ -14,8 +14,9 @@ from scheduler.explain.placement import explain
 from scheduler.jobspec.resolve import load_job, resolve_object
 from scheduler.model.commands import SetNodeLabels
 from scheduler.model.types import Gpus, LabelSelector, PlacementRules, PodAffinityRules, PodAffinityTerm, ResolvedJob
-from scheduler.planner.planner import Planner, make_plan
+from scheduler.planner.planner import Planner
 from tests.support.budget import examples
+from tests.support.scheduler.planning import make_plan
 from tests.support.scheduler.scheduler_world import BAD, OK, STOPPED, SchedulerWorld, job
 from tests.support.scheduler.state_queries import job_detail
 

@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 
 from scheduler.model.commands import SetNodeLabels
 from scheduler.model.types import LabelSelector, PlacementRules, SpreadConstraint, UpdatePolicy
-from scheduler.planner.planner import make_plan
 from scheduler.state.apply.jobs.deployment import rollout_due
 from tests.support.budget import examples
+from tests.support.scheduler.planning import make_plan
 from tests.support.scheduler.scheduler_world import STOPPED, SchedulerWorld, job
 
 

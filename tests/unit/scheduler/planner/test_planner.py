@@ -9,7 +9,8 @@ from scheduler.engine.profiles import BUILT_IN
 from scheduler.engine.scores import AMOUNT_MAX, FIT_THRESHOLD, UNIT, free_of
 from scheduler.model.commands import Placement
 from scheduler.model.types import Gpus
-from scheduler.planner.planner import Planner, make_plan
+from scheduler.planner.planner import Planner
+from tests.support.scheduler.planning import make_plan
 from tests.support.scheduler.scheduler_world import BAD, SchedulerWorld, job
 from tests.support.scheduler.state_queries import job_detail, pending
 

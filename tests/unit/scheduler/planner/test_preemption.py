@@ -21,9 +21,10 @@ from scheduler.model.types import (
     SpreadConstraint,
     UpdatePolicy,
 )
-from scheduler.planner.planner import Planner, make_plan
+from scheduler.planner.planner import Planner
 from scheduler.planner.preemption import JOB_LABEL
 from tests.support.budget import examples
+from tests.support.scheduler.planning import make_plan
 from tests.support.scheduler.scheduler_world import BAD, STOPPED, SchedulerWorld, fits_on, job
 from tests.support.scheduler.state_queries import job_detail
 

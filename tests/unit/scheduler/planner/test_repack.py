@@ -5,9 +5,9 @@ from __future__ import annotations
 from random import Random
 
 from scheduler.model.types import LabelSelector, PlacementRules, PodAffinityRules, PodAffinityTerm
-from scheduler.planner.planner import make_plan
 from scheduler.planner.repack import WAITED_MS
 from tests.support.budget import SOAK
+from tests.support.scheduler.planning import make_plan
 from tests.support.scheduler.scheduler_world import GIB, SchedulerWorld, job
 
 WORLDS = 1_000 if SOAK else 100

@@ -16,9 +16,9 @@ from scheduler.explain.placement import explain
 from scheduler.fsm import FSM
 from scheduler.model import commands
 from scheduler.model.types import NodeState
-from scheduler.planner.planner import make_plan
 from scheduler.state.pages import Objects
 from tests.support.budget import sample
+from tests.support.scheduler.planning import make_plan
 from tests.support.scheduler.scheduler_world import BAD, OOM, SchedulerWorld, job
 from tests.support.scheduler.state_queries import job_detail, job_summaries, node_detail, node_summaries, pending
 
@@ -190,7 +190,7 @@ def test_digest_and_next_plan_do_not_depend_on_the_process(hash_seed: str) -> No
     log = ",".join(data.hex() for data in world.log)
     script = (
         "import sys\n"
-        "from scheduler.planner.planner import make_plan\n"
+        "from tests.support.scheduler.planning import make_plan\n"
         "from scheduler.fsm import FSM\n"
         "state = FSM()\n"
         "for index, line in enumerate(sys.stdin.read().split(','), start=1):\n"

@@ -9,9 +9,9 @@ import pytest
 from cluster.sharding import HISTORY_MAX, ring_of
 from scheduler.fsm import FSM
 from scheduler.model import commands
-from scheduler.planner.planner import make_plan
 from scheduler.state.results import OwnersResult
 from scheduler.state.tables.shards import PROBES
+from tests.support.scheduler.planning import make_plan
 from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 from tests.support.scheduler.state_queries import node_summaries
 

@@ -28,9 +28,9 @@ from scheduler.model.types import (
     parse_label,
     parse_taint,
 )
-from scheduler.planner.planner import make_plan
 from scheduler.state.results import NodeResult
 from tests.support.api_calls import as_json
+from tests.support.scheduler.planning import make_plan
 from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 from tests.support.scheduler.state_queries import node_detail, pending
 

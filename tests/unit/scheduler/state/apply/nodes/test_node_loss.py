@@ -19,7 +19,8 @@ from scheduler.model.types import (
     Taint,
     TaintEffect,
 )
-from scheduler.planner.planner import Planner, make_plan
+from scheduler.planner.planner import Planner
+from tests.support.scheduler.planning import make_plan
 from tests.support.scheduler.scheduler_world import BAD, OK, SchedulerWorld, job
 from tests.support.scheduler.state_queries import node_detail, node_summaries, unknown_attempts_on
 

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from chaos.checkers.scheduler.outcomes import completion_accurate
 from scheduler.model.commands import Placement
 from scheduler.model.types import Exit
-from scheduler.planner.planner import make_plan
+from tests.support.scheduler.planning import make_plan
 from tests.support.scheduler.scheduler_world import BAD, GIB, MIB, OK, SchedulerWorld, job
 from tests.support.traces.reworded import reworded_trace
 
