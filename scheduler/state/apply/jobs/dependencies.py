@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from scheduler.model.types import ResolvedJob, job_id
 from scheduler.state import views
-from scheduler.state.blame import WorkingOn
+from scheduler.state.blame import WorkingOn, blame
 from scheduler.state.results import JobResult
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
@@ -93,7 +93,7 @@ def _release(
     is_over: Callable[[JobRecord, str], bool],
     is_ready: Callable[[str], bool],
 ) -> bool:
-    with WorkingOn(job.id):
+    try:
         awaited = tuple(name for name in job.status.awaited if not is_over(job, name))
         if all(map(is_ready, awaited)):
             awaited = ()
@@ -105,6 +105,9 @@ def _release(
         store.update_pending_many(job)
         store.note_finished(job, time_ms)
         return True
+    except Exception as error:  # cheaper than `WorkingOn`, for a report that many jobs wait for
+        blame(error, job.id)
+        raise
 
 
 def _is_complete(store: StateStore, job: JobRecord | None) -> bool:
