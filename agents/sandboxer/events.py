@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any, Final
 from agents.sandboxer.fence import NO_LEASE, Lease
 from agents.sandboxer.spec import SIGTERM, Key
 from agents.sandboxer.stop_reasons import STOPPED
-from cluster.runtime.exits import Eviction, EvictionLimit
 
 if TYPE_CHECKING:  # the cgroup backends import this module, and must work without msgspec
     from agents.sandboxer.messages import AttemptMeta, Health, Spec, WorkloadRecord
+    from cluster.runtime.exits import Eviction, EvictionLimit
 
 # Attempt states, as clients see them.
 STARTING: Final = "starting"
