@@ -31,6 +31,7 @@ from chaos.trace.reader import damage, read_trace
 from skerry.dev.control import DevCluster, RemoteCluster
 from skerry.errors import Unreachable
 from testbed.clusters.dev_cluster import CliCluster
+from testbed.polling import eventually
 from tests.support.toxiproxy import stock_toxiproxy
 
 SHORT = """
@@ -159,6 +160,9 @@ async def test_a_partitioned_leader_loses_nothing_and_a_cancelled_run_heals(clus
     assert sorted(await heal_everything(cluster)) == ["n1 started", "n1~n2", "n2 resumed"]
     assert "n1" in await cluster.pids()
     assert await heal_everything(cluster) == []
+    async with open_backend(cluster) as backend:
+        roles = StatusReader(backend.api).roles
+        await eventually(roles, "the next test can use the cluster", accept=lambda now: now.leader and now.agents)
 
 
 async def test_stock_toxiproxy_server_gets_a_verdict(cluster: DevCluster, tmp_path: Path) -> None:

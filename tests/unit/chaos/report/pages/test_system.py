@@ -267,7 +267,8 @@ def test_network_drawing_says_which_role_is_filled_and_when():
 
 
 def test_reason_for_a_failure_precedes_a_history_that_passed():
-    page = report(system().trace(), ("over its budget",), history=Verdict(True, "register", "Linearizable."))
+    claims = (Claim("budget", "liveness", "violated", "over its budget"),)
+    page = report(system().trace(), claims=claims, history=Verdict(True, "register", "Linearizable."))
     assert page.index("over its budget") < page.index("Linearizable.")
 
 
