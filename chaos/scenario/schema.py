@@ -775,12 +775,3 @@ def scenario_text(name_or_path: str) -> str:
         known = ", ".join(scenario.name for scenario in builtin_scenarios())
         raise ScenarioInvalid(f"there is no scenario {name_or_path!r}", hint=f"built-in scenarios: {known}")
     return builtin.read_text(encoding="utf-8")
-
-
-def load_scenario(name_or_path: str, params: Mapping[str, str] | None = None) -> Scenario:
-    """Load a built-in scenario by name, or a scenario file by path. `params` is as in `parse_scenario`.
-
-    Raises:
-        ScenarioInvalid: The scenario does not exist or is invalid.
-    """
-    return parse_scenario(scenario_text(name_or_path), name_or_path, params)

@@ -34,25 +34,25 @@ _COMMON = ("i", "t", "n", "lc", "hlc", "inc", "k")
 _decoder = msgspec.json.Decoder(dict[str, Any])
 
 
-def read_trace(directory: Path, files: str = "*.jsonl") -> Trace:
-    """Read and merge the trace files that match the glob `files`.
+def read_trace(directory: Path) -> Trace:
+    """Read and merge the trace files of a directory.
 
     Raises:
         TraceUnreadable: The directory is missing or has no trace, a file is unreadable or corrupt, or a limit is
             exceeded.
     """
     try:
-        return _read_directory(directory, files)
+        return _read_directory(directory)
     except OSError as error:
         raise TraceUnreadable(f"cannot read {error.filename}: {error.strerror}") from None
 
 
-def _trace_files(directory: Path, pattern: str) -> list[Path]:
+def _trace_files(directory: Path) -> list[Path]:
     """Return the trace files to read. Raise TraceUnreadable if there are none, or if they exceed a limit."""
     if not directory.is_dir():
         raise TraceUnreadable(f"{directory} is not a directory", hint="pass the directory with the *.jsonl files")
     # A run directory keeps its trace in a folder, and may hold a `history.jsonl` beside that.
-    files = sorted(directory.glob(f"trace/{pattern}")) or sorted(directory.glob(pattern))
+    files = sorted(directory.glob("trace/*.jsonl")) or sorted(directory.glob("*.jsonl"))
     if not files:
         raise TraceUnreadable(f"{directory} holds no trace (*.jsonl)", hint="was tracing enabled for the run?")
     if len(files) > FILES_MAX:
@@ -62,9 +62,9 @@ def _trace_files(directory: Path, pattern: str) -> list[Path]:
     return files
 
 
-def _read_directory(directory: Path, pattern: str) -> Trace:
+def _read_directory(directory: Path) -> Trace:
     """Merge the files, and record which are truncated, so that checkers do not take a missing event for evidence."""
-    files = _trace_files(directory, pattern)
+    files = _trace_files(directory)
     events: list[Event] = []
     truncated: list[Incarnation] = []
     incomplete: list[str] = []

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from chaos.scenario.schema import load_scenario
 from testbed.clusters.isolated_cluster import IsolatedCluster
 from tests.support.budget import SOAK, sample
 from tests.support.captures import assert_captured
 from tests.support.experiments import GALLERY, experiment_cluster, run, run_mixed
+from tests.support.scenarios import load_scenario
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 

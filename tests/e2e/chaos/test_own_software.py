@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from chaos.scenario.schema import load_scenario
 from chaos.search.results import read_state
 from testbed.clusters.isolated_cluster import IsolatedCluster, isolated_cluster
+from tests.support.scenarios import load_scenario
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from chaos.scenario.schema import load_scenario
 from scheduler.errors import JobFileError
 from scheduler.jobspec.compose import normalise
 from scheduler.jobspec.compose.convert import convert_compose
@@ -17,6 +16,7 @@ from scheduler.jobspec.compose.normalise import Compose
 from scheduler.model.secrets import escape_references
 from testbed.clusters.dev_cluster import EXAMPLES
 from tests.support.budget import sample
+from tests.support.scenarios import load_scenario
 
 FILES = {
     ".env": "TAG=7\nCOMPOSE_PROFILES=debug\n",

@@ -14,12 +14,13 @@ from chaos.faults.engine import Engine
 from chaos.report.pages.page import render
 from chaos.report.story.headlines import headlines
 from chaos.report.story.summary import explain_trace
-from chaos.scenario.schema import load_scenario, parse_scenario
+from chaos.scenario.schema import parse_scenario
 from chaos.simulation.scenarios import run_scenario
 from chaos.trace.coverage import sometimes
 from chaos.trace.reader import damage, read_trace
 from chaos.verdict.causes import leader_losses
 from tests.support.budget import sample
+from tests.support.scenarios import load_scenario
 from tests.support.traces.reworded import reworded
 
 

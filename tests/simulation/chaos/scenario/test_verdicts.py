@@ -10,7 +10,7 @@ import functools
 import pytest
 
 from chaos.backends.protocols import ApiResponse, NoResponse
-from chaos.scenario.schema import BUDGET, EVENTUALLY, SOMETIMES, builtin_scenarios, load_scenario, parse_scenario
+from chaos.scenario.schema import BUDGET, EVENTUALLY, SOMETIMES, builtin_scenarios, parse_scenario
 from chaos.simulation.cluster import SimApi
 from chaos.simulation.mutations import apply_mutations
 from chaos.simulation.scenarios import run_scenario
@@ -20,6 +20,7 @@ from scheduler.model.responses.jobs import JobWriteResponse
 from scheduler.model.types import Exit
 from skerry.cli import main
 from tests.support.fakes.responses import document_of
+from tests.support.scenarios import load_scenario
 
 SPLIT = 'fault = "partition", groups = ["replica:n1", "replica:n2", "replica:n3"]'
 KILL_ALL = 'fault = "kill", target = "replicas"'

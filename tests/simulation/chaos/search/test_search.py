@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from chaos.scenario.schema import load_scenario
 from chaos.search.results import read_state
 from skerry.cli import main
 from skerry.experiments.runs import Runner
+from tests.support.scenarios import load_scenario
 
 EXAMPLE = str(Path(__file__).parents[4] / "examples" / "search" / "availability.toml")
 SMALL = ("--backend", "sim", "--param", "replicas=3", "--param", "duration=3s")

@@ -9,11 +9,12 @@ import pytest
 from msgspec.structs import replace
 
 from chaos.report.story.summary import explain_trace
-from chaos.scenario.schema import builtin_scenarios, load_scenario
+from chaos.scenario.schema import builtin_scenarios
 from chaos.simulation.mutations import MUTATIONS
 from chaos.simulation.scenarios import run_scenario
 from chaos.trace.reader import read_trace
 from tests.support.budget import sample
+from tests.support.scenarios import load_scenario
 
 RANGES = {
     "agent-killed": {"replaced": (0, 0)},

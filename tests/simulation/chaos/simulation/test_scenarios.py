@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 
 from chaos.report.story.summary import explain_trace
-from chaos.scenario.schema import load_scenario, parse_scenario
+from chaos.scenario.schema import parse_scenario
 from chaos.simulation.scenarios import run_scenario
 from chaos.trace.reader import read_trace
+from tests.support.scenarios import load_scenario
 
 BROKEN_PROMISE = """
 name = "short-timeout"

@@ -10,7 +10,6 @@ import pytest
 from msgspec.structs import replace
 
 from chaos.backends.link_matrix import both_ways
-from chaos.scenario.schema import load_scenario
 from chaos.simulation.cluster import SimApi, SimCluster
 from chaos.simulation.configs import API_TOKEN, api_address
 from chaos.simulation.membership import Membership
@@ -21,6 +20,7 @@ from cluster.errors import PeerUnreachable
 from cluster.faults.effects import LinkEffect
 from scheduler.model.commands import VERSION
 from testbed.sim.settings import quiet
+from tests.support.scenarios import load_scenario
 from tests.support.sim.replicas import NAMES, SimReplicas
 
 MESH = {"links.topology": "mesh"}

@@ -9,9 +9,10 @@ import pytest
 from chaos.backends.protocols import ApiResponse
 from chaos.errors import ScenarioInvalid
 from chaos.scenario.http_load import HttpLoadGenerator
-from chaos.scenario.schema import fault_schedule, load_scenario
+from chaos.scenario.schema import fault_schedule
 from scheduler.model.responses.jobs import JobDetail
 from tests.support.fakes.responses import document_of
+from tests.support.scenarios import load_scenario
 from tests.support.virtual_loop import run_virtually
 
 

@@ -10,7 +10,8 @@ import pytest
 from chaos.backends.link_matrix import LinkMatrix
 from chaos.errors import FaultUnsupported, ScenarioInvalid, SelectorUnresolved
 from chaos.faults.selectors import Roles, resolve, resolve_groups
-from chaos.scenario.schema import builtin_scenarios, fault_schedule, load_scenario, parse_scenario
+from chaos.scenario.schema import builtin_scenarios, fault_schedule, parse_scenario
+from tests.support.scenarios import load_scenario
 
 GOOD = """
 name = "mine"

@@ -8,9 +8,9 @@ import pytest
 
 from chaos.faults.registry import FAULTS
 from chaos.faults.steps import Step
-from chaos.scenario.schema import load_scenario
 from chaos.search.masking import Masking
 from chaos.search.space import Limits, Space
+from tests.support.scenarios import load_scenario
 
 REDIS = load_scenario("redis-lost-writes")
 

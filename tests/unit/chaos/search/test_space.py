@@ -11,11 +11,12 @@ from chaos.backends.support import BACKENDS
 from chaos.errors import ScenarioInvalid, SearchInvalid
 from chaos.faults.registry import FAULTS
 from chaos.faults.steps import Step
-from chaos.scenario.schema import ClusterSize, Scenario, builtin_scenarios, load_scenario, parse_scenario
+from chaos.scenario.schema import ClusterSize, Scenario, builtin_scenarios, parse_scenario
 from chaos.scenario.writer import format_scenario
 from chaos.search.simplify import fewer_targets, shorter
 from chaos.search.space import Limits, Space
 from tests.support.budget import slow
+from tests.support.scenarios import load_scenario
 
 NODES = parse_scenario('name = "nodes"\nduration = "10s"\ncluster = {replicas = 5, agents = 3}', "nodes.toml")
 REDIS = replace(load_scenario("redis-lost-writes"), at=())

@@ -15,7 +15,7 @@ from chaos.backends.protocols import LiveBackend
 from chaos.faults.registry import FAULTS
 from chaos.faults.steps import Step
 from chaos.scenario.results import RunResult, write_result
-from chaos.scenario.schema import fault_schedule, load_scenario, parse_scenario
+from chaos.scenario.schema import fault_schedule, parse_scenario
 from cluster.sharding import SPACE, position, ring_of
 from skerry.cli.main import run
 from skerry.dashboard import monitor, server
@@ -24,6 +24,7 @@ from skerry.dashboard.server import BODY_BYTES_MAX
 from skerry.errors import Unreachable, UsageError
 from skerry.tokens import sign
 from tests.support.dashboard import API_TOKEN, TOKEN, FakeCluster, dashboard
+from tests.support.scenarios import load_scenario
 
 ISOLATE = {"fault": "isolate", "target": "leader"}
 

@@ -10,7 +10,6 @@ import pytest
 
 from chaos.faults.node_proof import why_unproven
 from chaos.faults.registry import FAULTS
-from chaos.scenario.schema import load_scenario
 from cluster.faults import loop_disk
 from cluster.faults.effects import NodeAction, NodeEvidence
 from raft.storage.segments import segment_name
@@ -18,6 +17,7 @@ from skerry.cli.main import run
 from skerry.dev.replica_disk import ReplicaDisk
 from skerry.errors import DevError
 from skerry.experiments.runs import check_replica_disks
+from tests.support.scenarios import load_scenario
 
 
 @pytest.mark.parametrize("is_loop", [False, True])

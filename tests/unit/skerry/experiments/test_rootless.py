@@ -8,11 +8,12 @@ from pathlib import Path
 import pytest
 
 from agents.sandboxer.linux import firewall
-from chaos.scenario.schema import load_scenario, parse_scenario
+from chaos.scenario.schema import parse_scenario
 from skerry.cli.experiments import chaos
 from skerry.cli.main import run
 from skerry.errors import NeedsRoot
 from skerry.experiments import rootless
+from tests.support.scenarios import load_scenario
 
 
 @pytest.fixture(autouse=True)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from chaos.scenario.schema import load_scenario
 from skerry.errors import UsageError
 from skerry.experiments.sweep import Sweep, SweepPoint, check_metrics, default_metrics, x_axis
+from tests.support.scenarios import load_scenario
 
 
 @pytest.mark.parametrize(
