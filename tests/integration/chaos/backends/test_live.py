@@ -161,8 +161,12 @@ async def test_a_partitioned_leader_loses_nothing_and_a_cancelled_run_heals(clus
     assert "n1" in await cluster.pids()
     assert await heal_everything(cluster) == []
     async with open_backend(cluster) as backend:
-        roles = StatusReader(backend.api).roles
-        await eventually(roles, "the next test can use the cluster", accept=lambda now: now.leader and now.agents)
+
+        async def has_recovered() -> bool:
+            roles = await StatusReader(backend.api).roles()
+            return bool(roles.leader and roles.agents)
+
+        await eventually(has_recovered, "the next test can use the cluster", pause_s=0.1)
 
 
 async def test_stock_toxiproxy_server_gets_a_verdict(cluster: DevCluster, tmp_path: Path) -> None:
