@@ -64,7 +64,7 @@ class MemoryClient:
         self.incarnation = sandboxer.incarnation
         self.hello: Any = SimpleNamespace(
             incarnation=sandboxer.incarnation, isolation="memory", isolation_why="a test", sequence=sandboxer.sequence,
-            boot_id=LINUX.boot_id(), drivers={}, driver_costs={}, controllers=None, uid_base=0,
+            boot_id=LINUX.boot_id(), drivers={}, driver_costs={}, driver_packages={}, controllers=None, uid_base=0,
         )  # fmt: skip
 
     def tell(self, event: WorkloadEvent | None) -> None:
