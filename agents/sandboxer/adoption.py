@@ -24,6 +24,7 @@ from agents.sandboxer.linux.syscalls import LINUX, TICK_NS, ProcessStat
 from agents.sandboxer.messages import AttemptMeta, Health
 from agents.sandboxer.spec import Key, fence_scope, merge_old_fences
 from cluster.compatibility import BASELINE
+from cluster.runtime.exits import Eviction
 
 if TYPE_CHECKING:
     from agents.sandboxer.interfaces import Kernel
@@ -71,6 +72,7 @@ class _JournalEntry:
     boot: str
     started_pid: int = 0
     stop_reason: str = ""
+    eviction: Eviction | None = None
     exited: Record | None = None
     health: Health | None = None
 
@@ -104,6 +106,7 @@ class _JournalState:
             attempt.started_pid = int(record["p"])
         elif kind == "stop":
             attempt.stop_reason = str(record.get("r", stop_reasons.STOPPED))
+            attempt.eviction = msgspec.convert(record.get("eviction"), Eviction | None)
         elif kind == "health":
             attempt.health = msgspec.convert(record["s"], Health)
         elif kind == "exited":
@@ -248,6 +251,7 @@ def _from_cgroup(
         oom_kills,
         "",
         stop_reason=stop_reason,
+        eviction=None if entry is None else entry.eviction,
         started_ns=ticks * TICK_NS,
         health=None if entry is None else entry.health,
         may_restart=True,
@@ -324,5 +328,5 @@ def _rebuild_records(journal: _JournalState, survivors: list[RecoveredAttempt], 
         if survivor.health:
             records.append(core.health_to_record(meta.key, survivor.health))
         if survivor.stop_reason:
-            records.append({"k": "stop", "a": meta.allocation, "e": meta.epoch, "r": survivor.stop_reason})
+            records.append(core.stop_to_record(meta.key, survivor.stop_reason, survivor.eviction))
     return records

@@ -234,6 +234,12 @@ def meta_to_record(meta: AttemptMeta) -> dict[str, Any]:
     return {key: value for key, value in msgspec.to_builtins(meta).items() if key not in unused}
 
 
+def stop_to_record(key: Key, reason: str, eviction: Eviction | None) -> dict[str, Any]:
+    """Return the journal record of a stop, from which the next sandboxer can finish and explain it."""
+    record = {"k": "stop", "a": key[0], "e": key[1], "r": reason}
+    return record | {"eviction": msgspec.to_builtins(eviction)} if eviction else record
+
+
 def health_to_record(key: Key, health: Health) -> dict[str, Any]:
     """Return the journal record of an attempt's health."""
     return {"k": "health", "a": key[0], "e": key[1], "s": msgspec.to_builtins(health)}
@@ -567,8 +573,7 @@ class SandboxCore:
             return self._finish_attempt(attempt)
         effects: list[events.Effect] = []
         if first:
-            meta = attempt.meta
-            effects.append(self._journal({"k": "stop", "a": meta.allocation, "e": meta.epoch, "r": reason}))
+            effects.append(self._journal(stop_to_record(attempt.meta.key, reason, attempt.eviction)))
             if attempt.state is AttemptState.RUNNING:
                 attempt.state = AttemptState.STOPPING
             effects.append(self._announce("stopping", attempt))
@@ -812,7 +817,7 @@ class SandboxCore:
     def _restore(self, survivor: events.RecoveredAttempt, now_ns: int) -> list[events.Effect]:
         meta = survivor.meta
         attempt = Attempt(meta, AttemptState.RUNNING, pid=survivor.pid, unix_ms=survivor.unix_ms, adopted=True)
-        attempt.oom_kills, attempt.health = survivor.oom_kills, survivor.health
+        attempt.oom_kills, attempt.health, attempt.eviction = survivor.oom_kills, survivor.health, survivor.eviction
         attempt.timeout_at_ns = _timeout_at_ns(meta, survivor.started_ns)
         attempt.started_ns, attempt.ran_ms = survivor.started_ns or None, survivor.ran_ms
         # The last sandboxer may have seen the lease expire without getting to journal the consequences.

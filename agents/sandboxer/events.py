@@ -405,6 +405,7 @@ class RecoveredAttempt:
     """Whether its exit is already in the journal."""
     stop_reason: str = ""
     """The journaled reason for a stop in progress, or ""."""
+    eviction: Eviction | None = None
     started_ns: int = 0
     """When its main process started, on the clock of `SandboxCore.step`."""
     health: Health | None = None

@@ -47,6 +47,19 @@ async def test_limit_of_an_eviction_survives_a_sandboxer_crash(rig: Rig) -> None
     assert (await rig.record("default/w.0")).exit == ended
 
 
+async def test_limit_of_an_eviction_survives_sandboxer_crashes_during_the_stop(rig: Rig, shared: Path) -> None:
+    script = f"trap '' TERM; touch {shared / 'ready'}; {WAIT_FOR_FILE.format(shared / 'go', 0)}"
+    await rig.client.start(assignment("default/w.0", "/bin/sh", "-c", script, grace_s=60))
+    await eventually((shared / "ready").exists, "the workload ignores SIGTERM")
+    await rig.client.stop("default/w.0", 1, 60_000, Eviction(EvictionLimit.VOLUME_SIZE, "it wrote too much"))
+    for _ in range(2):  # the second recovery reads the journal that the first one wrote
+        await rig.kill_sandboxer()
+        await rig.connect()
+    (shared / "go").touch()
+    ended = (await rig.exited("default/w.0")).exit
+    assert (ended.reason, ended.limit) == ("evicted", EvictionLimit.VOLUME_SIZE)
+
+
 async def test_workloads_survive_an_agent_crash(rig: Rig, shared: Path) -> None:
     incarnation = rig.client.incarnation
     record = await rig.client.start(assignment("default/w.0", *waits_for(shared / "go", 7)))
