@@ -67,14 +67,17 @@ async def test_megabyte_batch_does_not_starve_heartbeats():
         assert len(two.heard[-1][1].entries) == 8000
 
 
-async def test_a_request_is_answered_over_the_reverse_link():
+async def test_a_request_is_answered_over_the_reverse_link(monkeypatch):
+    # The request itself waits for the first connection, which can take long on a busy machine.
+    monkeypatch.setattr("raft.transport.rpc.LINK_WAIT_S", 8)
     async with pair() as (one, two, _):
-        assert await one.links.request("n2", "read-index", b"body", timeout_s=3) == b"read-index:body"
+        assert await one.links.request("n2", "read-index", b"body", timeout_s=8) == b"read-index:body"
         assert two.served == [("n1", "read-index", b"body")]
 
 
 async def test_server_error_arrives_with_code_hint_and_details():
     async with pair() as (one, two, _):
+        await both_up(one, two)
         two.serve_error = NotLeader("n2 does not lead", hint="ask n3", leader="n3")
         with pytest.raises(PeerError) as caught:
             await one.links.request("n2", "propose", b"", timeout_s=3)
@@ -90,6 +93,7 @@ async def test_server_error_arrives_with_code_hint_and_details():
 
 async def test_an_unexpected_exception_while_serving_is_an_internal_error_and_the_link_stays():
     async with pair() as (one, two, _):
+        await both_up(one, two)
         two.serve_error = ValueError("secret text")
         with pytest.raises(PeerError) as caught:
             await one.links.request("n2", "propose", b"", timeout_s=3)
