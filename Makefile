@@ -18,6 +18,8 @@ STAGE := $(if $(filter 1,$(SKERRY_SOAK)),,gate)
 WORKERS := auto
 BASE := HEAD
 PYTEST := $(BIN)/python -m pytest --quiet --numprocesses $(WORKERS) $(addprefix --stage=,$(STAGE))
+# Many containers set this. Every test run, and every process that it starts, would then compile its modules again.
+unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: install install-dev demo quick test test-system test-ml test-criu lint bench soak catalogue spec docs reference clean system-packages image
 .DELETE_ON_ERROR:
