@@ -18,7 +18,7 @@ STAGE := $(if $(filter 1,$(SKERRY_SOAK)),,gate)
 WORKERS := auto
 BASE := HEAD
 PYTEST := $(BIN)/python -m pytest --quiet --numprocesses $(WORKERS) $(addprefix --stage=,$(STAGE))
-# Many containers set this. Every test run, and every process that it starts, would then compile its modules again.
+# Many containers set this. Each pytest worker would then compile every test module again, in every run.
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: install install-dev demo quick test test-system test-ml test-criu lint bench soak catalogue spec docs reference clean system-packages image
