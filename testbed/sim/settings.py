@@ -8,7 +8,15 @@ from typing import Any
 
 import structlog
 
-from cluster.config.settings import ClusterSection, Config, LeaseSection, ReplicaSection, SecuritySection, TraceSection
+from cluster.config.settings import (
+    ClusterSection,
+    Config,
+    LeaseSection,
+    RaftSection,
+    ReplicaSection,
+    SecuritySection,
+    TraceSection,
+)
 
 REPLICAS = ("n1", "n2", "n3")
 LEASE_MS, DELTA_MS = 3_000, 500
@@ -24,6 +32,7 @@ def config_of(name: str) -> Config:
             listen_api=f"{name}:7200",
             peers={peer: f"{peer}:7100" for peer in REPLICAS},
         ),
+        raft=RaftSection(segment_bytes=1 << 20),  # a simulated disk keeps every preallocated segment in memory
         lease=LeaseSection(duration_ms=LEASE_MS, drift_ppm=1_000, fence_margin_ms=DELTA_MS),
         security=SecuritySection(link_token="t", api_token="t"),
         trace=TraceSection(dir="t"),
