@@ -14,6 +14,7 @@ from msgspec import Struct
 from chaos.trace.declared import check_kinds
 from chaos.trace.events import Event, Incarnation, Trace
 from chaos.trace.raft_state import ConfigurationTracker
+from cluster.faults.effects import NodeEffect
 
 REFS_MAX = 20
 ORDER_TOLERANCE_S = 0.001
@@ -144,6 +145,31 @@ class ConfigurationRule(Rule):
     def on_note(self, event: Event) -> None:
         """Track configuration changes."""
         self._configs.note(event)
+
+
+class DurabilityRule(Rule):
+    """A rule about data that must survive a restart, unless a fault has reverted the disk."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._reverts: list[Event] = []
+        self._healed_s: dict[str, float] = {}
+
+    def on_fault(self, event: Event) -> None:
+        """Record that a disk was saved."""
+        if event.typed("node_effect", NodeEffect).disk_reverts:
+            self._reverts.append(event)
+
+    def on_heal(self, event: Event) -> None:
+        """Record the end of a fault."""
+        self._healed_s[event.text("id")] = event.t
+
+    def _was_reverted(self, written: Event, later: Event) -> bool:
+        """Return whether a revert explains that a replica has lost at `later` what it stored at `written`."""
+        return written.inc != later.inc and any(
+            fault.text("target") == written.n and fault.t <= written.t <= self._healed_s.get(fault.text("id"), later.t)
+            for fault in self._reverts
+        )
 
 
 class LeaderRule(Rule):

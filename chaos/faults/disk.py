@@ -106,6 +106,20 @@ class Wipe(Fault, frozen=True):
         return NodeAction(wipe=True)
 
 
+class RevertDisk(Fault, frozen=True):
+    """Take a snapshot of a replica's disk. At the end, restart its machine from that snapshot."""
+
+    name = "revert-disk"
+    group = "disk"
+    acts_on = "replica"
+    sentence = "The disk of {node} was saved, to be reverted at the end of the fault"
+    lasts = "long"
+    breaks_assumptions = True
+
+    def effect(self) -> NodeEffect:
+        return NodeEffect(disk_reverts=True)
+
+
 class WipeAgent(Fault, frozen=True):
     """Kill a node's agent and sandboxer, and erase their data directory."""
 

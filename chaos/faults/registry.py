@@ -50,6 +50,7 @@ _KINDS: Final[tuple[type[Fault], ...]] = (
     disk.FailingJournal,
     disk.BitRot,
     disk.Wipe,
+    disk.RevertDisk,
     disk.WipeAgent,
     consensus.KillSuccessor,
     consensus.InterruptTransfer,

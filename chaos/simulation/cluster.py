@@ -280,6 +280,11 @@ class SimCluster:
         if effect.clock_drift_ppm != before.clock_drift_ppm:
             host.clock.set_rate(effect.clock_drift_ppm or self._rates[name])
 
+        if effect.disk_reverts and not before.disk_reverts:
+            host.disks.save()
+        elif before.disk_reverts and not effect.disk_reverts:
+            self.power_off(name)
+            host.disks.revert()
         host.storage.extra_ns = effect.sync_latency_ms * MS
         (host.storage.hang if effect.disk_hung else host.storage.unhang)()
         (host.disks.fill if effect.disk_full else host.disks.free)()

@@ -76,6 +76,7 @@ class NodeEffect(Struct, frozen=True, kw_only=True, omit_defaults=True):
         sync_latency_ms: Added to each sync of its disk.
         disk_hung: No sync completes.
         disk_full: No file can grow.
+        disk_reverts: When this ends, its machine restarts with the files that it had when this began.
         joined_as: It is an extra replica, and a member of the cluster in this role.
     """
 
@@ -90,6 +91,7 @@ class NodeEffect(Struct, frozen=True, kw_only=True, omit_defaults=True):
     disk_hung: bool = False
     disk_full: bool = False
     joined_as: Literal["", "learner", "voter"] = ""
+    disk_reverts: bool = False
 
     @property
     def is_down(self) -> bool:
@@ -121,6 +123,7 @@ class NodeEffect(Struct, frozen=True, kw_only=True, omit_defaults=True):
             disk_hung=self.disk_hung or other.disk_hung,
             disk_full=self.disk_full or other.disk_full,
             joined_as=self.joined_as or other.joined_as,
+            disk_reverts=self.disk_reverts or other.disk_reverts,
         )
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from chaos.checkers.base import ConfigurationRule, LeaderRule, Rule
+from chaos.checkers.base import ConfigurationRule, DurabilityRule, LeaderRule, Rule
 from chaos.trace.events import FLUSH_MS, Event, Incarnation, Trace, is_row
 from chaos.trace.raft_state import DurableLogs
 
@@ -461,7 +461,7 @@ class VotesUpToDate(Rule):
             )
 
 
-class VoteDurability(ConfigurationRule):
+class VoteDurability(ConfigurationRule, DurabilityRule):
     """After a restart, a store still has its latest term and vote (Figure 2, persistent state)."""
 
     name = "vote-durability"
@@ -482,7 +482,7 @@ class VoteDurability(ConfigurationRule):
         """Compare the recovered term and vote with the latest traced vote."""
         self._configs.store(event)
         voted = self._newest.get(self._configs.store_key(event))
-        if voted is None:
+        if voted is None or self._was_reverted(voted, event):
             return
         self.verdict.checked += 1
         term, recovered_term = voted.number("term"), event.number("term")
@@ -526,7 +526,7 @@ class OnlyVotersVote(ConfigurationRule):
             )
 
 
-class TermMonotonic(ConfigurationRule):
+class TermMonotonic(ConfigurationRule, DurabilityRule):
     """An incarnation's term never decreases, and never starts below a term in which its store voted."""
 
     name = "term-monotonic"
@@ -552,7 +552,7 @@ class TermMonotonic(ConfigurationRule):
     def _check_term(self, event: Event, last_role: Event | None) -> None:
         term = event.number("term")
         for before in (last_role, self._voted.get(self._configs.store_key(event))):
-            if before is None:
+            if before is None or self._was_reverted(before, event):
                 continue
             self.verdict.checked += 1
             if term < before.number("term"):

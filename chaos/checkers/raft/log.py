@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection
 
-from chaos.checkers.base import ConfigurationRule, Finding, LeaderRule, Rule, Verdict
+from chaos.checkers.base import ConfigurationRule, DurabilityRule, Finding, LeaderRule, Rule, Verdict
 from chaos.trace.events import FLUSH_MS, Event, Incarnation, Trace
 from chaos.trace.faults import FaultInterval, fault_intervals, separating_fault
 from chaos.trace.raft_state import (
@@ -421,7 +421,7 @@ class CommitContiguous(Rule):
                 )
 
 
-class CommitDurability(Rule):
+class CommitDurability(DurabilityRule):
     """A store never overwrites a committed entry that it has persisted, and still has it after a restart.
 
     A different entry at a committed index is no violation: a partitioned leader keeps its uncommitted entries until the
@@ -458,7 +458,7 @@ class CommitDurability(Rule):
         """
         for index, ph, before in replaced:
             committed = self._committed.get(index)
-            if committed is None or committed[0] != ph:
+            if committed is None or committed[0] != ph or self._was_reverted(before, event):
                 continue
             self.verdict.checked += 1
             if index > event.number("index") or now.get(index, ph) != ph:

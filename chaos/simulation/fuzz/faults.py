@@ -75,6 +75,8 @@ def draw_faults(profile: Profile) -> Schedule:
     """Draw the fault schedule for the profile's seed from a random subset of the kinds, sorted by start time."""
     rng, scope = stream(profile.seed, "faults"), scope_of(profile)
     candidates = [name for name, fault in FAULTS.items() if fault.group not in (*SEPARATE_GROUPS, "admin")]
+    # Beside other faults, a replica that has forgotten entries or votes can break any Raft.
+    candidates.remove("revert-disk")
     chosen = [kind for kind in rng.sample(candidates, rng.randint(2, 6)) if scope.draw_step(rng, kind)]
     count = rng.randint(FAULTS_MIN, FAULTS_MAX)
     kinds = chosen[:count] + rng.choices(chosen, k=count - len(chosen))

@@ -314,6 +314,15 @@ class FaultyDisk:
             clone._state.names[name] = clone._state.durable_names[name] = copied
         return clone
 
+    def snapshot(self) -> FaultyDisk:
+        """Return what a snapshot of the block device holds: the synced data, under the same inode."""
+        state = DiskState(self._state.rng, self._state.inode)
+        for name, content in self._state.durable_names.items():
+            saved = FileContent()
+            saved.visible, saved.durable = bytearray(content.durable), bytearray(content.durable)
+            state.names[name] = state.durable_names[name] = saved
+        return FaultyDisk(state.rng, torn=self.torn, lying=self.lying, _state=state)
+
     # -- internals ------------------------------------------------------------------------------
 
     def _check_alive(self) -> None:
@@ -437,6 +446,7 @@ class Disks:
         self._torn = torn
         self._capacity_bytes: int | None = None
         self._handles: dict[str, FaultyDisk] = {}
+        self._saved: dict[str, FaultyDisk] = {}
         self._open: dict[Incarnation, dict[str, FaultyDisk]] = {}
 
     def open(self, directory: str, incarnation: Incarnation) -> FaultyDisk:
@@ -492,6 +502,15 @@ class Disks:
             handle.kill()
             for handles in self._open.values():
                 handles.pop(directory, None)
+
+    def save(self) -> None:
+        """Take a snapshot of all directories, for `revert`."""
+        self._saved = {directory: handle.snapshot() for directory, handle in self._handles.items()}
+
+    def revert(self) -> None:
+        """Replace all directories with those of the last `save`."""
+        assert not self._open, "the machine must be powered off"
+        self._handles, self._saved = self._saved, {}
 
     def _limit(self, capacity_bytes: int | None) -> None:
         self._capacity_bytes = capacity_bytes

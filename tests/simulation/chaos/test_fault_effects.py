@@ -375,6 +375,22 @@ async def data_is_erased(lab: Lab) -> None:
     assert "marker" not in durable_files(lab)
 
 
+async def data_goes_back(lab: Lab) -> None:
+    disk, process = lab.scratch(), lab.cluster.process(lab.leader)
+    assert process is not None
+    replace_file(disk, "file", b"old")
+    log = lab.host().disks.handle(DATA)
+    async with lab.fault():
+        replace_file(disk, "file", b"new")
+        replace_file(log, "marker", b"data")
+        assert process.alive
+    assert not process.alive
+    assert read_file(lab.scratch(), "file") == b"old"
+    assert "marker" not in durable_files(lab)
+    assert lab.host().disks.handle(DATA).inode() == log.inode(), "it must not look like a copy"
+    await lab.recovers()
+
+
 async def successor_loses_power(lab: Lab) -> None:
     loop = asyncio.get_running_loop()
     async with lab.fault('after = "300ms"'):
@@ -484,6 +500,7 @@ CLUSTER_MEASUREMENTS: dict[str, Callable[[Lab], Awaitable[None]]] = {
     "failing-journal": journal_fails_once,
     "bit-rot": one_bit_flips,
     "wipe": data_is_erased,
+    "revert-disk": data_goes_back,
     "kill-successor": successor_loses_power,
     "interrupt-transfer": leader_is_isolated_in_a_transfer,
     "add-member": member_joins_and_leaves,
@@ -533,7 +550,7 @@ def reversible_faults(target: str) -> list[Fault]:
     kind = target.partition(":")[0]
     implied = (None, "agent:*") if kind == "agent" else (None, "replicas")
     suited = [fault for fault in FAULTS.values() if fault.acts_on in ("node", kind) and fault.implied_target in implied]
-    suited = [fault for fault in suited if fault.backends]
+    suited = [fault for fault in suited if fault.backends and not fault.effect().disk_reverts]  # it acts at its end
     return [fault for fault in suited if fault.action() == NodeAction()]
 
 

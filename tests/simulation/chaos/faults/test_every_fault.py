@@ -103,6 +103,7 @@ EFFECTS = {
     **dict.fromkeys(("kill", "restart", "power", "power-all", "failing-disk", "bit-rot", "wipe"), restarts()),
     **dict.fromkeys(("kill-agent", "upgrade", "kill-sandboxer", "kill-sandboxer-midstep"), restarts()),
     **dict.fromkeys(("kill-node", "power-agent", "wipe-agent"), restarts(2)),
+    "revert-disk": restarts(),
     "failing-journal": holds_back_starts,
     "bridge": cut_links(2),
     "ring": cut_links(10),
