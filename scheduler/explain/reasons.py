@@ -189,6 +189,8 @@ def _fit_note(
         return f"; the job keeps failing on {names}, so it waits for capacity on another node"
     if 0 < members_if_empty < job.pending.ready_count():
         return f", all or none; even if nothing else ran, the nodes would have room for {members_if_empty} at once"
+    if fitting and (holder := _repelling_holder(store, job)):
+        return f"; anti-affinity keeps it away from the places that are held for {holder.id}"
     if fitting and job.spec.gang:
         room = f", all or none; {fitting} of {nodes['nodes']} nodes have room for one"
         if members_now < job.pending.ready_count():
@@ -288,23 +290,34 @@ def feature_notes(store: StateStore, job: JobRecord) -> str:
 
 
 def _held_for_restart(state: ClusterState, job: JobRecord) -> str:
-    """Describe capacity that looks free but is held for another allocation's next attempt."""
-    for holder, hold in state.store.holds.nominations():
-        if hold.kind is HoldKind.GANG and holder is not job:
-            return f"; capacity on {state.store.nodes.names[hold.slot]} is held for {holder.allocation(hold.ordinal)}"
-    for slot, restarts in state.store.restart_holds.active().items():
-        for restart in respected_by(job, next(iter(job.pending.ready()), NONE), restarts):
-            return (
-                f"; capacity on {state.store.nodes.names[slot]} is held for {restart.job.allocation(restart.ordinal)}"
-            )
+    """Describe the quota or capacity that the job could use if it were not held for another allocation."""
+    store, restarts, ordinal = state.store, state.store.restart_holds, next(iter(job.pending.ready()), NONE)
+    count = job.pending.ready_count() if job.spec.gang else 1
+    if store.namespaces.shortfalls(job.namespace, job.usage, count):
+        return ""
+    if blocking_quota(state, job):
+        hold = restarts.holding_quota_against(job, ordinal)[0]
+        return f"; quota is held for {hold.job.allocation(hold.ordinal)}"
+    for slot in store.holds.slots((HoldKind.RESTART,)):
+        if restarts.could_run(job, slot) and (holds := respected_by(job, ordinal, restarts.on(slot))):
+            return f"; capacity on {store.nodes.names[slot]} is held for {holds[0].job.allocation(holds[0].ordinal)}"
     return ""
+
+
+def _repelling_holder(store: StateStore, job: JobRecord) -> JobRecord | None:
+    """Return a restarting job that anti-affinity would keep from its place, if this job went there first."""
+    for holder, _ in store.holds.restarting() if store.jobs.depends_on_workloads(job) else ():
+        is_respected = holder is not job and holder.spec.priority >= job.spec.priority
+        if is_respected and store.restart_holds.repelled(job, store.restart_holds.of(holder)):
+            return holder
+    return None
 
 
 def _preemption_note(state: ClusterState, job: JobRecord) -> str:
     """Describe the preemptions or migrations that are freeing capacity for this job."""
     store, names = state.store, state.store.nodes.names
     nominations = [hold for holder, hold in store.holds.nominations() if holder is job]
-    if all(hold.kind is HoldKind.GANG for hold in nominations):
+    if not nominations:
         return ""
     batch = store.moves.vacating(names[nominations[0].slot])
     if batch is not None and batch.beneficiary == job.allocation(nominations[0].ordinal):

@@ -6,8 +6,6 @@ apply is not enough: each cycle would choose the same best node for all allocati
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
 import numpy as np
 
 from scheduler.engine.rules.selectors import Int64s
@@ -52,13 +50,10 @@ class FreeAddresses:
         """Return the slots of the nodes that have no address for the job. Normally there are none."""
         return [slot for slot in self._full if self.is_exhausted(job, slot)]
 
-    def for_gang(self, job: JobRecord, held: Iterable[int]) -> Int64s:
-        """Return the addresses left in every slot. The gang can also use those that are `held` for it."""
+    def for_gang(self, job: JobRecord) -> Int64s:
+        """Return the addresses left in every slot."""
         if not job.needs_address:
             return np.full(len(self._nodes), REPLICAS_MAX, dtype=np.int64)
         if self._by_slot is None:
             self._by_slot = np.array([self._left(slot) for slot in range(len(self._nodes))], dtype=np.int64)
-        left = self._by_slot.copy()
-        for slot in held:
-            left[slot] += 1
-        return np.maximum(left, 0)
+        return np.maximum(self._by_slot, 0)

@@ -61,11 +61,6 @@ class InFlightTracker:
             ordinals = self._ordinals[entry.job] = {}
         ordinals[entry.ordinal] = ordinals.get(entry.ordinal, 0) + 1
 
-    def withdraw(self, key: AttemptKey) -> None:
-        """Remove held capacity that a placement replaces. It is assumed again if the placement is not proposed."""
-        self.remove(key)
-        self._index = -1
-
     def get(self, key: AttemptKey) -> InFlightPlacement | None:
         """Return the placement with this key, if any."""
         return self._by_key.get(key)

@@ -85,6 +85,7 @@ from scheduler.state.apply.placement.preemption import available_for
 from scheduler.state.cluster_state import ClusterState
 from scheduler.state.evaluations import next_attempt
 from scheduler.state.holds import ALL_KINDS, HoldKind, Reservation, RestartHold
+from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.budgets import ProtectedAttempts
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.volumes import claims_of
@@ -155,8 +156,6 @@ class SchedulingCycle:
         self._reserved: list[tuple[Reservation, list[Assumption]]] = []
         """The reservations that the cycle has reached, with the assumptions for their holds."""
         self._booked_slots = planner.state.store.holds.slots((HoldKind.BOOKING,))
-        self._gang_holds: dict[str, dict[AttemptKey, InFlightPlacement]] = {}
-        """By job, the capacity that is held for gang members between two attempts."""
         restart_holds = {} if avoided else planner.restart_holds()
         self.restarts = WithheldRestarts(planner.state.store, self._scope, planner.tracker, restart_holds)
         self._blocked_count = 0
@@ -192,12 +191,6 @@ class SchedulingCycle:
                 continue
             key = placement.allocation, placement.attempt
             if key in self._skip:
-                continue
-            gang_holds = self._state.store.holds.of(job.number, HoldKind.GANG)
-            if any(hold.ordinal == ordinal for hold in gang_holds):
-                # A member with a gang hold may go to another node, so `_place_gang` decides where it runs.
-                if (entry := self._planner.tracker.get(key)) is not None:
-                    self._gang_holds.setdefault(job.id, {})[key] = entry
                 continue
             if job.spec.gang:
                 gangs.setdefault(job.number, []).append(placement)
@@ -368,46 +361,61 @@ class SchedulingCycle:
             share_limit: The dominant share at which the namespace's turn ends, or None for no limit.
             movable: Whether the placements may be repacked at the end of the cycle.
         """
-        if self.restarts.of(job) and self._place_holders(job, limit):
+        if self.restarts.of(job) and not job.spec.gang and self._place_holders(job, limit):
             return
         quota_left = self._shares.quota_left(job, self.restarts.quota_held_against(job))
         placed_before = len(self.placements)
-        held = len(self._gang_holds.get(job.id, ()))  # these already count against the quota
-        if quota_left is not None and quota_left + held < (job.pending.ready_count() if job.spec.gang else 1):
+        if quota_left is not None and quota_left < (job.pending.ready_count() if job.spec.gang else 1):
             self._block(job, "held")
             return
         if not job.spec.gang:
             limit = min(limit, self.budget if share_limit is None else self._shares.count_until(share_limit, job))
             limit = min(limit, self.budget if quota_left is None else min(quota_left, self.budget))
         # Whether booked or reserved capacity is free depends on the job. Repacking would not take that into account.
-        if self._booked_slots or (self._reserved and job.spec.estimate_ms) or self._planner.admitting(job):
+        if job.spec.gang and self.restarts.of(job):
+            self._place_held_gang(job)
+        elif job.spec.ordered and self.restarts.of(job):
+            with self._backfilling(job) as scope:
+                scope.lift(self.restarts.shared_within(job))
+                self._place(job, limit, movable=False)
+        elif self._booked_slots or (self._reserved and job.spec.estimate_ms) or self._planner.admitting(job):
             with self._backfilling(job):
                 self._place(job, limit, movable=False)
         else:
             self._place(job, limit, movable=movable and quota_left is None)
-        self._shares.charge(job, max(0, len(self.placements) - placed_before - held))
+        self._shares.charge(job, len(self.placements) - placed_before)
 
     def _place_holders(self, job: JobRecord, limit: int) -> bool:
         """Place up to `limit` ready allocations that have a restart hold. Return whether any was placed."""
-        before = len(self.placements)
-        for ordinal, hold in list(self.restarts.of(job).items()):
-            key = job.allocation(ordinal), next_attempt(job, self._state.store.attempts, ordinal)
-            if not job.pending.is_ready(ordinal) or key in self._skip:
+        store, before = self._state.store, len(self.placements)
+        ready = [hold for hold in self.restarts.of(job).values() if job.pending.is_ready(hold.ordinal)]
+        closed = self.restarts.closed_to(job, is_holder=True) if ready and not job.is_system else []
+        held_quota: dict[bool, Amounts] = {}  # it differs only by whether the holder grows
+        failed_slots: set[int] = set()
+        for hold in ready:
+            key = job.allocation(hold.ordinal), next_attempt(job, store.attempts, hold.ordinal)
+            if hold.grows not in held_quota:
+                held_quota[hold.grows] = self.restarts.quota_held_against(job, hold)
+            if key in self._skip or self._shares.quota_left(job, held_quota[hold.grows]) == 0:
                 continue
-            if self._shares.quota_left(job, self.restarts.quota_held_against(job, hold)) == 0:
-                continue
+            if failed_slots and not hold.is_tied:
+                # The rest of the cluster has no room for the job, so only this holder's own node could help.
+                is_untried = hold.slot != NONE and hold.slot not in failed_slots
+                if not (is_untried and store.restart_holds.fits_without(job, hold.slot, job.spec.priority - 1)):
+                    continue
             budget = self.budget
-            if not self._place_holder(key, hold):
+            if not self._place_holder(key, hold, closed):
                 self.budget = budget  # the ordinary attempt that follows must get far enough to block the job
+                failed_slots.add(hold.slot)
             elif len(self.placements) - before >= limit or self.budget <= 0:
                 break
         return len(self.placements) > before
 
-    def _place_holder(self, key: AttemptKey, hold: RestartHold) -> bool:
+    def _place_holder(self, key: AttemptKey, hold: RestartHold, closed: list[int]) -> bool:
         """Place an allocation that has a restart hold, and return whether it fitted.
 
-        The held capacity is lent to it for this decision. It may still choose another node, unless it is tied to the
-        held one.
+        The held capacity is lent to it for this decision. It may still choose another node that is not `closed`,
+        unless it is tied to the held one.
         """
         job, request, victims = hold.job, self._request_for(hold.job), None
         # A reservation for a higher priority takes over the capacity, unless the holder can run nowhere else.
@@ -416,20 +424,24 @@ class SchedulingCycle:
         yields_to_reservation = is_outranked and not job.is_pinned
         may_change_node = not (hold.is_tied or job.is_system)
         usable = np.full(len(self.table.view), may_change_node)
-        if usable.any():
-            usable[self.restarts.closed_to(job)] = False
-        usable[hold.slot] = True
+        usable[closed] = False
+        if hold.slot != NONE:
+            usable[hold.slot] = True
+        elif not may_change_node:  # it has kept only its quota, but may still get its node by preemption
+            usable[self._state.store.attempts.node[job.newest_row(hold.ordinal)]] = True
         usable[[*self._addresses.exhausted(job), *self._without_ports(job), *self._held_for_spread(job)]] = False
         within, excluded = [gang.only(self.table, usable)], self._state.excluded_nodes(job)
-        with self._backfilling(job, hold.slot), self._scope.nested() as scope:
+        with self._backfilling(job, (hold.slot,)), self._scope.nested() as scope:
             self.restarts.lend(hold, scope)
             if not yields_to_reservation:
                 scope.lift(assumption for assumption in self._still_reserved() if assumption.slot == hold.slot)
             picker = NodePicker(self.table, job.id, request, within, self._withheld)
             slot = picker.least_penalized(key[0], self._penalties(job, hold.ordinal), excluded)
-            self.budget -= picker.setup_cost + picker.cost
-            if slot is None and hold.is_tied and (preempted := self._preempt(job, request, within=within)):
-                slot, victims = preempted.slot, self._victim_ids(preempted)
+            self.budget -= picker.setup_cost + picker.cost + self.restarts.cost_of(hold)
+            if slot is None:
+                preempted = self._preempt(job, request, within=[*within, *gang.excluding(self.table, excluded)])
+                if preempted is not None:
+                    slot, victims = preempted.slot, self._victim_ids(preempted)
         if slot is None:
             return False
         entry = InFlightPlacement(job.id, request, slot, job, hold.ordinal, job.version)
@@ -437,6 +449,19 @@ class SchedulingCycle:
         self._add(key, entry, victims)
         self._shares.charge(job, 1)
         return True
+
+    def _place_held_gang(self, job: JobRecord) -> None:
+        """Like `_place_gang`, with the capacity that is held for the members. They may still choose other nodes."""
+        holds = list(self.restarts.of(job).values())
+        by_slot = {hold.slot: hold for hold in holds}
+        with self._backfilling(job, by_slot), self._scope.nested() as scope:
+            scope.lift(assumption for assumption in self._still_reserved() if assumption.slot in by_slot)
+            for hold in by_slot.values():
+                self.restarts.lend(hold, scope)
+            self._place_gang(job)
+        for hold in holds:
+            if hold.ordinal in self._planner.tracker.of(job.id):
+                self.restarts.note_placed(job, hold.ordinal)
 
     def _penalties(self, job: JobRecord, ordinal: int) -> Mapping[int, int]:
         return self.restarts.with_penalties(self._state.store.failures.penalties(job, ordinal))
@@ -449,14 +474,14 @@ class SchedulingCycle:
         else:
             self._place_allocations(job, limit, movable=movable)
 
-    def _backfilling(self, job: JobRecord, held_slot: int | None = None) -> UndoScope:
+    def _backfilling(self, job: JobRecord, held_slots: Collection[int] = ()) -> UndoScope:
         """Return a scope in which the cache shows the free capacity as it is for this job.
 
         The job loses the booked capacity that it would still be using when the booking starts. It gains the reserved
-        capacity that it may backfill. Bookings on `held_slot`, where the job has a restart hold, do not count.
+        capacity that it may backfill. Bookings on `held_slots`, where the job has restart holds, do not count.
         """
         scope = self._scope.nested()
-        scope.assume(assumption for assumption in self._booked_against(job) if assumption.slot != held_slot)
+        scope.assume(assumption for assumption in self._booked_against(job) if assumption.slot not in held_slots)
         for reservation, assumptions in self._reserved:
             if self._state.store.holds.may_backfill(job, reservation, self._now_ms):
                 scope.lift(assumptions)
@@ -469,7 +494,7 @@ class SchedulingCycle:
         if not slots:
             return []
         may_preempt = job.spec.preemption != "Never" and store.nodes.by_priority.any_below(job.spec.priority)
-        if not (may_preempt or self._reserved or job.id in self._gang_holds):
+        if not (may_preempt or self._reserved or self.restarts.of(job)):
             # Nothing can free more capacity during this turn, so only the nodes that have room now matter.
             room = gang.fit_counts(self._request_for(job), self.table.cache.left, self.table.cache.gpus(), {})
             if room.sum() < (job.pending.ready_count() if job.spec.gang else 1):
@@ -623,25 +648,16 @@ class SchedulingCycle:
             ordinal: (job.allocation(ordinal), next_attempt(job, self._state.store.attempts, ordinal))
             for ordinal in job.pending.ready()
         }
-        holds = list(self._gang_holds.get(job.id, {}).values())
-        is_in_flight = sum(tracker.of(job.id).values()) > len(holds)  # the tracker also lists the gang holds
-        if is_in_flight or any(key in self._skip for key in keys.values()):
+        if tracker.of(job.id) or any(key in self._skip for key in keys.values()):
             return
         if job.pending.backing_off() or self._state.store.has_stopping_member(job):
             return
-        held_slots = [hold.slot for hold in holds]
-        # Held capacity is free for this gang only, and takes precedence over another job's reservation on its node.
-        with self._scope.nested() as loan, self._scope.nested() as own_holds:
-            loan.lift(assumption for assumption in self._still_reserved() if assumption.slot in held_slots)
-            own_holds.lift(holds)
-            addresses = self._addresses.for_gang(job, held_slots)
-            prefers_domain = bool(request.rules.pod_affinity.preferred)
-            placed = prefers_domain and self._place_gang_in_domain(job, request, keys, addresses)
-            if not placed:
-                within = gang.domains_with_capacity(self._state, self.table, job, request, len(keys), addresses)
-                placed = self._place_all(job, request, keys, addresses, within, preempts=True)
-            if placed:
-                own_holds.keep()  # the placements have replaced them
+        addresses = self._addresses.for_gang(job)
+        prefers_domain = bool(request.rules.pod_affinity.preferred)
+        placed = prefers_domain and self._place_gang_in_domain(job, request, keys, addresses)
+        if not placed:
+            within = gang.domains_with_capacity(self._state, self.table, job, request, len(keys), addresses)
+            placed = self._place_all(job, request, keys, addresses, within, preempts=True)
         if not placed:
             self._mark_unschedulable(job, request)
 
@@ -710,8 +726,6 @@ class SchedulingCycle:
                 if not addresses[slot]:
                     picker, freed_for = None, 0
             members.keep()
-        for key in self._gang_holds.pop(job.id, ()):
-            self._planner.tracker.withdraw(key)
         for entry, key, leaving in zip(found, keys.values(), victims, strict=True):
             # An empty tuple of victims nominates a member, so that it waits for the members that do preempt.
             self._add(key, entry, leaving if any(victims) else None)
@@ -724,7 +738,8 @@ class SchedulingCycle:
         self._planner.tracker.add(key, entry)
         self._planner.blocked_evals.expire()  # it may satisfy the affinity of a blocked job
         self._addresses.note_placed(entry.slot)
-        self.restarts.note_placed(entry.record, entry.ordinal)
+        if not entry.record.spec.gang:  # a gang's holds are still lent; see `_place_held_gang`
+            self.restarts.note_placed(entry.record, entry.ordinal)
         if victims is not None:
             self._scope.mark_withheld([entry])
         view = self.table.view
@@ -1180,4 +1195,6 @@ class Planner:
 def _summary(by_slot: Mapping[int, list[RestartHold]]) -> list[tuple[int, ...]]:
     """Reduce restart holds to the fields whose change is a reason to retry blocked jobs."""
     holds = (hold for holds in by_slot.values() for hold in holds)
-    return [(hold.job.number, hold.version, hold.ordinal, hold.fits, hold.sized_as is hold.job) for hold in holds]
+    return [
+        (hold.job.number, hold.version, hold.ordinal, hold.slot, hold.fits, hold.sized_as is hold.job) for hold in holds
+    ]

@@ -413,13 +413,13 @@ def find_preemption(
     """
     best = None
     for up_to, slots in _shortlist(state, table, job.spec.priority, request, protected, within):
-        search = _VictimSearch(state, table, up_to + 1, stopping, request)
+        search = _VictimSearch(state, table, job, up_to + 1, stopping, request)
         candidates = [search.evaluate(slot) for slot in slots]
         best = search.best_of(candidates)
         if best is not None and not best.violations:
             break
     if best is None and table.has_workload_rules(request):
-        search = _VictimSearch(state, table, job.spec.priority, stopping, request)
+        search = _VictimSearch(state, table, job, job.spec.priority, stopping, request)
         slots = _constraint_shortlist(state, table, job.spec.priority, request, protected)
         slots = [slot for slot in slots if all(domain_filter.admits(slot) for domain_filter in within)]
         candidates = [search.evaluate_with_constraints(slot) for slot in slots]
@@ -454,6 +454,7 @@ class _VictimSearch:
         self,
         state: ClusterState,
         table: ScoreTable,
+        job: JobRecord,
         priority: int,
         stopping: Collection[int],
         request: PlacementRequest,
@@ -461,6 +462,7 @@ class _VictimSearch:
         self._state = state
         self._view = table.view
         self._cache = table.cache
+        self._job = job
         self._priority = priority
         self._stopping = stopping
         self._request = request
@@ -493,6 +495,8 @@ class _VictimSearch:
         rows = sorted(store.nodes.rows[slot])
         stops, priorities = attempts.stop_index.values_at(rows), attempts.priority.values_at(rows)
         for row, stop_index, priority in zip(rows, stops, priorities, strict=True):
+            if stop_index > 0 and store.restart_holds.will_be_held_against(self._job, row):
+                continue  # counting on its capacity would stop the other victims in vain
             if stop_index > 0 or row in self._stopping:
                 ending.append(row)
                 left = list(map(add, left, self._usage_of(row).amounts))

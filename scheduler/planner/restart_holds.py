@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Final
 
 from scheduler.engine.assume_cache import Assumption
 from scheduler.engine.rules.resources import Amounts
 from scheduler.planner.inflight import InFlightTracker
 from scheduler.planner.undo import UndoScope
 from scheduler.state.holds import RestartHold, respected_by
-from scheduler.state.restart_holds import quota_of
+from scheduler.state.restart_holds import quota_of, quota_respected_by
 from scheduler.state.store import StateStore
+from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.views import request_for
+
+_HOLDS_PER_DECISION: Final = 4
 
 
 class WithheldRestarts:
@@ -33,6 +37,8 @@ class WithheldRestarts:
         waiting = [hold for holds in by_slot.values() for hold in holds if hold.ordinal not in tracker.of(hold.job.id)]
         self._lower = sorted(waiting, key=lambda hold: -hold.job.spec.priority)[::-1]
         """The holds that are not assumed yet. The last is next."""
+        self._reached: dict[RestartHold, None] = {}
+        """The holds that the current priority must respect, including those that keep only quota."""
         self._assumed: dict[RestartHold, Assumption] = {}
         self._by_job: dict[int, dict[int, RestartHold]] = {}
         for hold in waiting:
@@ -42,6 +48,9 @@ class WithheldRestarts:
         """Assume the holds of this priority and above."""
         while self._lower and self._lower[-1].job.spec.priority >= priority:
             hold = self._lower.pop()
+            self._reached[hold] = None
+            if hold.slot == NONE:
+                continue
             # It names no job, because a hold must not satisfy another job's affinity.
             assumption = Assumption("", request_for(hold.sized_as, self._scope.cache.view.resources), hold.slot)
             self._assumed[hold] = assumption
@@ -54,10 +63,23 @@ class WithheldRestarts:
     def note_placed(self, job: JobRecord, ordinal: int) -> None:
         """Drop the hold of an allocation that has been planned."""
         if self._by_job and (hold := self._by_job.get(job.number, {}).pop(ordinal, None)):
-            self._scope.lift([self._assumed.pop(hold)])
+            del self._reached[hold]
+            if hold.slot != NONE:
+                self._scope.lift([self._assumed.pop(hold)])
+
+    def cost_of(self, own: RestartHold) -> int:
+        """Return the extra cost of placing a holder, in decisions. Apply reads all holds of its node for it."""
+        return 0 if own.slot == NONE else len(self._by_slot[own.slot]) // _HOLDS_PER_DECISION
+
+    def shared_within(self, job: JobRecord) -> list[Assumption]:
+        """Return the assumptions of the holds that any allocation of the job may use."""
+        holds = self.of(job).values()
+        return [self._assumed[hold] for hold in holds if hold.slot != NONE and hold.is_shared_within(job)]
 
     def lend(self, own: RestartHold, scope: UndoScope) -> None:
         """Free for a holder its own hold and those that it need not respect, until `scope` ends."""
+        if own.slot == NONE:
+            return
         holds = self._by_slot[own.slot]
         on_node = [self._assumed[hold] for hold in holds if hold in self._assumed]
         respected = [self._assumed[hold] for hold in respected_by(own.job, own.ordinal, holds) if hold in self._assumed]
@@ -67,21 +89,30 @@ class WithheldRestarts:
 
     def quota_held_against(self, job: JobRecord, own: RestartHold | None = None) -> Amounts:
         """Like `RestartHolds.quota_held_against`."""
-        return quota_of(self._assumed, job, own) if self._store.namespaces.has_quota(job.namespace) else {}
+        if not self._store.namespaces.has_quota(job.namespace):
+            return {}
+        if job.spec.gang:
+            own = next(iter(self.of(job).values()), None)
+        return quota_of(quota_respected_by(job, own, self._reached))
 
-    def closed_to(self, job: JobRecord) -> list[int]:
+    def closed_to(self, job: JobRecord, *, is_holder: bool = False) -> list[int]:
         """Return the nodes where the job would shut out a holder, or take its address or ports."""
         if not self._assumed:
             return []
         rules, count = self._store.restart_holds, len(job.pending) if job.spec.gang else 1
-        closed = rules.repelled(job, self._assumed)
-        for slot, holds in self._by_slot.items():
-            if not rules.leaves_network(job, slot, [hold for hold in holds if hold in self._assumed], count):
-                closed.append(slot)
-        return closed
+        respected = [hold for hold in self._assumed if not hold.is_shared_within(job)]
+        # A holder may move within its own topology domain, or change domains with another holder of its job.
+        repelling = [hold for hold in respected if not is_holder or hold.is_tied or hold.job is not job]
+        closed = rules.repelled(job, repelling)
+        by_slot: dict[int, list[RestartHold]] = {}
+        for hold in respected:
+            by_slot.setdefault(hold.slot, []).append(hold)
+        closed += [slot for slot, holds in by_slot.items() if not rules.leaves_network(job, slot, holds, count)]
+        held_for_gang = {hold.slot for hold in self.of(job).values() if job.spec.gang}
+        return [slot for slot in closed if slot not in held_for_gang]
 
     def with_penalties(self, penalties: Mapping[int, int]) -> Mapping[int, int]:
         """Add penalties, so that a higher priority takes a tied holder's node last, although it looks emptiest."""
         if not self._lower:
             return penalties
-        return {**{hold.slot: 1 for hold in self._lower if hold.is_tied}, **penalties}
+        return {**{hold.slot: 1 for hold in self._lower if hold.is_tied and hold.slot != NONE}, **penalties}

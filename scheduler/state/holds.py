@@ -4,13 +4,12 @@ A *hold* keeps capacity on one node for a job. Policies elsewhere decide when to
 
     Kind         Created when                               Who may still use the capacity
     nomination   victims or moves are freeing a node        higher priorities
-    gang         a gang member exits and will be retried    higher priorities
     restart      another attempt follows one that ended     higher priorities
     reservation  a job starves (one job per pool)           higher priorities, and work that ends before it starts
     booking      a feature promises a start time            the same, with the exceptions in `Holds.outranking`
 
 A reservation is EASY backfilling (Lifka, JSSPP 1995). Bookings are conservative backfilling (Mu'alem and Feitelson,
-IEEE TPDS 2001). A gang hold behaves as a nomination, except that the member may be placed on another node.
+IEEE TPDS 2001).
 `scheduler.state.restart_holds` has the rules for restart holds. A reservation also admits some services
 (`Holds.admits_service`).
 
@@ -54,6 +53,7 @@ class HoldKind(StrEnum):
 
     NOMINATION = "nomination"
     GANG = "gang"
+    """Occurs only in backups of 0.2.0, and acts as a nomination."""
     RESERVATION = "reservation"
     BOOKING = "booking"
     RESTART = "restart"
@@ -80,6 +80,12 @@ class Hold(Struct, frozen=True, gc=False, array_like=True):
     """The Unix time from which the capacity is needed, or 0 for as soon as possible."""
     since_ms: int = 0
     """The Unix time at which a reservation was made."""
+    inherited_from: int = NONE
+    """The allocation whose place a restart hold keeps, if that is not `ordinal` itself."""
+
+    def predecessor_row(self, job: JobRecord) -> int:
+        """Return the row of the attempt whose place a restart hold keeps, or `NONE`."""
+        return job.newest_row(self.ordinal if self.inherited_from == NONE else self.inherited_from)
 
 
 class BookedNode(Struct, frozen=True, gc=False, array_like=True):
@@ -109,21 +115,36 @@ class RestartHold(Struct, frozen=True, eq=False):
     """The job's version when the hold was evaluated."""
     ordinal: int
     slot: int
+    """The node, or `NONE` if only quota is held."""
     sized_as: JobRecord
-    """The job, or its previous revision if the current one cannot run on the node and will be rolled back."""
+    """The job, or a copy with the requests that are held. See `scheduler.state.restart_holds`."""
     is_tied: bool
     grows: bool
-    """Whether it claims something that the ended attempt did not have."""
+    """Whether the next attempt needs something that the ended one did not have."""
     fits: bool = False
     """Whether it fits now, besides the earlier holds that fit."""
+
+    def is_for(self, job: JobRecord, ordinal: int) -> bool:
+        """Return whether this is an allocation's own hold. The members of a gang own theirs together."""
+        return self.job is job and (self.ordinal == ordinal or job.spec.gang)
+
+    def is_shared_within(self, job: JobRecord) -> bool:
+        """Return whether any allocation of the job may use this hold.
+
+        A gang is placed as a whole. And in an ordered update, an allocation that waits for its turn must not keep out
+        the one that it waits for.
+        """
+        return self.job is job and (job.spec.gang or not (self.is_tied or self.ordinal in job.pending))
 
 
 def respected_by(job: JobRecord, ordinal: int, holds: Sequence[RestartHold]) -> list[RestartHold]:
     """Return those of a node's restart holds, given in order of precedence, that an allocation must leave alone."""
     for position, own in enumerate(holds):
-        if own.job is job and own.ordinal == ordinal:
-            return [hold for hold in holds[:position] if hold.fits]
-    return [hold for hold in holds if hold.job.spec.priority >= job.spec.priority]
+        if own.is_for(job, ordinal):
+            # A gang may bring more members to the node than it has holds there, so it also respects the later holds.
+            holds = [hold for hold in (holds if job.spec.gang else holds[:position]) if hold.fits]
+            break
+    return [hold for hold in holds if hold.job.spec.priority >= job.spec.priority and not hold.is_shared_within(job)]
 
 
 class Holds:
@@ -171,10 +192,10 @@ class Holds:
             self.release(job, (HoldKind.RESTART,), ordinals=(ordinal,))
         self._add(job, [Hold(kind, slot, ordinal, job.version, self._nodes.entries[slot].generation)])
 
-    def keep_for_restart(self, job: JobRecord, ordinal: int, slot: int) -> None:
+    def keep_for_restart(self, job: JobRecord, ordinal: int, slot: int, inherited_from: int = NONE) -> None:
         """Keep a node for an allocation's next attempt, whatever the version and the generation are by then."""
         self.release(job, (*NOMINATED, HoldKind.RESTART), ordinals=(ordinal,))
-        self._add(job, [Hold(HoldKind.RESTART, slot, ordinal)])
+        self._add(job, [Hold(HoldKind.RESTART, slot, ordinal, inherited_from=inherited_from)])
 
     def reserve(self, reservation: Reservation) -> None:
         """Replace the reservations that concern this job's pool. One without holds only ends them."""
@@ -274,6 +295,10 @@ class Holds:
         """Return the holds of one kind, valid or not, of the job with this number."""
         return [hold for hold in self._rows[number] if hold.kind is kind] if number in self._counts[kind] else []
 
+    def count(self, job: JobRecord, kind: HoldKind) -> int:
+        """Return how many holds of one kind a job has, valid or not."""
+        return self._counts[kind].get(job.number, 0)
+
     def restarting(self, namespace: str | None = None) -> list[tuple[JobRecord, int]]:
         """Return the jobs with restart holds, valid or not, and how many each has. None means all namespaces."""
         counts = (
@@ -309,7 +334,7 @@ class Holds:
         return [nomination for slot in self.slots(NOMINATED) for nomination in self.nominations_on(slot)]
 
     def nominations_on(self, slot: int) -> list[tuple[JobRecord, Hold]]:
-        """Return the valid nominations and gang holds on a node, highest priority first.
+        """Return the valid nominations on a node, highest priority first.
 
         Once nothing is stopping there or moving away, only those that fit stay valid. A higher-priority allocation may
         have taken the capacity in the meantime.
@@ -449,7 +474,7 @@ class Holds:
             if not any(holder is restart.job and hold.ordinal == restart.ordinal for holder, hold in nominations):
                 free.take([self.claim_of(restart.sized_as)])
         # The capacity was freed for this allocation, or by it, so no later hold may keep it out.
-        if not is_nominated and not any(restart.job is job and restart.ordinal == ordinal for restart in restarts):
+        if not is_nominated and not any(restart.is_for(job, ordinal) for restart in restarts):
             free.take(self._reserved_against(job, slot, now_ms))
             free.take(self.booked_against(job, slot, now_ms, self.outranking(job)))
         return free

@@ -1,11 +1,17 @@
-"""Keep an allocation's capacity between the end of one attempt and the placement of the next.
+"""Keep an allocation's capacity and quota between the end of one attempt and the placement of the next.
 
-An allocation that a local volume *ties* to its node gets a restart hold whenever an attempt ends, because it can run
-nowhere else. Any other allocation gets one for its backoff, and may still be placed on another node.
+An allocation gets a restart hold when an attempt ends and another will follow, whatever ended it. It may still be
+placed on another node, unless a local volume *ties* it to this one. What is held depends on the next attempt:
+
+    The next attempt                            Held on the node and of the quota
+    needs no more than the last                 what it needs
+    needs more                                  the part that the last one had, or all of it if it is tied
+    cannot start there, and may be rolled back  what the last one had
+    cannot use the node, as after a drain       only the quota
 
 A restart hold differs from a nomination in two ways. It outlasts changes of the job's version and of the node's
-generation, because updates and reboots are what it is for. And while the allocation cannot run on the node, the hold
-only lies dormant: a database that was preempted or drained is first in line when its node is available again.
+generation, because updates and reboots are what it is for. And while the allocation cannot run on the node, its claim
+there lies dormant: a database that was preempted or drained is first in line when its node is available again.
 
 Holds on one node may claim more than it has, as after an update to a larger size. Other allocations respect all of
 them. If the holders did too, they would wait for each other forever, so a holder respects only the earlier holds that
@@ -14,9 +20,12 @@ fit.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
+from copy import copy
 from typing import Final
 
+import numpy as np
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -27,11 +36,12 @@ from scheduler.engine.rules.selectors import required_node_affinity
 from scheduler.engine.rules.taints import untolerated
 from scheduler.engine.usage import Usage, allocation_usage
 from scheduler.model.containers.task import has_local_volumes
-from scheduler.model.types import ALL_POOLS, NodeState
+from scheduler.model.resources import requests_of
+from scheduler.model.types import ALL_POOLS, Capacity, NodeState
 from scheduler.state.blame import WorkingOn
 from scheduler.state.claims import FreeCapacity
 from scheduler.state.evaluations import expects_attempt
-from scheduler.state.holds import HoldKind, Holds, RestartHold
+from scheduler.state.holds import Hold, HoldKind, Holds, RestartHold
 from scheduler.state.tables.allocations import NONE, AttemptTable
 from scheduler.state.tables.jobs import JobRecord, JobTable
 from scheduler.state.tables.namespaces import NamespaceTable
@@ -40,7 +50,9 @@ from scheduler.state.tables.services import DynamicPorts
 from scheduler.state.tables.volumes import VolumeTable, claims_of
 
 UNTIED_MAX: Final = 256
-"""A namespace with this many restart holds gets more only for tied allocations. Every plan reads all holds."""
+"""With this many restart holds, a namespace gets more only for updates, gangs and volumes. Every plan reads them."""
+UPDATED_MAX: Final = 1024
+"""The limit for one job's update, whose holds rarely last long. A namespace has twice as many."""
 
 
 class RestartHolds(Struct, frozen=True):
@@ -55,35 +67,103 @@ class RestartHolds(Struct, frozen=True):
     dynamic_ports: DynamicPorts
 
     def keep(self, job: JobRecord, row: int) -> bool:
-        """Hold the node of an attempt that has just ended, if it is entitled. Return whether the next one fits."""
+        """Hold the place of an attempt that has just ended, if it is entitled. Return whether the next one fits."""
         ordinal, slot = self.attempts.ordinal[row], self.attempts.node[row]
-        if job.newest_row(ordinal) != row or not self.is_awaited(job, ordinal, slot):
+        if job.newest_row(ordinal) != row or (heir := self._heir(job, row)) == NONE:
             return False
-        if not has_local_volumes(job.spec.workload.task):
-            was_stopped = self.attempts.stop_index[row] > 0
-            if was_stopped or sum(count for _, count in self.holds.restarting(job.namespace)) >= UNTIED_MAX:
-                return False
-        self.holds.keep_for_restart(job, ordinal, slot)
-        hold = self._active(job, ordinal, slot)
-        return hold is not None and hold.sized_as is job and self._fits(job, slot)
+        stored = Hold(HoldKind.RESTART, slot, heir, inherited_from=NONE if heir == ordinal else ordinal)
+        if not self.is_awaited(job, stored) or not self._is_entitled(job, row):
+            return False
+        self.holds.keep_for_restart(job, heir, slot, stored.inherited_from)
+        return heir == ordinal and self.is_usable(job, stored)
 
-    def is_awaited(self, job: JobRecord, ordinal: int, slot: int) -> bool:
-        """Return whether the allocation's last attempt has ended on this node, and another will follow."""
-        row, nodes = job.newest_row(ordinal), self.nodes
-        if row == NONE or job.spec.gang or self.attempts.is_live(row) or self.attempts.node[row] != slot:
+    def _heir(self, job: JobRecord, row: int) -> int:
+        """Return the allocation that follows an ended attempt, or `NONE`."""
+        ordinal = self.attempts.ordinal[row]
+        if expects_attempt(job, self.attempts, ordinal):
+            return ordinal
+        # An updated batch job starts again from index 0. With `parallelism`, other indexes thus replace those that ran.
+        starts_over = job.spec.batch.parallelism and self._is_updated(job, row) and not job.is_pinned
+        if not starts_over or self.holds.count(job, HoldKind.RESTART) >= min(len(job.pending), UPDATED_MAX):
+            return NONE
+        holders = {hold.ordinal for hold in self.holds.of(job.number, HoldKind.RESTART)}
+        return next((other for other in range(job.admitted) if other in job.pending and other not in holders), NONE)
+
+    def _is_entitled(self, job: JobRecord, row: int) -> bool:
+        """Return whether the successor of an ended attempt gets a hold."""
+        if has_local_volumes(job.spec.workload.task):
+            return True
+        if self.attempts.stop_index[row] and self._gives_way(job, row):
             return False
-        if job.is_system and job.ordinal_on.get(slot) != ordinal:  # the ordinal has passed to another node
+        if job.spec.gang:
+            return True
+        in_namespace = sum(count for _, count in self.holds.restarting(job.namespace))
+        if self._is_updated(job, row):
+            return self.holds.count(job, HoldKind.RESTART) < UPDATED_MAX and in_namespace < 2 * UPDATED_MAX
+        return in_namespace < UNTIED_MAX
+
+    def _gives_way(self, job: JobRecord, row: int) -> bool:
+        """Return whether a stopped attempt leaves its place to others."""
+        slot = self.attempts.node[row]
+        if self._is_updated(job, row):
             return False
-        return nodes.slot_of.get(nodes.names[slot]) == slot and expects_attempt(job, self.attempts, ordinal)
+        if self.attempts.epoch[row] <= job.runs.start_index:
+            # A starving job counts on the end of batch work. Periodic runs that replace each other would never end.
+            return any(self.holds.on_node(slot, (HoldKind.RESERVATION,)))
+        nominations = self.holds.on_node(slot, (HoldKind.NOMINATION,))
+        is_preempted = any(other.spec.priority > job.spec.priority for other, _ in nominations)
+        if job.spec.gang and self._suits(job, slot) and not is_preempted:
+            return True  # it was requeued in order to free its capacity
+        return is_preempted and not self.namespaces.has_quota(job.namespace)
+
+    def _is_updated(self, job: JobRecord, row: int) -> bool:
+        return self.attempts.version[row] < job.revision_start
+
+    def will_be_held_against(self, job: JobRecord, row: int) -> bool:
+        """Return whether a stopping attempt's place will pass to a new revision that `job` does not outrank."""
+        owner, ordinal = self.jobs.by_number[self.attempts.job[row]], self.attempts.ordinal[row]
+        if owner.stopped or owner.spec.priority < job.spec.priority or not self._is_updated(owner, row):
+            return False
+        return owner.newest_row(ordinal) == row and owner.wants(ordinal) and self._suits(owner, self.attempts.node[row])
+
+    def is_awaited(self, job: JobRecord, stored: Hold) -> bool:
+        """Return whether the hold's predecessor has ended on its node, and another attempt will follow."""
+        row, slot = stored.predecessor_row(job), stored.slot
+        if row == NONE or self.attempts.is_live(row) or self.attempts.node[row] != slot:
+            return False
+        if job.is_system and job.ordinal_on.get(slot) != stored.ordinal:  # the ordinal has passed to another node
+            return False
+        if slot in self.nodes.removed and job.is_pinned:
+            return False
+        return expects_attempt(job, self.attempts, stored.ordinal)
+
+    def is_usable(self, job: JobRecord, stored: Hold) -> bool:
+        """Return whether a hold keeps all that the next attempt needs on its node."""
+        hold = self._active(job, stored) if self.is_awaited(job, stored) else None
+        return hold is not None and hold.slot != NONE and hold.sized_as is job and self._fits(job, hold.slot)
 
     def active(self) -> dict[int, list[RestartHold]]:
-        """Return `on` by slot, for the nodes that have any."""
-        return {slot: holds for slot in self.holds.slots((HoldKind.RESTART,)) if (holds := self.on(slot))}
+        """Return `on` by slot, for the nodes that have any. The holds that keep only quota are under `NONE`."""
+        by_slot = {slot: holds for slot in self.holds.slots((HoldKind.RESTART,)) if (holds := self.on(slot))}
+        on_nodes = {(hold.job.number, hold.ordinal) for holds in by_slot.values() for hold in holds}
+        others = (
+            (job, stored)
+            for job, _ in self.holds.restarting()
+            if self.namespaces.has_quota(job.namespace)
+            for stored in self.holds.of(job.number, HoldKind.RESTART)
+            if (job.number, stored.ordinal) not in on_nodes
+        )
+        if quota_only := [hold for hold in self._evaluate(others) if hold.slot == NONE]:
+            by_slot[NONE] = quota_only
+        return by_slot
+
+    def of(self, job: JobRecord) -> list[RestartHold]:
+        """Return the job's holds that are in force. Their `fits` is not set."""
+        return self._evaluate((job, stored) for stored in self.holds.of(job.number, HoldKind.RESTART))
 
     def on(self, slot: int) -> list[RestartHold]:
-        """Return the holds on a node that are not dormant, in order of precedence."""
-        stored = self.holds.on_node(slot, (HoldKind.RESTART,))
-        active = [hold for job, row in stored if (hold := self._active(job, row.ordinal, slot))]
+        """Return the holds that claim capacity on a node, in order of precedence."""
+        active = [hold for hold in self._evaluate(self.holds.on_node(slot, (HoldKind.RESTART,))) if hold.slot == slot]
         # An allocation may not grow at the expense of a neighbour that only wants its own capacity back.
         active.sort(key=lambda hold: (-hold.job.spec.priority, hold.grows, not hold.is_tied))
         free = FreeCapacity(self.nodes, self.attempts, slot)
@@ -94,33 +174,77 @@ class RestartHolds(Struct, frozen=True):
                     active[position] = replace(hold, fits=True)
         return active
 
-    def _active(self, job: JobRecord, ordinal: int, slot: int) -> RestartHold | None:
-        """Evaluate a stored hold, or return None if it is dormant."""
-        with WorkingOn(job.id):
-            node, attempts = self.nodes.entries[slot], self.attempts
-            if node.state is not NodeState.READY or not self.is_awaited(job, ordinal, slot):
-                return None
-            rule, row = self.volumes.rule(claims_of(job.spec.workload, ordinal)), job.newest_row(ordinal)
-            is_tied, is_updated = bool(rule.node), attempts.version[row] < job.revision_start
-            if rule.objection(node.node) or (node.lost_index and not is_tied):
-                return None
-            previous = self.jobs.spec_of(job, attempts.version[row])
-            sized_as, grows = job, False
-            if not self._could_run(job, slot, waits=is_tied):
-                may_roll_back = is_updated and job.rollout.is_active and job.spec.update.auto_rollback
-                if not (is_tied and may_roll_back):
-                    return None
-                sized_as = JobRecord(job.number, previous)
-            elif is_updated:
-                before = allocation_usage(attempts.need(row), previous.gpu_thousandths)
-                grows = any(amount > before.get(name, 0) for name, amount in job.usage.items())
-                grows = grows or any(port not in attempts.ports.get(row, ()) for port in job.ports)
-            if not (grows and is_tied) and self.namespaces.quota_left(job.namespace, sized_as.usage) == 0:
-                return None
-            return RestartHold(job, job.version, ordinal, slot, sized_as, is_tied, grows)
+    def _evaluate(self, holds: Iterable[tuple[JobRecord, Hold]]) -> list[RestartHold]:
+        """Return the stored holds that are in force. An update leaves many equal ones, which are evaluated once."""
+        evaluated: dict[tuple[int, ...], RestartHold | None] = {}
+        active = []
+        for job, stored in holds:
+            with WorkingOn(job.id):
+                if not self.is_awaited(job, stored):
+                    continue
+                version = self.attempts.version[stored.predecessor_row(job)]
+                key = job.number, stored.slot, version, stored.ordinal if job.is_pinned else NONE
+                if key not in evaluated:
+                    evaluated[key] = self._active(job, stored)
+            if (hold := evaluated[key]) is not None:
+                active.append(replace(hold, ordinal=stored.ordinal))
+        return active
 
-    def _could_run(self, job: JobRecord, slot: int, *, waits: bool) -> bool:
-        """Return whether a node suits the job. One that `waits` needs only what higher priorities leave."""
+    def _active(self, job: JobRecord, stored: Hold) -> RestartHold | None:
+        """Evaluate a hold that `is_awaited`, by the table at the top. Return None if it keeps nothing at present."""
+        slot, row, node = stored.slot, stored.predecessor_row(job), self.nodes.entries[stored.slot]
+        rule = self.volumes.rule(claims_of(job.spec.workload, stored.ordinal))
+        if rule.objection(node.node):
+            return None
+        is_tied, is_updated = bool(rule.node), self._is_updated(job, row)
+        if job.delay.until_ms > self.attempts.ended_ms[row] and not is_tied:  # its next start may be hours away
+            return None
+        inherited = self._inherited(job, row) if is_updated else job
+        grows = inherited is not job
+        sized_as = job if is_tied else inherited
+        may_roll_back = is_updated and job.rollout.is_active and job.spec.update.auto_rollback
+        if not self._is_open(slot) or (node.lost_index and not is_tied):
+            slot, sized_as = NONE, inherited
+        elif not self.could_run(job, slot, waits=is_tied or (grows and not may_roll_back)):
+            if may_roll_back:
+                sized_as = JobRecord(job.number, self.jobs.spec_of(job, self.attempts.version[row]))
+                grows = grows and not is_tied  # otherwise the new revision may still start on another node
+            elif is_updated and (is_tied or job.is_system):
+                return None  # the new revision can run nowhere
+            else:
+                slot = NONE
+        quota_left = self.namespaces.quota_left(job.namespace, sized_as.usage)
+        if (quota_left is None and slot == NONE) or (quota_left == 0 and not (grows and is_tied)):
+            return None
+        return RestartHold(job, job.version, stored.ordinal, slot, sized_as, is_tied, grows)
+
+    def _inherited(self, job: JobRecord, row: int) -> JobRecord:
+        """Return the job if it needs no more than an ended attempt had, or else a copy that is cut down to that."""
+        # The attempt's revision may have left the history, so its row is read where possible.
+        previous, had, need = self.jobs.spec_of(job, self.attempts.version[row]), self.attempts.need(row), job.need
+        common = Capacity(
+            min(need.cpu_millicores, had.cpu_millicores),
+            min(need.memory_bytes, had.memory_bytes),
+            min(need.pids, had.pids),
+            min(need.storage_bytes, had.storage_bytes),
+            {name: min(amount, had.extended.get(name, 0)) for name, amount in need.extended.items()},
+        )
+        gpu_thousandths = min(job.spec.gpu_thousandths, previous.gpu_thousandths)
+        cpus = min(job.exclusive_cpus, previous.exclusive_cpus)
+        ports = tuple(port for port in job.ports if port in self.attempts.ports.get(row, ()))
+        if (common, gpu_thousandths, cpus, ports) == (need, job.spec.gpu_thousandths, job.exclusive_cpus, job.ports):
+            return job
+        smaller = copy(job)
+        smaller.spec = replace(job.spec, gpu_thousandths=gpu_thousandths)
+        smaller.need, smaller.exclusive_cpus, smaller.ports = common, cpus, ports
+        smaller.usage = allocation_usage(common, gpu_thousandths)
+        return smaller
+
+    def _is_open(self, slot: int) -> bool:
+        return self.nodes.entries[slot].state is NodeState.READY and slot not in self.nodes.removed
+
+    def _suits(self, job: JobRecord, slot: int) -> bool:
+        """Return whether a node admits the job, apart from its capacity and its other workloads."""
         spec, nodes, node = job.spec, self.nodes, self.nodes.entries[slot]
         if spec.pool not in (node.pool, ALL_POOLS) or untolerated(spec.tolerations, node.all_taints()):
             return False
@@ -129,25 +253,32 @@ class RestartHolds(Struct, frozen=True):
         terms = spec.rules.node_terms
         if terms is not None and not required_node_affinity(terms, nodes.names, nodes.topology())[slot]:
             return False
-        if self._fits(job, slot):
-            return True
-        peers = [row for row in sorted(nodes.rows[slot]) if self.attempts.priority[row] <= spec.priority]
-        return waits and self._fits(job, slot, peers)
+        return self._is_open(slot)
+
+    def could_run(self, job: JobRecord, slot: int, *, waits: bool = False) -> bool:
+        """Return whether the job fits a suitable node. One that `waits` needs only what higher priorities leave."""
+        if not self._suits(job, slot):
+            return False
+        return self._fits(job, slot) or (waits and self.fits_without(job, slot, job.spec.priority))
+
+    def fits_without(self, job: JobRecord, slot: int, priority: int) -> bool:
+        """Return whether the job would fit on a node without the attempts up to a priority. Holds are ignored."""
+        leaving = [row for row in sorted(self.nodes.rows[slot]) if self.attempts.priority[row] <= priority]
+        return self._fits(job, slot, leaving)
 
     def _fits(self, job: JobRecord, slot: int, leaving: Sequence[int] = ()) -> bool:
         return FreeCapacity(self.nodes, self.attempts, slot, leaving).check(job) is None
 
     def quota_held_against(self, job: JobRecord, ordinal: int = NONE) -> Amounts:
         """Return the part of its namespace's quota that an allocation must leave to holds."""
-        stored = (row for row in self.holds.of(job.number, HoldKind.RESTART) if row.ordinal == ordinal)
-        own = next((self._active(job, ordinal, row.slot) for row in stored), None)
-        holds = (
-            hold
-            for holder, _ in self.holds.restarting(job.namespace)
-            for row in self.holds.of(holder.number, HoldKind.RESTART)
-            if (hold := self._active(holder, row.ordinal, row.slot))
-        )
-        return quota_of(holds, job, own)
+        return quota_of(self.holding_quota_against(job, ordinal))
+
+    def holding_quota_against(self, job: JobRecord, ordinal: int) -> list[RestartHold]:
+        """Return the holds whose quota an allocation must leave alone."""
+        stored = (row for row in self.holds.of(job.number, HoldKind.RESTART) if row.ordinal == ordinal or job.spec.gang)
+        own = next((hold for row in stored for hold in self._evaluate([(job, row)])), None)
+        holders = (holder for holder, _ in self.holds.restarting(job.namespace) if own is None or holder is not job)
+        return quota_respected_by(job, own, (hold for holder in holders for hold in self.of(holder)))
 
     def is_quota_ample(self, job: JobRecord, allocations: int = 1) -> bool:
         """Return True if the quota covers these allocations and all holds. That is much faster than evaluating them."""
@@ -156,12 +287,12 @@ class RestartHolds(Struct, frozen=True):
         held = Usage()
         for holder, count in self.holds.restarting(job.namespace):
             held.add(job.namespace, holder.usage, count)
-            # During a rollout, a hold may have the size of the attempt that ended. Counting both sizes errs safely.
-            may_roll_back = holder.rollout.is_active and holder.spec.update.auto_rollback
-            for hold in self.holds.of(holder.number, HoldKind.RESTART) if may_roll_back else ():
-                if (row := holder.newest_row(hold.ordinal)) != NONE:
-                    previous = self.jobs.spec_of(holder, self.attempts.version[row])
-                    held.add(job.namespace, allocation_usage(self.attempts.need(row), previous.gpu_thousandths), 1)
+            if holder.rollout.is_active and holder.spec.update.auto_rollback:
+                # A hold may have the size of an earlier revision. Counting the largest of them too errs safely.
+                largest = Counter[str]()
+                for revision in self.jobs.revisions.get(holder.number) or ():
+                    largest |= Counter(allocation_usage(requests_of(revision.spec), revision.spec.gpu_thousandths))
+                held.add(job.namespace, largest, count)
         return not self.namespaces.shortfalls(job.namespace, job.usage, allocations, held=held.of(job.namespace))
 
     def leaves_network(self, job: JobRecord, slot: int, holds: Sequence[RestartHold], count: int) -> bool:
@@ -175,25 +306,40 @@ class RestartHolds(Struct, frozen=True):
         return self.dynamic_ports.has_room(slot, job.namespace, job.free_ports_needed + ports)
 
     def repelled(self, job: JobRecord, holds: Collection[RestartHold]) -> list[int]:
-        """Return the nodes on which the job would shut out a tied holder, by anti-affinity or as a writer."""
+        """Return the nodes on which the job would shut out a holder, by anti-affinity or as a writer."""
         slots: list[int] = []
+        holds = [hold for hold in holds if hold.slot != NONE]
         for volume, writes in claims_of(job.spec.workload, 0).items():
             others = (hold for hold in holds if writes and hold.job is not job)
             slots += [hold.slot for hold in others if claims_of(hold.job.spec.workload, hold.ordinal).get(volume)]
+        held_slots: dict[JobRecord, list[int]] = {}
         for hold in holds:
-            for owner, other in ((job, hold.job), (hold.job, job)) if hold.is_tied else ():
+            held_slots.setdefault(hold.job, []).append(hold.slot)
+        for holder, held in held_slots.items():
+            for owner, other in ((job, holder), (holder, job)):
                 for term in owner.spec.rules.pod_affinity.required_anti:
                     labels = other.group.labels
                     if term_matches(term, owner.namespace, other.namespace, labels, constraints.namespace_labels):
                         domain_of = self.nodes.topology().domains(term.topology_key)
-                        slots += ((domain_of == domain_of[hold.slot]) & (domain_of >= 0)).nonzero()[0].tolist()
+                        slots += (np.isin(domain_of, domain_of[held]) & (domain_of >= 0)).nonzero()[0].tolist()
         return slots
 
 
-def quota_of(holds: Iterable[RestartHold], job: JobRecord, own: RestartHold | None) -> Amounts:
-    """Add up the quota of the holds that an allocation of the job must respect. `own` is its hold, if it has one."""
-    held = Usage()
-    for hold in holds if own is None or own.grows else ():
-        if hold.job.spec.priority >= job.spec.priority and (own is None or not hold.grows):
-            held.add(hold.job.namespace, hold.sized_as.usage, 1)
-    return held.of(job.namespace)
+def quota_respected_by(job: JobRecord, own: RestartHold | None, holds: Iterable[RestartHold]) -> list[RestartHold]:
+    """Return the holds whose quota an allocation of the job must leave alone. `own` is its hold, if it has one."""
+    rivals = (
+        hold for hold in holds if hold.job.namespace == job.namespace and hold.job.spec.priority >= job.spec.priority
+    )
+    if own is None:
+        return [hold for hold in rivals if not hold.is_shared_within(job)]
+    # Holders that need more do not wait for each other. A gang may have more members than holds.
+    may_need_more = own.grows or job.spec.gang
+    return [hold for hold in rivals if hold.job is not job and not hold.grows] if may_need_more else []
+
+
+def quota_of(holds: Iterable[RestartHold]) -> Amounts:
+    """Add up the quota that holds keep."""
+    held = Counter[str]()
+    for sized_as, count in Counter(hold.sized_as for hold in holds).items():
+        held.update({name: count * amount for name, amount in sized_as.usage.items()})
+    return held

@@ -62,6 +62,16 @@ def test_scale_and_restart(cluster: CliCluster) -> None:
     assert "restarted" in cluster.run("job", "history", "daemon").stdout
 
 
+def test_restarted_service_keeps_its_quota_from_a_waiting_job(cluster: CliCluster) -> None:
+    cluster.json("namespace", "set", "full", "allocations=1")
+    submit(cluster, {"name": "api", "namespace": "full", "minReadySeconds": 0, **IDLE}, "--wait")
+    submit(cluster, {"name": "queued", "namespace": "full", "kind": "batch", "command": IDLE["command"]})
+    cluster.json("job", "restart", "full/api", "--wait")
+    assert attempts(cluster, "full/api") == [("running", 2)]
+    for name in ("queued", "api"):
+        cluster.json("job", "stop", f"full/{name}")
+
+
 def test_batch_jobs_keep_to_their_parallelism_and_end_as_a_whole(cluster: CliCluster) -> None:
     def batch(name: str, script: str, **fields: Any) -> str:
         return json.dumps({"name": name, "kind": "batch", "command": ["/bin/sh", "-c", script], **fields})

@@ -104,6 +104,8 @@ class _Holds:
         job, namespace = self._jobs.get(bind.text("job")), allocation.partition("/")[0]
         outranks = job is None or priority_of(job) > priority_of(self._jobs[hold.text("job")])
         may_share_quota = namespace in self._limited and holder.startswith(f"{namespace}/")
+        if job is not None and job.number("together") and bind.text("job") == hold.text("job"):
+            return True  # the members of a gang may change places
         # An allocation that has run before may have a hold of its own, which it may use at any priority.
         if may_share_quota and (outranks or allocation in self._ended_on):
             return True

@@ -28,7 +28,8 @@ class Restart(Struct, frozen=True):
     """A restart hold that is in force.
 
     Attributes:
-        sized_as: The job, or the revision to which it will be rolled back.
+        slot: The node, or `NONE` if only quota is held.
+        sized_as: The job, or its previous revision if it will be rolled back or inherits less than it needs.
         is_tied: Whether a local volume keeps the allocation from running on any other node.
         grows: Whether the next attempt needs something that the last one did not have.
     """
@@ -69,7 +70,9 @@ class HoldModel:
         precedes_own = True
         for restart in self._restarts:
             if restart is own:
-                precedes_own = False
+                precedes_own = job.spec.gang  # a gang may bring further members, so it respects later holders too
+            elif restart.slot == NONE or self._is_shared(restart, job):
+                continue
             elif own is not None and restart.slot == own.slot:
                 # Two holders on one node must not wait for each other, or for a third that does not fit.
                 if precedes_own and has_room(store, restart.sized_as, restart.slot, store.nodes.rows[restart.slot]):
@@ -83,16 +86,21 @@ class HoldModel:
         own, held = self._own_restart(job, ordinal), Counter[str]()
         for restart in self._restarts:
             # A holder gives way only if it grows, and only to holders that want no more than they had.
-            gives_way = own is None or (own.grows and not restart.grows)
+            gives_way = own is None or ((own.grows or job.spec.gang) and not restart.grows)
+            gives_way = gives_way and not self._is_shared(restart, job)
             if gives_way and restart.job.namespace == job.namespace and restart.job.spec.priority >= job.spec.priority:
                 held.update(restart.sized_as.usage)
         return held
+
+    def _is_shared(self, restart: Restart, job: JobRecord) -> bool:
+        """A gang's members share their places. So does an untied allocation that waits for an earlier one."""
+        return restart.job is job and (job.spec.gang or not (restart.is_tied or restart.ordinal in job.pending))
 
     def _own_restart(self, job: JobRecord, ordinal: int) -> Restart | None:
         return next((restart for restart in self._restarts if restart.job is job and restart.ordinal == ordinal), None)
 
     def _binds(self, holder: JobRecord, hold: Hold, job: JobRecord) -> bool:
-        """Return whether a job must respect another job's reservation, booking or gang hold."""
+        """Return whether a job must respect another job's reservation or booking."""
         outranks = holder.spec.priority >= job.spec.priority
         match hold.kind:
             case HoldKind.RESERVATION:  # it is valid on all of its nodes or on none
@@ -100,11 +108,6 @@ class HoldModel:
                 return outranks and all(self._is_current(holder, part) for part in parts)
             case HoldKind.BOOKING:
                 return outranks and not holder.stopped and not self._is_exempt_from_booking(job, holder)
-            case HoldKind.GANG:  # planners leave it alone, whatever the priorities
-                store = self._store
-                staying = [row for row in store.nodes.rows[hold.slot] if not store.attempts.stop_index[row]]
-                is_usable = self._has_quota(holder) and has_room(store, holder, hold.slot, staying)
-                return is_usable and self._is_current(holder, hold)
         return False  # a nomination is no excuse, because it ends when its victims have exited
 
     def _is_exempt_from_booking(self, job: JobRecord, holder: JobRecord) -> bool:
@@ -125,53 +128,54 @@ class HoldModel:
         is_unchanged = (hold.version, hold.generation) == (holder.version, node.generation)
         return is_unchanged and node.is_schedulable and hold.ordinal in holder.pending
 
-    def _has_quota(self, job: JobRecord) -> bool:
-        return not self._store.namespaces.shortfalls(job.namespace, job.usage)
-
     def _restart(self, job: JobRecord, hold: Hold) -> Restart | None:
-        """Evaluate a stored restart hold. Return None if the allocation cannot return to the node at present."""
+        """Evaluate a stored restart hold. Return None if it keeps nothing at present."""
         store, node = self._store, self._store.nodes.entries[hold.slot]
-        if node.state is not NodeState.READY or not self._is_between_attempts(job, hold):
-            return None
         volume_rule = store.volumes.rule(claims_of(job.spec.workload, hold.ordinal))
-        is_tied = bool(volume_rule.node)
-        if volume_rule.objection(node.node) or (node.lost_index and not is_tied):
+        if not self._is_between_attempts(job, hold) or volume_rule.objection(node.node):
             return None
+        is_tied = bool(volume_rule.node)
 
-        last_row = job.newest_row(hold.ordinal)
+        last_row = hold.predecessor_row(job)
         last_version = store.attempts.version[last_row]
         previous = JobRecord(job.number, store.jobs.spec_of(job, last_version))
-        # A tied allocation has nowhere else to go, so it waits for everything but higher priorities to leave.
-        rows = store.nodes.rows[hold.slot]
-        staying = [row for row in rows if not is_tied or store.attempts.priority[row] > job.spec.priority]
         is_updated = last_version < job.revision_start
-        may_roll_back = is_updated and job.rollout.is_active and job.spec.update.auto_rollback
-        is_suitable = suits(job, node, permanently=False) and self._affinity.has_node_affinity(job.id, node.node)
-        if is_suitable and has_room(store, job, hold.slot, staying):
-            sized_as = job
-        elif is_tied and may_roll_back:
-            # The new revision cannot run here, so the node keeps room for the one that a rollback would restore.
-            sized_as = previous
-        else:
-            return None
-
         # The attempt's revision may have left the history, so its size comes from its own row.
         last_usage = allocation_usage(store.attempts.need(last_row), previous.spec.gpu_thousandths)
-        needs_more = any(amount > last_usage.get(name, 0) for name, amount in job.usage.items())
+        inherited_usage = Counter(job.usage) & Counter(last_usage)
+        needs_more = inherited_usage != Counter(job.usage) or job.exclusive_cpus > previous.exclusive_cpus
         needs_new_port = not set(job.ports) <= set(store.attempts.ports.get(last_row, ()))
-        grows = is_updated and sized_as is job and (needs_more or needs_new_port)
-        if not self._has_quota(sized_as) and not (is_tied and grows):
+        grows = is_updated and (needs_more or needs_new_port)
+
+        # A tied or larger allocation waits for everything but higher priorities to leave.
+        rows = store.nodes.rows[hold.slot]
+        staying = [row for row in rows if not (is_tied or grows) or store.attempts.priority[row] > job.spec.priority]
+        may_roll_back = is_updated and job.rollout.is_active and job.spec.update.auto_rollback
+        is_suitable = suits(job, node, permanently=False) and self._affinity.has_node_affinity(job.id, node.node)
+        is_gone = hold.slot in store.nodes.removed or (node.lost_index and not is_tied)
+        slot, sized_as = hold.slot, previous if grows and not is_tied else job
+        if node.state is not NodeState.READY or is_gone:
+            slot = NONE
+        elif not (is_suitable and has_room(store, job, slot, staying)):
+            if may_roll_back:
+                # The new revision cannot run here, so the node keeps room for the one that a rollback would restore.
+                sized_as, grows = previous, grows and not is_tied
+            elif is_updated and (is_tied or job.is_system):
+                return None
+            else:
+                slot = NONE
+        if store.namespaces.shortfalls(job.namespace, inherited_usage) and not (is_tied and grows):
             return None
-        return Restart(job, hold.ordinal, hold.slot, sized_as=sized_as, is_tied=is_tied, grows=grows)
+        return Restart(job, hold.ordinal, slot, sized_as=sized_as, is_tied=is_tied, grows=grows)
 
     def _is_between_attempts(self, job: JobRecord, hold: Hold) -> bool:
         """Return whether the allocation's last attempt has ended on the held node, and another is to follow."""
-        attempts, nodes, row = self._store.attempts, self._store.nodes, job.newest_row(hold.ordinal)
+        attempts, nodes, row = self._store.attempts, self._store.nodes, hold.predecessor_row(job)
         if row == NONE or attempts.is_live(row) or attempts.node[row] != hold.slot:
             return False
         is_node_removed = nodes.slot_of.get(nodes.names[hold.slot]) != hold.slot
         is_reassigned = job.is_system and job.ordinal_on.get(hold.slot) != hold.ordinal
-        if job.stopped or job.spec.gang or is_node_removed or is_reassigned:
+        if job.stopped or (is_node_removed and job.is_pinned) or is_reassigned:
             return False
         awaits_its_turn = (job.spec.ordered or job.progress.recreating) and job.wants(hold.ordinal)
         return hold.ordinal in job.pending or bool(awaits_its_turn)

@@ -65,9 +65,9 @@ def _usable_nodes(
     """Return the nodes on which the job's next allocation fits, and from which no hold keeps it."""
     nodes, ordinal = state.store.nodes, _next_ordinal(job)
     held = holds.slots_held_against(job, ordinal)
-    # An allocation that must return to its volume keeps its anti-affinity between two attempts.
+    # An allocation keeps its anti-affinity between two attempts.
     restarts = holds.restarts_against(job, ordinal)
-    returning = [(restart.job.id, nodes.names[restart.slot]) for restart in restarts if restart.is_tied]
+    returning = [(restart.job.id, nodes.names[restart.slot]) for restart in restarts]
     return [
         node
         for node in sorted(reachable)

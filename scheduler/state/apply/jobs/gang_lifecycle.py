@@ -118,7 +118,7 @@ def next_gang_action(
     rows = [row for row in job.newest[: job.replicas].tolist() if row != NONE]
     # A rollout and a budget promise to keep members available. They do not protect capacity that no member uses.
     is_protected = job.rollout.is_active or bool(store.budgets.violation(rows))
-    if is_protected and not store.holds.has(job, (HoldKind.GANG,)):
+    if is_protected and not store.holds.has(job, (HoldKind.RESTART,)):
         return reset_timer
     if not is_protected and any(_failed_permanently(store, job, row) for row in rows):
         return "fail"
@@ -128,6 +128,8 @@ def next_gang_action(
     if not since_ms or since_ms > now_ms:  # a start in the future comes from a clock that was ahead
         return "start-timer"
     timeout_ms = INCOMPLETE_MS_MAX if may_fit(pending) else INCOMPLETE_MS_MIN
+    if job.rollout.is_active and job.spec.update.auto_rollback:  # the rollback will need the held capacity
+        timeout_ms += job.spec.update.deadline_ms
     if now_ms - since_ms < timeout_ms:
         return None
     return "release-holds" if is_protected else "requeue"
@@ -138,13 +140,13 @@ def _is_incomplete(store: StateStore, job: JobRecord, rows: list[int], pending: 
 
     `rows` are the newest attempts of its members.
     """
-    if not pending or not (job.live or store.holds.has(job, NOMINATED)) or store.has_stopping_member(job):
+    has_holds = store.holds.has(job, (HoldKind.RESTART,))
+    if not pending or not (job.live or has_holds) or store.has_stopping_member(job):
         return False
-    valid_holds = [hold for holder, hold in store.holds.nominations() if holder is job]
-    if not valid_holds and not any(map(store.is_holding, rows)):
+    if not any(map(store.is_holding, rows)) and not store.restart_holds.of(job):
         return False  # it takes up nothing
     # A wait for victims or for a backoff ends by itself.
-    if any(hold.kind is HoldKind.NOMINATION for hold in valid_holds):
+    if any(holder is job for holder, _ in store.holds.nominations()):
         return False
     return all((due_ms(job, store.attempts, ordinal) or 0) <= now_ms for ordinal in pending)
 
@@ -167,8 +169,9 @@ def apply_gang_action(store: StateStore, job: JobRecord, action: GangAction, ind
     )
     store.jobs.save(job)
     if action == "release-holds":
-        store.holds.release(job, (HoldKind.GANG,))
-    if action in ("start-timer", "clear-timer", "release-holds"):
+        store.holds.release(job, (HoldKind.RESTART,))
+        return [("hold-released", {"index": index, "job": job.id})]
+    if action in ("start-timer", "clear-timer"):
         return []
     rows = job.newest[job.newest != NONE]
     running = rows[IS_STOPPABLE[store.attempts.states(rows)]].tolist()
@@ -176,7 +179,7 @@ def apply_gang_action(store: StateStore, job: JobRecord, action: GangAction, ind
     cause = "a member of its gang failed permanently" if action == "fail" else "its gang was incomplete and requeued"
     store.attempts.note_cause(live, cause)
     store.order_stops(job, 0, index)
-    store.holds.release(job, (*NOMINATED, HoldKind.RESERVATION))
+    store.holds.release(job, (*NOMINATED, HoldKind.RESTART, HoldKind.RESERVATION))
     for ordinal in range(job.replicas):
         store.update_pending(job, ordinal)
     store.note_finished(job, now_ms)

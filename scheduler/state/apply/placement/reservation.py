@@ -511,14 +511,20 @@ def _useless_restart_holds(store: StateStore, now_ms: int) -> list[tuple[JobReco
 
 def _is_useless(store: StateStore, job: JobRecord, hold: Hold, excluded: list[int], now_ms: int) -> bool:
     """Return whether a restart hold keeps capacity on a node to which its allocation will not return."""
-    if not store.restart_holds.is_awaited(job, hold.ordinal, hold.slot):
+    if not store.restart_holds.is_awaited(job, hold):
         return True
     if (due_ms(job, store.attempts, hold.ordinal) or 0) > now_ms:
         return False  # the node may become usable before the backoff ends
     if hold.slot in excluded and store.failures.penalties(job, hold.ordinal).get(hold.slot, 0) >= 0:
         return True  # the job keeps failing there, and waits for another node
+    waited_ms = now_ms - store.attempts.ended_ms[hold.predecessor_row(job)]
+    # Two jobs that have outgrown their nodes may each need the other's place. So a hold that does not suffice ends,
+    # but only after the rollout has stalled and there was time to roll it back.
+    is_overdue = waited_ms >= job.spec.update.deadline_ms + RULES_WAIT_MS and not job.is_pinned
+    if is_overdue and (_uses_plugins(store, job) or not store.restart_holds.is_usable(job, hold)):
+        return True
     may_roll_back = job.rollout.is_active and job.spec.update.auto_rollback
-    if may_roll_back or now_ms - store.attempts.ended_ms[job.newest_row(hold.ordinal)] < RULES_WAIT_MS:
+    if may_roll_back or waited_ms < RULES_WAIT_MS or hold.slot in store.nodes.removed:
         return False
     return plan_apply.check_constraints(store, job, store.nodes.names[hold.slot]) is not None
 

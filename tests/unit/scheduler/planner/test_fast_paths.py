@@ -76,11 +76,14 @@ def test_plain_jobs_keep_both_fast_paths_beside_each_benchmark_job_kind(kind: st
     check_plain_jobs(cluster)
 
 
-@pytest.mark.parametrize("kind", [HoldKind.RESTART, HoldKind.GANG, HoldKind.NOMINATION, HoldKind.RESERVATION])
-def test_new_jobs_keep_both_paths_beside_a_hold_and_leave_its_capacity_alone(kind: HoldKind) -> None:
+@pytest.mark.parametrize(
+    ("kind", "gang"),
+    [(HoldKind.RESTART, False), (HoldKind.RESTART, True), (HoldKind.NOMINATION, False), (HoldKind.RESERVATION, False)],
+)
+def test_new_jobs_keep_both_paths_beside_a_hold_and_leave_its_capacity_alone(kind: HoldKind, gang: bool) -> None:
     cluster, large = Cluster(), {"cpu_millicores": 1000 * CORES, "node_selector": ON_FIRST_NODE}
-    if kind in (HoldKind.RESTART, HoldKind.GANG):
-        cluster.start(job("holder", gang=kind is HoldKind.GANG, **large))
+    if kind is HoldKind.RESTART:
+        cluster.start(job("holder", gang=gang, **large))
         cluster.ends("default/holder.0", BAD)
     else:
         cluster.start(job("small", kind="batch", node_selector=ON_FIRST_NODE))

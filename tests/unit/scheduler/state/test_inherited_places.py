@@ -1,0 +1,242 @@
+"""A replacement inherits its predecessor's capacity and quota, and nothing more."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from scheduler.jobspec.resolve import resolve_object
+from scheduler.model import commands
+from scheduler.model.types import Cpus, Gpus, Limits, ResolvedJob
+from scheduler.planner.planner import Planner
+from scheduler.state import restart_holds
+from tests.support.budget import seeds
+from tests.support.scheduler.local_volumes import reason
+from tests.support.scheduler.scheduler_world import BAD, MIB, STOPPED, job
+from tests.support.scheduler.settling import Cluster
+from tests.support.scheduler.snapshots import restored
+
+HOUR_MS = 3_600_000
+RECREATE = {"strategy": {"type": "Recreate"}}
+ORDERED = {"replicas": 2, "podManagementPolicy": "OrderedReady", "minReadySeconds": 0}
+KINDS: dict[str, dict[str, Any]] = {
+    "rolling": {"replicas": 2},
+    "recreate": {"replicas": 2, **RECREATE},
+    "surge": {"replicas": 2, "strategy": {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 1}}},
+    "canary": {"replicas": 2, "strategy": {"canary": 1}},
+    "auto-rollback": {"replicas": 2, "strategy": {"auto_rollback": True}},
+    "ordered": ORDERED,
+    "ordered-recreate": ORDERED | RECREATE,
+    "system": {"kind": "system"},
+    "batch": {"replicas": 2, "kind": "batch"},
+    "parallelism": {"replicas": 6, "kind": "batch", "parallelism": 2},
+    "gang": {"replicas": 2, "gang": True},
+    "gang-recreate": {"replicas": 2, "gang": True, **RECREATE},
+    "gang-batch": {"replicas": 2, "gang": True, "kind": "batch"},
+}
+
+
+def spec(name: str = "web", cpu: int = 600, release: int = 1, **fields: Any) -> ResolvedJob:
+    resources = {"requests": {"cpu": f"{cpu}m"}}
+    return resolve_object({"name": name, "command": ["x", str(release)], "resources": resources, **fields})
+
+
+def set_quota(world: Cluster, cpu: int) -> None:
+    world.apply(commands.SetNamespace("default", {"cpu": cpu}, (), 1, world.now_ms))
+
+
+def two_nodes(*specs: ResolvedJob, cpu: int = 1000, quota: int = 0) -> Cluster:
+    world = Cluster(cpu=cpu)
+    world.register("a2", cpu=cpu)
+    if quota:
+        set_quota(world, quota)
+    for submitted in specs:
+        assert not world.submit(submitted).code
+        finish(world)
+    return world
+
+
+def stopping(world: Cluster) -> list[str]:
+    store = world.state.store
+    return [store.allocation_of(row) for rows in store.nodes.rows for row in rows if store.attempts.stop_index[row]]
+
+
+def finish(world: Cluster) -> list[str]:
+    """Let attempts exit one by one, and return the allocations that started."""
+    started = []
+    for _ in range(6):
+        for allocation in stopping(world)[:1]:
+            world.ends(allocation, STOPPED)
+        started += world.settle(20_000)
+    return started
+
+
+def live(world: Cluster, name: str) -> int:
+    return world.state.store.jobs.by_id[f"default/{name}"].live
+
+
+@pytest.mark.parametrize(("cpu", "scarce"), [(600, "capacity"), (600, "quota"), (700, "capacity"), (700, "quota")])
+@pytest.mark.parametrize("kind", KINDS)
+def test_waiting_job_gets_nothing_from_an_update(kind: str, cpu: int, scarce: str) -> None:
+    limits = {"cpu": 8000, "quota": 1400} if scarce == "quota" else {}
+    world = two_nodes(spec(**KINDS[kind]), spec("queued"), **limits)
+    assert not world.submit(spec(cpu=cpu, release=2, **KINDS[kind])).code
+    first = stopping(world)[0]
+    node = world.formatted(first).node
+    world.ends(first, STOPPED)
+    assert not world.submit(spec(cpu=cpu, release=3, **KINDS[kind])).code
+    assert world.plan(world.at("default/queued.0", node)).refused
+    held = "quota" if scarce == "quota" else f"capacity on {node}"
+    assert f"{held} is held for {first}" in reason(world, "queued")
+    assert first.removeprefix("default/") in finish(world)
+    assert (live(world, "web"), live(world, "queued")) == (2, 0)
+    assert not world.state.store.holds.restarting()
+
+
+@pytest.mark.parametrize("gang", [False, True])
+@pytest.mark.parametrize(
+    "needs",
+    [{"ports": [80]}, {"gpu_thousandths": 600}, {"cpu_millicores": 2000, "limits": Limits(2000, 64 * MIB, 0)}],
+)
+def test_restart_keeps_ports_and_hardware(needs: dict[str, Any], gang: bool) -> None:
+    cpus = Cpus(((0, (0,)), (0, (1,))), "none")
+    world = Cluster(job("web", gang=gang, **needs), job("queued", **needs), cpu=8000, gpus=Gpus(1, "t4"), cpus=cpus)
+    world.apply(commands.RestartJob("default", "web", "again", world.now_ms))
+    assert finish(world) == ["web.0"]
+
+
+def test_batch_job_that_starts_over_passes_its_places_to_its_first_indexes() -> None:
+    world = two_nodes(spec(**KINDS["parallelism"]))
+    for ordinal in range(2):
+        world.ends(f"default/web.{ordinal}")
+    world.settle()
+    world.submit(spec("queued"))
+    world.submit(spec(release=2, **KINDS["parallelism"]))
+    for allocation in stopping(world):
+        world.ends(allocation, STOPPED)
+    world.state = restored(world.state)
+    world.planner = Planner(world.state)
+    assert world.plan(world.at("default/queued.0", "a1")).refused
+    assert sorted(finish(world)) == ["web.0", "web.1"]
+
+
+@pytest.mark.parametrize("gang", [False, True])
+@pytest.mark.parametrize("cause", ["drain", "selector", "preemption", "removal"])
+def test_quota_follows_a_replacement_to_another_node(cause: str, gang: bool) -> None:
+    world = Cluster(spec(gang=gang), spec("queued"))
+    set_quota(world, 600)
+    world.register("a2", cpu=1000)
+    if cause == "drain":
+        world.cordon("a1", "draining")
+    elif cause == "selector":
+        world.submit(spec(gang=gang, nodeSelector={"skerry/node": "a2"}))
+    elif cause == "preemption":
+        world.submit(spec("urgent", namespace="other", priority=1, nodeSelector={"skerry/node": "a1"}))
+    else:
+        world.lose("a1")
+        world.apply(commands.RemoveNode("a1", world.now_ms))
+    finish(world)
+    assert (live(world, "web"), live(world, "queued")) == (1, 0)
+    assert world.formatted("default/web.0").node == "a2"
+
+
+@pytest.mark.parametrize(("cpu", "left"), [(300, 700), (900, 400)])
+def test_only_the_smaller_of_both_sizes_is_held(cpu: int, left: int) -> None:
+    world = Cluster(spec())
+    world.submit(spec(cpu=cpu))
+    world.ends("default/web.0", STOPPED)
+    for name, size in (("large", left + 1), ("small", left)):
+        world.submit(spec(name, size))
+        assert bool(world.plan(world.at(f"default/{name}.0", "a1")).refused) == (name == "large")
+
+
+@pytest.mark.parametrize("rolls_back", [False, True])
+def test_revision_that_does_not_fit_keeps_its_old_place_for_a_while(rolls_back: bool) -> None:
+    world = Cluster(spec(), spec("neighbour", 300), spec("queued"))
+    world.submit(spec(cpu=900))
+    assert finish(world) == []
+    if rolls_back:
+        world.submit(spec())
+    assert world.settle(HOUR_MS) == ["web.0" if rolls_back else "queued.0"]
+
+
+@pytest.mark.parametrize("gang", [False, True])
+def test_automatic_rollback_finds_its_place(gang: bool) -> None:
+    world = Cluster(spec(gang=gang), spec("queued"))
+    finish(world)
+    world.submit(spec(cpu=6000, gang=gang, strategy={"auto_rollback": True}))
+    assert finish(world) + world.settle(600_000) == ["web.0"]
+
+
+def test_larger_revision_preempts_only_for_the_difference() -> None:
+    world = Cluster(spec(), spec("low", 200, replicas=2, priority=-1), spec("queued"))
+    world.submit(spec(cpu=800))
+    assert finish(world) == ["web.0"]
+    assert live(world, "low") == 1
+
+
+@pytest.mark.parametrize("priority", [0, 1])
+def test_only_a_higher_priority_preempts_for_a_place_that_is_being_handed_on(priority: int) -> None:
+    world = Cluster(spec(), spec("low", 300, priority=-1))
+    world.submit(spec(release=2))
+    world.submit(spec("queued", 900, priority=priority))
+    assert world.settle() + finish(world) == ["queued.0" if priority else "web.0"]
+
+
+def test_waiting_job_does_not_shut_a_replacement_out_by_anti_affinity() -> None:
+    term = {"topologyKey": "skerry/node", "labelSelector": {"matchLabels": {"skerry/job": "web"}}}
+    apart = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}
+    world = Cluster(spec(), spec("queued", 100, affinity=apart))
+    world.submit(spec(release=2))
+    world.ends("default/web.0", STOPPED)
+    assert "anti-affinity keeps it away" in reason(world, "queued")
+    assert finish(world) == ["web.0"]
+
+
+def test_ordered_service_does_not_wait_for_a_place_that_waits_for_it() -> None:
+    world = two_nodes(spec(**ORDERED, **RECREATE), spec("queued"))
+    world.cordon(world.formatted("default/web.0").node)
+    world.submit(spec(release=2, **ORDERED, **RECREATE))
+    assert finish(world) == ["web.0"]
+
+
+def test_explanation_names_no_hold_that_is_not_in_the_way() -> None:
+    world = Cluster(spec(), spec("queued", 2000))
+    world.ends("default/web.0", BAD)
+    assert "held" not in reason(world, "queued")
+
+
+def test_update_has_its_own_limit_on_holds(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(restart_holds, "UNTIED_MAX", 1)
+    monkeypatch.setattr(restart_holds, "UPDATED_MAX", 3)
+    world = Cluster(spec(cpu=100, replicas=5, **RECREATE))
+    world.submit(spec(cpu=100, release=2, replicas=5, **RECREATE))
+    for allocation in stopping(world):
+        world.ends(allocation, STOPPED)
+    assert [count for _, count in world.state.store.holds.restarting()] == [3]
+
+
+@pytest.mark.parametrize("seed", seeds(200, in_ci=2))
+def test_planner_and_apply_agree_through_random_updates_and_no_hold_is_left(seed: int) -> None:
+    rng, world = Random(seed), Cluster(gpus=Gpus(2, "t4"))
+    world.register("a2", cpu=1000, gpus=Gpus(2, "t4"))
+    set_quota(world, rng.choice([1500, 9000]))
+    store, kinds = world.state.store, rng.sample(list(KINDS), 5)
+    for release in range(60):
+        if rng.random() < 0.5:
+            kind = rng.choice(kinds)
+            updated = spec(kind, rng.choice([100, 300, 500]), release, priority=rng.choice([0, 0, 1]), **KINDS[kind])
+            world.submit(replace(updated, gpu_thousandths=rng.choice([0, 0, 300, 700])))
+        if rng.random() < 0.1:
+            world.cordon("a2", rng.choice(["ready", "ready", "cordoned", "draining"]))
+        for row in [row for rows in store.nodes.rows for row in rows if rng.random() < 0.3]:
+            world.ends(store.allocation_of(row), STOPPED if store.attempts.stop_index[row] else BAD)
+        world.settle(rng.choice([0, 1000, 60_000]))
+        assert not Planner(world.state).plan(world.now_ms).placements, "the planner missed a change"
+    assert world.finding("place-kept").ok is not False
+    for kind in kinds:
+        world.stop(kind)
+    assert not store.holds.on
