@@ -1,7 +1,7 @@
 #!/usr/bin/env -S python3 -I -S
 """Container health checks. Exits 0 when healthy.
 
-- ``health replica``: the replica knows a leader and has applied all committed entries (GET /readyz).
+- ``health replica``: the replica reaches a leader and makes progress (GET /readyz).
 - ``health node ADDRESS…``: a replica at one of the link addresses holds this node's session.
 - ``health proxy``: the chaos proxy responds.
 

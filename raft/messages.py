@@ -61,6 +61,19 @@ class Space(IntEnum):
     NONE = 2
 
 
+class Lag(IntEnum):
+    """What a replica fails to do in time with the entries that it knows to be committed (see `raft.core.lag`).
+
+    - NONE: It stores and applies them.
+    - STATE: It stores them, but its state machine is behind.
+    - LOG: It has not stored them, so it cannot help to commit later ones.
+    """
+
+    NONE = 0
+    STATE = 1
+    LOG = 2
+
+
 class Entry(Struct, frozen=True, array_like=True, gc=False):
     """One slot of the replicated log (§5.3)."""
 
@@ -142,8 +155,8 @@ class AppendReply(Struct, frozen=True, gc=False, array_like=True, tag=2):
     (§5.3).
 
     A reply to a timed heartbeat echoes `sent_ns` and reports the follower's election timeout (`timeout_ns`) and recent
-    write latency (`write_ns`). Otherwise these are 0. Every reply reports the follower's `space`, and whether it is
-    `catching_up` (see `State.catching_up`).
+    write latency (`write_ns`). Otherwise these are 0. Every reply reports the follower's `space` and `lag`, and whether
+    it is `catching_up` (see `State.catching_up`).
     """
 
     term: Term
@@ -157,6 +170,7 @@ class AppendReply(Struct, frozen=True, gc=False, array_like=True, tag=2):
     write_ns: Annotated[int, Meta(ge=0)] = 0
     space: Space = Space.OK
     catching_up: bool = False
+    lag: Lag = Lag.NONE
 
 
 class VoteRequest(Struct, frozen=True, gc=False, array_like=True, tag=3):

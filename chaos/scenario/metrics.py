@@ -9,6 +9,7 @@ from itertools import pairwise
 
 from chaos.checkers.client_requests import lost_writes
 from chaos.checkers.harness import full_cuts
+from chaos.checkers.scheduler.shards import owner_changes
 from chaos.history.client_operations import measured_operations, measured_outages
 from chaos.scenario.recovery import Recovery, measure_recovery
 from chaos.trace.attempts import Attempt, attempts, gap_ms, overlap_candidates, overlap_ms, placed_attempts, successions
@@ -322,6 +323,12 @@ def _leader_changed(trace: Trace, start_ms: int) -> bool:
     return any(new.ms >= start_ms and new.n != old.n for old, new in pairwise(_elections(trace)))
 
 
+def _shard_moved(trace: Trace, run: str) -> bool:
+    """Whether a replica lost its shard during a fault."""
+    losses = [(change.event, change.event) for change in owner_changes(trace) if change.removed]
+    return _during_fault(trace, run, losses) > 0
+
+
 def sometimes(trace: Trace, run: str) -> dict[str, bool]:
     """Return which coverage points the run reached. A run that misses the expected ones proves little."""
     faults = _faults(trace, run)
@@ -333,6 +340,7 @@ def sometimes(trace: Trace, run: str) -> dict[str, bool]:
         "placed-during-fault": _placed_during_fault(trace, run) > 0,
         "unknown-outcome": bool(_requests(trace, run, "info")),
         "replaced": bool(replacements(trace, run)),
+        "shard-moved": _shard_moved(trace, run),
         "message-relayed": any(event.has("via") and event.ms >= load_ms for event in trace.kind("recv")),
         "link-cut": any(
             cut.heal is not None for cut in full_cuts(trace) if start is not None and cut.fault.ms >= start

@@ -71,6 +71,7 @@ SOMETIMES = (
     "message-relayed",
     "process-restarted",
     "replaced",
+    "shard-moved",
 )
 BUDGET = (
     "unavailable_ms",

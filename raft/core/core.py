@@ -31,6 +31,7 @@ from raft.core.events import (
     SnapshotReceived,
     SnapshotTaken,
     SpaceChanged,
+    Stalled,
     StateDropped,
     Tick,
     TransferLeadership,
@@ -39,7 +40,7 @@ from raft.core.events import (
 from raft.core.follower import check_append, check_chunk, on_append, on_chunk, on_chunk_taken, on_snapshot_received
 from raft.core.log import Log
 from raft.core.membership import Membership
-from raft.core.progress import Progress
+from raft.core.progress import Progress, ProgressState
 from raft.core.reads import LeaderLease, Reads
 from raft.core.replication import Replication
 from raft.core.snapshot_sender import in_transfer, on_snapshot_taken, snapshot_header
@@ -56,6 +57,7 @@ from raft.messages import (
     Configuration,
     DigestReport,
     JoinRequest,
+    Lag,
     Message,
     ReadIndexRequest,
     ReadIndexResponse,
@@ -120,7 +122,11 @@ class Core:
         if type(event) is ApplyDone:  # produces no effects
             assert state.applied_index <= event.index <= state.commit_index, "applied an uncommitted entry"
             state.applied_index, state.restoring = event.index, False
+            state.measure_lag()
             return []
+        if type(event) is Stalled:
+            self._on_stalled()
+            return state.finish_step()
         # A leader whose write hangs must step down before this event can make it send a heartbeat or confirm a read.
         if state.is_leader and state.unstable.oldest_write_ns is not None and type(event) is not Persisted:
             self._replication.check_disk()
@@ -158,6 +164,7 @@ class Core:
                 self._digests.on_digested(event)
             case StateDropped():
                 self._refetch.begin()
+        state.measure_lag()
         # Many kinds of event can unblock a membership change, a transfer or a read, so each is advanced here rather
         # than in every handler. During a transfer nothing may be appended, so that the successor can catch up.
         if state.is_leader and not self._transfer.in_progress:
@@ -195,6 +202,23 @@ class Core:
         return self._digests.rejection_code or ("disk-full" if self._replication.lacks_space() else "")
 
     # -- time ----------------------------------------------------------------------------------
+
+    def _on_stalled(self) -> None:
+        """Give the peers and the disk one more timeout to answer.
+
+        A stalled leader has asked nothing, and a follower's leader may have stalled with it. This only delays
+        suspicion: it counts as no reply, so it confirms no read and extends no read lease.
+        """
+        state = self._state
+        if (started_ns := state.unstable.oldest_write_ns) is not None:
+            state.disk_grace.grant(state.now_ns, state.write_timeout_ns, answered_ns=started_ns)
+        if state.is_leader:
+            state.peer_grace.grant(state.now_ns, state.timeout_ns, answered_ns=self._replication.quorum_heard_ns())
+            if not state.disk_is_hung():
+                self._reads.heartbeat()
+        elif state.leader is not None:
+            state.peer_grace.grant(state.now_ns, state.timeout_ns, answered_ns=state.leader_heard_ns)
+            state.election_deadline_ns = max(state.election_deadline_ns, state.peer_grace.until_ns)
 
     def _on_tick(self) -> None:
         state, replication = self._state, self._replication
@@ -402,6 +426,35 @@ class Core:
         state = self._state
         started_ns = state.unstable.oldest_write_ns
         return state.space is not Space.NONE and (started_ns is None or state.now_ns - started_ns < STALLED_NS)
+
+    @property
+    def lag(self) -> Lag:
+        """What this replica fails to do in time with the entries that it knows to be committed."""
+        return self._state.lag
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether it lags and does not advance at all, as opposed to being slow."""
+        return self._state.lag_timer.is_stuck
+
+    @property
+    def makes_progress(self) -> bool:
+        """Whether this replica stores and applies what it knows to be committed, and could store more."""
+        return self.can_append and self.lag is Lag.NONE
+
+    @property
+    def replicating_followers(self) -> list[str]:
+        """On a leader, the sorted ids of the followers that follow its log and report that they make progress."""
+        state = self._state
+        return [
+            peer
+            for peer, progress in sorted(state.progress.items())
+            if progress.state is ProgressState.REPLICATE
+            and progress.lag is Lag.NONE
+            and progress.space is not Space.NONE
+            # A follower whose disk hangs while it writes a vote sends nothing, so its last report is out of date.
+            and state.now_ns - progress.heard_ns < state.lag_limit_ns
+        ]
 
     @property
     def voted_for(self) -> str | None:

@@ -21,6 +21,7 @@ from raft.messages import (
     Append,
     AppendReply,
     Entry,
+    Lag,
     SnapshotChunk,
     SnapshotReply,
     Space,
@@ -58,9 +59,12 @@ def on_append(state: State, sender: str, message: Append) -> None:
         return
     follow(state, sender, message.term)
     state.catch_up_index = max(min(state.catch_up_index, state.log.last_index), message.commit_index)
+    state.leader_commit_index = message.commit_index
     if message.prev_index < state.log.base_index:
         message = _trim_compacted(state, message)
     if not state.log.matches(message.prev_index, message.prev_term):
+        if state.catching_up:  # it has been away, so the entries that it lacks are overdue already
+            state.lag_timer.is_lagging = True
         state.send(sender, _conflict_reply(state, message))
         return
     last = message.prev_index + len(message.entries)
@@ -134,10 +138,10 @@ def _rejection(state: State, message: Append, hint_term: int, hint_index: int) -
     return AppendReply(state.term, False, message.prev_index, hint_term, hint_index, message.sequence, *status)
 
 
-def _status_fields(state: State, message: Append) -> tuple[int, int, int, Space, bool]:
+def _status_fields(state: State, message: Append) -> tuple[int, int, int, Space, bool, Lag]:
     """Return the last fields of a reply: echoed send time, election timeout, write latency and condition."""
     timing = (message.sent_ns, state.timeout_ns, state.write_ns) if message.sent_ns else (0, 0, 0)
-    return *timing, state.space, state.catching_up
+    return *timing, state.space, state.catching_up, state.lag
 
 
 def check_chunk(chunk: SnapshotChunk) -> None:
@@ -158,6 +162,7 @@ def on_chunk(state: State, sender: str, chunk: SnapshotChunk) -> None:
     if needs_refetch(state, chunk.snapshot.index) or not _commit_if_present(
         state, chunk.snapshot.index, chunk.snapshot.term
     ):
+        state.lag_timer.is_lagging = True  # however steadily the chunks arrive
         state.effects.append(TakeChunk(chunk))
 
 
@@ -197,5 +202,7 @@ def _commit_if_present(state: State, index: int, term: int) -> bool:
 def _acknowledge(state: State, index: int) -> None:
     """Acknowledge the committed `index`. By Leader Completeness, the leader's log matches up to there."""
     if state.role is Role.FOLLOWER and state.leader is not None:
-        reply = AppendReply(state.term, True, index, 0, 0, 0, space=state.space, catching_up=state.catching_up)
+        reply = AppendReply(
+            state.term, True, index, 0, 0, 0, space=state.space, catching_up=state.catching_up, lag=state.lag
+        )
         state.send(state.leader, reply, after_persist=index > state.unstable.index)

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Mapping
 from enum import StrEnum
 
-from raft.messages import SnapshotId, Space
+from raft.messages import Lag, SnapshotId, Space
 
 
 class ProgressState(StrEnum):
@@ -41,6 +41,7 @@ class Progress:
         timeout_ns, write_ns: Its reported election timeout and write latency; 0 until reported.
         space: The room on its disk, as last reported.
         catching_up: Whether its state machine is far behind, as last reported.
+        lag: Whether it stores and applies committed entries in time, as last reported.
         probe_sent: A probe is in flight. The next one waits for a reply or a heartbeat.
         probed_again: A probe that made no progress was already repeated since the last heartbeat.
         snapshot: The snapshot being sent, in the SNAPSHOT state or for a refetch.
@@ -66,6 +67,7 @@ class Progress:
         self.write_ns = 0
         self.space = Space.OK
         self.catching_up = False
+        self.lag = Lag.NONE
         self.probe_sent = False
         self.probed_again = False
         self.inflight_bytes = 0

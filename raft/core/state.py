@@ -24,16 +24,18 @@ from raft.core.events import (
     TimeoutKind,
     VoteCast,
 )
+from raft.core.lag import LAG_NS, LagTimer
 from raft.core.log import EMPTY_BASE, Log, Unstable
 from raft.core.progress import Progress
 from raft.core.quorum import Halves
-from raft.core.timeouts import LOCAL_FACTOR, SAMPLES, AdaptiveTimeout
+from raft.core.timeouts import LOCAL_FACTOR, SAMPLES, AdaptiveTimeout, GracePeriod
 from raft.messages import (
     SNAPSHOT_CHUNK_BYTES_MAX,
     Base,
     Configuration,
     Entry,
     HardState,
+    Lag,
     Message,
     Snapshot,
     Space,
@@ -157,8 +159,10 @@ class State:
         space: The room on the local disk.
         catch_up_index: How far the state machine must get: the leader's commit index, or the end of the log at the
             start or at this replica's election.
+        leader_commit_index: The commit index that a leader last announced, which may be beyond the local log.
         restoring: Whether the state machine is still loading the snapshot at `applied_index`.
         timeout_ns: The current election timeout T.
+        peer_grace, disk_grace: The extra time that the peers and the disk get after this replica has stalled.
         last_append_ns: When the log last grew, or the process started. Used by `LeaderLease`, like the next two.
         released_term: The term whose leader has released its lease.
         commits_from_ns: The earliest time at which a new leader may commit.
@@ -182,6 +186,9 @@ class State:
         self.applied_index = self.commit_index
         self.catch_up_index = self.log.last_index
         self.restoring = False
+        self.leader_commit_index = 0
+        self.lag_timer = LagTimer()
+        self.lag_timer.is_lagging = self.catching_up
         self.unstable = Unstable(self.log.last_index)
         self.configurations = ConfigurationHistory()
         self.member_role = MemberRole.EMPTY
@@ -199,6 +206,7 @@ class State:
         self.write_ns = 0
         self._reply_windows: dict[str, tuple[int, int, int]] = {}
         self.leader_heard_ns = -NEVER_NS
+        self.peer_grace, self.disk_grace = GracePeriod(), GracePeriod()
         self.last_append_ns = now_ns
         self.released_term = -1
         self.commits_from_ns = 0
@@ -234,7 +242,31 @@ class State:
     @property
     def is_fit_to_lead(self) -> bool:
         """Whether this replica could serve at once if it were elected."""
-        return self.space is Space.OK and not self.catching_up
+        return self.space is Space.OK and not self.catching_up and not self.lag_timer.is_stuck
+
+    # -- progress ------------------------------------------------------------------------------
+
+    @property
+    def lag(self) -> Lag:
+        """What this replica fails to do in time with committed entries."""
+        if not self.lag_timer.is_lagging:
+            return Lag.NONE
+        return Lag.LOG if self.unstable.index < self.lag_timer.target_index else Lag.STATE
+
+    @property
+    def lag_limit_ns(self) -> int:
+        """How long a committed entry may take to be stored and applied."""
+        return LAG_NS + self.timeout_ns
+
+    def measure_lag(self) -> None:
+        """Update `lag`. Called in every step."""
+        timer = self.lag_timer
+        is_still_far_behind = timer.is_lagging and self.catching_up
+        # While a snapshot is loaded, `applied_index` is already the snapshot's.
+        done_index = 0 if self.restoring else min(self.unstable.index, self.applied_index)
+        timer.update(self.now_ns, done_index, max(self.commit_index, self.leader_commit_index), self.lag_limit_ns)
+        if is_still_far_behind or self.restoring or self.diverged:
+            timer.is_lagging = True
 
     # -- configuration -------------------------------------------------------------------------
 
@@ -346,18 +378,20 @@ class State:
 
     def leader_is_active(self) -> bool:
         """Return whether the leader was heard from within the election timeout (§6: leader stickiness)."""
-        return self.leader is not None and self.now_ns < self.leader_heard_ns + self.timeout_ns
+        active_until_ns = max(self.leader_heard_ns + self.timeout_ns, self.peer_grace.until_ns)
+        return self.leader is not None and self.now_ns < active_until_ns
 
     def disk_deadline_ns(self) -> int:
-        """Return when the oldest write in flight counts as hung, or `NEVER_NS` if there is none.
-
-        The limit is the election timeout or twice the recent write latency, whichever is longer, up to
-        `max_local_timeout_ns`.
-        """
+        """Return when the oldest write in flight counts as hung, or `NEVER_NS` if there is none."""
         oldest = self.unstable.oldest_write_ns
         if oldest is None:
             return NEVER_NS
-        return oldest + min(max(self.timeout_ns, self._disk_timeout.timeout_ns), self.config.max_local_timeout_ns)
+        return max(oldest + self.write_timeout_ns, self.disk_grace.until_ns)
+
+    @property
+    def write_timeout_ns(self) -> int:
+        """The longer of the election timeout and twice the recent write latency, up to `max_local_timeout_ns`."""
+        return min(max(self.timeout_ns, self._disk_timeout.timeout_ns), self.config.max_local_timeout_ns)
 
     def disk_is_hung(self) -> bool:
         """Return whether a local write has hung."""

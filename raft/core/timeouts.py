@@ -61,3 +61,16 @@ class AdaptiveTimeout:
         self._samples, self._highest_ns = 0, 0
         self.grew = timeout_ns > before
         return timeout_ns != before
+
+
+class GracePeriod:
+    """One more chance to answer, for peers or a disk that this replica could not hear because it did not run."""
+
+    def __init__(self) -> None:
+        self.until_ns = 0
+        self._granted_ns = 0
+
+    def grant(self, now_ns: int, duration_ns: int, *, answered_ns: int) -> None:
+        """Begin a period, unless the last one went unanswered. A replica that keeps stalling thus still times out."""
+        if answered_ns >= self._granted_ns:
+            self._granted_ns, self.until_ns = now_ns, now_ns + duration_ns

@@ -12,7 +12,7 @@ from __future__ import annotations
 from raft.core.events import LeadershipTransferred, SlowDisks, TransferLeadership, TransferRefused, WritesTimed
 from raft.core.progress import ProgressState
 from raft.core.state import NEVER_NS, State
-from raft.messages import TimeoutNow
+from raft.messages import Lag, TimeoutNow
 
 SLOW_NS = 20_000_000
 """A disk with a write latency below this is never slow, however fast the others are."""
@@ -67,7 +67,10 @@ class LeadershipTransfer:
             return
         # `match` is 0 until the first reply, and so long the follower's space is unknown.
         known = {peer: one for peer, one in state.progress.items() if one.match}
-        targets = tuple([peer for peer, one in known.items() if one.space < state.space or state.catching_up])
+        is_behind = state.catching_up or state.lag_timer.is_stuck
+        targets = tuple(
+            [peer for peer, one in known.items() if one.space < state.space or (is_behind and one.lag is Lag.NONE)]
+        )
         if targets and self._begin(targets):
             self._unfit_retry_ns = state.now_ns + RETRY_TIMEOUTS * state.timeout_ns
 

@@ -18,7 +18,6 @@ from cluster.runtime.threads import SystemThreads, Threads, Worker
 from raft.core.confchange import Change
 from raft.core.core import Core
 from raft.core.events import Proposal, RoleChanged
-from raft.core.progress import ProgressState
 from raft.core.state import CoreConfig
 from raft.errors import DiskFull
 from raft.messages import Append, Message, Snapshot
@@ -199,12 +198,8 @@ class Driver:
 
     @property
     def replicating_followers(self) -> list[str]:
-        """On a leader, the sorted ids of the followers that are in the REPLICATE state and not catching up."""
-        return [
-            peer
-            for peer, progress in sorted(self._node.core.progress.items())
-            if progress.state is ProgressState.REPLICATE and not progress.catching_up
-        ]
+        """On a leader, the sorted ids of the followers that follow its log and make progress."""
+        return self._node.core.replicating_followers
 
     def is_behind_quorum(self, within_s: float) -> bool:
         """Return whether a quorum confirmed a read this recently, at an index that is not applied here yet."""
@@ -411,7 +406,7 @@ class Driver:
             return
         if not self._turn_due and node.has_work:
             self._wake()
-        self._tick.fire_by(node.deadline_ns)
+        self._tick.fire_by(min(node.deadline_ns, node.stall_check_ns))
         node.counters.turns.observe(now_ns() - started_ns)
 
     def _submit_write(self) -> None:

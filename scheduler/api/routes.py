@@ -874,7 +874,7 @@ def _table(services: Services, events: EventStreamHandler, metrics: Metrics, tra
         get(
             "/readyz",
             status.ready,
-            "Readiness check: the replica knows a leader and is caught up.",
+            "Readiness check: the replica reaches a leader and makes progress.",
             reach=Reach.ANY,
             errors=(NotReady,),
             returns=ReadinessResponse,

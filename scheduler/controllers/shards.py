@@ -1,6 +1,6 @@
 """The controller that assigns shards to the live replicas.
 
-A replica is live while it has healthy links with the leader, follows the log and is not catching up. It counts as dead
+A replica is live while it has healthy links with the leader, follows the log and makes progress. It counts as dead
 after `DEAD_S` without that. A new leader gives every current owner the same time.
 
 The leader's own work cannot be divided, so it gives up its shard when there are enough other replicas.
@@ -35,7 +35,7 @@ class Liveness:
     """Track which replicas are live during one leadership term. Does no I/O.
 
     Args:
-        node: This replica, which is always live.
+        node: This replica, which leads.
         owners: The owners at the start of the term. They have `DEAD_S` to show up.
     """
 
@@ -43,12 +43,21 @@ class Liveness:
         self._node = node
         self._seen_s = dict.fromkeys(owners, now_s)
 
-    def live(self, following: Sequence[str], now_s: float) -> tuple[str, ...]:
-        """Record the replicas that follow the log now, and return the live ones, sorted."""
-        for replica in (*following, self._node):
+    def live(self, following: Sequence[str], now_s: float, *, makes_progress: bool = True) -> tuple[str, ...]:
+        """Record the replicas that follow the log now, and return the live ones, sorted.
+
+        The leader is live if it `makes_progress`, or if no follower could do its work.
+        """
+        for replica in following:
             self._seen_s[replica] = now_s
+        if makes_progress or not following:
+            self._seen_s[self._node] = now_s
         self._seen_s = {replica: at for replica, at in self._seen_s.items() if now_s - at < DEAD_S}
         return tuple(sorted(self._seen_s))
+
+    def discount(self, unobserved_s: float) -> None:
+        """Do not count this time as the replicas' silence, because the leader did not observe them."""
+        self._seen_s = {replica: at + unobserved_s for replica, at in self._seen_s.items()}
 
 
 class ShardController:
@@ -58,9 +67,10 @@ class ShardController:
         node: This replica's ID.
         consensus: The local Raft driver.
         members: Returns the IDs of all replicas.
-        following: Returns the peers that have healthy links and follow the log.
+        following: Returns the peers that have healthy links, follow the log and make progress.
         on_live: Called with the live replicas after every poll, and with None when leadership ends.
         shard_owners_max: Maximum number of owners, or 0 for no limit.
+        makes_progress: Returns whether this replica makes progress.
     """
 
     def __init__(
@@ -76,7 +86,9 @@ class ShardController:
         wall_ms: Callable[[], int],
         log: Logger,
         shard_owners_max: int = 0,
+        makes_progress: Callable[[], bool] = lambda: True,
     ) -> None:
+        self._makes_progress = makes_progress
         self._owners_max = shard_owners_max
         self._node = node
         self._consensus = consensus
@@ -95,13 +107,16 @@ class ShardController:
         try:
             while True:
                 now_s = self._now_s()
-                live = liveness.live(self._following(), now_s)
+                live = liveness.live(self._following(), now_s, makes_progress=self._makes_progress())
                 complete = all(member in live for member in self._members())
                 if complete or self._state.store.shards.epoch or now_s - started_s >= FIRST_ASSIGNMENT_S:
                     await self._reassign(self._candidates(live, now_s - started_s))
                 # after reassigning, so that the leader does not cover shards that have a new owner
                 self._on_live(live)
-                await asyncio.sleep(HEALTHY_POLL_S if complete else POLL_S)
+                poll_s = HEALTHY_POLL_S if complete else POLL_S
+                await asyncio.sleep(poll_s)
+                # Right after a stall every link looks silent. The interval itself always counts, which bounds the wait.
+                liveness.discount(max(0.0, self._now_s() - now_s - poll_s))
         finally:
             self._on_live(None)
 
@@ -123,16 +138,16 @@ class ShardController:
         owners = next_owners(shards.history, live, self._wall_ms())
         if owners is None:
             return
-        command = SetOwners(
-            shards.epoch + 1, owners, self._node, _describe_change(shards.owners, owners, self._node), self._wall_ms()
-        )
+        why = _describe_change(shards.owners, owners, self._node if self._makes_progress() else None)
+        command = SetOwners(shards.epoch + 1, owners, self._node, why, self._wall_ms())
         try:
             await self._consensus.propose(encode(command), timeout_s=PROPOSE_S)
         except SkerryError as error:  # the next poll tries again
             self._log.warning("new owners were not committed", code=error.code, why=error.message)
 
 
-def _describe_change(before: Sequence[str], after: Sequence[str], leader: str) -> str:
+def _describe_change(before: Sequence[str], after: Sequence[str], leader: str | None) -> str:
+    """Say why the owners change. `leader` is None if the leader is not live itself."""
     removed = [owner for owner in before if owner not in after and owner != leader]
     added = [owner for owner in after if owner not in before]
     parts = [f"{', '.join(names)} {verb}" for names, verb in ((removed, "not live"), (added, "live")) if names]

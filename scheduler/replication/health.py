@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from cluster.errors import SkerryError
 from cluster.net.topology import PeerRoute
 from raft.core.quorum import majority
+from raft.messages import Lag
 from raft.node.telemetry import LEARNER, ConsistencyStatus
 from scheduler.replication.proposals import Peers, decode_rpc
 
@@ -73,6 +74,15 @@ class ReplicaStatus(Struct, frozen=True, array_like=True):
     """False if its disk is full or hangs. It then counts towards no quorum for writes."""
     redirected: tuple[str, ...] = ()
     """The nodes that this replica has just told to reconnect to their owners."""
+    lag: Lag = Lag.NONE
+    """What it fails to do in time with the entries that it knows to be committed."""
+    reaches_leader: bool = True
+    """False if its leader does not answer it. Over a one-way link, it still hears the leader."""
+
+    @property
+    def makes_progress(self) -> bool:
+        """Whether it stores and applies what it knows to be committed, and could store more."""
+        return self.can_append and self.lag is Lag.NONE
 
 
 class QuorumHealth(Struct, frozen=True):
@@ -175,7 +185,8 @@ def quorum_health(rows: Sequence[ReplicaStatus]) -> QuorumHealth:
     """Evaluate the quorum from the replicas' statuses.
 
     The cluster is available if a replica reports that it leads the highest known term, and a majority of the voters
-    follow it and can append. During joint consensus this must hold for both voter sets.
+    follow it and store its entries. During joint consensus this must hold for both voter sets. Only the voters that
+    make progress count towards `survives`.
     """
     reachable = [row for row in rows if row.role != UNREACHABLE]
     term = max((row.term for row in reachable), default=0)
@@ -198,16 +209,22 @@ def quorum_health(rows: Sequence[ReplicaStatus]) -> QuorumHealth:
     # A replica with a full or hung disk still answers heartbeats, but cannot help to commit a write.
     stuck = [row.id for row in reachable if not row.can_append]
     appending = [replica for replica in following if replica not in stuck]
-    survives = _spare_voters(voter_sets, appending)
-    if survives < 0 or not leader.can_append:
+    if _spare_voters(voter_sets, appending) < 0 or not leader.can_append:
         return unavailable(
             f"{', '.join(stuck)} cannot append to the log (the disk is full or hangs): writes are halted"
         )
+    behind = [row.id for row in reachable if row.id in appending and row.lag is Lag.LOG]
+    if _spare_voters(voter_sets, [replica for replica in appending if replica not in behind]) < 0:
+        return unavailable(f"{', '.join(behind)} must catch up with the log first: writes are halted")
+
+    # A voter that stores entries without applying them helps to commit, but could not take over.
+    working = [row.id for row in reachable if row.id in following and row.makes_progress and row.reaches_leader]
+    survives = max(0, _spare_voters(voter_sets, working))
 
     # Counting voters overstates the tolerance if one failed relay would also cut off the replicas behind it.
     depends_on_relays = any(route.via and not route.direct for row in rows for route in row.routes)
     if depends_on_relays:
-        survives = _survives_with_relays(rows, voter_sets, appending, limit=min(survives, RELAY_FAILURES_MAX))
+        survives = _survives_with_relays(rows, voter_sets, working, limit=min(survives, RELAY_FAILURES_MAX))
     return QuorumHealth(available=True, survives=survives, leader=leader.id, term=term)
 
 

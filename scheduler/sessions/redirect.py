@@ -5,12 +5,16 @@ is reachable. An agent that comes back probably cannot reach its owner, so the d
 
 In a large cluster, moving every session would take minutes of CPU time. A replica there only sheds the sessions that
 exceed its share. A replica without a shard, such as the leader of many replicas, sheds them all.
+
+A replica that makes no progress could still renew its agents' leases, but would tell them of no new work. It ends their
+sessions without naming an owner, because its own view of the owners is out of date.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
+from itertools import islice
 from typing import Protocol
 
 from cluster.constant_functions import always_zero
@@ -93,6 +97,8 @@ class Redirector:
         now_s: Monotonic seconds.
         share: Returns this replica's number of sessions if they were spread evenly over the owners.
         address_of: Returns the link address of a replica, or "".
+        is_left_behind: Returns whether this replica makes no progress while the cluster does.
+        is_stuck: Returns whether it does not advance at all.
     """
 
     def __init__(
@@ -104,7 +110,11 @@ class Redirector:
         now_s: Callable[[], float],
         share: Callable[[], float] = always_zero,
         address_of: Callable[[str], str] = lambda _: "",
+        is_left_behind: Callable[[], bool] = lambda: False,
+        is_stuck: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._is_left_behind = is_left_behind
+        self._is_stuck = is_stuck
         self._address_of = address_of
         self._share = share
         self._sessions = sessions
@@ -124,6 +134,9 @@ class Redirector:
         while True:
             await asyncio.sleep(POLL_S)
             self._reconnect_by_s = {node: self._reconnect_by_s[node] for node in self.reconnecting()}
+            if self._is_left_behind():
+                await self._shed_sessions()
+                continue
             share = self._share()
             if share > LARGE_SHARE and len(self._sessions()) <= SHARE_TOLERANCE * share:
                 self._policy.drop_closed(self._sessions())
@@ -134,3 +147,15 @@ class Redirector:
                     self._reconnect_by_s[node] = self._now_s() + RECONNECT_S
                     group.create_task(sessions[node].end(f"owner is {owner}", self._address_of(owner), owner))
                     await asyncio.sleep(REDIRECT_INTERVAL_S)
+
+    async def _shed_sessions(self) -> None:
+        """Make agents connect to another replica.
+
+        A replica that still advances may only be overloaded. Its agents leave gradually, until it has caught up, or
+        they would overload the next replica.
+        """
+        sessions = self._sessions()
+        count = len(sessions) if self._is_stuck() else REDIRECTS_MAX
+        async with asyncio.TaskGroup() as group:
+            for session in list(islice(sessions.values(), count)):
+                group.create_task(session.end("this replica makes no progress"))

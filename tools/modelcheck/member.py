@@ -38,6 +38,7 @@ from raft.core.events import (
     Tick,
     TransferLeadership,
 )
+from raft.core.lag import LagTimer
 from raft.core.log import Log
 from raft.core.state import NEVER_NS, CoreConfig, Recovered
 from raft.messages import (
@@ -147,6 +148,7 @@ def normalize(core: Core, config: CoreConfig) -> None:
     is_leader = state.role is Role.LEADER
     state.leader_heard_ns = 0 if state.leader_is_active() else -NEVER_NS
     state.now_ns, state.election_deadline_ns = 0, 2 * T_NS
+    state.lag_timer, state.leader_commit_index = LagTimer(), 0  # only this timer reads the index
     announces = is_leader and replication.commit_deadline_ns != NEVER_NS
     replication.heartbeat_deadline_ns = T_NS // 4 if is_leader else NEVER_NS
     replication.commit_deadline_ns = T_NS // 16 if announces else NEVER_NS

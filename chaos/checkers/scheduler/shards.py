@@ -8,11 +8,35 @@ from __future__ import annotations
 
 from itertools import pairwise
 
+from msgspec import Struct
+
 from chaos.checkers.base import Finding, Rule, Verdict
 from chaos.trace.events import Event, Trace
 
 MOVE_PAUSE_MS_MIN = 9_900
 """Ten seconds, less the time between a leader's decision and its timestamp."""
+
+
+class OwnerChange(Struct, frozen=True):
+    """A change of the shard owners, as the first replica applied it."""
+
+    event: Event
+    removed: tuple[str, ...]
+    added: tuple[str, ...]
+
+
+def owner_changes(trace: Trace) -> list[OwnerChange]:
+    """Return the changes after the first assignment in the trace."""
+    epochs: dict[int, Event] = {}
+    for event in trace.kind("shard"):
+        epochs.setdefault(event.number("epoch"), event)
+    changes = []
+    for before, after in pairwise(epochs[epoch] for epoch in sorted(epochs)):
+        old, new = before.sequence("owners"), after.sequence("owners")
+        removed = tuple(str(owner) for owner in old if owner not in new)
+        added = tuple(str(owner) for owner in new if owner not in old)
+        changes.append(OwnerChange(after, removed, added))
+    return changes
 
 
 class OneOwnerPerShard(Rule):

@@ -26,6 +26,7 @@ from chaos.report.story.raft import (
     overview,
     overwritten_entries,
     restarts,
+    shard_moves,
     step_downs,
     trace_gaps,
 )
@@ -57,6 +58,7 @@ NARRATORS: tuple[Callable[[Trace], list[TimedSentence]], ...] = (
     failed_campaigns,
     overwritten_entries,
     memberships,
+    shard_moves,
     restarts,
     trace_gaps,
     faults,

@@ -15,6 +15,7 @@ from itertools import islice
 from msgspec.structs import replace
 
 from cluster.http.server import Call
+from raft.messages import Lag
 from raft.node.telemetry import LEARNER, ConsistencyStatus
 from scheduler.api.common import Limit, ListQuery, Services, read_page, session_holders
 from scheduler.api.endpoints.nodes import node_cost, node_summary
@@ -102,8 +103,8 @@ class StatusHandler:
     async def ready(self, call: Call) -> ReadinessResponse:
         """Return the leader and the applied index, or raise NotReady.
 
-        A replica is ready if it knows a leader and has applied every entry that it knows to be committed. A partitioned
-        replica passes `/healthz` but is not ready.
+        A replica is ready if it reaches a leader and makes progress. One that is partitioned, or whose disk hangs,
+        passes `/healthz` but is not ready.
         """
         row = self._services.health.own()
         if reason := not_ready_reason(row):
@@ -167,6 +168,10 @@ def replica_alerts(rows: Sequence[ReplicaStatus], quorum: QuorumHealth) -> Itera
             yield f"replica {row.id}: catching up, cannot vote yet"
         elif quorum.available and (row.leader, row.term) != (quorum.leader, quorum.term):
             yield f"replica {row.id}: not following the leader {quorum.leader}"
+        elif quorum.available and not row.reaches_leader:
+            yield f"replica {row.id}: cannot reach the leader {quorum.leader}"
+        elif row.can_append and not row.makes_progress:  # the replica reports a full or hung disk itself
+            yield f"replica {row.id}: {_describe_lag(row)}"
     yield from dict.fromkeys(line for row in rows for line in row.alert.splitlines())
 
 
@@ -218,8 +223,18 @@ def not_ready_reason(row: ReplicaStatus) -> str:
         return f"{row.id} knows no leader"
     if row.consistency == ConsistencyStatus.DIVERGED:
         return f"the state of {row.id} diverged and is being restored from a snapshot"
-    if row.commit_index == 0:
+    if not row.makes_progress:
+        return f"{row.id} is {_describe_lag(row)}"
+    if row.applied_index == 0:
         return f"{row.id} has applied nothing yet"
-    if row.applied_index < row.commit_index:
-        return f"{row.id} is catching up: it has applied {row.applied_index} of {row.commit_index} committed entries"
+    if not row.reaches_leader:
+        return f"{row.id} cannot reach the leader {row.leader}"
     return ""
+
+
+def _describe_lag(row: ReplicaStatus) -> str:
+    if not row.can_append:
+        return "unable to append to its log (the disk is full or hangs)"
+    if row.lag is Lag.LOG:
+        return "catching up, and has not stored all committed entries (if this lasts, check its disk and links)"
+    return f"catching up, and has applied {row.applied_index} of {row.commit_index} committed entries"

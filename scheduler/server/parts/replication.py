@@ -9,6 +9,7 @@ from cluster.config.settings import Config
 from cluster.errors import SkerryError
 from cluster.http.tenants import Tenants
 from raft.core.events import Role
+from raft.core.lag import LAG_NS
 from raft.core.state import CoreConfig
 from raft.messages import Message
 from raft.node.driver import Driver
@@ -178,9 +179,14 @@ class ReplicationLayer:
         """Return the peers whose links are healthy in both directions."""
         return self.links.responsive_peers(LINK_HEALTHY_NS)
 
+    def reaches_leader(self) -> bool:
+        """Return whether this replica leads, or has a healthy link with the leader."""
+        return self.leader() == self._context.node or self.leader() in self.healthy_peers()
+
     def replicating_peers(self) -> list[str]:
-        """Return the linked peers to which this leader replicates normally, and that are not catching up."""
-        linked = self.healthy_peers()
+        """Return the linked peers to which this leader replicates normally, and that make progress."""
+        # Over a very slow link, a replica learns of commits too late to notice that it is behind.
+        linked = [peer for peer in self.healthy_peers() if self.links.round_trip_s(peer) < LAG_NS / 1e9]
         return [peer for peer in self.driver.replicating_followers if peer in linked]
 
     def slack_s(self) -> float:

@@ -62,6 +62,7 @@ class Scheduling:
             wall_ms=context.wall_ms,
             log=context.log,
             shard_owners_max=context.config.cluster.shard_owners_max,
+            makes_progress=lambda: replication.driver.core.makes_progress,
         )
         shared: dict[str, Any] = {
             "consensus": replication.driver,

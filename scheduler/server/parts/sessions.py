@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from cluster.config.settings import Config
+from raft.messages import Lag
 from scheduler.api.routes import problem
 from scheduler.model.agent_protocol import PROVISIONAL_REFUSAL
 from scheduler.model.networking.network import ClusterNetwork
@@ -90,6 +91,8 @@ class AgentSessions:
             share=self._session_share,
             address_of=lambda owner: replication.roster.addresses().get(owner, ""),
             now_s=context.now_s,
+            is_left_behind=self._is_left_behind,
+            is_stuck=lambda: replication.driver.core.is_stuck,
         )
         self.relay = AgentRelay(others=replication.roster.peer_ids, sessions=self.regular, peers=replication.links)
         replication.replicas.add_handler(SESSION_REQUEST, self.relay.serve)
@@ -197,10 +200,19 @@ class AgentSessions:
         Without a leader they are let in, because the handshake tells them whether to open a provisional session.
         """
         return (
-            self._replication.driver.core.catching_up
+            (self._replication.driver.core.catching_up or self._is_left_behind())
             and self._replication.leader() is not None
             and not self.fork_service.is_active
         )
+
+    def _is_left_behind(self) -> bool:
+        """Return whether agents must leave, because this replica makes no progress and the cluster does.
+
+        Agents need some replica to renew their leases. So they stay with the leader, and with a replica that lacks no
+        committed entry, as when every disk is full.
+        """
+        follows_leader = self._replication.leader() not in (None, self._context.node)
+        return follows_leader and self._replication.driver.core.lag is not Lag.NONE
 
     async def _switch_sessions(self) -> None:
         if self.fork_service.is_active:

@@ -97,6 +97,8 @@ class StatusReporter:
             redirected=sessions.redirector.reconnecting(),
             provisional_sessions=tuple(sessions.provisional.by_node()),
             can_append=status.can_append,
+            lag=replication.driver.core.lag,
+            reaches_leader=replication.reaches_leader(),
         )
 
     def _skew_alert(self) -> str:

@@ -46,6 +46,7 @@ STORIES = {
     "cloudflare-2020": "rejected it while following",
     "failing-disk": "n1 restarted",
     "hung-disk": "n1 stopped leading .* write hangs",
+    "hung-follower": r"n\d lost its shard",
     "isolated-agent-keep": "a1 was declared lost",
     "jitter": "election timeout .* grew",
     "mesh-partial-partition": r"Traffic is relayed \(mesh topology\): n1 <-> n\d via (?s:.*)relayed any more",
@@ -59,7 +60,7 @@ STORIES = {
 
 
 SIMULATED = [scenario.name for scenario in builtin_scenarios() if "sim" in scenario.backends]
-IN_CI = ("broken-fencing", "cap-available", "commit-wait", "hung-disk", "two-sites", "wiped-replica")
+IN_CI = ("broken-fencing", "cap-available", "commit-wait", "hung-disk", "hung-follower", "two-sites", "wiped-replica")
 
 
 @pytest.mark.parametrize("name", sample(SIMULATED, IN_CI, in_gate=("broken-fencing", "cap-available")))

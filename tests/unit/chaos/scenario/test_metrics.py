@@ -88,6 +88,7 @@ def test_coverage_points_of_a_run(tmp_path: Path) -> None:
         "link-cut": True,
         "process-restarted": True,
         "replaced": False,
+        "shard-moved": False,
         "message-relayed": False,
     }
     quiet = TraceBuilder()

@@ -54,6 +54,12 @@ def test_owner_is_dead_after_exactly_one_second_unseen() -> None:
     assert liveness.live(["n2"], 11.5) == ("n1", "n2")
 
 
+def test_leader_without_progress_is_live_only_if_no_follower_is() -> None:
+    liveness = Liveness("n1", ["n1", "n2"], 10.0)
+    assert liveness.live(["n2"], 12.0, makes_progress=False) == ("n2",)
+    assert liveness.live([], 14.0, makes_progress=False) == ("n1",)
+
+
 def test_first_assignment_waits_for_starting_replicas() -> None:
     async def main() -> None:
         bench = Bench()

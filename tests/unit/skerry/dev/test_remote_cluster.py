@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from raft.messages import Lag
 from scheduler.api.endpoints.status import not_ready_reason
 from scheduler.model.responses.status import StatusResponse
 from scheduler.replication.health import ReplicaStatus
@@ -92,9 +93,13 @@ async def test_replica_that_is_down_is_inferred_only_if_that_is_unambiguous(monk
         (ReplicaStatus("n1", "follower", 2, "n2", 7, 7), ""),
         (ReplicaStatus("n1", "leader", 2, "n1", 7, 7), ""),
         (ReplicaStatus("n1", "pre-candidate", 2, None, 7, 7), "knows no leader"),
-        (ReplicaStatus("n1", "follower", 2, "n2", 7, 5), "applied 5 of 7"),
+        (ReplicaStatus("n1", "follower", 2, "n2", 7, 5), ""),
+        (ReplicaStatus("n1", "follower", 2, "n2", 7, 5, lag=Lag.STATE), "applied 5 of 7"),
+        (ReplicaStatus("n1", "follower", 2, "n2", 7, 7, lag=Lag.LOG), "has not stored"),
+        (ReplicaStatus("n1", "follower", 2, "n2", 7, 7, can_append=False), "unable to append"),
+        (ReplicaStatus("n1", "follower", 2, "n2", 7, 7, reaches_leader=False), "cannot reach the leader"),
         (ReplicaStatus("n1", "follower", 0, "n2", 0, 0), "applied nothing"),
     ],
 )
-def test_ready_means_a_leader_is_known_and_everything_committed_is_applied(row: ReplicaStatus, why: str) -> None:
+def test_ready_means_that_a_replica_reaches_a_leader_and_makes_progress(row: ReplicaStatus, why: str) -> None:
     assert not_ready_reason(row) == "" if not why else why in not_ready_reason(row)

@@ -1,0 +1,170 @@
+"""A replica counts only while it makes progress: for shards, readiness, fault tolerance and agents."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+import structlog
+from msgspec.structs import replace
+
+from chaos.simulation.net.links import CUT
+from chaos.simulation.world import World
+from cluster.faults.effects import LinkEffect
+from raft.node.state_machine import Snapshotter
+from scheduler.api.endpoints.status import not_ready_reason
+from scheduler.server.server import Replica
+from testbed.sim.settings import REPLICAS, config_of, quiet
+from tests.support.sim.cluster import SimCluster
+
+NOTICED_S = 5
+
+
+class Bench:
+    """Three replicas and three nodes. n1 leads."""
+
+    def __init__(self, world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.world = world
+        self.replicas: dict[str, Replica] = {}
+        monkeypatch.setattr("tests.support.sim.cluster._replica", self._run_replica)
+        self.cluster = SimCluster(world, nodes=3)
+        world.run_for(2)
+        assert self.replicas["n1"].replication.leader() == "n1"
+        self.follower = max(("n2", "n3"), key=self.sessions)
+        assert self.sessions(self.follower)
+
+    async def _run_replica(self, host: Any) -> None:
+        config = config_of(host.machine.name)
+        raft = replace(config.raft, snapshot_entries=64, snapshot_catchup_entries=0, segment_bytes=64 << 10)
+        replica = Replica(replace(config, raft=raft), structlog.get_logger(), host=host)
+        self.replicas[host.machine.name] = replica
+        await replica.run()
+
+    def sessions(self, name: str) -> int:
+        return len(self.replicas[name].sessions.regular.by_node())
+
+    def is_ready(self, name: str) -> bool:
+        return not not_ready_reason(self.replicas[name].status.cluster_health.own())
+
+    def status(self) -> dict[str, Any]:
+        return self.cluster.call("GET", "/v1/status")
+
+    def owners(self) -> tuple[str, ...]:
+        newest = max(self.replicas.values(), key=lambda replica: replica.state.index)
+        return newest.state.store.shards.owners
+
+    def assert_does_not_count(self, name: str) -> None:
+        others = tuple(other for other in REPLICAS if other != name)
+        assert self.owners() == others
+        assert tuple(filter(self.is_ready, REPLICAS)) == others
+        assert sum(map(self.sessions, others)) == 3
+        status = self.status()
+        assert (status["health"], status["survives"]) == ("degraded", 0)
+
+
+@pytest.fixture
+def bench(monkeypatch: pytest.MonkeyPatch) -> Iterator[Bench]:
+    with quiet(), World(1) as world:
+        yield Bench(world, monkeypatch)
+
+
+def hang_disk(bench: Bench, name: str) -> Callable[[], None]:
+    bench.world.hosts[name].storage.hang()
+    return bench.world.hosts[name].storage.unhang
+
+
+def fill_disk(bench: Bench, name: str) -> Callable[[], None]:
+    bench.world.hosts[name].disks.fill()
+    for number in range(12):  # uses up the space that the log has allocated in advance
+        bench.cluster.submit(f"large{number}", "/bin/true", replicas=0, env={"TEXT": "x" * 16_000})
+    return bench.world.hosts[name].disks.free
+
+
+def stop_applying(bench: Bench, name: str) -> Callable[[], None]:
+    applier = bench.replicas[name].replication.driver._node.applier
+    applier.pause()
+    return lambda: applier.restored(applier.index)
+
+
+@pytest.mark.parametrize("role", ["follower", pytest.param("leader", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("fault", [hang_disk, fill_disk, stop_applying])
+def test_broken_replica_counts_for_nothing_until_it_recovers(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch, fault: Callable[[Bench, str], Callable[[], None]], role: str
+) -> None:
+    name, cluster = bench.follower if role == "follower" else "n1", bench.cluster
+    monkeypatch.setattr("tests.support.sim.cluster.REPLICAS", [other for other in REPLICAS if other != name])
+    jobs = [f"web{number}" for number in range(8)]
+    assert {bench.replicas[name].state.store.shards.owner(f"default/{job}") for job in jobs} == set(REPLICAS)
+    for job in jobs:
+        cluster.submit(job, "/bin/sleep", "900", replicas=0)
+    heal = fault(bench, name)
+    cluster.submit("only-write", "/bin/true", replicas=0)
+    bench.world.run_for(NOTICED_S)
+    bench.assert_does_not_count(name)
+
+    for job in jobs:
+        cluster.call("POST", f"/v1/jobs/default/{job}/scale", replicas=1)
+    cluster.until(lambda: len(cluster.running()) == len(jobs), 2)
+
+    heal()
+    cluster.until(lambda: name in bench.owners(), 15)
+    assert bench.is_ready(name)
+    assert bench.status()["survives"] == 1
+
+
+@pytest.mark.slow
+def test_voter_does_not_count_while_it_receives_a_snapshot(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    write_chunk = Mock()
+    monkeypatch.setattr(Snapshotter, "write_chunk", write_chunk)
+    bench.cluster.isolate("n3")
+    bench.world.run_for(NOTICED_S)  # the leader keeps its log for a follower that it has heard recently
+    for number in range(140):
+        bench.cluster.submit(f"job{number}", "/bin/true", replicas=0)
+    bench.cluster.heal()
+    bench.cluster.until(lambda: write_chunk.called)
+    bench.assert_does_not_count("n3")
+
+    bench.cluster.replicas["n2"].crash()
+    bench.world.run_for(1)
+    assert bench.status()["summary"].startswith("unavailable; n3 must catch up")
+
+
+def test_idle_follower_that_only_hears_the_leader_does_not_count(bench: Bench) -> None:
+    bench.world.network.impair("one-way", [(bench.follower, "n1")], CUT)
+    bench.world.run_for(NOTICED_S)
+    bench.assert_does_not_count(bench.follower)
+
+
+def test_follower_behind_a_very_slow_link_owns_no_shard(bench: Bench) -> None:
+    bench.world.network.impair("slow", [("n1", "n3"), ("n3", "n1")], LinkEffect(latency_ms=1200))
+    bench.world.run_for(3 * NOTICED_S)
+    assert bench.owners() == ("n1", "n2")
+
+
+def test_agents_stay_if_every_disk_is_full(bench: Bench) -> None:
+    sessions = [dict(replica.sessions.regular.by_node()) for replica in bench.replicas.values()]
+    for replica in bench.replicas.values():
+        node = replica.replication.driver._node
+        node.snapshots.cannot_write = node._refused = True
+    bench.world.run_for(NOTICED_S)
+    assert not any(map(bench.is_ready, REPLICAS))
+    assert [replica.sessions.regular.by_node() for replica in bench.replicas.values()] == sessions
+
+
+@pytest.mark.parametrize("stall_s", [0.2, 2])
+def test_shared_stall_changes_neither_the_leader_nor_the_owners(bench: Bench, stall_s: float) -> None:
+    world, before = bench.world, bench.status()
+    links = [(source, target) for source in REPLICAS for target in REPLICAS if source != target]
+    world.network.impair("zones", links, LinkEffect(latency_ms=1))
+    for name in REPLICAS:
+        world.hosts[name].pause()
+    world.run_for(stall_s)
+    for name in reversed(REPLICAS):  # the leader is the last to run again
+        world.hosts[name].resume()
+        world.run_for(0.02)
+    world.run_for(NOTICED_S)
+    status = bench.status()
+    assert (status["term"], status["health"], status["survives"]) == (before["term"], "healthy", 1)
+    assert bench.replicas["n1"].state.store.shards.epoch == 1
