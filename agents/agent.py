@@ -25,6 +25,7 @@ from agents.connection.provisional import ProvisionalSession, ProvisionalWork
 from agents.connection.registration import Registration
 from agents.connection.reporter import Reporter
 from agents.connection.session import Conditions, Dialer
+from agents.connection.witness import LogWitness
 from agents.errors import BadFrame, ForeignDirectory, NotAdmitted, run_in_task, unwrap_group
 from agents.exec import ExecService
 from agents.faults.endpoint import ChaosEndpoint
@@ -71,6 +72,7 @@ from cluster.runtime.host import Host, SystemHost
 from cluster.runtime.readiness import report_ready
 from cluster.telemetry import span_export
 from cluster.telemetry.trace import Tracer
+from scheduler.errors import LogReverted
 from scheduler.model.agent_protocol import (
     AgentHello,
     Desired,
@@ -150,6 +152,7 @@ class Agent:
         self._inputs = RestartInputs(input_files)
         self._reconciler = Reconciler(settings.exited_retained)
         self._reporter = Reporter()
+        self._witness = LogWitness(data_dir)
         self._metrics = MetricsTracker(self.now_ns, pulls)
         self._logs = LogService(read_output or LogFiles(data_dir.directory).read, self._reconciler.live_epochs)
         self._execs = ExecService()
@@ -228,6 +231,7 @@ class Agent:
             await asyncio.wait((work, stopped), return_when=asyncio.FIRST_COMPLETED)
             if not work.done() and self._settings.stop_workloads_on_exit:
                 await self._shutdown.stop_workloads(self._client, self._runner)
+            await self._witness.flush()
         finally:
             stopped.cancel()
             if renewing is not None:
@@ -283,6 +287,7 @@ class Agent:
                     self._dialer.run(heartbeat_s=settings.heartbeat_s, confirm_timeout_s=settings.confirm_timeout_s)
                 )
                 tasks.create_task(self._provisional.run())
+                tasks.create_task(self._witness.run())
                 if self._health is not None:
                     tasks.create_task(self._health.run(client, self._metrics.starts))
                 if self._file_updater is not None:
@@ -321,11 +326,13 @@ class Agent:
     def hello(self) -> AgentHello:
         """Build the node's registration message for the current sandboxer."""
         assert self._client is not None, "sessions exist only with a sandboxer"
-        return self.registration.hello(self._client.hello)
+        return replace(self.registration.hello(self._client.hello), position=self._witness.position)
 
     def on_accepted(self, response: SessionAccepted) -> None:
         """Begin a session with the quorum. Raises SessionRejected for another cluster."""
         self.registration.bind_cluster(response)
+        if response.revert_alert:
+            log.error(response.revert_alert, code=LogReverted.code)
         self._contact.session_started()
         self._reporter.session_started()
         self._heartbeats.session_started()
@@ -344,6 +351,7 @@ class Agent:
 
     def on_heartbeat_confirmed(self, message: HeartbeatConfirmed, sent_ns: int) -> None:
         """Renew the lease, counting from when the confirmed heartbeat was sent."""
+        self._witness.observe(message.position)
         quorum_s = self._contact.confirmed(sent_ns)
         self._work.evict(quorum_s)
         if self._network is not None and quorum_s > OVERLAY_KEPT_S and not self._work.undecided():
@@ -361,6 +369,7 @@ class Agent:
         """Reconcile against a desired set. Raises BadFrame for a delta whose base set was never received."""
         if not self._reconciler.can_apply(desired):
             raise BadFrame(f"a replica sent a delta against index {desired.since}, which this agent has not seen")
+        self._witness.observe(desired.position)
         if self._local_volumes is not None:  # first, because an assignment may create a new volume of the same name
             self._local_volumes.remove(desired.removed_volumes)
         if self._runner is not None:

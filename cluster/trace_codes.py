@@ -34,6 +34,10 @@ class NoteCode(StrEnum):
     """A leader was asked to transfer its leadership."""
     SLOW_DISKS_CHANGED = "slow-disks-changed"
     STORE_RETIRED = "store-retired"
+    STORE_REVERTED = "store-reverted"
+    """A replica has given up its store, which lacks the acknowledged entry `index` or was replaced since."""
+    LOG_REVERTED = "log-reverted"
+    """The entry `index` halts writes, because the cluster has lost committed entries."""
 
 
 class RoleCause(StrEnum):

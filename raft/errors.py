@@ -103,3 +103,9 @@ class StoreCorrupt(StoreError):
     """The log is corrupt beyond a torn last write. This store must not vote again."""
 
     code = "store-corrupt"
+
+
+class StoreReverted(StoreCorrupt):
+    """The data directory went back to an earlier state. The replica restarts, and rejoins with an empty store."""
+
+    code = "store-reverted"

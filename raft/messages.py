@@ -344,6 +344,18 @@ class ReadIndexResponse(Struct, frozen=True, gc=False, array_like=True, tag=16):
     index: Index
 
 
+class LogCheck(Struct, frozen=True, gc=False, array_like=True, tag=17):
+    """Reminds a follower that its store acknowledged entry `index` to the leader of `term`. It has no response.
+
+    `entry_term` is the term of that entry, or 0 if the leader has compacted it.
+    """
+
+    term: Term
+    store_id: StoreId
+    index: Index
+    entry_term: Term
+
+
 Message = (
     Append
     | AppendReply
@@ -361,6 +373,7 @@ Message = (
     | RefetchRequest
     | ReadIndexRequest
     | ReadIndexResponse
+    | LogCheck
 )
 
 _encoder = msgspec.msgpack.Encoder()

@@ -57,6 +57,7 @@ class StateMachine(Protocol):
         """Apply committed entries in index order and return one result per applied entry.
 
         It may stop early if the entries are expensive, but not before the first. The others are passed again.
+        A result that is a `SkerryError` is raised to the entry's proposer.
         """
         ...
 

@@ -112,6 +112,21 @@ class JobNotFound(SkerryError):
     code = "no-such-job"
 
 
+class LogReverted(SkerryError):
+    """The cluster has lost committed log entries, and accepts no writes until a new generation begins."""
+
+    code = "log-reverted"
+
+    @classmethod
+    def seen_by(cls, witness: str) -> LogReverted:
+        """Return the error for a revert that this node or replica has proven."""
+        return cls(
+            f"the log has gone back: {witness} has seen committed entries that the leader lacks, so writes are halted",
+            hint="stop all replicas, and start a new generation with `skerry recover` on the one with the newest data, "
+            "or with `skerry restore`; see docs/guides/recovery.md",
+        )
+
+
 class ClockUncertain(SkerryError):
     """Commit wait is on, and the leader's clock error is unknown or above ``clock.error_max_ms``."""
 

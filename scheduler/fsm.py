@@ -197,6 +197,9 @@ class FSM(ClusterState):
                 return moves.advance(store, index, command)
             case commands.Rebalance():
                 return rebalancing.start_round(store, index, command)
+            case commands.RecordRevert():
+                store.revert_witness = store.revert_witness or command.witness
+                return Result(index=index)
             case commands.SetOwners():
                 return shards.set_owners(store.shards, index, command)
             case commands.Once():

@@ -21,6 +21,7 @@ from cluster.serialization.decoding import DECODE_ERRORS
 
 LOCK_NAME = "agent.lock"
 JOURNAL_NAME = "provisional.json"
+POSITION_NAME = "log-position.json"
 
 FORMAT = BASELINE
 INSTALLATION_BYTES = 8
@@ -197,6 +198,14 @@ class DataDir:
     def write_journal(self, data: bytes) -> None:
         """Replace the journal of provisional attempts atomically and durably. Raises OSError."""
         self._files.replace(data, JOURNAL_NAME)
+
+    def read_position(self) -> bytes | None:
+        """Return the saved position of the cluster's log, or None if there is none. Raises OSError."""
+        return self._files.read(POSITION_NAME)
+
+    def write_position(self, data: bytes) -> None:
+        """Replace the saved position of the cluster's log atomically and durably. Raises OSError."""
+        self._files.replace(data, POSITION_NAME)
 
     def close(self) -> None:
         """Release the lock."""

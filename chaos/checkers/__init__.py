@@ -18,7 +18,7 @@ from chaos.checkers import (
     timestamps,
 )
 from chaos.checkers.base import Checker, Finding, RuleChecker
-from chaos.checkers.raft import disks, elections, log, membership, reads
+from chaos.checkers.raft import disks, elections, log, membership, reads, reverts
 from chaos.checkers.scheduler import (
     autoscaling,
     isolation,
@@ -53,6 +53,9 @@ _RULES = (
     reads.LeaderLeaseWait,
     membership.ConfigurationAgreement,
     membership.PromotedLearnerCaughtUp,
+    reverts.NoFalseRevert,
+    reverts.RevertedStoreRetired,
+    reverts.NoTokenAfterRevert,
     log.CommitContiguous,
     log.CommitDurability,
     log.StateMachineSafety,

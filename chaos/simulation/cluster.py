@@ -34,7 +34,7 @@ from cluster.faults.effects import NodeAction, NodeEffect
 from cluster.net.interfaces import Client, DialFailed
 from cluster.telemetry.trace import Tracer
 from raft.core.events import Role
-from raft.errors import DiskFull, Removed
+from raft.errors import DiskFull, Removed, StoreReverted
 from scheduler.model.agent_protocol import ValuesRequest
 from scheduler.server.server import Replica
 
@@ -246,7 +246,9 @@ class SimCluster:
             return
         if error is None or (name in self.removable and all(isinstance(leaf, Removed) for leaf in _leaves(error))):
             return
-        if not (name in self._disk_failed and _is_disk_error(error)):
+        if isinstance(error, StoreReverted):
+            self._restart(name)  # as `scheduler.server.main` does
+        elif not (name in self._disk_failed and _is_disk_error(error)):
             self.unexpected_exits.append(UnexpectedExit(name, error))
         elif self._host(name).powered:
             self._restarts[name] = self.world.loop.call_later(RESTART_S, self._restart, name)

@@ -37,7 +37,15 @@ from raft.core.events import (
     TransferLeadership,
     WritesTimed,
 )
-from raft.core.follower import check_append, check_chunk, on_append, on_chunk, on_chunk_taken, on_snapshot_received
+from raft.core.follower import (
+    check_append,
+    check_chunk,
+    on_append,
+    on_chunk,
+    on_chunk_taken,
+    on_log_check,
+    on_snapshot_received,
+)
 from raft.core.log import Log
 from raft.core.membership import Membership
 from raft.core.progress import Progress, ProgressState
@@ -58,6 +66,7 @@ from raft.messages import (
     DigestReport,
     JoinRequest,
     Lag,
+    LogCheck,
     Message,
     ReadIndexRequest,
     ReadIndexResponse,
@@ -84,6 +93,7 @@ RaftMessage = (
     | RefetchRequest
     | ReadIndexRequest
     | ReadIndexResponse
+    | LogCheck
 )
 """Messages of the Raft protocol proper, as opposed to bootstrap and digest messages. Most frequent first."""
 _RESPONSES = (AppendReply, VoteReply, SnapshotReply)
@@ -268,6 +278,8 @@ class Core:
 
     def _on_received(self, event: Received) -> None:
         state, sender, message = self._state, event.sender, event.message
+        if state.reverted:
+            return
         if sender not in state.peers and self._should_ignore(sender, event.store, message):
             return
         if isinstance(message, RaftMessage):
@@ -345,6 +357,8 @@ class Core:
             self._reads.on_request(sender, store, message)
         elif type(message) is ReadIndexResponse:
             self._reads.on_response(message)
+        elif type(message) is LogCheck:
+            on_log_check(state, sender, message)
 
     def _should_ignore(self, sender: str, store: str, message: Message) -> bool:
         """Return whether to drop a message from a sender that is not in our configuration.

@@ -12,7 +12,7 @@ from __future__ import annotations
 from cluster.errors import ProtocolViolation
 from cluster.serialization.decoding import DECODE_ERRORS
 from raft.core.consistency import needs_refetch, restore_refetched
-from raft.core.events import ChunkTaken, Role, SnapshotReceived, TakeChunk
+from raft.core.events import ChunkTaken, Reverted, Role, SnapshotReceived, TakeChunk
 from raft.core.replication import commit
 from raft.core.state import State
 from raft.messages import (
@@ -22,6 +22,7 @@ from raft.messages import (
     AppendReply,
     Entry,
     Lag,
+    LogCheck,
     SnapshotChunk,
     SnapshotReply,
     Space,
@@ -142,6 +143,20 @@ def _status_fields(state: State, message: Append) -> tuple[int, int, int, Space,
     """Return the last fields of a reply: echoed send time, election timeout, write latency and condition."""
     timing = (message.sent_ns, state.timeout_ns, state.write_ns) if message.sent_ns else (0, 0, 0)
     return *timing, state.space, state.catching_up, state.lag
+
+
+def on_log_check(state: State, sender: str, check: LogCheck) -> None:
+    """Give up this store if it lacks an entry that it acknowledged. It may have forgotten votes too.
+
+    The check was sent after the acknowledgement, and only a later leader can overwrite that entry. So within one term,
+    no delay or reordering explains its absence.
+    """
+    log = state.log
+    if check.term != state.term or check.store_id != state.config.store_id or check.index <= log.base_index:
+        return
+    if check.index > log.last_index or check.entry_term not in (0, log.term_at(check.index)):
+        state.reverted = True
+        state.effects.append(Reverted(sender, check.index))
 
 
 def check_chunk(chunk: SnapshotChunk) -> None:

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Mapping
 from enum import StrEnum
 
-from raft.messages import Lag, SnapshotId, Space
+from raft.messages import AppendReply, Lag, SnapshotId, Space
 
 
 class ProgressState(StrEnum):
@@ -132,6 +132,11 @@ class Progress:
         if self.state is ProgressState.SNAPSHOT:
             return True
         return prev_index <= self.match or (self.state is ProgressState.PROBE and prev_index != self.next - 1)
+
+    def is_contradicted_by(self, rejection: AppendReply) -> bool:
+        """Return whether a rejection denies an entry that the follower has acknowledged."""
+        ends_before_match = rejection.hint_term == 0 and rejection.hint_index <= self.match
+        return self.match > 0 and (ends_before_match or rejection.match_index <= self.match)
 
     def become_probe(self, next_index: int, rejected_index: int) -> None:
         """Switch to PROBE at `next_index`, clamped between `match + 1` and the rejected index."""

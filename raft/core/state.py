@@ -157,6 +157,7 @@ class State:
         admitted: Whether this replica accepts entries: it has a configuration, or one is known to list its store.
         configuration_settled: Whether a leader has no automatic configuration change to make.
         space: The room on the local disk.
+        reverted: Whether this store is known to have lost an acknowledged entry. It then ignores all messages.
         catch_up_index: How far the state machine must get: the leader's commit index, or the end of the log at the
             start or at this replica's election.
         leader_commit_index: The commit index that a leader last announced, which may be beyond the local log.
@@ -198,6 +199,7 @@ class State:
         self.peers: tuple[str, ...] = tuple(peer for peer in config.peers if peer != config.id)
         self.is_voter = self.is_sole_voter = self.admitted = self.configuration_settled = self._invited = False
         self.diverged = False
+        self.reverted = False
         self.space = Space.OK
         self.refetch_after: int | None = None
         self._election_timeout = AdaptiveTimeout(config.election_timeout_ns, config.max_timeout_ns)

@@ -17,7 +17,7 @@ from cluster.protocols import Clock, File, Rng
 from cluster.runtime.threads import SystemThreads, Threads, Worker
 from raft.core.confchange import Change
 from raft.core.core import Core
-from raft.core.events import Proposal, RoleChanged
+from raft.core.events import Proposal, Reverted, RoleChanged
 from raft.core.state import CoreConfig
 from raft.errors import DiskFull
 from raft.messages import Append, Message, Snapshot
@@ -175,6 +175,11 @@ class Driver:
     def on_members(self) -> list[Callable[[], None]]:
         """Callbacks run on the event loop when a new configuration takes effect. Append to subscribe."""
         return self._node.on_members
+
+    @property
+    def on_reverted(self) -> list[Callable[[Reverted], None]]:
+        """Callbacks that must call `LogStore.mark_reverted` and restart the replica. Append to subscribe."""
+        return self._node.on_reverted
 
     @property
     def on_consistency(self) -> list[Callable[[], None]]:

@@ -114,10 +114,12 @@ class PendingCalls:
         if calls is None:
             return
         for call in calls:
-            if call.position == (term, index):
-                self.done(call.id, Outcome(index, term, result))
-            else:
+            if call.position != (term, index):
                 self.fail(call.id, dropped_error(index))
+            elif isinstance(result, SkerryError):
+                self.fail(call.id, result)
+            else:
+                self.done(call.id, Outcome(index, term, result))
 
     def skipped(self, index: int) -> None:
         """Fail proposals up to `index` with an unknown outcome, because a snapshot replaced those entries."""

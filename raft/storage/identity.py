@@ -22,6 +22,7 @@ from raft.storage.segments import create_segment, planned_bytes, segment_format
 
 FORMAT_VERSION = BASELINE
 IDENTITY_NAME = "identity.json"
+REVERTED_NAME = "store-reverted"
 _NEW_NAME = "identity.new"
 _BYTES_MAX = 1 << 16
 _STORE_ID_BYTES = 16
@@ -175,11 +176,12 @@ def _damaged(reason: str) -> StoreCorrupt:
 
 
 class Retirement(Struct, frozen=True):
-    """A store retired at startup: its id, the subdirectory that holds its files, and the reason."""
+    """A store retired at startup: its id, the subdirectory that holds its files, and the reason with its code."""
 
     store: str
     directory: str
     reason: str
+    code: str
 
 
 def retired_directory(store_id: str) -> str:
@@ -213,14 +215,15 @@ def retire(
         write_identity(disk, identity)
     check_identity(identity, node=node_id, cluster=cluster_name, inode=identity.inode if accept_copy else disk.inode())
     directory = retired_directory(identity.store)
-    for name in disk.names():
+    # The marker goes last, because without it a reverted store looks intact.
+    for name in sorted(disk.names(), key=lambda name: name == REVERTED_NAME):
         if name != IDENTITY_NAME and name not in keep:
             disk.set_aside(name, directory)
     disk.sync_directory()
     fresh = new_identity(node=node_id, cluster=cluster_name, inode=disk.inode(), rng=rng, replaces=identity.store)
     create_segment(disk, number=1, capacity=planned_bytes(1, segment_bytes), store_id=fresh.store, rng=rng).close()
     write_identity(disk, fresh)
-    return Retirement(identity.store, directory, damage.message)
+    return Retirement(identity.store, directory, damage.message, damage.code)
 
 
 def _readable_identity(disk: Disk) -> Identity | None:

@@ -18,7 +18,7 @@ from cluster.errors import StoreError
 from cluster.protocols import Disk, Rng
 from raft.core.confchange import members
 from raft.core.state import Recovered
-from raft.errors import DiskFull, StoreCorrupt
+from raft.errors import DiskFull, StoreCorrupt, StoreReverted
 from raft.messages import (
     RETIRED_MAX,
     Base,
@@ -31,6 +31,7 @@ from raft.messages import (
 )
 from raft.protocols import Frozen
 from raft.storage.identity import (
+    REVERTED_NAME,
     Identity,
     Retirement,
     check_format,
@@ -200,6 +201,8 @@ class LogStore:
         inode = identity.inode if accept_copy else disk.inode()
         check_identity(identity, node=node_id, cluster=cluster_name, inode=inode)
         disk.sync_directory()  # the names listed here may not be durable yet
+        if REVERTED_NAME in disk.names():
+            raise StoreReverted("its log went back to an earlier state", hint="start the replica, so that it rejoins")
         replayed = replay(disk, identity.store)
         snapshots = SnapshotStore.open(disk)
         merged = merge_with_snapshot(replayed, snapshots.complete)
@@ -285,13 +288,21 @@ class LogStore:
     def mark_diverged(self, diverged: bool) -> None:
         """Durably set or clear the marker that the snapshots hold a diverged state. Blocks; raises OSError."""
         if diverged:
-            file = self._disk.open(DIVERGED_NAME, create=True)
-            file.sync()
-            file.close()
+            self._create_marker(DIVERGED_NAME)
         elif DIVERGED_NAME in self._disk.names():
             self._disk.remove(DIVERGED_NAME)
         self._disk.sync_directory()
         self.diverged = diverged
+
+    def mark_reverted(self) -> None:
+        """Make every later `open` treat this store as corrupt. Blocks; raises OSError."""
+        self._create_marker(REVERTED_NAME)
+        self._disk.sync_directory()
+
+    def _create_marker(self, name: str) -> None:
+        file = self._disk.open(name, create=True)
+        file.sync()
+        file.close()
 
     def _pop_obsolete_segment(self, upto: int) -> int | None:
         """Pop the oldest segment if it has no entries after `upto`.

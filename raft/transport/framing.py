@@ -47,6 +47,7 @@ UNKNOWN_NODE = "unknown-node"
 DUPLICATE_STORE = "duplicate-store"
 DUPLICATE_NODE = "duplicate-node"
 RETIRED_STORE = "retired-store"
+REPLACED_STORE = "replaced-store"
 BAD_HELLO = "bad-hello"
 TOO_MANY_LINKS = "too-many-links"
 STOPPING = "stopping"
@@ -220,6 +221,7 @@ class Identity(Struct, frozen=True, gc=False):
         retired: IDs of stores that the committed configuration has replaced; they may no longer connect.
         address: Where this replica accepts links.
         command_version: See `Hello`.
+        members: The IDs of the cluster's replicas.
     """
 
     node: str
@@ -231,6 +233,7 @@ class Identity(Struct, frozen=True, gc=False):
     retired: tuple[str, ...] = ()
     address: str = ""
     command_version: int = 0
+    members: tuple[str, ...] = ()
 
 
 class LiveLink(Struct, frozen=True, gc=False):
@@ -352,20 +355,27 @@ def _check_node(hello: Hello, me: Identity, peers: Collection[str]) -> Rejection
 def _check_store(hello: Hello, me: Identity, live: tuple[LiveLink, ...]) -> Rejection | None:
     """Reject a store that was replaced, and a store or replica ID that another live process is using."""
     store = hello.store_id
+    others = [link for link in live if link.incarnation != hello.incarnation]
+    is_id_in_use = hello.node in [link.node for link in others]
+    if store in me.retired and hello.node in me.members and not is_id_in_use:
+        return Rejection(
+            REPLACED_STORE,
+            f"store {store[:8]}… of {hello.node} was replaced, so its data directory has gone back",
+            f"{hello.node} rejoins with an empty store by itself",
+        )
     if store in me.retired:
         return Rejection(
             RETIRED_STORE,
             f"store {store[:8]}… of {hello.node} was removed or replaced, and may no longer connect",
             f"unless {hello.node} was removed on purpose, start it with an empty or its current data directory",
         )
-    others = [link for link in live if link.incarnation != hello.incarnation]
     if store == me.store_id or store in [link.store_id for link in others]:
         return Rejection(
             DUPLICATE_STORE,
             f"store {store[:8]}… of {hello.node} is in use by another live process",
             "stop the other process; never start a copy of a data directory",
         )
-    if hello.node in [link.node for link in others]:
+    if is_id_in_use:
         return Rejection(
             DUPLICATE_NODE,
             f"another live process uses the replica ID {hello.node}",

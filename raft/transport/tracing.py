@@ -18,6 +18,7 @@ from raft.messages import (
     BootstrapResponse,
     DigestReport,
     JoinRequest,
+    LogCheck,
     Message,
     ReadIndexRequest,
     ReadIndexResponse,
@@ -50,6 +51,7 @@ TYPE_NAMES: dict[type, str] = {
     RefetchRequest: "refetch-request",
     ReadIndexRequest: "read-index",
     ReadIndexResponse: "read-index-reply",
+    LogCheck: "log-check",
 }
 
 
@@ -91,6 +93,8 @@ def describe(message: Message) -> MessageFields:
         return {"type": name, "index": message.index}
     if isinstance(message, RefetchRequest):
         return {"type": name, "term": message.term, "index": message.after}
+    if isinstance(message, LogCheck):
+        return {"type": name, "term": message.term, "index": message.index}
     if isinstance(message, BootstrapEntry):
         return {"type": name, "term": message.entry.term, "index": message.entry.index}
     if isinstance(message, SnapshotChunk | SnapshotReply):

@@ -57,6 +57,7 @@ class LinkIdentity(Struct, frozen=True):
     retired: Callable[[], tuple[str, ...]] = always_empty
     address: str = ""
     command_version: int = 0
+    members: Callable[[], tuple[str, ...]] = always_empty
 
 
 class PeerTransport:
@@ -379,6 +380,7 @@ class PeerTransport:
             cluster_id=me.cluster_id(),
             generation=me.generation(),
             retired=me.retired(),
+            members=me.members(),
             address=me.address,
             command_version=me.command_version,
         )

@@ -229,6 +229,7 @@ SCHEDULER_STATUSES: dict[str, int] = {
     "no-such-trace": 404,
     "version-conflict": 409,
     "clock-uncertain": 503,
+    "log-reverted": 503,
     "timestamp-too-old": 410,
     "timestamp-in-future": 422,
     "not-upgraded": 409,

@@ -94,6 +94,8 @@ class NodeLeaseManager(LeaseManager):
         self._rejected: dict[str, int] = {}
         self._duplicates: dict[str, _Duplicate] = {}
         self._confirmed_rounds = 0
+        self.has_renewed = False
+        """Whether this process has confirmed the renewal of any node."""
         self.alert = ""
         """Why node loss detection is paused, or "" if it is not."""
 
@@ -120,6 +122,7 @@ class NodeLeaseManager(LeaseManager):
             for renewal, was_recorded in zip(request.renewals, recorded, strict=True)
         )
         self._trace_confirmed(request, grants, now_ns)
+        self.has_renewed = True
         return RenewResponse(index, grants)
 
     def _trace_confirmed(self, request: RenewRequest, grants: tuple[Grant, ...], received_ns: int) -> None:

@@ -66,6 +66,15 @@ RENEWALS_PER_LEASE = 6
 """An agent sends at least this many heartbeats per lease duration."""
 
 
+class LogPosition(Struct, frozen=True, gc=False, array_like=True):
+    """A replica's signed statement that the log was committed up to `index`. See `scheduler.replication.reverts`."""
+
+    generation: int
+    index: int
+    prefix_hash: int
+    signature: Annotated[bytes, Meta(max_length=64)]
+
+
 class AgentHello(Struct, frozen=True, gc=False, array_like=True, tag=1):
     """The agent's first message, which describes its node."""
 
@@ -90,6 +99,8 @@ class AgentHello(Struct, frozen=True, gc=False, array_like=True, tag=1):
     cpus: Cpus = NO_CPUS
     catalog: tuple[int, int] | None = None
     """The (generation, index) of the catalog to continue from, or zeros. None to get it all without subscribing."""
+    position: LogPosition | None = None
+    """The newest position that this node has received."""
 
 
 class SessionAccepted(Struct, frozen=True, gc=False, array_like=True, tag=2):
@@ -104,6 +115,8 @@ class SessionAccepted(Struct, frozen=True, gc=False, array_like=True, tag=2):
     """The heartbeat interval that a large cluster requires, or 0 if the agent's own setting applies."""
     supports_subscriptions: bool = False
     """False for a fork, which sends every catalog change at once."""
+    revert_alert: str = ""
+    """Set if the log has gone back. The session then only renews the lease."""
 
 
 class SessionRefused(Struct, frozen=True, gc=False, array_like=True, tag=3):
@@ -154,6 +167,7 @@ class HeartbeatConfirmed(Struct, frozen=True, gc=False, array_like=True, tag=5):
     """As in `SessionAccepted`."""
     committed_status: int = 0
     """The number of a committed status whose acknowledgement was deferred, or 0. See `Status.may_defer`."""
+    position: LogPosition | None = None
 
 
 class Assignment(Struct, frozen=True, gc=False, array_like=True):
@@ -233,6 +247,7 @@ class Desired(Struct, frozen=True, gc=False, array_like=True, tag=6):
     """The local volumes to delete, as (``namespace/name``, the volume's index)."""
     committed_status: int = 0
     """As in `HeartbeatConfirmed`."""
+    position: LogPosition | None = None
 
 
 class Status(Struct, frozen=True, gc=False, array_like=True, tag=7):

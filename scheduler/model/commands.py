@@ -144,6 +144,12 @@ class AdvanceTime(Struct, frozen=True, gc=False, array_like=True, tag=131):
     """Change nothing but the log's timestamp, so that all earlier times can be read."""
 
 
+class RecordRevert(Struct, frozen=True, gc=False, array_like=True, tag=231):
+    """Refuse all later commands of this generation, because `witness` has proven that committed entries were lost."""
+
+    witness: Text
+
+
 class StopJob(Struct, frozen=True, gc=False, array_like=True, tag=3):
     """Stop a job and all its live allocations."""
 
@@ -925,6 +931,7 @@ Command = (
     | SubmitJob
     | SubmitJobs
     | AdvanceTime
+    | RecordRevert
     | StopJob
     | ScaleJob
     | AutoscaleJob
@@ -1086,6 +1093,11 @@ def _check_version(version: int) -> None:
             f"the log holds a command of version {version}, but this replica supports up to {VERSION}",
             hint="start the version of Skerry that wrote this data directory, or use an empty directory",
         )
+
+
+def is_allowed_after_revert(command: Command) -> bool:
+    """Return whether a log that has gone back takes the command. Any other might issue an epoch or a token again."""
+    return isinstance(command, RecordRevert)
 
 
 def namespace_of(command: Command) -> str:

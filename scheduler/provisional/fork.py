@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from raft import messages
 from scheduler.engine.rules.resources import port_number
+from scheduler.errors import LogReverted
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Desired
 from scheduler.model.commands import COMMAND_BYTES_MAX, Command, MergeProvisional, RollOut, ScaleJob, StopJob, SubmitJob
@@ -94,6 +95,7 @@ def drop_outdated(state: ClusterState, unapplied: Sequence[messages.Entry]) -> N
 
     Raises:
         CommandTooNew: An entry needs a newer version.
+        LogReverted: An entry halts writes.
     """
     if not unapplied:
         return
@@ -102,6 +104,8 @@ def drop_outdated(state: ClusterState, unapplied: Sequence[messages.Entry]) -> N
     for entry in unapplied:
         if entry.kind == messages.COMMAND:
             ahead.apply(entry.index, entry.term, entry.data)
+    if ahead.store.revert_witness:
+        raise LogReverted.seen_by(ahead.store.revert_witness)
     store.identities, store.objects = ahead.store.identities, ahead.store.objects
     store.log_version = ahead.store.log_version
     for job in [store.jobs.by_number[number] for number in store.jobs.available]:

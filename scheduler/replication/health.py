@@ -78,6 +78,8 @@ class ReplicaStatus(Struct, frozen=True, array_like=True):
     """What it fails to do in time with the entries that it knows to be committed."""
     reaches_leader: bool = True
     """False if its leader does not answer it. Over a one-way link, it still hears the leader."""
+    is_reverted: bool = False
+    """Whether it knows that the cluster has lost committed entries."""
 
     @property
     def makes_progress(self) -> bool:
@@ -197,6 +199,8 @@ def quorum_health(rows: Sequence[ReplicaStatus]) -> QuorumHealth:
     def unavailable(why: str) -> QuorumHealth:
         return QuorumHealth(available=False, survives=0, leader=leader.id if leader else None, term=term, why=why)
 
+    if any(row.is_reverted for row in reachable):
+        return unavailable("the log has gone back: writes are halted until `skerry recover` or `skerry restore`")
     if leader is None:
         return unavailable(_unavailable_reason(rows, voter_sets, leader=None, following=()))
     # The leader names itself as the leader, so it is in this list too.

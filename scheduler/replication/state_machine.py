@@ -15,7 +15,7 @@ from cluster.constant_functions import always_zero
 from cluster.telemetry.log import Logger
 from raft.messages import COMMAND, Entry
 from raft.protocols import Observer
-from scheduler.errors import CommandTooNew
+from scheduler.errors import CommandTooNew, LogReverted
 from scheduler.replication.events import EventBroker
 from scheduler.replication.failed_entries import describe_failure
 from scheduler.state import ClusterState
@@ -63,7 +63,7 @@ class RaftStateMachine:
         self._log = log
         self._garbage: list[object] = []
 
-    def apply(self, entries: Sequence[Entry]) -> list[Result | None]:
+    def apply(self, entries: Sequence[Entry]) -> list[Result | LogReverted | None]:
         """Apply committed entries in order and return one result each, None for entries without a command.
 
         There are fewer results than entries if the batch took longer than `BATCH_NS_MAX`.
@@ -72,7 +72,7 @@ class RaftStateMachine:
             CommandTooNew: The log holds a command from a newer version of Skerry.
             Exception: Applying failed. The state must not be used any more.
         """
-        results: list[Result | None] = []
+        results: list[Result | LogReverted | None] = []
         began_ns = now_ns = self._now_ns()
         for entry in entries:
             result = self._apply_one(entry)
@@ -118,7 +118,7 @@ class RaftStateMachine:
         for listener in self.on_applied:
             listener(index)
 
-    def _apply_one(self, entry: Entry) -> Result | None:
+    def _apply_one(self, entry: Entry) -> Result | LogReverted | None:
         published = entry.index <= self.event_broker.last_index  # by a state that has since been replaced
         if entry.kind != COMMAND:
             self.state.advance(entry.index, entry.term)
@@ -136,6 +136,9 @@ class RaftStateMachine:
                 self._log.warning(text, index=entry.index, hint="a clock was set, or there was no leader meanwhile")
                 self._observer.emit("note", text=text, step_ms=step_ms, step_index=entry.index)
             self.event_broker.add(entry.index, result.changes, self.state.command_time_ms)
+        if result.code == LogReverted.code:
+            # The leader appended it before it had applied the `RecordRevert`. Its proposer gets the usual refusal.
+            return LogReverted.seen_by(self.state.store.revert_witness)
         return result
 
     def _check_version(self, index: int) -> None:

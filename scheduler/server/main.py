@@ -7,6 +7,7 @@ import os
 import signal
 import sys
 from collections.abc import Callable, Mapping
+from functools import partial
 from importlib.metadata import entry_points
 from time import perf_counter
 from types import SimpleNamespace
@@ -21,6 +22,7 @@ from cluster.faults.fault_file import FILE_VARIABLE, FaultyClock
 from cluster.faults.injection import new_event_loop
 from cluster.telemetry import span_export
 from cluster.telemetry.log import Logger
+from raft.errors import StoreReverted
 from scheduler.engine import plugins
 from scheduler.engine.inputs import Profile
 from scheduler.engine.profiles import BUILT_IN
@@ -134,15 +136,31 @@ async def run_replica(loaded: LoadedConfig, faults: FaultyClock | None = None) -
     log = structlog.get_logger("replica").bind(node=loaded.config.replica.id)
     try:
         check_config(loaded)
-        replica = Replica(loaded.config, log, profiles=load_profiles(log), faults=faults)
-        loop = asyncio.get_running_loop()
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, replica.stop, number.name)
-        await replica.run()
+        await _serve(partial(Replica, loaded.config, log, profiles=load_profiles(log), faults=faults))
     except Exception as error:
         return _log_fatal(log, first_cause(error))
     log.info("stopped")
     return EXIT_OK
+
+
+async def _serve(new_replica: Callable[[], Replica]) -> None:
+    """Run a replica until a signal stops it. One whose store was reverted starts again, without a service manager."""
+    signalled = asyncio.Event()
+
+    def stop(replica: Replica, reason: str) -> None:
+        signalled.set()
+        replica.stop(reason)
+
+    while not signalled.is_set():
+        replica = new_replica()
+        for number in (signal.SIGTERM, signal.SIGINT):
+            asyncio.get_running_loop().add_signal_handler(number, stop, replica, number.name)
+        try:
+            await replica.run()
+            return
+        except StoreReverted:
+            # The collector has frozen the old replica's objects, so its state would stay in memory.
+            replica.state.replace_with(replica.state.empty())
 
 
 def first_cause(error: BaseException) -> BaseException:

@@ -28,6 +28,7 @@ from raft.storage.snapshot_files import Reader
 from scheduler.fsm import FSM
 from scheduler.replication.failed_entries import FailedEntry, describe_failure
 from scheduler.state.apply.jobs.job_lifecycle import set_aside
+from scheduler.state.apply.nodes.node_lifecycle import renew_registrations
 
 _IGNORED_FILES = (LOCK_NAME, "lost+found")
 """Files allowed in an "empty" directory: the lock of a replica that never started, and ext4's lost+found."""
@@ -270,6 +271,8 @@ def _set_aside(state: FSM, name: str) -> None:
 def _freezer(state: FSM) -> Callable[[int, int], Frozen]:
     def freeze_at(index: int, term: int) -> Frozen:
         state.advance(index, term)
+        state.store.revert_witness = ""  # the new generation issues higher tokens than any lost entry did
+        renew_registrations(state.store, index)
         return state.freeze()
 
     return freeze_at

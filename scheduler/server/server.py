@@ -17,9 +17,10 @@ from cluster.errors import Revoked
 from cluster.faults.fault_file import FaultyClock
 from cluster.identity.principal import Principal
 from cluster.runtime.host import Host
-from raft.core.events import RoleChanged
-from raft.errors import Removed
-from raft.transport.framing import RETIRED_STORE
+from cluster.trace_codes import NoteCode
+from raft.core.events import Reverted, RoleChanged
+from raft.errors import Removed, StoreReverted
+from raft.transport.framing import REPLACED_STORE, RETIRED_STORE
 from scheduler.controllers.leader import LeaderLoop
 from scheduler.engine.inputs import Profile
 from scheduler.engine.profiles import BUILT_IN
@@ -64,6 +65,7 @@ class Replica:
     ) -> None:
         self._stop = asyncio.Event()
         self._removed: Removed | None = None
+        self._reverted: StoreReverted | None = None
         self.state = FSM(profiles)
         # A part receives the earlier parts. Where it needs a later one, it gets a function to call once all exist.
         self.context = context = ReplicaContext(
@@ -107,6 +109,7 @@ class Replica:
         leader_tasks += [controller.supervise for controller in controllers]
         self._leader_loop = LeaderLoop(consensus=self.replication.driver, tasks=leader_tasks)
         self.replication.driver.on_role.append(self._role_changed)
+        self.replication.driver.on_reverted.append(self._entry_lost)
 
     # --- running ------------------------------------------------------------------------------
 
@@ -117,7 +120,11 @@ class Replica:
             self._stop.set()
 
     async def run(self) -> None:
-        """Serve until `stop` is called. Re-raises the error of any component that fails."""
+        """Serve until `stop` is called. Re-raises the error of any component that fails.
+
+        Raises:
+            StoreReverted: The caller must run a new `Replica`, which replaces the store and rejoins.
+        """
         try:
             await self.ports.listen(self.sessions, self.api.application)
             async with asyncio.TaskGroup() as group:
@@ -134,6 +141,7 @@ class Replica:
                         ("redirector", self.sessions.redirector.run()),
                         ("provisional", self.sessions.fork_service.run()),
                         ("guard", self.sessions.consistency_guard.run()),
+                        ("reverts", self.replication.revert_guard.run()),
                         ("leader-loop", self._leader_loop.run()),
                         ("driver", self.replication.driver.run()),
                     )
@@ -144,9 +152,13 @@ class Replica:
                     tasks.append(group.create_task(self.ports.renewer.run(), name="certificate"))
                 self.context.host.startup_complete()
                 await self._stop.wait()
+                if self._reverted is not None:
+                    self._give_up_store(self._reverted)
                 await self._close()
                 for task in tasks:
                     task.cancel()
+            if self._reverted is not None:
+                raise self._reverted
             if self._removed is not None:
                 raise self._removed
         finally:
@@ -154,6 +166,10 @@ class Replica:
             await self.replication.driver.stop()
             await self.context.audit_log.close()
             self.context.tracer.close()
+
+    def _give_up_store(self, error: StoreReverted) -> None:
+        self.context.log_store.mark_reverted()
+        self.context.tracer.emit("note", code=NoteCode.STORE_REVERTED, text=error.message, index=error.details["index"])
 
     async def _close(self) -> None:
         """Shut down in order: transfer leadership, close clients, stop Raft, close peer links."""
@@ -173,10 +189,12 @@ class Replica:
     def _role_changed(self, change: RoleChanged) -> None:
         self.context.log.info("role", role=change.role.value, term=change.term, leader=change.leader, why=change.why)
         self.replication.proposals.leader_changed()
+        self.replication.revert_guard.leader_changed()
         self.scheduling.worker.leader_changed()
         self._leader_loop.role_changed(change)
 
     def _check_command(self, command: Command) -> None:
+        self.replication.revert_guard.check_command(command, has_heard_node=self.leases.nodes.has_renewed)
         if isinstance(command, RegisterNode):
             self.leases.nodes.check_registration(command)
 
@@ -189,9 +207,22 @@ class Replica:
         has_fork = principal.role == "node" and self.sessions.fork_service.fork is not None
         return has_fork and self.sessions.fork_service.state.store.identities.is_revoked(*enrolment)
 
+    def _entry_lost(self, lost: Reverted) -> None:
+        self._restart_empty(f"it lacks entry {lost.index}, which it acknowledged to {lost.leader}", lost.index)
+
+    def _restart_empty(self, why: str, index: int = 0) -> None:
+        if self._stop.is_set():
+            return  # a requested stop must not turn into a restart
+        self._reverted = StoreReverted(
+            f"the log of {self.context.node} has gone back: {why}", hint="it rejoins with an empty log", index=index
+        )
+        self.stop(self._reverted.message)
+
     def _link_rejected(self, peer: str, code: str) -> None:
         """Stop if a peer reports that this replica was removed from the cluster (Raft dissertation §4.2.3)."""
-        if code in (RETIRED_STORE, Revoked.code) and self._removed is None:
+        if code == REPLACED_STORE:
+            self._restart_empty(f"{peer} reports that a later store has replaced this one")
+        elif code in (RETIRED_STORE, Revoked.code) and self._removed is None:
             fork = self.sessions.fork_service.fork
             changed = fork.ledger.changed if fork else ()
             lost = f"; its provisional work on {', '.join(changed)} cannot be merged" if changed else ""

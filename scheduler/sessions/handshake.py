@@ -20,6 +20,7 @@ from scheduler.model.networking.network import ClusterNetwork
 from scheduler.model.resources import vector
 from scheduler.model.types import NAME_PATTERN
 from scheduler.replication.proposals import Proposer
+from scheduler.replication.reverts import RevertGuard
 from scheduler.sessions.connection import BadFrame, SessionConnection, SessionLost
 from scheduler.state import ClusterState
 from scheduler.state.tables.nodes import DESCRIPTION_FIELDS, Registration
@@ -48,6 +49,7 @@ class Handshake:
         wait_applied: Waits until an index is applied locally.
         wall_ms: Unix milliseconds, for display only.
         timing: The configured lease timing, from which agents derive their heartbeat interval.
+        revert_guard: None for a fork, which may be behind its agents.
         check_open: Raises SessionDenied while agents must go elsewhere.
     """
 
@@ -64,6 +66,7 @@ class Handshake:
         wall_ms: Callable[[], int],
         timing: LeaseTiming,
         network: ClusterNetwork,
+        revert_guard: RevertGuard | None,
         check_open: Callable[[], None],
     ) -> None:
         self._replica = replica
@@ -76,6 +79,7 @@ class Handshake:
         self._wall_ms = wall_ms
         self._timing = timing
         self._network = network
+        self._revert_guard = revert_guard
         self._check_open = check_open
 
     async def begin(self, connection: SessionConnection, principal: Principal) -> AgentHello:
@@ -96,6 +100,7 @@ class Handshake:
             lease_ms,
             self._timing.heartbeat_ms(lease_ms * MS_NS),
             supports_subscriptions=supports_subscriptions,
+            revert_alert=self._revert_guard.alert if self._revert_guard else "",
         )
         await connection.send(accepted)
 
@@ -148,8 +153,10 @@ class Handshake:
         """Commit the hello's registration unless it is already stored."""
         await self._proposer.barrier(timeout_s=BARRIER_S)
         self._gate.check_revocation(principal)  # now with the latest state
+        if self._revert_guard is not None:
+            await self._revert_guard.check_node(hello.node, hello.position)
         registration = self._state.registration(hello.node)
-        if registration is not None and not registration.lost_index and _matches(registration, hello):
+        if registration is not None and not registration.lost_index and self._can_keep(registration, hello):
             return
         command = RegisterNode(
             hello.node,
@@ -173,6 +180,12 @@ class Handshake:
         if applied.result.code:
             raise SessionDenied(applied.result.code, applied.result.message, applied.result.hint)
         await self._wait_applied(applied.index, timeout_s=REGISTER_S)
+
+    def _can_keep(self, registration: Registration, hello: AgentHello) -> bool:
+        if self._revert_guard is not None and self._revert_guard.is_halted():
+            # New labels or taints cannot be committed, but the node's fenced workloads still need its lease.
+            return registration.incarnation == hello.incarnation
+        return _matches(registration, hello)
 
 
 def check_identity(principal: Principal, hello: AgentHello) -> None:

@@ -8,7 +8,7 @@ from functools import partial
 
 from cluster.errors import SkerryError
 from scheduler.leases.renewals import GRANTED, REREGISTER_CODES, Grant, NodeRenewer, Renewal, RenewalResult
-from scheduler.model.agent_protocol import AgentHello, HeartbeatConfirmed
+from scheduler.model.agent_protocol import AgentHello, HeartbeatConfirmed, LogPosition
 from scheduler.sessions.connection import SessionConnection
 from scheduler.sessions.tasks import SessionTasks
 
@@ -28,6 +28,7 @@ class HeartbeatConfirmer:
         renewals: NodeRenewer,
         joined_addresses: Callable[[], tuple[str, ...]],
         take_acknowledgement: Callable[[], int],
+        position: Callable[[], LogPosition | None],
     ) -> None:
         self._connection = connection
         self._tasks = tasks
@@ -35,6 +36,7 @@ class HeartbeatConfirmer:
         self._renewals = renewals
         self._joined_addresses = joined_addresses
         self._take_acknowledgement = take_acknowledgement
+        self._position = position
         self._heartbeat = self._confirmed = 0
         self._addresses_sent: tuple[str, ...] = ()
         self._renewing = self._renewed = 0
@@ -85,7 +87,14 @@ class HeartbeatConfirmer:
         changed = joined if joined != self._addresses_sent else ()
         self._confirmed, self._addresses_sent = number, joined
         return HeartbeatConfirmed(
-            number, index, grant.lease_ms, grant.registration, changed, grant.heartbeat_ms, self._take_acknowledgement()
+            number,
+            index,
+            grant.lease_ms,
+            grant.registration,
+            changed,
+            grant.heartbeat_ms,
+            self._take_acknowledgement(),
+            self._position(),
         )
 
     async def _send_confirmation(self, confirmation: HeartbeatConfirmed) -> None:

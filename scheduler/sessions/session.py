@@ -24,6 +24,7 @@ from scheduler.model.agent_protocol import (
     ExecReply,
     Goodbye,
     Heartbeat,
+    LogPosition,
     LogsReply,
     PinnedRequest,
     ProbeReply,
@@ -69,6 +70,7 @@ class AgentSession:
         check_credentials: Raises Revoked once the node's certificate is revoked.
         for_agent: Adapts desired state before it is sent.
         is_member: Returns whether an origin of provisional work is still a member of the cluster.
+        position, is_halted: See `RevertGuard`.
     """
 
     def __init__(
@@ -92,6 +94,8 @@ class AgentSession:
         check_credentials: Callable[[], None] = lambda: None,
         for_agent: Callable[[Desired], Desired] = lambda desired: desired,
         is_member: Callable[[str], bool] = lambda _: True,
+        position: Callable[[], LogPosition | None] = lambda: None,
+        is_halted: Callable[[], bool] = lambda: False,
     ) -> None:
         self.node = hello.node
         self.hello = hello
@@ -139,9 +143,13 @@ class AgentSession:
             mark_dirty=mark_dirty,
             subscribe=subscribe,
             for_agent=for_agent,
+            position=position,
+            is_halted=is_halted,
         )
         self.requests = PendingRequests(connection, hello.node)
-        self._confirmer = HeartbeatConfirmer(connection, tasks, hello, renewals, joined_addresses, take_acknowledgement)
+        self._confirmer = HeartbeatConfirmer(
+            connection, tasks, hello, renewals, joined_addresses, take_acknowledgement, position
+        )
         self._values = ValueResponder(connection, tasks, hello.node, values, proposer, wait_applied, is_current)
         self._inventory = InventoryTracker(
             state,

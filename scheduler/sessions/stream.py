@@ -9,7 +9,7 @@ from itertools import chain
 
 from msgspec.structs import replace
 
-from scheduler.model.agent_protocol import AgentHello, Desired
+from scheduler.model.agent_protocol import AgentHello, Desired, LogPosition
 from scheduler.model.networking.catalog_stream import EVERYTHING, CatalogPage, CatalogSubscription
 from scheduler.sessions.connection import SessionConnection
 from scheduler.sessions.desired_state import DesiredStateTracker, split_frames
@@ -26,7 +26,7 @@ class DesiredStream:
     Args:
         is_current: Returns whether the agent is still the node's registered incarnation.
         take_acknowledgement: See `StatusCommitter`.
-        mark_dirty, subscribe, for_agent: See `AgentSession`.
+        mark_dirty, subscribe, for_agent, position, is_halted: See `AgentSession`.
     """
 
     def __init__(
@@ -43,6 +43,8 @@ class DesiredStream:
         mark_dirty: Callable[[], None],
         subscribe: Callable[[Iterable[str]], None],
         for_agent: Callable[[Desired], Desired],
+        position: Callable[[], LogPosition | None],
+        is_halted: Callable[[], bool],
     ) -> None:
         self._connection = connection
         self._tasks = tasks
@@ -54,6 +56,8 @@ class DesiredStream:
         self._mark_dirty = mark_dirty
         self._subscribe = subscribe
         self._for_agent = for_agent
+        self._position = position
+        self._is_halted = is_halted
         known_generation, known_index = hello.catalog or (0, 0)
         self._catalog_sent = Cursor(resume_index=known_index if known_generation == generation else 0)
         self._catalog_due = 0
@@ -95,7 +99,7 @@ class DesiredStream:
 
         Deltas need no barrier: the session began with one, and all are committed.
         """
-        if version <= self._catalog_sent.version:
+        if version <= self._catalog_sent.version or self._is_halted():
             return False
         self._catalog_due = max(self._catalog_due, version)
         if self._catalog.needs_full(self._catalog_sent):
@@ -121,12 +125,12 @@ class DesiredStream:
 
     def _can_push(self) -> bool:
         """If not, the session is marked dirty again when it starts, has caught up, or its node changes."""
-        return self._tasks.is_open and not self._is_behind and self._is_current()
+        return self._tasks.is_open and not self._is_behind and self._is_current() and not self._is_halted()
 
     def _changes(self) -> Iterator[Page]:
         desired = self._desired.next()
-        if desired is not None and (acknowledged := self._take_acknowledgement()):
-            desired = replace(desired, committed_status=acknowledged)
+        if desired is not None:
+            desired = replace(desired, committed_status=self._take_acknowledgement(), position=self._position())
         frames = () if desired is None else split_frames(self._for_agent(desired))
         if self._wants_everything or self._awaits_catalog() or self._lacks_rules_for(desired):
             subscription, self._unconfirmed_subscription = self._unconfirmed_subscription, 0

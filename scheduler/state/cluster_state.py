@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from cluster.serialization.decoding import DECODE_ERRORS
 from scheduler.engine.inputs import NO_LOAD_SCORES, ClusterView, Profile, Scorer
 from scheduler.engine.profiles import BUILT_IN
+from scheduler.errors import LogReverted
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Assignment, StopOrder
 from scheduler.model.commands import Command
@@ -101,6 +102,9 @@ class ClusterState(ABC):
                 hint="another program wrote to this log",
             )
         else:
+            if self.store.revert_witness and not commands.is_allowed_after_revert(envelope.command):
+                self.advance(index, term)
+                return Result(index=index, code=LogReverted.code)
             self.store.command_version = envelope.version
             self.store.log_version = max(self.store.log_version, envelope.version)
             self.step_ms = clock_steps.follow(self.store, envelope.stamp_us)

@@ -32,7 +32,7 @@ from scheduler.model import agent_protocol, commands
 from scheduler.model.node_metrics import JobMetrics
 from scheduler.model.responses.members import MemberList
 from scheduler.provisional import fork, journal
-from scheduler.replication import health, members, proposals
+from scheduler.replication import health, members, proposals, reverts
 from scheduler.sessions import relay
 from scheduler.state import results, snapshot
 from scheduler.state.pages import Objects, Value
@@ -62,7 +62,7 @@ ROOTS: dict[str, tuple[Any, ...]] = {
     "links": (framing.Hello, framing.Welcome, framing.Item, messages.Message),
     "calls": (
         proposals.ProposeRequest, proposals.LeaderResponse, health.StatusRequest, health.ReplicaStatus,
-        renewals.RenewRequest, renewals.RenewResponse,
+        renewals.RenewRequest, renewals.RenewResponse, reverts.PositionCheck,
         members.MembersRequest, MemberList, relay.PeerRequest, relay.PeerResponse,
     ),
     "agents": (agent_protocol.Frame, JobMetrics),

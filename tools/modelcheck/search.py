@@ -22,6 +22,7 @@ from raft.messages import (
     DigestReport,
     Entry,
     JoinRequest,
+    LogCheck,
     Message,
     ReadIndexRequest,
     ReadIndexResponse,
@@ -85,6 +86,8 @@ def _describe_other_message(message: Message) -> str:
             return f"read index {index}, term {term}"
         case DigestReport(index=index, digest=digest, wants_reply=wants_reply):
             return f"digest at {index} is {digest}{', reply requested' if wants_reply else ''}"
+        case LogCheck(term=term, index=index, entry_term=entry_term):
+            return f"log check for {index}@{entry_term}, term {term}"
         case RefetchRequest(term=term, after=after):
             return f"refetch request, snapshot after {after}, term {term}"
     raise AssertionError(f"no description for message: {message}")

@@ -25,6 +25,7 @@ from chaos.simulation.mutations import (  # noqa: F401 (their decorators fill MU
     outcomes,
     provisional,
     rebalancing,
+    reverts,
     state,
     timestamps,
 )

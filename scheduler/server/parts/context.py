@@ -16,7 +16,8 @@ from cluster.runtime.host import Host, SystemHost
 from cluster.runtime.majority_clock import MajorityClock
 from cluster.telemetry.audit import AuditLog
 from cluster.trace_codes import NoteCode
-from raft.errors import StoreCorrupt
+from raft.errors import StoreReverted
+from raft.storage.identity import REVERTED_NAME
 from raft.storage.log_store import LogStore
 from scheduler.encryption import Keyring, read_key_file
 from scheduler.fsm import FSM
@@ -79,8 +80,8 @@ class ReplicaContext:
             cluster_name=config.cluster.name,
             rng=host.rng,
             segment_bytes=config.raft.segment_bytes,
-            # A single replica has no peer to recover from.
-            retire_damaged=len(settings.peers) > 1 or bool(settings.join),
+            # A single replica has no peer to recover from. A store is marked as reverted only on a peer's word.
+            retire_damaged=len(settings.peers) > 1 or bool(settings.join) or REVERTED_NAME in self.disk.names(),
             keep=[JOURNAL_NAME],  # peers can replace the log, but no peer has the provisional edits
         )
         self.tracer = host.tracer(
@@ -110,13 +111,18 @@ class ReplicaContext:
         text = f"store {retired.store} is corrupt and was retired: {retired.reason}"
         self.log.error(
             text,
-            code=StoreCorrupt.code,
+            code=retired.code,
             hint=f"its files are kept in {retired.directory} of the data directory; delete them when no longer needed",
             store=store.store_id,
         )
         self.tracer.emit(
             "note", code=NoteCode.STORE_RETIRED, text=f"{text}; restarting empty as store {store.store_id}"
         )
+        if retired.code == StoreReverted.code:
+            return (
+                f"the log of replica {self.node} had gone back, so it began again with an empty one; "
+                "if a majority has lost its logs, run `skerry recover` on an intact replica"
+            )
         return f"replica {self.node} found its log damaged at its start, and began again with an empty one"
 
     def _add_commit_clock(self) -> None:

@@ -33,6 +33,8 @@ class ForkPolicy:
         Read barriers also fail while a snapshot is loaded or the log is replayed. A fork of the old state would revive
         stopped jobs and revoked credentials. Applying needs no quorum, so this only delays a fork.
         """
+        if self._replication.revert_guard.is_halted():
+            return False
         if self.membership().is_being_removed:
             return False  # it could never merge the edits that it acknowledged
         # The commit index stays low while a snapshot or the missing entries are still being received. The leader's

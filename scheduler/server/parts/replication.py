@@ -18,6 +18,7 @@ from scheduler.leases.table import MS_NS
 from scheduler.model.commands import VERSION, Command
 from scheduler.replication.events import EventBroker
 from scheduler.replication.proposals import PROPOSE, Proposals
+from scheduler.replication.reverts import RevertGuard
 from scheduler.replication.rpc import Replicas
 from scheduler.replication.state_machine import RaftStateMachine
 from scheduler.replication.versions import VersionGate, log_version
@@ -114,6 +115,17 @@ class ReplicationLayer:
             slack_s=self.slack_s,
         )
         self.replicas.add_handler(PROPOSE, self.proposals.serve)
+        self.revert_guard = RevertGuard(
+            driver=self.driver,
+            state=context.state,
+            replicas=self.replicas,
+            proposer=self.proposals,
+            secret=config.security.api_token,
+            now_s=context.now_s,
+            trace=context.tracer,
+            log=context.log,
+        )
+        self.machine.on_applied.append(self.revert_guard.applied)
         self.driver.on_members.append(self._members_changed)
         self._members_changed()
 
@@ -127,6 +139,7 @@ class ReplicationLayer:
                 cluster_id=self.roster.cluster_id,
                 generation=self.roster.generation,
                 retired=self.roster.retired_stores,
+                members=lambda: tuple(self.roster.joined()),
                 address=config.replica.peers[context.node],
                 command_version=VERSION,
             ),

@@ -72,7 +72,13 @@ class AgentSessions:
             state=context.state,
             proposer=replication.proposals,
             wait_applied=replication.driver.wait_applied,
-            new_session=partial(AgentSession, renewals=leases.node_renewals, is_member=fork_policy.is_member_origin),
+            new_session=partial(
+                AgentSession,
+                renewals=leases.node_renewals,
+                is_member=fork_policy.is_member_origin,
+                position=replication.revert_guard.position,
+                is_halted=replication.revert_guard.is_halted,
+            ),
             provisional=False,
             catalog=CatalogFeed(context.state, name_all_jobs=context.config.network.name_all_jobs),
         )
@@ -141,6 +147,7 @@ class AgentSessions:
             wall_ms=context.wall_ms,
             timing=lease_timing(config),
             network=cluster_network(config),
+            revert_guard=None if provisional else replication.revert_guard,
             check_open=check_open,
         )
         return registry, SessionAcceptor(

@@ -69,6 +69,7 @@ class StatusReporter:
         )
         alerts = (
             "" if self._is_repaired else context.log_damage,
+            replication.revert_guard.alert,
             sessions.consistency_guard.alert,
             self._node_leases.alert,
             *self._node_leases.duplicate_alerts(),
@@ -91,6 +92,7 @@ class StatusReporter:
             election_timeout_ms=status.election_timeout_ms,
             version=context.host.version,
             warning="\n".join(warning for warning in warnings if warning),
+            is_reverted=replication.revert_guard.is_halted(),
             topology=context.config.links.topology,
             routes=replication.links.routes(),
             clock_error_us=context.commit_clock.error_us,

@@ -120,7 +120,7 @@ async def _the_old_store_is_refused(cluster: ReplicaCluster, tmp_path: Path) -> 
     await old.start()
 
     async def refused() -> bool:
-        return "retired-store" in old.said()
+        return "retired-store" in old.said() or "replaced-store" in old.said()  # the latter once its link has closed
 
     try:
         await cluster.until(refused)
@@ -195,3 +195,27 @@ async def test_cloned_replica_fails_to_start_or_is_ignored_by_its_peers(
         assert "leads this term" not in clone.said()
     finally:
         await clone.kill()
+
+
+async def test_reverted_follower_rejoins_without_a_service_manager(tmp_path: Path) -> None:
+    async with ReplicaCluster(tmp_path, 3, election_timeout_ms=1000) as cluster:  # an election would hide the revert
+        await cluster.start()
+        leader = await cluster.whole(60.0)
+        reverted, other = cluster.followers(leader)
+        saved = {path: path.read_bytes() for path in (tmp_path / reverted).glob("log-*.seg")}
+        await cluster.submit("forgotten", via=leader)
+        await cluster.until(lambda: has_all(cluster, reverted, {"forgotten"}))
+        await cluster.replicas[reverted].kill()
+        for path, content in saved.items():
+            path.write_bytes(content)
+        await cluster.start(reverted)
+
+        async def is_promoted() -> bool:
+            last = configurations(tmp_path, leader)[-3:]
+            return last[0].endswith(f"learners {reverted}") and last[-1] == "voters n1 n2 n3"
+
+        await cluster.until(is_promoted, 40.0)
+        assert "store-reverted" in cluster.replicas[reverted].said()
+        await cluster.replicas[other].kill()
+        await cluster.submit("after", via=reverted)
+        assert await cluster.replicas[reverted].stop() == 0

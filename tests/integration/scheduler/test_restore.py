@@ -122,6 +122,41 @@ async def test_restored_cluster_adopts_known_stops_unknown_and_restarts_exited_w
     assert [member["id"] for member in members["members"]] == ["n1"]
 
 
+@pytest.mark.slow
+async def test_reverted_cluster_halts_until_it_is_recovered(cluster: ReplicaCluster, agent: AgentProcess) -> None:
+    await cluster.submit("kept", via="n1", command=["/bin/sleep", "600"])
+    kept = await running(cluster, "kept", via="n1")
+    saved = {path: path.read_bytes() for path in cluster.directory.glob("n?/log-*.seg")}
+    await cluster.submit("later", via="n1", command=["/bin/sleep", "600"])
+    later = await running(cluster, "later", via="n1")
+    for replica in cluster.replicas.values():
+        await replica.kill()
+    for path, content in saved.items():
+        path.write_bytes(content)
+    await cluster.start()
+    for name in cluster.names:
+        await running(cluster, "kept", via=name)
+
+    async def names_the_way_out() -> bool:
+        status = await cluster.call("GET", "/v1/status", via="n1")
+        return any("skerry recover" in alert for alert in status["alerts"])
+
+    await cluster.until(names_the_way_out, 30.0)
+    with pytest.raises(ProblemResponse) as refusal:
+        await cluster.submit("refused", via="n2")
+    assert (refusal.value.code, refusal.value.outcome) == ("log-reverted", "not-done")
+    assert alive(later["pid"])
+
+    for replica in cluster.replicas.values():
+        await replica.kill()
+    assert (await skerry(cluster, "n1", "recover", "--accept-data-loss"))[0] == 0
+    await cluster.start("n1")
+    await running(cluster, "kept", via="n1")
+    await cluster.submit("new", via="n1", command=["/bin/sleep", "600"])
+    assert (await running(cluster, "new", via="n1"))["epoch"] > later["epoch"]
+    assert alive(kept["pid"])
+
+
 async def test_a_survivor_becomes_a_cluster_of_one_that_the_others_cannot_rejoin(cluster: ReplicaCluster) -> None:
     await cluster.submit("before", via="n1")
     await cluster.whole(60.0)

@@ -234,6 +234,16 @@ def register(store: StateStore, index: int, command: RegisterNode) -> NodeResult
     )
 
 
+def renew_registrations(store: StateStore, index: int) -> None:
+    """Date every registration to the first index of a new generation.
+
+    A node may have registered again in entries that were lost, and it takes no lease for an older registration.
+    """
+    nodes = store.nodes
+    for slot in list(nodes.slot_of.values()):
+        nodes.put(slot, replace(nodes.entries[slot], registered_index=index))
+
+
 def set_state(store: StateStore, index: int, command: SetNodeState) -> NodeResult:
     """Cordon, drain or uncordon."""
     slot = store.nodes.slot_of.get(command.node)

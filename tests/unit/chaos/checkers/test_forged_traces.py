@@ -942,7 +942,19 @@ def test_provisional_attempt_may_be_stopped_if_it_was_not_adopted() -> None:
     assert finding(made, "no-unrequested-stop").ok is True
 
 
+def halted_at_the_start(made: TraceBuilder) -> None:
+    made.insert("n1", "note", first(made, "store", "n1"), code=NoteCode.LOG_REVERTED, text="halted", index=1)
+
+
+def store_given_up_at_the_start(made: TraceBuilder) -> None:
+    made.insert("n1", "note", first(made, "store", "n1"), code=NoteCode.STORE_REVERTED, text="given up", index=1)
+
+
 FORGERIES: list[tuple[Forge, str]] = [
+    (halted_at_the_start, "no-false-revert"),
+    (halted_at_the_start, "no-token-after-revert"),
+    (store_given_up_at_the_start, "no-false-revert"),
+    (store_given_up_at_the_start, "reverted-store-retired"),
     (provisional_edit_dropped, "edit-decided-once"),
     (provisional_response_without_edit, "edit-decided-once"),
     (provisional_edit_decided_twice, "edit-decided-once"),
@@ -1321,6 +1333,9 @@ def test_every_checker_has_a_forgery_that_it_finds() -> None:
 # -- without its evidence, a checker reports unknown ------------------------------------------------
 
 EVIDENCE: dict[str, Callable[[Line], bool]] = {
+    "no-false-revert": lambda line: line["k"] == "store",
+    "reverted-store-retired": lambda line: line["k"] in ("store", "vote"),
+    "no-token-after-revert": lambda line: line["k"] in ("place", "lock"),
     "election-safety": lambda line: line["k"] == "role",
     "live-drain-keeps-memory": lambda line: line["k"] == "live-drain",
     "resumed-by-decision": lambda line: line["k"] == "migrate",

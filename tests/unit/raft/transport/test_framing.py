@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import Raw
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from cluster.errors import ProtocolViolation
 from raft.messages import (
@@ -169,6 +169,13 @@ def test_hello_round_trips_and_a_malformed_one_is_a_violation():
         (HELLO, ME, (LiveLink("n2", "cc", "ef" * 16),), framing.DUPLICATE_NODE),
         (HELLO, Identity("n1", STORE, "bb", "reef", "", 0), (), framing.DUPLICATE_STORE),
         (HELLO, Identity("n1", "", "bb", "reef", "", 0, ("ef" * 16, STORE)), (), framing.RETIRED_STORE),
+        (HELLO, replace(ME, retired=(STORE,), members=("n2",)), (), framing.REPLACED_STORE),
+        (
+            HELLO,
+            replace(ME, retired=(STORE,), members=("n2",)),
+            (LiveLink("n2", "cc", "ef" * 16),),
+            framing.RETIRED_STORE,
+        ),
         (HELLO, Identity("n1", "", "bb", "reef", "", 0, ("ef" * 16,)), (), None),
     ],
 )

@@ -99,6 +99,7 @@ def cluster() -> tuple[SchedulerWorld, list[commands.Command]]:
         commands.MergeProvisional("n1/s", 5, first + 9, (merged,), True, now),
         commands.SubmitJobs(((job("other"), 0), (job(replicas=3), -1)), "all", now),
         commands.AdvanceTime(),
+        commands.RecordRevert("node a1"),
         commands.StopJob("default", "web", "r", now),
         commands.ScaleJob("default", "web", 3, "scale", now),
         commands.AutoscaleJob("default/web", 1, 2, 3, "load", now),

@@ -295,6 +295,7 @@ def test_command_for_a_deleted_object_stops_no_replica() -> None:
         commands.PutObject("secret", "default", "gone", (), b"", 1, 1),
         commands.Rebalance("default", "defragment", (Move(gone, 1, "a9", "a8", "why"),), gone, 1),
         commands.AdvanceMoves("rebalancer", "default", 1, 1),
+        commands.RecordRevert("node a9"),  # last, because all later commands are refused
     )
     makes = {
         commands.AddGateway,
