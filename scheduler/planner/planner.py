@@ -391,7 +391,7 @@ class SchedulingCycle:
         ready = [hold for hold in self.restarts.of(job).values() if job.pending.is_ready(hold.ordinal)]
         closed = self.restarts.closed_to(job, is_holder=True) if ready and not job.is_system else []
         held_quota: dict[bool, Amounts] = {}  # it differs only by whether the holder grows
-        failed_slots: set[int] = set()
+        failed_slots: dict[int, None] = {}
         for hold in ready:
             key = job.allocation(hold.ordinal), next_attempt(job, store.attempts, hold.ordinal)
             if hold.grows not in held_quota:
@@ -406,7 +406,7 @@ class SchedulingCycle:
             budget = self.budget
             if not self._place_holder(key, hold, closed):
                 self.budget = budget  # the ordinary attempt that follows must get far enough to block the job
-                failed_slots.add(hold.slot)
+                failed_slots[hold.slot] = None
             elif len(self.placements) - before >= limit or self.budget <= 0:
                 break
         return len(self.placements) > before

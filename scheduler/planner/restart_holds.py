@@ -108,7 +108,7 @@ class WithheldRestarts:
         for hold in respected:
             by_slot.setdefault(hold.slot, []).append(hold)
         closed += [slot for slot, holds in by_slot.items() if not rules.leaves_network(job, slot, holds, count)]
-        held_for_gang = {hold.slot for hold in self.of(job).values() if job.spec.gang}
+        held_for_gang = dict.fromkeys(hold.slot for hold in self.of(job).values() if job.spec.gang)
         return [slot for slot in closed if slot not in held_for_gang]
 
     def with_penalties(self, penalties: Mapping[int, int]) -> Mapping[int, int]:

@@ -86,7 +86,7 @@ class RestartHolds(Struct, frozen=True):
         starts_over = job.spec.batch.parallelism and self._is_updated(job, row) and not job.is_pinned
         if not starts_over or self.holds.count(job, HoldKind.RESTART) >= min(len(job.pending), UPDATED_MAX):
             return NONE
-        holders = {hold.ordinal for hold in self.holds.of(job.number, HoldKind.RESTART)}
+        holders = dict.fromkeys(hold.ordinal for hold in self.holds.of(job.number, HoldKind.RESTART))
         return next((other for other in range(job.admitted) if other in job.pending and other not in holders), NONE)
 
     def _is_entitled(self, job: JobRecord, row: int) -> bool:
@@ -145,7 +145,7 @@ class RestartHolds(Struct, frozen=True):
     def active(self) -> dict[int, list[RestartHold]]:
         """Return `on` by slot, for the nodes that have any. The holds that keep only quota are under `NONE`."""
         by_slot = {slot: holds for slot in self.holds.slots((HoldKind.RESTART,)) if (holds := self.on(slot))}
-        on_nodes = {(hold.job.number, hold.ordinal) for holds in by_slot.values() for hold in holds}
+        on_nodes = dict.fromkeys((hold.job.number, hold.ordinal) for holds in by_slot.values() for hold in holds)
         others = (
             (job, stored)
             for job, _ in self.holds.restarting()

@@ -14,9 +14,9 @@ from scheduler.model.types import Cpus, Gpus, Limits, ResolvedJob
 from scheduler.planner.planner import Planner
 from scheduler.state import restart_holds
 from tests.support.budget import seeds
+from tests.support.scheduler.controlled_world import Cluster
 from tests.support.scheduler.local_volumes import reason
 from tests.support.scheduler.scheduler_world import BAD, MIB, STOPPED, job
-from tests.support.scheduler.settling import Cluster
 from tests.support.scheduler.snapshots import restored
 
 HOUR_MS = 3_600_000

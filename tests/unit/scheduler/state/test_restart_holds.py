@@ -17,9 +17,9 @@ from scheduler.planner.planner import Planner
 from scheduler.state import restart_holds
 from scheduler.state.apply.placement.reservation import RULES_WAIT_MS
 from tests.support.budget import seeds
+from tests.support.scheduler.controlled_world import Cluster
 from tests.support.scheduler.local_volumes import volume_job
 from tests.support.scheduler.scheduler_world import BAD, MIB, NODE_FAULT, STOPPED, job
-from tests.support.scheduler.settling import Cluster
 from tests.support.scheduler.snapshots import restored
 
 DB = "default/db.0"

@@ -121,7 +121,8 @@ def test_stopping_attempt_keeps_its_capacity_and_blocks_a_new_one() -> None:
     world.submit(job("other"))
     assert refusals(world, world.at("default/other.0", "a1")) == ["no-cpu"]
     world.ends("default/web.0")
-    assert refusals(world, world.at("default/other.0", "a1")) == []
+    assert refusals(world, world.at("default/other.0", "a1")) == ["no-cpu"], "the replacement inherits the capacity"
+    assert refusals(world, world.at("default/web.0", "a1")) == []
 
 
 def test_a_complete_allocation_is_not_placed_again() -> None:
