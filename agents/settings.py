@@ -112,7 +112,9 @@ def settings_from(loaded: LoadedConfig) -> AgentSettings:
         key = "agent.drivers"
         hint = f"choose from {', '.join((*DRIVERS, CRIU))}"
         raise loaded.invalid(key, f"{unknown[0]!r} is not a driver", hint=hint)
-    exclusive, topology = _cpus(loaded), _gpu_topology(loaded)
+    topology = _gpu_topology(loaded)
+    devices = _gpus(loaded, topology)
+    exclusive = _cpus(loaded, has_gpu_places=bool(devices.places))
     address = _address(loaded)
     return AgentSettings(
         node=agent.id,
@@ -129,7 +131,7 @@ def settings_from(loaded: LoadedConfig) -> AgentSettings:
         pids=agent.pids,
         storage_bytes=agent.storage_bytes,
         extended=_extended(loaded),
-        gpus=_gpus(loaded, topology),
+        gpus=devices,
         gpu_topology=topology,
         cpus=exclusive,
         labels=dict(sorted(agent.labels.items())),
@@ -207,10 +209,10 @@ def _extended(loaded: LoadedConfig) -> dict[str, int]:
         ) from None
 
 
-def _cpus(loaded: LoadedConfig) -> Cpus:
+def _cpus(loaded: LoadedConfig, *, has_gpu_places: bool) -> Cpus:
     agent = loaded.config.agent
     if agent.cpu_policy != "static":
-        if agent.reserved_cpus or agent.topology_policy != "none":
+        if agent.reserved_cpus or (agent.topology_policy != "none" and not has_gpu_places):
             key = "agent.reserved_cpus" if agent.reserved_cpus else "agent.topology_policy"
             raise ConfigError(
                 f"{key} has no effect without the static CPU policy",
@@ -218,7 +220,7 @@ def _cpus(loaded: LoadedConfig) -> Cpus:
                 key=key,
                 origin=loaded.origin(key),
             )
-        return NO_CPUS
+        return Cpus(policy=agent.topology_policy)
     try:
         return cpus.discover(os.sched_getaffinity(0), agent.reserved_cpus, agent.topology_policy)
     except ValueError as error:

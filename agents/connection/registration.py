@@ -17,7 +17,7 @@ from agents.settings import AgentSettings
 from agents.storage.disk_pressure import DiskPressure
 from cluster.protocols import Clock
 from scheduler.model.agent_protocol import PROTOCOL_VERSION, AgentHello, SessionAccepted
-from scheduler.model.types import LABELS_MAX, LEAVING, NO_CPUS, TAINTS_MAX, Taint, TaintEffect
+from scheduler.model.types import LABELS_MAX, LEAVING, TAINTS_MAX, Cpus, Taint, TaintEffect
 
 PROBLEMS_CHARS_MAX = 4096
 """The limit of a registration's text."""
@@ -104,7 +104,7 @@ class Registration:
             gpus=self._settings.gpus,
             pool=self._settings.pool,
             bridge=has_bridge,
-            cpus=NO_CPUS if "cpuset" in lacking else self._settings.cpus,
+            cpus=Cpus(policy=self._settings.cpus.policy) if "cpuset" in lacking else self._settings.cpus,
             catalog=(0, 0) if self._network is None else self._network.catalog_position,
         )
 

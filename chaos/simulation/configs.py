@@ -112,7 +112,7 @@ def agent_settings(profile: Profile, name: str) -> AgentSettings:
         memory_bytes=node.memory_bytes,
         pids=4_096,
         storage_bytes=1 << 40,
-        gpus=Gpus(node.gpus, "sim") if node.gpus else NO_GPUS,
+        gpus=Gpus(node.gpus, "sim", _gpu_places(node)) if node.gpus else NO_GPUS,
         cpus=_cpus(node),
         extended={FPGA: node.fpgas} if node.fpgas else {},
         labels=node.labels,
@@ -147,6 +147,11 @@ def override_agent(agent: AgentSettings, settings: Mapping[str, str]) -> AgentSe
     )
     agent = replace(agent, **{name: value for name, value in changed.items() if value != default[name]})
     return replace(agent, token=node_token(LINK_TOKEN, agent.node, (agent.pool,)))
+
+
+def _gpu_places(node: NodeProfile) -> tuple[tuple[int, int], ...]:
+    """Return (NUMA node, PCIe switch) for each GPU of a node with a topology policy."""
+    return tuple((device % 2, device) for device in range(node.gpus)) if node.topology_policy else ()
 
 
 def _cpus(node: NodeProfile) -> Cpus:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from functools import reduce
 from operator import add, lt, sub
 from typing import Final
 
@@ -20,9 +19,11 @@ from scheduler.engine.inputs import ClusterView, PlacementRequest
 from scheduler.engine.rules import gpus
 from scheduler.engine.rules.cpus import CpuPool
 from scheduler.engine.rules.domain_counts import DomainCounter, WorkloadGroup, WorkloadIndex
+from scheduler.engine.rules.numa import Hardware, Need
 from scheduler.engine.rules.selectors import Int64s, Mask
 
 _NO_PEERS: Final[Mapping[int, int]] = {}
+_MASKS_MAX: Final = 64
 
 
 class AssumedWorkloads:
@@ -134,8 +135,12 @@ class AssumeCache:
         """Free GPUs at the last call of `gpus`."""
         self._on_gpus: dict[int, Assumption] = {}
         """Assumptions with GPUs by `id`, oldest first."""
-        self._on_cpus: dict[int, dict[int, int]] = {}
-        """By node, the exclusive CPUs of assumptions by their `id`, oldest first."""
+        self._on_hardware: dict[int, dict[int, Need]] = {}
+        """By node, the GPUs and exclusive CPUs of assumptions by their `id`, oldest first."""
+        self._hardware_log = NodeChangeLog()
+        """The nodes whose free GPUs or CPUs may have changed. `log` omits changes that leave the amounts equal."""
+        self._hardware_masks: dict[Need, tuple[int, Mask]] = {}
+        """The results of `hardware_mask`, each with its position in that log, least recently used first."""
         self._sizes = [tuple(sizes) for sizes in self.capacity.T.tolist()]
         self._used: list[list[int]] = used.T.tolist()
         self._assumed_amounts: dict[int, tuple[int, ...]] = {}
@@ -166,29 +171,49 @@ class AssumeCache:
 
     def _take_gpus(self, left: Int64s, assumption: Assumption) -> None:
         """Take the devices that apply will assign."""
-        left[assumption.slot] = gpus.left_after(left[assumption.slot], assumption.request.gpu_thousandths)
+        slot = assumption.slot
+        if slot in self.view.numa:
+            left[slot] = self._hardware(slot).devices
+        else:
+            left[slot] = gpus.left_after(left[slot], assumption.request.gpu_thousandths)
 
-    def assumed_gpus(self, slot: int) -> tuple[int, ...]:
-        """Return the requests for GPUs that are assumed on a node, in the order in which apply sees them."""
-        on_node = (assumption for assumption in self._on_gpus.values() if assumption.slot == slot)
-        return tuple(assumption.request.gpu_thousandths for assumption in on_node)
+    def assumed_hardware(self, slot: int) -> Iterable[Need]:
+        """Return the requests for GPUs and CPUs that are assumed on a node, in the order in which apply sees them."""
+        return self._on_hardware.get(slot, {}).values()
 
-    def assumed_cpus(self, slot: int) -> Iterable[int]:
-        """Return the requests for exclusive CPUs that are assumed on a node, in the order in which apply sees them."""
-        return self._on_cpus.get(slot, {}).values()
+    def _hardware(self, slot: int) -> Hardware:
+        """Return a node's free GPUs and exclusive CPUs, less assumptions."""
+        devices = np.zeros(0, dtype=np.int64) if self._gpus is None else self._gpus[slot]
+        applied = Hardware(devices, self.view.cpus.get(slot), self.view.numa.get(slot))
+        return applied.after(*self.assumed_hardware(slot))
 
     def cpus(self) -> Mapping[int, CpuPool]:
         """Return `ClusterView.cpus` less assumptions."""
-        pools = self.view.cpus
-        return {
-            **pools,
-            **{slot: pools[slot].after(*self.assumed_cpus(slot)) for slot in self._on_cpus if slot in pools},
-        }
+        pools = dict(self.view.cpus)
+        for slot in self._on_hardware:
+            if slot in pools and (left := self._hardware(slot).cpus) is not None:
+                pools[slot] = left
+        return pools
 
-    def has_cpus(self, slot: int, count: int) -> bool:
-        """Return whether a node has this many exclusive CPUs besides the assumed ones, or assigns none."""
-        pool = self.view.cpus.get(slot)
-        return pool is None or pool.after(*self.assumed_cpus(slot)).fits(count)
+    def admits_hardware(self, slot: int, need: Need) -> bool:
+        """Return whether a node's CPU and topology policies, if it has any, admit a request besides the assumed."""
+        if slot not in self.view.cpus and slot not in self.view.numa:
+            return True
+        free = self._hardware(slot)
+        return (free.cpus is None or free.cpus.fits(need.exclusive_cpus)) and free.is_aligned(need)
+
+    def hardware_mask(self, need: Need) -> Mask:
+        """Return `admits_hardware` for all nodes. Only changed nodes are evaluated again. The result is read-only."""
+        position, mask = self._hardware_masks.pop(need, (0, None))
+        changed = None if mask is None else self._hardware_log.since(position)
+        if mask is None or changed is None:
+            mask, changed = np.ones(len(self._sizes), dtype=bool), [*self.view.cpus, *self.view.numa]
+        for slot in dict.fromkeys(changed):
+            mask[slot] = self.admits_hardware(slot, need)
+        self._hardware_masks[need] = self._hardware_log.end, mask
+        if len(self._hardware_masks) > _MASKS_MAX:
+            del self._hardware_masks[next(iter(self._hardware_masks))]
+        return mask
 
     def sync(
         self, capacities: NodeCapacities, present: Mask, free_gpus: Int64s | None, ended: Sequence[Assumption] = ()
@@ -208,6 +233,7 @@ class AssumeCache:
             return False
         self._read = capacities.changes.end
         self._gpus, self._gpus_left = free_gpus, None
+        self._hardware_log.extend(changed)
         for assumption in ended:
             self._track(assumption, -1)
         # Most changes are plans that were applied as assumed, so the totals stay the same.
@@ -256,9 +282,7 @@ class AssumeCache:
     def _update_reported_gpus(self, reported: Int64s, assumption: Assumption, sign: int) -> None:
         """Update the free GPUs that were last reported, so that `gpus` does not log the assumption's node again."""
         if sign < 0:
-            assert self._gpus is not None, "GPUs are reported only if some node has them"
-            slot = assumption.slot
-            reported[slot] = reduce(gpus.left_after, self.assumed_gpus(slot), self._gpus[slot])
+            reported[assumption.slot] = self._hardware(assumption.slot).devices
         elif self._gpus_left is None:
             self._take_gpus(reported, assumption)
 
@@ -277,6 +301,8 @@ class AssumeCache:
 
     def _has_gpus(self, slot: int) -> bool:
         """Return whether the GPUs of all assumptions on a node are free."""
+        if slot in self.view.numa:
+            return True  # as with exclusive CPUs, that depends on their order, so the caller must ask the holds
         left = None
         for assumption in self._on_gpus.values():
             if assumption.slot == slot and self._gpus is not None:
@@ -308,10 +334,10 @@ class AssumeCache:
             del peers[slot]
             if not peers:
                 del self._peers[job]
+        if request.gpu_thousandths or (request.exclusive_cpus and (self.view.cpus or self._on_hardware)):
+            self._track_hardware(assumption, sign)
         if request.gpu_thousandths:
             self._track_gpus(assumption, sign)
-        if request.exclusive_cpus and (slot in self.view.cpus or slot in self._on_cpus):
-            self._track_cpus(assumption, sign)
         for port in request.ports:
             holders = self.ports.pop((port, slot), 0) + sign
             if holders:
@@ -319,14 +345,18 @@ class AssumeCache:
         if self._assumed is not None:
             self._assumed.record_change(assumption, sign)
 
-    def _track_cpus(self, assumption: Assumption, sign: int) -> None:
-        assumed = self._on_cpus.setdefault(assumption.slot, {})
+    def _track_hardware(self, assumption: Assumption, sign: int) -> None:
+        slot = assumption.slot
+        self._hardware_log.append(slot)
+        assumed = self._on_hardware.setdefault(slot, {})
         if sign > 0:
-            assumed[id(assumption)] = assumption.request.exclusive_cpus
+            assumed[id(assumption)] = assumption.request.hardware
             return
         assumed.pop(id(assumption), None)
         if not assumed:
-            del self._on_cpus[assumption.slot]
+            del self._on_hardware[slot]
+        elif slot in self.view.numa:  # with other CPUs free, later assumptions may get other GPUs
+            self._gpus_left = None
 
     def _track_gpus(self, assumption: Assumption, sign: int) -> None:
         if sign < 0:

@@ -39,8 +39,9 @@ FILTERS: Final = (
     "ports",
     *WORKLOAD_FILTERS,
 )
-"""The filters of every request. Extended resources, local volumes and exclusive CPUs add more (`filter_names`)."""
+"""The filters of every request. Extended resources, volumes, exclusive CPUs and GPUs add more (`filter_names`)."""
 EXCLUSIVE_CPUS: Final = "exclusive-cpus"
+NUMA: Final = "numa-alignment"
 FITS: Final = 255
 _RESOURCES_END: Final = FILTERS.index(RESOURCES[-1]) + 1
 
@@ -50,6 +51,7 @@ Verdicts = NDArray[np.uint8]
 def filter_names(request: PlacementRequest) -> tuple[str, ...]:
     """Return the names of the request's filters, in order."""
     last = ("volumes",) * (request.volumes is not None) + (EXCLUSIVE_CPUS,) * bool(request.exclusive_cpus)
+    last += (NUMA,) * bool(request.gpu_thousandths)
     return (*FILTERS[:_RESOURCES_END], *sorted(request.extended), *FILTERS[_RESOURCES_END:], *last)
 
 
@@ -88,6 +90,15 @@ def cpus_free(view: ClusterView, count: int) -> Mask:
     return passes
 
 
+def numa_aligned(view: ClusterView, request: PlacementRequest) -> Mask:
+    """Return False for the nodes that have enough free GPUs, but whose topology policy does not admit the request."""
+    passes, need = np.ones(len(view), dtype=bool), request.hardware
+    if view.numa and need.gpu_thousandths:
+        for slot in np.flatnonzero(gpu_free(view, need.gpu_thousandths)).tolist():
+            passes[slot] = slot not in view.numa or view.hardware(slot).is_aligned(need)
+    return passes
+
+
 def node_metadata(view: ClusterView) -> NodeMetadata:
     """Return the part of the view that constraints need."""
     return NodeMetadata(view.names, view.topology or Topology(view.labels, len(view)), view.taints)
@@ -107,6 +118,8 @@ def verdicts(view: ClusterView, request: PlacementRequest, used: ByResource) -> 
         passes.append(volumes_mask(view, request.volumes))
     if request.exclusive_cpus:
         passes.append(cpus_free(view, request.exclusive_cpus))
+    if request.gpu_thousandths:
+        passes.append(numa_aligned(view, request))
     found = np.full(len(view), FITS, dtype=np.uint8)
     # Backwards, so that the first filter that a node fails overwrites the later ones.
     for position in range(len(passes) - 1, -1, -1):
@@ -220,6 +233,8 @@ def need_and_have(view: ClusterView, request: PlacementRequest, slot: int, verdi
         return f"{format_gpu(request.gpu_thousandths)} GPU", f"{left} free"
     if name == EXCLUSIVE_CPUS:
         return view.cpus[slot].need_and_have(request.exclusive_cpus)
+    if name == NUMA:
+        return view.hardware(slot).need_and_have(request.hardware)
     if name == "taints":
         untolerated = [format_taint(taint) for taint in untolerated_taints(view, request, slot)]
         return f"a toleration of {', '.join(untolerated)}", f"tainted {', '.join(untolerated)}"

@@ -7,12 +7,14 @@ from functools import reduce
 from operator import add
 from typing import Any, Final, Protocol
 
+import numpy as np
 from msgspec import Struct
 
 from scheduler.engine.capacity import NodeCapacities
 from scheduler.engine.rules.cpus import CpuPool
 from scheduler.engine.rules.domain_counts import WorkloadIndex
 from scheduler.engine.rules.gpus import FragmentationModel
+from scheduler.engine.rules.numa import Hardware, Layout, Need
 from scheduler.engine.rules.pod_affinity import IncomingWorkload
 from scheduler.engine.rules.selectors import ByResource, Int32s, Int64s, Mask, Topology
 from scheduler.model.resources import RESOURCES
@@ -83,6 +85,13 @@ class ClusterView(Struct, frozen=True):
     """Pool -> node -> its measured-load score from 0 to 100. Replaced by a new object on each change."""
     scorers: tuple[Scorer, ...] = ()
     """The features' scores. A scorer is replaced by a new object on each change of its data."""
+    numa: Mapping[int, Layout] = {}
+    """By slot, the nodes whose topology policy applies to their GPUs."""
+
+    def hardware(self, slot: int) -> Hardware:
+        """Return the free GPUs and exclusive CPUs of one node."""
+        devices = np.zeros(0, dtype=np.int64) if self.gpus is None else self.gpus[slot]
+        return Hardware(devices, self.cpus.get(slot), self.numa.get(slot))
 
     def __len__(self) -> int:
         return len(self.names)
@@ -138,6 +147,11 @@ class PlacementRequest(Struct, frozen=True):
     """How many CPUs it gets for itself on a node with the static CPU policy."""
     shard: tuple[str, Mask] | None = None
     """The owner and the nodes of the shard to favour instead of `ClusterView.local`, unless the profile packs."""
+
+    @property
+    def hardware(self) -> Need:
+        """The requested GPUs and exclusive CPUs."""
+        return Need(self.gpu_thousandths, self.exclusive_cpus)
 
     def needs_unknown_resource(self, view: ClusterView) -> bool:
         """Return whether the request needs an extended resource that no node has."""

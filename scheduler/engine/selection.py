@@ -103,8 +103,9 @@ class NodePicker:
         self._spreads = self._entry.profile.spreads
         self._on_devices = request.gpu_thousandths > 0 and not self._entry.profile.scores_gpus
         """Whether the row must be adjusted for free GPUs."""
-        self._cpus = request.exclusive_cpus if table.view.cpus else 0
-        """The exclusive CPUs to check for. 0 if no node assigns any."""
+        needs_cpus = request.exclusive_cpus and table.view.cpus
+        self._has_policies = bool(needs_cpus or (request.gpu_thousandths and table.view.numa))
+        """Whether the CPU or topology policy of some node applies to the request."""
         self._preferred = self._entry.static.preferred
         self._has_rules = bool(within) or table.has_workload_rules(request)
         self._count = len(table.view)
@@ -178,7 +179,7 @@ class NodePicker:
             self._filters = self._workload_filters() if self._has_rules else ()
             if self._only_lowers:
                 slot = self._best_unadjusted(start)
-                if slot is None or (self._has_no_peers(slot) and (not self._cpus or self._has_cpus(slot))):
+                if slot is None or (self._has_no_peers(slot) and (not self._has_policies or self._is_admitted(slot))):
                     return slot
             row = self._row = self._adjusted_row()
         slot = scores.first_best(row, start)
@@ -256,14 +257,14 @@ class NodePicker:
         peers, assumed = self._request.peers, self._table.cache.peers(self._job)
         return not self._spreads or (slot not in peers and slot not in assumed)
 
-    def _has_cpus(self, slot: int) -> bool:
-        return self._table.cache.has_cpus(slot, self._cpus)
+    def _is_admitted(self, slot: int) -> bool:
+        return self._table.cache.admits_hardware(slot, self._request.hardware)
 
     def spares(self, slot: int) -> list[int]:
         """Return the next best nodes, for apply to use if another planner fills `slot` first."""
         row = self._row
         if row is None:
-            row = self._adjusted_row() if self._filters or self._cpus else self._entry.row
+            row = self._adjusted_row() if self._filters or self._has_policies else self._entry.row
         row = row.copy()
         row[slot], found = NO_FIT, list[int]()
         while len(found) < SPARES_MAX and row.item(best := int(row.argmax())) > FIT_THRESHOLD:
@@ -291,7 +292,7 @@ class NodePicker:
             self._row = None
             return
         # Only this node has changed, so the adjusted row is patched. The job's ports are now taken there.
-        if self._request.ports or total < FIT_THRESHOLD or (self._cpus and not self._has_cpus(slot)):
+        if self._request.ports or total < FIT_THRESHOLD or (self._has_policies and not self._is_admitted(slot)):
             total = NO_FIT
         elif self._spreads:
             total -= self._peer_penalty(slot, self._request.peers.get(slot, 0) + table.cache.peers(self._job)[slot])
@@ -303,9 +304,8 @@ class NodePicker:
         if self._request.ports:
             row = row.copy()
             row[self._table.taken_ports(self._request)] = NO_FIT
-        if self._cpus:
-            view = replace(self._table.view, cpus=self._table.cache.cpus())
-            row = np.where(filters.cpus_free(view, self._cpus), row, np.int32(NO_FIT))
+        if self._has_policies:
+            row = np.where(self._table.cache.hardware_mask(self._request.hardware), row, np.int32(NO_FIT))
         self._preferred = self._entry.static.preferred
         if self._on_devices:
             row = self._with_gpus(row)

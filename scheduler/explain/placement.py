@@ -370,7 +370,7 @@ def _gang_capacity(view: ClusterView, request: PlacementRequest, verdicts: Verdi
     if not (verdicts == FITS).any():
         return 0
     left = [whole - taken for whole, taken in zip(view.capacity, view.used, strict=True)]
-    alone = np.where(verdicts == FITS, gang.fit_counts(request, left, view.gpus, view.cpus), 0)
+    alone = np.where(verdicts == FITS, gang.fit_counts(request, left, view.gpus, view.cpus, view.numa), 0)
     return int(gang.domain_fit_counts(view, request, alone).max())
 
 
@@ -476,8 +476,9 @@ def _enable_driver(node: str, driver: str, label: str) -> str:
 
 def _gpus_enough(state: ClusterState, view: ClusterView, request: PlacementRequest) -> Mask:
     """Return a mask of the nodes whose GPUs would suffice if all were free."""
-    unused = replace(view, gpus=state.store.nodes.gpus.total(len(view)))
-    return filters.gpu_free(unused, request.gpu_thousandths)
+    nodes = state.store.nodes
+    unused = replace(view, gpus=nodes.gpus.total(len(view)), cpus=nodes.cpus.total() if view.numa else {})
+    return filters.gpu_free(unused, request.gpu_thousandths) & filters.numa_aligned(unused, request)
 
 
 def _distance(view: ClusterView, request: PlacementRequest) -> Int64s:
@@ -496,6 +497,7 @@ def _distance(view: ClusterView, request: PlacementRequest) -> Int64s:
     total += np.where(profiles.profile_mask(view, request), 0, _COST_UNFIXABLE)
     total += np.where(filters.port_free(view, request.ports), 0, _COSTS["ports"])
     total += np.where(filters.cpus_free(view, request.exclusive_cpus), 0, _PPM // 2)
+    total += np.where(filters.numa_aligned(view, request), 0, _PPM // 2)
     if gpu := request.gpu_thousandths:
         total += _PPM if view.gpus is None else gpus.missing(view.gpus, gpu) * _PPM // gpu
     for name in (*RESOURCES, *request.extended):
@@ -578,8 +580,11 @@ def _capacity_changes(
         need = filters.requested_amount(view, request, name)
         if need > free:
             changes.append(_resource_change(name, need, free, allocatable, node, if_empty=if_empty))
-    if not filters.gpu_free(view, request.gpu_thousandths)[slot]:
-        wanted, left = filters.need_and_have(view, request, slot, filters.filter_names(request).index("gpu"))
+    is_strict = slot in view.numa and view.numa[slot].policy != "best-effort"
+    is_misaligned = is_strict and not view.hardware(slot).is_aligned(request.hardware)
+    if is_misaligned or not filters.gpu_free(view, request.gpu_thousandths)[slot]:
+        verdict = filters.filter_names(request).index(filters.NUMA if is_misaligned else "gpu")
+        wanted, left = filters.need_and_have(view, request, slot, verdict)
         enough = _gpus_enough(state, view, request)[slot]
         fix = f"free {wanted} on {node}, which has {left}" if enough else f"add a node with {wanted}"
         changes.append(f"{fix}, or request less")

@@ -684,7 +684,7 @@ class Cpus(Struct, frozen=True, gc=False, array_like=True):
     cores: Annotated[tuple[tuple[NumaNode, Threads], ...], Meta(max_length=CPUS_MAX)] = ()
     """(NUMA node, the IDs of its hardware threads) for each core, without the reserved CPUs."""
     policy: Literal["none", "best-effort", "restricted", "single-numa-node"] = "none"
-    """The topology policy."""
+    """The topology policy. It also applies to GPUs, even without `cores`."""
 
     def __post_init__(self) -> None:
         """Raise ValueError if a CPU is listed twice. This also runs on decoding."""
@@ -697,7 +697,7 @@ NO_CPUS = Cpus()
 CPU_POLICY_LABEL = "skerry/cpu-policy"
 """``static`` on the nodes that assign exclusive CPUs."""
 TOPOLOGY_POLICY_LABEL = "skerry/topology-policy"
-"""The label that holds the topology policy of such a node."""
+"""The label that holds a node's topology policy."""
 
 
 class Gpus(Struct, frozen=True, gc=False, array_like=True):

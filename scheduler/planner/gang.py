@@ -15,6 +15,7 @@ from scheduler.engine.inputs import ClusterView, PlacementRequest
 from scheduler.engine.rules import gpus
 from scheduler.engine.rules.cpus import CpuPool
 from scheduler.engine.rules.domain_counts import DomainFilter, WorkloadIndex, combined_mask
+from scheduler.engine.rules.numa import Hardware, Layout
 from scheduler.engine.rules.selectors import ByResource, Int64s, Mask
 from scheduler.engine.score_table import ScoreTable
 from scheduler.engine.scores import FIT_THRESHOLD
@@ -111,11 +112,15 @@ def _feasible_counts(
     fits = (table.row_for(request).base > FIT_THRESHOLD) & (table.cache.free > FIT_THRESHOLD)
     for domain_filters in filters.workload_filters(table.view, request):
         fits &= combined_mask(domain_filters, len(fits))
-    return np.where(fits, fit_counts(request, left, devices, cpus), 0)
+    return np.where(fits, fit_counts(request, left, devices, cpus, table.view.numa), 0)
 
 
 def fit_counts(
-    request: PlacementRequest, left: ByResource, devices: Int64s | None, cpus: Mapping[int, CpuPool]
+    request: PlacementRequest,
+    left: ByResource,
+    devices: Int64s | None,
+    cpus: Mapping[int, CpuPool],
+    numa: Mapping[int, Layout],
 ) -> Int64s:
     """Return how many copies of the request fit on each node, given the free amounts, GPUs and exclusive CPUs."""
     by_resource = [left[resource] // amount for resource, amount in enumerate(request.need) if amount]
@@ -124,6 +129,9 @@ def fit_counts(
         found = np.minimum(found, gpus.counts(devices, request.gpu_thousandths))
     for slot, pool in cpus.items() if request.exclusive_cpus else ():
         found[slot] = pool.fit_count(request.exclusive_cpus, found.item(slot))
+    if request.gpu_thousandths and devices is not None:
+        for slot, layout in numa.items():
+            found[slot] = Hardware(devices[slot], cpus.get(slot), layout).fit_count(request.hardware, found.item(slot))
     if request.ports:
         found = np.minimum(found, 1)
     return np.maximum(found, 0)

@@ -213,7 +213,7 @@ class SchedulingCycle:
         """Return whether a nominated allocation or gang can be placed now. If so, charge its namespace for it."""
         return (
             all(self._victims_have_exited(job, placement) for placement in nominated)
-            and self._has_cpus(job, nominated)
+            and self._has_hardware(job, nominated)
             and not self._waits_beside_holds(job, nominated)
             and self._shares.charge_nominated(job, len(nominated))
         )
@@ -226,10 +226,10 @@ class SchedulingCycle:
             taken = any(slot in nodes.port_holders.get(port, ()) for port in job.ports)
             return not taken and self.table.cache.is_within_capacity(slot) and not self._violates_constraints(job, slot)
 
-    def _has_cpus(self, job: JobRecord, nominated: Sequence[Placement]) -> bool:
-        """Return whether apply would find the exclusive CPUs of a nominated allocation or gang free."""
+    def _has_hardware(self, job: JobRecord, nominated: Sequence[Placement]) -> bool:
+        """Return whether apply would find the exclusive CPUs and aligned GPUs of an allocation or gang free."""
         store = self._state.store
-        if not job.exclusive_cpus or not store.nodes.cpus.pools:
+        if not ((job.exclusive_cpus and store.nodes.cpus.pools) or (job.spec.gpu_thousandths and store.nodes.numa)):
             return True
         members = Counter(placement.node for placement in nominated)
         for placement in nominated:
@@ -239,7 +239,7 @@ class SchedulingCycle:
             if store.nodes.slot_of[placement.node] in self._planner.restart_holds():
                 continue
             free = available_for(store, job, store.locate(placement.allocation)[1], placement)
-            if free.check_cpus(job, members[placement.node]) is not None:
+            if free.check_hardware(job, members[placement.node]) is not None:
                 return False
         return True
 
@@ -496,7 +496,7 @@ class SchedulingCycle:
         may_preempt = job.spec.preemption != "Never" and store.nodes.by_priority.any_below(job.spec.priority)
         if not (may_preempt or self._reserved or self.restarts.of(job)):
             # Nothing can free more capacity during this turn, so only the nodes that have room now matter.
-            room = gang.fit_counts(self._request_for(job), self.table.cache.left, self.table.cache.gpus(), {})
+            room = gang.fit_counts(self._request_for(job), self.table.cache.left, self.table.cache.gpus(), {}, {})
             if room.sum() < (job.pending.ready_count() if job.spec.gang else 1):
                 return []
             slots = [slot for slot in slots if room.item(slot)]

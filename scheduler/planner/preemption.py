@@ -16,7 +16,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack
-from functools import reduce
 from operator import add, sub
 from typing import Final, Protocol
 
@@ -27,8 +26,8 @@ from scheduler.engine import filters, scores
 from scheduler.engine.constraints import has_workload_rules
 from scheduler.engine.inputs import ClusterView, PlacementRequest
 from scheduler.engine.rules import gpus
-from scheduler.engine.rules.cpus import CpuPool
 from scheduler.engine.rules.domain_counts import DomainFilter, combined_mask
+from scheduler.engine.rules.numa import Hardware, Need
 from scheduler.engine.rules.selectors import Int64s, Mask
 from scheduler.engine.score_table import ScoreTable
 from scheduler.engine.scores import FIT_THRESHOLD
@@ -220,7 +219,16 @@ class Holders:
         left, preempted = self._left.copy(), self._users[2] <= level
         node, device, _, thousandths = self._users[:, preempted]
         np.add.at(left, (node, device), thousandths)
-        return free & gpus.fit_mask(left, self._gpus)
+        free &= gpus.fit_mask(left, self._gpus)
+        nodes = self._state.store.nodes
+        for slot, layout in nodes.numa.items():
+            if free[slot]:
+                hardware = Hardware(left[slot], nodes.cpus.pools.get(slot), layout)
+                need = Need(self._gpus, self._cpus)
+                if self._cpus and not hardware.is_aligned(need):
+                    hardware = hardware.released(None, self._cpus_up_to(slot, level))
+                free[slot] = hardware.is_aligned(need)
+        return free
 
     def _cpus_up_to(self, slot: int, level: int) -> list[int]:
         store, held = self._state.store, self._state.store.attempts.cpus
@@ -255,31 +263,17 @@ class AttemptUsage(Struct, frozen=True):
     cpus: tuple[int, ...] = ()
 
 
-class CpuTrial(Struct):
-    """A node's exclusive CPUs while victims are removed and restored."""
+class HardwareTrial(Struct):
+    """A node's GPUs and exclusive CPUs while victims are removed and restored."""
 
-    pool: CpuPool
-    assumed: tuple[int, ...]
-    """The CPU counts of placements that are planned but not yet applied. They take their CPUs before `requested`."""
-    requested: int
-
-    def fit_count(self, limit: int) -> int:
-        """Return how many allocations fit now, up to `limit`."""
-        return self.pool.after(*self.assumed).fit_count(self.requested, limit)
-
-
-class GpuTrial(Struct):
-    """A node's GPUs while victims are removed and restored."""
-
-    devices: Int64s
-    """The free thousandths of each GPU."""
-    assumed: tuple[int, ...]
-    """The requests of holds and planned placements. As in apply, they take their GPUs after the victims are gone."""
-    requested: int
+    free: Hardware
+    assumed: tuple[Need, ...]
+    """The requests of holds and planned placements. As in apply, they take their part after the victims are gone."""
+    requested: Need
 
     def fit_count(self, limit: int) -> int:
         """Return how many allocations fit now, up to `limit`."""
-        return gpus.fit_count(reduce(gpus.left_after, self.assumed, self.devices), self.requested, limit)
+        return self.free.after(*self.assumed).fit_count(self.requested, limit)
 
 
 class ConstraintTrial:
@@ -315,26 +309,23 @@ class CapacityTrial:
 
     Args:
         left, need: Free and requested amounts. Each port is an amount of 1.
-        gpus: Set if the request needs a GPU.
+        hardware: Set if the request gets GPUs or exclusive CPUs on this node.
         taken: The resources of each attempt.
         constraints: Set if affinity or spread rules apply.
-        cpus: Set if the request gets exclusive CPUs on this node.
     """
 
     def __init__(
         self,
         left: Sequence[int],
         need: Sequence[int],
-        gpus: GpuTrial | None,
+        hardware: HardwareTrial | None,
         taken: Sequence[AttemptUsage],
         constraints: ConstraintTrial | None = None,
-        cpus: CpuTrial | None = None,
     ) -> None:
-        self._cpus = cpus
         self._constraints = constraints
         self._left = list(left)
         self._need = need
-        self._gpus = gpus
+        self._hardware = hardware
         self._taken = taken
         self.count = 1
         """The number of allocations that must fit."""
@@ -345,9 +336,7 @@ class CapacityTrial:
         for want, left in zip(self._need, self._left, strict=True):
             if want and count * want > left:
                 return False
-        if self._gpus is not None and self._gpus.fit_count(count) < count:
-            return False
-        if self._cpus is not None and self._cpus.fit_count(count) < count:
+        if self._hardware is not None and self._hardware.fit_count(count) < count:
             return False
         return self._constraints is None or self._constraints.admits()
 
@@ -355,8 +344,7 @@ class CapacityTrial:
         """Return how many allocations fit now, up to `count`."""
         limit = min((left // want for want, left in zip(self._need, self._left, strict=True) if want), default=count)
         limit = min(count, max(0, limit))
-        limit = limit if self._cpus is None else self._cpus.fit_count(limit)
-        return limit if self._gpus is None else self._gpus.fit_count(limit)
+        return limit if self._hardware is None else self._hardware.fit_count(limit)
 
     def remove(self, position: int) -> None:
         """Remove a workload."""
@@ -375,10 +363,8 @@ class CapacityTrial:
             self._constraints.remove(self._constraints.running[position].name, -1)
 
     def _release_hardware(self, taken: AttemptUsage, sign: int) -> None:
-        if self._gpus is not None and taken.gpus is not None:
-            self._gpus.devices[list(taken.gpus.devices)] += sign * taken.gpus.thousandths
-        if self._cpus is not None:
-            self._cpus.pool = self._cpus.pool.released(taken.cpus, sign)
+        if self._hardware is not None:
+            self._hardware.free = self._hardware.free.released(taken.gpus, taken.cpus, sign)
 
 
 class Preemption(Struct, frozen=True):
@@ -510,7 +496,7 @@ class _VictimSearch:
                 self.running.append(
                     RunningWorkload(job.id, job.namespace, {JOB_LABEL: job.name}, priority, attempts.placed_ms[row])
                 )
-        trial = CapacityTrial(left, self._need, self._gpu_trial(slot), self._taken, constraints, self._cpu_trial(slot))
+        trial = CapacityTrial(left, self._need, self._hardware_trial(slot), self._taken, constraints)
         if limit > 1:
             for position in lower:
                 trial.remove(position)
@@ -522,19 +508,12 @@ class _VictimSearch:
         free = self._preemptible(lower, trial)
         return select_victims(slot, free, self.running, self._priority, self._budgets(free), trial)
 
-    def _gpu_trial(self, slot: int) -> GpuTrial | None:
-        if not self._request.gpu_thousandths:
+    def _hardware_trial(self, slot: int) -> HardwareTrial | None:
+        request, store = self._request, self._state.store
+        if not (request.gpu_thousandths or (request.exclusive_cpus and slot in self._view.cpus)):
             return None
-        store = self._state.store
         free = FreeCapacity(store.nodes, store.attempts, slot, self._ending[slot])
-        return GpuTrial(free.devices, self._cache.assumed_gpus(slot), self._request.gpu_thousandths)
-
-    def _cpu_trial(self, slot: int) -> CpuTrial | None:
-        pool, held = self._view.cpus.get(slot), self._state.store.attempts.cpus
-        if pool is None or not self._request.exclusive_cpus:
-            return None
-        pool = pool.released(cpu for row in self._ending[slot] for cpu in held.get(row, ()))
-        return CpuTrial(pool, tuple(self._cache.assumed_cpus(slot)), self._request.exclusive_cpus)
+        return HardwareTrial(free.hardware, tuple(self._cache.assumed_hardware(slot)), request.hardware)
 
     def _usage_of(self, row: int) -> AttemptUsage:
         store, attempts = self._state.store, self._state.store.attempts

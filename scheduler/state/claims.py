@@ -9,6 +9,7 @@ import numpy as np
 from msgspec import Struct
 
 from scheduler.engine.rules import gpus
+from scheduler.engine.rules.numa import Hardware, Need
 from scheduler.engine.rules.resources import format_port
 from scheduler.model.resources import RESOURCES, vector
 from scheduler.model.units import format_gpu
@@ -71,13 +72,19 @@ class FreeCapacity:
                     self._devices[list(share.devices)] += share.thousandths
         return self._devices
 
+    @property
+    def hardware(self) -> Hardware:
+        """The free GPUs and exclusive CPUs."""
+        return Hardware(self.devices, self.cpus, self._nodes.numa.get(self._slot))
+
     def take(self, claims: Iterable[Claim]) -> None:
         """Subtract claims, in order. A claim of GPUs or exclusive CPUs that does not fit yet leaves none of them."""
         for claim in claims:
             self.used = list(map(add, self.used, claim.amounts))
             if claim.gpu_thousandths:
-                self._devices = gpus.left_after(self.devices, claim.gpu_thousandths)
-            if claim.exclusive_cpus and self.cpus is not None:
+                left = self.hardware.after(Need(claim.gpu_thousandths, claim.exclusive_cpus))
+                self._devices, self.cpus = left.devices, left.cpus
+            elif claim.exclusive_cpus and self.cpus is not None:
                 self.cpus = self.cpus.after(claim.exclusive_cpus)
             for port in claim.ports:
                 self.claimed_ports.setdefault(port, claim.holder)
@@ -99,13 +106,17 @@ class FreeCapacity:
         for port in job.ports:
             if count > 1 or self._is_bound(port):
                 return "port-taken", f"port {format_port(port)} is taken on the node"
-        return self.check_cpus(job, count) if job.exclusive_cpus else None
+        return self.check_hardware(job, count) if requested or job.exclusive_cpus else None
 
-    def check_cpus(self, job: JobRecord, count: int) -> tuple[str, str] | None:
-        """Like `check`, for exclusive CPUs only."""
-        if self.cpus is None or self.cpus.fit_count(job.exclusive_cpus, count) == count:
-            return None
-        return "no-exclusive-cpus", "needs {}, {}".format(*self.cpus.need_and_have(job.exclusive_cpus))
+    def check_hardware(self, job: JobRecord, count: int) -> tuple[str, str] | None:
+        """Like `check`, for the node's CPU and topology policies only."""
+        need = Need(job.spec.gpu_thousandths, job.exclusive_cpus)
+        if need.gpu_thousandths and self._slot in self._nodes.numa:
+            if self.hardware.fit_count(need, count) < count:
+                return "no-numa-alignment", "needs {}, {}".format(*self.hardware.need_and_have(need))
+        elif self.cpus is not None and self.cpus.fit_count(job.exclusive_cpus, count) < count:
+            return "no-exclusive-cpus", "needs {}, {}".format(*self.cpus.need_and_have(job.exclusive_cpus))
+        return None
 
     def fit_count(self, job: JobRecord, limit: int) -> int:
         """Return how many allocations of the job fit, up to `limit`. The node must be large enough for one."""
@@ -116,9 +127,7 @@ class FreeCapacity:
         for total, used, wanted in zip(allocatable, self.used, self._nodes.vector(job.need), strict=True):
             if wanted:
                 count = min(count, max(0, total - used) // wanted)
-        if job.exclusive_cpus and self.cpus is not None:
-            count = self.cpus.fit_count(job.exclusive_cpus, count)
-        return gpus.fit_count(self.devices, job.spec.gpu_thousandths, count)
+        return self.hardware.fit_count(Need(job.spec.gpu_thousandths, job.exclusive_cpus), count)
 
     def _is_bound(self, port: int) -> bool:
         row = self._nodes.port_holders.get(port, {}).get(self._slot)

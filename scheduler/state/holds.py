@@ -467,6 +467,8 @@ class Holds:
                 # Nominations were found to fit in this order. In another order, their CPUs might not fit the NUMA
                 # nodes. A placement that fulfils a nomination therefore chooses its CPUs before the later ones.
                 chooses_first = is_nominated and victims is None
+                if chooses_first and slot in self._nodes.numa:  # there, the same is true of GPUs
+                    claim = replace(claim, gpu_thousandths=0)
                 free.take([replace(claim, exclusive_cpus=0) if chooses_first else claim])
         restarts = self._restarts_on(slot)
         for restart in respected_by(job, ordinal, restarts):

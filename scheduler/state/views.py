@@ -330,6 +330,7 @@ def cluster_view(store: StateStore, absent: Sequence[str], owner: str = "") -> C
         ports=nodes.port_holders,
         gpus=nodes.gpus.free(count),
         cpus=nodes.cpus.pools,
+        numa=nodes.numa,
         labels=nodes.label_index.labels,
         taints=nodes.label_index.taints,
         images=nodes.label_index.images,

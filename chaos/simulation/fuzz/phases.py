@@ -20,6 +20,7 @@ from chaos.simulation.fuzz.faults import step_on
 from chaos.simulation.fuzz.oracles import convergence
 from chaos.simulation.fuzz.oracles.affinity import affinity_model
 from chaos.simulation.fuzz.oracles.catalogs import CatalogOracle
+from chaos.simulation.fuzz.oracles.node_fit import check_alignment
 from chaos.simulation.fuzz.oracles.placement import check_placement
 from chaos.simulation.fuzz.oracles.progress import check_progress
 from chaos.simulation.fuzz.oracles.restarts import check_restarts
@@ -241,6 +242,7 @@ class Phases:
                 lambda: convergence.check_rollouts_end(state),
                 lambda: convergence.check_out_of_service(state),
                 lambda: convergence.check_accounting(state),
+                lambda: check_alignment(state.store),
                 lambda: convergence.check_limit_usage(state),
                 lambda: convergence.check_locks(state),
                 lambda: check_restarts(state, check_backoff=no_clock_steps),

@@ -35,7 +35,7 @@ from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import IS_STOPPABLE, NONE, RUNNING_CODE, AttemptTable
 from scheduler.state.tables.jobs import JobRecord, Revision
 from scheduler.state.tables.locks import LockTable, SessionTable
-from scheduler.state.tables.nodes import Subnets
+from scheduler.state.tables.nodes import NodeTable, Registration, Subnets
 from scheduler.state.tables.services import DynamicPorts, ServiceTable
 from scheduler.state.tables.volumes import Claims, VolumeTable
 
@@ -123,6 +123,18 @@ def fallback_unchecked(
         return None
     others = [replace(placement, node=node, node_generation=known, spares=()) for node, known in placement.spares]
     return next((other for other in others if capacity_unchecked(store, job, ordinal, other) is None), None)
+
+
+@mutation(
+    "gpus-ignore-numa",
+    replaces="scheduler.state.tables.nodes:NodeTable._put_hardware",
+    checker="converges",
+    lesson="a topology policy covers an allocation's GPUs, and not only its exclusive CPUs",
+)
+def hardware_without_layout(self: NodeTable, slot: int, registration: Registration) -> None:
+    """Apply a node's topology policy to its CPUs alone."""
+    self.gpus.put(slot, registration.gpus.count)
+    self.cpus.put(slot, registration.cpus)
 
 
 @mutation(

@@ -51,12 +51,12 @@ class CpuPool(Struct, frozen=True, gc=False):
     def span_max(self, count: int) -> int:
         """Return how many NUMA nodes the policy lets a request span."""
         if self.policy == "restricted":
-            return _span(self.sizes, count)
+            return span(self.sizes, count)
         return 1 if self.policy == "single-numa-node" else len(self.sizes)
 
     def fits(self, count: int) -> bool:
         """Return whether the policy admits a request now."""
-        return count <= max(self.free) or (count <= sum(self.free) and _span(self.free, count) <= self.span_max(count))
+        return count <= max(self.free) or (count <= sum(self.free) and span(self.free, count) <= self.span_max(count))
 
     def split(self, count: int, near: Collection[int] = ()) -> Counts:
         """Return how many CPUs each NUMA node gives to a request that is at most the sum of `free`.
@@ -102,7 +102,7 @@ class CpuPool(Struct, frozen=True, gc=False):
         return need, f"{' + '.join(map(str, self.free))} free"
 
 
-def _span(counts: Counts, count: int) -> int:
+def span(counts: Counts, count: int) -> int:
     """Return the fewest NUMA nodes that have `count` CPUs together, or more than there are."""
     return 1 + sum(total < count for total in accumulate(sorted(counts, reverse=True)))
 

@@ -18,6 +18,7 @@ from typing import Final
 
 import numpy as np
 from msgspec import Struct
+from msgspec.structs import replace
 
 from scheduler.engine import filters
 from scheduler.features.deadlines.table import DeadlineTable
@@ -254,6 +255,8 @@ class Timeline:
         if job.spec.gpu_thousandths:
             gpus = self._store.nodes.gpus.total(len(view))
             fits &= False if gpus is None else gpus.sum(axis=1) >= job.spec.gpu_thousandths
+            if view.numa:
+                fits &= filters.numa_aligned(replace(view, gpus=gpus, cpus=self._store.nodes.cpus.total()), request)
         if self._is_read.sum() >= NODES_MAX and (fits & self._is_read).any():
             fits &= self._is_read
         slots = np.flatnonzero(fits)

@@ -336,6 +336,9 @@ class _Pool:
             found &= self.has_room(job)
             if job.spec.gpu_thousandths:
                 found &= self.devices is not None and gpus.fit_mask(self.devices, job.spec.gpu_thousandths)
+                if view.numa:
+                    self.work += len(view.numa)
+                    found &= filters.numa_aligned(replace(view, gpus=self.devices), request_for(job, view.resources))
             if job.exclusive_cpus and view.cpus:
                 found &= filters.cpus_free(view, job.exclusive_cpus)
                 if running.slot in view.cpus:  # elsewhere it would lose its exclusive CPUs
@@ -391,11 +394,11 @@ class _Pool:
         self.memory[target] += sign * load.memory_bytes
         self.left[:, target] -= sign * np.array(self.store.nodes.vector(job.need))
         if job.spec.gpu_thousandths and self.devices is not None and self.view.gpus is not None:
-            free = self.view.gpus[target]
+            free = self.view.hardware(target)
             for planned in self.steps:
                 if planned.target == target and planned.running.job.spec.gpu_thousandths:
-                    free = gpus.left_after(free, planned.running.job.spec.gpu_thousandths)
-            self.devices[target] = free
+                    free = free.after(request_for(planned.running.job, self.view.resources).hardware)
+            self.devices[target] = free.devices
 
     def move_of(self, step: _Step) -> Move:
         """Describe a planned move."""

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from scheduler.engine.capacity import NodeCapacities, UsageByPriority
 from scheduler.engine.rules.cpus import CpuCapacity
 from scheduler.engine.rules.gpus import GpuCapacity
+from scheduler.engine.rules.numa import Layout
 from scheduler.engine.rules.resources import port_number
 from scheduler.engine.rules.selectors import Mask, Topology
 from scheduler.model.commands import RemovePool, SetPool
@@ -312,7 +313,9 @@ class Registration(Struct, frozen=True):
         """Return the labels that selectors see, including the node's name, pool, GPU model and CPU policies."""
         hardware = {GPU_LABEL: self.gpus.model} if self.gpus.count else {}
         if self.cpus.cores:
-            hardware |= {CPU_POLICY_LABEL: "static", TOPOLOGY_POLICY_LABEL: self.cpus.policy}
+            hardware[CPU_POLICY_LABEL] = "static"
+        if self.cpus != NO_CPUS:
+            hardware[TOPOLOGY_POLICY_LABEL] = self.cpus.policy
         return {**self.labels, **self.given_labels, NODE_LABEL: self.node, POOL_LABEL: self.pool, **hardware}
 
     def all_taints(self) -> tuple[Taint, ...]:
@@ -407,6 +410,8 @@ class NodeTable:
         """Slots of nodes with NoExecute taints."""
         self.gpus = GpuCapacity()
         self.cpus = CpuCapacity()
+        self.numa: dict[int, Layout] = {}
+        """By slot, the nodes whose topology policy applies to their GPUs."""
         self.label_index = LabelTaintIndex()
         self._topology: Topology | None = None
         self._topology_of = (0, 0)
@@ -534,8 +539,7 @@ class NodeTable:
                 raise ValueError(f"node slot {len(self.names)} is missing")
             self._init_derived(slot, registration)
             self._index_labels(slot, registration)
-            self.gpus.put(slot, registration.gpus.count)
-            self.cpus.put(slot, registration.cpus)
+            self._put_hardware(slot, registration)
             self._update_capacity(slot, registration)
             self.capacities.allocated[slot] = [column[slot] for column in self.allocated]
             self.touch(slot, index)
@@ -560,8 +564,7 @@ class NodeTable:
         self.entries[slot] = registration
         self._index_labels(slot, registration)
         self._note_state(slot, registration)
-        self.gpus.put(slot, registration.gpus.count)
-        self.cpus.put(slot, registration.cpus)
+        self._put_hardware(slot, registration)
         self.table.columns["generation"][slot] = registration.generation
         self.table.columns["ready"][slot] = int(registration.is_schedulable)
         self._update_capacity(slot, registration)
@@ -588,6 +591,14 @@ class NodeTable:
     def count_addresses(self, slot: int) -> None:
         """Update `without_addresses` after a change of the node or its attempts."""
         set_member(self.without_addresses, slot, self.free_addresses(slot) == 0)
+
+    def _put_hardware(self, slot: int, registration: Registration) -> None:
+        self.gpus.put(slot, registration.gpus.count)
+        self.cpus.put(slot, registration.cpus)
+        if layout := Layout.of(registration.gpus, registration.cpus):
+            self.numa[slot] = layout
+        else:
+            self.numa.pop(slot, None)
 
     def _update_capacity(self, slot: int, registration: Registration) -> None:
         self.track_resources(registration.capacity.extended)

@@ -25,7 +25,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CliCluster]:
     topology = running.directory.parent / "gpus.toml"
     # Every workload sees /dev/full, so only the device cgroup can deny it. No workload sees /dev/kmsg by default.
     text = (EXAMPLES / "hardware/gpus.toml").read_text().replace("nvlink", 'devices = ["/dev/kmsg"]\nnvlink')
-    topology.write_text(text.replace("[[gpus]]\n", '[[gpus]]\ndevices = ["/dev/full"]\n', 1))
+    topology.write_text(f'{text}[[gpus]]\nnuma_node = 2\ndevices = ["/dev/full"]\n')
     settings = ("cpu=2", "cpu_policy=static", "topology_policy=single-numa-node", f"gpu_topology={topology}")
     running.start("--replicas", "1", "--agents", "1", "--no-ui", *(f"--set=a1:agent.{setting}" for setting in settings))
     try:
@@ -74,3 +74,13 @@ def test_a_job_gets_the_linked_gpus_and_no_other_device(cluster: CliCluster) -> 
         assert [line["text"] for line in cluster.json("logs", name)["lines"]] == seen
     cluster.json("run", str(EXAMPLES / "hardware/training.toml"), "--wait")
     assert cluster.json("job", "show", "training")["allocations"][0]["gpus"] == [2, 3]
+
+
+def test_gpus_share_a_numa_node_with_the_exclusive_cpu_or_the_job_is_refused(cluster: CliCluster) -> None:
+    resources = {"requests": {"gpu": 2}, "limits": {"cpu": 1, "memory": "64Mi"}}
+    run(cluster, "near", "true", kind="batch", resources=resources)
+    has_second_numa_node = Path("/sys/devices/system/node/node1").exists()
+    assert cluster.json("job", "show", "near")["allocations"][0]["gpus"] == [0, 1] or has_second_numa_node
+    file = cluster.directory.parent / "wide.json"
+    file.write_text(json.dumps({"name": "wide", "command": ["true"], "resources": {"requests": {"gpu": 3}}}))
+    assert "3 GPU in 1 NUMA node" in cluster.json("run", str(file), code=1)["error"]["hint"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection
+from itertools import combinations
 
 from msgspec import UNSET
 
@@ -47,8 +48,12 @@ def has_room(store: StateStore, job: JobRecord, slot: int, staying: Collection[i
 
     # A job asks either for a share of one GPU or for whole GPUs.
     per_gpu = min(job.spec.gpu_thousandths, 1000)
-    usable_gpus = sum(thousandths_by_gpu[gpu] + per_gpu <= 1000 for gpu in range(node.gpus.count))
-    if 1000 * usable_gpus < job.spec.gpu_thousandths or not _has_exclusive_cpus(store, job, slot, staying):
+    usable_gpus = [gpu for gpu in range(node.gpus.count) if thousandths_by_gpu[gpu] + per_gpu <= 1000]
+    if 1000 * len(usable_gpus) < job.spec.gpu_thousandths:
+        return False
+    taken = {cpu for row in staying for cpu in attempts.cpus.get(row, ())}
+    free_cpus = [cpu for _, threads in node.cpus.cores for cpu in threads if cpu not in taken]
+    if not _policy_admits(node, job.exclusive_cpus, free_cpus, -(-job.spec.gpu_thousandths // 1000), usable_gpus):
         return False
 
     # Overcommit raises what a node offers in total, but each allocation must still fit the real machine.
@@ -60,15 +65,32 @@ def has_room(store: StateStore, job: JobRecord, slot: int, staying: Collection[i
     )
 
 
-def _has_exclusive_cpus(store: StateStore, job: JobRecord, slot: int, staying: Collection[int]) -> bool:
-    """Return whether some set of NUMA nodes that the node's policy allows has the job's exclusive CPUs."""
-    cpus, count = store.nodes.entries[slot].cpus, job.spec.exclusive_cpus
-    if not cpus.cores or not count:
-        return True
-    taken = {cpu for row in staying for cpu in store.attempts.cpus.get(row, ())}
-    sizes = Counter(numa for numa, threads in cpus.cores for _ in threads)
-    free = Counter(numa for numa, threads in cpus.cores for cpu in threads if cpu not in taken)
-    # `restricted` allows as many NUMA nodes as the job would need on an empty machine. None means all of them.
-    fewest = next((n for n in range(1, len(sizes)) if sum(size for _, size in sizes.most_common(n)) >= count), None)
-    span = {"single-numa-node": 1, "restricted": fewest}.get(cpus.policy)
-    return sum(left for _, left in free.most_common(span)) >= count
+def check_alignment(store: StateStore) -> str:
+    """Describe a live attempt whose GPUs and exclusive CPUs violate its node's topology policy, or return ""."""
+    for name, slot in store.nodes.slot_of.items():
+        for row in store.nodes.rows[slot]:
+            cpus, share = store.attempts.cpus.get(row, ()), store.attempts.gpus.get(row)
+            gpus = () if share is None else share.devices
+            if not _policy_admits(store.nodes.entries[slot], len(cpus), cpus, len(gpus), gpus):
+                return f"{store.allocation_of(row)} spans too many NUMA nodes of {name}: CPUs {cpus}, GPUs {gpus}"
+    return ""
+
+
+def _policy_admits(
+    node: Registration, cpu_count: int, cpus: Collection[int], gpu_count: int, gpus: Collection[int]
+) -> bool:
+    """Return whether one set of NUMA nodes that the policy allows has enough of these CPUs and of these GPUs."""
+    numa_of_cpu = {cpu: numa for numa, threads in node.cpus.cores for cpu in threads}
+    numa_of_gpu = {gpu: numa for gpu, (numa, _) in enumerate(node.gpus.places)}
+    numa_nodes = sorted({*numa_of_cpu.values(), *numa_of_gpu.values()})
+    sets = [subset for width in range(len(numa_nodes) + 1) for subset in combinations(numa_nodes, width)]
+    allowed = sets
+    for numa_of, count, free in ((numa_of_cpu, cpu_count, cpus), (numa_of_gpu, gpu_count, gpus)):
+        if not count or not numa_of:
+            continue
+        # `restricted` allows as many NUMA nodes as the job would need on an empty machine.
+        widths = [len(subset) for subset in sets if sum(numa in subset for numa in numa_of.values()) >= count]
+        widest = {"single-numa-node": 1, "restricted": min(widths, default=0)}.get(node.cpus.policy, len(numa_nodes))
+        allowed = [subset for subset in allowed if len(subset) <= widest]
+        allowed = [subset for subset in allowed if sum(numa_of[unit] in subset for unit in free) >= count]
+    return bool(allowed)

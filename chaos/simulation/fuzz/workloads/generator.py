@@ -776,6 +776,12 @@ def _exclusive_cpu_calls(rng: Random, profile: Profile, end_ms: int) -> list[Cal
         at_ms, cpus = rng.randint(START_MS + 4_000, end_ms - 2_000), rng.choice((1, 1, 2))
         shape = {"replicas": rng.randint(1, 3), "priority": 5 * number, "nodeSelector": where}
         calls.append(submit(at_ms, f"pinned{number}", 1, cpus, **shape))
+    for name, node in zip(profile.agent_names, profile.nodes, strict=True):
+        if node.topology_policy and node.gpus:  # two GPUs lie in two NUMA nodes, which the strict policies refuse
+            resources = {"requests": {"gpu": str(node.gpus)}, "limits": {"cpu": "1", "memory": "16Mi"}}
+            resources["requests"] |= resources["limits"]
+            shape = {"resources": resources, "priority": 20, "nodeSelector": {"skerry/node": name}}
+            calls.append(submit(end_ms - 2_000, f"aligned-{name}", 1, 1, **shape))
     return calls
 
 
