@@ -43,7 +43,15 @@ from agents.storage.writable_copies import update_copies
 from cluster.runtime.exits import Eviction, EvictionLimit
 from cluster.runtime.files import sync_path
 from scheduler.model.agent_protocol import Assignment, Key
-from scheduler.model.containers.task import HostPath, SecurityContext, Volume, VolumeMount, is_pod, writes_volume
+from scheduler.model.containers.task import (
+    Container,
+    HostPath,
+    SecurityContext,
+    Volume,
+    VolumeMount,
+    is_pod,
+    writes_volume,
+)
 from scheduler.model.units import format_memory, parse_memory_bytes
 from scheduler.model.volumes import ABSENT, INDEX_MAX, UNLABELLED, VOLUME_ID_PATTERN
 
@@ -52,7 +60,10 @@ log = structlog.get_logger(__name__)
 SHARED_MEMORY: Final = Path("/dev/shm")  # noqa: S108 - used only through a private directory
 TRASH: Final = "trash"
 INITIALIZED: Final = "_initialized"
-"""A file beside an attempt's ``emptyDir`` volumes. Its init containers have succeeded, and need not run again."""
+"""A file beside an attempt's ``emptyDir`` volumes. Its init containers have succeeded, and need not run again.
+
+With the suffix ``.N``, that is true of the first N of them.
+"""
 TOOL_TIMEOUT_S: Final = 300.0
 """Longest time for one walk over a directory tree."""
 DEPTH_MAX: Final = 256
@@ -253,13 +264,24 @@ class Volumes:
         namespace = assignment.allocation.partition("/")[0]
         return has_empty_dir and os.path.isdir(self._directory / EXPERIMENTS / namespace)
 
-    def mark_initialized(self, assignment: Assignment) -> None:
-        """Record that the attempt's init containers have succeeded. If that fails, a restart begins afresh."""
+    def mark_initialized(self, assignment: Assignment, before: Container | None = None) -> None:
+        """Record that the init containers before this one have succeeded, or else all. On an error, they run again."""
+        inits = assignment.workload.task.init_containers
+        name = f"{INITIALIZED}.{inits.index(before)}" if before in inits else INITIALIZED
         with suppress(OSError):
             for path in self._attempt_directories(assignment, assignment.epoch):
                 _private(path.parents[1])
                 path.mkdir(parents=True, exist_ok=True)
-                (path / INITIALIZED).touch()
+                (path / name).touch()
+
+    def initialized_count(self, assignment: Assignment) -> int:
+        """Return how many init containers have succeeded with the volumes that the attempt has taken over."""
+        if not assignment.restarts_epoch:
+            return 0
+        own = self._attempt_directories(assignment, assignment.epoch)
+        counts = range(len(assignment.workload.task.init_containers))
+        marked = (count for count in counts if all(os.path.exists(path / f"{INITIALIZED}.{count}") for path in own))
+        return max(marked, default=0)
 
     def take_over(self, assignment: Assignment) -> bool:
         """Take the ``emptyDir`` volumes of the attempt that it restarts in place. Return whether it is initialized.
@@ -271,15 +293,15 @@ class Volumes:
             return False
         earlier, own = (self._attempt_directories(assignment, e) for e in (assignment.restarts_epoch, assignment.epoch))
         try:
-            moves = [(old, new) for old, new in zip(earlier, own, strict=True) if not (new / INITIALIZED).exists()]
-            if not all((old / INITIALIZED).exists() and not new.exists() for old, new in moves):
+            moves = [(old, new) for old, new in zip(earlier, own, strict=True) if not new.exists()]
+            if not all(old.exists() for old, _ in moves):
                 return False
             for old, new in moves:
                 _private(old.parents[1])
                 old.rename(new)
         except OSError as error:
             raise NodeFault(f"cannot take over the volumes of the last attempt: {error}") from None
-        return bool(own)
+        return bool(own) and all(os.path.exists(path / INITIALIZED) for path in own)
 
     def _attempt_directories(self, assignment: Assignment, epoch: int) -> list[Path]:
         """Return the directories that hold what a restart in place keeps."""

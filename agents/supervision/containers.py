@@ -43,6 +43,7 @@ class InitFailed(Exception):
             ExitReason.KILLED,
         )
         self.reason = ExitReason(end.reason) if interrupted else ExitReason.START_FAILED
+        self.is_evicted = end.reason == ExitReason.EVICTED
 
 
 def _last_output(record: WorkloadRecord) -> str:

@@ -120,7 +120,7 @@ class PodSupervisor:
         }
 
         def hands_back() -> bool:
-            return pod_rules.hands_back(self._assignment, self._members(), member)
+            return pod_rules.hands_back(self._attempt.assignment(), self._members(), member)
 
         async def may_give_up(failure: Exit) -> bool:
             # If it has started before, the cause may pass, and the other containers need not suffer meanwhile.

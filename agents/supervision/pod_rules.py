@@ -144,14 +144,13 @@ def hands_back(assignment: Assignment, members: list[Member], member: Member) ->
     regular = [other for other in members if other.is_regular]
     runs = member.record.restarts + 1
     if not any(other.has_begun for other in regular):
-        # A pod that has not started sends no status, so only its end shows the user that a sidecar keeps exiting.
-        return min(member.history.streak, runs) >= CRASH_LOOP_EXITS
+        return assignment.hand_back and min(member.history.streak, runs) >= CRASH_LOOP_EXITS
     if is_node_fault(member.record.exit):
         return assignment.restart_policy is not RestartPolicy.NEVER
     # A sidecar that was needed only for a while must not end the pod between two runs of the main container.
     if not member.is_regular or any(other.is_running or other.is_done for other in regular):
         return False
-    return should_hand_back(assignment, member.history, runs)
+    return should_hand_back(assignment, member.history)
 
 
 def starts_of(members: list[Member]) -> list[Start]:

@@ -34,6 +34,8 @@ EXITED = "exited"
 
 EXITED_RETAINED_MAX = 256
 """Default number of exited attempts whose logs are retained after their exit is committed."""
+CRASHED_RETAINED_MAX = 2
+"""How many of them one allocation's crash loop may take. Each keeps its logs and its working directory."""
 
 NOT_FOUND = "the sandboxer no longer finds it"
 NEVER_STARTED = "never started"
@@ -73,6 +75,13 @@ Action = StartWorkload | StopWorkload | ForgetWorkload | Report
 def stops_of(desired: Desired, live: tuple[Key, ...]) -> dict[Key, StopOrder]:
     """Return the set's explicit stop orders. `live` is deliberately ignored (rule 2)."""
     return {(order.allocation, order.epoch): order for order in desired.stops}
+
+
+def _is_crash(status: AllocationStatus) -> bool:
+    """Return whether an attempt has ended in a way that its successors may repeat without end."""
+    reasons = (ExitReason.START_FAILED, ExitReason.NODE_FAULT, ExitReason.EVICTED)
+    is_handed_back = any(container.is_handed_back for container in status.containers)
+    return is_handed_back or (status.exit is not None and status.exit.reason in reasons)
 
 
 def _keep_known_exit(status: AllocationStatus, before: AllocationStatus | None) -> AllocationStatus:
@@ -401,14 +410,19 @@ class Reconciler:
             if key not in self._retained:
                 self._retained_by_namespace[namespace_of(status.allocation)] += 1
             self._retained[key] = status
+            if _is_crash(status):
+                crashes = [old for old, record in self._retained.items() if old[0] == key[0] and _is_crash(record)]
+                actions += map(self._forget, crashes[:-CRASHED_RETAINED_MAX])
         while len(self._retained) > self._retained_max:
             # Forgetting an attempt deletes its logs, so the namespace with the most gives way.
             ((namespace, _),) = self._retained_by_namespace.most_common(1)
-            self._retained_by_namespace -= Counter([namespace])  # this also drops a count of zero
-            oldest = next(key for key in self._retained if namespace_of(key[0]) == namespace)
-            del self._retained[oldest]
-            actions.append(ForgetWorkload(*oldest))
+            actions.append(self._forget(next(key for key in self._retained if namespace_of(key[0]) == namespace)))
         return tuple(actions)
+
+    def _forget(self, key: Key) -> ForgetWorkload:
+        self._retained_by_namespace -= Counter([namespace_of(key[0])])  # this also drops a count of zero
+        del self._retained[key]
+        return ForgetWorkload(*key)
 
     def unknown(self) -> tuple[Key, ...]:
         """Return running attempts that are in no set (rule 5), except attempts newer than the current set."""
@@ -439,7 +453,10 @@ class Reconciler:
         if before is not None and key not in self._stops:
             already_reported &= (before.ready, before.probe_failure) == (status.ready, status.probe_failure)
             already_reported &= before.containers == status.containers
-        return () if already_reported or status.state == STARTING else (Report(status),)
+        # A pod whose sidecar keeps exiting never gets further than starting, and the user must see why.
+        has_container_exited = len(status.containers) > 1 and any(member.last_exit for member in status.containers)
+        is_reportable = status.state != STARTING or has_container_exited
+        return (Report(status),) if is_reportable and not already_reported else ()
 
     def plan(self) -> tuple[Action, ...]:
         """Return the stops and starts that the desired set requires and that have not been issued yet.

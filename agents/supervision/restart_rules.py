@@ -5,8 +5,9 @@ The replicas decide where an attempt runs, and its node keeps it running there, 
 1. A container follows the job's restart policy, after the backoff. A sidecar is always restarted, and so is a
    container that a chaos fault has killed or stopped.
 2. Only a failure of the job's own work uses up a retry: not a sidecar's exit, a chaos fault or a fault of the node.
-3. If the node may be the cause of the failures, it *hands the allocation back*: it ends the attempt instead of
-   restarting it, so that the replicas can try another node. A node that reaches no quorum goes on restarting it.
+3. After a fault of the node, or a failure if the replicas ask for it, the node *hands the allocation back*: it ends
+   the attempt instead of restarting it, so that another node can try. Only the replicas know whether there is one
+   (`scheduler.sessions.hand_back`). A node that reaches no quorum goes on restarting it.
 
 Each run's record in the sandboxer carries the `History` of the earlier runs, so the counts outlive the agent.
 """
@@ -24,7 +25,6 @@ from agents.sandboxer import events, stop_reasons
 from agents.sandboxer.messages import WorkloadRecord
 from scheduler.model.agent_protocol import Assignment
 from scheduler.model.lifecycle import (
-    CRASH_LOOP_EXITS,
     STABLE_AFTER_MS,
     TRANSITIONS,
     exit_event,
@@ -79,19 +79,11 @@ def end_state(end: Exit) -> AllocationState:
     return TRANSITIONS[AllocationState.RUNNING, exit_event(end)]
 
 
-def should_hand_back(assignment: Assignment, history: History, runs: int) -> bool:
-    """Return whether another node might do better with a container that has exited `runs` times in this attempt."""
+def should_hand_back(assignment: Assignment, history: History) -> bool:
+    """Return whether another node might do better with a container that has exited."""
     end = history.last_exit
-    if is_node_fault(end):
-        return True
-    is_tied_to_node = bool(assignment.volumes) or assignment.workload.kind == "system"
-    if end is None or end_state(end) is not AllocationState.FAILED:
-        return False
-    if assignment.hand_back or is_tied_to_node:
-        return assignment.hand_back
-    crashes_here = min(history.streak, runs)
-    is_last_retry = 0 < history.failures == assignment.retries
-    return crashes_here >= CRASH_LOOP_EXITS or (crashes_here > 1 and is_last_retry)
+    has_failed = end is not None and end_state(end) is AllocationState.FAILED
+    return is_node_fault(end) or (has_failed and assignment.hand_back)
 
 
 def single_run_fields(assignment: Assignment, restarts: int = 0, history: History | None = None) -> dict[str, Any]:

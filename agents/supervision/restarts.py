@@ -84,7 +84,7 @@ async def restart_single(record: WorkloadRecord, attempt: SupervisedAttempt, cli
     await asyncio.sleep(backoff_ms(history.streak) / 1000)
     assignment = attempt.assignment()
     # The end of the attempt settles a migration. In a live one, the other node may already have the workload's state.
-    prefers_end = assignment.migration is not None or restart_rules.should_hand_back(assignment, history, runs)
+    prefers_end = assignment.migration is not None or restart_rules.should_hand_back(assignment, history)
     is_handed_back = prefers_end and await attempt.is_replaceable()
     migration = attempt.assignment().migration
     failure = None

@@ -55,10 +55,10 @@ from cluster.telemetry import spans
 from scheduler.model.agent_protocol import PROGRESS_CHARS_MAX, PROGRESS_MAX, Assignment, Key
 from scheduler.model.commands import AllocationStatus
 from scheduler.model.containers.task import Container, InitContainer, Task, is_pod, runs_to_completion
-from scheduler.model.lifecycle import TRANSITIONS, exit_event, keeps_its_place, should_restart
+from scheduler.model.lifecycle import TRANSITIONS, exit_event, keeps_its_volumes, should_restart
 from scheduler.model.migration import MigrationReport
 from scheduler.model.secrets import sees_secrets
-from scheduler.model.types import AllocationState, ExitReason, RestartPolicy
+from scheduler.model.types import AllocationState, Exit, ExitReason, RestartPolicy
 from scheduler.model.units import format_memory
 
 log = structlog.get_logger(__name__)
@@ -349,6 +349,8 @@ class AllocRunner:
             detail = str(error)[:DETAIL_CHARS_MAX]
             span.fail(reason)
             self._metrics.starts.failures += reason in _START_FAILURES
+            if not (isinstance(error, InitFailed) and error.is_evicted):  # full volumes would evict the next one too
+                self._keep_volumes(key, Exit(None, None, reason, status_known=False))
             self.submit(self._reconciler.start_rejected(*key, detail, retry=False, reason=reason))
         else:
             if record is None:  # the agent is shutting down
@@ -377,9 +379,11 @@ class AllocRunner:
             prepare = partial(self._prepare, assignment, POD if is_pod(task) else task, span)
             # A live migration and a restart in place both continue an attempt whose init containers have run.
             is_migrating_in = await self._migrator.admit(assignment, prepare)
-            is_initialized = self._take_over(assignment)
-            if not (is_migrating_in or is_initialized or is_pod(task)):
-                for container in task.init_containers:
+            init_containers = self._take_over(assignment)
+            if not (is_migrating_in or is_pod(task)):
+                for container in init_containers:
+                    if self._volumes is not None:
+                        self._volumes.mark_initialized(assignment, before=container)
                     with span.child("init container", {"container": container.name}) as init_span:
                         if not await self._run_init(order, container, init_span):
                             return None
@@ -396,21 +400,30 @@ class AllocRunner:
             self._progress.pop(key, None)
             self._initializing.pop(key, None)
 
-    def _take_over(self, assignment: Assignment) -> bool:
-        """Take over the volumes of an attempt that is restarted in place. Return whether they are initialized."""
-        return self._volumes is not None and self._volumes.take_over(assignment)
+    def _take_over(self, assignment: Assignment) -> tuple[InitContainer, ...]:
+        """Take over the volumes of an attempt that is restarted in place. Return the init containers left to run."""
+        containers = assignment.workload.task.init_containers
+        if self._volumes is None:
+            return containers
+        done = len(containers) if self._volumes.take_over(assignment) else self._volumes.initialized_count(assignment)
+        sidecars = (container for container in containers[:done] if not runs_to_completion(container))
+        return (*sidecars, *containers[done:])
 
     def _expect_restart(self, record: WorkloadRecord) -> None:
+        if record.exit is not None and not record.awaits_restart:
+            is_handed_back = any(status.is_handed_back for status in statuses_of(health_of(record)))
+            self._keep_volumes((record.allocation, record.epoch), record.exit, is_handed_back=is_handed_back)
+
+    def _keep_volumes(self, key: Key, end: Exit, *, is_handed_back: bool = False) -> None:
         """Keep an exited attempt's volumes for a while if it may restart. A new agent does not know its policy."""
-        key = (record.allocation, record.epoch)
         assignment = self._reconciler.assignment(key)
         policy = RestartPolicy.ALWAYS if assignment is None else assignment.restart_policy
-        if record.exit is None or record.awaits_restart:
-            return
-        if self._volumes is None or not keeps_its_place(record.exit, policy):
-            return
-        ended = TRANSITIONS[AllocationState.RUNNING, exit_event(record.exit)]
-        if should_restart(policy, ended, failures=1, backoff_limit=-1 if assignment is None else assignment.retries):
+        retries = -1 if assignment is None else assignment.retries
+        ended = TRANSITIONS[AllocationState.RUNNING, exit_event(end)]
+        may_restart = keeps_its_volumes(end, policy) and should_restart(
+            policy, ended, failures=1, backoff_limit=retries
+        )
+        if self._volumes is not None and (may_restart or is_handed_back):
             self._restartable[key] = asyncio.get_running_loop().time()
 
     async def _request_start(self, order: StartWorkload, launch: Launch) -> WorkloadRecord | None:
@@ -501,8 +514,8 @@ class AllocRunner:
             return self._restart_order(key) or first_order
 
         async def start(container: Container, fields: dict[str, Any]) -> None:
-            if self._volumes is not None and isinstance(container, Task):
-                self._volumes.mark_initialized(order().assignment)
+            if self._volumes is not None and isinstance(container, Task | InitContainer):
+                self._volumes.mark_initialized(order().assignment, before=container)
             try:
                 launch = await self._prepare(order().assignment, container, spans.NO_SPAN)
             except PrestartFailed:
@@ -533,11 +546,8 @@ class AllocRunner:
             self._report_address(key, record.address)
         supervised = assignment
         with suppress(NodeFault):  # the pod's start has already taken the volumes over, so this only asks
-            if self._take_over(assignment):  # already initialized, so of the init containers only sidecars run
-                task = assignment.workload.task
-                sidecars = tuple(container for container in task.init_containers if not runs_to_completion(container))
-                workload = replace(assignment.workload, task=replace(task, init_containers=sidecars))
-                supervised = replace(assignment, workload=workload)
+            task = replace(assignment.workload.task, init_containers=self._take_over(assignment))
+            supervised = replace(assignment, workload=replace(assignment.workload, task=task))
         supervisor = PodSupervisor(
             supervised,
             self._client,

@@ -403,12 +403,13 @@ def _probe_failure(store: StateStore, job: JobRecord) -> str:
 
 
 def _restarting(store: StateStore, job: JobRecord) -> dict[int, ContainerStatus]:
-    """Return a container that awaits its restart for each running attempt that has one, by row."""
+    """Return a container that awaits its restart for each placed or running attempt that has one, by row."""
     return {
         row: container
         for row in views.rows_with_containers(store, job)
         for container in store.attempts.containers[row]
-        if container.awaits_restart and store.attempts.effective_state(row) is AllocationState.RUNNING
+        if container.awaits_restart
+        and store.attempts.effective_state(row) in (AllocationState.PLACED, AllocationState.RUNNING)
     }
 
 

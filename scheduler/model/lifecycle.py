@@ -101,12 +101,18 @@ def is_node_fault(end: Exit | None) -> bool:
 
 
 def keeps_its_place(end: Exit | None, policy: RestartPolicy) -> bool:
-    """Return whether the attempt after this exit is a restart of the container, and not a replacement of its pod.
-
-    On the same node, it keeps the `emptyDir` volumes and does not run the init containers again.
-    """
+    """Return whether the attempt after this exit is a restart of the container, and not a replacement of its pod."""
     own_exits = (ExitReason.EXITED, ExitReason.SIGNALED, ExitReason.OOM, ExitReason.UNHEALTHY)
     return end is not None and end.reason in own_exits and policy is not RestartPolicy.NEVER
+
+
+def keeps_its_volumes(end: Exit | None, policy: RestartPolicy) -> bool:
+    """Return whether the attempt after this exit takes over the `emptyDir` volumes, if it gets the same node.
+
+    It then skips the init containers that have succeeded. The successor of a handed-back attempt always does both.
+    """
+    has_failed_to_start = end is not None and end.reason == ExitReason.START_FAILED
+    return keeps_its_place(end, policy) or (has_failed_to_start and policy is not RestartPolicy.NEVER)
 
 
 def should_restart(policy: RestartPolicy, ended: AllocationState, failures: int, backoff_limit: int) -> bool:

@@ -14,6 +14,8 @@ from msgspec.structs import replace
 
 from scheduler.model.agent_protocol import FRAME_BYTES_MAX, Assignment, Desired, Key, StopOrder
 from scheduler.model.commands import COMMAND_BYTES_MAX
+from scheduler.model.types import restarts_of
+from scheduler.sessions.hand_back import wants_back
 from scheduler.state.apply.nodes.node_lifecycle import unknown_attempts
 from scheduler.state.cluster_state import ClusterState
 from scheduler.state.store import StateStore
@@ -46,6 +48,8 @@ class DesiredStateTracker:
         self._registration = 0
         self._sent: dict[int, Assignment | StopOrder] = {}
         """Sent assignments and stop orders, by attempt row."""
+        self._hand_backs: dict[int, tuple[tuple[int, bool, bool], bool]] = {}
+        """By attempt row, the occasion and the result of the last `wants_back`."""
         self._records: dict[Key, int] = {}
         """Sent stop records for workloads that the state does not know."""
         self._unsure: tuple[Key, ...] = ()
@@ -122,6 +126,8 @@ class DesiredStateTracker:
         if len(rows) - len(new) < len(sent):
             ended = [row for row, order in sent.items() if rows.get(row) != order.epoch]
             gone = [(order.allocation, order.epoch) for order in map(sent.pop, ended)]
+            for row in ended:
+                self._hand_backs.pop(row, None)
         stopped: list[int] = []
         if store.nodes.stops_index[slot] > self._index:
             stopped = [
@@ -129,7 +135,10 @@ class DesiredStateTracker:
             ]
         changed = []
         for row in (*stopped, *reversed(new)):
-            sent[row] = current = instruction_for(store, row)
+            current = instruction_for(store, row)
+            if row in store.attempts.containers and isinstance(current, Assignment):
+                current = replace(current, hand_back=self._wants_back(store, row))
+            sent[row] = current
             changed.append(current)
         return gone, changed
 
@@ -142,9 +151,21 @@ class DesiredStateTracker:
             return True
         if sent.volumes and sent.volumes != store.volumes.assigned({mount.volume: False for mount in sent.volumes}):
             return True
-        if sent.hand_back != store.failures.wants_back(store.job_of(row), row):
+        if sent.hand_back != self._wants_back(store, row):
             return True
         return sent.migration != store.migrations.of(sent.allocation, sent.epoch)
+
+    def _wants_back(self, store: StateStore, row: int) -> bool:
+        """Return `wants_back`. It is costly, so it is evaluated once per backoff unless a new reason comes up."""
+        attempts = store.attempts
+        if not attempts.awaits_restart(row):
+            return False
+        job, containers = store.job_of(row), attempts.containers[row]
+        exits = restarts_of(containers) + sum(container.awaits_restart for container in containers)
+        occasion = exits, job.progress.closed, store.failures.suspects_node(job, attempts.node[row])
+        if row not in self._hand_backs or self._hand_backs[row][0] != occasion:
+            self._hand_backs[row] = occasion, wants_back(store, row)
+        return self._hand_backs[row][1]
 
     def _stop_records(self, records: dict[Key, int], gone: list[Key], changed: list[Assignment | StopOrder]) -> None:
         """Add the changes in stop records for workloads that the state does not know."""

@@ -24,7 +24,7 @@ from scheduler.model.batch import NO_BATCH_RULES
 from scheduler.model.containers.drivers import AUTO, PROCESS
 from scheduler.model.containers.images import full_name
 from scheduler.model.containers.task import is_pod, shown_task
-from scheduler.model.lifecycle import JobState, job_state, keeps_its_place
+from scheduler.model.lifecycle import JobState, job_state, keeps_its_volumes
 from scheduler.model.limits import LIMITS
 from scheduler.model.migration import LIVE_DRAIN, LiveDrain
 from scheduler.model.provisional import PROVISIONAL_BASE
@@ -433,7 +433,7 @@ def _container_streak(store: StateStore, job: JobRecord) -> int:
     attempts = store.attempts
     live = [row for row in rows_with_containers(store, job) if attempts.is_live(row)]
     streaks = [container.streak for row in live for container in attempts.containers[row]]
-    if is_pod(job.spec.workload.task):  # a pod whose sidecar keeps exiting never gets to report its containers
+    if is_pod(job.spec.workload.task):  # a pod that has just moved because of its sidecar has not reported yet
         placed = [
             row for row in job.replica_rows.tolist() if row != NONE and attempts.state(row) is AllocationState.PLACED
         ]
@@ -823,7 +823,6 @@ def instruction_for(store: StateStore, row: int) -> Assignment | StopOrder:
         retries=-1 if spec.backoff_limit < 0 else max(0, spec.backoff_limit - attempts.failures[row]),
         restarts_epoch=_restarted_epoch(store, row, spec) if attempts.restarts[row] else 0,
         streak=attempts.streak[row],
-        hand_back=store.failures.wants_back(job, row),
         traceparent=traceparent_of(store, row) if job.traceparent else "",
     )
 
@@ -833,7 +832,10 @@ def _restarted_epoch(store: StateStore, row: int, spec: ResolvedJob) -> int:
     attempts, before = store.attempts, store.attempts.previous(row)
     if before == NONE or attempts.node[before] != attempts.node[row]:
         return 0
-    return attempts.epoch[before] if keeps_its_place(attempts.exits.get(before), spec.restart_policy) else 0
+    is_restart = attempts.handed_back_streak(before) or keeps_its_volumes(
+        attempts.exits.get(before), spec.restart_policy
+    )
+    return attempts.epoch[before] if is_restart else 0
 
 
 def traceparent_of(store: StateStore, row: int) -> str:

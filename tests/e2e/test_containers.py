@@ -208,6 +208,28 @@ def test_single_container_restarts_in_place_with_its_address_and_files(cluster: 
     until(lambda: not list(cluster.directory.glob("*/volumes/empty/default_third*")), "the volume was deleted", 30)
 
 
+@pytest.mark.slow
+def test_crash_loops_without_another_node_keep_their_volumes_and_few_files(cluster: IsolatedCluster) -> None:
+    fails_four_times = "touch litter; echo run >>/shared/runs; [ $(wc -l </shared/runs) -gt 4 ] || exit 1"
+    once, flaky = shell("mkdir /shared/once", name="once"), shell(fails_four_times, name="flaky")
+    idle = shell("exec sleep 600", name="idle", restartPolicy="Always")
+    probe = {"exec": {"command": ["test", "-e", "/shared/up"]}, "periodSeconds": 1, "failureThreshold": 30}
+    sidecar = idle | shell(f"{fails_four_times}; touch /shared/up; exec sleep 600", startupProbe=probe)
+    jobs = {
+        "loop-main": shell(fails_four_times, initContainers=[once]),
+        "loop-sidecar": shell("true", initContainers=[once, sidecar], restartPolicy="Never"),
+        "loop-init": shell("true", initContainers=[once, flaky]),
+        "loop-pod-init": shell("true", initContainers=[once, idle, flaky]),
+    }
+    common = {"kind": "batch", "nodeSelector": {"skerry/node": "a1"}, "terminationGracePeriodSeconds": 0}
+    for name, fields in jobs.items():
+        assert run(cluster, {"name": name, **common, **fields}) == ""
+    for name in jobs:
+        allocation = wait_for(cluster, name, lambda allocation: allocation["state"] == "complete")
+        litter = list(cluster.directory.glob(f"a1/allocations/default_{name}.*/work/litter"))
+        assert (allocation["attempt"], len(litter)) == ((5, 3) if name.endswith("init") else (1, 1)), name
+
+
 def test_helm_hook_runs_on_each_upgrade_and_its_failure_keeps_the_old_version(cluster: IsolatedCluster) -> None:
     def document(kind: str, name: str, hook: str = "", **fields: Any) -> dict[str, Any]:
         metadata = {"name": name, "annotations": {"helm.sh/hook": hook} if hook else {}}

@@ -577,12 +577,15 @@ def excluded_nodes(store: StateStore, job: JobRecord) -> list[int]:
     """Return the nodes that the job must not use now, even if no other node has free capacity.
 
     A job with limited retries does not spend them where it keeps failing, as long as another node will have capacity
-    once its batch work finishes.
+    once its batch work finishes. If leaving would cost it an ``emptyDir``, that is so only for its last retries.
     """
     has_limit = max(job.spec.backoff_limit, job.spec.retries_per_allocation) >= 0
     if job.spec.gang or not (has_limit or job.policy is RestartPolicy.NEVER):
         return []
     slots = [] if job.is_pinned else store.failures.repeated(job)
+    volumes = job.spec.workload.task.volumes
+    if slots and job.policy is not RestartPolicy.NEVER and any(volume.empty_dir is not None for volume in volumes):
+        slots = [slot for slot in slots if store.failures.suspects_node(job, slot)]
     return slots if slots and _choose_nodes(store, job, [0], slots) is not None else []
 
 

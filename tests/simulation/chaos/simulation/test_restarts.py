@@ -130,8 +130,24 @@ def test_crash_loop_moves_to_another_node_and_keeps_its_backoff_and_retries(shap
         assert sorted(attempt["node"] for attempt in (allocation, *allocation["previous"])) == ["a1", "a2"]
 
 
+@pytest.mark.parametrize("nodes", [1, pytest.param(2, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("crashing", ["main", "sidecar"])
+def test_crash_loop_stays_once_it_has_tried_every_node(nodes: int, crashing: str) -> None:
+    never_starts = {"command": (*CRASHES, "unhealthy=0-9000"), "startupProbe": {"exec": {"command": ["x"]}}}
+    with quiet(), World(1) as world:
+        cluster = SimCluster(world, nodes=nodes)
+        cluster.submit("web", *CRASHES, initContainers=[SIDECAR | never_starts] if crashing == "sidecar" else [])
+        world.run_for(14 if nodes == 1 else 80)
+        shown = job(cluster)
+        assert (shown["state"], shown["allocations"][0]["attempt"]) == ("crash-looping", nodes)
+        assert "exited (code 1)" in shown["reason"]
+
+
 @both_shapes
-def test_partition_during_the_backoff_of_a_crash_loop_does_not_leave_it_down(cluster: SimCluster, shape: Any) -> None:
+def test_partition_during_the_backoff_of_a_crash_loop_does_not_leave_it_down(
+    cluster: SimCluster, shape: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("scheduler.sessions.hand_back._fits_elsewhere", lambda *_: True)
     cluster.submit("web", *CRASHES, on_disconnect="keep", **shape)
     cluster.until(lambda: len(runs(cluster)) == 3)
     cluster.world.run_for(4.2)  # the session is still open when the backoff ends

@@ -78,15 +78,17 @@ def test_only_regular_containers_end_a_started_pod(
 @pytest.mark.parametrize(
     ("records", "expected"),
     [
-        ({"proxy": record(), "main": record(1, streak=2), "helper": record(1)}, ["main"]),
+        ({"proxy": record(), "main": record(1, streak=2), "helper": record(0)}, ["main"]),
         ({"proxy": record(), "main": record(1, streak=2), "helper": record()}, []),
-        ({"proxy": record(), "main": record(0, streak=2), "helper": record(1)}, []),
-        ({"proxy": record(1, streak=9), "main": record(1), "helper": record(1)}, []),
+        ({"proxy": record(), "main": record(0, streak=2), "helper": record(0)}, []),
+        ({"proxy": record(1, streak=9), "main": record(0), "helper": record(0)}, []),
         ({"proxy": record(1, streak=2)}, ["proxy"]),
     ],
 )
 def test_crash_loop_hands_a_pod_back_only_if_no_work_would_be_lost(records: Any, expected: list[str]) -> None:
     assignment, containers = Assignment("default/web.0", 1, 1, JOB.workload, retries=-1), members(**records)
+    assert not any(hands_back(assignment, containers, member) for member in containers)
+    assignment = replace(assignment, hand_back=True)
     assert [member.name for member in containers if hands_back(assignment, containers, member)] == expected
 
 

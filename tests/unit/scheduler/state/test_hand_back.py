@@ -7,7 +7,8 @@ from msgspec.structs import replace
 
 from agents.supervision.reconcile import Reconciler
 from agents.supervision.restart_rules import History, should_hand_back
-from scheduler.model.types import ResolvedJob
+from scheduler.model.containers.task import EmptyDir, Volume
+from scheduler.model.types import ContainerStatus, Exit, ExitReason, ResolvedJob
 from scheduler.sessions.desired_state import DesiredStateTracker
 from tests.support.scheduler.scheduler_world import BAD, SchedulerWorld, job
 
@@ -15,10 +16,12 @@ from tests.support.scheduler.scheduler_world import BAD, SchedulerWorld, job
 class Cluster(SchedulerWorld):
     """One job on the node a1, whose agent gets deltas."""
 
-    def __init__(self, spec: ResolvedJob) -> None:
+    def __init__(self, spec: ResolvedJob, *, has_spare_node: bool = True) -> None:
         super().__init__("a1")
         self.submit(spec)
         self.schedule()
+        if has_spare_node:
+            self.register("a2", cpu=1000)
         self._tracker, self._agent = DesiredStateTracker(self.state, "a1", 0), Reconciler()
         assert self.handed_back() == 0
 
@@ -27,7 +30,7 @@ class Cluster(SchedulerWorld):
         if self._tracker.has_changes() and (desired := self._tracker.next()):
             self._agent.apply_desired(desired)
         history = History(failures=1, streak=1, last_exit=BAD)
-        return sum(should_hand_back(assignment, history, 1) for assignment in self._agent.assigned().values())
+        return sum(should_hand_back(assignment, history) for assignment in self._agent.assigned().values())
 
 
 def test_broken_node_does_not_use_up_the_retries_that_allocations_share() -> None:
@@ -56,3 +59,51 @@ def test_work_queue_restarts_no_worker_once_one_has_succeeded() -> None:
     assert cluster.handed_back() == 1
     cluster.crashes("default/web.2")
     assert cluster.handed_back() == 2
+
+
+def test_crash_loop_stays_until_there_is_another_node() -> None:
+    cluster = Cluster(job(), has_spare_node=False)
+    cluster.crashes("default/web.0", 3)
+    assert cluster.handed_back() == 0
+    cluster.register("a2")
+    cluster.crashes("default/web.0", 4)
+    assert cluster.handed_back() == 1
+
+
+@pytest.mark.parametrize("kind", ["service", "batch"])
+@pytest.mark.parametrize("other_node", ["free", "full", "held", "not selected"])
+def test_crash_loop_leaves_only_for_a_node_that_can_take_it(other_node: str, kind: str) -> None:
+    selector = (("skerry/node", "a1"),) if other_node == "not selected" else ()
+    cluster = Cluster(job(kind=kind, backoff_limit=6, node_selector=selector))
+    if other_node in ("full", "held"):
+        cluster.submit(job("other", kind=kind, cpu_millicores=1000, node_selector=(("skerry/node", "a2"),)))
+        cluster.schedule()
+    if other_node == "held":
+        cluster.ends("default/other.0", BAD)
+    for failures in (1, 2, 3):
+        cluster.crashes("default/web.0", failures)
+        assert cluster.handed_back() == (failures == 3 and other_node == "free")
+
+
+@pytest.mark.parametrize(("sidecar_exits", "main_exits", "expected"), [(9, 1, 0), (1, 3, 1)])
+def test_only_a_regular_container_moves_a_started_pod(sidecar_exits: int, main_exits: int, expected: int) -> None:
+    cluster = Cluster(job())
+    sidecar = ContainerStatus("proxy", "waiting", False, 0, sidecar_exits - 1, 0, sidecar_exits, BAD)
+    main = ContainerStatus("main", "waiting", False, 0, main_exits - 1, main_exits, main_exits, BAD)
+    cluster.report("default/web.0", "running", ready=False, containers=(sidecar, main))
+    assert cluster.handed_back() == expected
+
+
+def test_failed_start_returns_to_its_volumes_while_the_other_node_is_busy() -> None:
+    spec = job(kind="batch", backoff_limit=6)
+    task = replace(spec.workload.task, volumes=(Volume(name="state", empty_dir=EmptyDir()),))
+    cluster = Cluster(replace(spec, workload=replace(spec.workload, task=task)))
+    cluster.submit(job("other", kind="batch", cpu_millicores=1000, node_selector=(("skerry/node", "a2"),)))
+    cluster.schedule()
+    for _ in range(4):
+        epoch = cluster.formatted("default/web.0").epoch
+        cluster.ends("default/web.0", Exit(None, None, ExitReason.START_FAILED, False))
+        cluster.now_ms += 10_000
+        cluster.schedule()
+        assignments, _ = cluster.state.desired_for("a1")
+        assert [assignment.restarts_epoch for assignment in assignments] == [epoch]
