@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import BinaryIO, Final, NamedTuple
 
 import msgspec
 
@@ -15,11 +15,17 @@ from agents.network.overlay import NodeCatalog
 from agents.network.policy import LocalWorkload
 from scheduler.model.networking.catalog import CatalogUpdate
 
-Snapshot = tuple[CatalogUpdate, CatalogUpdate | None]
-"""The committed catalog, and a fork's overlay."""
 DELTA_BYTES_MIN: Final = 1 << 20
 """The catalog file is rewritten once its deltas are larger than both this and its snapshot."""
 _LENGTH_BYTES: Final = 4
+
+
+class Snapshot(NamedTuple):
+    """The arguments of a `NodeCatalog`."""
+
+    committed: CatalogUpdate
+    overlay: CatalogUpdate | None
+    unreachable: tuple[tuple[str, int], ...] = ()
 
 
 def replace_file(path: Path, data: bytes, mode: int = 0o600) -> None:
@@ -67,7 +73,7 @@ class CatalogWriter:
         self._room_bytes = max(DELTA_BYTES_MIN, len(record))
 
     def append(self, delta: CatalogUpdate) -> None:
-        """Append a delta. The snapshot must have no overlay. Raises OSError."""
+        """Append a delta. The snapshot must have no overlay, and avoid no endpoint. Raises OSError."""
         # A failed write may leave half a record. The room then stays 0, which forces a snapshot.
         room_bytes, self._room_bytes, record = self._room_bytes, 0, _framed(delta)
         with open(os.open(self._path, os.O_WRONLY | os.O_APPEND), "wb") as file:

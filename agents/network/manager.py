@@ -15,7 +15,7 @@ from typing import Final
 
 import structlog
 
-from agents.network import files, host, routing
+from agents.network import cut_off, files, host, routing
 from agents.network.addresses import AddressPool
 from agents.network.dns.node_dns import NodeDns, has_own_resolv_conf
 from agents.network.dns.resolv_conf import DOMAIN
@@ -35,6 +35,7 @@ from agents.prestart.hooks import POD, Launch, NodeFault, PrestartDelayed
 from agents.sandboxer.linux import firewall
 from agents.sandboxer.linux.network import BRIDGE, HOST, HOST_FALLBACK, NONE, Bridge
 from agents.settings import AgentSettings
+from cluster.net.reachability import find_unreachable
 from scheduler.model.agent_protocol import Assignment, Key, ProbeReply, ProbeRequest
 from scheduler.model.containers.task import is_pod
 from scheduler.model.networking.catalog import Catalog, CatalogUpdate
@@ -96,6 +97,7 @@ class NodeNetwork:
         """Whether the bridge, the route to the range and the DNS server are known to exist."""
         self._lock = asyncio.Lock()
         self._changed = asyncio.Event()
+        self._cut_off = asyncio.Event()
         self._frozen = False
 
     @property
@@ -183,6 +185,7 @@ class NodeNetwork:
             tasks.create_task(self._stale_flows.run())
             tasks.create_task(self._follow_replicas())
             tasks.create_task(self._follow_used_services())
+            tasks.create_task(self._probe_while_cut_off())
             is_firewall_tested = self._rules is not None
             while True:
                 await self._changed.wait()
@@ -190,6 +193,16 @@ class NodeNetwork:
                 if not is_firewall_tested and self._rules is not None:  # a new node has got its subnet
                     is_firewall_tested = True
                     await self._check_firewall()
+
+    async def _probe_while_cut_off(self) -> None:
+        """Keep names and virtual IPs away from the endpoints that do not answer."""
+        while True:
+            await self._cut_off.wait()
+            unreachable = await find_unreachable(cut_off.probe_targets(self.catalog, self.subscription.used))
+            if self._cut_off.is_set() and self._catalogs.set_unreachable(unreachable):
+                log.warning("cut off from the replicas; avoiding unreachable endpoints", count=len(unreachable))
+                self._changed.set()
+            await asyncio.sleep(cut_off.probe_interval_s(self.catalog))
 
     async def _follow_used_services(self) -> None:
         """Subscribe to the virtual IPs that programs connect to, even without looking them up."""
@@ -261,6 +274,10 @@ class NodeNetwork:
 
     def set_cut_off(self, is_cut_off: bool) -> None:
         """Note that the node has lost or regained the quorum."""
+        if is_cut_off:
+            self._cut_off.set()
+        else:
+            self._cut_off.clear()
         if self._catalogs.set_cut_off(is_cut_off):
             self._changed.set()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from scheduler.model.agent_protocol import Key
 from scheduler.model.networking.catalog import Catalog, CatalogChanges, CatalogGap, CatalogUpdate, join_pages
 from scheduler.model.networking.catalog_stream import CatalogBatch, CatalogPage
 
@@ -11,11 +12,18 @@ from scheduler.model.networking.catalog_stream import CatalogBatch, CatalogPage
 class NodeCatalog:
     """What a node knows about services. `current` is the catalog to use."""
 
-    def __init__(self, committed: CatalogUpdate | None = None, overlay: CatalogUpdate | None = None) -> None:
+    def __init__(
+        self,
+        committed: CatalogUpdate | None = None,
+        overlay: CatalogUpdate | None = None,
+        unreachable: tuple[Key, ...] = (),
+    ) -> None:
         self.committed = Catalog()
         if committed is not None:
             self.committed.merge(committed)
         self.overlay = overlay
+        self.unreachable = unreachable
+        """The endpoints that do not answer this node. There are none unless it is cut off."""
         self._pages: list[CatalogUpdate] = []
         self._changes: CatalogChanges | None = None
         """The changes to `current` since `take_update`. None if only a full set can tell."""
@@ -57,9 +65,10 @@ class NodeCatalog:
                 self._changes, self._needs_full = None, False
             elif self._changes is not None:
                 self._changes.add(applied)
-        if self.overlay is None or update.more:
+        if self.current is self.committed or update.more:
             return applied is not None
-        self.overlay = _unmerged(self.overlay, self.committed)
+        if self.overlay is not None:
+            self.overlay = _unmerged(self.overlay, self.committed)
         return self._combine()
 
     def on_provisional(self, update: CatalogUpdate) -> bool:
@@ -73,10 +82,18 @@ class NodeCatalog:
     def set_cut_off(self, is_cut_off: bool) -> bool:
         """Note that the node has lost or regained the quorum, and return whether `current` may have changed."""
         delta = self.committed.restarting_delta(is_cut_off=is_cut_off)
+        has_changed = not is_cut_off and self.set_unreachable(())
         if not delta.endpoints:
-            return False
+            return has_changed
         self.replay(delta)
-        return self.overlay is None or self._combine()
+        return self.current is self.committed or self._combine()
+
+    def set_unreachable(self, unreachable: tuple[Key, ...]) -> bool:
+        """Replace the endpoints to avoid, and return whether `current` may have changed."""
+        if sorted(unreachable) == sorted(self.unreachable):
+            return False
+        self.unreachable = unreachable
+        return self._combine()
 
     def drop_overlay(self) -> bool:
         """Go back to the committed catalog alone, and return whether `current` may have changed."""
@@ -88,7 +105,8 @@ class NodeCatalog:
     def _combine(self) -> bool:
         """Recompute `current`. Always return True, which callers pass on as "may have changed"."""
         self._changes = None
-        self.current = self.committed if self.overlay is None else self.committed.combined(self.overlay)
+        combined = self.committed if self.overlay is None else self.committed.combined(self.overlay)
+        self.current = combined.avoiding(self.unreachable)
         return True
 
 

@@ -52,7 +52,8 @@ class SavedState:
         problem = ""
         try:
             if not update.since or self._writer.needs_snapshot:
-                await self._thread.run(self._writer.write_snapshot, (catalogs.committed.full(), catalogs.overlay))
+                snapshot = files.Snapshot(catalogs.committed.full(), catalogs.overlay, catalogs.unreachable)
+                await self._thread.run(self._writer.write_snapshot, snapshot)
             elif any(getattr(update, name) for name in LISTS):
                 await self._thread.run(self._writer.append, update)
         except OSError as error:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from typing import Final
 
 from scheduler.model.networking.catalog_stream import EVERYTHING, TOPIC_CHARS_MAX, TOPICS_MAX, CatalogSubscription
@@ -37,6 +37,11 @@ class Subscription:
     def has_everything(self) -> bool:
         """Whether every change is urgent for this node."""
         return self._request.topics == (EVERYTHING,)
+
+    @property
+    def used(self) -> Container[str]:
+        """The names and virtual IPs that the node's workloads have used recently."""
+        return self._used_s
 
     def follows(self, topics: Iterable[str]) -> bool:
         """Return whether the replica already sends the changes of these topics at once."""

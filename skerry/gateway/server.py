@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from cluster.errors import SkerryError
 from cluster.net.interfaces import ListenLimits
+from cluster.net.reachability import TARGETS_MAX, ProbeTarget, find_unreachable
 from cluster.net.tcp import Listener, listen
 from cluster.runtime.clock import SystemClock
 from cluster.runtime.collector import tune_gc
@@ -41,6 +42,7 @@ WATCH_S: Final = 5.0
 ENDPOINTS_PER_S = 20_000
 """Each catalog response has all routed endpoints, so a large catalog is read less often."""
 RETRY_S: Final = 0.5
+PROBE_INTERVAL_S: Final = 1.0
 SAVED_CATALOG_WAIT_S: Final = 1.0
 """How long a gateway that is started on demand waits for a newer catalog than its saved one."""
 REPORT_TIMEOUT_S: Final = 3.0
@@ -132,6 +134,11 @@ class Gateway:
         self._confirmed_s = monotonic()
         self._known: CatalogResponse | None = None
         """The catalog response with the newest committed state."""
+        self._catalog: Catalog | None = None
+        """The proxy's catalog, before it avoids the `_unreachable` endpoints."""
+        self._unreachable: tuple[tuple[str, int], ...] = ()
+        self._has_quorum = True
+        self._routing = asyncio.Lock()
         self._failing: dict[str, str] = {}
         self._reporting = asyncio.Lock()
         self._metrics = Metrics()
@@ -151,13 +158,13 @@ class Gateway:
             with suppress(SkerryError, TimeoutError):
                 async with asyncio.timeout(SAVED_CATALOG_WAIT_S if self._known else None):
                     response = await self._client.services.catalog(routed=True)
-                await self.proxy.update(read_catalog(newest_catalog(self._known, response)))
+                await self._route_by(read_catalog(newest_catalog(self._known, response)))
         async with AsyncExitStack() as stack:
             stack.callback(self.proxy.pool.prune, 0)
             stack.push_async_callback(self._filters.close)
             await self._listen(stack)
             async with asyncio.TaskGroup() as group:
-                loops = self._watch_catalog, self._report, self._tidy, self._filters.refresh
+                loops = self._watch_catalog, self._probe_while_cut_off, self._report, self._tidy, self._filters.refresh
                 tasks = [group.create_task(loop()) for loop in loops]
                 await stop.wait()
                 await self._drain()
@@ -237,7 +244,7 @@ class Gateway:
         if (file := self._options.catalog_file) is not None and file.exists():
             try:
                 saved = msgspec.json.decode(file.read_bytes(), type=CatalogResponse)
-                await self.proxy.update(read_catalog(saved))
+                await self._route_by(read_catalog(saved))
                 self._known = saved
             except (OSError, msgspec.DecodeError) as error:
                 self._log.warning("ignored the saved catalog", file=str(file), why=str(error))
@@ -253,6 +260,7 @@ class Gateway:
                 changed = read_catalog(newest) if received != content else None
             except SkerryError as error:
                 self._note("reading the catalog", error)
+                self._has_quorum = False
                 index = 0  # a restored cluster may be at a lower index
                 if self.proxy.catalog is None:
                     await self._use_stale_catalog()
@@ -262,24 +270,48 @@ class Gateway:
                 continue
             self._note("reading the catalog", None)
             index, content, self._confirmed_s = max(1, response.index), received, monotonic()
+            self._has_quorum = not is_provisional(response.index)
             if newest is response:
                 self._known = response
             if changed is not None:
-                await self.proxy.update(changed)
+                await self._route_by(changed)
                 await self._save_catalog(newest)
             if is_provisional(response.index) and await self._use_restarting_endpoints():
                 content = None  # a replica without a quorum follows only the available jobs
             await asyncio.sleep(len(newest.endpoints) / ENDPOINTS_PER_S)
 
+    async def _route_by(self, catalog: Catalog) -> None:
+        self._catalog = catalog
+        async with self._routing:
+            await self.proxy.update(self._catalog.avoiding(self._unreachable))
+
+    async def _probe_while_cut_off(self) -> None:
+        """While the catalog is frozen, avoid the endpoints that do not answer.
+
+        Circuit breakers are not enough. They learn from failed requests, and keep trying with further ones.
+        """
+        while True:
+            await asyncio.sleep(PROBE_INTERVAL_S)
+            if self._catalog is None:
+                continue
+            # A partition that drops packets shows as an overdue response long before the request fails.
+            is_overdue = monotonic() - self._confirmed_s > WATCH_S + PROBE_INTERVAL_S
+            is_cut_off = is_overdue or not self._has_quorum
+            targets = await asyncio.to_thread(_probe_targets, self._catalog) if is_cut_off else {}
+            unreachable = await find_unreachable(targets)
+            if unreachable != self._unreachable:
+                self._unreachable = unreachable
+                await self._route_by(self._catalog)
+
     async def _use_restarting_endpoints(self) -> bool:
         """Make the restarting endpoints of the frozen catalog last known, and return whether there were any."""
-        if self.proxy.catalog is None:
+        if self._catalog is None:
             return False
-        delta = self.proxy.catalog.restarting_delta(is_cut_off=True)
+        delta = self._catalog.restarting_delta(is_cut_off=True)
         if delta.endpoints:
-            catalog = self.proxy.catalog.copy()
+            catalog = self._catalog.copy()
             catalog.merge(delta)
-            await self.proxy.update(catalog)
+            await self._route_by(catalog)
         return bool(delta.endpoints)
 
     async def _use_stale_catalog(self) -> None:
@@ -287,7 +319,7 @@ class Gateway:
         with suppress(SkerryError):
             response = await self._client.services.catalog(routed=True, stale=True)
             if response.routes:  # a replica that has just restarted may not have applied its log
-                await self.proxy.update(read_catalog(response))
+                await self._route_by(read_catalog(response))
 
     async def _save_catalog(self, response: CatalogResponse) -> None:
         if (file := self._options.catalog_file) is not None:
@@ -335,6 +367,20 @@ class Gateway:
             self._log.info(f"{activity} works again")
         else:
             self._log.warning(f"{activity} failed; requests are still served", why=str(error))
+
+
+def _probe_targets(catalog: Catalog) -> dict[tuple[str, int], ProbeTarget]:
+    """Return a routed port of each endpoint. A workload need not listen on its other ports."""
+    targets: dict[tuple[str, int], ProbeTarget] = {}
+    backends = dict.fromkeys(
+        (route.namespace, backend) for route in catalog.routes.values() for backend in route.backends
+    )
+    for namespace, backend in backends:
+        for endpoint, port in catalog.targets(namespace, backend, fallback=True):
+            targets[endpoint.allocation, endpoint.epoch] = ProbeTarget(endpoint.node_address, port.host_port)
+        if len(targets) >= TARGETS_MAX:
+            break
+    return targets
 
 
 async def serve(options: Options, client: Client) -> None:

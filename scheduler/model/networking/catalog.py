@@ -200,6 +200,16 @@ class Endpoint(Struct, frozen=True, gc=False):
         return self.allocation.rpartition(".")[0]
 
     @property
+    def may_serve(self) -> bool:
+        """Whether it gets traffic, at least as the last resort."""
+        return self.ready or self.last_known
+
+    @property
+    def tcp_host_port(self) -> int | None:
+        """The host port of its first TCP port, if it has one."""
+        return next((port.host_port for port in self.ports if port.protocol == "TCP"), None)
+
+    @property
     def is_bridged(self) -> bool:
         """Whether it has an address of its own."""
         return self.address not in ("", self.node_address)
@@ -391,6 +401,26 @@ class Catalog(Struct, eq=False):
             if endpoint.restarting and endpoint.last_known != is_cut_off
         )
         return CatalogUpdate(self.generation, self.index, self.index, endpoints=endpoints)
+
+    def avoiding(self, unreachable: Iterable[tuple[str, int]]) -> Catalog:
+        """Return a catalog in which these endpoints are only last known, or this one if there are none.
+
+        A reader that is cut off from the replicas thus does what they do for a lost node. The endpoints remain the last
+        resort, because the reader's probes may be wrong.
+        """
+        avoided = {key: endpoint for key in unreachable if (endpoint := self.endpoint(key)) and endpoint.may_serve}
+        if not avoided:
+            return self
+        changed = [replace(endpoint, ready=False, terminating=True, last_known=True) for endpoint in avoided.values()]
+        for job in dict.fromkeys(endpoint.job for endpoint in avoided.values()):
+            others = [endpoint for key, endpoint in self.endpoints[job].items() if key not in avoided]
+            # Last known endpoints that are reachable would otherwise share the traffic with those that are not.
+            if not any(endpoint.ready for endpoint in others):
+                fallbacks = (endpoint for endpoint in others if endpoint.last_known)
+                changed += [replace(other, ready=True, terminating=False, last_known=False) for other in fallbacks]
+        result = self.copy()
+        result.merge(CatalogUpdate(self.generation, self.index, self.index, endpoints=tuple(changed)))
+        return result
 
     def job(self, job: str) -> JobEntry:
         """Return a job's entry, or the defaults."""

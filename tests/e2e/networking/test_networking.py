@@ -54,6 +54,13 @@ gateway = subprocess.getoutput("ip -4 -br address show type bridge").split()[2].
 response = dns.query.udp(dns.message.make_query(sys.argv[1], "A"), gateway, float(sys.argv[2]))
 print(socket.create_connection((str(response.answer[0][0]), 6379), 5).recv(9).decode())
 """
+SURVEY = """
+import socket, subprocess, dns.message, dns.query
+gateway = subprocess.getoutput("ip -4 -br address show type bridge").split()[2].partition("/")[0]
+virtual, headless = (dns.query.udp(dns.message.make_query(name, "A"), gateway, 5).answer[0] for name in ("web", "bare"))
+nodes = {socket.create_connection((str(virtual[0]), 6379), 0.9).recv(9).decode() for _ in range(40)}
+print(*sorted(nodes), len(headless))
+"""
 PEER = """
 import os, socket, threading
 def serve(connection, source):
@@ -324,3 +331,24 @@ def test_node_reaches_a_new_service_before_the_next_batch_and_an_unused_one_when
         assert ask(cluster, "client", "a2", "redis") == {"redis": "a1"}
         control(cluster, "kill", "n1")
         assert cluster.on_node("a2", sys.executable, "-c", NODE_CLIENT, "unused", "10").stdout == "a1\n"
+
+
+@pytest.mark.slow
+def test_cut_off_node_prefers_the_copies_that_it_reaches(tmp_path: Path) -> None:
+    with isolated_cluster(tmp_path, "--no-gateway") as cluster:
+
+        def wait_for_survey(expected: str) -> None:
+            """Wait for the nodes behind a virtual IP, and the number of addresses of a headless service."""
+            survey = ("a1", sys.executable, "-c", SURVEY)
+            until(lambda: cluster.on_node(*survey), accept=lambda ran: ran.stdout.strip() == expected, pause_s=1)
+
+        everywhere = {"kind": "system", "nodeSelector": {}}
+        run(cluster, "web", "", SERVER, "6379", ports=[{"containerPort": 6379}], **everywhere)
+        run(cluster, "bare", "", SERVER, "6379", ingress=[{"labels": {"role": "api"}}], **everywhere)
+        wait_for_survey("a1 a2 a3 3")
+        drop = f"ip saddr {{ {cluster.gateway}, {cluster.address_of('a3')} }} drop"
+        rules = f"table ip cut {{ chain cut {{ type filter hook prerouting priority -400; {drop}; }}; }}"
+        assert cluster.on_node("a1", "nft", rules).returncode == 0
+        wait_for_survey("a1 a2 2")
+        cluster.on_node("a1", "nft", "delete table ip cut")
+        wait_for_survey("a1 a2 a3 3")

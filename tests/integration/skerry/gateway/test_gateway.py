@@ -627,6 +627,17 @@ async def test_request_waits_for_the_replacement_if_the_last_known_endpoint_is_d
     assert await request == 200
 
 
+async def test_cut_off_gateway_prefers_the_endpoints_that_it_reaches(rig):
+    ports, unaided = (await rig.script(OK), rig.dead_port()), {"retries": {"attempts": 0}, "breaker": None}
+    await rig.route(*ports, **unaided)
+    route = rig.proxy.table.routes["default/web"]
+    rig.catalogs.put_nowait(Unreachable("no replica responds"))
+    await eventually(lambda: len(route.targets) == 1)
+    assert [await rig.status() for _ in range(6)] == [200] * 6
+    await rig.route(*ports, **unaided)
+    assert len(route.targets) == 2
+
+
 async def test_restarting_endpoint_is_used_only_while_the_catalog_cannot_be_read(rig):
     async def targets_after(response):
         before = rig.proxy.catalog
