@@ -17,7 +17,7 @@ from scheduler.model.resources import RESOURCES
 from scheduler.planner.planner import Planner
 from scheduler.state.views import request_for
 from tests.conformance.schema import Case, read_case
-from tests.conformance.translate import NOW_MS, Cluster, Unsupported, job, missing_features
+from tests.conformance.translate import NOW_MS, Cluster, Unsupported, job, missing_features, with_literal_hostnames
 
 FILTERS: Final = {
     "nodeunschedulable": ("node-ready",),
@@ -45,7 +45,7 @@ def report(rows: Sequence[dict[str, Any]]) -> dict[str, Any]:
     cases, unsupported = [], []
     for row in rows:
         try:
-            expected, got = _run(*read_case(row))
+            expected, got = _run(*read_case(with_literal_hostnames(row)))
             ok = got in expected["any_of_nodes"] if row["stage"] == "select" else expected == got
         except Unsupported as error:
             unsupported.append({"case": row["id"], "reason": str(error)})

@@ -20,9 +20,6 @@ from tests.conformance.corner_cases import CORNERS
 from tests.conformance.run import report
 from tests.support.external_data import DATA
 
-SHARED = DATA / "k8s_cases.json"
-
-
 GEN_3 = {"key": "gen", "operator": "In", "values": ["3"]}
 
 
@@ -74,11 +71,22 @@ def test_own_cases_pass(cases: list[dict[str, Any]]) -> None:
 
 
 @pytest.mark.external_data
-@pytest.mark.skipif(not SHARED.exists(), reason="needs kube-scheduler's cases in $SKERRY_SHARED/data/k8s_cases.json")
-def test_kube_scheduler_cases_pass_or_are_unsupported() -> None:
-    found = report(json.loads(SHARED.read_text())["cases"])
+@pytest.mark.parametrize(("file", "unsupported"), [("k8s_cases.json", 72), ("k8s_cases_more.json", 60)])
+def test_kube_scheduler_cases_pass_or_are_unsupported(file: str, unsupported: int) -> None:
+    if not (DATA / file).exists():
+        pytest.skip(f"needs kube-scheduler's cases in $SKERRY_SHARED/data/{file}")
+    found = report(json.loads((DATA / file).read_text())["cases"])
     assert broken_ones(found) == []
-    assert len(found["unsupported"]) == 72
+    assert len(found["unsupported"]) == unsupported
+
+
+def test_node_without_the_hostname_label_is_in_no_domain() -> None:
+    key = "kubernetes.io/hostname"
+    spread = {"topologyKey": key, "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule", "labelSelector": {}}
+    row = {"id": "x", "plugin": "podtopologyspread", "stage": "filter", "pod": {"topologySpread": [spread]}}
+    nodes = [{"name": "a", "labels": {key: "a"}}, {"name": "b"}]
+    expect = [{"node": "a", "feasible": True}, {"node": "b", "feasible": False}]
+    assert report([{**row, "nodes": nodes, "expect": expect}])["passed"] == 1
 
 
 @pytest.mark.parametrize("function", BREAKS)

@@ -6,6 +6,7 @@ needs a feature that Skerry lacks raises `Unsupported`.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -18,9 +19,18 @@ from scheduler.jobspec.resolve import job_from_object, resolve
 from scheduler.jobspec.schema import PREFERRED, REQUIRED
 from scheduler.model import commands
 from scheduler.model.resources import STORAGE
-from scheduler.model.types import Capacity, ContainerAmounts, Limits, NodeState, ResolvedJob, Taint, TaintEffect
+from scheduler.model.types import (
+    HOSTNAME_LABEL,
+    Capacity,
+    ContainerAmounts,
+    Limits,
+    NodeState,
+    ResolvedJob,
+    Taint,
+    TaintEffect,
+)
 from scheduler.state.tables.jobs import JobRecord
-from tests.conformance.schema import Affinity, Case, Container, Pod, PodTerm
+from tests.conformance.schema import Affinity, Case, Container, Pod, PodTerm, read_case
 
 NOW_MS: Final = 1_000_000
 _STANDARD: Final = ("cpu", "memory", "pods", STORAGE)
@@ -60,6 +70,19 @@ def missing_features(case: Case) -> Iterator[str]:
             and any(existing.affinity != Affinity() for existing in case.existing)
         ):
             yield "scoring a pod without preferences by the affinity of existing pods"
+
+
+def with_literal_hostnames(row: dict[str, Any]) -> dict[str, Any]:
+    """Give the hostname label another key in a case where some node lacks it, or has another value than its name.
+
+    In a job file, ``kubernetes.io/hostname`` means the node's name, which every node has. Such a case is about an
+    ordinary label.
+    """
+    case, _ = read_case(row)
+    if all(node.labels.get(HOSTNAME_LABEL) == node.name for node in (*case.nodes, *case.infeasible_nodes)):
+        return row
+    renamed: dict[str, Any] = json.loads(json.dumps(row).replace(f'"{HOSTNAME_LABEL}"', '"example.com/hostname"'))
+    return renamed
 
 
 class Cluster:

@@ -14,7 +14,7 @@ import numpy as np
 
 from scheduler.engine.rules.domain_counts import CountQuery, DomainFilter, WorkloadIndex, namespace_key, required_labels
 from scheduler.engine.rules.selectors import Int64s, Mask, Topology
-from scheduler.model.types import HOSTNAME_LABEL, SpreadConstraint, matches
+from scheduler.model.types import NODE_LABEL, SpreadConstraint, matches
 
 _FIXED: Final = 1 << 32
 """The number 1 in the fixed-point arithmetic of `spread_score`."""
@@ -108,7 +108,7 @@ def spread_score(
     scored = candidates & inside
     total = np.zeros(len(nodes.topology), dtype=np.int64)
     for constraint, domain_of in zip(constraints, topologies, strict=True):
-        if constraint.topology_key == HOSTNAME_LABEL:
+        if constraint.topology_key == NODE_LABEL:
             counter = workloads.get_counter(_query("hosts", constraint, namespace, nodes), nodes.topology.per_node())
             matches_in_domain = workloads.sums(counter)[:-1]
             domain_count = int(scored.sum())
