@@ -151,6 +151,18 @@ def test_reverted_follower_rejoins_with_a_new_store_each_time(world: World) -> N
     assert cluster.violated() == []
 
 
+def test_status_names_the_way_out_if_too_few_voters_are_left_to_rejoin(world: World) -> None:
+    cluster = Cluster(world, 3, agents=0)
+    leader, followers = cluster.until(cluster.leader), cluster.followers()
+    cluster.save(*followers)
+    cluster.submit("kept")
+    cluster.revert(*followers)
+    world.run_for(5)
+    assert cluster.is_halted(leader)
+    cluster.recover(leader)
+    assert "code" not in cluster.ask("/v1/jobs/default/kept")
+
+
 @pytest.mark.parametrize("replicas", [1, 3])
 def test_reverted_cluster_keeps_its_work_and_issues_nothing_until_it_is_recovered(world: World, replicas: int) -> None:
     cluster = Cluster(world, replicas)
