@@ -151,6 +151,8 @@ class StatusReader:
             index: The log index that all must have applied. None requires the same index everywhere, which can only
                 be observed reliably when no writes arrive.
         """
+        if index is not None and not await self._have_applied(replica, index):
+            return False
         status = await self.get(paths.STATUS, StatusResponse, replica=replica)
         rows = status.replicas if status else []
         if len(rows) < len(self._api.replicas) or not all(row.digest for row in rows):
@@ -158,6 +160,11 @@ class StatusReader:
         indexes = {row.applied_index for row in rows}
         states = {(row.applied_index, row.digest) for row in rows}
         return len(states) == len(indexes) and min(indexes) >= (max(indexes) if index is None else index)
+
+    async def _have_applied(self, replica: str, index: int) -> bool:
+        """Ask without digests. Under load, every poll would hash every replica's state while the cluster recovers."""
+        status = await self.get(paths.join(paths.STATUS, digest="false"), StatusResponse, replica=replica)
+        return status is not None and all(row.applied_index >= index for row in status.replicas)
 
     async def placed(self, replica: str, jobs: Set[str]) -> bool:
         """Whether there are jobs and none of them has a pending allocation."""

@@ -70,6 +70,8 @@ UNRESPONSIVE_NS = 3_000_000_000
 STUCK_NS = 2_000_000_000
 ATTEMPTS_MAX = 16
 ATTEMPT_DEADLINE_S = 10.0
+OVERLAP_NS = 100_000_000
+"""A dial in progress gets this long before the next begins. More handshakes would only slow a busy replica down."""
 PINGS_TIMED_MAX = 64
 """Number of recent pings whose send times are kept to measure the round trip."""
 DELAY_FIRST_MS, DELAY_MAX_MS, DELAY_REFUSED_MS = 25, 150, 500
@@ -307,6 +309,7 @@ class PeerLink:
         self._on_absent = on_absent
         self._log = context.log.bind(peer=peer, address=address)
         self._attempts: list[asyncio.Task[None]] = []
+        self._attempt_began_ns = 0
         self._failures = 0
         self._rejection_code = ""
         self._sessions = 0
@@ -458,6 +461,10 @@ class PeerLink:
 
     def _start_attempt(self) -> None:
         assert self._group is not None, "dialing before run()"
+        now_ns = self._context.clock.now_ns()
+        if self._attempts and not self._attempts[-1].done() and now_ns - self._attempt_began_ns < OVERLAP_NS:
+            return
+        self._attempt_began_ns = now_ns
         self._attempts = [attempt for attempt in self._attempts if not attempt.done()]
         while len(self._attempts) >= ATTEMPTS_MAX:
             self._attempts.pop(1).cancel()  # the oldest runs until its deadline, in case the network is slow

@@ -28,14 +28,14 @@ class Bench:
     def __init__(self, world: World, monkeypatch: pytest.MonkeyPatch) -> None:
         self.world = world
         self.replicas: dict[str, Replica] = {}
-        monkeypatch.setattr("tests.support.sim.cluster._replica", self._run_replica)
+        monkeypatch.setattr("tests.support.sim.cluster._replica", self.run_replica)
         self.cluster = SimCluster(world, nodes=3)
         world.run_for(2)
         assert self.replicas["n1"].replication.leader() == "n1"
         self.follower = max(("n2", "n3"), key=self.sessions)
         assert self.sessions(self.follower)
 
-    async def _run_replica(self, host: Any) -> None:
+    async def run_replica(self, host: Any) -> None:
         config = config_of(host.machine.name)
         raft = replace(config.raft, snapshot_entries=64, snapshot_catchup_entries=0, segment_bytes=64 << 10)
         replica = Replica(replace(config, raft=raft), structlog.get_logger(), host=host)
@@ -118,11 +118,11 @@ def test_broken_replica_counts_for_nothing_until_it_recovers(
 def test_voter_does_not_count_while_it_receives_a_snapshot(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     write_chunk = Mock()
     monkeypatch.setattr(Snapshotter, "write_chunk", write_chunk)
-    bench.cluster.isolate("n3")
+    bench.cluster.replicas["n3"].crash()
     bench.world.run_for(NOTICED_S)  # the leader keeps its log for a follower that it has heard recently
     for number in range(140):
         bench.cluster.submit(f"job{number}", "/bin/true", replicas=0)
-    bench.cluster.heal()
+    bench.world.hosts["n3"].spawn("replica", bench.run_replica)
     bench.cluster.until(lambda: write_chunk.called)
     bench.assert_does_not_count("n3")
 
