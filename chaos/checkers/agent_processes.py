@@ -18,6 +18,7 @@ from chaos.trace.migrations import is_destination, stopped_epochs, surplus_copie
 from chaos.trace.provisional import NOT_ADOPTED, fork_events, is_adopted_between, log_position
 from cluster.trace_codes import NoteCode
 from scheduler.model.provisional import is_provisional
+from scheduler.replication.blindness import RECONNECT_LEASES, REPORT_S
 from scheduler.state.apply.placement.surplus import DEFERRAL_MS_MAX
 
 GRANT_ACTIONS = ("grant", "renew")
@@ -76,10 +77,23 @@ def at_most_one_process(trace: Trace) -> Finding:
 
 
 def _is_surplus(trace: Trace, *pair: Attempt) -> bool:
-    """Return whether either attempt is an `on_disconnect: replace` copy that a migration made surplus."""
-    return any(
-        attempt.replaceable and (attempt.allocation, attempt.epoch) in trace.derive(surplus_copies) for attempt in pair
-    )
+    """Return whether either attempt is an `on_disconnect: replace` copy that was cancelled, or lost a migration."""
+    surplus = trace.derive(surplus_copies) | trace.derive(_cancelled).keys()
+    return any(attempt.replaceable and (attempt.allocation, attempt.epoch) in surplus for attempt in pair)
+
+
+def _cancelled(trace: Trace) -> dict[AttemptId, Event | None]:
+    """Return the replacements that were cancelled to keep a copy, each with the first report of its start, if any."""
+    cancelled: dict[AttemptId, Event | None] = {}
+    for event in trace.kind("keep"):
+        for epoch in event.sequence("stopped") if event.get("do") == "kept" else ():
+            if isinstance(epoch, int):
+                cancelled[event.text("allocation"), epoch] = None
+    for event in trace.kind("status") if cancelled else ():
+        for allocation, epoch, _, state in event.rows("reports", str, int, int, str):
+            if state != "exited" and (allocation, epoch) in cancelled:
+                cancelled[allocation, epoch] = cancelled[allocation, epoch] or event
+    return cancelled
 
 
 def _node_changes(trace: Trace) -> dict[tuple[str, str], list[Event]]:
@@ -107,11 +121,15 @@ def surplus_copy_stops(trace: Trace) -> Finding:
 
     The deadline is the job's grace period plus `SURPLUS_STOP_S`. It restarts after every fault that could delay the
     stop order. A copy that has been ready may first wait for a ready replacement, for at most `DEFERRAL_MS_MAX`.
+    A cancelled replacement counts only once it is reported as started.
     """
     verdict = Verdict("surplus-copy-stops")
     binds: dict[str, list[Event]] = {}
+    cancelled = trace.derive(_cancelled)
+    outdated = {event.text("allocation") for event in trace.kind("keep") if event.get("do") == "outdated"}
+    never_started = {attempt for attempt, report in cancelled.items() if report is None}
     for event in trace.kind("place"):
-        if event.get("do") == "bind" and not is_destination(event):
+        if event.get("do") == "bind" and not is_destination(event) and attempt_of(event) not in never_started:
             binds.setdefault(event.text("allocation"), []).append(event)
     grace_s: dict[str, int] = {}
     for event in trace.kind("job"):
@@ -123,10 +141,15 @@ def surplus_copy_stops(trace: Trace) -> Finding:
             continue
         registrations = trace.derive(_node_changes).get((old.node, "register"), ())
         back = next((event for event in registrations if event.number("index") > _bound_at(bind)), None)
+        if back is not None and (late_report := cancelled.get(attempt_of(bind))) is not None:
+            back = max(back, late_report, key=lambda event: event.t)
         if back is None or old.end_ms < back.ms:
             continue
         allowed_s = SURPLUS_STOP_S + grace_s.get(old.allocation.rpartition(".")[0], 0)
-        due_s = max(back.t, old.started.t, _deferred_until(trace, old, back))
+        due_s = max(back.t, old.started.t)
+        is_still_kept = _bound_at(bind) == max(map(_bound_at, binds[old.allocation])) and attempt_of(bind) in cancelled
+        if not is_still_kept or old.allocation in outdated:  # otherwise it has no stop order that could be deferred
+            due_s = max(due_s, _deferred_until(trace, old, back))
         deadline_s = _fault_free_until(trace, old.node, due_s, allowed_s)
         overdue = (old.ended or trace.events[-1]).t > deadline_s
         # An attempt is uncertain if it has no exit and its node's last events may be missing from the trace.
@@ -145,7 +168,7 @@ def _ready_reports(trace: Trace) -> dict[str, dict[int, Event]]:
     reports: dict[str, dict[int, Event]] = {}
     for event in trace.kind("status"):
         for allocation, epoch, _, state in event.rows("reports", str, int, int, str):
-            if state == "running":
+            if state == "running" and (allocation, epoch) not in trace.derive(_cancelled):
                 reports.setdefault(allocation, {}).setdefault(epoch, event)
     return reports
 
@@ -157,7 +180,9 @@ def _deferred_until(trace: Trace, old: Attempt, back: Event) -> float:
         return back.t
     placed = log_position(trace, old.allocation, old.epoch)
     replaced_s = [event.t for epoch, event in ready.items() if log_position(trace, old.allocation, epoch) > placed]
-    return min([_fault_free_until(trace, old.node, back.t, DEFERRAL_MS_MAX / 1000), *replaced_s])
+    # The time that nodes get to reconnect after a fault does not count.
+    longest_s = DEFERRAL_MS_MAX / 1000 + RECONNECT_LEASES * DEFAULT_LEASE_S + REPORT_S
+    return min([_fault_free_until(trace, old.node, back.t, longest_s), *replaced_s])
 
 
 def _bound_at(bind: Event) -> int:
@@ -277,7 +302,7 @@ def is_lease_granted(event: Event) -> bool:
 def _stop_causes(trace: Trace) -> dict[str, list[Event]]:
     """Return the committed changes that can cause a stop, by the keys of `_stop_targets`."""
     causes: dict[str, list[Event]] = {}
-    for event in trace.kind("job", "roll", "node", "place", "migrate", "preempt"):
+    for event in trace.kind("job", "roll", "node", "place", "migrate", "preempt", "keep"):
         for target in _stop_targets(event):
             causes.setdefault(target, []).append(event)
     return causes
@@ -306,6 +331,9 @@ def _stop_targets(event: Event) -> Iterator[str]:
         case "migrate":
             for epoch in stopped_epochs(event):
                 yield f"attempt {event.text('allocation')} {epoch}"
+        case "keep":
+            for stopped in event.sequence("stopped"):
+                yield f"attempt {event.text('allocation')} {stopped}"
         case "preempt":
             for victim in event.sequence("victims"):
                 yield f"allocation {victim}"
@@ -512,7 +540,9 @@ def no_orphan(trace: Trace) -> Finding:
         return verdict.finding("the trace ends too soon after the last heal")
 
     terminations = _Terminations()
-    for event in trace.kind("place", "job", "merge"):
+    for event in trace.kind("place", "job", "merge", "keep"):
+        if event.k == "place" and attempt_of(event) in trace.derive(_cancelled):
+            continue  # it replaces nothing, and its `keep` event makes it unwanted
         terminations.update(event)
     unhealed = {node for fault in faults if fault.heal is None for node in fault.nodes}
     power_losses = trace.derive(powered_off)
@@ -576,6 +606,10 @@ class _Terminations:
         do = event.get("do")
         if (event.k, do) in (("place", "release"), ("merge", "evicted")):
             self.freed.setdefault(attempt_of(event), event)
+        elif (event.k, do) == ("keep", "kept"):
+            for epoch in event.sequence("stopped"):
+                if isinstance(epoch, int):
+                    self.freed.setdefault((event.text("allocation"), epoch), event)
         elif event.k == "place" and do == "bind" and not is_destination(event):
             before = self._bound.get(event.text("allocation"))
             if before is None or _bound_at(before) < _bound_at(event):

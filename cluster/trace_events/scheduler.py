@@ -200,6 +200,20 @@ class HoldReleased(Applied, frozen=True, tag="hold-released"):
     job: str
 
 
+class Keep(Applied, frozen=True, tag="keep"):
+    """The copy on a returned node was `kept`, or is `outdated` because its replacement had started after all."""
+
+    do: str
+    allocation: str
+    job: str
+    node: str
+    """The node of the copy."""
+    epoch: int
+    """The allocation's newest attempt from now on."""
+    stopped: list[int]
+    """The epochs of the attempts that must stop, or have ended."""
+
+
 class Migrate(Applied, frozen=True, tag="migrate"):
     """A migration entered the phase `do`."""
 

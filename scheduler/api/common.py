@@ -147,6 +147,7 @@ class Services(Struct, frozen=True, kw_only=True):
         clients: Client sessions and locks.
         keyring: Encrypts and decrypts secrets.
         audit: The audit log.
+        absent: Returns the nodes that the planner does not use, because they lack a session or a lease.
         ca_pem: The certificate of the CA, or "" without TLS.
         generation: Returns the cluster generation, which every restore increments.
         provisional: Available mode.
@@ -176,6 +177,7 @@ class Services(Struct, frozen=True, kw_only=True):
     clients: ClientSessions
     keyring: Keyring
     audit: AuditReader
+    absent: Callable[[], Sequence[str]] = tuple
     ca_pem: str = ""
     generation: Callable[[], int]
     provisional: ProvisionalService
@@ -239,10 +241,11 @@ class Services(Struct, frozen=True, kw_only=True):
         return {"index": result.index, "outcome": result.outcome}
 
     async def disconnected_nodes(self) -> list[str]:
-        """Return the registered nodes that have no agent session on any replica, sorted."""
+        """Return the registered nodes that have no agent session on any replica, or no lease, sorted."""
         sessions = session_holders(await self.replica_statuses())
         nodes = self.state.store.nodes.slot_of
-        found = sorted([node for node in nodes if node not in sessions])
+        absent = set(self.absent())
+        found = sorted([node for node in nodes if node not in sessions or node in absent])
         if len(nodes) > CHUNK_KEYS:
             await asyncio.sleep(0)  # the caller goes on to evaluate every node
         return found

@@ -12,6 +12,7 @@ from scheduler.state.apply.jobs.progress import timers_due
 from scheduler.state.store import StateStore
 
 IDLE_S = 30.0
+BLIND_POLL_S = 0.5
 PAUSE_S = 0.05
 """Minimum time between two passes. Reports that arrive in between are handled in one step."""
 JOBS_PER_BATCH = 64
@@ -49,6 +50,9 @@ class DeploymentController(Controller):
     async def run(self) -> None:
         """Advance rollouts until cancelled."""
         while True:
+            if self._is_blind():  # no allocation on a lost node is ready, so a step would stop them all at once
+                await asyncio.sleep(BLIND_POLL_S)
+                continue
             jobs, soonest_ms = candidates(self._state.store), inf
             for batch in batches(self._state.store, jobs):
                 command, due_ms = rollout_due(self._state.store, self._wall_ms(), batch)

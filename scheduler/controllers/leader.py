@@ -101,9 +101,19 @@ class Controller(ABC):
         consensus: The local Raft driver.
         state: The replicated state, read-only here.
         wall_ms: Unix milliseconds.
+        is_blind: Returns whether the leader knows too little for this controller to stop anything.
     """
 
-    def __init__(self, *, consensus: Consensus, state: ClusterState, wall_ms: Callable[[], int], log: Logger) -> None:
+    def __init__(
+        self,
+        *,
+        consensus: Consensus,
+        state: ClusterState,
+        wall_ms: Callable[[], int],
+        log: Logger,
+        is_blind: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self._is_blind = is_blind
         self._consensus = consensus
         self._state = state
         self._wall_ms = wall_ms

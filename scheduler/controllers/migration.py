@@ -51,9 +51,10 @@ class MigrationController(Controller):
     async def _abort_overdue(self) -> None:
         for migration in self._state.store.migrations.active:
             now_ms = self._wall_ms()
-            if can_abort(migration) and migration.deadline_ms <= now_ms:
-                timeout_s = (migration.deadline_ms - migration.began_ms) / 1000
-                why = f"it timed out after {timeout_s:g} s in phase {migration.phase}"
+            timeout_ms = migration.deadline_ms - migration.began_ms
+            deadline_ms = self._state.store.blind_time.deadline_ms(migration.began_ms, timeout_ms)
+            if can_abort(migration) and deadline_ms <= now_ms and not self._is_blind():
+                why = f"it timed out after {timeout_ms / 1000:g} s in phase {migration.phase}"
                 await self._propose(AbortMigration(migration.id, why, now_ms), "a migration was not aborted")
 
 
@@ -64,6 +65,8 @@ def advance_due(state: ClusterState, now_ms: int, absent: Sequence[str] = ()) ->
         if step is None:
             continue
         move = step.start
+        if move is not None and move.target in absent:
+            continue  # its lease may have expired; soon it is back, or declared lost
         if move is None or move.target:
             return AdvanceMoves(batch.requester, batch.scope, batch.id, now_ms)
         row = state.store.find(move.allocation, move.epoch)

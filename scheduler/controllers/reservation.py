@@ -26,6 +26,8 @@ class ReservationController(Controller):
         """Run until cancelled."""
         while True:
             await asyncio.sleep(POLL_S)
+            if self._is_blind():  # a gang would fail or be requeued, although all its members may still run
+                continue
             command = reservation_due(self._state.store, self._wall_ms(), self._delay_ms)
             if command is not None:
                 await self._propose(command, "a reservation was not committed")

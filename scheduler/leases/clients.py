@@ -247,6 +247,11 @@ class ClientLeaseManager(LeaseManager):
             table.registered(_holder(row), now_ns)
         self._seen_index = index
 
+    def excuse(self, since_s: float, until_s: float) -> None:
+        """Do not count a stall of this replica against any session. The times are monotonic seconds."""
+        for table in (self._tables or {}).values():
+            table.excuse(round(since_s * 1e9), round(until_s * 1e9))
+
     async def run(self) -> None:
         """Expire sessions until cancelled. All entries from earlier terms must be applied already."""
         self._term = self._current_term()
@@ -272,6 +277,7 @@ class ClientLeaseManager(LeaseManager):
     async def _expire_due(self, tables: Tables) -> int:
         """Expire the overdue sessions and return when to check again, in nanoseconds."""
         now_ns = self._now_ns()
+        self._detect_stall()
         wakes = [now_ns + IDLE_NS]
         for table in list(tables.values()):
             expiry = table.check_expiry(now_ns, _no_grace)

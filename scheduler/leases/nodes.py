@@ -75,12 +75,21 @@ class NodeLeaseManager(LeaseManager):
 
     Args:
         unapplied: Returns the number of committed entries that this replica has not applied yet.
+        on_granted: Called with the nodes that were granted a lease, and the number of nodes that are not lost.
     """
 
-    def __init__(self, *, trace: Trace, unapplied: Callable[[], int] = lambda: 0, **kwargs: Any) -> None:
+    def __init__(
+        self,
+        *,
+        trace: Trace,
+        unapplied: Callable[[], int] = lambda: 0,
+        on_granted: Callable[[list[str], int], None] = lambda nodes, leases: None,
+        **kwargs: Any,
+    ) -> None:
         super().__init__(**kwargs)
         self._trace = trace
         self._unapplied = unapplied
+        self._on_granted = on_granted
         self._granted_ns = self._timing.lease_ns
         """The duration of the leases that are granted now. It never exceeds the table's."""
         self._resized = Wakeup()
@@ -123,6 +132,8 @@ class NodeLeaseManager(LeaseManager):
         )
         self._trace_confirmed(request, grants, now_ns)
         self.has_renewed = True
+        answers = zip(request.renewals, grants, strict=True)
+        self._on_granted([renewal.node for renewal, grant in answers if not grant.code], len(table))
         return RenewResponse(index, grants)
 
     def _trace_confirmed(self, request: RenewRequest, grants: tuple[Grant, ...], received_ns: int) -> None:
@@ -238,6 +249,11 @@ class NodeLeaseManager(LeaseManager):
         if self._timing.scaled_ns(len(table)) != self._granted_ns:
             self._resized.set()
 
+    def excuse(self, since_s: float, until_s: float) -> None:
+        """Do not count a stall of this replica against any node. The times are monotonic seconds."""
+        if self._table is not None:
+            self._table.excuse(round(since_s * 1e9), round(until_s * 1e9))
+
     async def run(self) -> None:
         """Expire node leases until cancelled. All entries from earlier terms must be applied already."""
         table = self._start_term()
@@ -312,6 +328,7 @@ class NodeLeaseManager(LeaseManager):
         now_ns = self._now_ns()
         if self._term != self._current_term():
             return now_ns + int(RETRY_S * 1e9)  # the leader loop is about to cancel this task
+        self._detect_stall()
         expiry = table.check_expiry(now_ns, self._grace_ns)
         if expiry.lost and now_ns < self._behind_until_ns:  # their renewals may be queued on this replica
             expiry = ExpiryCheck((), "the leader itself is behind", self._behind_until_ns)
@@ -345,7 +362,7 @@ class NodeLeaseManager(LeaseManager):
 
     async def _declare_lost(self, table: LeaseTable, batch: tuple[Overdue, ...]) -> None:
         """Propose that these nodes are lost until the outcome is known. Their renewals are rejected in the meantime."""
-        timing = self._timing
+        timing, is_outage = self._timing, table.is_outage
         for overdue in batch:
             silent_ms, lease_ms = overdue.silent_ns // MS_NS, max(timing.lease_ns, overdue.lease_ns) // MS_NS
             self._log.warning("declaring a node lost", node=overdue.node, silent_ms=silent_ms)
@@ -372,6 +389,8 @@ class NodeLeaseManager(LeaseManager):
             if overdue.node in refused:
                 table.cancel_loss(overdue.node)
         self._woken.set()
+        if is_outage:  # the loss says nothing about these nodes
+            return
         for node in result.lost if isinstance(result, LossResult) else ():
             if self._flaps.record_loss(node, self._now_ns()):
                 self._log.warning("a node is flapping", node=node)

@@ -126,6 +126,7 @@ class LeaseManager:
         timing: Lease timing, which must be equal on all replicas. Client sessions use only its drift and margin.
         now_ns: Nanoseconds on CLOCK_BOOTTIME.
         wall_ms: Unix milliseconds, for display only.
+        detect_stall: Makes the `BlindnessDetector` report a stall that it has not noticed yet.
     """
 
     def __init__(
@@ -139,7 +140,9 @@ class LeaseManager:
         log: Logger,
         now_ns: Callable[[], int],
         wall_ms: Callable[[], int],
+        detect_stall: Callable[[], None] = lambda: None,
     ) -> None:
+        self._detect_stall = detect_stall
         self._node = node
         self._consensus = consensus
         self._current_term = term
@@ -185,6 +188,9 @@ class RenewalForwarder:
         method: The name of the RPC.
         slack_s: Returns the time to add to a batch's timeout for network latency.
         lease_bound_ms: Returns the duration to which leases have grown, or 0.
+
+    Attributes:
+        on_answered: Called with the renewals of each batch and their grants.
     """
 
     def __init__(
@@ -198,6 +204,7 @@ class RenewalForwarder:
         slack_s: Callable[[], float] = lambda: 0.0,
         lease_bound_ms: Callable[[], int] = always_zero,
     ) -> None:
+        self.on_answered: list[Callable[[Sequence[Renewal], Sequence[Grant]], None]] = []
         self._slack_s = slack_s
         self._lease_bound_ms = lease_bound_ms
         self._node = node
@@ -238,6 +245,8 @@ class RenewalForwarder:
         reply = await self._confirm(RenewRequest(tuple(batch), int(timeout_s * 1000)))
         if len(reply.grants) != len(batch):
             raise BadRpc("the leader returned the wrong number of grants")
+        for callback in self.on_answered:
+            callback(batch, reply.grants)
         return [(reply.index, grant) for grant in reply.grants]
 
     async def _confirm(self, request: RenewRequest) -> RenewResponse:

@@ -119,6 +119,8 @@ class _Entry(Struct, eq=False):
     previous: tuple[int, int]
     """`seen_ns` and `duration_ns` of the previous incarnation."""
     number: int = 0
+    excused_ns: int = 0
+    """For how long the leader has been stalled since `seen_ns`."""
 
 
 class LeaseTable:
@@ -210,7 +212,7 @@ class LeaseTable:
         if self.is_outage and now_ns - entry.seen_ns >= self.timing.lease_ns // 2:
             self._await_reconnects(now_ns)
         entry.seen_ns = max(entry.seen_ns, now_ns)
-        entry.duration_ns = self.timing.lease_ns
+        entry.duration_ns, entry.excused_ns = self.timing.lease_ns, 0
         self._entries.move_to_end(entry.holder.node)
 
     def _await_reconnects(self, now_ns: int) -> None:
@@ -223,11 +225,16 @@ class LeaseTable:
 
     # -- losses ------------------------------------------------------------------------------------
 
+    def excuse(self, since_ns: int, until_ns: int) -> None:
+        """Do not count a stall of the leader as silence. The holders' own deadlines stay, so this is always safe."""
+        for entry in self._entries.values():
+            entry.excused_ns += max(0, until_ns - max(since_ns, entry.seen_ns))
+
     def lost_at_ns(self, node: str, grace_ns: int) -> int:
         """Return when `node` may be declared lost, given its longest grace period. The node must be in the table."""
         entry = self._entries[node]
         # After an election, `duration_ns` covers any lease that the former leader granted.
-        return entry.seen_ns + self.timing.horizon_ns(entry.duration_ns, grace_ns)
+        return entry.seen_ns + entry.excused_ns + self.timing.horizon_ns(entry.duration_ns, grace_ns)
 
     def settled_at_ns(self, node: str, grace_ns: int) -> int:
         """Return when the lease of the node's previous incarnation is certain to have expired."""
@@ -251,10 +258,15 @@ class LeaseTable:
         if due and now_ns < self._reconnect_until_ns:
             # An outage has just ended. Give the remaining nodes time to reconnect too.
             return ExpiryCheck((), "", min(self._reconnect_until_ns, now_ns + PAUSED_POLL_NS))
-        if due and all_silent and now_ns < self.lost_at_ns(last_heard, 0):
-            # Declare them lost together. Otherwise the work of the first would move to one that is just as silent.
+        if due and all_silent and self._has_undecided_node(last_heard, len(due), now_ns):
+            # Declare them lost together: the cause is probably the network, and their work has nowhere to go.
             return ExpiryCheck((), "", next_ns)
         return ExpiryCheck(tuple(due), "", next_ns)
+
+    def _has_undecided_node(self, last_heard: str, overdue: int, now_ns: int) -> bool:
+        """Return whether a node's lease or grace period still runs. With very many nodes, only the leases are known."""
+        remaining = len(self) - len(self._proposed)
+        return overdue < remaining if remaining <= EXPIRED_MAX else now_ns < self.lost_at_ns(last_heard, 0)
 
     def _scan_silent_nodes(self, now_ns: int, grace_ns: Callable[[str], int]) -> tuple[list[Overdue], int, int | None]:
         """Visit the nodes that have not renewed for half a lease.

@@ -994,6 +994,10 @@ Command = (
 )
 
 
+Period = tuple[int, int]
+"""A start and an end, in Unix milliseconds."""
+
+
 class Envelope(Struct, frozen=True, gc=False, array_like=True):
     """The data of a log entry: a command and its version."""
 
@@ -1001,6 +1005,8 @@ class Envelope(Struct, frozen=True, gc=False, array_like=True):
     command: Command
     stamp_us: Annotated[int, Meta(ge=0, le=1 << 58)] = 0
     """The lowest commit timestamp that the entry may get, in Unix microseconds. The leader sets it."""
+    blind: Period | None = None
+    """A period in which no report could be committed. A start of 0 means the previous entry. The leader sets it."""
 
 
 class _Versioned(Struct, array_like=True):
@@ -1016,7 +1022,7 @@ _decoder = msgspec.msgpack.Decoder(Envelope)
 _version_decoder = msgspec.msgpack.Decoder(_Versioned)
 
 
-def encode(command: Command, rules: int = 1, stamp_us: int = 0) -> bytes:
+def encode(command: Command, rules: int = 1, stamp_us: int = 0, blind: Period | None = None) -> bytes:
     """Encode a command with the lowest version that can express it, but at least `rules`.
 
     Older replicas can therefore apply every command that uses no new feature. The leader raises `rules` before it
@@ -1026,7 +1032,7 @@ def encode(command: Command, rules: int = 1, stamp_us: int = 0) -> bytes:
         BadCommand: A number or string cannot be encoded.
     """
     try:
-        return _encoder.encode(Envelope(max(version_of(command), rules), command, stamp_us))
+        return _encoder.encode(Envelope(max(version_of(command), rules), command, stamp_us, blind))
     except (OverflowError, UnicodeEncodeError) as error:
         raise BadCommand.because(error) from None
 

@@ -12,6 +12,8 @@ replaced. An allocation therefore never has two wanted attempts, and surge needs
 
 from __future__ import annotations
 
+import operator
+from collections.abc import Callable
 from typing import Final
 
 import numpy as np
@@ -71,7 +73,14 @@ NO_STEP: Final = Step((), (), Phase.DONE, 0, 0, None)
 
 
 def next_step(
-    update: UpdatePolicy, fleet: Fleet, *, began_ms: int, promoted: bool, now_ms: int, needed: int = 0
+    update: UpdatePolicy,
+    fleet: Fleet,
+    *,
+    began_ms: int,
+    promoted: bool,
+    now_ms: int,
+    needed: int = 0,
+    expiry: Callable[[int, int], int] = operator.add,
 ) -> Step:
     """Compute the next step of a rollout or drain: its phase, the allocations to stop, and the surge allocations.
 
@@ -82,6 +91,7 @@ def next_step(
         promoted: Whether the rollout may continue past its canaries.
         now_ms: Unix milliseconds.
         needed: How many allocations must stay ready during a drain.
+        expiry: Returns the end of the progress deadline, given its start and length.
     """
     # Each array has one element per allocation: first the `count` replicas, and then the surge allocations.
     count = len(fleet.old) - fleet.surge
@@ -104,7 +114,7 @@ def next_step(
         # Only an allocation that becomes ready moves the deadline. None is left to do so, so the deadline restarts.
         phase, deadline_ms, resumes = Phase.ROLLING, None, True
     else:
-        phase, deadline_ms = _progress(update, ready_at[ready & ~fleet.old], began_ms, now_ms)
+        phase, deadline_ms = _progress(update, ready_at[ready & ~fleet.old], began_ms, now_ms, expiry)
     warming = ready_at[passes & ~ready]
     due = [int(warming.min())] if len(warming) else []
     if phase is Phase.ROLLING and deadline_ms is not None:
@@ -169,12 +179,12 @@ def _count(flags: NDArray[np.bool_]) -> int:
 
 
 def _progress(
-    update: UpdatePolicy, ready_times: NDArray[np.int64], began_ms: int, now_ms: int
+    update: UpdatePolicy, ready_times: NDArray[np.int64], began_ms: int, now_ms: int, expiry: Callable[[int, int], int]
 ) -> tuple[Phase, int | None]:
     """Return whether the rollout has stalled, and its deadline."""
     if not update.deadline_ms:
         return Phase.ROLLING, None
-    deadline_ms = max(began_ms, int(ready_times.max(initial=0))) + update.deadline_ms
+    deadline_ms = expiry(max(began_ms, int(ready_times.max(initial=0))), update.deadline_ms)
     return (Phase.STALLED if now_ms >= deadline_ms else Phase.ROLLING), deadline_ms
 
 

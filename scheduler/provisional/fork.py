@@ -37,6 +37,8 @@ from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.services import ADDRESSES
 from scheduler.state.tables.usage import LimitUsage, encoded_bytes
 
+AGENT_SEARCH_MS: Final = 10_000
+"""How long agents may take to find a new fork and report to it."""
 MERGE_BYTES_MAX: Final = COMMAND_BYTES_MAX - (16 << 10)
 MERGE_ATTEMPTS_MAX: Final = 2_000
 """Bounds the time that applying one merge command takes."""
@@ -200,8 +202,11 @@ class Fork:
         if isinstance(command, commands.RegisterNode):
             # Only the quorum assigns subnets. It may have given the next one to another node since the base.
             command = replace(command, network=None)
+        # No report could be applied between the last committed entry and the agents' arrival at the fork.
+        blind_until_ms = min(index_time_ms(entry.index), index_time_ms(self.ledger.first) + AGENT_SEARCH_MS)
         # The rules are those of the base, so that a journal replays to the same state after an upgrade.
-        return self.state.apply(entry.index, self.state.term, commands.encode(command, self.state.store.log_version))
+        data = commands.encode(command, self.state.store.log_version, blind=(0, blind_until_ms))
+        return self.state.apply(entry.index, self.state.term, data)
 
     def _apply_edit(self, entry: Entry, command: SubmitJob | ScaleJob | StopJob) -> tuple[Result, list[Change]]:
         action: Action

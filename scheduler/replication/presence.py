@@ -1,8 +1,11 @@
-"""Track which nodes have a session with any replica, so that the others get no new allocations.
+"""Track which nodes have a lease and a session with any replica, so that the others get no new allocations.
 
 This knowledge is local and never committed. Replicas exchange their lists of sessions, so only one of each pair polls.
 A list has thousands of nodes and rarely changes, so it has one timestamp, and is decoded only if its bytes differ.
 A node gets a timestamp of its own when it leaves a list.
+
+A list counts for a fixed time, and has only nodes whose leases last longer than that. So a node is absent before its
+lease expires. Asking the leader would not achieve that: a new one does not know when the leases end.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ from msgspec import Struct
 
 from cluster.constant_functions import always_zero
 from cluster.errors import SkerryError
+from cluster.runtime.clock import Wakeup
 from scheduler.replication.proposals import Peers, decode_rpc
 
 PRESENCE_RPC = "presence"
@@ -25,6 +29,12 @@ POLL_S = 2.0
 POLL_TIMEOUT_S = 0.5
 ABSENT_S = 6.0
 """A node is absent after this long without a session. It keeps its current allocations."""
+FULL_WINDOW_LEASE_S = 10.0
+"""With a shorter lease, `POLL_S`, `ABSENT_S` and the following times shrink in proportion."""
+MARGIN_S = 0.5
+"""Allows for the delays of a renewal, a list and a plan."""
+POLL_GAP_S = 0.2
+"""The shortest time between two polls while absent nodes return."""
 
 _decoder = msgspec.msgpack.Decoder(tuple[str, ...])
 
@@ -44,14 +54,13 @@ class NodePresence:
         node: This replica's ID.
         peers: The transport to the other replicas.
         linked: Returns the IDs of the connected peers.
-        connected: Returns the nodes that have a session with this replica.
+        connected: Returns the nodes that have a session with this replica, and `lease_left_s_min` of their lease.
         registered: Returns the IDs of the registered nodes.
         now_s: Monotonic seconds.
         on_change: Called when `absent` changes.
         slack_s: Returns the time to add to a timeout for network latency.
-
-    Attributes:
-        absent: The absent nodes, sorted.
+        lease_s: The configured lease duration.
+        age_s: Returns how long ago a node first registered.
     """
 
     def __init__(
@@ -65,8 +74,20 @@ class NodePresence:
         now_s: Callable[[], float],
         on_change: Callable[[], None],
         slack_s: Callable[[], float] = always_zero,
+        lease_s: float = FULL_WINDOW_LEASE_S,
+        age_s: Callable[[str], float] = lambda node: 0.0,
     ) -> None:
-        self.absent: tuple[str, ...] = ()
+        self._scale = min(1.0, lease_s / FULL_WINDOW_LEASE_S)
+        self.lease_left_s_min = (ABSENT_S + MARGIN_S) * self._scale
+        self._age_s = age_s
+        self._absent: tuple[str, ...] = ()
+        self._absent_set: frozenset[str] = frozenset()
+        self._valid_until_s = -inf
+        self._node_count = 0
+        """`_absent` is valid until that time, and for this number of registered nodes."""
+        self._has_news = False
+        """Whether an absent node has returned, which all replicas should learn at once."""
+        self._woken = Wakeup()
         self._node = node
         self._peers = peers
         self._linked = linked
@@ -80,11 +101,25 @@ class NodePresence:
         self._seen_s: dict[str, float] = {}
         """When each node was last in a list that has since been replaced or has expired."""
 
+    @property
+    def absent(self) -> tuple[str, ...]:
+        """The absent nodes, sorted. It does not wait for the next poll, which may come after a lease has expired."""
+        if self._now_s() >= self._valid_until_s or len(self._registered()) != self._node_count:
+            self._refresh()
+        return self._absent
+
+    def note_renewed(self, node: str) -> None:
+        """Note that a node was granted a lease through this replica."""
+        if node in self._absent_set or self._now_s() >= self._valid_until_s:
+            self._has_news = True
+            self._woken.set()
+
     async def run(self) -> None:
         """Poll until cancelled."""
         while True:
             await self.poll()
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(POLL_GAP_S * self._scale)
+            await self._woken.wait((POLL_S - POLL_GAP_S) * self._scale)
 
     async def serve(self, sender: str, body: bytes) -> bytes:
         """Handle a `PRESENCE_RPC` request. Raises BadRpc."""
@@ -94,13 +129,12 @@ class NodePresence:
     async def poll(self) -> None:
         """Query the replicas that have not reported recently, and update `absent`."""
         own, now_s = self._own_list(), self._now_s()
-        recent = [replica for replica, listed in self._lists.items() if now_s - listed.reported_s < POLL_S / 2]
-        await asyncio.gather(*(self._exchange(peer, own) for peer in self._linked() if peer not in recent))
         self._record(self._node, own)
-        absent = self._find_absent()
-        if absent != self.absent:
-            self.absent = absent
-            self._on_change()
+        recent_s = 0.0 if self._has_news else POLL_S * self._scale / 2
+        self._has_news = False
+        recent = [replica for replica, listed in self._lists.items() if now_s - listed.reported_s < recent_s]
+        await asyncio.gather(*(self._exchange(peer, own) for peer in self._linked() if peer not in recent))
+        self._refresh()
 
     def _own_list(self) -> bytes:
         return msgspec.msgpack.encode(tuple(self._connected()))
@@ -119,18 +153,34 @@ class NodePresence:
             if previous is not None:
                 self._retire(previous)
         self._lists[replica] = _SessionList(encoded, nodes, self._now_s())
+        if self._absent and not self._absent_set.isdisjoint(nodes):
+            self._refresh()
 
     def _retire(self, listed: _SessionList) -> None:
         for node in listed.nodes:
             if self._seen_s.get(node, -inf) < listed.reported_s:
                 self._seen_s[node] = listed.reported_s
 
-    def _find_absent(self) -> tuple[str, ...]:
+    def _refresh(self) -> None:
         now_s, unlisted = self._now_s(), set(self._registered())
+        self._node_count = len(unlisted)
+        window_s = ABSENT_S * self._scale + self._slack_s()
+        oldest_s = now_s
         for replica, listed in list(self._lists.items()):
-            if now_s - listed.reported_s < ABSENT_S:
+            if now_s - listed.reported_s < window_s:
                 unlisted.difference_update(listed.nodes)
+                oldest_s = min(oldest_s, listed.reported_s)
             else:
                 self._retire(self._lists.pop(replica))
-        # A node that is new to this replica gets the whole window.
-        return tuple(node for node in sorted(unlisted) if now_s - self._seen_s.setdefault(node, now_s) >= ABSENT_S)
+        absent = []
+        for node in sorted(unlisted):
+            if node not in self._seen_s:  # a node that has just joined need not wait for a poll
+                self._seen_s[node] = now_s - self._age_s(node)
+            if now_s - self._seen_s[node] < window_s:
+                oldest_s = min(oldest_s, self._seen_s[node])
+            else:
+                absent.append(node)
+        self._valid_until_s = oldest_s + window_s
+        if tuple(absent) != self._absent:
+            self._absent, self._absent_set = tuple(absent), frozenset(absent)
+            self._on_change()

@@ -32,6 +32,7 @@ class VersionGate:
         rules: `commands.RULES`.
         check: Raises a `SkerryError` to reject a well-formed command.
         stamp: Returns a command's `Envelope.stamp_us`. It may reject the command too.
+        blind: Returns `Envelope.blind` for a command that has been accepted.
     """
 
     def __init__(
@@ -44,11 +45,13 @@ class VersionGate:
         rules: int = commands.RULES,
         check: Callable[[commands.Command], None] = lambda _: None,
         stamp: Callable[[commands.Command], int] = lambda _: 0,
+        blind: Callable[[], commands.Period | None] = lambda: None,
     ) -> None:
         self._node = node
         self._others = others
         self._check = check
         self._stamp = stamp
+        self._blind = blind
         self._rules = rules
         self._reached = reached
         self._term = term
@@ -78,7 +81,7 @@ class VersionGate:
             raise BadCommand.because(f"it is larger than {commands.COMMAND_BYTES_MAX} bytes")
         version = self._entry_version(max(envelope.version, commands.version_of(command)))
         self._check(command)
-        entry = commands.encode(command, version, self._stamp(command))
+        entry = commands.encode(command, version, self._stamp(command), self._blind())
         self._admitted = (self._term(), version)
         return entry
 

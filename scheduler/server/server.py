@@ -76,7 +76,9 @@ class Replica:
         )
         self.ports = Ports(context, replication)
         self.leases = Leases(context, replication)
-        self.scheduling = Scheduling(context, replication, connected=lambda: self.sessions.regular.by_node())
+        self.scheduling = Scheduling(
+            context, replication, self.leases, connected=lambda: self.sessions.regular.by_node()
+        )
         self.sessions: AgentSessions = AgentSessions(
             context, replication, self.leases, pause_scheduling=self.scheduling.worker.leader_changed
         )
@@ -97,6 +99,7 @@ class Replica:
         feature_controllers = [feature.controller for feature in self.api.features if feature.controller]
         controllers = [*self.scheduling.controllers, *feature_controllers]
         self.replication.machine.on_applied += [
+            self.replication.blindness.applied,
             self.sessions.regular.applied,
             self.sessions.fork_service.applied,
             self.scheduling.worker.applied,
@@ -106,6 +109,7 @@ class Replica:
             *(controller.applied for controller in controllers),
         ]
         leader_tasks = [self.scheduling.shard_controller.run, self.leases.nodes.run, self.leases.clients.run]
+        leader_tasks.append(self.replication.blindness.run)
         leader_tasks += [controller.supervise for controller in controllers]
         self._leader_loop = LeaderLoop(consensus=self.replication.driver, tasks=leader_tasks)
         self.replication.driver.on_role.append(self._role_changed)

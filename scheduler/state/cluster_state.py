@@ -108,6 +108,8 @@ class ClusterState(ABC):
             self.store.command_version = envelope.version
             self.store.log_version = max(self.store.log_version, envelope.version)
             self.step_ms = clock_steps.follow(self.store, envelope.stamp_us)
+            if envelope.blind is not None:
+                clock_steps.note_blind_time(self.store, envelope.blind)
             self.store.jobs.history.advance(envelope.stamp_us)
             if (command := clock_steps.with_leader_time(envelope.command, envelope.stamp_us)) is not envelope.command:
                 envelope = replace(envelope, command=command)

@@ -33,6 +33,8 @@ _MESSAGES = {
     ("place", "bind"): "attempt {attempt} placed on {node}",
     ("place", "release"): "attempt {attempt} ended on {node} ({why})",
     ("place", "refuse"): "placement on {node} rejected ({why})",
+    ("keep", "kept"): "kept on {node}, because its replacement has not started",
+    ("keep", "outdated"): "stopping on {node}, because its replacement had started after all",
     ("restart", "wait"): "container {container} exited on {node} ({why}) and waits for a restart",
     ("restart", "start"): "container {container} restarted on {node} (restart {restarts}, last exit: {why})",
     **{("migrate", phase.value): "migration from {source} to {destination}: {do} ({why})" for phase in Phase},

@@ -12,6 +12,7 @@ from chaos.checkers.agent_processes import AttemptId, attempt_of
 from chaos.checkers.base import REFS_MAX, Finding, Rule, Verdict
 from chaos.trace.capacity import Allocatable
 from chaos.trace.events import Event, Incarnation, Trace
+from chaos.trace.faults import fault_intervals
 from chaos.trace.migrations import COMMITTED_PHASES, is_destination
 from chaos.trace.provisional import fork_events, is_adopted_between, log_position
 from chaos.trace.raft_state import STATE_REPLACED, AppliedRanges, snapshot_installs
@@ -36,6 +37,7 @@ APPLIED_KINDS = (
     "booking",
     "deadline",
     "migrate",
+    "keep",
     "rebalance",
     "live-drain",
     "hold-released",
@@ -43,6 +45,8 @@ APPLIED_KINDS = (
     "reserve",
     "quarantine",
 )
+PLAN_DELAY_S = 1.0
+"""Time allowed between planning a placement and applying it."""
 """Event kinds that a replica traces when it applies an entry."""
 
 _QUOTAS = {"cpu_millicores": "cpu", "memory_bytes": "memory"}
@@ -265,11 +269,12 @@ def virtual_ips(trace: Trace) -> Finding:
 
 
 def placeable(trace: Trace) -> Finding:
-    """Check that, at the index of each placement, the job is not stopped and the node is ready.
+    """Check that, at the index of each placement, the job is not stopped and the node is ready and has a lease.
 
     A provisional attempt already runs, so it may be adopted on a node that is not ready.
     """
     verdict = Verdict("placeable")
+    _check_leases(trace, verdict)
     for incarnation, events in applied_from_start(trace, "place", "node", "job"):
         ineligible: dict[str, Event] = {}
         for event in events:
@@ -337,6 +342,30 @@ def _quota_usage(bound: Event) -> dict[str, int]:
     return {"allocations": 1, **usage}
 
 
+def _check_leases(trace: Trace, verdict: Verdict) -> None:
+    """Check that a node got no placement between the end of its lease and its loss."""
+    binds: dict[tuple[str, str], list[Event]] = {}
+    for event in trace.kind("place"):
+        if event.get("do") == "bind" and not is_provisional(event.number("epoch")):
+            binds.setdefault((event.n, event.text("node")), []).append(event)
+    for lost in trace.kind("lease"):
+        if lost.get("do") != "lost" or lost.number("lease_ms") <= 0:
+            continue
+        renewed_s = lost.t - lost.number("silent_ms") / 1000
+        expired_s = renewed_s + lost.number("lease_ms") / 1000
+        for bind in binds.get((lost.n, lost.text("node")), ()):
+            if expired_s + PLAN_DELAY_S < bind.t < lost.t and not _may_delay_plans(trace, renewed_s, bind.t):
+                text = f"{bind.text('allocation')} was placed on {bind.text('node')}, whose lease had expired"
+                verdict.violated(text, bind, lost)
+
+
+def _may_delay_plans(trace: Trace, since_s: float, until_s: float) -> bool:
+    """Return whether a fault in this time may have affected the replicas or the links between them."""
+    agents = {event.text("node") for event in trace.kind("node")}
+    faults = (fault for fault in trace.derive(fault_intervals) if fault.overlaps(since_s, until_s))
+    return any(not fault.nodes or not agents.issuperset(fault.nodes) for fault in faults)
+
+
 def one_bind_per_attempt(trace: Trace) -> Finding:
     """Check that each attempt is bound once, and that an allocation has one live attempt at a time.
 
@@ -345,7 +374,7 @@ def one_bind_per_attempt(trace: Trace) -> Finding:
     and when a surge allocation returns.
     """
     verdict = Verdict("one-bind-per-attempt")
-    for _, events in applied_from_start(trace, "place", "node", "job", "roll", "migrate"):
+    for _, events in applied_from_start(trace, "place", "node", "job", "roll", "migrate", "keep"):
         bindings = _Bindings(trace, verdict)
         for event in events:
             bindings.replay(event)
@@ -377,6 +406,8 @@ class _Bindings:
                 allocation = event.text("allocation")
                 if allocation in self._live and _attempt(self._live[allocation]) == _attempt(event):
                     del self._live[allocation]
+            case "keep":
+                self._change_live_attempt(event)
             case "migrate" if event.get("do") in COMMITTED_PHASES and event.number("id") in self._destinations:
                 self._live[event.text("allocation")] = self._destinations.pop(event.number("id"))
             case "node" if event.get("do") == "lost":
@@ -394,6 +425,12 @@ class _Bindings:
                     self._allow_number_reuse(event.text("job"), first_ordinal=0)
             case "roll" if event.number("surge") > 0 and event.text("job") in self._first_surge:
                 self._allow_number_reuse(event.text("job"), first_ordinal=self._first_surge[event.text("job")])
+
+    def _change_live_attempt(self, keep: Event) -> None:
+        self._live.pop(keep.text("allocation"), None)
+        for bind in self._bound.get(keep.text("job"), {}).values():
+            if attempt_of(bind) == attempt_of(keep) and bind.text("node") not in self._lost_nodes:
+                self._live[keep.text("allocation")] = bind
 
     def _allow_number_reuse(self, job: str, *, first_ordinal: int) -> None:
         """Forget the past attempts of allocations that may be created again, and would then restart their numbers."""

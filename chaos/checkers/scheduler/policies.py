@@ -66,7 +66,7 @@ class RunningAllocations:
         probed: The last epoch of each allocation that was reported as unready.
     """
 
-    KINDS = ("job", "status", "place", "node", "preempt", "roll", "migrate")
+    KINDS = ("job", "status", "place", "node", "preempt", "roll", "migrate", "keep")
 
     def __init__(self) -> None:
         self._destinations: dict[tuple[str, int], bool] = {}
@@ -98,6 +98,8 @@ class RunningAllocations:
             case "place" if is_destination(event):
                 self._destinations[event.text("allocation"), event.number("epoch")] = False
                 self._reserved_on[event.text("allocation")] = event.text("node")
+            case "keep":
+                self._kept(event)
             case "migrate":
                 return self._migrated(event)
             case "place" if event.get("do") == "bind" and is_provisional(event.number("epoch")):
@@ -135,6 +137,16 @@ class RunningAllocations:
                     del self.running[job][allocation]
             elif state == "running" and not is_stopped and not is_replaced:
                 self.running.setdefault(job, {})[allocation] = epoch, event.text("node")
+
+    def _kept(self, event: Event) -> None:
+        """Let a kept copy count again, or no longer. Like aborted destinations, its replacements never count."""
+        allocation = event.text("allocation")
+        self._stop([allocation])
+        if event.get("do") == "kept":
+            self._placed[allocation], self._stopped[allocation] = event.number("epoch"), 0
+            for epoch in event.sequence("stopped"):
+                if isinstance(epoch, int):
+                    self._destinations[allocation, epoch] = False
 
     def _node_lost(self, lost_node: str) -> None:
         """Remove a node's allocations. They are not marked as stopped, because the node may return and report them."""
@@ -363,7 +375,7 @@ def surge_limits(trace: Trace) -> Finding:
                 submitted.pop(job, None)
                 if _has_rollout_fields(event.mapping("surge")):
                     submitted[job] = event
-            elif event.k == "place":
+            elif event.k in ("place", "keep"):
                 _track_live_epochs(live.setdefault(job, {}), event)
 
             is_bind = event.k == "place" and event.get("do") == "bind"
@@ -396,7 +408,7 @@ def _track_live_epochs(epochs: dict[str, int], event: Event) -> None:
     allocation, epoch = event.text("allocation"), event.number("epoch")
     if event.get("do") == "release" and epochs.get(allocation) == epoch:
         del epochs[allocation]
-    elif event.get("do") == "bind" and not is_destination(event):
+    elif event.k == "keep" or (event.get("do") == "bind" and not is_destination(event)):
         epochs[allocation] = epoch
 
 

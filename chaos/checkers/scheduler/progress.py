@@ -30,6 +30,12 @@ class _Run:
         value = self.submitted.mapping("rules").get(name)
         return value if isinstance(value, int) else default
 
+    def kept(self, event: Event) -> None:
+        """Follow a change of an allocation's newest attempt."""
+        for epochs in (self.epochs, self.active):
+            if event.text("allocation") in epochs:
+                epochs[event.text("allocation")] = event.number("epoch")
+
     def released(self, event: Event) -> None:
         """Count the end of an attempt, and close the run if it exceeds `backoffLimit` or completes a work queue."""
         allocation, epoch, state = event.text("allocation"), event.number("epoch"), event.text("ended_as")
@@ -51,7 +57,7 @@ def batch_limits(trace: Trace) -> Finding:
     succeeded, or when another rule has ended it.
     """
     verdict = Verdict("batch-limits")
-    for incarnation, events in applied_from_start(trace, "job", "place", "roll"):
+    for incarnation, events in applied_from_start(trace, "job", "place", "roll", "keep"):
         runs: dict[str, _Run] = {}
         for event in events:
             job = event.text("job")
@@ -64,6 +70,8 @@ def batch_limits(trace: Trace) -> Finding:
                     runs[job] = _Run(run.submitted)
                 elif event.get("phase") in ("run-failed", "run-complete"):
                     run.closed_by = run.closed_by or event
+            elif event.k == "keep":
+                run.kept(event)
             elif event.get("do") == "release":
                 run.released(event)
             elif event.get("do") == "bind" and (is_destination(event) or is_provisional(event.number("epoch"))):
@@ -103,7 +111,7 @@ def _submitted(runs: dict[str, _Run], event: Event) -> None:
 def start_order(trace: Trace) -> Finding:
     """Check that `OrderedReady` waits for earlier allocations to be ready, and `Recreate` for old ones to exit."""
     verdict = Verdict("start-order")
-    for incarnation, applied in applied_from_start(trace, "job", "place", "status", "roll", "node"):
+    for incarnation, applied in applied_from_start(trace, "job", "place", "status", "roll", "node", "keep"):
         events, seen = list(applied), f"(as applied by {incarnation[0]})"
         _check_first_starts(verdict, [event for event in events if event.k not in ("roll", "node")], seen)
         _check_replacements(verdict, events, seen)
@@ -169,6 +177,9 @@ def _check_replacements(verdict: Verdict, events: list[Event], seen: str) -> Non
                 ready |= {allocation: set() for allocation in stopped}
             if event.has("back_to"):  # the restored specification is not traced again
                 ordered.pop(event.text("job"), None)
+        elif event.k == "keep":
+            newest_epoch[event.text("allocation")] = event.number("epoch")
+            has_exited.pop(event.text("allocation"), None)
         elif event.k == "place" and event.get("do") == "release":
             allocation = event.text("allocation")
             ready.get(allocation, set()).discard(event.number("epoch"))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from msgspec import structs
@@ -32,6 +32,7 @@ from scheduler.model.pins import ObjectPin
 from scheduler.model.secrets import Need, Values
 from scheduler.model.types import Exit, Workload
 from scheduler.sessions import secrets
+from scheduler.state.results import Change
 from scheduler.state.store import StateStore
 from scheduler.state.tables.secrets import ObjectRow
 
@@ -289,4 +290,26 @@ def unfenced_run_fields(assignment: Assignment, restarts: int, history: History)
 )
 def no_containers(self: object, pod: object) -> list[object]:
     """Overlook a pod's containers when it is stopped or exits."""
+    return []
+
+
+@mutation(
+    "placed-after-lease-expiry",
+    replaces="scheduler.server.parts.scheduling:Scheduling._with_lasting_lease",
+    checker="placeable",
+    lesson="a silent node's session outlasts its lease, and a grace period delays its loss",
+)
+def all_connected(self: object, connected: Iterable[str]) -> list[str]:
+    """Place work on every node that has a session."""
+    return list(connected)
+
+
+@mutation(
+    "outdated-copy-kept",
+    replaces="scheduler.state.apply.nodes.status_reports:stop_outdated_copy",
+    checker="surplus-copy-stops",
+    lesson="once a replacement has used its fencing token, the writes of the older copy are rejected for good",
+)
+def keep_outdated_copy(store: StateStore, cancelled: int, index: int, now_ms: int) -> list[Change]:
+    """Keep a returned copy although its cancelled replacement had started."""
     return []

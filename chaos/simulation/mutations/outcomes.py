@@ -36,7 +36,7 @@ def any_code_succeeds(end: Exit) -> AttemptEvent:
     checker="batch-limits",
     lesson="a batch job that goes on beyond its backoffLimit repeats work that cannot succeed",
 )
-def never_exceeded(job: JobRecord, now_ms: int) -> Outcome | None:
+def never_exceeded(store: StateStore, job: JobRecord, now_ms: int) -> Outcome | None:
     """Let a batch job go on however many of its attempts have failed."""
     return None
 

@@ -245,6 +245,9 @@ class MigrationHandlers:
         epoch = 0 if (row := job.newest_row(ordinal)) == NONE else store.attempts.epoch[row]
         if (same := store.migrations.of(allocation, epoch)) is not None and body.node in ("", same.destination):
             return MigrationBegunResponse(index=same.id, id=same.id)
+        if body.node in services.absent():
+            why = f"{allocation} cannot go to {body.node}: the node is not renewing its lease"
+            raise CommandRejected("destination-refused", why, "see `skerry node ls`, or choose another node")
         node = body.node or await self._best_node(allocation, epoch)
         command = Migrate(allocation, epoch, node, body.reason, services.wall_ms(), body.live_only, body.timeout_ms)
         result = (await services.proposer.propose(command, timeout_s=WRITE_S)).checked_result()

@@ -40,11 +40,16 @@ class Leases:
             "log": context.log,
             "now_ns": context.host.clock.now_ns,
             "wall_ms": context.wall_ms,
+            "detect_stall": replication.blindness.poll,
         }
         self.nodes = NodeLeaseManager(
-            trace=context.tracer, unapplied=lambda: replication.driver.core.commit_index - context.state.index, **shared
+            trace=context.tracer,
+            unapplied=lambda: replication.driver.core.commit_index - context.state.index,
+            on_granted=replication.blindness.renewed,
+            **shared,
         )
         self.clients = ClientLeaseManager(**shared)
+        replication.blindness.on_stall += [self.nodes.excuse, self.clients.excuse]
         self.node_renewals = RenewalForwarder(
             node=context.node,
             leader=replication.leader,

@@ -16,6 +16,7 @@ from raft.node.driver import Driver
 from raft.transport.transport import LinkIdentity, PeerTransport
 from scheduler.leases.table import MS_NS
 from scheduler.model.commands import VERSION, Command
+from scheduler.replication.blindness import BlindnessDetector
 from scheduler.replication.events import EventBroker
 from scheduler.replication.proposals import PROPOSE, Proposals
 from scheduler.replication.reverts import RevertGuard
@@ -95,6 +96,13 @@ class ReplicationLayer:
             charge=self.tenants.charge,
             is_tracing=context.tracer.enabled,
         )
+        self.blindness: BlindnessDetector = BlindnessDetector(
+            state=context.state,
+            leading_term=lambda: self.driver.core.term if self.driver.core.role is Role.LEADER else 0,
+            lease_ms=config.lease.duration_ms,
+            now_s=context.now_s,
+            wall_ms=context.wall_ms,
+        )
         self.links: PeerTransport = self._create_links(on_link_rejected)
         self.driver: Driver = self._create_driver(check_command)
         self.replicas = Replicas(
@@ -168,6 +176,7 @@ class ReplicationLayer:
             term=lambda: self.driver.core.term,
             check=check_command,
             stamp=context.commit_clock.stamp,
+            blind=self.blindness.proposing,
         )
         # A replica that joins, or that has replaced a damaged store, belongs to a cluster that exists already.
         may_bootstrap = not store.replaces and not context.config.replica.join

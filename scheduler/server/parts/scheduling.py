@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from scheduler.controllers.clock import ClockController
@@ -15,8 +15,10 @@ from scheduler.controllers.periodic import PeriodicController
 from scheduler.controllers.reservation import ReservationController
 from scheduler.controllers.shards import ShardController
 from scheduler.controllers.worker import SchedulingService
+from scheduler.leases.renewals import Grant, Renewal
 from scheduler.replication.presence import PRESENCE_RPC, NodePresence
 from scheduler.server.parts.context import ReplicaContext
+from scheduler.server.parts.leases import Leases
 from scheduler.server.parts.replication import ReplicationLayer
 
 
@@ -28,25 +30,36 @@ class Scheduling:
     """
 
     def __init__(
-        self, context: ReplicaContext, replication: ReplicationLayer, *, connected: Callable[[], Iterable[str]]
+        self,
+        context: ReplicaContext,
+        replication: ReplicationLayer,
+        leases: Leases,
+        *,
+        connected: Callable[[], Iterable[str]],
     ) -> None:
-        presence = NodePresence(
+        self._context = context
+        self._lease_ends_s: dict[str, float] = {}
+        """When the last lease ends that each node was granted through this replica."""
+        self._presence: NodePresence = NodePresence(
             node=context.node,
             peers=replication.links,
             linked=replication.links.linked_peers,
-            connected=connected,
+            connected=lambda: self._with_lasting_lease(connected()),
             registered=lambda: context.state.store.nodes.slot_of,
             now_s=context.now_s,
             on_change=lambda: self.worker.wake(),
             slack_s=replication.slack_s,
+            lease_s=context.config.lease.duration_ms / 1000,
+            age_s=self._node_age_s,
         )
-        replication.replicas.add_handler(PRESENCE_RPC, presence.serve, is_frequent=True)
+        leases.node_renewals.on_answered.append(self._note_leases)
+        replication.replicas.add_handler(PRESENCE_RPC, self._presence.serve, is_frequent=True)
         self.worker: SchedulingService = SchedulingService(
             node=context.node,
             consensus=replication.driver,
             proposer=replication.proposals,
             state=context.state,
-            presence=presence,
+            presence=self._presence,
             now_s=context.now_s,
             wall_ms=context.wall_ms,
             log=context.log,
@@ -70,12 +83,33 @@ class Scheduling:
             "wall_ms": context.wall_ms,
             "log": context.log,
         }
+        blindness = replication.blindness
         self.controllers: list[Controller] = [
-            ClockController(**shared),
+            ClockController(blindness=blindness, **shared),
             GcController(kept_ms=1000 * context.config.retention.finished_jobs_s, **shared),
-            MigrationController(absent=self.worker.absent, **shared),
-            DeploymentController(**shared),
+            MigrationController(absent=self.worker.absent, is_blind=blindness.has_unrecorded_time, **shared),
+            DeploymentController(is_blind=blindness.is_outage, **shared),
             PeriodicController(**shared),
             EvictionController(**shared),
-            ReservationController(delay_ms=1000 * context.config.cluster.reservation_delay_s, **shared),
+            ReservationController(
+                delay_ms=1000 * context.config.cluster.reservation_delay_s, is_blind=blindness.is_outage, **shared
+            ),
         ]
+
+    def _note_leases(self, renewals: Sequence[Renewal], grants: Sequence[Grant]) -> None:
+        now_s = self._context.now_s()
+        for renewal, grant in zip(renewals, grants, strict=True):
+            if not grant.code:
+                self._lease_ends_s[renewal.node] = now_s + grant.lease_ms / 1000
+                self._presence.note_renewed(renewal.node)
+
+    def _with_lasting_lease(self, connected: Iterable[str]) -> list[str]:
+        """Return the nodes that may be listed as present. A session can stay open long after its node went silent."""
+        ends_s = self._lease_ends_s
+        self._lease_ends_s = {node: ends_s[node] for node in connected if node in ends_s}
+        needed_s = self._context.now_s() + self._presence.lease_left_s_min
+        return [node for node, end_s in self._lease_ends_s.items() if end_s > needed_s]
+
+    def _node_age_s(self, node: str) -> float:
+        nodes = self._context.state.store.nodes
+        return max(0, self._context.wall_ms() - nodes.entries[nodes.slot_of[node]].created_ms) / 1000

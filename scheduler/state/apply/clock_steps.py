@@ -5,8 +5,8 @@ The leader stamps every entry, and commits one at least every `TICK_MS`. Two con
 before the entry's command, so no command ever sees a timer from before it.
 
 - Backwards, every timer that now begins in the future moves back by the step, and so keeps its remaining time.
-- Forwards, the gap does not count towards timers whose expiry destroys something. An outage looks the same as a wrong
-  clock, and should not count either.
+- Forwards, the gap is `BlindTime`, and does not count towards retention periods either. An outage looks the same as a
+  wrong clock.
 
 Times that only describe the past, such as when a job was created, stay as they were recorded: the clock may be wrong
 now rather than before. A time that never goes back would need none of this, but would stay wrong for as long as the
@@ -76,13 +76,18 @@ def follow(store: StateStore, stamp_us: int) -> int:
     return by_ms
 
 
+def note_blind_time(store: StateStore, period: commands.Period) -> None:
+    """Record `Envelope.blind`. Call it before the log's time advances to the entry's stamp."""
+    since_ms, until_ms = period
+    since_ms = since_ms or store.jobs.history.now_us // 1000
+    if since_ms > STEP_MS:  # otherwise no entry has had a stamp yet
+        store.blind_time.add(since_ms, until_ms)
+
+
 def _skip_gap(store: StateStore, by_ms: int, now_ms: int) -> None:
-    _move_expiring(store, lambda time_ms: min(time_ms + by_ms, now_ms))
-    for number in sorted(store.jobs.rolling):
-        job = store.jobs.by_number[number]
-        with WorkingOn(job.id):
-            job.rollout = replace(job.rollout, resumed_ms=now_ms)
-            store.jobs.save(job)
+    store.blind_time.add(now_ms - by_ms, now_ms)
+    finished = store.jobs.finished
+    store.jobs.finished = {number: min(since_ms + by_ms, now_ms) for number, since_ms in finished.items()}
 
 
 def _move_expiring(store: StateStore, move: Callable[[int], int]) -> None:
@@ -107,6 +112,7 @@ def _set_back(store: StateStore, by_ms: int, now_ms: int) -> None:
         return time_ms if time_ms <= now_ms else max(1, min(time_ms + by_ms, now_ms))
 
     _move_expiring(store, move)
+    store.blind_time.clock_set_back(move)
     attempts = store.attempts
     rows = attempts.used_rows()
     for column in (attempts.placed_ms, attempts.ready_ms, attempts.ended_ms):

@@ -266,3 +266,27 @@ async def test_second_agent_with_another_directory_is_rejected_while_the_first_r
         assert (found["incarnation"], found["state"]) == (first, "ready")
     finally:
         await twin.clean_up()
+
+
+@pytest.mark.slow
+async def test_copy_is_kept_and_its_job_does_not_time_out_while_all_nodes_are_silent(field):
+    once = {"name": "once", "command": ["sh", "-c", "[ $SKERRY_ATTEMPT = 1 ] || sleep 600"]}
+    fields = {"kind": "batch", "initContainers": [once], "job_timeout_seconds": 12}
+    await field.cluster.submit("train", via="n1", command=["sleep", "600"], **fields)
+    [old] = await field.until("train", lambda rows: rows and rows[0]["state"] == "running")
+    field.silence("cut off", old["node"])
+    [new] = await field.until("train", lambda rows: rows[0]["epoch"] > old["epoch"])
+    field.silence("cut off", new["node"])
+    await asyncio.sleep(12)
+
+    await field.bring_back("cut off", old["node"])
+    await field.until("train", lambda rows: rows[0]["state"] == "running")
+    await field.bring_back("cut off", new["node"])
+
+    async def is_released() -> bool:
+        return any(event["do"] == "release" for event in field.events("place"))
+
+    await field.cluster.until(is_released, WAIT_S)
+    [kept] = await field.job("train")
+    assert (kept["state"], kept["epoch"], kept["pid"]) == ("running", old["epoch"], old["pid"])
+    assert alive(old["pid"])

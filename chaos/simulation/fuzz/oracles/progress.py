@@ -45,7 +45,7 @@ def _check_batch(state: FSM, record: JobRecord, now_ms: int) -> str:
         return f"still has work after {record.progress.outcome}" if unstopped or len(record.pending) else ""
     if rules.job_timeout_seconds and unstopped:
         first_ms = min(attempts.placed_ms[row] for row in rows)
-        if now_ms > first_ms + 1_000 * rules.job_timeout_seconds + LATE_MS:
+        if now_ms > state.store.blind_time.deadline_ms(first_ms, 1_000 * rules.job_timeout_seconds + LATE_MS):
             return f"has been active for {now_ms - first_ms} ms, beyond its timeout"
     # One success means that a work queue is empty. The other workers may finish, but no new one starts.
     if rules.work_queue and any(attempts.state(row) is AllocationState.COMPLETE for row in rows):

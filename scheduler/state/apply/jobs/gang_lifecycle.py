@@ -130,7 +130,7 @@ def next_gang_action(
     timeout_ms = INCOMPLETE_MS_MAX if may_fit(pending) else INCOMPLETE_MS_MIN
     if job.rollout.is_active and job.spec.update.auto_rollback:  # the rollback will need the held capacity
         timeout_ms += job.spec.update.deadline_ms
-    if now_ms - since_ms < timeout_ms:
+    if now_ms < store.blind_time.deadline_ms(since_ms, timeout_ms):
         return None
     return "release-holds" if is_protected else "requeue"
 

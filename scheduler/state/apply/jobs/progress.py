@@ -56,10 +56,21 @@ def follow(store: StateStore, index: int, now_ms: int) -> list[Change]:
 
 def timers_due(store: StateStore, now_ms: int) -> tuple[RollOut | None, int | None]:
     """Return the command that lets `follow` see expired timers, if any, and when the first timer expires."""
-    timers = store.jobs.timers
+    # Blind time only delays a timer, so it matters only for those that would have expired without it.
+    timers = {
+        number: due_ms if due_ms > now_ms else _timer_ms(store, store.jobs.by_number[number])
+        for number, due_ms in store.jobs.timers.items()
+    }
     expired = (store.jobs.by_number[number] for number, due_ms in timers.items() if due_ms <= now_ms)
     targets = tuple(RolloutTarget(job.id, job.version) for job in islice(expired, TIMERS_PER_COMMAND))
     return RollOut(targets, now_ms) if targets else None, min(timers.values(), default=None)
+
+
+def _timer_ms(store: StateStore, job: JobRecord) -> int:
+    """Return `JobRecord.timer_ms`. If it is a timeout, blind time does not count."""
+    if job.spec.ordered or not job.timer_ms:
+        return job.timer_ms
+    return store.blind_time.deadline_ms(job.progress.since_ms, job.timer_ms - job.progress.since_ms)
 
 
 def _update(store: StateStore, job: JobRecord, progress: Progress, now_ms: int) -> None:
@@ -122,7 +133,7 @@ def _stop_in_order(store: StateStore, job: JobRecord, index: int) -> None:
 
 def _follow_batch(store: StateStore, job: JobRecord, index: int, now_ms: int) -> list[Change]:
     rules = job.spec.batch
-    outcome = _exceeded_limit(job, now_ms)
+    outcome = _exceeded_limit(store, job, now_ms)
     if outcome is None and job.counts_allocations and not job.awaits_first_run:
         succeeded, failed = _finished(store, job)
         outcome = _outcome_by_count(store, job, succeeded, failed)
@@ -143,13 +154,13 @@ def _follow_batch(store: StateStore, job: JobRecord, index: int, now_ms: int) ->
     return []
 
 
-def _exceeded_limit(job: JobRecord, now_ms: int) -> Outcome | None:
+def _exceeded_limit(store: StateStore, job: JobRecord, now_ms: int) -> Outcome | None:
     """Return the limit that fails the job. As in Kubernetes, these take precedence over any success."""
     if job.progress.fatal:
         return Outcome.FAILURE_POLICY
     if 0 <= job.spec.backoff_limit < job.progress.failures:
         return Outcome.BACKOFF_LIMIT
-    return Outcome.TIMEOUT if 0 < job.timer_ms <= now_ms else None
+    return Outcome.TIMEOUT if 0 < _timer_ms(store, job) <= now_ms else None
 
 
 def _finished(store: StateStore, job: JobRecord) -> tuple[Flags, Flags]:

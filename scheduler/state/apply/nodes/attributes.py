@@ -161,7 +161,12 @@ def _eviction_deadlines(store: StateStore, slot: int) -> Iterator[tuple[int, flo
         with store.jobs.guard(store.job_of(row), "checking its tolerations"):
             tolerations = store.jobs.spec_of(store.job_of(row), attempts.version[row]).tolerations
             placed_ms = attempts.placed_ms[row]
-            ends = (max(since_ms, placed_ms) + 1000 * tolerated_s(tolerations, taint) for taint, since_ms in taints)
+            timers = ((max(since_ms, placed_ms), tolerated_s(tolerations, taint)) for taint, since_ms in taints)
+            ends = (
+                store.blind_time.deadline_ms(start_ms, round(1000 * length_s))
+                for start_ms, length_s in timers
+                if length_s < inf
+            )
             until_ms = min(ends, default=inf)
         if until_ms < inf:
             yield row, until_ms

@@ -28,6 +28,7 @@ from scheduler.model.resources import capacity_fields
 from scheduler.model.types import AllocationState, Exit, NodeState
 from scheduler.state.apply.nodes.attributes import evict, labels_taints_event, no_such_node, with_taint_times
 from scheduler.state.apply.nodes.volumes import lose_volumes
+from scheduler.state.apply.placement.kept_copies import keep_copies
 from scheduler.state.apply.placement.surplus import defer_stops
 from scheduler.state.blame import WorkingOn, blame
 from scheduler.state.results import Change, LossResult, NodeResult
@@ -222,11 +223,13 @@ def register(store: StateStore, index: int, command: RegisterNode) -> NodeResult
     entry = with_taint_times(store, old, entry, command.time_ms)
     nodes.put(slot, entry)
     nodes.touch(slot, index)
+    kept: list[Change] = []
     if old.lost_index:
+        kept = keep_copies(store, slot, index)
         defer_stops(store, slot, command.time_ms)
         reset_attempts(store, slot)
     evicted = evict(store, slot, index)
-    changes.append(_node_event("register", entry, index))
+    changes += [_node_event("register", entry, index), *kept]
     if slot in nodes.evicting:
         changes.append(labels_taints_event(entry, index, command.time_ms, evicted))
     return NodeResult(

@@ -50,7 +50,8 @@ def next_step(store: StateStore, batch: Batch, time_ms: int) -> BatchStep | None
     """Return what can be done for a batch at `time_ms` (Unix milliseconds), or None if nothing can."""
     if batch.state is not BatchState.RUNNING:
         return None
-    if abs(time_ms - batch.time_ms) >= STALLED_MS:  # in either direction: a clock may have been wrong
+    was_clock_ahead = time_ms <= batch.time_ms - STALLED_MS
+    if was_clock_ahead or time_ms >= store.blind_time.deadline_ms(batch.time_ms, STALLED_MS):
         why = f"the {batch.requester} has stalled for {STALLED_MS // 1000} s"
         return _failed(batch, {}, Obstacle(Reaction.FAIL, "migration-failed", why))
     policy = _policy(store, batch)

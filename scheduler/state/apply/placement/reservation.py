@@ -189,6 +189,7 @@ class ReservationPass:
             holder, first_hold = current.job, current.holds[0]
             expiry_ms = store.holds.expiry_ms.get(holder.number, 0)
             is_expiring = expiry_ms > first_hold.since_ms  # otherwise the time is that of an earlier reservation
+            expiry_ms = store.blind_time.deadline_ms(expiry_ms - UNUSED_MS, UNUSED_MS)
             with store.jobs.guard(holder, "reserving capacity"):
                 gives_up = (is_expiring and self._is_reached(expiry_ms)) or not self._can_be_met(current)
                 is_drained = _is_drained(store, current)
@@ -517,14 +518,14 @@ def _is_useless(store: StateStore, job: JobRecord, hold: Hold, excluded: list[in
         return False  # the node may become usable before the backoff ends
     if hold.slot in excluded and store.failures.penalties(job, hold.ordinal).get(hold.slot, 0) >= 0:
         return True  # the job keeps failing there, and waits for another node
-    waited_ms = now_ms - store.attempts.ended_ms[hold.predecessor_row(job)]
+    after_ms = partial(store.blind_time.deadline_ms, store.attempts.ended_ms[hold.predecessor_row(job)])
     # Two jobs that have outgrown their nodes may each need the other's place. So a hold that does not suffice ends,
     # but only after the rollout has stalled and there was time to roll it back.
-    is_overdue = waited_ms >= job.spec.update.deadline_ms + RULES_WAIT_MS and not job.is_pinned
+    is_overdue = now_ms >= after_ms(job.spec.update.deadline_ms + RULES_WAIT_MS) and not job.is_pinned
     if is_overdue and (_uses_plugins(store, job) or not store.restart_holds.is_usable(job, hold)):
         return True
     may_roll_back = job.rollout.is_active and job.spec.update.auto_rollback
-    if may_roll_back or waited_ms < RULES_WAIT_MS or hold.slot in store.nodes.removed:
+    if may_roll_back or now_ms < after_ms(RULES_WAIT_MS) or hold.slot in store.nodes.removed:
         return False
     return plan_apply.check_constraints(store, job, store.nodes.names[hold.slot]) is not None
 

@@ -29,11 +29,18 @@ def defer_stops(store: StateStore, slot: int, now_ms: int) -> None:
             attempts.deferred_ms[row] = now_ms
 
 
+def defer_stop(store: StateStore, row: int, now_ms: int) -> None:
+    """Defer the stop of a copy that has just become surplus, if it still serves."""
+    if not store.is_fork and _is_needed(store, row):
+        store.attempts.deferred_ms[row] = now_ms
+
+
 def is_stop_due(store: StateStore, row: int, now_ms: int) -> bool:
     """Return whether a deferred stop must now be sent."""
     attempts = store.attempts
+    deadline_ms = store.blind_time.deadline_ms(attempts.deferred_ms[row], DEFERRAL_MS_MAX)
     # If the node is lost again, the deadline could not stop the copy, but would take its traffic away.
-    is_overdue = not attempts.lost_index[row] and now_ms >= attempts.deferred_ms[row] + DEFERRAL_MS_MAX
+    is_overdue = not attempts.lost_index[row] and now_ms >= deadline_ms
     return is_overdue or not _is_needed(store, row)
 
 

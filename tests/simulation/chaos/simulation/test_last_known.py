@@ -59,6 +59,7 @@ def replace_and_heal(cluster: SimCluster) -> tuple[str, str]:
     home, other = start(cluster, *IDLE, delay_s=12)
     cluster.isolate(home)
     cluster.until(lambda: len(cluster.running()) == 2)
+    cluster.world.run_for(0.5)  # until the start is reported
     cluster.heal()
     return home, other
 
@@ -82,7 +83,8 @@ def test_checker_catches_a_stop_that_is_deferred_for_ever(cluster: SimCluster) -
     with apply_mutations(["deferred-stop-never-sent"]):
         replace_and_heal(cluster)
         cluster.world.run_for(32)
-    assert violated(cluster) == [MUTATIONS["deferred-stop-never-sent"].checker]
+    # The copy is an orphan too, if the log has an entry that is late enough to tell.
+    assert set(violated(cluster)) - {"no-orphan"} == {MUTATIONS["deferred-stop-never-sent"].checker}
 
 
 @pytest.mark.parametrize(("shape", "counter"), [({}, "failures"), ({}, "restarts"), (POD, "failures")])

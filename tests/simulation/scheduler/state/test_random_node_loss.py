@@ -79,6 +79,8 @@ class RandomLosses(RandomCommands):
 
     def _follow(self, result: Any, command: commands.Command) -> None:
         for kind, fields in result.changes:
+            if kind == "keep":  # like a replaced attempt, a cancelled one does not delay the next
+                self.forsaken.update({(fields["allocation"], epoch): None for epoch in fields["stopped"]})
             if kind != "place" or fields["do"] == "refuse":
                 continue
             key = (fields["allocation"], fields["epoch"])

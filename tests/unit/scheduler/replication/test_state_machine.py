@@ -90,7 +90,7 @@ def test_exception_in_apply_is_traced_and_raised() -> None:
     assert ("inv", False) in [(kind, fields.get("ok")) for kind, fields in seen.events]
 
 
-WITH_MORE_FIELDS = b"\x93" + bytes([VERSION + 1, CORDON[2] + 1]) + CORDON[3:] + b"\x07"
+WITH_MORE_FIELDS = b"\x94" + bytes([VERSION + 1, CORDON[2] + 1]) + CORDON[3:] + b"\x07"
 """A cordon that says more than this program knows of: all that it can read is there."""
 
 

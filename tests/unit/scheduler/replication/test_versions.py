@@ -18,8 +18,8 @@ from tests.support.scheduler.scheduler_world import job
 VERSION = commands.VERSION + 1
 """A future version, which these tests pretend to run."""
 CORDON = encode(SetNodeState("a1", "cordoned", 2))
-NEWER = b"\x93" + bytes([VERSION]) + CORDON[2:]
-PREVIOUS = b"\x93" + bytes([VERSION - 1]) + CORDON[2:]
+NEWER = b"\x94" + bytes([VERSION]) + CORDON[2:]
+PREVIOUS = b"\x94" + bytes([VERSION - 1]) + CORDON[2:]
 
 
 @pytest.fixture(autouse=True)
@@ -51,7 +51,7 @@ def test_command_with_a_new_feature_needs_its_version(monkeypatch: pytest.Monkey
 
 def test_older_leader_rejects_a_command_from_a_newer_follower() -> None:
     with pytest.raises(NotUpgraded, match=r"^n1 cannot apply"):
-        VersionGate("n1", lambda: {"n2": VERSION + 1}).admit(bytes([0x93, VERSION + 1]) + CORDON[2:])
+        VersionGate("n1", lambda: {"n2": VERSION + 1}).admit(bytes([0x94, VERSION + 1]) + CORDON[2:])
 
 
 def test_new_rules_take_effect_at_the_same_entry_on_all_replicas() -> None:
@@ -113,9 +113,9 @@ def test_command_needs_the_highest_version_of_its_features(monkeypatch: pytest.M
 def test_apply_knows_by_which_rules_an_entry_was_written() -> None:
     state = FSM()
     for index, version in enumerate((1, 6, 3), start=1):
-        state.apply(index, 1, b"\x93" + bytes([version]) + CORDON[2:])
+        state.apply(index, 1, b"\x94" + bytes([version]) + CORDON[2:])
         assert (
-            state.store.command_version == version == decode_envelope(b"\x93" + bytes([version]) + CORDON[2:]).version
+            state.store.command_version == version == decode_envelope(b"\x94" + bytes([version]) + CORDON[2:]).version
         )
 
 
@@ -133,7 +133,7 @@ def test_unknown_version_is_rejected_in_every_encoding(header: str, body: bytes)
 
 
 def test_only_the_canonical_encoding_is_appended() -> None:
-    assert agreement().admit(bytes.fromhex("dc0004cc01") + CORDON[2:] + b"\x91\x91\xc0") == CORDON
+    assert agreement().admit(bytes.fromhex("dc0005cc01") + CORDON[2:] + b"\x91\x91\xc0") == CORDON
 
 
 @pytest.mark.parametrize("command", [SetNodeState("a1", "ready", 1 << 64), SetNodeState("\udcff", "ready", 1)])

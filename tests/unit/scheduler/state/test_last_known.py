@@ -125,7 +125,7 @@ def test_first_node_to_return_does_not_take_over_from_the_others() -> None:
 
 
 class Healed(Cluster):
-    """Node a1 has returned, a2 is gone, and the replacement of web.0 is starting on a3."""
+    """Node a1 has returned, a2 is gone, and the replacement of web.0 runs on a3, but is not ready."""
 
     def __init__(self, **fields: Any) -> None:
         super().__init__(**fields)
@@ -134,6 +134,7 @@ class Healed(Cluster):
         self.apply(commands.RemoveNode("a2", self.now_ms))
         self.connect("a3")
         assert not self.plan(self.at("default/web.0", "a3")).refused
+        self.report("default/web.0", "running", ready=False)
         self.connect("a1")
         self.report_copy(ready=True)
 

@@ -59,6 +59,7 @@ def test_replacement_is_placed_and_surplus_copy_is_stopped_on_reconnect() -> Non
 def test_surplus_copy_holds_its_capacity_and_ports_until_it_exits() -> None:
     world, old = lost_on_a1(ports=(80,), cpu_millicores=3000)
     world.schedule()
+    world.runs(WEB)
     world.register("a1")
     world.submit(job("same-port", ports=(80,)))
     world.submit(job("large", cpu_millicores=3000))

@@ -1,0 +1,159 @@
+"""Keep the copy on a returning node if its replacement has not started.
+
+The copy becomes the allocation's wanted attempt again, and the replacement is *cancelled*. Waiting for the
+replacement's node to confirm that would be exact, but that node is often silent, and the reason for the delay.
+
+So a cancelled replacement may turn out to have started. Its fencing token is higher, and a service that has seen it
+rejects the copy's writes for good. The copy is then *outdated*, and is replaced after all.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from scheduler.engine.rules.taints import is_tolerated
+from scheduler.model.containers.task import is_pod
+from scheduler.model.provisional import PROVISIONAL_BASE, is_provisional
+from scheduler.model.types import Exit, ExitReason, TaintEffect
+from scheduler.state.apply.placement.surplus import defer_stop
+from scheduler.state.blame import WorkingOn
+from scheduler.state.holds import NOMINATED, HoldKind
+from scheduler.state.results import Change
+from scheduler.state.store import StateStore
+
+
+def keep_copies(store: StateStore, slot: int, index: int) -> list[Change]:
+    """Keep the copies on a returning node that may be kept. Call it before its attempts are reset."""
+    if store.is_fork:  # a merge cannot take back a committed stop order
+        return []
+    changes = []
+    for row in sorted(store.nodes.rows[slot]):
+        with WorkingOn(store.job_of(row).id):
+            replacements = _unstarted_replacements(store, row)
+            if replacements and _is_wanted(store, row) and _may_stay(store, row):
+                changes.append(_keep(store, row, replacements, index))
+    return changes
+
+
+def stop_outdated_copy(store: StateStore, cancelled: int, index: int, now_ms: int) -> list[Change]:
+    """Stop the kept copy, because the attempt in the row `cancelled` has been reported as started."""
+    attempts, job = store.attempts, store.job_of(cancelled)
+    attempts.cancelled.discard(cancelled)
+    row = job.newest_row(attempts.ordinal[cancelled])
+    is_older = attempts.epoch[row] < attempts.epoch[cancelled]
+    if store.is_fork or not is_older or not store.is_live(row) or attempts.stop_index[row]:
+        return []
+    _stop(store, [row], "its replacement had started with a higher fencing token", index)
+    if attempts.previous(row) == cancelled:
+        # As a surplus copy, it can serve until the next attempt is ready.
+        store.promote(cancelled)
+        defer_stop(store, row, now_ms)
+    store.update_pending(job, attempts.ordinal[row])
+    return [_event(store, "outdated", row, [row], index)]
+
+
+def has_run(store: StateStore, row: int, end: Exit | None) -> bool:
+    """Return whether an attempt that exited without being reported as running had started its program."""
+    attempts = store.attempts
+    if end is None or end.reason in (ExitReason.START_FAILED, ExitReason.NODE_FAULT):
+        return False
+    task = store.jobs.spec_of(store.job_of(row), attempts.version[row]).workload.task
+    if not is_pod(task):
+        return attempts.pid[row] > 0
+    # A pod has a process as soon as its init containers run.
+    sidecars = [container.name for container in task.init_containers]
+    return any(status.last_exit for status in attempts.containers.get(row, ()) if status.name not in sidecars)
+
+
+def _unstarted_replacements(store: StateStore, row: int) -> list[int]:
+    """Return the later attempts of a running copy, if none has started and only they have caused its stop order."""
+    attempts, job = store.attempts, store.job_of(row)
+    # The node may have received an order from before its loss.
+    if attempts.stop_index[row] <= attempts.lost_index[row]:
+        return []
+    if not attempts.started_ms[row] or attempts.fence[row] or not attempts.replaceable[row]:
+        return []
+    chain = attempts.chain(job.newest_row(attempts.ordinal[row]))
+    later = chain[: chain.index(row)]
+    if not later or attempts.epoch[later[-1]] != attempts.stop_index[row]:
+        return []
+    if any(is_provisional(attempts.epoch[attempt]) for attempt in (row, *later)):
+        return []  # such epochs do not say which attempt is older
+    if _has_outdated_token(store, row, chain):
+        return []
+    placed_at = [attempts.epoch[attempt] for attempt in later]
+    for attempt in later:
+        if not attempts.replaceable[attempt]:  # after an update; it may have started, and must not run beside another
+            return []
+        if job.spec.gang and attempts.stop_index[attempt] not in (0, *placed_at):  # the other members were stopped too
+            return []
+    return later
+
+
+def _has_outdated_token(store: StateStore, row: int, chain: list[int]) -> bool:
+    """Return whether an attempt with a higher fencing token is known to have started, even a cancelled one."""
+    attempts = store.attempts
+    newer = (other for other in chain if attempts.epoch[row] < attempts.epoch[other] < PROVISIONAL_BASE)
+    return any(attempts.started_ms[other] or has_run(store, other, attempts.exits.get(other)) for other in newer)
+
+
+def _is_wanted(store: StateStore, row: int) -> bool:
+    """Return whether the job would still run this attempt if its node had never been lost."""
+    attempts, job = store.attempts, store.job_of(row)
+    ordinal, version = attempts.ordinal[row], attempts.version[row]
+    if job.stopped or job.quarantine or job.gang_failed or job.progress.outcome or job.is_system:
+        return False
+    if not job.wants(ordinal) or ordinal >= max(job.admitted, job.progress.started):
+        return False
+    if attempts.placed_ms[row] < job.status.created_ms and version < job.revision_start:
+        return False  # the job was stopped and submitted again
+    if version >= job.revision_start:
+        return job.is_current(version, attempts.epoch[row])
+    # A rolling update replaces an older revision in its turn, and `OnDelete` leaves it alone.
+    revisions = store.jobs.revisions.get(job.number) or ()
+    is_retained = any(revision.version <= version <= revision.last_version for revision in revisions)
+    return is_retained and (job.rollout.is_active or job.is_current(version, attempts.epoch[row]))
+
+
+def _may_stay(store: StateStore, row: int) -> bool:
+    """Return whether neither a drain nor a taint would stop the attempt at once."""
+    slot = store.attempts.node[row]
+    spec = store.jobs.spec_of(store.job_of(row), store.attempts.version[row])
+    if slot in store.nodes.draining and spec.workload.kind == "service":
+        return False
+    taints = store.nodes.entries[slot].all_taints()
+    return all(is_tolerated(spec.tolerations, taint) for taint in taints if taint.effect is TaintEffect.NO_EXECUTE)
+
+
+def _keep(store: StateStore, row: int, replacements: list[int], index: int) -> Change:
+    attempts, job = store.attempts, store.job_of(row)
+    live = [replacement for replacement in replacements if store.is_live(replacement)]
+    _stop(store, live, "the attempt that it was to replace still runs", index)
+    for replacement in live:
+        attempts.cancelled[replacement] = True
+    attempts.stop_index[row] = 0
+    store.promote(row)
+    store.holds.release(job, (*NOMINATED, HoldKind.RESTART), ordinals=(attempts.ordinal[row],))
+    if attempts.priority[row] != job.spec.priority:
+        store.update_priority(job)
+    store.nodes.touch_stops(attempts.node[row], index)
+    store.jobs.touch(job)
+    return _event(store, "kept", row, replacements, index)
+
+
+def _stop(store: StateStore, rows: list[int], cause: str, index: int) -> None:
+    store.attempts.note_cause(rows, cause)
+    store.order_stop_rows(np.array(rows, dtype=np.int64), index)
+
+
+def _event(store: StateStore, do: str, row: int, stopped: list[int], index: int) -> Change:
+    attempts, job = store.attempts, store.job_of(row)
+    return "keep", {
+        "do": do,
+        "index": index,
+        "allocation": store.allocation_of(row),
+        "job": job.id,
+        "node": store.nodes.names[attempts.node[row]],
+        "epoch": attempts.epoch[job.newest_row(attempts.ordinal[row])],
+        "stopped": [attempts.epoch[attempt] for attempt in stopped],
+    }

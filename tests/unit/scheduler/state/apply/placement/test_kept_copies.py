@@ -1,0 +1,112 @@
+"""When the copy on a returning node is kept."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from scheduler.model import commands
+from scheduler.model.types import Exit, Taint, TaintEffect, UpdatePolicy
+from tests.support.scheduler.scheduler_world import NODE_FAULT, STOPPED, SchedulerWorld, job
+
+WEB = "default/web.0"
+
+
+class Replaced(SchedulerWorld):
+    """web.0 runs on the lost node a1, and its replacement is placed on a2."""
+
+    def __init__(self, **fields: Any) -> None:
+        super().__init__("a1", "a2", "a3")
+        self.fields = {"on_disconnect": "replace", "update": UpdatePolicy(unavailable_max=1)} | fields
+        self.update()
+        self.old = self.place("a1")
+        self.runs(WEB)
+        self.lose("a1")
+        self.new = self.place("a2")
+
+    def update(self, **fields: Any) -> None:
+        self.now_ms += 1
+        spec = job(**self.fields | fields)
+        assert self.submit(replace(spec, workload=replace(spec.workload, network="host"))).ok
+
+    def place(self, node: str) -> int:
+        assert not self.plan(self.at(WEB, node)).refused
+        return self.formatted(WEB).epoch
+
+    def end_unstarted(self, end: Exit) -> None:
+        status = commands.AllocationStatus(WEB, self.new, 99, "exited", 0, "", end)
+        self.apply(commands.ReportStatus("a2", "i1", (status,), self.now_ms))
+
+    def is_kept(self) -> bool:
+        self.register("a1")
+        self.report(WEB, "running", node="a1", epoch=self.old)
+        self.state.restore(self.state.index, self.state.term, self.state.freeze().chunks())
+        return not self.state.store.attempts.stop_index[self.state.store.find(WEB, self.old)]
+
+
+Change = Callable[[Replaced], object]
+HARMLESS: dict[str, Change] = {
+    "placed": lambda world: None,
+    "lost too": lambda world: world.lose("a2"),
+    "placed twice": lambda world: (world.lose("a2"), world.place("a3")),
+    "failed to start": lambda world: world.end_unstarted(NODE_FAULT),
+    "priority changed": lambda world: world.update(priority=5),
+}
+FORBIDDING: dict[str, Change] = {
+    "started": lambda world: world.report(WEB, "running", ready=False),
+    "started and lost": lambda world: (world.runs(WEB), world.lose("a2"), world.place("a3")),
+    "stopped": lambda world: world.stop(),
+    "stopped and submitted": lambda world: (world.stop(), world.update()),
+    "scaled in": lambda world: world.update(replicas=0),
+    "drained": lambda world: world.cordon("a1", "draining"),
+    "tainted": lambda world: world.apply(
+        commands.SetNodeTaints("a1", (Taint("k", "", TaintEffect.NO_EXECUTE),), (), 1)
+    ),
+}
+
+
+@pytest.mark.parametrize("fields", [{}, {"kind": "batch"}, {"kind": "batch", "gang": True}])
+@pytest.mark.parametrize("change", HARMLESS)
+def test_copy_is_kept_if_no_replacement_started(change: str, fields: dict[str, Any]) -> None:
+    world = Replaced(**fields)
+    HARMLESS[change](world)
+    assert world.is_kept()
+    assert (world.formatted(WEB).epoch, world.state_of(WEB)) == (world.old, "running")
+    assert [bool(world.state.desired_for(node)[0]) for node in ("a1", "a2", "a3")] == [True, False, False]
+    assert not len(world.state.store.jobs.get("default/web").pending)
+    assert not world.state.store.holds.on
+
+
+@pytest.mark.parametrize("change", FORBIDDING)
+def test_copy_is_not_kept(change: str) -> None:
+    world = Replaced()
+    FORBIDDING[change](world)
+    assert not world.is_kept()
+
+
+def test_fenced_copy_is_not_kept() -> None:
+    assert not Replaced(on_disconnect="stop").is_kept()
+
+
+def test_exit_of_the_cancelled_replacement_only_frees_its_capacity() -> None:
+    world = Replaced(kind="batch")
+    assert world.is_kept()
+    world.end_unstarted(STOPPED)
+    assert world.free("a2") == world.free("a3")
+    assert not world.state.store.holds.on
+    world.ends(WEB)
+    assert world.state.job_state("default/web") == "complete"
+
+
+def test_outdated_copy_serves_until_an_attempt_with_a_higher_token_is_ready() -> None:
+    world = Replaced()
+    assert world.is_kept()
+    world.report(WEB, "exited", STOPPED, node="a2", epoch=world.new)
+    assert not world.state.desired_for("a1")[1]
+    assert world.place("a2") > world.new
+    world.runs(WEB)
+    world.apply(commands.Evict(("a1",), world.now_ms))
+    assert world.state.desired_for("a1")[1]
