@@ -398,6 +398,11 @@ class TranscriptEnv:
             waits = f", {progress.inflight_messages} messages in flight" if progress.inflight_messages else ""
             self._print(f"{peer} {progress.state}, match {progress.match}, next {progress.next}{waits}")
 
+    def do_lag(self, name: str) -> None:
+        """`lag n1`: print whether n1 stores and applies committed entries in time."""
+        core = self._core(name)
+        self._print(f"{name} makes progress" if core.makes_progress else f"{name} lags: {core.lag.name.lower()}")
+
     def do_configuration(self, name: str) -> None:
         """`configuration n1`: print n1's active configuration."""
         configuration = self._core(name).configuration
