@@ -339,6 +339,8 @@ class RunningReplica:
         self.term = replica.replication.driver.core.term
         self.configuration = replica.replication.driver.core.configuration
         self.applied_index = replica.replication.driver.applied_index
+        self.durable_index = replica.replication.driver.core.durable_index
+        self.election_timeout_s = replica.replication.driver.core.timeout_ns / 1e9
         self.state = replica.state
         self.sessions = tuple(replica.sessions.regular.by_node())
         self.voters = replica.replication.driver.status().voters

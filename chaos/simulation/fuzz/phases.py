@@ -4,6 +4,7 @@
 2. Recovery: faults are healed for the core, a random majority of replicas and at least half of the nodes. The other
    machines stay broken. The core must converge within a time limit.
 3. End: everything is healed. The whole cluster must converge, leak nothing and become quiescent.
+4. Serving: some plans then have a gray failure (see `serving`), after which the cluster must settle again.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
 
-from chaos.backends.protocols import Emitter
+from chaos.backends.protocols import Api, Emitter
 from chaos.faults.engine import Engine
 from chaos.faults.steps import ScheduledFault
 from chaos.simulation.cluster import SimCluster
@@ -27,6 +28,7 @@ from chaos.simulation.fuzz.oracles.restarts import check_restarts
 from chaos.simulation.fuzz.oracles.revisions import Settled
 from chaos.simulation.fuzz.plan import Plan
 from chaos.simulation.fuzz.report import Failure
+from chaos.simulation.fuzz.serving import ServingPhase
 from chaos.simulation.fuzz.workloads.admin import NodeLossWorkload
 from chaos.simulation.fuzz.workloads.clients import Clients
 from chaos.simulation.fuzz.workloads.generator import Call
@@ -71,6 +73,7 @@ class Phases:
         self,
         plan: Plan,
         cluster: SimCluster,
+        api: Api,
         clients: Clients,
         workloads: Sequence[Workload],
         engine: Engine,
@@ -82,6 +85,7 @@ class Phases:
         self._catalogs = CatalogOracle()
         self._affinity = affinity_model(plan.profile, plan.load)
         self._cluster = cluster
+        self._api = api
         self._clients = clients
         self._workloads = workloads
         self._engine = engine
@@ -138,14 +142,32 @@ class Phases:
         if healed and self._plan.successor:
             await self._transfer_leadership(self._plan.successor)
         await self._clients.resolve_unknown()
-        if healed and await self._converges(
-            "final-state", profile.replica_names, self._plan.surviving_agents, self._recovery_timeout_s(), at_end=True
-        ):
+        if healed and await self._settles() and await self._keeps_serving():
             self._trace.emit("note", code=NoteCode.SETTLED, text="the cluster has settled")
             state = self._cluster.views(profile.replica_names)[0].state
             self.settled = Settled(state.index, convergence.settled_processes(state, self._cluster.processes()))
             await self._check_quiescence()
         self._mark("over")
+
+    async def _settles(self) -> bool:
+        replicas, agents = self._plan.profile.replica_names, self._plan.surviving_agents
+        return await self._converges("final-state", replicas, agents, self._recovery_timeout_s(), at_end=True)
+
+    async def _keeps_serving(self) -> bool:
+        """Run the plan's gray failures, if it has any. Return whether the cluster is settled afterwards."""
+        plan = self._plan
+        if not plan.half_broken and plan.shared_stall is None:
+            return True
+        await self._check_quiescence()  # an election after this point is due to the gray failure
+        self._mark("serving")
+        serving = ServingPhase(plan, self._cluster, self._api, self._engine, self._fail)
+        if plan.shared_stall is not None:
+            await serving.stall_together(plan.shared_stall)
+        if plan.half_broken:
+            if not await self._settles():  # the stall may have outlasted the nodes' leases
+                return False
+            await serving.impair_minority(plan.half_broken)
+        return await self._settles()
 
     async def _transfer_leadership(self, to: str) -> None:
         """Transfer leadership to a replica. In a healed cluster this must work for any voter."""

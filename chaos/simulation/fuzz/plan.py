@@ -11,6 +11,7 @@ from msgspec import Struct
 from chaos.faults.schedules import in_order
 from chaos.faults.steps import Step
 from chaos.simulation.fuzz.faults import draw_faults, named_in, replicas_losing_data, step_on, window_settings
+from chaos.simulation.fuzz.gray_failures import Impairment, SharedStall, draw_half_broken, draw_shared_stall
 from chaos.simulation.fuzz.knobs import OVERRIDE_PROBABILITY
 from chaos.simulation.fuzz.splits import AvailableLoad, draw_available, has_available_jobs
 from chaos.simulation.fuzz.workloads.generator import START_MS, Call, draw_load, qualified_name
@@ -411,6 +412,8 @@ class Plan(Struct, frozen=True):
     resources: tuple[ResourceUse, ...] = ()
     settings: dict[str, bool | int] = {}
     """Overrides of the replicas' settings, by ``SECTION.KEY``."""
+    half_broken: tuple[Impairment, ...] = ()
+    shared_stall: SharedStall | None = None
     subnet_prefix: int = 24
     applications: tuple[ApplicationStep, ...] = ()
     catalog_messages_per_s: int = 100
@@ -466,6 +469,8 @@ def draw_plan(seed: int, transport: Transport | None = None, available: bool | N
         transactions=draw_transactions(profile),
         resources=draw_resources(profile),
         applications=draw_applications(profile),
+        half_broken=draw_half_broken(profile),
+        shared_stall=draw_shared_stall(profile),
         subnet_prefix=stream(seed, "subnets").choice(SUBNET_PREFIXES),
         catalog_messages_per_s=stream(seed, "catalog").choice((0, 100)),
     )

@@ -180,7 +180,7 @@ def _simulate(world: World, plan: Plan) -> Observations:
             applications = ApplicationWorkload(plan.applications, api)
             # An idle workload would still be a task, and change the order of tasks in every saved plan.
             operators = (resources, applications) if plan.applications else (resources,)
-            phases = Phases(plan, cluster, clients, (*workloads, *operators), engine, membership, node_loss, trace)
+            phases = Phases(plan, cluster, api, clients, (*workloads, *operators), engine, membership, node_loss, trace)
             watcher = EventWatcher(plan.watch, cluster.replicas, _stream_opener(world))
             watching = asyncio.create_task(watcher.run())
             cluster.start()

@@ -189,12 +189,21 @@ def check_processes(state: FSM, processes: Mapping[str, Collection[AttemptKey]])
         for key in sorted(running):
             if key not in allocated:
                 return f"{key[0]} of epoch {key[1]} runs on {node}, but the state has no such attempt there"
-        for key, attempt_state in sorted(allocated.items()):
+    for allocation, epoch, node in missing_processes(state, processes):
+        return f"{allocation} of epoch {epoch} is marked running on {node}, but has no process there"
+    return ""
+
+
+def missing_processes(state: FSM, processes: Mapping[str, Collection[AttemptKey]]) -> list[tuple[str, int, str]]:
+    """Return (allocation, epoch, node) of the attempts that are shown as running, but have no process."""
+    missing = []
+    for node, running in sorted(processes.items()):
+        for key, shown in sorted(attempts_on(state, node).items()):
             containers = state.store.attempts.containers.get(state.store.find(*key), ())
             is_in_backoff = [container.state for container in containers] == ["waiting"]  # see `restarted-by-node`
-            if attempt_state is AllocationState.RUNNING and key not in running and not is_in_backoff:
-                return f"{key[0]} of epoch {key[1]} is marked running on {node}, but has no process there"
-    return ""
+            if shown is AllocationState.RUNNING and key not in running and not is_in_backoff:
+                missing.append((*key, node))
+    return missing
 
 
 def check_addresses(state: FSM, processes: Mapping[str, Mapping[AttemptKey, Workload]]) -> str:

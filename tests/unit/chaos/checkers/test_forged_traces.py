@@ -215,6 +215,16 @@ def term_forgotten(made: TraceBuilder) -> None:
     first(made, "store", "n3", term=2)["term"] = 1
 
 
+@pytest.mark.parametrize(("target", "saved_at", "is_excused"), [("n3", 0, True), ("n2", 0, False), ("n3", 1, False)])
+def test_revert_excuses_only_what_its_target_stored_meanwhile(target: str, saved_at: int, is_excused: bool) -> None:
+    made = full_run()
+    starts = first(made, "store", "n3"), first(made, "store", "n3", term=2)
+    vote_forgotten(made)
+    fault = {"id": "revert", "kind": "revert-disk", "target": target, "node_effect": {"disk_reverts": True}}
+    made.insert("n3", "fault", starts[saved_at], **fault)
+    assert (finding(made, "vote-durability").ok is not False) is is_excused
+
+
 def learner_votes(made: TraceBuilder) -> None:
     for note in made.lines("note", "n3"):
         if "voters" in note:
