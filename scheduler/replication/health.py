@@ -25,8 +25,8 @@ STATUS_RPC = "row"
 UNREACHABLE = "unreachable"
 LEADER = "leader"
 
-RELAY_FAILURES_MAX = 3
-"""While relays hide broken links, sets of up to this many failures are tried, and no more tolerance is claimed."""
+TRIED_FAILURES_MAX = 3
+"""While links are broken, sets of up to this many failures are tried, and no more tolerance is claimed."""
 
 
 class StatusRequest(Struct, frozen=True, array_like=True):
@@ -225,11 +225,18 @@ def quorum_health(rows: Sequence[ReplicaStatus]) -> QuorumHealth:
     working = [row.id for row in reachable if row.id in following and row.makes_progress and row.reaches_leader]
     survives = max(0, _spare_voters(voter_sets, working))
 
-    # Counting voters overstates the tolerance if one failed relay would also cut off the replicas behind it.
+    # Counting voters overstates the tolerance if the remaining ones could not reach each other.
     depends_on_relays = any(route.via and not route.direct for row in rows for route in row.routes)
-    if depends_on_relays:
-        survives = _survives_with_relays(rows, voter_sets, working, limit=min(survives, RELAY_FAILURES_MAX))
+    if depends_on_relays or disconnected_pairs([row for row in rows if row.id in working]):
+        survives = _survives_with_broken_links(rows, voter_sets, working, limit=min(survives, TRIED_FAILURES_MAX))
     return QuorumHealth(available=True, survives=survives, leader=leader.id, term=term)
+
+
+def disconnected_pairs(rows: Sequence[ReplicaStatus]) -> list[tuple[str, str]]:
+    """Return the sorted pairs of responding replicas that have neither a working link nor a relay between them."""
+    responding = {row.id for row in rows if row.role != UNREACHABLE}
+    broken = [(row.id, route.to) for row in rows for route in row.routes if not route.direct and not route.via]
+    return sorted({(min(pair), max(pair)) for pair in broken if responding.issuperset(pair)})
 
 
 def _spare_voters(voter_sets: Sequence[Sequence[str]], working: Sequence[str]) -> int:
@@ -237,16 +244,19 @@ def _spare_voters(voter_sets: Sequence[Sequence[str]], working: Sequence[str]) -
     return min(sum(voter in working for voter in voters) - majority(len(voters)) for voters in voter_sets)
 
 
-def _survives_with_relays(
+def _survives_with_broken_links(
     rows: Sequence[ReplicaStatus], voter_sets: Sequence[Sequence[str]], following: Sequence[str], limit: int
 ) -> int:
     """Return how many failures, up to `limit`, always leave a connected quorum. A relay can take others with it."""
     links = {row.id: [route.to for route in row.routes if route.direct] for row in rows if row.role != UNREACHABLE}
+    relays = {row.id for row in rows if row.topology != "star"}
 
     def leads_quorum(start: str, failed: Collection[str]) -> bool:
         reached = [start]
         for node in reached:
-            reached += [peer for peer in links[node] if peer in links and peer not in failed and peer not in reached]
+            if node == start or node in relays:
+                neighbours = (peer for peer in links[node] if node in links.get(peer, ()))
+                reached += [peer for peer in neighbours if peer not in failed and peer not in reached]
         return _spare_voters(voter_sets, [node for node in reached if node in following]) >= 0
 
     for count in range(1, limit + 1):

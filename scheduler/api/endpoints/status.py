@@ -25,7 +25,7 @@ from scheduler.explain.placement import quarantine_reason
 from scheduler.model.responses.nodes import NodeSummary
 from scheduler.model.responses.status import Health, NodeCounts, ReadinessResponse, ReplicaSummary, StatusResponse
 from scheduler.model.types import DISK_PRESSURE, NodeState, TaintEffect
-from scheduler.replication.health import UNREACHABLE, QuorumHealth, ReplicaStatus, quorum_health
+from scheduler.replication.health import UNREACHABLE, QuorumHealth, ReplicaStatus, disconnected_pairs, quorum_health
 from scheduler.state import ClusterState
 from scheduler.state.tables.nodes import Registration
 
@@ -176,10 +176,12 @@ def replica_alerts(rows: Sequence[ReplicaStatus], quorum: QuorumHealth) -> Itera
 
 
 def route_warnings(rows: Sequence[ReplicaStatus]) -> Iterator[str]:
-    """Yield warnings about broken links that relaying hides, and about replicas with different topologies."""
+    """Yield warnings about broken links between running replicas, and about replicas with different topologies."""
     relayed = [(row.id, route) for row in rows for route in row.routes if route.via and not route.direct]
     if pairs := sorted({"~".join(sorted((source, route.to))) for source, route in relayed}):
         yield alert("link", pairs, "down, traffic is relayed")
+    if disconnected := disconnected_pairs(rows):
+        yield alert("link", ["~".join(pair) for pair in disconnected], "down")
     if len({row.topology for row in rows if row.topology}) > 1:
         settings = ", ".join(f"{row.id} {row.topology}" for row in rows if row.topology)
         yield f"links.topology differs between replicas: {settings}"

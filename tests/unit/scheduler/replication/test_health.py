@@ -6,7 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.errors import PeerUnreachable
-from scheduler.api.endpoints.status import alert, replica_alerts
+from cluster.net.topology import PeerRoute
+from scheduler.api.endpoints.status import alert, replica_alerts, route_warnings
 from scheduler.replication.health import ClusterHealth, ReplicaStatus, quorum_health
 
 
@@ -126,6 +127,21 @@ async def test_silent_member_is_shown_as_unreachable() -> None:
 def test_impaired_replica_raises_an_alert(third: ReplicaStatus, expected: list[str]) -> None:
     rows = [replace(row("n1", "leader"), voter_sets=(("n1", "n2", "n3"),)), row("n2"), third]
     assert list(replica_alerts(rows, quorum_health(rows))) == expected
+
+
+@pytest.mark.parametrize(
+    ("count", "broken", "survives"),
+    [(3, [], 1), (3, ["n2~n3"], 0), (5, ["n2~n3"], 2), (5, ["n2~n3", "n2~n4"], 1)],
+)
+def test_remaining_voters_must_reach_each_other(count: int, broken: list[str], survives: int) -> None:
+    names = [f"n{number + 1}" for number in range(count)]
+    rows = []
+    for name in names:
+        routes = tuple(PeerRoute(peer, (), 1.0, f"{name}~{peer}" not in broken) for peer in names if peer != name)
+        role = "leader" if name == "n1" else "follower"
+        rows.append(ReplicaStatus(name, role, 2, "n1", topology="star", routes=routes))
+    assert quorum_health(rows).survives == survives
+    assert list(route_warnings(rows)) == ([alert("link", broken, "down")] if broken else [])
 
 
 def test_alert_names_a_bounded_number_of_nodes() -> None:
