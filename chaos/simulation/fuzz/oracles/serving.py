@@ -12,7 +12,6 @@ from msgspec import Struct
 
 from chaos.simulation.fuzz.oracles.node_fit import has_room
 from scheduler.fsm import FSM
-from scheduler.state.holds import HoldKind
 
 PROGRESS: Final = "progress"
 TRUE_STATUS: Final = "true-status"
@@ -68,11 +67,8 @@ def check_started(state: FSM, node_of: Mapping[str, str], started: Collection[st
         if f"{name}.0" in started:
             continue
         job, slot = store.jobs.get(name), store.nodes.slot_of[node]
-        if job is not None and len(job.pending):
-            holds = [hold for of_job in store.holds.on.get(slot, {}).values() for hold in of_job]
-            is_held = any(hold.kind is HoldKind.GANG for hold in holds)  # whatever the priorities
-            if is_held or not has_room(store, job, slot, store.nodes.rows[slot]):
-                continue
+        if job is not None and len(job.pending) and not has_room(store, job, slot, store.nodes.rows[slot]):
+            continue
         return f"{name}, of the shard of {store.shards.owner(name)}, fits on {node} but has not started"
     return ""
 
