@@ -26,6 +26,7 @@ from chaos.simulation.mutations import (  # noqa: F401 (their decorators fill MU
     provisional,
     rebalancing,
     reverts,
+    serving,
     state,
     timestamps,
 )
