@@ -69,7 +69,7 @@ def test_restarted_service_keeps_its_quota_from_a_waiting_job(cluster: CliCluste
     cluster.json("job", "restart", "full/api", "--wait")
     assert attempts(cluster, "full/api") == [("running", 2)]
     for name in ("queued", "api"):
-        cluster.json("job", "stop", f"full/{name}")
+        cluster.json("stop", f"full/{name}")
 
 
 def test_batch_jobs_keep_to_their_parallelism_and_end_as_a_whole(cluster: CliCluster) -> None:
