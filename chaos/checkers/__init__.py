@@ -127,6 +127,7 @@ CHECKERS: dict[str, Checker] = {
     "gang-atomicity": policies.gang_atomicity,
     "booking-respected": policies.booking_respected,
     "no-starvation": starvation.no_starvation,
+    "system-job-first": starvation.system_job_first,
     "concurrency-policy": policies.concurrency_policy,
     "rebalancing-limits": policies.rebalancing_limits,
     "no-scale-down-without-metrics": autoscaling.no_scale_down_without_metrics,

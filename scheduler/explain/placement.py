@@ -33,6 +33,7 @@ from scheduler.explain.reasons import (
     feature_notes,
     reason,
     replacements,
+    system_claims_against,
 )
 from scheduler.jobspec.affinity import RESERVED_PREFIX
 from scheduler.model.containers import drivers
@@ -315,15 +316,17 @@ def _ordinal_to_explain(job: JobRecord) -> int | None:
 
 
 def _without_holds(state: ClusterState, view: ClusterView, job: JobRecord, ordinal: int, now_ms: int) -> ClusterView:
-    """Return the cluster view without the capacity that holds keep from an allocation.
+    """Return the cluster view without the capacity that holds and system jobs keep from an allocation.
 
     A port that a hold claims is shown as taken by the row `NONE`.
     """
     used, cpus = np.array(view.used), dict(view.cpus)
     devices = None if view.gpus is None else view.gpus.copy()
     ports = {port: dict(view.ports.get(port, {})) for port in job.ports}
-    for slot in state.store.holds.on:
+    claimed = system_claims_against(state.store, job, ordinal)
+    for slot in dict.fromkeys([*state.store.holds.on, *claimed]):
         free = state.store.holds.available_to(job, ordinal, slot, now_ms, overrides_nominations=False)
+        free.take(claimed.get(slot, ()))
         used[:, slot] = free.used
         if devices is not None:
             devices[slot] = free.devices

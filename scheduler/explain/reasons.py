@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import islice
 from operator import le
 from typing import Final
@@ -34,6 +34,8 @@ from scheduler.state import views
 from scheduler.state.apply.jobs import progress
 from scheduler.state.apply.jobs.deployment import step_of
 from scheduler.state.apply.nodes.attributes import describe_evictions
+from scheduler.state.apply.placement import plan_apply, system_claims
+from scheduler.state.claims import Claim
 from scheduler.state.cluster_state import ClusterState
 from scheduler.state.estimates import NEVER
 from scheduler.state.holds import HoldKind, Reservation, respected_by
@@ -54,6 +56,8 @@ TAINT_REMEDIES: Final = {
 REPLACEMENTS_SHOWN: Final = 10
 
 BUDGETS_NAMED: Final = 4
+CLAIMED_NODES_MAX: Final = 100
+"""On how many nodes one explanation evaluates the claims of system jobs."""
 
 
 def reason(
@@ -113,10 +117,12 @@ def reason(
         removed = f"; {nearest.change}" if nearest and nearest.node not in store.nodes.slot_of else ""
         return f"{backoff_note}{_last_exit(state, row)}{removed}"
     reserved = _reservation_note(state, job, now_ms) + _booking_note(store, job, now_ms)
+    reserved += _nomination_note(store, job, now_ms) + _system_job_note(store, job, now_ms)
     others = f"{_priority_note(state, job)}{reserved}{_held_for_restart(state, job)}{eviction_note}"
     waiting = f"{job.pending.ready_count() or len(job.pending)} of {wanted} allocations wait{others}"
     if leaving := _preemption_note(state, job):
-        return f"{waiting}; {leaving}"
+        elsewhere = "" if job.is_pinned else "; it takes any other node that becomes free first"
+        return f"{waiting}; {leaving}{elsewhere}"
     if reached := blocking_quota(state, job):
         return f"{waiting}; {reached.reason}; {reached.change}"
     # The filters behind `nearest` know neither addresses nor dynamic ports, so those are reported separately.
@@ -251,7 +257,59 @@ def _describe_reservation(state: ClusterState, reservation: Reservation, job: Jo
         return f"; {shown} reserved for it{since}"
     if state.store.holds.may_backfill(job, reservation, now_ms):
         return ""
+    if not any(_is_kept_off(state.store, job, hold.slot, now_ms) for hold in reservation.holds):
+        return ""
     return f"; {shown} reserved{since} for {holder.id}, which has waited longer{_overlap(job) if since else ''}"
+
+
+def _is_kept_off(store: StateStore, job: JobRecord, slot: int, now_ms: int, claims: Sequence[Claim] = ()) -> bool:
+    """Return whether a node suits the job, but lacks room for it beside its holds and `claims`."""
+    if job.is_system and job.ordinal_on.get(slot, NONE) not in job.pending:
+        return False
+    ordinal = job.ordinal_on.get(slot, next(job.pending.ready(), NONE))
+    free = store.holds.available_to(job, ordinal, slot, now_ms, overrides_nominations=False)
+    free.take(claims)
+    lacks_room = free.check(job, len(job.pending) if job.spec.gang else 1) is not None
+    return lacks_room and store.restart_holds.could_run(job, slot, waits=True)
+
+
+def _nomination_note(store: StateStore, job: JobRecord, now_ms: int) -> str:
+    """Describe the first nomination of another job that keeps this one from free capacity."""
+    for holder, hold in store.holds.nominations():
+        looks_free = holder is not job and store.restart_holds.could_run(job, hold.slot)
+        if looks_free and _is_kept_off(store, job, hold.slot, now_ms):
+            return f"; capacity on {store.nodes.names[hold.slot]} is being freed for {holder.allocation(hold.ordinal)}"
+    return ""
+
+
+def system_claims_against(store: StateStore, job: JobRecord, ordinal: int) -> dict[int, list[Claim]]:
+    """Return what an allocation must leave to waiting system jobs, by slot, on nodes where it would otherwise fit."""
+    preceding = [other for other in system_claims.claimants(store) if system_claims.precedes(other, job)]
+    if not preceding:
+        return {}
+    view = views.cluster_view(store, ())
+    verdicts = filters.verdicts(view, views.request_for(job, view.resources), view.used)
+    awaited = np.unique([slot for other in preceding for slot in system_claims.awaited_slots(other)])
+    slots, by_slot = awaited[verdicts[awaited] == FITS].tolist(), dict[int, list[Claim]]()
+    for slot in slots[:CLAIMED_NODES_MAX]:
+        if not system_claims.is_exempt(store, job, ordinal, slot):
+            claims = system_claims.without_spare(store, slot, plan_apply.system_claims_on(store, slot))
+            by_slot[slot] = [claim for other, claim in claims.items() if other in preceding]
+    # If every evaluated node is claimed, calling the others free would promise a placement that is unlikely to come.
+    if all(by_slot.values()):
+        whole = {other: store.holds.claim_of(other) for other in preceding}
+        for slot in slots[CLAIMED_NODES_MAX:]:
+            by_slot[slot] = [whole[other] for other in preceding if other.ordinal_on.get(slot, NONE) in other.pending]
+    return by_slot
+
+
+def _system_job_note(store: StateStore, job: JobRecord, now_ms: int) -> str:
+    """Describe the first waiting system job that keeps this one from free capacity."""
+    by_slot = system_claims_against(store, job, next(job.pending.ready(), NONE))
+    for slot, claims in islice(by_slot.items(), CLAIMED_NODES_MAX):
+        if claims and _is_kept_off(store, job, slot, now_ms, claims):
+            return f"; the system job {claims[0].holder} goes first on {store.nodes.names[slot]}"
+    return ""
 
 
 def _booking_note(store: StateStore, job: JobRecord, now_ms: int) -> str:

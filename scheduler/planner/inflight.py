@@ -42,6 +42,8 @@ class InFlightTracker:
         """Counts removals, and the additions for stored jobs."""
         self._index = -1
         """The log index at which the entries were last validated."""
+        self._replaced: dict[AttemptKey, None] = {}
+        """The entries that have replaced a nomination. If their plan is abandoned, the same key names another node."""
         self.new_jobs: dict[str, JobRecord] = {}
         """Stand-ins for the jobs whose submission is in flight together with their placements."""
 
@@ -50,7 +52,10 @@ class InFlightTracker:
         return self._state.store.jobs.by_id.get(name) or self.new_jobs.get(name)
 
     def add(self, key: AttemptKey, entry: InFlightPlacement) -> None:
-        """Add a placement."""
+        """Add a placement. It replaces the allocation's nomination, whose assumption the caller must take back."""
+        if key in self._by_key:
+            self.remove(key)
+            self._replaced[key] = None
         # A new job must not make blocked jobs due for a retry, or the next new job would have to queue behind them.
         if entry.record.number != STAND_IN:
             self.changes += 1
@@ -69,6 +74,7 @@ class InFlightTracker:
         """Remove and return a placement."""
         self.changes += 1
         entry = self._by_key.pop(key)
+        self._replaced.pop(key, None)
         self.on_node[entry.slot] -= 1
         if not self.on_node[entry.slot]:
             del self.on_node[entry.slot]
@@ -83,6 +89,7 @@ class InFlightTracker:
     def clear(self) -> None:
         """Remove all placements, after the score table that assumed them was discarded."""
         self._by_key.clear()
+        self._replaced.clear()
         self._ordinals.clear()
         self.on_node.clear()
 
@@ -102,7 +109,7 @@ class InFlightTracker:
         """Remove and return the entries that were applied, became obsolete or are no longer in `in_flight`."""
         self.new_jobs = {name: job for name, job in self.new_jobs.items() if (job.allocation(0), 1) in in_flight}
         index = self._state.index
-        if index == self._index and self._by_key.keys() <= in_flight.keys():
+        if index == self._index and not self._replaced and self._by_key.keys() <= in_flight.keys():
             return []  # entries become invalid only when the state changes
         self._index = index
         names, ended = self._state.store.nodes.names, list[AttemptKey]()

@@ -26,7 +26,8 @@ A cycle:
 1. Syncs the cache with the state, and assumes the nominations and the placements that are still in flight.
 2. Places the nominated allocations whose victims have exited.
 3. Goes through the priorities, highest first. A hold does not bind higher priorities, so restart holds and
-   reservations are assumed only when the cycle reaches theirs (`scheduler.state.holds`).
+   reservations are assumed only when the cycle reaches theirs (`scheduler.state.holds`). Nominated allocations
+   get the first look at nodes that have become free, and system jobs get the first turn (`system_claims`).
 4. Within a priority, lets namespaces take turns by their shares (`drf`), and their jobs in rotation. For each
    allocation, it picks a node, or else victims (`preemption`), and assumes the result. If there are neither, the job is
    skipped until the cluster changes (`blocked`). It does not hold up the jobs behind it.
@@ -52,6 +53,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
+from operator import add
 from typing import Final
 
 import numpy as np
@@ -79,12 +81,15 @@ from scheduler.planner.drf import NamespaceShares, namespace_turns
 from scheduler.planner.inflight import AttemptKey, InFlightPlacement, InFlightTracker
 from scheduler.planner.preemption import PRIORITY_LOWEST, Preemption, find_preemption, lacks_capacity, within_reach
 from scheduler.planner.repack import Repacker
+from scheduler.planner.reservations import ReservedRequests
 from scheduler.planner.restart_holds import WithheldRestarts
+from scheduler.planner.system_claims import SystemClaims
 from scheduler.planner.undo import UndoScope
 from scheduler.state.apply.placement.preemption import available_for
 from scheduler.state.cluster_state import ClusterState
 from scheduler.state.evaluations import next_attempt
-from scheduler.state.holds import ALL_KINDS, HoldKind, Reservation, RestartHold
+from scheduler.state.holds import ALL_KINDS, HoldKind, Reservation, RestartHold, precedes_later_nominations
+from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.budgets import ProtectedAttempts
 from scheduler.state.tables.jobs import JobRecord
@@ -158,6 +163,14 @@ class SchedulingCycle:
         self._booked_slots = planner.state.store.holds.slots((HoldKind.BOOKING,))
         restart_holds = {} if avoided else planner.restart_holds()
         self.restarts = WithheldRestarts(planner.state.store, self._scope, planner.tracker, restart_holds)
+        self._nominees: dict[int, dict[JobRecord, list[Placement]]] = {}
+        """By priority and job, the nominations that still wait for their victims."""
+        self._nominated_later: dict[str, tuple[int, ...]] = {}
+        """By nominated allocation, the amounts of the nominations on its node that it need not wait for."""
+        self._foreign_nominees: dict[str, None] = {}
+        """The nominated jobs that another replica plans."""
+        self._without_free_node: dict[Hashable, None] = {}
+        """The feasibility keys of the nominated jobs for which no node has room."""
         self._blocked_count = 0
         planner.blocked_evals.expire()
 
@@ -172,7 +185,8 @@ class SchedulingCycle:
         jobs = self._state.store.jobs
         with self.table.cache.counting_assumed(), self._scope:
             self._place_nominated(nominated, is_local)
-            for priority in jobs.queue.priorities():
+            # A nominated job may be parked, and so be missing from the queue.
+            for priority in sorted(dict.fromkeys([*jobs.queue.priorities(), *self._nominees]), reverse=True):
                 reservations = self._reach_reservations(reservations, priority, is_local)
                 if self.budget > 0:  # every job may have a priority of its own
                     self._schedule_priority(priority, is_local, left_out)
@@ -185,9 +199,13 @@ class SchedulingCycle:
         early would cost it its nomination, because apply releases the nomination of a rejected placement.
         """
         gangs: dict[int, list[Placement]] = {}
+        self._note_later_nominations(nominated)
         for placement in nominated:
             job, ordinal = self._state.store.locate(placement.allocation)
-            if job is None or (is_local is not None and not is_local(job.id)):
+            if job is None:
+                continue
+            if is_local is not None and not is_local(job.id):
+                self._note_foreign_nominee(job, placement)
                 continue
             key = placement.allocation, placement.attempt
             if key in self._skip:
@@ -198,6 +216,8 @@ class SchedulingCycle:
             # The allocation may be in backoff again: its lost node may have returned and reported a failure.
             if job.pending.is_ready(ordinal) and self._admit_nominated(job, [placement]):
                 self.placements.append(placement)
+            else:
+                self._note_nominees(job, [placement])
         for number, members in gangs.items():
             job = self._state.store.jobs.by_number[number]
             if self._state.store.has_stopping_member(job):
@@ -207,7 +227,119 @@ class SchedulingCycle:
             is_incomplete = len(members) < len(job.pending)
             if is_incomplete or self._admit_nominated(job, members):
                 self.placements += members
+            else:
+                self._note_nominees(job, members)
         self.budget -= len(self.placements)
+
+    def _note_later_nominations(self, nominated: Sequence[Placement]) -> None:
+        """Fill in `_nominated_later`. The nominations of each node are given in order of precedence."""
+        by_slot: dict[int, tuple[int, ...]] = {}
+        for placement in reversed(nominated):
+            entry = self._planner.tracker.get((placement.allocation, placement.attempt))
+            if entry is None:
+                continue
+            later = by_slot.get(entry.slot)
+            if later is not None and precedes_later_nominations(entry.record):
+                self._nominated_later[placement.allocation] = later
+            by_slot[entry.slot] = entry.request.need if later is None else tuple(map(add, later, entry.request.need))
+
+    def _note_nominees(self, job: JobRecord, nominated: Sequence[Placement]) -> None:
+        if not job.is_system:
+            self._nominees.setdefault(job.spec.priority, {}).setdefault(job, []).extend(nominated)
+
+    def _note_foreign_nominee(self, job: JobRecord, placement: Placement) -> None:
+        """Prepare to leave a free node to another replica's nominated job.
+
+        Other jobs win a node back from a lower priority by preemption, but a nominated job does not preempt again.
+        """
+        has_peers = self.table.view.local is not None  # nobody else plans in a fork or a dry run
+        if has_peers and _has_built_in_profile(self._state.store, job):  # this replica may lack the plugin
+            self._foreign_nominees[job.id] = None
+            self._note_nominees(job, [placement])
+
+    def _move_nominees(self, priority: int) -> None:
+        """Place the nominated allocations of one priority on other nodes that have become free. They do not preempt."""
+        for job, nominated in self._nominees.get(priority, {}).items():
+            if self.budget <= 0:
+                return
+            budget, placed_before = self.budget, len(self.placements)
+            with self._state.store.jobs.guard(job, "planning"):
+                self._move_nominee(job, nominated)
+            if len(self.placements) == placed_before:
+                self.budget = budget  # every cycle repeats this search, so it must not keep the queue from its turn
+
+    def _move_nominee(self, job: JobRecord, nominated: Sequence[Placement]) -> None:
+        if job.feasibility_key in self._without_free_node:
+            return
+        tracker, request = self._planner.tracker, self._request_for(job)
+        keys = ((placement.allocation, placement.attempt) for placement in nominated)
+        entries = {key: entry for key in keys if (entry := tracker.get(key)) and job.pending.is_ready(entry.ordinal)}
+        with self._backfilling(job, [entry.slot for entry in entries.values() if job.spec.gang]) as scope:
+            if lacks_capacity(self._state, self.table, PRIORITY_LOWEST, request):
+                if not (self._reserved or self._booked_slots) and _has_built_in_profile(self._state.store, job):
+                    self._without_free_node[job.feasibility_key] = None
+                return
+            if job.id in self._foreign_nominees and all(self._victims_have_exited(job, own) for own in nominated):
+                return
+            count, held = len(entries) if job.spec.gang else 1, self.restarts.quota_held_against(job)
+            if self._state.store.namespaces.shortfalls(job.namespace, job.usage, count, held=held):
+                return
+            if job.spec.gang:
+                self._move_gang(job, entries, scope)
+                return
+            # Only volumes, affinity and spread can let one allocation go where another cannot.
+            are_alike = not (job.is_pinned or self.table.has_workload_rules(request))
+            budget = self.budget
+            for key, entry in entries.items():
+                if self._move_allocation(key, entry):
+                    budget = self.budget
+                elif are_alike:
+                    return
+                self.budget = budget
+                if budget <= 0:
+                    return
+
+    def _move_allocation(self, key: AttemptKey, nomination: InFlightPlacement) -> bool:
+        """Place a nominated allocation on another node, and return whether one was free."""
+        store, job = self._state.store, nomination.record
+        request, usable = self._request_for(job), np.ones(len(self.table.view), dtype=bool)
+        usable[[nomination.slot, *self._closed_nodes(job)]] = False
+        if job.is_pinned:
+            rule = store.volumes.rule(claims_of(job.spec.workload, nomination.ordinal))
+            usable &= filters.volumes_mask(
+                self.table.view, replace(rule, node=rule.node or node_of_sharers(store, job))
+            )
+        # The nomination is hidden from affinity rather than lifted: that would reorder the GPUs and CPUs of its node.
+        others = [assumption for assumption in self._withheld if assumption is not nomination]
+        with store.jobs.workloads.without(job.id, nomination.slot):
+            picker = NodePicker(self.table, job.id, request, [gang.only(self.table, usable)], others)
+            penalties = self._penalties(job, nomination.ordinal)
+            slot = picker.least_penalized(key[0], penalties, self._state.excluded_nodes(job))
+        self.budget -= picker.setup_cost + picker.cost
+        if slot is None or not self._shares.charge_nominated(job, 1):
+            return False
+        if job.id not in self._foreign_nominees:
+            with self._scope.nested() as given_up:
+                given_up.lift([nomination])
+                given_up.keep()
+        entry = InFlightPlacement(job.id, request, slot, job, nomination.ordinal, job.version)
+        self.table.cache.assume(entry)
+        self._add(key, entry)
+        return True
+
+    def _move_gang(self, job: JobRecord, nominations: Mapping[AttemptKey, InFlightPlacement], loan: UndoScope) -> None:
+        """Place a nominated gang if all members fit now, on any mix of its own nodes and others."""
+        if len(nominations) < len(job.pending) or not self._shares.charge_nominated(job, len(nominations)):
+            return
+        slots = [nomination.slot for nomination in nominations.values()]
+        loan.lift(assumption for assumption in self._still_reserved() if assumption.slot in slots)
+        keys = {nomination.ordinal: key for key, nomination in nominations.items()}
+        addresses = self._addresses.for_gang(job)
+        np.add.at(addresses, slots, 1)  # each nomination has taken one
+        with self._scope.nested() as given_up:
+            given_up.lift(nominations.values())
+            if self._place_members(job, keys, addresses, preempts=False) and job.id not in self._foreign_nominees:
+                given_up.keep()
 
     def _admit_nominated(self, job: JobRecord, nominated: Sequence[Placement]) -> bool:
         """Return whether a nominated allocation or gang can be placed now. If so, charge its namespace for it."""
@@ -224,7 +356,9 @@ class SchedulingCycle:
         slot = nodes.slot_of[placement.node]
         with self._state.store.jobs.guard(job, "planning"):
             taken = any(slot in nodes.port_holders.get(port, ()) for port in job.ports)
-            return not taken and self.table.cache.is_within_capacity(slot) and not self._violates_constraints(job, slot)
+            cache, later = self.table.cache, self._nominated_later.get(placement.allocation)
+            fits = cache.is_within_capacity(slot) if later is None else bool((cache.left[:, slot] + later >= 0).all())
+            return not taken and fits and not self._violates_constraints(job, slot)
 
     def _has_hardware(self, job: JobRecord, nominated: Sequence[Placement]) -> bool:
         """Return whether apply would find the exclusive CPUs and aligned GPUs of an allocation or gang free."""
@@ -274,6 +408,8 @@ class SchedulingCycle:
         """Let the namespaces of one priority, and their jobs, take turns until nothing more can be placed."""
         jobs, shares = self._state.store.jobs, self._shares
         self.restarts.reach(priority)
+        self._schedule_system_jobs(priority, is_local, left_out)
+        self._move_nominees(priority)
         counts = {name: count for name, count in jobs.queue.counts(priority).items() if name not in left_out}
         is_only_job = sum(counts.values()) == 1
         turn_limit = self.budget if is_only_job else FAIR_SHARE
@@ -292,6 +428,22 @@ class SchedulingCycle:
                 elif not self._skip_if_blocked(job):
                     self._schedule_job(job, turn_limit, share_limit, movable=movable)
 
+    def _schedule_system_jobs(
+        self, priority: int, is_local: Callable[[str], bool] | None, left_out: Collection[str]
+    ) -> None:
+        """Give the system jobs of one priority a turn before the rest. Their claims keep capacity, but not quota."""
+        jobs, budget, placed_before = self._state.store.jobs, self.budget, len(self.placements)
+        for job in (jobs.by_number[number] for number in sorted(jobs.pending_system)):
+            if job.spec.priority != priority or job.namespace in left_out or (is_local and not is_local(job.id)):
+                continue
+            with jobs.guard(job, "planning"):
+                if self._awaits_turn(job):
+                    self._schedule_job(job, FAIR_SHARE, share_limit=None, movable=False)
+            if self.budget <= 0:
+                break
+        if len(self.placements) == placed_before:
+            self.budget = budget  # jobs that do not fit come first in every cycle, and must not starve the rest
+
     def schedule_new_job(
         self, job: JobRecord, reservations: Sequence[Reservation], is_local: Callable[[str], bool] | None
     ) -> None:
@@ -305,6 +457,10 @@ class SchedulingCycle:
                 with jobs.guard(queued, "planning"):
                     if self._awaits_turn(queued):
                         return
+        for nominee in self._planner.nominee_classes(job.spec.priority):
+            with jobs.guard(nominee, "planning"):
+                if not lacks_capacity(self._state, self.table, PRIORITY_LOWEST, self._request_for(nominee)):
+                    return
         with jobs.guard(job, "planning"), self.table.cache.counting_assumed(), self._scope:
             in_its_pool = [reservation for reservation in reservations if reservation.concerns(job.spec.pool)]
             self._reach_reservations(in_its_pool, job.spec.priority, is_local=lambda _: False)  # places no other job
@@ -341,8 +497,7 @@ class SchedulingCycle:
             self._schedule_job(job, limit=1, share_limit=None, movable=False)
             if self._planner.tracker.of(job.id):
                 return
-        request = self._request_for(job)
-        assumptions = [Assumption(job.id, request, hold.slot) for hold in reservation.holds]
+        assumptions = self._planner.reserved_requests.assumptions(reservation, self._request_for(job))
         self._reserved.append((reservation, assumptions))
         self._scope.assume(assumptions)
         self._scope.mark_withheld(assumptions)
@@ -424,7 +579,7 @@ class SchedulingCycle:
         yields_to_reservation = is_outranked and not job.is_pinned
         may_change_node = not (hold.is_tied or job.is_system)
         usable = np.full(len(self.table.view), may_change_node)
-        usable[closed] = False
+        usable[[*closed, *self._left_to_system_jobs(job)]] = False
         if hold.slot != NONE:
             usable[hold.slot] = True
         elif not may_change_node:  # it has kept only its quota, but may still get its node by preemption
@@ -525,8 +680,9 @@ class SchedulingCycle:
         request, picker = self._request_for(job), None
         movable = movable and self._repacker.can_repack(request)
         is_small_cluster = self.table.view.node_count <= _SMALL_CLUSTER_NODES
-        excluded, open_nodes = self._state.excluded_nodes(job), self._open_nodes(job)
-        movable = movable and not open_nodes and not self.restarts.of(job)
+        excluded, closed = self._state.excluded_nodes(job), self._closed_nodes(job)
+        open_nodes = gang.excluding(self.table, closed)
+        movable = movable and not (open_nodes or self.restarts.of(job) or self._room_beside_system_jobs(job))
         for key, ordinal in self._unplaced(job):
             if picker is None:
                 picker = NodePicker(self.table, job.id, request, open_nodes, self._withheld)
@@ -553,21 +709,49 @@ class SchedulingCycle:
             if movable and victims is None:
                 self._repacker.placed[key] = entry
             self._add(key, entry, victims, spares)
-            if self._addresses.is_exhausted(job, slot):
-                # The node has no address left, so the next allocation needs a picker that excludes it.
-                picker, open_nodes, movable = None, self._open_nodes(job), False
+            if self._is_used_up(job, slot):
+                # The scores do not show that, so the next allocation needs a picker that excludes it.
+                closed.append(slot)
+                picker, open_nodes, movable = None, gang.excluding(self.table, closed), False
             limit -= 1
             if limit == 0 or self.budget <= 0:
                 return
 
-    def _open_nodes(self, job: JobRecord) -> list[DomainFilter]:
-        """Return filters that reject the `_closed_nodes`. Normally there are none."""
-        return gang.excluding(self.table, self._closed_nodes(job))
-
     def _closed_nodes(self, job: JobRecord) -> list[int]:
         """Return the nodes that have too few addresses or host ports for the job, or that a hold keeps it from."""
         held = [*self._held_for_spread(job), *self.restarts.closed_to(job), *self._avoided]
-        return [*self._addresses.exhausted(job), *self._without_ports(job), *held]
+        return [*self._addresses.exhausted(job), *self._without_ports(job), *self._left_to_system_jobs(job), *held]
+
+    def _is_used_up(self, job: JobRecord, slot: int) -> bool:
+        """Return whether a placement has taken a node's last address, or the last capacity that system jobs leave."""
+        return self._addresses.is_exhausted(job, slot) or bool(self._left_to_system_jobs(job, slot))
+
+    def _left_to_system_jobs(self, job: JobRecord, slot: int | None = None) -> list[int]:
+        """Return the nodes, or only `slot`, on which waiting system jobs leave no room for the job."""
+        room = self._room_beside_system_jobs(job, slot)
+        if room is None:
+            return []
+        slots, counts = room
+        return list(slots[counts == 0].tolist())
+
+    def _room_beside_system_jobs(self, job: JobRecord, slot: int | None = None) -> tuple[Int64s, Int64s] | None:
+        """Return the nodes on which system jobs go before the job, and how many of its allocations fit beside them."""
+        claimed = self._planner.system_claims.against(job, self._planner.tracker.of, slot)
+        if claimed is None:
+            return None
+        left = self.table.cache.left.take(claimed.slots, axis=1) - claimed.amounts
+        amounts_only = PlacementRequest("", self._request_for(job).need)
+        counts = np.where(claimed.is_closed, 0, gang.fit_counts(amounts_only, left, None, {}, {}))
+        # Its own holds come first. `_place_holder` sees to those that belong to a single allocation.
+        own = Counter[int]()
+        for kind in (HoldKind.BOOKING, HoldKind.NOMINATION, HoldKind.RESTART) if job.spec.gang else (HoldKind.BOOKING,):
+            holds = self._state.store.holds.of(job.number, kind)
+            own |= Counter(hold.slot for hold in holds for _ in range(hold.count))
+        for position in np.flatnonzero(np.isin(claimed.slots, list(own))) if own else ():
+            own_slot = claimed.slots.item(position)
+            planned = self.table.cache.peers(job.id).get(own_slot, 0)
+            counts[position] = max(counts[position], own[own_slot] - planned)
+        return claimed.slots, counts
 
     def _held_for_spread(self, job: JobRecord) -> list[int]:
         """Return the nodes on which the job would count against a nominated, higher priority's spread constraint.
@@ -631,7 +815,7 @@ class SchedulingCycle:
             entry = InFlightPlacement(job.id, request, slot, job, ordinal, job.version)
             picker.assume(entry)
             self._add(key, entry, victims)
-            usable[slot] = not self._addresses.is_exhausted(job, slot)
+            usable[slot] = not self._is_used_up(job, slot)
             placed += 1
             if placed >= limit or self.budget <= 0:
                 return
@@ -652,14 +836,19 @@ class SchedulingCycle:
             return
         if job.pending.backing_off() or self._state.store.has_stopping_member(job):
             return
-        addresses = self._addresses.for_gang(job)
-        prefers_domain = bool(request.rules.pod_affinity.preferred)
-        placed = prefers_domain and self._place_gang_in_domain(job, request, keys, addresses)
-        if not placed:
-            within = gang.domains_with_capacity(self._state, self.table, job, request, len(keys), addresses)
-            placed = self._place_all(job, request, keys, addresses, within, preempts=True)
-        if not placed:
+        if not self._place_members(job, keys, self._addresses.for_gang(job), preempts=True):
             self._mark_unschedulable(job, request)
+
+    def _place_members(self, job: JobRecord, keys: dict[int, AttemptKey], addresses: Int64s, *, preempts: bool) -> bool:
+        """Like `_place_all`, in a topology domain that has room for the whole gang."""
+        request = self._request_for(job)
+        if (room := self._room_beside_system_jobs(job)) is not None:  # it limits members per node, as addresses do
+            slots, counts = room
+            addresses[slots] = np.minimum(addresses[slots], counts)
+        if request.rules.pod_affinity.preferred and self._place_gang_in_domain(job, request, keys, addresses):
+            return True
+        within = gang.domains_with_capacity(self._state, self.table, job, request, len(keys), addresses)
+        return self._place_all(job, request, keys, addresses, within, preempts=preempts)
 
     def _place_gang_in_domain(
         self, job: JobRecord, request: PlacementRequest, keys: dict[int, AttemptKey], addresses: Int64s
@@ -734,7 +923,11 @@ class SchedulingCycle:
     def _add(
         self, key: AttemptKey, entry: InFlightPlacement, victims: Victims | None = None, spares: Sequence[int] = ()
     ) -> None:
-        """Add a placement that is already assumed to the plan."""
+        """Add a placement that is already assumed to the plan. For another replica's job, only keep its capacity."""
+        if entry.job in self._foreign_nominees:
+            self._scope.adopt(entry)
+            self._scope.mark_withheld([entry])
+            return
         self._planner.tracker.add(key, entry)
         self._planner.blocked_evals.expire()  # it may satisfy the affinity of a blocked job
         self._addresses.note_placed(entry.slot)
@@ -807,12 +1000,25 @@ class SchedulingCycle:
         self.budget -= _PREEMPTION_COST
         if self._fits_soon(job, request, within):
             return None
-        preempted = find_preemption(
-            self._state, self.table, job, request, self._stopping, self._protected, limit, within
-        )
+        with self._without_spare():
+            preempted = find_preemption(
+                self._state, self.table, job, request, self._stopping, self._protected, limit, within
+            )
+        if self._reserved:
+            self.table.row_for(request)  # the caller's picker relies on its row being current
         if preempted is not None:
             self._stopping.update(dict.fromkeys(preempted.rows))
         return preempted
+
+    def _without_spare(self) -> UndoScope:
+        """Return a scope in which reservations claim their whole requests, as they do against a job that preempts."""
+        scope = self._scope.nested()
+        for reservation, assumptions in self._reserved:
+            whole = self._request_for(reservation.job)
+            reduced = [held for held in assumptions if id(held) in scope.withheld and held.request != whole]
+            scope.lift(reduced)
+            scope.assume(replace(held, request=whole) for held in reduced)
+        return scope
 
     def _fits_soon(self, job: JobRecord, request: PlacementRequest, within: Sequence[DomainFilter]) -> bool:
         """Return whether affinity will admit the job to free capacity once the nominated allocations are placed.
@@ -900,6 +1106,8 @@ class Planner:
         self.state = state
         self.tracker = InFlightTracker(state)
         self.blocked_evals = BlockedEvals(state, self._blocked_stamp, self._equivalence_class)
+        self.system_claims = SystemClaims()
+        self.reserved_requests = ReservedRequests()
         self._retries = 0
         """Counts the calls of `retry_all`."""
         self._ownership: Hashable = None
@@ -909,6 +1117,7 @@ class Planner:
         self._reserved: list[Reservation] = []
         self._nominated: tuple[int, Mapping[AttemptKey, Placement]] = (-1, NO_PLACEMENTS)
         """(log index, the nominations at that index)."""
+        self._nominee_classes: dict[Hashable, JobRecord] = {}
         self._with_spread: dict[JobRecord, list[int]] = {}
         """The slots of those nominations whose jobs have spread constraints."""
         self._restart_holds: tuple[int, dict[int, list[RestartHold]]] = (-1, {})
@@ -957,6 +1166,7 @@ class Planner:
         changes = self.tracker.changes
         table = self._synced_table(absent, owner, {**nominated, **in_flight} if nominated else in_flight, now_ms)
         reserved = self._reservations()
+        self._refresh_system_claims()
         # Syncing the cache has already used some of this turn of the event loop.
         limit = max(1, limit - (self.tracker.changes - changes) // _RETIRED_PER_DECISION)
         cycle = SchedulingCycle(
@@ -980,6 +1190,7 @@ class Planner:
             self._failed_cycles += 1
             self._failed_namespaces |= cycle.failed
         more = cycle.budget <= 0 or bool(left_out) or self.blocked_evals.can_unpark()
+        more = more or not self.system_claims.is_complete
         return ProposedPlan(tuple(cycle.placements), tuple(cycle.blocked), more, self.state.store.shards.epoch)
 
     def plan_new_job(
@@ -1004,6 +1215,7 @@ class Planner:
         nominated = self._nominations()
         table = self._synced_table(absent, owner, {**nominated, **in_flight} if nominated else in_flight, now_ms)
         reserved = self._reservations()
+        self._refresh_system_claims()
         withheld, avoided = self._withheld(nominated, in_flight), new_job.nodes_to_avoid(store, job)
         cycle = SchedulingCycle(
             self,
@@ -1052,7 +1264,7 @@ class Planner:
             or job.number in store.holds.due_ms
             or store.jobs.depends_on_workloads(job)
             or self.nominated_with_spread(above=job)  # their constraints select by labels
-            or profile_name(store.profiles.selected, spec.profile, job.namespace) not in BUILT_IN  # it sees labels
+            or not _has_built_in_profile(store, job)  # a plugin sees labels
             or store.failures.of(job)
         )
         if is_unique:
@@ -1083,13 +1295,21 @@ class Planner:
     def _nominations(self) -> Mapping[AttemptKey, Placement]:
         if self._nominated[0] != self.state.index:
             self._nominated = self.state.index, self.state.nominations()
-            self._with_spread = {}
+            self._with_spread, self._nominee_classes = {}, {}
             store = self.state.store
             for placement in self._nominated[1].values():
                 job, _ = store.locate(placement.allocation)
-                if job is not None and job.spec.rules.spread and store.holds.has(job, (HoldKind.NOMINATION,)):
+                if job is None:
+                    continue
+                if not job.is_system and _has_built_in_profile(store, job):
+                    self._nominee_classes[job.feasibility_key, job.spec.priority] = job
+                if job.spec.rules.spread and store.holds.has(job, (HoldKind.NOMINATION,)):
                     self._with_spread.setdefault(job, []).append(store.nodes.slot_of[placement.node])
         return self._nominated[1]
+
+    def nominee_classes(self, priority: int) -> list[JobRecord]:
+        """Return the nominated jobs of at least this priority that could use another node, one for each class."""
+        return [job for job in self._nominee_classes.values() if job.spec.priority >= priority]
 
     def nominated_with_spread(self, *, above: JobRecord) -> list[tuple[JobRecord, list[int]]]:
         """Return the nominated jobs with spread constraints that outrank a job in its namespace, with their nodes."""
@@ -1102,10 +1322,15 @@ class Planner:
     def _reservations(self) -> list[Reservation]:
         """Return the reservations. If one changed or lapsed, unschedulable jobs are retried."""
         reservations = self.state.store.holds.reservations()
-        if reservations != self._reserved:
+        have_claims_changed = self.reserved_requests.refresh(self.state.store, reservations)
+        if reservations != self._reserved or have_claims_changed:
             self._reserved = reservations
             self.retry_all()
         return reservations
+
+    def _refresh_system_claims(self) -> None:
+        if self.system_claims.refresh(self.state.store, self.state.index):
+            self.retry_all()
 
     def admitting(self, job: JobRecord) -> tuple[int, ...]:
         """Return the numbers of the jobs whose reserved capacity this job may use. See `Holds.admits_service`."""
@@ -1190,6 +1415,10 @@ class Planner:
         return has_same_inputs and table.cache.sync(
             nodes.capacities, self._present[1], nodes.gpus.free(len(nodes)), retired
         )
+
+
+def _has_built_in_profile(store: StateStore, job: JobRecord) -> bool:
+    return profile_name(store.profiles.selected, job.spec.profile, job.namespace) in BUILT_IN
 
 
 def _summary(by_slot: Mapping[int, list[RestartHold]]) -> list[tuple[int, ...]]:

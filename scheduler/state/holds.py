@@ -10,8 +10,8 @@ A *hold* keeps capacity on one node for a job. Policies elsewhere decide when to
 
 A reservation is EASY backfilling (Lifka, JSSPP 1995). Bookings are conservative backfilling (Mu'alem and Feitelson,
 IEEE TPDS 2001).
-`scheduler.state.restart_holds` has the rules for restart holds. A reservation also admits some services
-(`Holds.admits_service`).
+`scheduler.state.restart_holds` has the rules for restart holds. A reservation also admits system jobs and some services
+(`Holds.admits_service`), and claims only the free capacity that it will need (`scheduler.state.spare`).
 
 `Holds.available_to` turns the holds that a job must respect into claims, and subtracts the claims from the node's free
 capacity. Every kind thus protects amounts, GPUs, exclusive CPUs and ports alike. Planners subtract the same claims from
@@ -42,6 +42,7 @@ from scheduler.state.blame import WorkingOn, blame
 from scheduler.state.claims import Claim, FreeCapacity
 from scheduler.state.estimates import NEVER, Estimates
 from scheduler.state.pages import Objects, Section
+from scheduler.state.spare import reduced_claims
 from scheduler.state.tables.allocations import NONE, AttemptTable
 from scheduler.state.tables.jobs import JobRecord, JobTable
 from scheduler.state.tables.namespaces import NamespaceTable
@@ -145,6 +146,14 @@ def respected_by(job: JobRecord, ordinal: int, holds: Sequence[RestartHold]) -> 
             holds = [hold for hold in (holds if job.spec.gang else holds[:position]) if hold.fits]
             break
     return [hold for hold in holds if hold.job.spec.priority >= job.spec.priority and not hold.is_shared_within(job)]
+
+
+def precedes_later_nominations(job: JobRecord) -> bool:
+    """Return whether a nominated allocation may start before the victims of its node's later nominations have exited.
+
+    One with GPUs or exclusive CPUs may not: it could take devices that leave the others no fit.
+    """
+    return not (job.spec.gang or job.spec.gpu_thousandths or job.exclusive_cpus)
 
 
 class Holds:
@@ -374,7 +383,7 @@ class Holds:
 
     def may_backfill(self, job: JobRecord, reservation: Reservation, now_ms: int) -> bool:
         """Return whether a job ends before the reservation starts, is booked ahead, or is an admitted service."""
-        if not job.spec.estimate_ms:
+        if job.is_system or not job.spec.estimate_ms:
             return self.admits_service(job, reservation.job)
         is_booked = self.has_bookings(job) and self.outranking(reservation.job)(job.number)
         return is_booked or now_ms + job.spec.estimate_ms <= reservation.holds[0].start_ms
@@ -384,7 +393,10 @@ class Holds:
 
         A reservation can last for hours. An update, a drain or a lost node must not take a service down meanwhile. So
         it admits the services of its priority that were there first, and those that have run and can be preempted.
+        It admits every system job, whose allocation has no other node. Each takes its share of a node only once.
         """
+        if job.is_system:
+            return job is not holder
         if job.spec.workload.kind == "batch" or job is holder or job.spec.priority > holder.spec.priority:
             return False
         if job.number not in self._jobs.by_number:
@@ -462,6 +474,8 @@ class Holds:
         for holder, hold in nominations:
             if holder is job and (job.spec.gang or hold.ordinal == ordinal):
                 is_nominated = True
+                if victims is None and precedes_later_nominations(job):
+                    break
             elif holder.spec.priority >= job.spec.priority or not overrides_nominations:
                 claim = self.claim_of(holder)
                 # Nominations were found to fit in this order. In another order, their CPUs might not fit the NUMA
@@ -477,7 +491,7 @@ class Holds:
                 free.take([self.claim_of(restart.sized_as)])
         # The capacity was freed for this allocation, or by it, so no later hold may keep it out.
         if not is_nominated and not any(restart.is_for(job, ordinal) for restart in restarts):
-            free.take(self._reserved_against(job, slot, now_ms))
+            free.take(self._reserved_against(job, slot, now_ms, preempts=bool(victims)))
             free.take(self.booked_against(job, slot, now_ms, self.outranking(job)))
         return free
 
@@ -504,14 +518,36 @@ class Holds:
             blame(error, job.id)
             raise
 
-    def _reserved_against(self, job: JobRecord, slot: int, now_ms: int) -> list[Claim]:
+    def ending_for(self, job: JobRecord, slot: int) -> list[int]:
+        """Return the rows of the attempts on a node that a job can wait for: batch work, stopping work and victims."""
+        rows = []
+        for row in self._nodes.rows[slot]:
+            owner = self._jobs.by_number[self._attempts.job[row]]
+            if owner.spec.workload.kind == "batch" or self._attempts.stop_index[row] or self.may_preempt(job, owner):
+                rows.append(row)
+        return rows
+
+    def reserved_claims(self, reservation: Reservation, slot: int, count: int) -> list[Claim]:
+        """Return what the `count` holds of a reservation on a node will need of the capacity that is free now."""
+        attempts, ending, due = self._attempts, list[int](), list[int]()
+        for row in self.ending_for(reservation.job, slot):
+            estimate_ms = self._jobs.by_number[attempts.job[row]].spec.estimate_ms
+            is_due = estimate_ms and attempts.placed_ms[row] + estimate_ms <= reservation.holds[0].start_ms
+            (due if is_due else ending).append(row)
+        return reduced_claims(self._nodes, attempts, slot, [self.claim_of(reservation.job)] * count, ending, due)
+
+    def _reserved_against(self, job: JobRecord, slot: int, now_ms: int, *, preempts: bool) -> list[Claim]:
         claims: list[Claim] = []
         counts = Counter(holder.number for holder, _ in self.on_node(slot, (HoldKind.RESERVATION,)))
         for reservation in filter(None, map(self._reservation_of, counts)):
             holder = reservation.job
             is_binding = holder is not job and holder.spec.priority >= job.spec.priority
             if is_binding and not self.may_backfill(job, reservation, now_ms):
-                claims += [self.claim_of(holder)] * counts[holder.number]
+                # A job that preempts gets no spare capacity, because the reservation may count on the same victims.
+                count = counts[holder.number]
+                claims += (
+                    [self.claim_of(holder)] * count if preempts else self.reserved_claims(reservation, slot, count)
+                )
         return claims
 
     def booked_against(self, job: JobRecord, slot: int, now_ms: int, select: Callable[[int], bool]) -> list[Claim]:

@@ -1,12 +1,14 @@
-"""The checker for the reservation that keeps a large job from starving."""
+"""The checkers for the order of waiting work: large jobs do not starve, and system jobs go first."""
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import NamedTuple
 
 from chaos.checkers.base import Finding, Verdict
 from chaos.checkers.scheduler.placement import applied_from_start
 from chaos.checkers.scheduler.policies import priority_of
+from chaos.trace.capacity import Allocatable
 from chaos.trace.events import Event, Trace
 from scheduler.model.types import ALL_POOLS
 
@@ -73,3 +75,68 @@ def _update_rank(ranks: dict[str, _Rank], event: Event) -> None:
 def _share_a_pool(first: Event, second: Event) -> bool:
     pools = {first.text("pool") or ALL_POOLS, second.text("pool") or ALL_POOLS}
     return len(pools) == 1 or ALL_POOLS in pools
+
+
+def system_job_first(trace: Trace) -> Finding:
+    """Check that a system job does not wait for work of at most its priority that took its capacity.
+
+    The trace does not show why an allocation is pending, so this looks back from its placement. If another allocation
+    came and went on that node just before, and nothing else changed, then the system job could have run in its place.
+    """
+    verdict = Verdict("system-job-first")
+    kinds = (*_OF_JOB, *_OF_CLUSTER, "pool", "namespace", "booking")
+    for _, events in applied_from_start(trace, *kinds):
+        allocatable, jobs = Allocatable(), dict[str, Event]()
+        cpu_used = Counter[str]()  # by node
+        started: set[str] = set()  # the jobs whose current version has been placed, and so awaits no dependency
+        may_hold: set[str] = set()  # the jobs that may have a hold, which comes before a system job
+        for position, event in enumerate(events):
+            job = event.text("job") if event.k in _OF_JOB else ""
+            node = event.text("node") if event.k == "place" else ""
+            if event.k in ("node", "pool"):
+                allocatable.update(event)
+            elif event.k == "job":
+                jobs[job] = event
+                started.discard(job)
+            elif event.k in ("preempt", "booking"):
+                may_hold.add(event.text("job"))
+            elif event.k == "rebalance":  # the trace does not name the job that it nominates
+                may_hold.update(jobs)
+            elif node and event.text("do") == "release":
+                cpu_used[node] -= _cpu_of(event)
+            elif node and event.text("do") == "bind":
+                cpu_used[node] += _cpu_of(event)
+                if job in jobs and jobs[job].has("system"):
+                    verdict.checked += 1
+                    visit = _last_visit(events[max(0, position - 2) : position], node) if job in started else None
+                    if visit is not None and visit.text("job") not in may_hold:
+                        cpu_left = allocatable.of(node).get("cpu_millicores", 0) - cpu_used[node]
+                        if _cpu_of(visit) > cpu_left and _comes_after(visit, event, jobs):
+                            verdict.violated(f"{visit.text('allocation')} went before {job} on {node}", visit, event)
+                started.add(job)
+    return verdict.finding("no system job was placed")
+
+
+def _last_visit(events: list[Event], node: str) -> Event | None:
+    """Return the first of two events if they are the placement and the release of one allocation on a node."""
+    if [event.text("do") for event in events if event.k == "place" and event.text("node") == node] != [
+        "bind",
+        "release",
+    ]:
+        return None
+    bind, release = events
+    return bind if bind.text("allocation") == release.text("allocation") else None
+
+
+def _comes_after(bind: Event, system_bind: Event, jobs: dict[str, Event]) -> bool:
+    """Return whether a placement had to let a system job's go first. Later attempts may have a hold or a backoff."""
+    job = jobs.get(bind.text("job"))
+    if job is None or any(map(job.has, ("system", "available", "together"))):
+        return False
+    are_first = bind.number("attempt") == system_bind.number("attempt") == 1
+    return are_first and priority_of(job) <= priority_of(jobs[system_bind.text("job")])
+
+
+def _cpu_of(event: Event) -> int:
+    amount = event.mapping("requests").get("cpu_millicores")
+    return amount if isinstance(amount, int) else 0

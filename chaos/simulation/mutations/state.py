@@ -89,6 +89,17 @@ def any_job_takes_over(self: reservation.ReservationPass, current: Sequence[Rese
 
 
 @mutation(
+    "system-job-overtaken",
+    replaces="scheduler.state.apply.placement.system_claims:claims_on",
+    checker="system-job-first",
+    lesson="another replica fills a new node from its own queue, and the node runs without its log shipper",
+)
+def nothing_claimed(store: StateStore, slot: int, may_run: object) -> dict[JobRecord, Claim]:
+    """Let any job take the capacity that a system job waits for."""
+    return {}
+
+
+@mutation(
     "bookings-ignored",
     replaces="scheduler.state.holds:Holds.booked_against",
     checker="booking-respected",

@@ -522,6 +522,10 @@ class JobTable:
         """Numbers of the jobs with `consistency: available`."""
         self.system: dict[int, None] = {}
         """Numbers of the system jobs that are not stopped."""
+        self.updates = 0
+        """Changes whenever an existing job may have got another specification. It is not replicated."""
+        self.pending_system: dict[int, None] = {}
+        """Numbers of the system jobs with pending allocations."""
         self.awaited_by: dict[str, dict[str, None]] = {}
         """The IDs of the jobs that wait for a dependency, by its ID."""
         self.rolling: dict[int, None] = {}
@@ -669,6 +673,7 @@ class JobTable:
             record.charge = charge
 
     def _update_indexes(self, record: JobRecord) -> None:
+        self.updates += record.version > 1
         self._on_saved(record)
         self.recharge(record)
         if self.workloads.put(record.id, record.group):
@@ -733,6 +738,8 @@ class JobTable:
             self.pending.setdefault(record.id)
         else:
             self.pending.pop(record.id, None)
+        if record.is_system or self.pending_system:
+            set_member(self.pending_system, record.number, record.is_system and len(record.pending) > 0)
         self.queue.update(record.id, record.spec.priority, record.pending)
 
     def requeue(self, jobs: Iterable[str]) -> None:

@@ -107,6 +107,31 @@ async def test_reservation_outlives_the_leader(tmp_path: Path) -> None:
             await agent.close()
 
 
+async def test_new_node_goes_to_the_system_job_and_the_nominated_job_before_the_queue(tmp_path: Path) -> None:
+    old, new = FakeAgent("a1"), FakeAgent("a2")
+    async with ReplicaCluster(tmp_path) as cluster:
+        await cluster.start()
+        via = await cluster.whole()
+        sessions = [asyncio.create_task(keep_session(old, cluster))]
+        try:
+            await cluster.submit("victim", via=via, priority=0, resources={"requests": {"cpu": "600m"}})
+            await cluster.submit("shipper", via=via, kind="system", priority=0, resources={"requests": {"cpu": "300m"}})
+            await old.wait(lambda agent: len(agent.desired) == 2)
+            await cluster.submit("urgent", via=via, priority=10, resources={"requests": {"cpu": "600m"}})
+            await old.wait(lambda agent: agent.stops)
+            for number in range(6):  # enough to be in every shard
+                await cluster.submit(f"minor{number}", via=via, priority=0, resources={"requests": {"cpu": "300m"}})
+            sessions.append(asyncio.create_task(keep_session(new, cluster)))
+            await new.wait(lambda agent: len(agent.desired) >= 2)
+            assert sorted(allocation for allocation, _ in new.desired) == ["default/shipper.1", "default/urgent.0"]
+        finally:
+            for task in sessions:
+                task.cancel()
+            await asyncio.gather(*sessions, return_exceptions=True)
+            for agent in (old, new):
+                await agent.close()
+
+
 async def test_jobs_are_planned_at_submission_while_a_replica_is_down(tmp_path: Path) -> None:
     agent = FakeAgent("a1", cpu=10_000)
     async with ReplicaCluster(tmp_path) as cluster:

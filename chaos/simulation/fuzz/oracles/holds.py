@@ -4,7 +4,8 @@ The scheduler is free to choose the node of a hold, so the stored rows are read 
 force, and which jobs must respect it, is worked out here. If the oracle asked `Holds` or `RestartHolds`, a hold that
 wrongly blocks a job would excuse itself.
 
-The model errs towards excusing: a hold covers its whole node, and no job is expected to backfill.
+The model errs towards excusing: a hold covers its whole node, and no job is expected to backfill, except
+in the simplest case of spare capacity.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from msgspec import Struct
 from chaos.simulation.fuzz.oracles.affinity import AffinityModel
 from chaos.simulation.fuzz.oracles.node_fit import has_room, suits
 from scheduler.engine.usage import allocation_usage, dominant_share
+from scheduler.model.resources import capacity_fields
 from scheduler.model.types import NodeState
 from scheduler.state.holds import Hold, HoldKind
 from scheduler.state.store import StateStore
@@ -61,6 +63,7 @@ class HoldModel:
     def slots_held_against(self, job: JobRecord, ordinal: int) -> set[int]:
         """Return the nodes that a hold may keep a pending allocation off for long."""
         slots = {hold.slot for holder, hold in self._stored if holder is not job and self._binds(holder, hold, job)}
+        slots |= self._awaited_by_system_jobs(job)
         return slots | {restart.slot for restart in self.restarts_against(job, ordinal)}
 
     def restarts_against(self, job: JobRecord, ordinal: int) -> list[Restart]:
@@ -105,10 +108,40 @@ class HoldModel:
         match hold.kind:
             case HoldKind.RESERVATION:  # it is valid on all of its nodes or on none
                 parts = (part for owner, part in self._stored if owner is holder and part.kind is hold.kind)
-                return outranks and all(self._is_current(holder, part) for part in parts)
+                is_valid = all(self._is_current(holder, part) for part in parts)
+                return outranks and is_valid and not job.is_system and not self._is_spare(holder, hold.slot, job)
             case HoldKind.BOOKING:
                 return outranks and not holder.stopped and not self._is_exempt_from_booking(job, holder)
         return False  # a nomination is no excuse, because it ends when its victims have exited
+
+    def _is_spare(self, holder: JobRecord, slot: int, job: JobRecord) -> bool:
+        """Return whether a job fits now, and also beside the holder once the node's only attempt has ended."""
+        store, rows = self._store, list(self._store.nodes.rows[slot])
+        if len(rows) != 1 or store.job_of(rows[0]).spec.workload.kind != "batch" or holder.spec.gang:
+            return False
+        for either in (holder, job):
+            if either.ports or either.spec.gpu_thousandths or either.exclusive_cpus or either.spec.rules.pod_terms():
+                return False
+        if job.spec.rules.spread or has_room(store, holder, slot, rows) or not has_room(store, job, slot, rows):
+            return False
+        together = Counter(capacity_fields(holder.need)) + Counter(capacity_fields(job.need))
+        return together <= Counter(capacity_fields(store.nodes.offered(store.nodes.entries[slot])))
+
+    def _awaited_by_system_jobs(self, job: JobRecord) -> set[int]:
+        """Return the nodes on which a system job goes before the job, and will fit once temporary work has ended."""
+        store, slots = self._store, set()
+        for other in store.jobs:
+            if not other.is_system or other.spec.priority < job.spec.priority + job.is_system:
+                continue
+            if store.namespaces.shortfalls(other.namespace, other.usage):
+                continue
+            for slot, ordinal in other.ordinal_on.items():
+                services = [row for row in store.nodes.rows[slot] if store.job_of(row).spec.workload.kind != "batch"]
+                wanted = [row for row in services if not store.attempts.stop_index[row]]
+                staying = [row for row in wanted if store.job_of(row).spec.priority >= other.spec.priority]
+                if ordinal in other.pending and has_room(store, other, slot, staying):
+                    slots.add(slot)
+        return slots
 
     def _is_exempt_from_booking(self, job: JobRecord, holder: JobRecord) -> bool:
         """An available job ignores bookings. Within one priority, so does a job whose namespace has a smaller share."""

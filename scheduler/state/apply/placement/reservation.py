@@ -4,8 +4,9 @@ Small allocations take capacity as soon as it is freed, so a gang or a large all
 has waited longest therefore gets the nodes that are closest to fitting it once their batch jobs end. It keeps them
 until it is placed, and no later job of its priority takes them over. Each node pool has at most one reservation.
 
-Reserved capacity is idle, so three rules limit the cost:
+Reserved capacity is idle, so four rules limit the cost:
 
+- Other work may use the capacity that the job will not need (`scheduler.state.spare`).
 - Most large batch jobs find a gap by themselves, and get some time to do so (`ReservationPass._delay_ms`).
 - A reservation does not wait for services, or for batch work that will not end soon (`ReservationPass._may_end`).
 - A reservation expires if the work that it waited for has ended and the job still is not placed (`UNUSED_MS`).
@@ -42,7 +43,7 @@ from scheduler.model.commands import Reserve
 from scheduler.model.types import NO_CRON, RestartPolicy
 from scheduler.state.apply.clock_steps import STEP_MS
 from scheduler.state.apply.jobs import gang_lifecycle
-from scheduler.state.apply.placement import plan_apply
+from scheduler.state.apply.placement import plan_apply, system_claims
 from scheduler.state.blame import WorkingOn
 from scheduler.state.claims import FreeCapacity
 from scheduler.state.estimates import NEVER
@@ -305,9 +306,10 @@ class ReservationPass:
         """
         store, overdue = self._store, []
         nominated = dict.fromkeys(job.number for job, _ in store.holds.nominations())
+        claimants = system_claims.claimants(store)
         for job in jobs:
             with store.jobs.guard(job, "reserving capacity"):
-                if job.number in nominated or store.holds.has_bookings(job):
+                if job.number in nominated or job in claimants or store.holds.has_bookings(job):
                     continue  # capacity is already set aside for it
                 ordinals = _next_ordinals(job)
                 since_ms = _waiting_since_ms(store, job, ordinals)
@@ -752,7 +754,11 @@ def _eventual_fit_count(
             ends = _is_victim(store, job, row) or (ends and may_end(row))
         if ends or store.attempts.stop_index[row]:
             leaving.append(row)
-    return store.holds.eventually_available_to(job, slot, leaving).fit_count(job, limit)
+    free = store.holds.eventually_available_to(job, slot, leaving)
+    if system_claims.is_preceded_on(store, job, slot):
+        claims = plan_apply.system_claims_on(store, slot)
+        free.take(claim for claimant, claim in claims.items() if system_claims.precedes(claimant, job))
+    return free.fit_count(job, limit)
 
 
 def _is_victim(store: StateStore, job: JobRecord, row: int) -> bool:

@@ -801,6 +801,13 @@ def reservation_taken(made: TraceBuilder) -> None:
             line["job"] = "default/beside"
 
 
+def system_job_overtaken(made: TraceBuilder) -> None:
+    made.submit(ALL, "default/eager", "r-eager")
+    for do in ("bind", "release"):
+        planned(made, do, "default/eager.0", requests={"cpu_millicores": 1_000_000})
+    planned(made, "bind", "default/daemon.1")
+
+
 def booking_taken(made: TraceBuilder) -> None:
     for line in made.lines("booking"):
         line["nodes"] = [["spare", 60_000, 4]] if line["nodes"] else []
@@ -1115,6 +1122,7 @@ FORGERIES: list[tuple[Forge, str]] = [
     (second_copy, "one-copy-per-node"),
     (half_a_gang, "gang-atomicity"),
     (reservation_taken, "no-starvation"),
+    (system_job_overtaken, "system-job-first"),
     (booking_taken, "booking-respected"),
     (voted_without_its_log, "promoted-learner-caught-up"),
     (killed_early, "termination-grace-period"),
@@ -1420,6 +1428,7 @@ EVIDENCE: dict[str, Callable[[Line], bool]] = {
     "virtual-ips": lambda line: line["k"] == "address",
     "unique-subnets": lambda line: "subnet" in line,
     "unique-addresses": lambda line: line["k"] == "run" and "address" in line,
+    "system-job-first": lambda line: "system" in line,
     "one-copy-per-node": lambda line: "system" in line,
     "minimum-isolation": lambda line: line["k"] == "namespace",
     "local-volumes": lambda line: "volumes" in line,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
+from msgspec.structs import replace
 
 from scheduler.explain.placement import explain
 from scheduler.jobspec.resolve import resolve_object
@@ -12,6 +13,7 @@ from scheduler.jobspec.schema import REQUIRED
 from scheduler.model import commands
 from scheduler.model.types import Gpus, ResolvedJob
 from scheduler.planner.planner import Planner
+from scheduler.state.apply.placement import system_claims
 from scheduler.state.apply.placement.reservation import (
     CLASSES_MAX,
     JOBS_MAX,
@@ -290,7 +292,7 @@ def test_pinned_job_or_job_with_rules_reserves_a_node_that_it_may_use(fields):
     world.schedule()
     world.submit(large_job(**fields))
     world.now_ms += WAITED_MS
-    assert reserved(world) == ["a2"]
+    assert reserved(world) == ([] if "kind" in fields else ["a2"]), "a system job has a claim instead"
     small(world, "later", node_selector=(("skerry/node", "a2"),))
     assert world.schedule().placed == ()
     world.ends("default/second.0")
@@ -477,7 +479,7 @@ def test_infeasible_allocation_of_a_system_job_does_not_starve_the_others():
     world.submit(job("fixed", node_selector=on("a1")))
     small(world, node_selector=on("a2"))
     world.schedule()
-    world.submit(large_job(kind="system"))
+    world.submit(replace(large_job(kind="system"), profile="custom"))  # with a built-in profile, it has claims instead
     world.now_ms += WAITED_MS
     assert reserved(world) == ["a2"]
 
@@ -491,7 +493,8 @@ def test_job_with_plugins_reserves_a_node_that_they_have_not_rejected():
     assert reserved(world) == ["a2"]
 
 
-def test_choice_does_not_depend_on_which_backoffs_a_replica_has_seen_end():
+def test_choice_does_not_depend_on_which_backoffs_a_replica_has_seen_end(monkeypatch):
+    monkeypatch.setattr(system_claims, "CLAIMANTS_MAX", 0)  # so that the system job needs a reservation
     world = SchedulerWorld("a1", "a2", cpu=1000)
     world.submit(job("fixed", node_selector=on("a1")))
     world.schedule()

@@ -1,0 +1,294 @@
+"""Waiting work blocks only what it must: nominated jobs, system jobs and reservations."""
+
+from __future__ import annotations
+
+from itertools import permutations
+from random import Random
+from typing import Any
+
+import pytest
+
+from chaos.simulation.fuzz.oracles.placement import check_placement
+from chaos.simulation.mutations import apply_mutations
+from scheduler.explain.placement import why_not_placed
+from scheduler.jobspec.resolve import resolve_object
+from scheduler.jobspec.schema import REQUIRED
+from scheduler.model import commands
+from scheduler.model.types import Gpus, ResolvedJob
+from scheduler.planner.planner import Planner
+from scheduler.planner.system_claims import NODES_PER_REFRESH
+from scheduler.state.apply.placement.reservation import WAITED_MS
+from scheduler.state.spare import least_supplied
+from tests.support.budget import seeds
+from tests.support.scheduler.scheduler_world import OK, STOPPED, job
+from tests.support.scheduler.traced_world import TracedWorld
+
+
+def sized(name: str, cpu: int, **fields: Any) -> ResolvedJob:
+    file = {"name": name, "command": ["/bin/true"], "priority": 0, "resources": {"requests": {"cpu": f"{cpu}m"}}}
+    return resolve_object(file | fields)
+
+
+def term(name: str, key: str = "skerry/node") -> dict[str, Any]:
+    return {REQUIRED: [{"topologyKey": key, "labelSelector": {"matchLabels": {"skerry/job": name}}}]}
+
+
+class Cluster(TracedWorld):
+    """Nodes of 1000m, and a planner that keeps its caches."""
+
+    def __init__(self, *nodes: str) -> None:
+        super().__init__(*nodes, cpu=1000, pids=10_000)
+        self.planner = Planner(self.state)
+
+    def run(self, *specs: ResolvedJob, foreign: str = "") -> list[str]:
+        """Submit jobs, plan all but the `foreign` one, and return the allocations that were placed."""
+        for spec in specs:
+            self.submit(spec)
+        plan = self.planner.plan(self.now_ms, owner="n1", is_local=lambda name: name != f"default/{foreign}")
+        result = self.plan(*plan.placements)
+        assert result.refused == ()
+        return [allocation.removeprefix("default/") for allocation, _, _ in result.placed]
+
+    def reserve(self) -> list[str]:
+        self.now_ms += WAITED_MS
+        self.apply(commands.Reserve(self.now_ms, 0))
+        return [reservation.job.name for reservation in self.state.store.holds.reservations()]
+
+    def why(self, name: str) -> str:
+        return why_not_placed(self.state, f"default/{name}", self.now_ms)
+
+
+def nominated(replicas: int = 1, **fields: Any) -> Cluster:
+    """Return full nodes, on each of which `urgent` waits for a victim."""
+    world = Cluster(*(f"a{number}" for number in range(replicas)))
+    world.run(sized("victim", 800, replicas=replicas))
+    assert world.run(sized("urgent", 800, priority=10, replicas=replicas, **fields)) == []
+    assert len(world.state.nominations()) == replicas
+    return world
+
+
+VOLUME = {"volumes": [{"name": "v", "local": {"name": "db"}}], "volumeMounts": [{"name": "v", "mountPath": "/v"}]}
+
+
+@pytest.mark.parametrize("fields", [{}, {"gang": True}, VOLUME, {"affinity": {"podAffinity": term("urgent")}}])
+def test_nominated_job_takes_a_free_node_and_gives_up_its_nomination(fields: dict[str, Any]) -> None:
+    world = nominated(**fields)
+    assert world.run(sized("minor", 800), sized("tiny", 200, nodeSelector={"skerry/node": "a0"})) == []
+    assert "capacity on a0 is being freed for default/urgent.0" in world.why("tiny")
+    world.register("free", cpu=1000)
+    assert not world.planner.plan_new_job(sized("new", 800, priority=5), world.now_ms).placements
+    assert world.run() == ["urgent.0", "tiny.0"]
+    assert world.formatted("default/urgent.0").node == "free"
+    assert not world.state.store.holds.on
+
+
+@pytest.mark.parametrize("fields", [{}, {"affinity": {"podAntiAffinity": term("urgent")}}])
+def test_nominated_gang_combines_a_cleared_node_with_a_free_one(fields: dict[str, Any]) -> None:
+    world = nominated(2, gang=True, **fields)
+    world.register("free", cpu=1000)
+    assert world.run() == []
+    world.ends("default/victim.0", STOPPED)
+    assert sorted(world.run()) == ["urgent.0", "urgent.1"]
+
+
+def test_nominated_job_does_not_wait_for_the_victim_of_a_later_nomination() -> None:
+    world = Cluster("a1")
+    world.run(sized("victim", 500, replicas=2))
+    world.run(sized("urgent", 500, priority=10, replicas=2))
+    for ordinal in range(2):
+        world.ends(f"default/victim.{ordinal}", STOPPED)
+        assert world.run() == [f"urgent.{ordinal}"]
+
+
+@pytest.mark.parametrize("gang", [False, True])
+def test_other_replica_leaves_one_free_node_to_a_nominated_job(gang: bool) -> None:
+    world = nominated(gang=gang)
+    world.register("free", cpu=1000)
+    assert world.run(sized("minor", 800, replicas=2), foreign="urgent") == []
+    world.register("more", cpu=1000)
+    assert world.run(foreign="urgent") == ["minor.0"]
+    assert world.run() == ["urgent.0"]
+
+
+@pytest.mark.parametrize("gang", [False, True])
+def test_nomination_outlasts_a_lost_or_rejected_plan_for_another_node(gang: bool) -> None:
+    world = nominated(gang=gang)
+    world.register("free", cpu=1000)
+    (lost,) = world.planner.plan(world.now_ms).placements
+    assert not world.planner.plan(world.now_ms, in_flight={(lost.allocation, lost.attempt): lost}).placements
+    assert world.planner.plan(world.now_ms).placements == (lost,)
+    world.cordon("free")
+    assert world.plan(lost).refused
+    assert world.state.nominations()
+    world.ends("default/victim.0", STOPPED)
+    assert world.run() == ["urgent.0"]
+
+
+@pytest.mark.parametrize("fields", [{}, {"gang": True}, {"kind": "batch"}])
+def test_system_job_goes_first_on_a_new_node_whoever_plans_it(fields: dict[str, Any]) -> None:
+    world = Cluster()
+    world.submit(sized("queued", 400, replicas=2, **fields))
+    world.submit(sized("shipper", 300, kind="system"))
+    world.register("a1", cpu=1000)
+    assert world.run(foreign="shipper") == ([] if "gang" in fields else ["queued.0"])
+    assert "the system job default/shipper goes first on a1" in world.why("queued")
+    stale = world.plan(world.at("default/queued.0", "a1"), world.at("default/queued.1", "a1"))
+    assert "the system job default/shipper waits" in stale.refused[-1].reason
+    assert world.run() == ["shipper.0"]
+
+
+def test_system_job_collects_capacity_as_batch_work_ends() -> None:
+    world = Cluster("a1")
+    world.run(sized("stream", 250, kind="batch", replicas=20))
+    world.run(sized("shipper", 500, kind="system"))
+    world.ends("default/stream.0")
+    assert world.run() == []
+    assert check_placement(world.state, ["a1"], world.now_ms) == ""
+    world.ends("default/stream.1")
+    assert world.run() == ["shipper.0"]
+
+
+@pytest.mark.parametrize("obstacle", ["service", "quota", "affinity", "priority", "stopped"])
+def test_system_job_that_cannot_use_a_node_keeps_nothing_out(obstacle: str) -> None:
+    world = Cluster("a1")
+    world.run(sized("first", 500, kind="service" if obstacle == "service" else "batch"))
+    fields: dict[str, dict[str, Any]] = {
+        "quota": {"namespace": "team"},
+        "affinity": {"affinity": {"podAffinity": term("absent")}},
+        "priority": {"priority": -1},
+    }
+    world.apply(commands.SetNamespace("team", {"allocations": 0}, (), 0, world.now_ms))
+    placed = world.run(sized("shipper", 900, kind="system", **fields.get(obstacle, {})), sized("other", 500))
+    if obstacle == "stopped":
+        assert placed == []
+        world.stop("shipper")
+        placed = world.run()
+    assert placed == ["other.0"]
+
+
+def test_system_job_takes_no_inherited_place() -> None:
+    world = Cluster("a1")
+    world.run(sized("web", 800))
+    world.run(sized("shipper", 300, kind="system"), sized("web", 800, command=["/bin/false"]))
+    world.ends("default/web.0", STOPPED)
+    assert world.run(foreign="web") == []
+    assert "capacity on a1 is held for default/web.0" in world.why("shipper")
+    assert world.run() == ["web.0"]
+
+
+def test_planner_learns_all_claims_of_a_large_cluster() -> None:
+    world = Cluster(*(f"a{number}" for number in range(3 * NODES_PER_REFRESH)))
+    world.run(sized("first", 600, kind="batch", replicas=3 * NODES_PER_REFRESH))
+    world.submit(sized("shipper", 900, kind="system"))
+    assert [world.planner.plan(world.now_ms).more for _ in range(3)] == [True, True, False]
+    assert world.run(sized("other", 200), sized("tiny", 100)) == ["tiny.0"]
+
+
+@pytest.mark.parametrize("mutations", [(), ("system-job-overtaken",)])
+def test_checker_notices_when_a_system_job_is_overtaken(mutations: tuple[str, ...]) -> None:
+    with apply_mutations(mutations):
+        world = Cluster("a1")
+        world.run(sized("queued", 800, kind="batch"), sized("shipper", 300, kind="system"))
+        world.register("a2", cpu=1000)
+        if world.run(foreign="shipper"):
+            world.ends("default/queued.0")
+        world.run()
+    assert world.finding("system-job-first").ok is (not mutations)
+
+
+def reserved(**fields: Any) -> Cluster:
+    """Return a node with 400m free, of which the reservation will need 100m."""
+    world = Cluster("a1")
+    world.run(sized("first", 600, kind="batch"))
+    world.run(sized("large", 700, kind="batch", **fields))
+    assert world.reserve() == ["large"]
+    return world
+
+
+@pytest.mark.parametrize("priority", [-1, 0])
+def test_reservation_keeps_out_no_system_job(priority: int) -> None:
+    world = reserved()
+    world.submit(sized("shipper", 400, kind="system", priority=priority))
+    assert "default/shipper is pending" in check_placement(world.state, ["a1"], world.now_ms)
+    assert "reserved" not in world.why("shipper")
+    assert world.run() == ["shipper.0"]
+
+
+@pytest.mark.parametrize("kind", ["batch", "service"])
+def test_other_work_gets_exactly_what_a_reservation_will_not_need(kind: str) -> None:
+    world = reserved()
+    world.submit(sized("small", 100, kind=kind, replicas=9))
+    assert "default/small is pending" in check_placement(world.state, ["a1"], world.now_ms)
+    assert "reserved" not in world.why("small")
+    assert len(world.run()) == 3
+    assert world.run(sized("elsewhere", 100, nodeSelector={"disk": "ssd"})) == []
+    assert "a1 reserved for default/large" in world.why("small")
+    assert "reserved" not in world.why("elsewhere")
+    assert world.plan(world.at("default/small.3", "a1")).refused
+    assert world.reserve() == ["large"]
+    world.ends("default/first.0")
+    assert world.run() == ["large.0"]
+
+
+def test_job_cannot_preempt_the_work_that_a_reservation_counts_on() -> None:
+    world = reserved(priority=5, preemptionPolicy="Never")
+    world.run(sized("middle", 500, priority=3))
+    assert not world.state.nominations()
+    victim = "default/first.0", world.formatted("default/first.0").epoch
+    assert world.plan(world.at("default/middle.0", "a1", victims=(victim,))).refused
+
+
+def test_spare_gpus_are_used() -> None:
+    world = Cluster()
+    world.register("g1", gpus=Gpus(8, "h100"))
+    world.run(job("first", kind="batch", gpu_thousandths=4000), job("large", kind="batch", gpu_thousandths=6000))
+    assert world.reserve() == ["large"]
+    assert len(world.run(job("small", replicas=4, gpu_thousandths=1000))) == 2
+    world.ends("default/first.0")
+    assert world.run() == ["large.0"]
+
+
+def test_least_supplied_is_the_minimum_over_all_orders() -> None:
+    rng = Random(0)
+    for _ in range(100):
+        sizes = tuple((rng.randint(1, 9), rng.randint(0, 9)) for _ in range(4))
+        lacking = rng.randint(1, sum(cpu for cpu, _ in sizes)), rng.randint(-5, sum(memory for _, memory in sizes))
+        outcomes = []
+        for order in permutations(sizes):
+            sums = (tuple(map(sum, zip(*order[:count], strict=True))) for count in range(1, 5))
+            outcomes.append(next(freed for freed in sums if freed[0] >= lacking[0] and freed[1] >= lacking[1]))
+        assert least_supplied(lacking, sizes) == tuple(map(min, zip(*outcomes, strict=True)))
+
+
+@pytest.mark.parametrize("seed", seeds(300, in_ci=8))
+def test_random_queue_settles_with_nothing_left_that_fits(seed: int) -> None:
+    rng, nodes = Random(seed), ["a1", "a2", "a3"]
+    world = Cluster(*nodes)
+    store, planners = world.state.store, [world.planner, Planner(world.state)]
+    for step in range(30):
+        kind = rng.choice(["batch", "batch", "batch", "service", "system"])
+        fields = {} if kind == "system" else {"replicas": rng.randint(1, 3), "gang": rng.random() < 0.3}
+        if rng.random() < 0.6:
+            cpu = rng.choice([100, 200, 300] if kind == "system" else [100, 200, 400, 700])
+            world.submit(sized(f"j{step}", cpu, kind=kind, priority=rng.choice([0, 0, 1, 2]), **fields))
+        for row in [row for slot in range(len(nodes)) for row in sorted(store.nodes.rows[slot])]:
+            is_stopping = store.attempts.stop_index[row]
+            if (is_stopping or store.job_of(row).spec.workload.kind == "batch") and rng.random() < 0.3:
+                world.ends(store.allocation_of(row), STOPPED if is_stopping else OK)
+        world.reserve()
+        for _ in range(10):
+            before = world.state.index
+            for shard, planner in enumerate(planners):
+                local = {record.id for record in store.jobs if record.number % 2 == shard}
+                plan = planner.plan(world.now_ms, owner=f"n{shard}", is_local=local.__contains__)
+                if plan.placements or plan.more:
+                    world.plan(*plan.placements)
+            if world.state.index == before:
+                break
+        else:
+            pytest.fail(f"step {step}: plans are rejected forever")
+        assert not Planner(world.state).plan(world.now_ms).placements, f"step {step}: a blocked job was not retried"
+        has_stopping_gang = any(record.spec.gang and store.has_stopping_member(record) for record in store.jobs)
+        if not (world.state.nominations() or has_stopping_gang):  # the oracle expects that victims have exited
+            assert check_placement(world.state, nodes, world.now_ms) == "", step
+    assert world.finding("system-job-first").ok is not False
