@@ -11,10 +11,13 @@ the same node and takes the volumes over.
 from __future__ import annotations
 
 from typing import Final
+from weakref import WeakKeyDictionary
 
 import numpy as np
 
 from scheduler.engine import filters
+from scheduler.engine.rules.domain_counts import combined_mask
+from scheduler.engine.rules.selectors import Mask
 from scheduler.model.lifecycle import CRASH_LOOP_EXITS
 from scheduler.state.apply.placement.reservation import excluded_nodes
 from scheduler.state.store import StateStore
@@ -23,6 +26,38 @@ from scheduler.state.views import cluster_view, request_for
 
 HELD_NODES_MAX: Final = 16
 """How many nodes are examined for what their holds leave free."""
+REUSE_MS: Final = 1_000
+JOBS_MAX: Final = 256
+
+
+class _RecentRoom:
+    """Where jobs had room a moment ago. Thousands of a job's allocations may crash in the same second."""
+
+    def __init__(self, store: StateStore) -> None:
+        self.view = cluster_view(store, ())
+        self._generations = list(self.view.generations)
+        self._time_ms = store.command_time_ms
+        self._masks: dict[tuple[int, int], Mask] = {}
+
+    def is_usable(self, store: StateStore) -> bool:
+        # Parts of the view follow the state, and must still match its arrays.
+        has_same_nodes = self.view.topology is store.nodes.topology() and self._generations == self.view.generations
+        is_recent = abs(store.command_time_ms - self._time_ms) < REUSE_MS
+        return has_same_nodes and is_recent and len(self._masks) < JOBS_MAX
+
+    def nodes_for(self, job: JobRecord) -> Mask:
+        """Return the nodes that pass every filter except pod affinity and spread."""
+        key, view = (job.number, job.version), self.view
+        if key not in self._masks:
+            request = request_for(job, view.resources)
+            masks = filters.node_masks(view, request, view.used)
+            masks += [filters.cpus_free(view, request.exclusive_cpus), filters.numa_aligned(view, request)]
+            self._masks[key] = np.logical_and.reduce(masks)
+        return self._masks[key].copy()
+
+
+_recent_room: Final[WeakKeyDictionary[StateStore, _RecentRoom]] = WeakKeyDictionary()
+"""All sessions of a replica share one."""
 
 
 def wants_back(store: StateStore, row: int) -> bool:
@@ -49,9 +84,13 @@ def wants_back(store: StateStore, row: int) -> bool:
 def _fits_elsewhere(store: StateStore, job: JobRecord, row: int) -> bool:
     """Return whether a node without recent failures of the allocation could take it now."""
     own_slot, ordinal = store.attempts.node[row], store.attempts.ordinal[row]
-    view = cluster_view(store, ())
+    room = _recent_room.get(store)
+    if room is None or not room.is_usable(store):
+        room = _recent_room[store] = _RecentRoom(store)
+    fits = room.nodes_for(job)
     with store.jobs.workloads.without(job.id, own_slot):
-        fits = filters.verdicts(view, request_for(job, view.resources, ordinal), view.used) == filters.FITS
+        for domain_filters in filters.workload_filters(room.view, request_for(job, room.view.resources, ordinal)):
+            fits &= combined_mask(domain_filters, len(fits))
     tried = [record.slot for record in store.failures.of(job) if ordinal in record.ordinals]
     fits[[own_slot, *tried, *store.failures.repeated(job)]] = False
     held = [slot for slot in sorted(store.holds.on) if fits[slot]]

@@ -140,7 +140,7 @@ def fallback_unchecked(
 @mutation(
     "gpus-ignore-numa",
     replaces="scheduler.state.tables.nodes:NodeTable._put_hardware",
-    checker="converges",
+    checker="final-state",
     lesson="a topology policy covers an allocation's GPUs, and not only its exclusive CPUs",
 )
 def hardware_without_layout(self: NodeTable, slot: int, registration: Registration) -> None:
