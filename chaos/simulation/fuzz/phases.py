@@ -46,6 +46,8 @@ DISK_CHECK_S: Final = 5.5
 """Disk health is evaluated every five seconds, so a leader may transfer this long after its disk was last slow."""
 RECOVERY_S: Final = 80.0
 """Recovery time on top of four leases, for the pause after mass node loss, TCP retransmission and restart backoff."""
+FINAL_STATE: Final = "final-state"
+"""The checker that reports what the oracles find at the end of a run."""
 POLL_S: Final = 0.25
 BOOTSTRAP_S: Final = 20.0
 TRANSFER_S: Final = 20.0
@@ -151,7 +153,7 @@ class Phases:
 
     async def _settles(self) -> bool:
         replicas, agents = self._plan.profile.replica_names, self._plan.surviving_agents
-        return await self._converges("final-state", replicas, agents, self._recovery_timeout_s(), at_end=True)
+        return await self._converges(FINAL_STATE, replicas, agents, self._recovery_timeout_s(), at_end=True)
 
     async def _keeps_serving(self) -> bool:
         """Run the plan's gray failures, if it has any. Return whether the cluster is settled afterwards."""
