@@ -137,6 +137,8 @@ def _explain(state: ClusterState, record: JobRecord, now_ms: int, absent: Sequen
         view = _without_holds(state, state.cluster_view(absent, now_ms=now_ms), record, ordinal or 0, now_ms)
         return _build_explanation(state, record, ordinal, view, request, now_ms)
     view, request = _without_attempt(state, state.cluster_view(absent, now_ms=now_ms), request, row)
+    if ordinal is not None and ordinal in record.pending:  # the attempt is on a lost node, and its replacement waits
+        view = _without_holds(state, view, record, ordinal, now_ms)
     with state.store.jobs.workloads.without(record.id, state.store.attempts.node[row]):
         return _build_explanation(state, record, ordinal, view, request, now_ms)
 

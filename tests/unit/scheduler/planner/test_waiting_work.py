@@ -124,6 +124,16 @@ def test_nomination_outlasts_a_lost_or_rejected_plan_for_another_node(gang: bool
     assert world.run() == ["urgent.0"]
 
 
+def test_replacement_for_a_lost_node_is_not_promised_claimed_capacity() -> None:
+    world = Cluster("a1", "a2")
+    world.run(sized("long", 300, kind="batch"))
+    world.run(sized("web", 500, on_disconnect="replace"))
+    world.lose(world.formatted("default/web.0").node)
+    assert world.run(sized("shipper", 900, kind="system")) == []
+    assert "the system job default/shipper goes first" in world.why("web")
+    assert "next plan" not in world.why("web")
+
+
 @pytest.mark.parametrize("fields", [{}, {"gang": True}, {"kind": "batch"}])
 def test_system_job_goes_first_on_a_new_node_whoever_plans_it(fields: dict[str, Any]) -> None:
     world = Cluster()
