@@ -17,9 +17,9 @@ import click
 from msgspec import Struct
 
 from chaos.simulation.fuzz.campaign import RunPlan, without_gc
-from chaos.simulation.fuzz.plan import draw_plan
 from chaos.simulation.fuzz.report import SeedResult
 from chaos.simulation.fuzz.run import runner
+from chaos.simulation.fuzz.seeds import plan_of_seed
 from chaos.simulation.mutations import MUTATIONS
 from chaos.simulation.mutations.registry import Mutation
 from cluster.runtime.compat import patch_asyncio_timeout
@@ -89,7 +89,7 @@ def run_until_caught(mutation: Mutation, start: int, runner: Runner, seeds_max: 
 
 
 def _run(run: RunPlan, mutation: Mutation, seed: int) -> SeedResult:
-    plan = draw_plan(seed, None, mutation.needs_available)
+    plan = plan_of_seed(seed, None, mutation.needs_available)
     return without_gc(lambda: run(plan, False))
 
 

@@ -18,8 +18,9 @@ from msgspec.structs import replace
 from chaos.errors import ScenarioInvalid
 from chaos.faults.steps import Step
 from chaos.search.shrink import shrink
-from chaos.simulation.fuzz.plan import Plan, draw_plan
+from chaos.simulation.fuzz.plan import Plan
 from chaos.simulation.fuzz.report import DeterminismCheck, Report, ReportBuilder, SeedResult
+from chaos.simulation.fuzz.seeds import plan_of_seed
 from chaos.simulation.profile import Policy, Transport
 from cluster.config.settings import Topology
 from cluster.runtime.collector import gc_disabled
@@ -74,7 +75,7 @@ class RunOptions(Struct, frozen=True, kw_only=True):
 
     def draw(self, seed: int) -> Plan:
         """Draw a seed's plan with all its faults."""
-        return draw_plan(seed, self.transport, self.available)
+        return plan_of_seed(seed, self.transport, self.available)
 
     def apply(self, plan: Plan) -> Plan:
         """Return the plan with the selected faults, scheduling policy and topology.

@@ -414,6 +414,8 @@ class Plan(Struct, frozen=True):
     """Overrides of the replicas' settings, by ``SECTION.KEY``."""
     half_broken: tuple[Impairment, ...] = ()
     shared_stall: SharedStall | None = None
+    has_simple_jobs: bool = False
+    """Whether the jobs have so few constraints that an oracle can tell where they fit. No replica has a fault then."""
     subnet_prefix: int = 24
     applications: tuple[ApplicationStep, ...] = ()
     catalog_messages_per_s: int = 100

@@ -21,8 +21,10 @@ from chaos.simulation.fuzz.campaign import RunPlan
 from chaos.simulation.fuzz.knobs import SHORT_WAITS, override_knobs
 from chaos.simulation.fuzz.oracles.affinity import affinity_model, check_affinity
 from chaos.simulation.fuzz.oracles.clocks import check_cluster_time
+from chaos.simulation.fuzz.oracles.disruption import check_disruption
 from chaos.simulation.fuzz.oracles.resources import check_resources
 from chaos.simulation.fuzz.oracles.revisions import Settled, check_revisions
+from chaos.simulation.fuzz.oracles.timeline import Timeline
 from chaos.simulation.fuzz.phases import Phases
 from chaos.simulation.fuzz.plan import Plan
 from chaos.simulation.fuzz.report import Failure, SeedResult
@@ -100,9 +102,13 @@ def run_plan(plan: Plan, *, digest: bool = False, out: Path | None = None, break
         loss=profile.loss_permille / 1000,
         recording=recording,
     )
+    timeline = Timeline(lambda: world.now_ns)
+    recording.observers.append(timeline.observe)
     extra_knobs = SHORT_WAITS if {DEFRAG_BLOCKED_JOB, STARVING_JOB} & set(job_names(plan.load)) else ()
     with override_knobs(plan.seed, *extra_knobs), world:
         observations = _simulate(world, plan)
+        observations.failures += check_disruption(timeline.events, plan, world.now_ns / 1e9)
+        timeline.events.clear()
         if out is not None:
             recording.write(out)
         result = _check_run(plan, recording, observations, digest=digest)

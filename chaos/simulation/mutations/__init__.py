@@ -19,6 +19,7 @@ from chaos.simulation.mutations import (  # noqa: F401 (their decorators fill MU
     autoscaling,
     catalog,
     consensus,
+    disruption,
     identity,
     migration,
     nodes,

@@ -91,7 +91,8 @@ def sim(
 ) -> int:
     """Fuzz simulated clusters with random faults and check their invariants.
 
-    Each seed determines a cluster of 3 to 5 replicas and at least 4 agents, at least 50 jobs, and at least 3 faults.
+    Most seeds determine a cluster of 3 to 5 replicas and at least 4 agents, at least 50 jobs, and at least 3 faults.
+    One in five instead updates the jobs of a full cluster without faults, or cuts all agents off.
     The same seed always gives the same run, byte for byte. Exits 1 if a seed fails, and 6 if nothing failed but some
     check was inconclusive.
 

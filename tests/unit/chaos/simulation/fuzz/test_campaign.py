@@ -80,7 +80,7 @@ def test_inconclusive_result_is_neither_a_failure_nor_clean():
 
 
 def seed_with(*kinds):
-    return next(seed for seed in range(1000) if set(kinds) <= {fault.fault for fault in draw_plan(seed).faults})
+    return next(seed for seed in range(1000) if set(kinds) <= {fault.fault for fault in RunOptions().draw(seed).faults})
 
 
 def test_a_failing_seed_is_shrunk_to_the_faults_that_matter():

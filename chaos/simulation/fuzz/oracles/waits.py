@@ -1,0 +1,254 @@
+"""The rules of `no-needless-disruption` for allocations that wait.
+
+They count CPU and the quota of allocations, which are what simulated jobs compete for.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final
+
+from chaos.simulation.fuzz.oracles.timeline import CPU, Attempt, Cause, ClusterModel, File, Job, changed_fields
+from chaos.simulation.profile import Profile
+from chaos.trace.events import Event
+
+REPLACEMENT_S: Final = 1.0
+"""A replacement that has lost its place, but gets another this soon, has not waited."""
+PLACEMENT_S: Final = 5.0
+"""How long an allocation may wait beside free capacity without a fault. It covers a move of the node's shard."""
+START_S: Final = 3.0
+"""How long a node may take to start a placed attempt without a fault."""
+
+_KEEPS_NODE: Final = frozenset({"env", "command", "replicas", "priority", "resources", "strategy"})
+"""An update of these fields does not change which nodes suit a job."""
+_NOT_MODELLED: Final = frozenset({"affinity", "topologySpreadConstraints", "parallelism", "schedule", "containers"})
+"""With these fields, a replacement may have other reasons not to return to its node."""
+
+
+def _millicores(file: File) -> int:
+    cpu = str(file.get("resources", {}).get("requests", {}).get("cpu", 0))
+    return int(cpu[:-1]) if cpu.endswith("m") else int(float(cpu) * 1000)
+
+
+def _growth(place: Attempt) -> int:
+    """Return how many more millicores an attempt's replacement requests."""
+    return _millicores(place.job.file) - _millicores(place.file)
+
+
+def _free_millicores(model: ClusterModel, node: str) -> int:
+    used = sum(attempt.millicores for attempt in model.live if attempt.node == node)
+    return model.allocatable.of(node).get(CPU, 0) - used
+
+
+def _free_quota(model: ClusterModel, namespace: str) -> float:
+    quota = model.quotas.get(namespace)
+    return float("inf") if quota is None else quota - sum(attempt.job.namespace == namespace for attempt in model.live)
+
+
+class Places:
+    """A replacement inherits its predecessor's capacity and quota. Only a higher priority may take them."""
+
+    def __init__(self, model: ClusterModel) -> None:
+        self._model = model
+        self.vacated: dict[str, Attempt] = {}
+        """By allocation, the attempt that has ended and has no successor yet."""
+        self.nominations: dict[str, tuple[Job, str]] = {}
+        """By allocation, its job and the node on which it waits for victims."""
+        self._forfeited: set[Attempt] = set()
+        self._closed: dict[str, bool] = {}
+        """By node, whether it is lost, cordoned or draining."""
+        self._taken: dict[str, tuple[float, str]] = {}
+        """By allocation, when its place was taken, and the violation if it then has to wait."""
+
+    def check(self, event: Event) -> Iterator[str]:
+        """Yield the violations that an event shows."""
+        for allocation, (taken_s, problem) in list(self._taken.items()):
+            if event.t > taken_s + REPLACEMENT_S:
+                del self._taken[allocation]
+                yield problem
+        if event.k == "node":
+            self._closed[event.text("node")] = event.text("state") != "ready"
+            if event.text("do") != "register":  # a reboot is a restart like any other
+                self._forfeit(lambda attempt: attempt.node == event.text("node"))
+        elif event.k in ("place", "preempt") and event.text("job") in self._model.jobs:
+            self._follow(self._model.jobs[event.text("job")], event)
+
+    def _follow(self, job: Job, event: Event) -> None:
+        allocation = event.text("allocation")
+        if event.k == "preempt":
+            self.nominations[allocation] = job, event.text("node")
+        elif event.text("do") == "release" and (attempt := self._model.attempt_of(event)):
+            others = [other for other in job.attempts if other.allocation == allocation and other is not attempt]
+            if all(other.epoch < attempt.epoch and other.release is not None for other in others):
+                self.vacated[allocation] = attempt
+        elif event.text("do") == "bind":
+            self._taken.pop(allocation, None)
+            self.nominations.pop(allocation, None)
+            self._bind(job, event, self.vacated.pop(allocation, None))
+
+    def _forfeit(self, select: Callable[[Attempt], bool]) -> None:
+        self._forfeited.update(filter(select, (*self._model.live, *self.vacated.values())))
+
+    def _bind(self, job: Job, bind: Event, own: Attempt | None) -> None:
+        """Note the places for which there was room before this placement, but is none after it."""
+        model, node, millicores = self._model, bind.text("node"), bind.mapping("requests").get(CPU, 0)
+        if job.was_available:  # a merge adopts attempts that run already
+            return
+        places = [
+            place
+            for place in self.vacated.values()
+            if place.job is not job and place.job.priority >= job.priority and self._is_inherited(place)
+        ]
+        if own is None or own.node != node or millicores > own.millicores:
+            here = [place for place in places if place.node == node]
+            if own is not None and own.node == node:  # two that both grow could otherwise wait for each other
+                here = [place for place in here if _growth(place) <= 0]
+            held = sum(place.millicores + min(0, _growth(place)) for place in here)
+            if here and 0 <= _free_millicores(model, node) - held < millicores:
+                self._note_taken(here, "CPU", bind)
+        sharing = [place for place in places if place.job.namespace == job.namespace]
+        if own is None and sharing and _free_quota(model, job.namespace) == len(sharing):
+            self._note_taken(sharing, "quota", bind)
+
+    def _note_taken(self, places: Sequence[Attempt], what: str, bind: Event) -> None:
+        for place in places:
+            problem = (
+                f"the replacement of {place} waits, because {bind.text('allocation')} took its {what} at index "
+                f"{bind.number('index')} without having a higher priority"
+            )
+            self._taken.setdefault(place.allocation, (bind.t, problem))
+
+    def _is_inherited(self, place: Attempt) -> bool:
+        """Return whether a replacement certainly has a claim to this place. A gang has one only as a whole."""
+        job = place.job
+        if not job.is_gang:
+            return self._can_return(place)
+        vacated = [other for other in self.vacated.values() if other.job is job]
+        staying = [other for other in job.live if other.causes <= {Cause.UPDATED} and other not in self._forfeited]
+        is_whole = len(vacated) + len(staying) == job.submission.number("together")
+        return is_whole and all(map(self._can_return, vacated))
+
+    def _can_return(self, place: Attempt) -> bool:
+        """Return whether an ended attempt is to be replaced, and its node could run the replacement."""
+        job, model = place.job, self._model
+        if place in self._forfeited or self._closed.get(place.node) or not place.causes <= {Cause.UPDATED}:
+            return False
+        if job.was_available or not job.file or not _NOT_MODELLED.isdisjoint(job.file):
+            return False
+        was_updated = place.release is not None and place.release.text("ended_as") == "stopped" and bool(place.causes)
+        always_restarts = not job.submission.has("restart_policy") and not job.submission.has("backoff_limit")
+        if not (was_updated or always_restarts) or not changed_fields(place.file, job.file) <= _KEEPS_NODE:
+            return False
+        if any(node == place.node and other.priority > job.priority for other, node in self.nominations.values()):
+            return False
+        fits = place.millicores + _growth(place) <= _free_millicores(model, place.node)
+        return fits and _free_quota(model, job.namespace) > 0
+
+
+class IdleCapacity:
+    """Until the first fault, a pending allocation that fits on a node runs within a bound, even if it is nominated.
+
+    This needs a plan whose jobs have no constraints but CPU, quota, a node selector and a local volume.
+    """
+
+    def __init__(self, model: ClusterModel, places: Places, profile: Profile) -> None:
+        self._model = model
+        self._places = places
+        nodes = zip(profile.agent_names, profile.nodes, strict=True)
+        self._labels = {name: node.labels | {"skerry/node": name} for name, node in nodes}
+        self._reservations: dict[str, Sequence[str]] = {}
+        self._fits_since_s: dict[str, float] = {}
+        self._placed_s: dict[Attempt, float] = {}
+        self._last_s = 0.0
+        self._has_faults = False
+
+    def check(self, event: Event) -> Iterator[str]:
+        """Yield the violations in the time since the previous event."""
+        if self._has_faults:
+            return
+        if event.t > self._last_s:
+            yield from self._check_until(event.t)
+        self._last_s = event.t
+        self._has_faults = event.k == "fault"
+        if event.k == "reserve":
+            self._reservations = {event.text("job"): event.sequence("nodes")}  # there is only one pool
+        elif event.k == "place" and event.text("do") == "bind":
+            self._fits_since_s.pop(event.text("job"), None)
+
+    def _check_until(self, now_s: float) -> Iterator[str]:
+        for name, job in self._model.jobs.items():
+            nodes = self._nodes_for(name, job)
+            if not nodes:
+                self._fits_since_s.pop(name, None)
+            elif now_s > self._fits_since_s.setdefault(name, self._last_s) + PLACEMENT_S:
+                yield f"{name} was pending for over {PLACEMENT_S:g} s without a fault, although it fit on {nodes[0]}"
+        for attempt in self._model.live:
+            is_late = now_s > self._placed_s.setdefault(attempt, self._last_s) + START_S
+            if is_late and not attempt.has_begun and not attempt.causes:
+                yield f"{attempt} did not start within {START_S:g} s without a fault"
+
+    def _nodes_for(self, name: str, job: Job) -> list[str]:
+        """Return the nodes on which the job's pending allocations fit, if it has any and they can be placed."""
+        pending = _pending_count(name, job)
+        if not pending:
+            return []
+        needed = pending if job.is_gang else 1
+        claims = list(self._claims_against(job))
+        claimed_quota = sum(holder.namespace == job.namespace for holder, _, _ in claims)
+        if _free_quota(self._model, job.namespace) - claimed_quota < needed:
+            return []
+        nodes: list[str] = []
+        for node in self._labels:
+            if self._may_use(job, node):
+                claimed = sum(millicores for _, where, millicores in claims if where == node)
+                nodes += [node] * ((_free_millicores(self._model, node) - claimed) // _millicores(job.file))
+        return nodes if len(nodes) >= needed else []
+
+    def _claims_against(self, job: Job) -> Iterator[tuple[Job, str, int]]:
+        """Yield (holder, node, millicores) for the places and nominations that the job may have to leave alone."""
+        claims = [
+            (place.job, place.node, max(place.millicores, _millicores(place.job.file)))
+            for place in self._places.vacated.values()
+            if Cause.UNWANTED not in place.causes and not _is_complete(place)
+        ]
+        claims += [(holder, node, _millicores(holder.file)) for holder, node in self._places.nominations.values()]
+        for holder, node, millicores in claims:
+            if holder is not job and not holder.is_stopped and holder.priority >= job.priority:
+                yield holder, node, millicores
+
+    def _may_use(self, job: Job, node: str) -> bool:
+        if not job.file["nodeSelector"].items() <= self._labels[node].items():
+            return False
+        if job.is_system:  # no reservation keeps it out
+            return all(attempt.node != node for attempt in job.live)
+        if "volumes" in job.file and job.attempts and job.attempts[0].node != node:
+            return False
+        for name, nodes in self._reservations.items():
+            holder = self._model.jobs.get(name, job)
+            if node in nodes and holder is not job and holder.priority >= job.priority and _pending_count(name, holder):
+                return False
+        return True
+
+
+def _is_complete(attempt: Attempt) -> bool:
+    return attempt.release is not None and attempt.release.text("ended_as") == "complete"
+
+
+def _pending_count(name: str, job: Job) -> int:
+    """Count the allocations that wait for nothing but a node. A system job may always want one more."""
+    if job.is_stopped or not job.file:
+        return 0
+    if job.is_system:
+        return 1
+    rules = job.submission.mapping("rules")
+    takes_turns = job.is_gang or "ordered" in rules or "recreates" in rules
+    if takes_turns and any(attempt.causes for attempt in job.live):
+        return 0
+    newest = {attempt.allocation: attempt.release for attempt in job.attempts}
+    count = 0
+    for ordinal in range(job.submission.number("replicas")):
+        allocation = f"{name}.{ordinal}"
+        release = newest.get(allocation)
+        # An attempt that ended by itself is complete, or is followed by a backoff.
+        count += allocation not in newest or (release is not None and release.text("ended_as") == "stopped")
+    return count

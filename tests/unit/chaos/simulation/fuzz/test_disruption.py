@@ -1,0 +1,177 @@
+"""The disruption oracle accepts each cause on its list, and reports a stop, rollback or wait that has none."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from chaos.simulation.fuzz.oracles.disruption import check_disruption
+from chaos.simulation.fuzz.oracles.timeline import Timeline
+from chaos.simulation.fuzz.seeds import draw_full_cluster, plan_of_seed
+from chaos.simulation.fuzz.workloads.generator import Call
+from scheduler.jobspec.resolve import resolve_object
+
+PLAN = draw_full_cluster(0)
+UPDATE = {"env": {"VERSION": "2"}}
+
+
+class Run:
+    """A forged run on the nodes a1 and a2, each of which has room for one allocation. `web` runs on a1."""
+
+    def __init__(self, **web_fields: Any) -> None:
+        self.now_s = self.index = 0
+        self.calls: list[Call] = []
+        self.timeline = Timeline(lambda: self.now_s * 10**9)
+        for node in ("a1", "a2"):
+            self.commit("node", do="register", node=node, state="ready", capacity={"cpu_millicores": 1000})
+        self.submit("web", **web_fields)
+        self.web = self.place("web", "a1")
+
+    def commit(self, kind: str, **fields: Any) -> None:
+        self.index += 1
+        for replica in ("n1", "n2"):
+            self.timeline.observe(replica, kind, {"index": self.index, **fields})
+
+    def submit(self, name: str, **fields: Any) -> None:
+        file = {"replicas": 1, "priority": 0, "nodeSelector": {}, "resources": {"requests": {"cpu": "600m"}}, **fields}
+        self.calls.append(Call(0, "submit", name, str(self.index), "n1", job=file))
+        traced = {"replicas": file["replicas"], "priority": file["priority"], "request_id": str(self.index)}
+        self.commit("job", do="submit", job=f"default/{name}", outcome="replaced", **traced)
+
+    def place(self, name: str, node: str, *, starts: bool = True) -> dict[str, Any]:
+        attempt = {"allocation": f"default/{name}.0", "epoch": self.index + 1}
+        self.commit("place", do="bind", job=f"default/{name}", node=node, requests={"cpu_millicores": 600}, **attempt)
+        if starts:
+            self.run("began", attempt)
+        return attempt
+
+    def run(self, do: str, attempt: dict[str, Any], **fields: Any) -> None:
+        self.timeline.observe("a1", "run", {"do": do, **attempt, **fields})
+
+    def stop(self, attempt: dict[str, Any]) -> None:
+        self.run("stop", attempt, reason="stopped")
+        self.commit("place", do="release", job="default/web", ended_as="stopped", **attempt)
+
+    def problems(self, *, has_simple_jobs: bool = False) -> str:
+        plan = replace(PLAN, load=tuple(self.calls), has_simple_jobs=has_simple_jobs)
+        return "\n".join(failure.detail for failure in check_disruption(self.timeline.events, plan, self.now_s + 10))
+
+
+@pytest.mark.parametrize(
+    ("change", "is_cause"),
+    [(UPDATE, True), ({"replicas": 0}, True), ({"replicas": 2}, False), ({"priority": 1}, False)],
+)
+def test_submission_explains_a_stop_only_if_it_concerns_the_attempt(change, is_cause):
+    run = Run()
+    run.submit("web", **change)
+    run.commit("roll", job="default/web", phase="rolling", replaced=[0])
+    run.stop(run.web)
+    assert ("without a cause" not in run.problems()) == is_cause
+
+
+@pytest.mark.parametrize(("node", "state"), [("a1", "draining"), ("a1", "cordoned"), ("a2", "draining")])
+def test_only_a_drain_of_its_own_node_explains_a_stop(node, state):
+    run = Run()
+    run.commit("node", do="state", node=node, state=state)
+    run.stop(run.web)
+    assert (not run.problems()) == ((node, state) == ("a1", "draining"))
+
+
+@pytest.mark.parametrize("priority", [0, 1])
+def test_only_a_higher_priority_may_preempt(priority):
+    run = Run()
+    run.submit("urgent", priority=priority)
+    run.commit("preempt", job="default/urgent", victims=["default/web.0"])
+    run.stop(run.web)
+    assert bool(run.problems()) == (priority == 0)
+
+
+@pytest.mark.parametrize(
+    ("policy", "starts", "is_cause"), [("replace", True, True), ("stop", False, True), ("replace", False, False)]
+)
+def test_copy_on_a_lost_node_gives_way_only_to_fencing_or_a_started_replacement(policy, starts, is_cause):
+    run = Run()
+    run.run("start", run.web, on_disconnect=policy)
+    run.commit("node", do="lost", node="a1", state="lost")
+    run.place("web", "a2", starts=starts)
+    run.stop(run.web)
+    assert (not run.problems()) if is_cause else ("had not started" in run.problems())
+
+
+@pytest.mark.parametrize("is_pinned", [True, False])
+def test_crash_loop_is_replaced_only_if_it_may_use_another_node(is_pinned):
+    run = Run(nodeSelector={"skerry/node": "a1"} if is_pinned else {})
+    run.commit("place", do="release", job="default/web", ended_as="failed", exit_reason="exited", **run.web)
+    run.place("web", "a1" if is_pinned else "a2")
+    assert ("no other node" in run.problems()) == is_pinned
+
+
+@pytest.mark.parametrize(
+    ("blindness", "crashes"), [("", False), ("election", False), ("outage", False), ("outage", True)]
+)
+def test_rollback_needs_a_failure_or_a_whole_deadline_without_blindness(blindness, crashes):
+    run = Run()
+    run.submit("web", progressDeadlineSeconds=10, **UPDATE)
+    run.stop(run.web)
+    updated = run.place("web", "a1")
+    run.timeline.observe("n1", "role", {"role": "candidate" if blindness == "election" else "leader"})
+    if blindness == "outage":
+        run.timeline.observe("client", "fault", {"id": "f0", "kind": "isolate-agents"})
+    run.now_s = 10
+    if crashes:
+        run.run("ended", updated)
+    run.commit("roll", job="default/web", phase="stalled", back_to=1)
+    assert ("rolled back" in run.problems()) == (bool(blindness) and not crashes)
+
+
+@pytest.mark.parametrize("priority", [-1, 0, 1])
+@pytest.mark.parametrize(("resource", "node", "quota"), [("CPU", "a1", 9), ("quota", "a2", 1)])
+def test_only_a_higher_priority_may_take_the_place_of_a_replacement(resource, node, quota, priority):
+    run = Run()
+    run.commit("namespace", namespace="default", quota={"allocations": quota})
+    run.submit("queued", priority=priority)
+    run.submit("web", **UPDATE)
+    run.stop(run.web)
+    run.place("queued", node)
+    assert (f"took its {resource}" in run.problems()) == (priority <= 0)
+
+
+@pytest.mark.parametrize("excuse", ["", "selector", "quota", "fault"])
+def test_nominated_job_may_not_wait_beside_a_free_node(excuse):
+    run = Run()
+    run.submit("urgent", priority=1, nodeSelector={"skerry/node": "a1"} if excuse == "selector" else {})
+    run.commit("preempt", job="default/urgent", allocation="default/urgent.0", node="a1", victims=["default/web.0"])
+    if excuse == "quota":
+        run.commit("namespace", namespace="default", quota={"allocations": 1})
+    if excuse == "fault":
+        run.timeline.observe("client", "fault", {})
+    assert ("fit on a2" in run.problems(has_simple_jobs=True)) == (not excuse)
+
+
+@pytest.mark.parametrize("after_s", [1, 10])
+def test_nothing_is_placed_once_an_outage_has_outlasted_the_leases(after_s):
+    run = Run()
+    run.timeline.observe("client", "fault", {"id": "f0", "kind": "isolate-agents"})
+    run.now_s = after_s
+    run.place("web", "a2", starts=False)
+    assert ("lease had expired" in run.problems(has_simple_jobs=True)) == (after_s == 10)
+
+
+def test_placed_attempt_must_start():
+    run = Run()
+    run.submit("idle")
+    run.place("idle", "a2", starts=False)
+    assert "did not start" in run.problems(has_simple_jobs=True)
+
+
+def test_some_seeds_have_no_faults_and_some_an_outage_of_all_nodes():
+    plans = [plan for plan in map(plan_of_seed, range(32)) if plan.has_simple_jobs]
+    outages = [plan for plan in plans if plan.faults]
+    assert 0 < len(outages) < len(plans) < 12
+    for plan in outages:
+        assert plan.faults[-1].fault == "isolate-agents"
+        assert plan.faults[-1].for_ms > plan.profile.lease.duration_ms
+    jobs = [resolve_object(call.job) for plan in plans for call in plan.load if call.job]
+    assert {job.workload.kind for job in jobs} == {"service", "batch", "system"}
