@@ -123,6 +123,8 @@ def _check_run(plan: Plan, recording: Recording, observations: Observations, *, 
     failures = [
         *observations.failures,
         *(Failure("events-declared", detail) for detail in recording.mismatches()),
+        # The replicas survive such an error, so nothing else need show it.
+        *(Failure("no-uncaught-exception", event.text("why"), (event.ref,)) for event in trace.kind("quarantine")[:1]),
         *check_affinity(trace, affinity_model(plan.profile, plan.load)),
         *check_revisions(trace, plan.load, observations.started, observations.settled),
         *check_cluster_time(trace, plan.faults),

@@ -94,6 +94,12 @@ class Places:
         model, node, millicores = self._model, bind.text("node"), bind.mapping("requests").get(CPU, 0)
         if job.was_available:  # a merge adopts attempts that run already
             return
+        for place in self.vacated.values():
+            # What a higher priority has taken is gone. Capacity that is freed later is not the inherited place.
+            took_cpu = place.node == node and _free_millicores(model, node) - millicores < place.millicores
+            took_quota = place.job.namespace == job.namespace and _free_quota(model, job.namespace) <= 1
+            if place.job.priority < job.priority and (took_cpu or took_quota):
+                self._forfeited.add(place)
         places = [
             place
             for place in self.vacated.values()
@@ -201,6 +207,7 @@ class IdleCapacity:
         for node in self._labels:
             if self._may_use(job, node):
                 claimed = sum(millicores for _, where, millicores in claims if where == node)
+                claimed += self._awaited_by_system_jobs(job, node)
                 nodes += [node] * ((_free_millicores(self._model, node) - claimed) // _millicores(job.file))
         return nodes if len(nodes) >= needed else []
 
@@ -215,6 +222,19 @@ class IdleCapacity:
         for holder, node, millicores in claims:
             if holder is not job and not holder.is_stopped and holder.priority >= job.priority:
                 yield holder, node, millicores
+
+    def _awaited_by_system_jobs(self, job: Job, node: str) -> int:
+        """Return the millicores of the system jobs that go before the job, and may fit once batch work has ended."""
+        here = [attempt for attempt in self._model.live if attempt.node == node]
+        ending = sum(attempt.millicores for attempt in here if attempt.causes or attempt.file.get("kind") == "batch")
+        awaited = 0
+        for other in self._model.jobs.values():
+            goes_first = other.is_system and other is not job and other.priority >= job.priority
+            if goes_first and not other.is_stopped and all(attempt.job is not other for attempt in here):
+                room = _free_millicores(self._model, node) + ending
+                need = _millicores(other.file) or room  # the size is unknown after a rollback
+                awaited += need if need <= room else 0
+        return awaited
 
     def _may_use(self, job: Job, node: str) -> bool:
         if not job.file["nodeSelector"].items() <= self._labels[node].items():
