@@ -588,6 +588,7 @@ class SchedulingCycle:
         within, excluded = [gang.only(self.table, usable)], self._state.excluded_nodes(job)
         with self._backfilling(job, (hold.slot,)), self._scope.nested() as scope:
             self.restarts.lend(hold, scope)
+            scope.lift(self._nominations_behind(hold))
             if not yields_to_reservation:
                 scope.lift(assumption for assumption in self._still_reserved() if assumption.slot == hold.slot)
             picker = NodePicker(self.table, job.id, request, within, self._withheld)
@@ -604,6 +605,21 @@ class SchedulingCycle:
         self._add(key, entry, victims)
         self._shares.charge(job, 1)
         return True
+
+    def _nominations_behind(self, hold: RestartHold) -> list[Assumption]:
+        """Return the nominations that need not delay a holder, because their victims will free enough for them."""
+        store, job, slot = self._state.store, hold.job, hold.slot
+        if not hold.precedes_nominations or not store.holds.nominations_on(slot):
+            return []
+        stopping = [row for row in sorted(store.nodes.rows[slot]) if store.attempts.stop_index[row]]
+        for victims in (None, stopping):  # it must fit now, and beside all nominations later
+            free = store.holds.available_to(
+                job, hold.ordinal, slot, self._now_ms, victims=victims, overrides_nominations=False
+            )
+            if free.check(job) is not None:
+                return []
+        nominations = (entry for entry in self._withheld if isinstance(entry, InFlightPlacement) and entry.slot == slot)
+        return [entry for entry in nominations if entry.record.spec.priority <= job.spec.priority]
 
     def _place_held_gang(self, job: JobRecord) -> None:
         """Like `_place_gang`, with the capacity that is held for the members. They may still choose other nodes."""

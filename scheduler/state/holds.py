@@ -125,6 +125,11 @@ class RestartHold(Struct, frozen=True, eq=False):
     fits: bool = False
     """Whether it fits now, besides the earlier holds that fit."""
 
+    @property
+    def precedes_nominations(self) -> bool:
+        """Whether the holder may return at once while nominations of its priority or below wait for their victims."""
+        return self.fits and not self.grows and self.sized_as is self.job and precedes_later_nominations(self.job)
+
     def is_for(self, job: JobRecord, ordinal: int) -> bool:
         """Return whether this is an allocation's own hold. The members of a gang own theirs together."""
         return self.job is job and (self.ordinal == ordinal or job.spec.gang)
@@ -470,13 +475,18 @@ class Holds:
         free = FreeCapacity(self._nodes, self._attempts, slot, victims or ())
         if slot not in self.on:
             return free
-        is_nominated, nominations = False, self.nominations_on(slot)
-        for holder, hold in nominations:
+        is_nominated, restarts = False, self._restarts_on(slot)
+        inherits = victims is None and any(own.is_for(job, ordinal) and own.precedes_nominations for own in restarts)
+        counted: list[tuple[JobRecord, Hold]] = []
+        for holder, hold in self.nominations_on(slot):
             if holder is job and (job.spec.gang or hold.ordinal == ordinal):
                 is_nominated = True
                 if victims is None and precedes_later_nominations(job):
                     break
+            elif inherits and holder.spec.priority <= job.spec.priority:
+                continue
             elif holder.spec.priority >= job.spec.priority or not overrides_nominations:
+                counted.append((holder, hold))
                 claim = self.claim_of(holder)
                 # Nominations were found to fit in this order. In another order, their CPUs might not fit the NUMA
                 # nodes. A placement that fulfils a nomination therefore chooses its CPUs before the later ones.
@@ -484,10 +494,9 @@ class Holds:
                 if chooses_first and slot in self._nodes.numa:  # there, the same is true of GPUs
                     claim = replace(claim, gpu_thousandths=0)
                 free.take([replace(claim, exclusive_cpus=0) if chooses_first else claim])
-        restarts = self._restarts_on(slot)
         for restart in respected_by(job, ordinal, restarts):
             # An allocation that also has a nomination here was handled above, and must not count twice.
-            if not any(holder is restart.job and hold.ordinal == restart.ordinal for holder, hold in nominations):
+            if not any(holder is restart.job and hold.ordinal == restart.ordinal for holder, hold in counted):
                 free.take([self.claim_of(restart.sized_as)])
         # The capacity was freed for this allocation, or by it, so no later hold may keep it out.
         if not is_nominated and not any(restart.is_for(job, ordinal) for restart in restarts):

@@ -240,3 +240,18 @@ def test_planner_and_apply_agree_through_random_updates_and_no_hold_is_left(seed
     for kind in kinds:
         world.stop(kind)
     assert not store.holds.on
+
+
+@pytest.mark.parametrize("fields", [{}, {"preemptionPolicy": "Never"}, {"gang": True}])
+def test_nominated_job_of_equal_priority_does_not_take_an_inherited_place(fields: dict[str, Any]) -> None:
+    world = Cluster(cpu=1200)
+    for submitted in (spec(**fields), spec("victim", priority=-1), spec("queued"), spec(release=2, **fields)):
+        world.submit(submitted)
+        world.settle(1_000)
+    world.ends("default/web.0", STOPPED)
+    world.settle(1_000)
+    assert stopping(world) == ["default/victim.0"]
+    assert live(world, "queued") == 0
+    assert live(world, "web") == 1 or "gang" in fields
+    finish(world)
+    assert (live(world, "web"), live(world, "queued")) == (1, 1)
