@@ -57,15 +57,24 @@ class RevertedStoreRetired(ConfigurationRule):
     def __init__(self) -> None:
         super().__init__()
         self._given_up: dict[tuple[str, str], Event] = {}
+        self._last_start: dict[str, Event] = {}
 
     def on_note(self, event: Event) -> None:
         """Record that a store was given up."""
         if event.get("code") == NoteCode.STORE_REVERTED:
             self._given_up[self._configs.store_key(event)] = event
+            # A restart resets the logical clock, so an immediate one can come before this note in the trace.
+            start = self._last_start.get(event.n)
+            if start is not None and start.inc != event.inc:
+                self._check_start(start)
 
     def on_store(self, event: Event) -> None:
         """Check the replica's next start. After that, only another revert can bring the old store back."""
         self._configs.store(event)
+        self._last_start[event.n] = event
+        self._check_start(event)
+
+    def _check_start(self, event: Event) -> None:
         self._check(event, "started")
         self._given_up = {key: note for key, note in self._given_up.items() if note.n != event.n}
 

@@ -101,7 +101,7 @@ def system_job_first(trace: Trace) -> Finding:
             elif event.k in ("preempt", "booking"):
                 may_hold.add(event.text("job"))
             elif event.k == "rebalance":  # the trace does not name the job that it nominates
-                may_hold.update(jobs)
+                may_hold |= jobs.keys()
             elif node and event.text("do") == "release":
                 cpu_used[node] -= _cpu_of(event)
             elif node and event.text("do") == "bind":

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import operator
+from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
-from typing import Any
 from weakref import WeakKeyDictionary
 
 import numpy as np
@@ -473,10 +473,19 @@ def release_without_owner_check(locks: LockTable, index: int, session: str, comm
     checker="rollout-limits",
     lesson="running allocations must count despite clock skew, or a rollout replaces them all at once",
 )
-def next_step_by_the_clock(update: UpdatePolicy, fleet: Fleet, *, now_ms: int, **options: Any) -> Step:
+def next_step_by_the_clock(
+    update: UpdatePolicy,
+    fleet: Fleet,
+    *,
+    began_ms: int,
+    promoted: bool,
+    now_ms: int,
+    needed: int = 0,
+    expiry: Callable[[int, int], int] = operator.add,
+) -> Step:
     """Treat allocations whose start time is after the current timestamp as not running."""
     known = replace(fleet, since_ms=np.where(fleet.since_ms > now_ms, 0, fleet.since_ms))
-    return next_step(update, known, now_ms=now_ms, **options)
+    return next_step(update, known, began_ms=began_ms, promoted=promoted, now_ms=now_ms, needed=needed, expiry=expiry)
 
 
 @mutation(
