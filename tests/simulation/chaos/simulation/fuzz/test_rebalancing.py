@@ -28,5 +28,6 @@ def test_limits_are_violated_only_by_a_mutation(mutation: str) -> None:
     load += [replace(call, job=call.job | {"schedulerName": "binpack"}) for call in jobs]
     with runner((mutation,) if mutation else ()) as run:
         # No replica is turned off either: its nodes would be absent during the only round.
-        result = run(replace(plan, faults=(), rest=(), load=tuple(load), node_loss=None, migrations=()), False)
+        plan = replace(plan, core=(*plan.profile.replica_names, *plan.profile.agent_names), rest=())
+        result = run(replace(plan, faults=(), load=tuple(load), node_loss=None, migrations=()), False)
     assert {failure.checker for failure in result.failures} == ({"rebalancing-limits"} if mutation else set())
