@@ -100,9 +100,14 @@ def test_workload_runs_in_its_own_cgroup_with_its_limits(cluster: ComposeCluster
         pids = processes_in(container, f"/{name}")
         assert pids, (allocation, name)
         for pid in pids:
-            assert f"docker/{container}" in str(sorted(membership(pid).items()))
-            assert limits_of(pid) == ("30000 100000", 64 << 20, 16)
-        users |= {Path(f"/proc/{pid}").stat().st_uid for pid in pids}
+            try:
+                assert f"docker/{container}" in str(sorted(membership(pid).items()))
+                assert limits_of(pid) == ("30000 100000", 64 << 20, 16)
+                users.add(Path(f"/proc/{pid}").stat().st_uid)
+            except (OSError, AssertionError):
+                # The ticker's short-lived children may exit while they are examined.
+                if pid in processes_in(container, f"/{name}"):
+                    raise
     assert len(users) == 3, "each workload is a user of its own, also of those in other containers"
     assert min(users) >= 0x7000_0000, users
 
