@@ -56,7 +56,7 @@ class LogWitness:
             position = self.position
             if position == self._saved:
                 return
-            # A full or failing disk is reported as the node's condition, and the next position is saved anew.
+            # A full or failing disk is reported as the node's condition, and the next position is saved again.
             with contextlib.suppress(OSError):
                 await asyncio.to_thread(self._data_dir.write_position, msgspec.json.encode(position))
                 self._saved = position

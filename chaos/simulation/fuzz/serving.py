@@ -224,7 +224,7 @@ class ServingPhase:
     def _rank_voters(self, healthy: Sequence[str], cut_peers: Sequence[str]) -> list[str]:
         """Return the healthy voters, beginning with those whose failure is most likely to disprove a claim.
 
-        Both ends of a cut link should remain. Usually the leader should too: its successor would probe each log anew.
+        Both ends of a cut link should remain. Usually the leader should too: its successor would probe each log again.
         """
         rng = self._cluster.world.stream("tolerance")
         spared = self._cluster.leader() if rng.random() < LEADER_SPARED_SHARE else None
