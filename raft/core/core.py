@@ -448,7 +448,7 @@ class Core:
 
     @property
     def is_stuck(self) -> bool:
-        """Whether it lags and does not advance at all, as opposed to being slow."""
+        """Whether this replica lags and does not advance at all, as opposed to being slow."""
         return self._state.lag_timer.is_stuck
 
     @property

@@ -75,15 +75,15 @@ class ReplicaStatus(Struct, frozen=True, array_like=True):
     redirected: tuple[str, ...] = ()
     """The nodes that this replica has just told to reconnect to their owners."""
     lag: Lag = Lag.NONE
-    """What it fails to do in time with the entries that it knows to be committed."""
+    """What the replica fails to do in time with the entries that it knows to be committed."""
     reaches_leader: bool = True
     """False if its leader does not answer it. Over a one-way link, it still hears the leader."""
     is_reverted: bool = False
-    """Whether it knows that the cluster has lost committed entries."""
+    """Whether the replica knows that the cluster has lost committed entries."""
 
     @property
     def makes_progress(self) -> bool:
-        """Whether it stores and applies what it knows to be committed, and could store more."""
+        """Whether the replica stores and applies what it knows to be committed, and could store more."""
         return self.can_append and self.lag is Lag.NONE
 
 

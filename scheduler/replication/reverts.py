@@ -15,8 +15,10 @@ A position has the log's prefix hash, because a reverted log soon reaches the sa
 
 from __future__ import annotations
 
+import hashlib
 import hmac
 from collections.abc import Callable
+from functools import lru_cache
 from math import inf
 from typing import Final
 
@@ -58,7 +60,7 @@ class RevertGuard:
     """Issue and check positions on one replica.
 
     Args:
-        secret: The signing key. It must be the same on all replicas, and unknown to nodes.
+        secret: The source of the signing key. It must be the same on all replicas, and unknown to nodes.
         now_s: Monotonic seconds.
     """
 
@@ -70,6 +72,7 @@ class RevertGuard:
         replicas: Replicas,
         proposer: Proposer,
         secret: str,
+        cluster_name: str,
         now_s: Callable[[], float],
         trace: Trace,
         log: Logger,
@@ -78,7 +81,7 @@ class RevertGuard:
         self._core = driver.core
         self._state = state
         self._proposer = proposer
-        self._key = secret.encode()
+        self._key = _signing_key(secret, cluster_name)
         self._now_s = now_s
         self._trace = trace
         self._log = log
@@ -210,3 +213,9 @@ class RevertGuard:
         cluster_id = self._core.configuration.cluster_id if self._core.configuration else ""
         statement = f"log-position:{cluster_id}:{generation}:{index}:{prefix_hash}"
         return hmac.digest(self._key, statement.encode(), "sha256")[:SIGNATURE_BYTES]
+
+
+@lru_cache(maxsize=1)  # the simulator starts thousands of replicas with one secret
+def _signing_key(secret: str, cluster_name: str) -> bytes:
+    """Derive the key slowly (RFC 7914), because a node could test guesses of a hand-picked secret on a signature."""
+    return hashlib.scrypt(secret.encode(), salt=f"log-position:{cluster_name}".encode(), n=1 << 14, r=8, p=1)

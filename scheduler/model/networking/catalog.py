@@ -201,7 +201,7 @@ class Endpoint(Struct, frozen=True, gc=False):
 
     @property
     def may_serve(self) -> bool:
-        """Whether it gets traffic, at least as the last resort."""
+        """Whether the endpoint gets traffic, at least as the last resort."""
         return self.ready or self.last_known
 
     @property

@@ -128,7 +128,9 @@ class ReplicationLayer:
             state=context.state,
             replicas=self.replicas,
             proposer=self.proposals,
-            secret=config.security.api_token,
+            # Node tokens are signed with the link token already, so it reveals nothing new. With TLS there is none.
+            secret=config.security.link_token or config.security.api_token,
+            cluster_name=config.cluster.name,
             now_s=context.now_s,
             trace=context.tracer,
             log=context.log,

@@ -151,6 +151,20 @@ def test_reverted_follower_rejoins_with_a_new_store_each_time(world: World) -> N
     assert cluster.violated() == []
 
 
+def test_reverted_leader_catches_up_and_nothing_is_lost(world: World) -> None:
+    cluster = Cluster(world, 3)
+    reverted = cluster.until(cluster.leader)
+    cluster.save(reverted)
+    cluster.submit("kept")
+    cluster.revert(reverted)
+    cluster.until(lambda: cluster.ask("/v1/status")["survives"] == 1)
+    cluster.crash(next(name for name in cluster.replicas if name != reverted))
+    world.run_for(2)
+    assert "code" not in cluster.ask("/v1/jobs/default/kept", via=reverted)
+    assert "index" in cluster.submit("last")
+    assert cluster.violated() == []
+
+
 def test_status_names_the_way_out_if_too_few_voters_are_left_to_rejoin(world: World) -> None:
     cluster = Cluster(world, 3, agents=0)
     leader, followers = cluster.until(cluster.leader), cluster.followers()

@@ -51,7 +51,7 @@ class Cause(Enum):
     """A committed reason to stop an attempt."""
 
     UNWANTED = auto()
-    """Its job was stopped or scaled down, or its run is over. A surge allocation is always temporary."""
+    """The job was stopped or scaled down, or its run is over. A surge allocation is always temporary."""
     UPDATED = auto()
     MOVED = auto()
     """A drain, a taint or a migration takes it off its node."""
@@ -82,7 +82,7 @@ class Job:
 
     @property
     def is_system(self) -> bool:
-        """Whether it runs once on each node."""
+        """Whether the job runs once on each node."""
         return self.submission.has("system")
 
     @property
@@ -115,7 +115,7 @@ class Attempt:
     release: Event | None = None
     was_lost: bool = False
     is_fenced: bool = False
-    """Whether it needs its node's lease."""
+    """Whether the workload needs its node's lease."""
     has_begun: bool = False
     is_running: bool = False
 
