@@ -201,7 +201,7 @@ class HoldReleased(Applied, frozen=True, tag="hold-released"):
 
 
 class Keep(Applied, frozen=True, tag="keep"):
-    """The copy on a returned node was `kept`, or is `outdated` because its replacement had started after all."""
+    """The copy on a returned node was `kept` or is `outdated`, or an attempt `succeeded` before its stop arrived."""
 
     do: str
     allocation: str

@@ -34,6 +34,7 @@ _MESSAGES = {
     ("place", "release"): "attempt {attempt} ended on {node} ({why})",
     ("place", "refuse"): "placement on {node} rejected ({why})",
     ("keep", "kept"): "kept on {node}, because its replacement has not started",
+    ("keep", "succeeded"): "succeeded on {node} before its stop order arrived",
     ("keep", "outdated"): "stopping on {node}, because its replacement had started after all",
     ("restart", "wait"): "container {container} exited on {node} ({why}) and waits for a restart",
     ("restart", "start"): "container {container} restarted on {node} (restart {restarts}, last exit: {why})",

@@ -306,7 +306,7 @@ def all_connected(self: object, connected: Iterable[str]) -> list[str]:
 
 @mutation(
     "outdated-copy-kept",
-    replaces="scheduler.state.apply.nodes.status_reports:stop_outdated_copy",
+    replaces="scheduler.state.apply.placement.kept_copies:_stop_outdated_copy",
     checker="surplus-copy-stops",
     lesson="once a replacement has used its fencing token, the writes of the older copy are rejected for good",
 )

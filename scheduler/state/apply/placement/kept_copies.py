@@ -5,6 +5,8 @@ replacement's node to confirm that would be exact, but that node is often silent
 
 So a cancelled replacement may turn out to have started. Its fencing token is higher, and a service that has seen it
 rejects the copy's writes for good. The copy is then *outdated*, and is replaced after all.
+
+Either of the two may finish its batch work before the stop order arrives. That success counts for the allocation.
 """
 
 from __future__ import annotations
@@ -13,8 +15,9 @@ import numpy as np
 
 from scheduler.engine.rules.taints import is_tolerated
 from scheduler.model.containers.task import is_pod
+from scheduler.model.lifecycle import AttemptEvent, exit_event
 from scheduler.model.provisional import PROVISIONAL_BASE, is_provisional
-from scheduler.model.types import Exit, ExitReason, TaintEffect
+from scheduler.model.types import AllocationState, Exit, ExitReason, TaintEffect
 from scheduler.state.apply.placement.surplus import defer_stop
 from scheduler.state.blame import WorkingOn
 from scheduler.state.holds import NOMINATED, HoldKind
@@ -35,10 +38,46 @@ def keep_copies(store: StateStore, slot: int, index: int) -> list[Change]:
     return changes
 
 
-def stop_outdated_copy(store: StateStore, cancelled: int, index: int, now_ms: int) -> list[Change]:
+def follow_cancelled(store: StateStore, row: int, end: Exit | None, index: int, now_ms: int) -> list[Change]:
+    """Act on a report that a cancelled attempt has started. If it has an `end`, call this before `StateStore.end`."""
+    if end is not None and exit_event(end) is AttemptEvent.SUCCEEDED and _is_success_needed(store, row):
+        return [_accept_success(store, row, index)]
+    return _stop_outdated_copy(store, row, index, now_ms)
+
+
+def _is_success_needed(store: StateStore, row: int) -> bool:
+    """Return whether a batch allocation still has to do the work that this attempt has finished."""
+    attempts, job = store.attempts, store.job_of(row)
+    if store.is_fork or job.spec.workload.kind != "batch" or not _is_wanted(store, row):
+        return False
+    newest = job.newest_row(attempts.ordinal[row])
+    if not store.is_live(newest):
+        return attempts.ordinal[row] in job.pending
+    # A gang that has started again needs all its members.
+    return not job.spec.gang or attempts.epoch[newest] < attempts.stop_index[row]
+
+
+def _accept_success(store: StateStore, row: int, index: int) -> Change:
+    """Make a cancelled attempt the wanted one, so that its exit completes the allocation."""
+    attempts, job = store.attempts, store.job_of(row)
+    ordinal = attempts.ordinal[row]
+    chain = attempts.chain(job.newest_row(ordinal))
+    wanted = [other for other in chain if store.is_live(other) and not attempts.stop_index[other]]
+    _stop(store, wanted, "another attempt has finished its work", index)
+    attempts.stop_index[row] = 0
+    attempts.causes.pop(row, None)
+    attempts.set_state(row, AllocationState.RUNNING)
+    # `next_attempt` looks for the highest number only in the first two attempts of the chain.
+    for promoted in (max(chain, key=lambda other: attempts.attempt[other]), row):
+        if promoted != job.newest_row(ordinal):
+            store.promote(promoted)
+    store.holds.release(job, (*NOMINATED, HoldKind.RESTART), ordinals=(ordinal,))
+    return _event(store, "succeeded", row, wanted, index)
+
+
+def _stop_outdated_copy(store: StateStore, cancelled: int, index: int, now_ms: int) -> list[Change]:
     """Stop the kept copy, because the attempt in the row `cancelled` has been reported as started."""
     attempts, job = store.attempts, store.job_of(cancelled)
-    attempts.cancelled.discard(cancelled)
     row = job.newest_row(attempts.ordinal[cancelled])
     is_older = attempts.epoch[row] < attempts.epoch[cancelled]
     if store.is_fork or not is_older or not store.is_live(row) or attempts.stop_index[row]:
@@ -129,8 +168,6 @@ def _keep(store: StateStore, row: int, replacements: list[int], index: int) -> C
     attempts, job = store.attempts, store.job_of(row)
     live = [replacement for replacement in replacements if store.is_live(replacement)]
     _stop(store, live, "the attempt that it was to replace still runs", index)
-    for replacement in live:
-        attempts.cancelled[replacement] = True
     attempts.stop_index[row] = 0
     store.promote(row)
     store.holds.release(job, (*NOMINATED, HoldKind.RESTART), ordinals=(attempts.ordinal[row],))
@@ -142,6 +179,8 @@ def _keep(store: StateStore, row: int, replacements: list[int], index: int) -> C
 
 
 def _stop(store: StateStore, rows: list[int], cause: str, index: int) -> None:
+    for row in rows:
+        store.attempts.cancelled[row] = True
     store.attempts.note_cause(rows, cause)
     store.order_stop_rows(np.array(rows, dtype=np.int64), index)
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from scheduler.model import commands
 from scheduler.model.types import Exit, Taint, TaintEffect, UpdatePolicy
-from tests.support.scheduler.scheduler_world import NODE_FAULT, STOPPED, SchedulerWorld, job
+from tests.support.scheduler.scheduler_world import NODE_FAULT, OK, STOPPED, SchedulerWorld, job
 
 WEB = "default/web.0"
 
@@ -110,3 +110,44 @@ def test_outdated_copy_serves_until_an_attempt_with_a_higher_token_is_ready() ->
     world.runs(WEB)
     world.apply(commands.Evict(("a1",), world.now_ms))
     assert world.state.desired_for("a1")[1]
+
+
+@pytest.mark.parametrize("gang", [False, True])
+@pytest.mark.parametrize("before", ["nothing", "running", "copy stopped", "lost", "placed twice"])
+def test_success_of_the_cancelled_replacement_counts(before: str, gang: bool) -> None:
+    world = Replaced(kind="batch", gang=gang)
+    if before in ("lost", "placed twice"):
+        world.lose("a2")
+    others = {"a1": world.old} | ({"a3": world.place("a3")} if before == "placed twice" else {})
+    assert world.is_kept()
+    world.register("a2")
+    if before in ("running", "copy stopped"):
+        world.report(WEB, "running", node="a2", epoch=world.new)
+    if before == "copy stopped":
+        world.report(WEB, "exited", STOPPED, node="a1", epoch=world.old)
+    world.report(WEB, "exited", OK, node="a2", epoch=world.new)
+    for node, epoch in others.items():
+        assert not world.state.desired_for(node)[0]
+        world.report(WEB, "exited", STOPPED, node=node, epoch=epoch)
+    assert not world.schedule().placed
+    assert world.state.job_state("default/web") == "complete"
+    world.update(command=("other",))
+    assert [attempt for _, attempt, _ in world.schedule().placed] == [len(others) + 2]
+
+
+def test_success_of_the_outdated_copy_counts() -> None:
+    world = Replaced(kind="batch")
+    assert world.is_kept()
+    world.report(WEB, "exited", STOPPED, node="a2", epoch=world.new)
+    world.report(WEB, "exited", OK, node="a1", epoch=world.old)
+    assert world.state.job_state("default/web") == "complete"
+    assert not world.state.store.holds.on
+
+
+def test_success_of_an_earlier_revision_does_not_count() -> None:
+    world = Replaced(kind="batch")
+    assert world.is_kept()
+    world.update(command=("other",))
+    world.report(WEB, "exited", OK, node="a2", epoch=world.new)
+    world.report(WEB, "exited", STOPPED, node="a1", epoch=world.old)
+    assert world.schedule().placed
