@@ -311,6 +311,16 @@ class Volumes:
         roots += [self._memory] if any(media) else []
         return [root / "empty" / directory_name(assignment.allocation, epoch) for root in roots]
 
+    def stored_attempts(self) -> list[Key]:
+        """Return the attempts that have left something for a restart in place to take over."""
+        keys = []
+        with suppress(OSError):
+            for path in (self._disk / "empty").iterdir():
+                name, _, epoch = path.name.rpartition("@")
+                if epoch.isdecimal():
+                    keys.append((name.replace("_", "/", 1), int(epoch)))  # a namespace has no underscore
+        return keys
+
     async def collect(self, live: frozenset[Key]) -> None:
         """Delete the ``emptyDir`` volumes of ended attempts, and empty the trash. Errors are logged, not raised."""
         kept = {directory_name(*key) for key in live}

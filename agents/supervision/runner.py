@@ -57,6 +57,7 @@ from scheduler.model.commands import AllocationStatus
 from scheduler.model.containers.task import Container, InitContainer, Task, is_pod, runs_to_completion
 from scheduler.model.lifecycle import TRANSITIONS, exit_event, keeps_its_volumes, should_restart
 from scheduler.model.migration import MigrationReport
+from scheduler.model.provisional import is_provisional
 from scheduler.model.secrets import sees_secrets
 from scheduler.model.types import AllocationState, Exit, ExitReason, RestartPolicy
 from scheduler.model.units import format_memory
@@ -78,6 +79,8 @@ can place them elsewhere.
 """
 RESTART_WAIT_S = 120.0
 """How long the `emptyDir` volumes of an exited attempt wait for its restart. The backoff is at most 30 s."""
+RENEWAL_GAP_S_MAX = 10.0
+"""At most this much of the time between two lease renewals counts towards `RESTART_WAIT_S`."""
 TRACED_RETRIES_MAX = 3
 """How many retries of a rejected start get spans. Without a lease, a start is retried indefinitely."""
 _STATES = {"starting": STARTING, "running": RUNNING, "stopping": RUNNING, "exited": EXITED}
@@ -192,7 +195,10 @@ class AllocRunner:
         """The restart count and the task of each running pod, and of each single container that awaits its restart."""
         self._initializing: dict[Key, Assignment] = {}
         self._restartable: dict[Key, float] = {}
-        """The exited attempts that the cluster may restart in place, each with the loop time of its exit."""
+        """The exited attempts that the cluster may restart in place, each with the `_restart_clock_s` of its exit."""
+        self._connected_s = 0.0
+        """For how long a quorum has been renewing the lease, up to the loop time `_renewed_s`."""
+        self._renewed_s = 0.0
         self._progress: dict[Key, str] = {}
         self._retries: dict[Key, int] = {}
         self._collector = collector
@@ -220,6 +226,12 @@ class AllocRunner:
         records = [record for record in listed if not self._containers.observe(record)]
         self._adopted = listed
         self._inputs.adopt((record.allocation, record.epoch) for record in records)
+        if self._volumes is not None:
+            # An attempt whose init container or hook has failed has volumes, but no record.
+            recorded = {(record.allocation, record.epoch) for record in records}
+            for key in self._volumes.stored_attempts():
+                if key not in recorded:
+                    self._restartable.setdefault(key, self._restart_clock_s(key))
         for record in records:
             self._expect_restart(record)
             if record.state in ("running", "stopping"):
@@ -312,6 +324,9 @@ class AllocRunner:
         """Pass a renewed lease to the sandboxer without waiting, then retry the starts that needed it."""
         self._lease = deadline_ns, registration
         self._renewed.set()
+        now_s = asyncio.get_running_loop().time()
+        self._connected_s += min(now_s - self._renewed_s, RENEWAL_GAP_S_MAX)
+        self._renewed_s = now_s
 
     async def _renew(self) -> None:
         while True:
@@ -424,7 +439,11 @@ class AllocRunner:
             policy, ended, failures=1, backoff_limit=retries
         )
         if self._volumes is not None and (may_restart or is_handed_back):
-            self._restartable[key] = asyncio.get_running_loop().time()
+            self._restartable[key] = self._restart_clock_s(key)
+
+    def _restart_clock_s(self, key: Key) -> float:
+        """Read a clock that runs only while an attempt's successor can arrive. Provisional work needs no quorum."""
+        return asyncio.get_running_loop().time() if is_provisional(key[1]) else self._connected_s
 
     async def _request_start(self, order: StartWorkload, launch: Launch) -> WorkloadRecord | None:
         """Start a prepared process. Return None if the agent is shutting down. Raises SandboxerRefused."""
@@ -781,8 +800,11 @@ class AllocRunner:
             # Attempts that wait for a retry keep their volumes, which init containers may have filled.
             kept = frozenset(self._reconciler.storage_requests())
             if hook is self._volumes:
-                oldest_s = asyncio.get_running_loop().time() - RESTART_WAIT_S
-                self._restartable = {key: at_s for key, at_s in self._restartable.items() if at_s > oldest_s}
+                self._restartable = {
+                    key: at_s
+                    for key, at_s in self._restartable.items()
+                    if self._restart_clock_s(key) - at_s < RESTART_WAIT_S
+                }
                 kept = kept.union(self._restartable)
             try:
                 await hook.collect(kept)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
@@ -14,6 +15,7 @@ from agents.connection.reporter import Reporter
 from agents.node.metrics import MetricsTracker
 from agents.prestart.hooks import NodeFault, PrestartDelayed, PrestartFailed
 from agents.sandboxer.messages import WorkloadRecord
+from agents.storage.volume_mounts import Volumes
 from agents.supervision.reconcile import Reconciler
 from agents.supervision.runner import STEPS_PER_ITERATION, AllocRunner
 from scheduler.model.agent_protocol import NO_CAPACITY, Key
@@ -106,7 +108,7 @@ async def test_memory_volume_of_an_exited_attempt_is_kept_only_while_no_other_ne
     client, reconciler, collected = AsyncMock(), Reconciler(), asyncio.Queue[frozenset[Key]]()
     client.events, client.usage, client.hello.sequence = lambda: AsyncMock(), asyncio.Event().wait, 1
     client.list.return_value = [exited]
-    volumes = AsyncMock(collect=collected.put, over_limit=AsyncMock(return_value={}))
+    volumes = AsyncMock(collect=collected.put, over_limit=AsyncMock(return_value={}), stored_attempts=list)
     volumes.in_memory.side_effect = lambda keys: dict.fromkeys(keys, 40)
     runner = AllocRunner(
         client, reconciler, Reporter(), MetricsTracker(lambda: 0), emit=Mock(), on_report=Mock(), collector=None,
@@ -118,5 +120,44 @@ async def test_memory_volume_of_an_exited_attempt_is_kept_only_while_no_other_ne
     running = asyncio.create_task(runner.run(usage_s=1))
     await collected.get()
     assert (("default/web.0", 3) in await collected.get()) is is_kept
+    running.cancel()
+    await asyncio.gather(running, return_exceptions=True)
+
+
+@pytest.mark.parametrize("has_record", [True, False], ids=["exited", "failed to start"])
+async def test_restarted_agent_keeps_an_empty_dir_until_the_replicas_had_time_to_restart_its_attempt(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, has_record: bool
+) -> None:
+    monkeypatch.setattr("agents.supervision.runner.COLLECT_INTERVAL_S", 0.001)
+    monkeypatch.setattr("agents.supervision.runner.RESTART_WAIT_S", 0.01)
+    (tmp_path / "volumes").mkdir(mode=0o700)
+    directory = tmp_path / "volumes/empty/default_web.0@3"
+    directory.mkdir(parents=True)
+    end = Exit(1, None, "exited", True)
+    exited = WorkloadRecord("default/web.0", 3, 1, "", "exited", 9, "", "", 1, False, 0, 0, end)
+    client, volumes = AsyncMock(), Volumes(tmp_path)
+    client.events, client.usage, client.hello.sequence = lambda: AsyncMock(), asyncio.Event().wait, 1
+    client.list.return_value = [exited] if has_record else []
+    runner = AllocRunner(
+        client,
+        Reconciler(),
+        Reporter(),
+        MetricsTracker(lambda: 0),
+        emit=Mock(),
+        on_report=Mock(),
+        collector=None,
+        hooks=[volumes],
+        volumes=volumes,
+        clock=Mock(),
+        run_action=Mock(),
+    )
+    await runner.adopt()
+    running = asyncio.create_task(runner.run(usage_s=1))
+    await asyncio.sleep(0.1)
+    assert directory.exists(), "the node is cut off"
+    async with asyncio.timeout(10):
+        while directory.exists():
+            runner.renew(1, 1)
+            await asyncio.sleep(0.005)
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
