@@ -80,7 +80,11 @@ class Replica:
             context, replication, self.leases, connected=lambda: self.sessions.regular.by_node()
         )
         self.sessions: AgentSessions = AgentSessions(
-            context, replication, self.leases, pause_scheduling=self.scheduling.worker.leader_changed
+            context,
+            replication,
+            self.leases,
+            pause_scheduling=self.scheduling.worker.leader_changed,
+            absent=self.scheduling.worker.absent,
         )
         self.status = StatusReporter(context, replication, self.leases, self.sessions, self.ports.renewer)
         self.api = ClientApi(

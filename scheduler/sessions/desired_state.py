@@ -7,11 +7,12 @@ exit.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 
 import msgspec
 from msgspec.structs import replace
 
+from cluster.constant_functions import always_empty
 from scheduler.model.agent_protocol import FRAME_BYTES_MAX, Assignment, Desired, Key, StopOrder
 from scheduler.model.commands import COMMAND_BYTES_MAX
 from scheduler.model.types import restarts_of
@@ -31,9 +32,13 @@ class DesiredStateTracker:
         state: The replicated state.
         node: The agent's node, which must be registered.
         generation: The cluster generation. With the log index, it orders the messages.
+        absent: Returns the nodes that get no new allocations. See `NodePresence`.
     """
 
-    def __init__(self, state: ClusterState, node: str, generation: int) -> None:
+    def __init__(
+        self, state: ClusterState, node: str, generation: int, absent: Callable[[], Sequence[str]] = always_empty
+    ) -> None:
+        self._absent = absent
         self._state = state
         self._node = node
         self._generation = generation
@@ -164,7 +169,7 @@ class DesiredStateTracker:
         exits = restarts_of(containers) + sum(container.awaits_restart for container in containers)
         occasion = exits, job.progress.closed, store.failures.suspects_node(job, attempts.node[row])
         if row not in self._hand_backs or self._hand_backs[row][0] != occasion:
-            self._hand_backs[row] = occasion, wants_back(store, row)
+            self._hand_backs[row] = occasion, wants_back(self._state, row, self._absent())
         return self._hand_backs[row][1]
 
     def _stop_records(self, records: dict[Key, int], gone: list[Key], changed: list[Assignment | StopOrder]) -> None:

@@ -2,7 +2,8 @@
 
 A new attempt on the same node would gain nothing. So a crash loop stays where it is until another node has room. A node
 on which the allocation has failed recently does not count, or it would move back and forth and lose its ``emptyDir``
-volumes each time.
+volumes each time. Only an allocation without such volumes may also leave to wait for a node that is busy with batch
+work, if staying could fail its job.
 
 The answer is not replicated, and reserves nothing. If the other node fills up meanwhile, the next attempt returns to
 the same node and takes the volumes over.
@@ -10,19 +11,23 @@ the same node and takes the volumes over.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 from weakref import WeakKeyDictionary
 
 import numpy as np
+from msgspec.structs import replace
 
 from scheduler.engine import filters
 from scheduler.engine.rules.domain_counts import combined_mask
 from scheduler.engine.rules.selectors import Mask
+from scheduler.model.containers.task import has_empty_dir
 from scheduler.model.lifecycle import CRASH_LOOP_EXITS
 from scheduler.state.apply.placement.reservation import excluded_nodes
+from scheduler.state.cluster_state import ClusterState
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
-from scheduler.state.views import cluster_view, request_for
+from scheduler.state.views import request_for
 
 HELD_NODES_MAX: Final = 16
 """How many nodes are examined for what their holds leave free."""
@@ -33,11 +38,12 @@ JOBS_MAX: Final = 256
 class _RecentRoom:
     """Where jobs had room a moment ago. Thousands of a job's allocations may crash in the same second."""
 
-    def __init__(self, store: StateStore) -> None:
-        self.view = cluster_view(store, ())
+    def __init__(self, state: ClusterState, absent: Sequence[str]) -> None:
+        # Scorers are not needed, and must not keep the store alive as a key of `_recent_room`.
+        self.view = replace(state.cluster_view(absent), scorers=())
         self._generations = list(self.view.generations)
-        self._time_ms = store.command_time_ms
-        self._masks: dict[tuple[int, int], Mask] = {}
+        self._time_ms = state.store.command_time_ms
+        self._masks: dict[tuple[int, int], tuple[Mask, Mask]] = {}
 
     def is_usable(self, store: StateStore) -> bool:
         # Parts of the view follow the state, and must still match its arrays.
@@ -45,23 +51,25 @@ class _RecentRoom:
         is_recent = abs(store.command_time_ms - self._time_ms) < REUSE_MS
         return has_same_nodes and is_recent and len(self._masks) < JOBS_MAX
 
-    def nodes_for(self, job: JobRecord) -> Mask:
-        """Return the nodes that pass every filter except pod affinity and spread."""
+    def nodes_for(self, job: JobRecord) -> tuple[Mask, Mask]:
+        """Return (the nodes that suit the job, those that also have room). Both ignore pod affinity and spread."""
         key, view = (job.number, job.version), self.view
         if key not in self._masks:
             request = request_for(job, view.resources)
             masks = filters.node_masks(view, request, view.used)
             masks += [filters.cpus_free(view, request.exclusive_cpus), filters.numa_aligned(view, request)]
-            self._masks[key] = np.logical_and.reduce(masks)
-        return self._masks[key].copy()
+            suitable = np.logical_and.reduce([view.present, *filters.static_masks(view, request)])
+            self._masks[key] = suitable, np.logical_and.reduce(masks)
+        return self._masks[key]
 
 
 _recent_room: Final[WeakKeyDictionary[StateStore, _RecentRoom]] = WeakKeyDictionary()
 """All sessions of a replica share one."""
 
 
-def wants_back(store: StateStore, row: int) -> bool:
+def wants_back(state: ClusterState, row: int, absent: Sequence[str]) -> bool:
     """Return `Assignment.hand_back` for a live attempt. For a crash loop, this filters all nodes."""
+    store = state.store
     attempts, job = store.attempts, store.job_of(row)
     if not attempts.awaits_restart(row):
         return False
@@ -69,28 +77,38 @@ def wants_back(store: StateStore, row: int) -> bool:
         return True
     if job.is_pinned:
         return False
+    if job.quarantine or store.namespaces.shortfalls(job.namespace, job.usage, count=0):
+        return False  # no replacement would be placed, not even on this node
     # Once a pod has started, a sidecar's exits do not move it. They never count as failures.
     failing = [status for status in attempts.containers[row] if status.failures or not attempts.started_ms[row]]
     crashes_here = max((min(status.streak, status.restarts + 1) for status in failing), default=0)
     failures = attempts.failures[row] + sum(status.failures for status in failing)
     is_last_retry = crashes_here > 1 and 0 < failures == job.spec.backoff_limit
-    slot = attempts.node[row]
-    if is_last_retry or store.failures.suspects_node(job, slot):
-        # Staying could fail the job, so a node that has room only after its batch work is worth the wait.
-        return _fits_elsewhere(store, job, row) or slot in excluded_nodes(store, job)
-    return crashes_here >= CRASH_LOOP_EXITS and _fits_elsewhere(store, job, row)
+    is_urgent = is_last_retry or store.failures.suspects_node(job, attempts.node[row])
+    if not is_urgent and crashes_here < CRASH_LOOP_EXITS:
+        return False
+    return _has_other_node(state, row, absent, may_wait=is_urgent and not has_empty_dir(job.spec.workload.task))
 
 
-def _fits_elsewhere(store: StateStore, job: JobRecord, row: int) -> bool:
-    """Return whether a node without recent failures of the allocation could take it now."""
-    own_slot, ordinal = store.attempts.node[row], store.attempts.ordinal[row]
+def _has_other_node(state: ClusterState, row: int, absent: Sequence[str], *, may_wait: bool) -> bool:
+    """Return whether another node can take the allocation now or, if it `may_wait`, after its batch work."""
+    store = state.store
+    job, own_slot, ordinal = store.job_of(row), store.attempts.node[row], store.attempts.ordinal[row]
     room = _recent_room.get(store)
     if room is None or not room.is_usable(store):
-        room = _recent_room[store] = _RecentRoom(store)
-    fits = room.nodes_for(job)
+        room = _recent_room[store] = _RecentRoom(state, absent)
+    suitable, has_room = room.nodes_for(job)
     with store.jobs.workloads.without(job.id, own_slot):
         for domain_filters in filters.workload_filters(room.view, request_for(job, room.view.resources, ordinal)):
-            fits &= combined_mask(domain_filters, len(fits))
+            suitable = suitable & combined_mask(domain_filters, len(suitable))
+    if _fits_elsewhere(store, job, row, suitable & has_room):
+        return True
+    return may_wait and own_slot in excluded_nodes(store, job, np.flatnonzero(~suitable).tolist())
+
+
+def _fits_elsewhere(store: StateStore, job: JobRecord, row: int, fits: Mask) -> bool:
+    """Return whether a node in `fits` has no recent failures of the allocation, and room beside its holds."""
+    own_slot, ordinal = store.attempts.node[row], store.attempts.ordinal[row]
     tried = [record.slot for record in store.failures.of(job) if ordinal in record.ordinals]
     fits[[own_slot, *tried, *store.failures.repeated(job)]] = False
     held = [slot for slot in sorted(store.holds.on) if fits[slot]]

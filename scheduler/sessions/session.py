@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 
 from msgspec.structs import replace
 
+from cluster.constant_functions import always_empty
 from cluster.errors import Revoked, SkerryError
 from cluster.telemetry.log import Logger
 from scheduler.leases.renewals import NodeRenewer
@@ -71,6 +72,7 @@ class AgentSession:
         for_agent: Adapts desired state before it is sent.
         is_member: Returns whether an origin of provisional work is still a member of the cluster.
         position, is_halted: See `RevertGuard`.
+        absent: Returns the nodes that get no new allocations. See `NodePresence`.
     """
 
     def __init__(
@@ -96,6 +98,7 @@ class AgentSession:
         is_member: Callable[[str], bool] = lambda _: True,
         position: Callable[[], LogPosition | None] = lambda: None,
         is_halted: Callable[[], bool] = lambda: False,
+        absent: Callable[[], Sequence[str]] = always_empty,
     ) -> None:
         self.node = hello.node
         self.hello = hello
@@ -116,7 +119,7 @@ class AgentSession:
         self._is_member = is_member
         # No part may refer to the session, which must not be in a cycle; see `cluster.runtime.collector`.
         is_current = partial(_is_current, state, hello)
-        desired = DesiredStateTracker(state, hello.node, generation)
+        desired = DesiredStateTracker(state, hello.node, generation, absent)
         self._statuses = StatusCommitter(
             connection=connection,
             tasks=tasks,

@@ -832,10 +832,13 @@ def _restarted_epoch(store: StateStore, row: int, spec: ResolvedJob) -> int:
     attempts, before = store.attempts, store.attempts.previous(row)
     if before == NONE or attempts.node[before] != attempts.node[row]:
         return 0
-    is_restart = attempts.handed_back_streak(before) or keeps_its_volumes(
-        attempts.exits.get(before), spec.restart_policy
-    )
-    return attempts.epoch[before] if is_restart else 0
+    return attempts.epoch[before] if passes_on_volumes(store, before, spec) else 0
+
+
+def passes_on_volumes(store: StateStore, row: int, spec: ResolvedJob) -> bool:
+    """Return whether an ended attempt leaves its ``emptyDir`` volumes to a successor on the same node."""
+    attempts = store.attempts
+    return attempts.handed_back_streak(row) > 0 or keeps_its_volumes(attempts.exits.get(row), spec.restart_policy)
 
 
 def traceparent_of(store: StateStore, row: int) -> str:

@@ -874,3 +874,8 @@ def is_sole_writer(task: Task, volume: Volume) -> bool:
 def has_local_volumes(task: Task) -> bool:
     """Return whether the task's allocations are tied to the nodes that hold their volumes."""
     return bool(task.volumes) and any(volume.local is not None for volume in task.volumes)
+
+
+def has_empty_dir(task: Task) -> bool:
+    """Return whether the task's allocations lose a volume when they move to another node."""
+    return any(volume.empty_dir is not None for volume in task.volumes)

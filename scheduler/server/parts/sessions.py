@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
 from cluster.config.settings import Config
@@ -45,6 +45,7 @@ class AgentSessions:
 
     Args:
         pause_scheduling: Makes the scheduling worker wait for a usable state before it plans again.
+        absent: Returns the nodes that get no new allocations. See `NodePresence`.
 
     Attributes:
         regular: The sessions that follow the replicated state.
@@ -63,6 +64,7 @@ class AgentSessions:
         leases: Leases,
         *,
         pause_scheduling: Callable[[], None],
+        absent: Callable[[], Sequence[str]],
     ) -> None:
         self._context = context
         self._replication = replication
@@ -78,6 +80,7 @@ class AgentSessions:
                 is_member=fork_policy.is_member_origin,
                 position=replication.revert_guard.position,
                 is_halted=replication.revert_guard.is_halted,
+                absent=absent,
             ),
             provisional=False,
             catalog=CatalogFeed(context.state, name_all_jobs=context.config.network.name_all_jobs),

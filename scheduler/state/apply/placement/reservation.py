@@ -40,6 +40,7 @@ from scheduler.engine.rules.selectors import Int64s
 from scheduler.engine.rules.topology_spread import hard
 from scheduler.errors import JobError
 from scheduler.model.commands import Reserve
+from scheduler.model.containers.task import has_empty_dir
 from scheduler.model.types import NO_CRON, RestartPolicy
 from scheduler.state.apply.clock_steps import STEP_MS
 from scheduler.state.apply.jobs import gang_lifecycle
@@ -54,7 +55,7 @@ from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.volumes import claims_of
-from scheduler.state.views import cluster_view, request_for
+from scheduler.state.views import cluster_view, passes_on_volumes, request_for
 
 T = TypeVar("T")
 
@@ -576,20 +577,30 @@ def _may_fit(store: StateStore, job: JobRecord, ordinals: list[int]) -> bool:
     return may_preempt or _choose_nodes(store, job, ordinals) is not None
 
 
-def excluded_nodes(store: StateStore, job: JobRecord) -> list[int]:
+def excluded_nodes(store: StateStore, job: JobRecord, unusable: Sequence[int] = ()) -> list[int]:
     """Return the nodes that the job must not use now, even if no other node has free capacity.
 
     A job with limited retries does not spend them where it keeps failing, as long as another node will have capacity
-    once its batch work finishes. If leaving would cost it an ``emptyDir``, that is so only for its last retries.
+    once its batch work finishes. It does not count on the `unusable` nodes for that.
+
+    A job that restarts with an ``emptyDir`` avoids only a suspected node. No job avoids a node on which such a volume
+    awaits the next attempt.
     """
     has_limit = max(job.spec.backoff_limit, job.spec.retries_per_allocation) >= 0
     if job.spec.gang or not (has_limit or job.policy is RestartPolicy.NEVER):
         return []
     slots = [] if job.is_pinned else store.failures.repeated(job)
-    volumes = job.spec.workload.task.volumes
-    if slots and job.policy is not RestartPolicy.NEVER and any(volume.empty_dir is not None for volume in volumes):
-        slots = [slot for slot in slots if store.failures.suspects_node(job, slot)]
-    return slots if slots and _choose_nodes(store, job, [0], slots) is not None else []
+    if slots and has_empty_dir(job.spec.workload.task):
+        if job.policy is not RestartPolicy.NEVER:
+            slots = [slot for slot in slots if store.failures.suspects_node(job, slot)]
+        holds = store.holds.of(job.number, HoldKind.RESTART)
+        with_volumes = dict.fromkeys(hold.slot for hold in holds if _has_volumes_waiting(store, job, hold))
+        slots = [slot for slot in slots if slot not in with_volumes]
+    return slots if slots and _choose_nodes(store, job, [0], [*slots, *unusable]) is not None else []
+
+
+def _has_volumes_waiting(store: StateStore, job: JobRecord, hold: Hold) -> bool:
+    return store.restart_holds.is_awaited(job, hold) and passes_on_volumes(store, hold.predecessor_row(job), job.spec)
 
 
 def _reservation_of(store: StateStore, job: JobRecord, holds: Sequence[Hold], now_ms: int) -> Reservation:

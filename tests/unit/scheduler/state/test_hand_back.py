@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 from msgspec.structs import replace
 
 from agents.supervision.reconcile import Reconciler
 from agents.supervision.restart_rules import History, should_hand_back
+from scheduler.engine.plugins import plugin_profile
+from scheduler.model import commands
 from scheduler.model.containers.task import EmptyDir, Volume
 from scheduler.model.types import ContainerStatus, Exit, ExitReason, ResolvedJob
 from scheduler.sessions.desired_state import DesiredStateTracker
@@ -22,7 +26,9 @@ class Cluster(SchedulerWorld):
         self.schedule()
         if has_spare_node:
             self.register("a2", cpu=1000)
-        self._tracker, self._agent = DesiredStateTracker(self.state, "a1", 0), Reconciler()
+        self.absent: list[str] = []
+        self._tracker = DesiredStateTracker(self.state, "a1", 0, lambda: self.absent)
+        self._agent = Reconciler()
         assert self.handed_back() == 0
 
     def handed_back(self) -> int:
@@ -31,6 +37,15 @@ class Cluster(SchedulerWorld):
             self._agent.apply_desired(desired)
         history = History(failures=1, streak=1, last_exit=BAD)
         return sum(should_hand_back(assignment, history) for assignment in self._agent.assigned().values())
+
+    def fill_spare_node(self) -> None:
+        self.submit(job("other", kind="batch", cpu_millicores=1000, node_selector=(("skerry/node", "a2"),)))
+        self.schedule()
+
+
+def with_empty_dir(spec: ResolvedJob) -> ResolvedJob:
+    task = replace(spec.workload.task, volumes=(Volume(name="state", empty_dir=EmptyDir()),))
+    return replace(spec, workload=replace(spec.workload, task=task))
 
 
 def test_broken_node_does_not_use_up_the_retries_that_allocations_share() -> None:
@@ -94,12 +109,12 @@ def test_only_a_regular_container_moves_a_started_pod(sidecar_exits: int, main_e
     assert cluster.handed_back() == expected
 
 
-def test_failed_start_returns_to_its_volumes_while_the_other_node_is_busy() -> None:
-    spec = job(kind="batch", backoff_limit=6)
-    task = replace(spec.workload.task, volumes=(Volume(name="state", empty_dir=EmptyDir()),))
-    cluster = Cluster(replace(spec, workload=replace(spec.workload, task=task)))
-    cluster.submit(job("other", kind="batch", cpu_millicores=1000, node_selector=(("skerry/node", "a2"),)))
-    cluster.schedule()
+@pytest.mark.parametrize("is_suspect", [False, True])
+def test_failed_start_returns_to_its_volumes_while_the_other_node_is_busy(is_suspect: bool) -> None:
+    cluster = Cluster(with_empty_dir(job(kind="batch", backoff_limit=4)))
+    cluster.fill_spare_node()
+    if is_suspect:
+        cluster.state.store.failures.suspects[0] = True
     for _ in range(4):
         epoch = cluster.formatted("default/web.0").epoch
         cluster.ends("default/web.0", Exit(None, None, ExitReason.START_FAILED, False))
@@ -107,3 +122,52 @@ def test_failed_start_returns_to_its_volumes_while_the_other_node_is_busy() -> N
         cluster.schedule()
         assignments, _ = cluster.state.desired_for("a1")
         assert [assignment.restarts_epoch for assignment in assignments] == [epoch]
+
+
+@pytest.mark.parametrize("is_suspect", [False, True])
+@pytest.mark.parametrize("has_empty_dir", [False, True])
+def test_only_a_crash_loop_without_an_empty_dir_waits_for_a_busy_node(has_empty_dir: bool, is_suspect: bool) -> None:
+    spec = job(kind="batch", backoff_limit=6 if is_suspect else 2)
+    cluster = Cluster(with_empty_dir(spec) if has_empty_dir else spec)
+    cluster.fill_spare_node()
+    if is_suspect:
+        cluster.state.store.failures.suspects[0] = True
+    for failures in (1, 2):
+        cluster.crashes("default/web.0", failures)
+    assert cluster.handed_back() == (not has_empty_dir)
+    assert cluster.state.excluded_nodes(cluster.state.store.jobs.by_id["default/web"]) == [0], "for new allocations"
+
+
+@pytest.mark.parametrize("gang", [False, True])
+def test_handed_back_allocation_returns_to_its_volumes_if_the_other_node_is_taken(gang: bool) -> None:
+    cluster = Cluster(with_empty_dir(job(kind="batch", replicas=2, gang=gang, backoff_limit=6)))
+    cluster.state.store.failures.suspects[0] = True
+    epoch = cluster.formatted("default/web.0").epoch
+    cluster.crashes("default/web.0")
+    assert cluster.handed_back() == 1
+    cluster.fill_spare_node()
+    cluster.report(
+        "default/web.0", "exited", BAD, containers=(ContainerStatus("main", "exited", False, 0, 0, 1, 1, BAD),)
+    )
+    cluster.schedule()
+    assignments, _ = cluster.state.desired_for("a1")
+    assert [assignment.restarts_epoch for assignment in assignments] == [0, epoch]
+
+
+@pytest.mark.parametrize("backoff_limit", [3, 6], ids=["last retry", "more retries"])
+@pytest.mark.parametrize("obstacle", ["none", "absent", "plugin", "quota", "quarantine"])
+def test_crash_loop_stays_if_the_planner_would_not_use_the_other_node(obstacle: str, backoff_limit: int) -> None:
+    cluster = Cluster(job(kind="batch", backoff_limit=backoff_limit))
+    quota = {"allocations": 0 if obstacle == "quota" else 1}
+    cluster.apply(commands.SetNamespace("default", quota, (), 0, cluster.now_ms))
+    if obstacle == "absent":
+        cluster.absent.append("a2")
+    elif obstacle == "plugin":
+        plugin = SimpleNamespace(filter=lambda nodes, work: nodes.capacity["cpu"] > 1000)
+        cluster.state.profiles = {"large": plugin_profile("large", plugin, pytest.fail)}
+        cluster.apply(commands.SetProfile("", "large", cluster.now_ms))
+    elif obstacle == "quarantine":
+        cluster.apply(commands.QuarantineJob("default/web", 1, "a bug", cluster.now_ms))
+    for failures in (1, 2, 3):
+        cluster.crashes("default/web.0", failures)
+    assert cluster.handed_back() == (obstacle == "none")
