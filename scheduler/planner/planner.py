@@ -545,13 +545,14 @@ class SchedulingCycle:
         store, before = self._state.store, len(self.placements)
         ready = [hold for hold in self.restarts.of(job).values() if job.pending.is_ready(hold.ordinal)]
         closed = self.restarts.closed_to(job, is_holder=True) if ready and not job.is_system else []
-        held_quota: dict[bool, Amounts] = {}  # it differs only by whether the holder grows
+        held_quota: dict[Hashable, Amounts] = {}  # it differs only by how the holder grows
         failed_slots: dict[int, None] = {}
         for hold in ready:
             key = job.allocation(hold.ordinal), next_attempt(job, store.attempts, hold.ordinal)
-            if hold.grows not in held_quota:
-                held_quota[hold.grows] = self.restarts.quota_held_against(job, hold)
-            if key in self._skip or self._shares.quota_left(job, held_quota[hold.grows]) == 0:
+            growth = hold.grows, *hold.inherited.usage.items()
+            if growth not in held_quota:
+                held_quota[growth] = self.restarts.quota_held_against(job, hold)
+            if key in self._skip or self._shares.quota_left(job, held_quota[growth]) == 0:
                 continue
             if failed_slots and not hold.is_tied:
                 # The rest of the cluster has no room for the job, so only this holder's own node could help.
@@ -589,7 +590,7 @@ class SchedulingCycle:
         with self._backfilling(job, (hold.slot,)), self._scope.nested() as scope:
             self.restarts.lend(hold, scope)
             scope.lift(self._nominations_behind(hold))
-            if not yields_to_reservation:
+            if not (yields_to_reservation or self._state.store.holds.grows_into_reservation(hold)):
                 scope.lift(assumption for assumption in self._still_reserved() if assumption.slot == hold.slot)
             picker = NodePicker(self.table, job.id, request, within, self._withheld)
             slot = picker.least_penalized(key[0], self._penalties(job, hold.ordinal), excluded)
@@ -625,8 +626,10 @@ class SchedulingCycle:
         """Like `_place_gang`, with the capacity that is held for the members. They may still choose other nodes."""
         holds = list(self.restarts.of(job).values())
         by_slot = {hold.slot: hold for hold in holds}
+        store = self._state.store
+        exempt = {slot: None for slot, hold in by_slot.items() if not store.holds.grows_into_reservation(hold)}
         with self._backfilling(job, by_slot), self._scope.nested() as scope:
-            scope.lift(assumption for assumption in self._still_reserved() if assumption.slot in by_slot)
+            scope.lift(assumption for assumption in self._still_reserved() if assumption.slot in exempt)
             for hold in by_slot.values():
                 self.restarts.lend(hold, scope)
             self._place_gang(job)

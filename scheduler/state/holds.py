@@ -122,8 +122,15 @@ class RestartHold(Struct, frozen=True, eq=False):
     is_tied: bool
     grows: bool
     """Whether the next attempt needs something that the ended one did not have."""
+    inherited: JobRecord
+    """Like `sized_as`, but never with more than the ended attempt had."""
     fits: bool = False
     """Whether it fits now, besides the earlier holds that fit."""
+
+    @property
+    def growth(self) -> Counter[str]:
+        """What the next attempt needs beyond its inherited place, by quota dimension."""
+        return Counter(self.job.usage) - Counter(self.inherited.usage)
 
     @property
     def precedes_nominations(self) -> bool:
@@ -502,7 +509,29 @@ class Holds:
         if not is_nominated and not any(restart.is_for(job, ordinal) for restart in restarts):
             free.take(self._reserved_against(job, slot, now_ms, preempts=bool(victims)))
             free.take(self.booked_against(job, slot, now_ms, self.outranking(job)))
+        elif not is_nominated and any(
+            own.is_for(job, ordinal) and self.grows_into_reservation(own) for own in restarts
+        ):
+            free.take(self._reserved_against(job, slot, now_ms, preempts=bool(victims)))
         return free
+
+    def grows_into_reservation(self, own: RestartHold) -> bool:
+        """Return whether a reservation will fit beside the holds on a node, but not once this holder has grown.
+
+        A reservation that needs the inherited place too must not keep the holder out. Each would wait for the other.
+        """
+        if not own.grows:
+            return False
+        counts = Counter(holder for holder, _ in self.on_node(own.slot, (HoldKind.RESERVATION,)))
+        for holder, count in counts.items():
+            leaving = self.ending_for(holder, own.slot)
+            as_held, grown = (FreeCapacity(self._nodes, self._attempts, own.slot, leaving) for _ in range(2))
+            for hold in self._restarts_on(own.slot):
+                as_held.take([self.claim_of(hold.sized_as)])
+                grown.take([self.claim_of(hold.job if hold.is_for(own.job, own.ordinal) else hold.sized_as)])
+            if as_held.check(holder, count) is None and grown.check(holder, count) is not None:
+                return True
+        return False
 
     def eventually_available_to(self, job: JobRecord, slot: int, leaving: Sequence[int]) -> FreeCapacity:
         """Return what a node could offer a job once the attempts in `leaving` have ended, in order to reserve it.

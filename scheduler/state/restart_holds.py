@@ -34,7 +34,7 @@ from scheduler.engine.rules.pod_affinity import term_matches
 from scheduler.engine.rules.resources import Amounts
 from scheduler.engine.rules.selectors import required_node_affinity
 from scheduler.engine.rules.taints import untolerated
-from scheduler.engine.usage import Usage, allocation_usage
+from scheduler.engine.usage import DIMENSIONS, Usage, allocation_usage
 from scheduler.model.containers.task import has_local_volumes
 from scheduler.model.resources import requests_of
 from scheduler.model.types import ALL_POOLS, Capacity, NodeState
@@ -165,7 +165,10 @@ class RestartHolds(Struct, frozen=True):
         """Return the holds that claim capacity on a node, in order of precedence."""
         active = [hold for hold in self._evaluate(self.holds.on_node(slot, (HoldKind.RESTART,))) if hold.slot == slot]
         # An allocation may not grow at the expense of a neighbour that only wants its own capacity back.
-        active.sort(key=lambda hold: (-hold.job.spec.priority, hold.grows, not hold.is_tied))
+        ranks = self._growth_ranks(slot, active)
+        active.sort(
+            key=lambda hold: (-hold.job.spec.priority, hold.grows, ranks.get(hold.inherited, ()), not hold.is_tied)
+        )
         free = FreeCapacity(self.nodes, self.attempts, slot)
         for position, hold in enumerate(active):
             with WorkingOn(hold.job.id):
@@ -173,6 +176,21 @@ class RestartHolds(Struct, frozen=True):
                     free.take([self.holds.claim_of(hold.sized_as)])
                     active[position] = replace(hold, fits=True)
         return active
+
+    def _growth_ranks(self, slot: int, holds: Sequence[RestartHold]) -> dict[JobRecord, tuple[int, ...]]:
+        """Rank growing holders by `inherited`: first those that need no other's place, then the least growth."""
+        growing = {hold.inherited: hold for hold in holds if hold.grows}
+        if len(growing) < 2:
+            return {}
+        claims = {hold: self.holds.claim_of(hold.inherited) for hold in holds}
+        ranks: dict[JobRecord, tuple[int, ...]] = {}
+        for inherited, own in growing.items():
+            with WorkingOn(own.job.id):
+                free = FreeCapacity(self.nodes, self.attempts, slot)
+                free.take(claim for hold, claim in claims.items() if hold.job is not own.job)
+                growth = own.growth
+                ranks[inherited] = (free.check(own.job) is not None, *(growth[name] for name in DIMENSIONS))
+        return ranks
 
     def _evaluate(self, holds: Iterable[tuple[JobRecord, Hold]]) -> list[RestartHold]:
         """Return the stored holds that are in force. An update leaves many equal ones, which are evaluated once."""
@@ -216,7 +234,7 @@ class RestartHolds(Struct, frozen=True):
         quota_left = self.namespaces.quota_left(job.namespace, sized_as.usage)
         if (quota_left is None and slot == NONE) or (quota_left == 0 and not (grows and is_tied)):
             return None
-        return RestartHold(job, job.version, stored.ordinal, slot, sized_as, is_tied, grows)
+        return RestartHold(job, job.version, stored.ordinal, slot, sized_as, is_tied, grows, inherited)
 
     def _inherited(self, job: JobRecord, row: int) -> JobRecord:
         """Return the job if it needs no more than an ended attempt had, or else a copy that is cut down to that."""
@@ -332,9 +350,12 @@ def quota_respected_by(job: JobRecord, own: RestartHold | None, holds: Iterable[
     )
     if own is None:
         return [hold for hold in rivals if not hold.is_shared_within(job)]
-    # Holders that need more do not wait for each other. A gang may have more members than holds.
-    may_need_more = own.grows or job.spec.gang
-    return [hold for hold in rivals if hold.job is not job and not hold.grows] if may_need_more else []
+    if not (own.grows or job.spec.gang):  # a gang may have more members than holds
+        return []
+    # If two holders each need the other's quota, the one that grows less gets it. Otherwise both would stay down.
+    growth = own.growth
+    respected = (hold for hold in rivals if hold.job is not job and not (hold.grows and hold.growth >= growth))
+    return [replace(hold, sized_as=hold.inherited) if hold.grows else hold for hold in respected]
 
 
 def quota_of(holds: Iterable[RestartHold]) -> Amounts:

@@ -34,6 +34,7 @@ class Restart(Struct, frozen=True):
         sized_as: The job, or its previous revision if it will be rolled back or inherits less than it needs.
         is_tied: Whether a local volume keeps the allocation from running on any other node.
         grows: Whether the next attempt needs something that the last one did not have.
+        growth: The amounts that it needs beyond those of the last one.
     """
 
     job: JobRecord
@@ -42,6 +43,7 @@ class Restart(Struct, frozen=True):
     sized_as: JobRecord
     is_tied: bool
     grows: bool
+    growth: Counter[str]
 
 
 class HoldModel:
@@ -78,7 +80,8 @@ class HoldModel:
                 continue
             elif own is not None and restart.slot == own.slot:
                 # Two holders on one node must not wait for each other, or for a third that does not fit.
-                if precedes_own and has_room(store, restart.sized_as, restart.slot, store.nodes.rows[restart.slot]):
+                goes_first = precedes_own or (own.grows and not restart.growth >= own.growth)
+                if goes_first and has_room(store, restart.sized_as, restart.slot, store.nodes.rows[restart.slot]):
                     respected.append(restart)
             elif restart.job.spec.priority >= job.spec.priority:
                 respected.append(restart)
@@ -88,8 +91,9 @@ class HoldModel:
         """Return the part of its namespace's quota that a pending allocation must leave to restarts."""
         own, held = self._own_restart(job, ordinal), Counter[str]()
         for restart in self._restarts:
-            # A holder gives way only if it grows, and only to holders that want no more than they had.
-            gives_way = own is None or ((own.grows or job.spec.gang) and not restart.grows)
+            # A holder gives way only if it grows, and only to holders that grow less.
+            grows_as_much = own is not None and restart.grows and restart.growth >= own.growth
+            gives_way = own is None or ((own.grows or job.spec.gang) and not grows_as_much)
             gives_way = gives_way and not self._is_shared(restart, job)
             if gives_way and restart.job.namespace == job.namespace and restart.job.spec.priority >= job.spec.priority:
                 held.update(restart.sized_as.usage)
@@ -199,7 +203,8 @@ class HoldModel:
                 slot = NONE
         if store.namespaces.shortfalls(job.namespace, inherited_usage) and not (is_tied and grows):
             return None
-        return Restart(job, hold.ordinal, slot, sized_as=sized_as, is_tied=is_tied, grows=grows)
+        growth = Counter(job.usage) - inherited_usage
+        return Restart(job, hold.ordinal, slot, sized_as=sized_as, is_tied=is_tied, grows=grows, growth=growth)
 
     def _is_between_attempts(self, job: JobRecord, hold: Hold) -> bool:
         """Return whether the allocation's last attempt has ended on the held node, and another is to follow."""

@@ -107,8 +107,11 @@ class Places:
         ]
         if own is None or own.node != node or millicores > own.millicores:
             here = [place for place in places if place.node == node]
-            if own is not None and own.node == node:  # two that both grow could otherwise wait for each other
-                here = [place for place in here if _growth(place) <= 0]
+            if own is not None and own.node == node:
+                # Two that each need the other's place must not both wait.
+                inherited = sum(place.millicores for place in self.vacated.values() if place.node == node)
+                spare = _free_millicores(model, node) - own.millicores - inherited
+                here = [place for place in here if _growth(place) <= max(0, spare)]
             held = sum(place.millicores + min(0, _growth(place)) for place in here)
             if here and 0 <= _free_millicores(model, node) - held < millicores:
                 self._note_taken(here, "CPU", bind)

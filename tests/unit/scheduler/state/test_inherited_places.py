@@ -13,9 +13,10 @@ from scheduler.model import commands
 from scheduler.model.types import Cpus, Gpus, Limits, ResolvedJob
 from scheduler.planner.planner import Planner
 from scheduler.state import restart_holds
+from scheduler.state.holds import Hold, HoldKind, Reservation
 from tests.support.budget import seeds
 from tests.support.scheduler.controlled_world import Cluster
-from tests.support.scheduler.local_volumes import reason
+from tests.support.scheduler.local_volumes import reason, volume_job
 from tests.support.scheduler.scheduler_world import BAD, MIB, STOPPED, job
 from tests.support.scheduler.snapshots import restored
 
@@ -255,3 +256,51 @@ def test_nominated_job_of_equal_priority_does_not_take_an_inherited_place(fields
     assert live(world, "web") == 1 or "gang" in fields
     finish(world)
     assert (live(world, "web"), live(world, "queued")) == (1, 1)
+
+
+def stop_all(world: Cluster) -> None:
+    for allocation in stopping(world):
+        world.ends(allocation, STOPPED)
+
+
+@pytest.mark.parametrize("names", [("large", "small"), ("small", "large")])
+@pytest.mark.parametrize("scarce", ["capacity", "quota"])
+@pytest.mark.parametrize("kind", ["plain", "gang", "tied"])
+def test_larger_revision_leaves_the_place_of_another_that_fits(names: tuple[str, str], scarce: str, kind: str) -> None:
+    def sized(name: str, cpu: int) -> ResolvedJob:
+        if kind == "tied":
+            volumes = [{"name": "v", "local": {"name": name}}]
+            return volume_job(name, volumes=volumes, resources={"requests": {"cpu": f"{cpu}m"}})
+        return spec(name, cpu, gang=kind == "gang")
+
+    world = Cluster(*(sized(name, 400) for name in names), cpu=8000 if scarce == "quota" else 1000)
+    if scarce == "quota":
+        set_quota(world, 1000)
+    for name in names:
+        world.submit(sized(name, 900 if name == "large" else 450))
+    stop_all(world)
+    assert world.plan(world.at("default/large.0", "a1")).refused
+    assert world.settle() == ["small.0"]
+
+
+@pytest.mark.parametrize("node_cpu", [1000, 8000])
+def test_larger_revisions_that_each_need_the_others_place_do_not_both_wait(node_cpu: int) -> None:
+    world = Cluster(spec("one", 400), spec("two", 400), cpu=node_cpu)
+    set_quota(world, 1000)
+    world.submit(spec("one", 700))
+    world.submit(spec("two", 800))
+    stop_all(world)
+    assert world.settle() == ["one.0"]
+
+
+@pytest.mark.parametrize(("cpu", "reserved", "starts"), [(400, 600, True), (600, 600, False), (600, 900, True)])
+def test_growth_does_not_take_reserved_capacity(cpu: int, reserved: int, starts: bool) -> None:
+    world = Cluster(spec(cpu=300, kind="batch"), spec("other", 400, kind="batch"), spec("large", reserved))
+    store = world.state.store
+    large = store.jobs.by_id["default/large"]
+    hold = Hold(HoldKind.RESERVATION, 0, 0, large.version, store.nodes.entries[0].generation)
+    store.holds.reserve(Reservation(large, (hold,)))
+    world.submit(spec(cpu=cpu, kind="batch"))
+    stop_all(world)
+    assert bool(Planner(world.state).plan(world.now_ms).placements) == starts
+    assert bool(world.plan(world.at("default/web.0", "a1")).placed) == starts
