@@ -173,7 +173,7 @@ class AssumeCache:
         """Take the devices that apply will assign."""
         slot = assumption.slot
         if slot in self.view.numa:
-            left[slot] = self._hardware(slot).devices
+            left[slot] = self.hardware(slot).devices
         else:
             left[slot] = gpus.left_after(left[slot], assumption.request.gpu_thousandths)
 
@@ -181,7 +181,7 @@ class AssumeCache:
         """Return the requests for GPUs and CPUs that are assumed on a node, in the order in which apply sees them."""
         return self._on_hardware.get(slot, {}).values()
 
-    def _hardware(self, slot: int) -> Hardware:
+    def hardware(self, slot: int) -> Hardware:
         """Return a node's free GPUs and exclusive CPUs, less assumptions."""
         devices = np.zeros(0, dtype=np.int64) if self._gpus is None else self._gpus[slot]
         applied = Hardware(devices, self.view.cpus.get(slot), self.view.numa.get(slot))
@@ -191,7 +191,7 @@ class AssumeCache:
         """Return `ClusterView.cpus` less assumptions."""
         pools = dict(self.view.cpus)
         for slot in self._on_hardware:
-            if slot in pools and (left := self._hardware(slot).cpus) is not None:
+            if slot in pools and (left := self.hardware(slot).cpus) is not None:
                 pools[slot] = left
         return pools
 
@@ -199,7 +199,7 @@ class AssumeCache:
         """Return whether a node's CPU and topology policies, if it has any, admit a request besides the assumed."""
         if slot not in self.view.cpus and slot not in self.view.numa:
             return True
-        free = self._hardware(slot)
+        free = self.hardware(slot)
         return (free.cpus is None or free.cpus.fits(need.exclusive_cpus)) and free.is_aligned(need)
 
     def hardware_mask(self, need: Need) -> Mask:
@@ -282,7 +282,7 @@ class AssumeCache:
     def _update_reported_gpus(self, reported: Int64s, assumption: Assumption, sign: int) -> None:
         """Update the free GPUs that were last reported, so that `gpus` does not log the assumption's node again."""
         if sign < 0:
-            reported[assumption.slot] = self._hardware(assumption.slot).devices
+            reported[assumption.slot] = self.hardware(assumption.slot).devices
         elif self._gpus_left is None:
             self._take_gpus(reported, assumption)
 

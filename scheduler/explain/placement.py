@@ -325,7 +325,7 @@ def _without_holds(state: ClusterState, view: ClusterView, job: JobRecord, ordin
     used, cpus = np.array(view.used), dict(view.cpus)
     devices = None if view.gpus is None else view.gpus.copy()
     ports = {port: dict(view.ports.get(port, {})) for port in job.ports}
-    claimed = system_claims_against(state.store, job, ordinal)
+    claimed = system_claims_against(state.store, job, ordinal, now_ms)
     for slot in dict.fromkeys([*state.store.holds.on, *claimed]):
         free = state.store.holds.available_to(job, ordinal, slot, now_ms, overrides_nominations=False)
         free.take(claimed.get(slot, ()))

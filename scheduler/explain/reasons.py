@@ -282,7 +282,7 @@ def _nomination_note(store: StateStore, job: JobRecord, now_ms: int) -> str:
     return ""
 
 
-def system_claims_against(store: StateStore, job: JobRecord, ordinal: int) -> dict[int, list[Claim]]:
+def system_claims_against(store: StateStore, job: JobRecord, ordinal: int, now_ms: int) -> dict[int, list[Claim]]:
     """Return what an allocation must leave to waiting system jobs, by slot, on nodes where it would otherwise fit."""
     preceding = [other for other in system_claims.claimants(store) if system_claims.precedes(other, job)]
     if not preceding:
@@ -293,8 +293,8 @@ def system_claims_against(store: StateStore, job: JobRecord, ordinal: int) -> di
     slots, by_slot = awaited[verdicts[awaited] == FITS].tolist(), dict[int, list[Claim]]()
     for slot in slots[:CLAIMED_NODES_MAX]:
         if not system_claims.is_exempt(store, job, ordinal, slot):
-            claims = system_claims.without_spare(store, slot, plan_apply.system_claims_on(store, slot))
-            by_slot[slot] = [claim for other, claim in claims.items() if other in preceding]
+            claims = system_claims.without_spare(store, slot, plan_apply.system_claims_on(store, slot, now_ms))
+            by_slot[slot] = list(system_claims.respected_by(store, job, slot, claims, now_ms).values())
     # If every evaluated node is claimed, calling the others free would promise a placement that is unlikely to come.
     if all(by_slot.values()):
         whole = {other: store.holds.claim_of(other) for other in preceding}
@@ -305,7 +305,7 @@ def system_claims_against(store: StateStore, job: JobRecord, ordinal: int) -> di
 
 def _system_job_note(store: StateStore, job: JobRecord, now_ms: int) -> str:
     """Describe the first waiting system job that keeps this one from free capacity."""
-    by_slot = system_claims_against(store, job, next(job.pending.ready(), NONE))
+    by_slot = system_claims_against(store, job, next(job.pending.ready(), NONE), now_ms)
     for slot, claims in islice(by_slot.items(), CLAIMED_NODES_MAX):
         if claims and _is_kept_off(store, job, slot, now_ms, claims):
             return f"; the system job {claims[0].holder} goes first on {store.nodes.names[slot]}"

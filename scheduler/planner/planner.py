@@ -110,6 +110,8 @@ Victims = tuple[tuple[str, int], ...]
 PLACEMENTS_PER_CYCLE_MAX: Final = 256
 _RETIRED_PER_DECISION: Final = 4
 """Retiring this many in-flight placements costs as much as one decision."""
+_PENALTIES_PER_DECISION: Final = 256
+"""Penalising this many nodes costs as much as one decision."""
 FAILED_CYCLES_MAX: Final = 16
 """After this many cycles that spent their budget on unschedulable jobs, the namespaces of those jobs miss one cycle.
 
@@ -431,7 +433,7 @@ class SchedulingCycle:
     def _schedule_system_jobs(
         self, priority: int, is_local: Callable[[str], bool] | None, left_out: Collection[str]
     ) -> None:
-        """Give the system jobs of one priority a turn before the rest. Their claims keep capacity, but not quota."""
+        """Give the system jobs of one priority a turn before the rest."""
         jobs, budget, placed_before = self._state.store.jobs, self.budget, len(self.placements)
         for job in (jobs.by_number[number] for number in sorted(jobs.pending_system)):
             if job.spec.priority != priority or job.namespace in left_out or (is_local and not is_local(job.id)):
@@ -518,7 +520,7 @@ class SchedulingCycle:
         """
         if self.restarts.of(job) and not job.spec.gang and self._place_holders(job, limit):
             return
-        quota_left = self._shares.quota_left(job, self.restarts.quota_held_against(job))
+        quota_left = self._shares.quota_left(job, self._quota_held_against(job))
         placed_before = len(self.placements)
         if quota_left is not None and quota_left < (job.pending.ready_count() if job.spec.gang else 1):
             self._block(job, "held")
@@ -539,6 +541,15 @@ class SchedulingCycle:
         else:
             self._place(job, limit, movable=movable and quota_left is None)
         self._shares.charge(job, len(self.placements) - placed_before)
+
+    def _quota_held_against(self, job: JobRecord) -> Amounts:
+        """Return the quota that the job must leave to restart holds, and to system jobs that any replica can place."""
+        store, planner, held = self._state.store, self._planner, self.restarts.quota_held_against(job)
+        inherits_quota = (job.spec.gang or job.spec.ordered) and self.restarts.of(job)
+        if inherits_quota or not store.namespaces.has_quota(job.namespace):
+            return held
+        claimed = planner.system_claims.quota_against(store, job, planner.tracker.of, self.table.view.present)
+        return Counter(held) + claimed
 
     def _place_holders(self, job: JobRecord, limit: int) -> bool:
         """Place up to `limit` ready allocations that have a restart hold. Return whether any was placed."""
@@ -638,7 +649,16 @@ class SchedulingCycle:
                 self.restarts.note_placed(job, hold.ordinal)
 
     def _penalties(self, job: JobRecord, ordinal: int) -> Mapping[int, int]:
-        return self.restarts.with_penalties(self._state.store.failures.penalties(job, ordinal))
+        store = self._state.store
+        penalties = self.restarts.with_penalties(store.failures.penalties(job, ordinal))
+        if not store.jobs.pending_system:
+            return penalties
+        # A node on which a system job collects capacity looks emptiest, but is a replacement's last resort.
+        lent = dict.fromkeys(self._planner.system_claims.lent_slots(store, job), 1)
+        if hold := self.restarts.of(job).get(ordinal):
+            lent.pop(hold.slot, None)
+        self.budget -= len(lent) // _PENALTIES_PER_DECISION
+        return {**lent, **penalties}
 
     def _place(self, job: JobRecord, limit: int, *, movable: bool) -> None:
         if job.spec.gang:
@@ -755,12 +775,14 @@ class SchedulingCycle:
 
     def _room_beside_system_jobs(self, job: JobRecord, slot: int | None = None) -> tuple[Int64s, Int64s] | None:
         """Return the nodes on which system jobs go before the job, and how many of its allocations fit beside them."""
-        claimed = self._planner.system_claims.against(job, self._planner.tracker.of, slot)
+        claimed = self._planner.system_claims.against(self._state.store, job, self._planner.tracker.of, slot)
         if claimed is None:
             return None
         left = self.table.cache.left.take(claimed.slots, axis=1) - claimed.amounts
         amounts_only = PlacementRequest("", self._request_for(job).need)
         counts = np.where(claimed.is_closed, 0, gang.fit_counts(amounts_only, left, None, {}, {}))
+        if job.spec.gpu_thousandths or job.exclusive_cpus:
+            claimed.limit_by_hardware(counts, self._request_for(job).hardware, self.table.cache)
         # Its own holds come first. `_place_holder` sees to those that belong to a single allocation.
         own = Counter[int]()
         for kind in (HoldKind.BOOKING, HoldKind.NOMINATION, HoldKind.RESTART) if job.spec.gang else (HoldKind.BOOKING,):
@@ -796,7 +818,6 @@ class SchedulingCycle:
         """
         store, request = self._state.store, self._request_for(job)
         placed = 0
-        any_skipped = False
         failed_nodes: dict[str, None] = {}  # the empty name stands for allocations that may use any node
         # Ruling out nodes in one step keeps those that are full from using up the budget of every cycle.
         priority = PRIORITY_LOWEST if job.spec.preemption == "Never" else job.spec.priority
@@ -804,19 +825,17 @@ class SchedulingCycle:
         usable[self._closed_nodes(job)] = False
         any_usable = usable.any()
         shared_node = node_of_sharers(store, job)
-        for key, ordinal in self._unplaced(job):
-            if not any_usable or (job.is_system and not usable[job.system_slots[ordinal]]):
-                any_skipped = True
-                if any_usable:
-                    continue
-                break
+        ordinals = None
+        if job.is_system:  # it may wait on thousands of nodes, of which few are usable
+            usable_slots = dict.fromkeys(np.flatnonzero(usable).tolist())
+            ordinals = [ordinal for ordinal in job.pending.ready() if job.system_slots[ordinal] in usable_slots]
+        for key, ordinal in self._unplaced(job, ordinals) if any_usable else ():
             rule = store.volumes.rule(claims_of(job.spec.workload, ordinal))
             if job.is_system:
                 rule = replace(rule, node=store.nodes.names[job.system_slots[ordinal]])
             elif not rule.node:
                 rule = replace(rule, node=shared_node)
             if rule.conflict or rule.node in failed_nodes:
-                any_skipped = True
                 continue
             allowed = usable & filters.volumes_mask(self.table.view, rule)
             if not allowed.any():
@@ -838,7 +857,7 @@ class SchedulingCycle:
             placed += 1
             if placed >= limit or self.budget <= 0:
                 return
-        if any_skipped or failed_nodes:
+        if next(self._unplaced(job), None) is not None:
             self._mark_unschedulable(job, request)
 
     def _place_gang(self, job: JobRecord) -> None:
@@ -999,10 +1018,10 @@ class SchedulingCycle:
         owner = store.shards.owner(job.id) or ""
         return replace(request, shard=(owner, store.shards.owned_by(owner, store.nodes.names)))
 
-    def _unplaced(self, job: JobRecord) -> Iterator[tuple[AttemptKey, int]]:
+    def _unplaced(self, job: JobRecord, among: Iterable[int] | None = None) -> Iterator[tuple[AttemptKey, int]]:
         """Yield (key, ordinal) for the job's ready allocations that are neither in flight nor skipped."""
         in_flight = self._planner.tracker.of(job.id)
-        for ordinal in job.pending.ready():
+        for ordinal in job.pending.ready() if among is None else among:
             if ordinal not in in_flight:
                 key = job.allocation(ordinal), next_attempt(job, self._state.store.attempts, ordinal)
                 if key not in self._skip:
@@ -1185,7 +1204,7 @@ class Planner:
         changes = self.tracker.changes
         table = self._synced_table(absent, owner, {**nominated, **in_flight} if nominated else in_flight, now_ms)
         reserved = self._reservations()
-        self._refresh_system_claims()
+        self._refresh_system_claims(now_ms)
         # Syncing the cache has already used some of this turn of the event loop.
         limit = max(1, limit - (self.tracker.changes - changes) // _RETIRED_PER_DECISION)
         cycle = SchedulingCycle(
@@ -1234,7 +1253,7 @@ class Planner:
         nominated = self._nominations()
         table = self._synced_table(absent, owner, {**nominated, **in_flight} if nominated else in_flight, now_ms)
         reserved = self._reservations()
-        self._refresh_system_claims()
+        self._refresh_system_claims(now_ms)
         withheld, avoided = self._withheld(nominated, in_flight), new_job.nodes_to_avoid(store, job)
         cycle = SchedulingCycle(
             self,
@@ -1289,7 +1308,8 @@ class Planner:
         if is_unique:
             return job_key(job)
         fit = job.feasibility_key, job.needs_address
-        exemptions_from_holds = spec.estimate_ms, spec.is_available, self.admitting(job)
+        admitting = self.admitting(job), self.system_claims.admitting(store, job)
+        exemptions_from_holds = spec.estimate_ms, spec.is_available, admitting
         return job.namespace, spec.priority, spec.preemption, spec.profile, exemptions_from_holds, fit
 
     def _is_idle(
@@ -1347,8 +1367,8 @@ class Planner:
             self.retry_all()
         return reservations
 
-    def _refresh_system_claims(self) -> None:
-        if self.system_claims.refresh(self.state.store, self.state.index):
+    def _refresh_system_claims(self, now_ms: int) -> None:
+        if self.system_claims.refresh(self.state.store, self.state.index, now_ms):
             self.retry_all()
 
     def admitting(self, job: JobRecord) -> tuple[int, ...]:

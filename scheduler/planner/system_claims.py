@@ -8,19 +8,33 @@ worse: a job could preempt although a node is free for it.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection
 from typing import Final
 
 import numpy as np
 from msgspec import Struct
 
+from scheduler.engine.assume_cache import AssumeCache
+from scheduler.engine.rules.numa import Need
 from scheduler.engine.rules.selectors import Int64s, Mask
 from scheduler.state.apply.placement import plan_apply
-from scheduler.state.apply.placement.system_claims import awaited_slots, claimants, precedes, without_spare
+from scheduler.state.apply.placement.system_claims import (
+    admits_replacements,
+    awaited_slots,
+    claimants,
+    fits_now,
+    precedes,
+    without_spare,
+)
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
 
 NODES_PER_REFRESH: Final = 16
+RECHECK_MS: Final = 60_000
+"""How often the rotation starts again while the state does not change. A claim can lapse with time alone."""
+HARDWARE_CHECKS_MAX: Final = 64
+"""On how many nodes one decision looks for GPUs or exclusive CPUs beside those that are claimed."""
 
 
 class _JobClaims(Struct):
@@ -29,7 +43,16 @@ class _JobClaims(Struct):
     version: int
     is_pending: Mask
     is_claimed: Mask
+    fits_now: Mask
     amounts: Int64s
+    hardware: Int64s
+    """The fields of a `Need`."""
+
+    def on(self, slot: int) -> object:
+        """Return a value that changes whenever the claim on a node does."""
+        if not self.is_claimed[slot]:
+            return None
+        return self.fits_now.item(slot), self.amounts[:, slot].tolist(), self.hardware[:, slot].tolist()
 
 
 class Claimed(Struct, frozen=True):
@@ -37,12 +60,28 @@ class Claimed(Struct, frozen=True):
 
     Attributes:
         amounts: By resource.
-        is_closed: Where a system job needs one of the job's ports, or both need GPUs or exclusive CPUs.
+        hardware: For each system job, the fields of a `Need`.
+        is_closed: Where a system job needs one of the job's ports.
     """
 
     slots: Int64s
     amounts: Int64s
+    hardware: Int64s
     is_closed: Mask
+
+    def limit_by_hardware(self, counts: Int64s, need: Need, cache: AssumeCache) -> None:
+        """Reduce how many allocations fit, on the nodes where the GPUs or CPUs that they need are claimed."""
+        is_contested = self.hardware[:, np.array(need) > 0].any(axis=(0, 1))
+        free_gpus = cache.gpus() if need.gpu_thousandths else None
+        if free_gpus is not None:  # so that full nodes do not use up the checks
+            unclaimed = free_gpus[self.slots].clip(0).sum(axis=1) - self.hardware[:, 0].sum(axis=0)
+            counts[is_contested & (unclaimed < need.gpu_thousandths)] = 0
+        positions = np.flatnonzero(is_contested & (counts > 0))
+        counts[positions[HARDWARE_CHECKS_MAX:]] = 0
+        for position in positions[:HARDWARE_CHECKS_MAX].tolist():
+            claimed = [Need(*fields) for fields in self.hardware[:, :, position].tolist()]
+            left = cache.hardware(self.slots.item(position)).after(*claimed)
+            counts[position] = left.fit_count(need, counts.item(position))
 
 
 class SystemClaims:
@@ -58,19 +97,25 @@ class SystemClaims:
         self._slots: Int64s = np.zeros(0, dtype=np.int64)
         """The nodes for which any system job waits."""
         self._evaluated_at: Int64s = np.zeros(0, dtype=np.int64)
-        """By slot, the log index of the last evaluation, or 0 if the node has changed since."""
+        """By slot, the round of the last evaluation, or 0 if the node has changed since."""
         self._layout: object = None
         self._index = 0
+        self._round = 0
+        """Advances with the log index, and every `RECHECK_MS`."""
+        self._round_began_ms = 0
 
-    def refresh(self, store: StateStore, index: int) -> bool:
+    def refresh(self, store: StateStore, index: int, now_ms: int) -> bool:
         """Catch up with the state at a log index, and evaluate some nodes. Return whether a claim has changed."""
         if not store.jobs.pending_system and not self._by_job:
             return False
         has_changed = index != self._index and self._follow_state(store)
+        if index != self._index or abs(now_ms - self._round_began_ms) >= RECHECK_MS:
+            self._round += 1
+            self._round_began_ms = now_ms
         self._index = index
-        outdated = self._slots[self._evaluated_at[self._slots] < index]
+        outdated = self._slots[self._evaluated_at[self._slots] < self._round]
         for slot in outdated[np.argsort(self._evaluated_at[outdated], kind="stable")[:NODES_PER_REFRESH]].tolist():
-            has_changed |= self._evaluate(store, slot)
+            has_changed |= self._evaluate(store, slot, now_ms)
         self.is_complete = bool(self._evaluated_at[self._slots].all())
         return has_changed
 
@@ -90,34 +135,72 @@ class SystemClaims:
             is_pending[awaited_slots(job)] = True
             claims = before.pop(job, None)
             if claims is None or claims.version != job.version or not has_same_layout:
-                amounts = np.zeros((len(nodes.capacities.resources), count), dtype=np.int64)
-                claims = _JobClaims(job.version, np.zeros_like(is_pending), np.zeros_like(is_pending), amounts)
+                claims = _JobClaims(
+                    job.version,
+                    is_pending=np.zeros_like(is_pending),
+                    is_claimed=np.zeros_like(is_pending),
+                    fits_now=np.zeros_like(is_pending),
+                    amounts=np.zeros((len(nodes.capacities.resources), count), dtype=np.int64),
+                    hardware=np.zeros((len(Need._fields), count), dtype=np.int64),
+                )
             differs = claims.is_pending != is_pending
             self._evaluated_at[differs] = 0
             has_changed |= bool(differs.any())
             is_awaited |= is_pending
             claims.is_pending = is_pending
             claims.is_claimed &= is_pending
+            claims.fits_now &= is_pending
             self._by_job[job] = claims
         for gone in before.values() if has_same_layout else ():
             self._evaluated_at[gone.is_claimed] = 0
         self._slots = np.flatnonzero(is_awaited)
         return has_changed or bool(before)
 
-    def _evaluate(self, store: StateStore, slot: int) -> bool:
+    def _evaluate(self, store: StateStore, slot: int, now_ms: int) -> bool:
         """Evaluate the claims on one node, and return whether they have changed."""
-        current, has_changed = without_spare(store, slot, plan_apply.system_claims_on(store, slot)), False
+        current, has_changed = without_spare(store, slot, plan_apply.system_claims_on(store, slot, now_ms)), False
         for job, claims in self._by_job.items():
-            before = tuple(claims.amounts[:, slot].tolist()) if claims.is_claimed[slot] else None
-            amounts = current[job].amounts if job in current else None
-            has_changed |= amounts != before
-            claims.is_claimed[slot] = amounts is not None
-            claims.amounts[:, slot] = amounts or 0
-        self._evaluated_at[slot] = self._index
+            claim, before = current.get(job), claims.on(slot)
+            claims.is_claimed[slot] = claim is not None
+            claims.fits_now[slot] = claim is not None and fits_now(store, job, slot, current, now_ms)
+            if claim is not None:
+                exclusive_cpus = claim.exclusive_cpus if slot in store.nodes.cpus.pools else 0
+                claims.amounts[:, slot] = claim.amounts
+                claims.hardware[:, slot] = claim.gpu_thousandths, exclusive_cpus
+            has_changed |= claims.on(slot) != before
+        self._evaluated_at[slot] = self._round
         return has_changed
 
+    def admitting(self, store: StateStore, job: JobRecord) -> tuple[JobRecord, ...]:
+        """Return the system jobs that precede a job only where they fit at once. See `admits_replacements`."""
+        return tuple(other for other in self._by_job if precedes(other, job) and admits_replacements(store, other, job))
+
+    def lent_slots(self, store: StateStore, job: JobRecord) -> list[int]:
+        """Return the nodes on which a job may take the capacity that a system job is collecting."""
+        slots: list[int] = []
+        for other in self.admitting(store, job):
+            claims = self._by_job[other]
+            slots += np.flatnonzero(claims.is_claimed & ~claims.fits_now).tolist()
+        return slots
+
+    def quota_against(
+        self, store: StateStore, job: JobRecord, in_flight: Callable[[str], Collection[int]], present: Mask
+    ) -> Counter[str]:
+        """Return the quota that a job must leave to the system jobs that fit at once on `present` nodes.
+
+        Apply does not check this, because it would have to evaluate every node for each placement.
+        """
+        held = Counter[str]()
+        for other, claims in self._by_job.items():
+            if other.namespace == job.namespace and precedes(other, job):
+                waits = claims.fits_now & present
+                waits[[other.system_slots[ordinal] for ordinal in in_flight(other.id)]] = False
+                count = min(int(waits.sum()), store.namespaces.quota_left(other.namespace, other.usage) or 0)
+                held.update({name: count * amount for name, amount in other.usage.items()})
+        return held
+
     def against(
-        self, job: JobRecord, in_flight: Callable[[str], Collection[int]], slot: int | None = None
+        self, store: StateStore, job: JobRecord, in_flight: Callable[[str], Collection[int]], slot: int | None = None
     ) -> Claimed | None:
         """Return the claims that a job must respect, on one node or on all. None means that there are none.
 
@@ -129,20 +212,21 @@ class SystemClaims:
         slots = self._slots if slot is None else np.array([slot])
         amounts = np.zeros((len(preceding[0][1].amounts), len(slots)), dtype=np.int64)
         is_claimed, is_closed = np.zeros(len(slots), dtype=bool), np.zeros(len(slots), dtype=bool)
+        hardware = []
         for other, claims in preceding:
-            waits = claims.is_claimed[slots]
+            waits = claims.fits_now[slots] if admits_replacements(store, other, job) else claims.is_claimed[slots]
             if planned := in_flight(other.id):
                 waits &= ~np.isin(slots, [other.system_slots[ordinal] for ordinal in planned])
             amounts += claims.amounts.take(slots, axis=1) * waits
+            hardware.append(claims.hardware.take(slots, axis=1) * waits)
             is_claimed |= waits
-            if _compete_for_hardware(job, other):
+            if any(port in other.ports for port in job.ports):
                 is_closed |= waits
         if not is_claimed.any():
             return None
-        return Claimed(slots[is_claimed], amounts.compress(is_claimed, axis=1), is_closed[is_claimed])
-
-
-def _compete_for_hardware(job: JobRecord, other: JobRecord) -> bool:
-    both_need_gpus = job.spec.gpu_thousandths and other.spec.gpu_thousandths
-    both_need_cpus = job.exclusive_cpus and other.exclusive_cpus
-    return bool(both_need_gpus or both_need_cpus) or any(port in other.ports for port in job.ports)
+        return Claimed(
+            slots[is_claimed],
+            amounts.compress(is_claimed, axis=1),
+            np.array(hardware).compress(is_claimed, axis=2),
+            is_closed[is_claimed],
+        )

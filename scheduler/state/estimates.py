@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 import numpy as np
@@ -13,6 +14,8 @@ from scheduler.state.tables.nodes import NodeTable
 
 NEVER: Final = 1 << 60
 """The end of work that has no estimate, in Unix milliseconds."""
+LONG_RUN_MS: Final = 12 * 3_600_000
+"""A batch attempt is expected to end until it has outlasted its estimate, if it has one, by at least this long."""
 OVERRUN_MS: Final = 10_000
 """An attempt that outlasts its estimate is expected to take this much longer. The extension doubles when it is used."""
 
@@ -40,6 +43,25 @@ class Estimates:
         amounts = zip(capacities.allocatable[slot], capacities.allocated[slot], strict=True)
         gpus = int(sum(self._nodes.gpus.free_of(slot))) if self._nodes.entries[slot].gpus.count else 0
         return [*(total - used for total, used in amounts), gpus]
+
+    def may_end(self, row: int, waiting_since_ms: int, is_reached: Callable[[int], bool]) -> bool:
+        """Return whether the batch attempt in `row` is expected to end soon enough for a starving job to wait for it.
+
+        Waiting needs a limit, or an attempt that never ends would idle the rest of its node forever. A fixed limit
+        would let a stream of longer attempts starve the job. So the limit is the time that the job had already waited
+        when the attempt was placed, and at least `LONG_RUN_MS`. It grows until it exceeds any run time.
+
+        The job waits while the attempt is younger than the limit, whatever its estimate, because estimates are often
+        far too long. It also waits while the attempt's estimated end is within the limit of the current time. An
+        estimate of a year thus neither idles the nodes for a year nor prevents a reservation.
+
+        `is_reached` tells whether a Unix time has been reached.
+        """
+        placed_ms = self._attempts.placed_ms[row]
+        estimate_ms = self._jobs.by_number[self._attempts.job[row]].spec.estimate_ms
+        end_ms, limit_ms = placed_ms + estimate_ms, max(LONG_RUN_MS, placed_ms - waiting_since_ms)
+        is_young = not is_reached(placed_ms + limit_ms)
+        return is_young or (is_reached(end_ms - limit_ms) and not is_reached(end_ms + limit_ms))
 
     def expected_end_ms(self, row: int, now_ms: int) -> int:
         """Return when a live attempt is expected to end: no earlier than `now_ms`, and `NEVER` without an estimate."""

@@ -94,7 +94,7 @@ def any_job_takes_over(self: reservation.ReservationPass, current: Sequence[Rese
     checker="system-job-first",
     lesson="another replica fills a new node from its own queue, and the node runs without its log shipper",
 )
-def nothing_claimed(store: StateStore, slot: int, may_run: object) -> dict[JobRecord, Claim]:
+def nothing_claimed(store: StateStore, slot: int, now_ms: int, may_run: object) -> dict[JobRecord, Claim]:
     """Let any job take the capacity that a system job waits for."""
     return {}
 

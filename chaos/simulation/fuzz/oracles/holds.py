@@ -11,6 +11,7 @@ in the simplest case of spare capacity.
 from __future__ import annotations
 
 from collections import Counter
+from typing import Final
 
 from msgspec import Struct
 
@@ -24,6 +25,9 @@ from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.volumes import claims_of
+
+BATCH_WAIT_MS: Final = 12 * 3_600_000
+"""How long a system job waits at least for a batch attempt to end."""
 
 
 class Restart(Struct, frozen=True):
@@ -49,7 +53,8 @@ class Restart(Struct, frozen=True):
 class HoldModel:
     """A reference model of the holds in one state."""
 
-    def __init__(self, store: StateStore, affinity: AffinityModel) -> None:
+    def __init__(self, store: StateStore, affinity: AffinityModel, now_ms: int = 0) -> None:
+        self._now_ms = now_ms
         self._store = store
         self._affinity = affinity
         self._stored = [
@@ -134,18 +139,30 @@ class HoldModel:
     def _awaited_by_system_jobs(self, job: JobRecord) -> set[int]:
         """Return the nodes on which a system job goes before the job, and will fit once temporary work has ended."""
         store, slots = self._store, set()
+        is_replacing = job.spec.workload.kind == "service" and any(
+            ordinal >= job.replicas or job.newest_row(ordinal) != NONE for ordinal in job.pending.ready()
+        )
         for other in store.jobs:
             if not other.is_system or other.spec.priority < job.spec.priority + job.is_system:
                 continue
             if store.namespaces.shortfalls(other.namespace, other.usage):
                 continue
+            may_preempt = other.spec.preemption != "Never" and not job.spec.available_min
+            gives_way = is_replacing and (may_preempt or other.spec.priority == job.spec.priority)
             for slot, ordinal in other.ordinal_on.items():
-                services = [row for row in store.nodes.rows[slot] if store.job_of(row).spec.workload.kind != "batch"]
-                wanted = [row for row in services if not store.attempts.stop_index[row]]
-                staying = [row for row in wanted if store.job_of(row).spec.priority >= other.spec.priority]
+                staying = [row for row in store.nodes.rows[slot] if gives_way or not self._is_temporary(row, other)]
                 if ordinal in other.pending and has_room(store, other, slot, staying):
                     slots.add(slot)
         return slots
+
+    def _is_temporary(self, row: int, system_job: JobRecord) -> bool:
+        """Return whether a system job may wait for an attempt to end."""
+        attempts, spec = self._store.attempts, self._store.job_of(row).spec
+        if attempts.stop_index[row] or spec.priority < system_job.spec.priority:
+            return True
+        placed_ms = attempts.placed_ms[row]
+        limit_ms = max(BATCH_WAIT_MS, placed_ms - system_job.status.time_ms)
+        return spec.workload.kind == "batch" and self._now_ms < placed_ms + spec.estimate_ms + limit_ms
 
     def _is_exempt_from_booking(self, job: JobRecord, holder: JobRecord) -> bool:
         """An available job ignores bookings. Within one priority, so does a job whose namespace has a smaller share."""

@@ -19,7 +19,7 @@ def check_placement(state: FSM, reachable: Collection[str], now_ms: int, affinit
 
     Capacity that could be freed by preemption counts as available.
     """
-    store, holds = state.store, HoldModel(state.store, affinity)
+    store, holds = state.store, HoldModel(state.store, affinity, now_ms)
     placed = [
         (store.job_of(row).id, node) for node, slot in store.nodes.slot_of.items() for row in store.nodes.rows[slot]
     ]

@@ -230,11 +230,14 @@ class IdleCapacity:
         """Return the millicores of the system jobs that go before the job, and may fit once batch work has ended."""
         here = [attempt for attempt in self._model.live if attempt.node == node]
         ending = sum(attempt.millicores for attempt in here if attempt.causes or attempt.file.get("kind") == "batch")
+        has_run = len({attempt.allocation for attempt in job.attempts}) >= job.submission.number("replicas")
+        is_replacing = has_run and job.file.get("kind", "service") == "service"
         awaited = 0
         for other in self._model.jobs.values():
             goes_first = other.is_system and other is not job and other.priority >= job.priority
             if goes_first and not other.is_stopped and all(attempt.job is not other for attempt in here):
-                room = _free_millicores(self._model, node) + ending
+                gives_way = is_replacing and other.priority == job.priority  # unless it fits at once
+                room = _free_millicores(self._model, node) + (0 if gives_way else ending)
                 need = _millicores(other.file) or room  # the size is unknown after a rollback
                 awaited += need if need <= room else 0
         return awaited

@@ -8,7 +8,7 @@ Reserved capacity is idle, so four rules limit the cost:
 
 - Other work may use the capacity that the job will not need (`scheduler.state.spare`).
 - Most large batch jobs find a gap by themselves, and get some time to do so (`ReservationPass._delay_ms`).
-- A reservation does not wait for services, or for batch work that will not end soon (`ReservationPass._may_end`).
+- A reservation does not wait for services, or for batch work that will not end soon (`Estimates.may_end`).
 - A reservation expires if the work that it waited for has ended and the job still is not placed (`UNUSED_MS`).
 
 The leader calls `reservation_due` periodically, and proposes a Reserve command if it would change something. The
@@ -47,7 +47,7 @@ from scheduler.state.apply.jobs import gang_lifecycle
 from scheduler.state.apply.placement import plan_apply, system_claims
 from scheduler.state.blame import WorkingOn
 from scheduler.state.claims import FreeCapacity
-from scheduler.state.estimates import NEVER
+from scheduler.state.estimates import LONG_RUN_MS, NEVER
 from scheduler.state.evaluations import due_ms
 from scheduler.state.holds import Hold, HoldKind, Reservation
 from scheduler.state.results import Change, Result
@@ -69,8 +69,6 @@ MAJORITY_DELAY_DIVISOR: Final = 16
 Giving all jobs that short delay turns a busy queue into first come, first served: the jobs that waited behind one
 reservation then each get their own, and idle the nodes again.
 """
-LONG_RUN_MS: Final = 12 * 3_600_000
-"""A batch attempt is expected to end until it has outlasted its estimate, if it has one, by at least this long."""
 UNUSED_MS: Final = 300_000
 """How long a job has to use its reservation, once the work that was in its way has ended."""
 PAUSE_MS: Final = 1_800_000
@@ -194,7 +192,7 @@ class ReservationPass:
             expiry_ms = store.blind_time.deadline_ms(expiry_ms - UNUSED_MS, UNUSED_MS)
             with store.jobs.guard(holder, "reserving capacity"):
                 gives_up = (is_expiring and self._is_reached(expiry_ms)) or not self._can_be_met(current)
-                is_drained = _is_drained(store, current)
+                is_drained = _is_drained(store, current, self._now_ms)
             if gives_up:
                 others = [other for other in reservations if other is not current]
                 return Decision(self._choose(others) or Reservation(holder, ()), given_up=holder)
@@ -211,23 +209,11 @@ class ReservationPass:
             return False
         if not np.isin([hold.slot for hold in reservation.holds], _nearest_nodes(store, job)).all():
             return False
-        return _will_fit(store, reservation, partial(self._may_end, _waiting_since_ms(store, job, ordinals)))
+        may_end = partial(self._may_end, _waiting_since_ms(store, job, ordinals))
+        return _will_fit(store, reservation, may_end, self._now_ms)
 
     def _may_end(self, waiting_since_ms: int, row: int) -> bool:
-        """Return whether the batch attempt in `row` is expected to end soon enough for a starving job to wait for it.
-
-        Waiting needs a limit, or an attempt that never ends would idle the rest of its node forever. A fixed limit
-        would let a stream of longer attempts starve the job. So the limit is the time that the job had already waited
-        when the attempt was placed, and at least `LONG_RUN_MS`. It grows until it exceeds any run time.
-
-        The job waits while the attempt is younger than the limit, whatever its estimate, because estimates are often
-        far too long. It also waits while the attempt's estimated end is within the limit of the current time. An
-        estimate of a year thus neither idles the nodes for a year nor prevents a reservation.
-        """
-        placed_ms, estimate_ms = self._store.attempts.placed_ms[row], self._store.job_of(row).spec.estimate_ms
-        end_ms, limit_ms = placed_ms + estimate_ms, max(LONG_RUN_MS, placed_ms - waiting_since_ms)
-        is_young = not self._is_reached(placed_ms + limit_ms)
-        return is_young or (self._is_reached(end_ms - limit_ms) and not self._is_reached(end_ms + limit_ms))
+        return self._store.estimates.may_end(row, waiting_since_ms, self._is_reached)
 
     def _choose(self, current: Sequence[Reservation]) -> Reservation | None:
         """Return a reservation for the first starving job for which nodes can be found, or None.
@@ -271,7 +257,7 @@ class ReservationPass:
                 # Apply cannot run a plugin's filter, but the filter must have rejected the nodes that have room now.
                 slots = [slot for slot in slots if FreeCapacity(store.nodes, store.attempts, slot).check(job)]
             may_end = partial(self._may_end, _waiting_since_ms(store, job, choice))
-            if holds := _holds_on(store, job, choice, slots, may_end):
+            if holds := _holds_on(store, job, choice, slots, may_end, self._now_ms):
                 return holds
         return None
 
@@ -282,7 +268,7 @@ class ReservationPass:
         domains, turns = self._pages(_colocation_domains(store, job), DOMAINS_MAX, turns)
         for domain in domains:
             slots, _ = self._pages(_interleaved(store, job, domain), NODES_MAX + len(ordinals), turns)
-            room = {slot: _eventual_fit_count(store, job, slot, len(ordinals), may_end) for slot in slots}
+            room = {slot: _eventual_fit_count(store, job, slot, len(ordinals), may_end, self._now_ms) for slot in slots}
             if holds := _holds_within_rules(store, job, ordinals, room):
                 return holds
         return None
@@ -392,17 +378,17 @@ def _may_take_over(store: StateStore, rival: Reservation, current: Reservation) 
         return True
     rival_ms = _waiting_since_ms(store, rival.job, _next_ordinals(rival.job))
     holder_ms = _waiting_since_ms(store, current.job, _next_ordinals(current.job))
-    return rival_ms <= holder_ms and not _is_drained(store, rival)
+    return rival_ms <= holder_ms and not _is_drained(store, rival, rival.holds[0].since_ms)
 
 
-def _is_drained(store: StateStore, reservation: Reservation) -> bool:
+def _is_drained(store: StateStore, reservation: Reservation, now_ms: int) -> bool:
     """Return whether the batch work that a reservation was waiting for has ended.
 
     Attempts that were placed after the reservation do not count. They were allowed to ignore it, for example because of
     a higher priority, and more may keep coming. `STEP_MS` is a margin for the clocks of the replicas that placed them.
     """
     later_ms = reservation.holds[0].since_ms + STEP_MS
-    return _will_fit(store, reservation, may_end=lambda row: store.attempts.placed_ms[row] > later_ms)
+    return _will_fit(store, reservation, may_end=lambda row: store.attempts.placed_ms[row] > later_ms, now_ms=now_ms)
 
 
 def _waiting_since_ms(store: StateStore, job: JobRecord, ordinals: Sequence[int]) -> int:
@@ -627,11 +613,13 @@ def _start_ms(store: StateStore, job: JobRecord, reserved: Sequence[Hold], now_m
     return min(start_ms, now_ms + LONG_RUN_MS)
 
 
-def _will_fit(store: StateStore, reservation: Reservation, may_end: Callable[[int], bool]) -> bool:
+def _will_fit(store: StateStore, reservation: Reservation, may_end: Callable[[int], bool], now_ms: int) -> bool:
     """Return whether a reservation can still be met. A higher-priority service may have taken its capacity."""
     job, reserved = reservation.job, Counter(hold.slot for hold in reservation.holds)
     with store.jobs.guard(job, "reserving capacity"):
-        return all(_eventual_fit_count(store, job, slot, count, may_end) == count for slot, count in reserved.items())
+        return all(
+            _eventual_fit_count(store, job, slot, count, may_end, now_ms) == count for slot, count in reserved.items()
+        )
 
 
 def starving(
@@ -735,13 +723,14 @@ def _holds_on(
     ordinals: list[int],
     slots: Sequence[int],
     may_end: Callable[[int], bool] | None = None,
+    now_ms: int = 0,
 ) -> tuple[Hold, ...] | None:
     """Return holds for all these allocations on the first nodes that will have room, or None."""
     reserved: list[Hold] = []
     for slot in slots:
         generation = store.nodes.entries[slot].generation
         remaining = ordinals[len(reserved) :]
-        fitting = remaining[: _eventual_fit_count(store, job, slot, len(remaining), may_end)]
+        fitting = remaining[: _eventual_fit_count(store, job, slot, len(remaining), may_end, now_ms)]
         reserved += [Hold(HoldKind.RESERVATION, slot, ordinal, job.version, generation) for ordinal in fitting]
         if len(reserved) == len(ordinals):
             return tuple(reserved)
@@ -749,12 +738,13 @@ def _holds_on(
 
 
 def _eventual_fit_count(
-    store: StateStore, job: JobRecord, slot: int, limit: int, may_end: Callable[[int], bool] | None
+    store: StateStore, job: JobRecord, slot: int, limit: int, may_end: Callable[[int], bool] | None, now_ms: int
 ) -> int:
     """Return how many of the job's allocations, up to `limit`, fit on a node once its temporary work has ended.
 
     Stopping attempts always count as ending. Without `may_end`, so do all batch attempts. With it, only the batch
-    attempts whose rows it accepts do, and also the attempts that the job may preempt.
+    attempts whose rows it accepts do, and also the attempts that the job may preempt. `now_ms` decides which claims of
+    system jobs have lapsed. At 0, none has.
     """
     leaving = []
     for row in store.nodes.rows[slot]:
@@ -767,8 +757,8 @@ def _eventual_fit_count(
             leaving.append(row)
     free = store.holds.eventually_available_to(job, slot, leaving)
     if system_claims.is_preceded_on(store, job, slot):
-        claims = plan_apply.system_claims_on(store, slot)
-        free.take(claim for claimant, claim in claims.items() if system_claims.precedes(claimant, job))
+        claims = plan_apply.system_claims_on(store, slot, now_ms)
+        free.take(system_claims.respected_by(store, job, slot, claims, now_ms).values())
     return free.fit_count(job, limit)
 
 

@@ -5,6 +5,9 @@ enough, because another replica plans that work. So a pending allocation of a sy
 and apply rejects placements that would take it. It claims nothing if it would not fit even after the node's batch work
 has ended, and it comes after the allocations that have a hold there.
 
+A claim that does not fit yet idles capacity, and so has the limits of a reservation. It does not wait for batch work
+that will not end soon (`Estimates.may_end`), and it does not keep a service down (`admits_replacements`).
+
 Claims are derived from the pending allocations, and not stored as holds. A job may wait on 10,000 nodes, and every
 scheduling cycle reads all holds.
 """
@@ -47,6 +50,41 @@ def precedes(system_job: JobRecord, job: JobRecord) -> bool:
     return (system_job.spec.priority, True) > (job.spec.priority, job.is_system)
 
 
+def admits_replacements(store: StateStore, system_job: JobRecord, job: JobRecord) -> bool:
+    """Return whether a job may use the capacity that a system job is still collecting.
+
+    A service may while one of its pending allocations is a replacement or a surge allocation. At a lower priority,
+    the system job must be able to take the capacity back.
+    """
+    if job.spec.workload.kind != "service":
+        return False
+    if job.spec.priority < system_job.spec.priority and not store.holds.may_preempt(system_job, job):
+        return False
+    admitted = min(job.replicas, job.admitted)
+    never_placed = admitted - int((job.newest[:admitted] != NONE).sum())
+    return len(job.pending) > never_placed
+
+
+def fits_now(store: StateStore, job: JobRecord, slot: int, claims: Mapping[JobRecord, Claim], now_ms: int) -> bool:
+    """Return whether a system job with one of a node's `claims` waits for nothing but its planner."""
+    with WorkingOn(job.id):
+        free = store.holds.available_to(job, job.ordinal_on[slot], slot, now_ms, overrides_nominations=False)
+        free.take(claim for other, claim in claims.items() if precedes(other, job))
+        return free.check(job) is None
+
+
+def respected_by(
+    store: StateStore, job: JobRecord, slot: int, claims: Mapping[JobRecord, Claim], now_ms: int
+) -> dict[JobRecord, Claim]:
+    """Return those of a node's claims that a job must leave alone."""
+    preceding = (other for other in claims if precedes(other, job))
+    return {
+        other: claims[other]
+        for other in preceding
+        if not admits_replacements(store, other, job) or fits_now(store, other, slot, claims, now_ms)
+    }
+
+
 def is_preceded_on(store: StateStore, job: JobRecord, slot: int) -> bool:
     """Return whether a system job that `precedes` the job waits for a node. That is much faster than `claims_on`."""
     for number in store.jobs.pending_system:
@@ -62,9 +100,11 @@ def is_exempt(store: StateStore, job: JobRecord, ordinal: int, slot: int) -> boo
     return any(job.spec.gang or hold.ordinal in (ordinal, NONE) for hold in holds)
 
 
-def claims_on(store: StateStore, slot: int, may_run: Callable[[JobRecord], bool]) -> dict[JobRecord, Claim]:
+def claims_on(
+    store: StateStore, slot: int, now_ms: int, may_run: Callable[[JobRecord], bool]
+) -> dict[JobRecord, Claim]:
     """Return the full claims on a node. `may_run` tells whether only capacity keeps a system job off it."""
-    holds, claims = store.holds, dict[JobRecord, Claim]()
+    claims: dict[JobRecord, Claim] = {}
     for job in claimants(store):
         if job.ordinal_on.get(slot, NONE) not in job.pending:
             continue
@@ -73,9 +113,23 @@ def claims_on(store: StateStore, slot: int, may_run: Callable[[JobRecord], bool]
             if claim is None or not may_run(job):
                 continue
             # Most allocations fit at once, and then the node's attempts need not be read.
-            if _fits(store, job, slot, claims, []) or _fits(store, job, slot, claims, holds.ending_for(job, slot)):
+            fits_at_once = _fits(store, job, slot, claims, [])
+            if fits_at_once or _fits(store, job, slot, claims, _ending_soon(store, job, slot, now_ms)):
                 claims[job] = claim
     return claims
+
+
+def _ending_soon(store: StateStore, job: JobRecord, slot: int, now_ms: int) -> list[int]:
+    """Return the rows of the attempts on a node that are worth a system job's wait."""
+    last_row = job.newest_row(job.ordinal_on[slot])
+    since_ms = max(job.status.time_ms, 0 if last_row == NONE else store.attempts.ended_ms[last_row])
+    return [
+        row
+        for row in store.holds.ending_for(job, slot)
+        if store.attempts.stop_index[row]
+        or store.holds.may_preempt(job, store.job_of(row))
+        or store.estimates.may_end(row, since_ms, lambda time_ms: time_ms <= now_ms)
+    ]
 
 
 def _fits(store: StateStore, job: JobRecord, slot: int, earlier: Mapping[JobRecord, Claim], leaving: list[int]) -> bool:

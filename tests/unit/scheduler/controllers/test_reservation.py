@@ -17,7 +17,6 @@ from scheduler.state.apply.placement import system_claims
 from scheduler.state.apply.placement.reservation import (
     CLASSES_MAX,
     JOBS_MAX,
-    LONG_RUN_MS,
     NODES_MAX,
     PAUSE_MS,
     TURN_MS,
@@ -25,6 +24,7 @@ from scheduler.state.apply.placement.reservation import (
     WAITED_MS,
     reservation_due,
 )
+from scheduler.state.estimates import LONG_RUN_MS
 from tests.support.scheduler.scheduler_world import BAD, STOPPED, SchedulerWorld, job
 from tests.support.scheduler.state_queries import job_detail
 

@@ -6,6 +6,7 @@ from itertools import permutations
 from random import Random
 from typing import Any
 
+import msgspec
 import pytest
 
 from chaos.simulation.fuzz.oracles.placement import check_placement
@@ -14,13 +15,14 @@ from scheduler.explain.placement import why_not_placed
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.jobspec.schema import REQUIRED
 from scheduler.model import commands
-from scheduler.model.types import Gpus, ResolvedJob
+from scheduler.model.types import Cpus, Gpus, Limits, ResolvedJob
 from scheduler.planner.planner import Planner
 from scheduler.planner.system_claims import NODES_PER_REFRESH
 from scheduler.state.apply.placement.reservation import WAITED_MS
+from scheduler.state.estimates import LONG_RUN_MS
 from scheduler.state.spare import least_supplied
 from tests.support.budget import seeds
-from tests.support.scheduler.scheduler_world import OK, STOPPED, job
+from tests.support.scheduler.scheduler_world import MIB, OK, STOPPED, job
 from tests.support.scheduler.traced_world import TracedWorld
 
 
@@ -124,14 +126,18 @@ def test_nomination_outlasts_a_lost_or_rejected_plan_for_another_node(gang: bool
     assert world.run() == ["urgent.0"]
 
 
-def test_replacement_for_a_lost_node_is_not_promised_claimed_capacity() -> None:
-    world = Cluster("a1", "a2")
-    world.run(sized("long", 300, kind="batch"))
-    world.run(sized("web", 500, on_disconnect="replace"))
-    world.lose(world.formatted("default/web.0").node)
-    assert world.run(sized("shipper", 900, kind="system")) == []
-    assert "the system job default/shipper goes first" in world.why("web")
-    assert "next plan" not in world.why("web")
+@pytest.mark.parametrize("fields", [{}, {"priority": -1}, {"replicas": 2}])
+def test_claim_does_not_keep_out_the_replacement_for_a_lost_node(fields: dict[str, Any]) -> None:
+    world = Cluster("a1")
+    world.run(sized("web", 600, on_disconnect="replace", **fields))
+    world.register("a2", cpu=1000)
+    world.run(sized("long", 300, kind="batch", nodeSelector={"skerry/node": "a2"}), foreign="web")
+    shipper = sized("shipper", 900, kind="system", nodeSelector={"skerry/node": "a2"})
+    assert world.run(shipper, sized("queued", 600)) == []
+    world.lose("a1")
+    assert "goes first" not in world.why("web")
+    assert "default/web is pending" in check_placement(world.state, ["a2"], world.now_ms)
+    assert world.run() in (["web.0"], ["web.1"])
 
 
 @pytest.mark.parametrize("fields", [{}, {"gang": True}, {"kind": "batch"}])
@@ -302,3 +308,114 @@ def test_random_queue_settles_with_nothing_left_that_fits(seed: int) -> None:
         if not (world.state.nominations() or has_stopping_gang):  # the oracle expects that victims have exited
             assert check_placement(world.state, nodes, world.now_ms) == "", step
     assert world.finding("system-job-first").ok is not False
+
+
+def test_claim_does_not_keep_out_the_surge_of_an_update() -> None:
+    world, strategy = Cluster("a1"), {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}}
+    world.run(sized("long", 300, kind="batch"), sized("web", 200, strategy=strategy))
+    world.report("default/web.0", "running")
+    assert world.run(sized("shipper", 700, kind="system"), sized("queued", 200)) == []
+    assert not world.planner.plan_new_job(sized("new", 150), world.now_ms).placements
+    world.now_ms += 60_000
+    assert world.run(sized("web", 200, strategy=strategy, command=["/bin/false"])) == ["web.1"]
+
+
+def test_replacement_prefers_a_node_without_a_claim() -> None:
+    world = Cluster("a1")
+    world.run(sized("web", 300, on_disconnect="replace"))
+    for node, cpu in (("a2", 200), ("a3", 700)):
+        world.register(node, cpu=1000)
+        world.run(sized(f"on-{node}", cpu, kind="batch", nodeSelector={"skerry/node": node}))
+    world.run(sized("shipper", 900, kind="system", nodeSelector={"skerry/node": "a2"}))
+    world.lose("a1")
+    assert world.run() == ["web.0"]
+    assert world.formatted("default/web.0").node == "a3"
+
+
+def test_system_job_that_fits_at_once_goes_before_a_replacement() -> None:
+    world = Cluster("a1")
+    world.run(sized("web", 500, on_disconnect="replace"))
+    world.lose("a1")
+    world.register("a2", cpu=1000)
+    assert world.run(sized("shipper", 900, kind="system"), foreign="shipper") == []
+    assert "the system job default/shipper goes first" in world.why("web")
+    assert "next plan" not in world.why("web")
+
+
+def test_claim_does_not_wait_forever_for_batch_work() -> None:
+    world = Cluster("a1")
+    world.run(sized("endless", 300, kind="batch"))
+    assert world.run(sized("shipper", 900, kind="system"), sized("other", 500)) == []
+    assert not world.planner.plan(world.now_ms).placements
+    world.now_ms += LONG_RUN_MS
+    assert "goes first" not in world.why("other")
+    assert "default/other is pending" in check_placement(world.state, ["a1"], world.now_ms)
+    assert world.run() == ["other.0"]
+
+
+def test_lapsed_claim_does_not_prevent_a_reservation() -> None:
+    world = Cluster("a1")
+    world.run(sized("endless", 300, kind="batch"))
+    world.run(sized("shipper", 900, kind="system"))
+    world.now_ms += LONG_RUN_MS
+    assert world.run(sized("small", 300, kind="batch")) == ["small.0"]
+    world.run(sized("large", 700, kind="batch"))
+    assert world.reserve() == ["large"]
+
+
+@pytest.mark.parametrize("fields", [{}, {"gang": True}])
+def test_other_replica_leaves_quota_to_a_system_job(fields: dict[str, Any]) -> None:
+    world = Cluster("a1")
+    world.apply(commands.SetNamespace("default", {"allocations": 1}, (), 1, world.now_ms))
+    world.run(sized("first", 100, kind="batch"))
+    assert world.run(sized("queued", 100, **fields), sized("shipper", 100, kind="system")) == []
+    world.ends("default/first.0")
+    assert world.run(foreign="shipper") == []
+    assert world.run() == ["shipper.0"]
+
+
+def test_system_job_that_lacks_capacity_keeps_no_quota() -> None:
+    world = Cluster("a1")
+    world.apply(commands.SetNamespace("default", {"allocations": 2}, (), 1, world.now_ms))
+    world.run(sized("first", 500, kind="batch"))
+    assert world.run(sized("shipper", 900, kind="system"), sized("tiny", 100)) == ["tiny.0"]
+
+
+@pytest.mark.parametrize("fields", [{}, {"gang": True}, {"priority": 1, "preemptionPolicy": "Never"}])
+def test_large_job_gets_another_node_when_a_system_job_takes_its_reserved_one(fields: dict[str, Any]) -> None:
+    world = reserved(**fields)
+    world.register("a2", cpu=1000)
+    world.submit(sized("stream", 500, kind="batch", replicas=9))
+    assert not world.plan(world.at("default/stream.0", "a2"), world.at("default/stream.1", "a2")).refused
+    assert world.run(sized("shipper", 400, kind="system", nodeSelector={"skerry/node": "a1"})) == ["shipper.0"]
+    assert world.reserve() == ["large"]
+    assert "a2 reserved for it" in world.why("large")
+    world.ends("default/stream.0")
+    assert world.run() == []
+    world.ends("default/stream.1")
+    assert world.run() == ["large.0"]
+
+
+def with_devices(name: str, device: str, count: int = 1, **fields: Any) -> ResolvedJob:
+    """Return a job that needs `count` CPUs. They are exclusive, or come with as many GPUs."""
+    if device == "gpus":
+        return job(name, cpu_millicores=1000 * count, gpu_thousandths=1000 * count, **fields)
+    return job(name, cpu_millicores=1000 * count, limits=Limits(1000 * count, 64 * MIB, 0), **fields)
+
+
+FOUR_DEVICES: dict[str, dict[str, Any]] = {
+    "gpus": {"gpus": Gpus(4, "h100")},
+    "static-cpus": {"cpus": msgspec.convert(([(0, (cpu,)) for cpu in range(4)], "single-numa-node"), Cpus)},
+    "shared-cpus": {},
+}
+
+
+@pytest.mark.parametrize(("device", "room"), [("gpus", 3), ("static-cpus", 3), ("shared-cpus", 5)])
+def test_claim_keeps_only_the_devices_that_it_needs(device: str, room: int) -> None:
+    world = Cluster()
+    world.register("a1", cpu=6000, **FOUR_DEVICES[device])
+    world.run(job("first", kind="batch", ports=(80,)))
+    assert world.run(with_devices("shipper", device, kind="system", ports=(80,))) == []
+    assert len(world.run(with_devices("other", device, replicas=9))) == room
+    world.ends("default/first.0")
+    assert world.run() == ["shipper.0"]
