@@ -355,10 +355,10 @@ def _held_for_restart(state: ClusterState, job: JobRecord) -> str:
         return ""
     if blocking_quota(state, job):
         hold = restarts.holding_quota_against(job, ordinal)[0]
-        return f"; quota is held for {hold.job.allocation(hold.ordinal)}"
+        return f"; quota is held for {hold.holder}"
     for slot in store.holds.slots((HoldKind.RESTART,)):
         if restarts.could_run(job, slot) and (holds := respected_by(job, ordinal, restarts.on(slot))):
-            return f"; capacity on {store.nodes.names[slot]} is held for {holds[0].job.allocation(holds[0].ordinal)}"
+            return f"; capacity on {store.nodes.names[slot]} is held for {holds[0].holder}"
     return ""
 
 

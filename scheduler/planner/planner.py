@@ -518,6 +518,14 @@ class SchedulingCycle:
             share_limit: The dominant share at which the namespace's turn ends, or None for no limit.
             movable: Whether the placements may be repacked at the end of the cycle.
         """
+        if shared := self.restarts.shared_slots(job):
+            with self.restarts.lending_shared(job), self._scope.nested() as scope:
+                scope.lift(assumption for assumption in self._still_reserved() if assumption.slot in shared)
+                self._take_turn(job, limit, share_limit, movable=False)
+        else:
+            self._take_turn(job, limit, share_limit, movable=movable)
+
+    def _take_turn(self, job: JobRecord, limit: int, share_limit: int | None, *, movable: bool) -> None:
         if self.restarts.of(job) and not job.spec.gang and self._place_holders(job, limit):
             return
         quota_left = self._shares.quota_left(job, self._quota_held_against(job))
@@ -675,10 +683,11 @@ class SchedulingCycle:
         capacity that it may backfill. Bookings on `held_slots`, where the job has restart holds, do not count.
         """
         scope = self._scope.nested()
-        scope.assume(assumption for assumption in self._booked_against(job) if assumption.slot not in held_slots)
+        exempt = dict.fromkeys(held_slots) | self.restarts.shared_slots(job)
+        scope.assume(assumption for assumption in self._booked_against(job) if assumption.slot not in exempt)
         for reservation, assumptions in self._reserved:
             if self._state.store.holds.may_backfill(job, reservation, self._now_ms):
-                scope.lift(assumptions)
+                scope.lift(assumption for assumption in assumptions if id(assumption) in scope.withheld)
         return scope
 
     def _booked_against(self, job: JobRecord) -> list[Assumption]:

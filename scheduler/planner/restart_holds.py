@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Final
 
 from scheduler.engine.assume_cache import Assumption
 from scheduler.engine.rules.resources import Amounts
 from scheduler.planner.inflight import InFlightTracker
 from scheduler.planner.undo import UndoScope
-from scheduler.state.holds import RestartHold, respected_by
+from scheduler.state.holds import SHARED, RestartHold, respected_by
 from scheduler.state.restart_holds import quota_of, quota_respected_by
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE
@@ -41,8 +42,13 @@ class WithheldRestarts:
         """The holds that the current priority must respect, including those that keep only quota."""
         self._assumed: dict[RestartHold, Assumption] = {}
         self._by_job: dict[int, dict[int, RestartHold]] = {}
+        self._shared: dict[int, list[RestartHold]] = {}
+        """By job number, the shared holds on nodes. They stay whole for the cycle, although placements use them up."""
         for hold in waiting:
-            self._by_job.setdefault(hold.job.number, {})[hold.ordinal] = hold
+            if hold.ordinal != SHARED:
+                self._by_job.setdefault(hold.job.number, {})[hold.ordinal] = hold
+            elif hold.slot != NONE:
+                self._shared.setdefault(hold.job.number, []).append(hold)
 
     def reach(self, priority: int) -> None:
         """Assume the holds of this priority and above."""
@@ -75,6 +81,19 @@ class WithheldRestarts:
         """Return the assumptions of the holds that any allocation of the job may use."""
         holds = self.of(job).values()
         return [self._assumed[hold] for hold in holds if hold.slot != NONE and hold.is_shared_within(job)]
+
+    def shared_slots(self, job: JobRecord) -> dict[int, None]:
+        """Return the nodes on which the job has a shared hold."""
+        return dict.fromkeys(hold.slot for hold in self._shared.get(job.number, ()))
+
+    @contextmanager
+    def lending_shared(self, job: JobRecord) -> Iterator[None]:
+        """Free the job's shared holds for its turn."""
+        lent = {hold: self._assumed.pop(hold) for hold in self._shared.get(job.number, ())}
+        self._scope.lift(lent.values())
+        yield
+        self._scope.assume(lent.values())
+        self._assumed |= lent
 
     def lend(self, own: RestartHold, scope: UndoScope) -> None:
         """Free for a holder its own hold and those that it need not respect, until `scope` ends."""

@@ -26,7 +26,7 @@ validated when they are read. Releasing a hold at every change of its job, node 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from enum import StrEnum
 from functools import cache
 from typing import Final
@@ -63,6 +63,8 @@ class HoldKind(StrEnum):
 ALL_KINDS: Final = tuple(HoldKind)
 NOMINATED: Final = (HoldKind.NOMINATION, HoldKind.GANG)
 """The kinds that tie one allocation to a node. An allocation has at most one hold of these kinds."""
+SHARED: Final = -2
+"""The ordinal of a restart hold that belongs to its job as a whole. See `scheduler.state.shared_places`."""
 
 
 class Hold(Struct, frozen=True, gc=False, array_like=True):
@@ -80,9 +82,11 @@ class Hold(Struct, frozen=True, gc=False, array_like=True):
     start_ms: int = 0
     """The Unix time from which the capacity is needed, or 0 for as soon as possible."""
     since_ms: int = 0
-    """The Unix time at which a reservation was made."""
+    """The Unix time at which a reservation was made, or a shared hold last changed."""
     inherited_from: int = NONE
     """The allocation whose place a restart hold keeps, if that is not `ordinal` itself."""
+    amounts: tuple[tuple[str, int], ...] = ()
+    """What a shared hold keeps, by quota dimension."""
 
     def predecessor_row(self, job: JobRecord) -> int:
         """Return the row of the attempt whose place a restart hold keeps, or `NONE`."""
@@ -128,6 +132,11 @@ class RestartHold(Struct, frozen=True, eq=False):
     """Whether it fits now, besides the earlier holds that fit."""
 
     @property
+    def holder(self) -> str:
+        """The id of the allocation, or of the job if the hold is shared."""
+        return self.job.id if self.ordinal == SHARED else self.job.allocation(self.ordinal)
+
+    @property
     def growth(self) -> Counter[str]:
         """What the next attempt needs beyond its inherited place, by quota dimension."""
         return Counter(self.job.usage) - Counter(self.inherited.usage)
@@ -139,7 +148,7 @@ class RestartHold(Struct, frozen=True, eq=False):
 
     def is_for(self, job: JobRecord, ordinal: int) -> bool:
         """Return whether this is an allocation's own hold. The members of a gang own theirs together."""
-        return self.job is job and (self.ordinal == ordinal or job.spec.gang)
+        return self.job is job and self.ordinal != SHARED and (self.ordinal == ordinal or job.spec.gang)
 
     def is_shared_within(self, job: JobRecord) -> bool:
         """Return whether any allocation of the job may use this hold.
@@ -147,7 +156,9 @@ class RestartHold(Struct, frozen=True, eq=False):
         A gang is placed as a whole. And in an ordered update, an allocation that waits for its turn must not keep out
         the one that it waits for.
         """
-        return self.job is job and (job.spec.gang or not (self.is_tied or self.ordinal in job.pending))
+        if self.job is not job:
+            return False
+        return job.spec.gang or self.ordinal == SHARED or not (self.is_tied or self.ordinal in job.pending)
 
 
 def respected_by(job: JobRecord, ordinal: int, holds: Sequence[RestartHold]) -> list[RestartHold]:
@@ -195,6 +206,8 @@ class Holds:
         """Node slot → job number → the job's holds there. The order of the keys differs between replicas."""
         self._counts: dict[HoldKind, dict[int, int]] = {kind: {} for kind in HoldKind}
         """Kind → job number → number of holds."""
+        self._shared: dict[int, dict[int, Hold]] = {}
+        """Job number → node slot → shared hold."""
         self._jobs = jobs
         self._nodes = nodes
         self._attempts = attempts
@@ -217,6 +230,16 @@ class Holds:
         """Keep a node for an allocation's next attempt, whatever the version and the generation are by then."""
         self.release(job, (*NOMINATED, HoldKind.RESTART), ordinals=(ordinal,))
         self._add(job, [Hold(HoldKind.RESTART, slot, ordinal, inherited_from=inherited_from)])
+
+    def share(self, job: JobRecord, slot: int, amounts: Amounts, now_ms: int) -> None:
+        """Replace the job's shared hold on a node. Without amounts, only release it."""
+        if (old := self.shared(job).get(slot)) is not None:
+            self._unindex(job.number, old)
+            self._jobs.unblock_events += 1
+            self._put(job, [hold for hold in self._rows[job.number] if hold.ordinal != SHARED or hold.slot != slot])
+        if amounts:
+            by_name = tuple(sorted(amounts.items()))
+            self._add(job, [Hold(HoldKind.RESTART, slot, SHARED, count=0, since_ms=now_ms, amounts=by_name)])
 
     def reserve(self, reservation: Reservation) -> None:
         """Replace the reservations that concern this job's pool. One without holds only ends them."""
@@ -258,8 +281,11 @@ class Holds:
                 self._jobs.unblock_events += 1
             else:
                 kept.append(hold)
-        if kept:
-            self._rows[job.number] = tuple(kept)
+        self._put(job, kept)
+
+    def _put(self, job: JobRecord, holds: Sequence[Hold]) -> None:
+        if holds:
+            self._rows[job.number] = tuple(holds)
         else:
             self._rows.discard(job.number)
 
@@ -289,6 +315,8 @@ class Holds:
         self.on.setdefault(hold.slot, {}).setdefault(number, []).append(hold)
         counts = self._counts[hold.kind]
         counts[number] = counts.get(number, 0) + 1
+        if hold.ordinal == SHARED:
+            self._shared.setdefault(number, {})[hold.slot] = hold
 
     def _unindex(self, number: int, hold: Hold) -> None:
         on_node, counts = self.on[hold.slot], self._counts[hold.kind]
@@ -300,6 +328,10 @@ class Holds:
         counts[number] -= 1
         if not counts[number]:
             del counts[number]
+        if hold.ordinal == SHARED:
+            del self._shared[number][hold.slot]
+            if not self._shared[number]:
+                del self._shared[number]
 
     # Reading holds
 
@@ -319,6 +351,10 @@ class Holds:
     def count(self, job: JobRecord, kind: HoldKind) -> int:
         """Return how many holds of one kind a job has, valid or not."""
         return self._counts[kind].get(job.number, 0)
+
+    def shared(self, job: JobRecord) -> Mapping[int, Hold]:
+        """Return the job's shared holds by slot."""
+        return self._shared.get(job.number, {})
 
     def restarting(self, namespace: str | None = None) -> list[tuple[JobRecord, int]]:
         """Return the jobs with restart holds, valid or not, and how many each has. None means all namespaces."""
@@ -505,6 +541,8 @@ class Holds:
             # An allocation that also has a nomination here was handled above, and must not count twice.
             if not any(holder is restart.job and hold.ordinal == restart.ordinal for holder, hold in counted):
                 free.take([self.claim_of(restart.sized_as)])
+        if any(restart.job is job and restart.ordinal == SHARED for restart in restarts):
+            return free
         # The capacity was freed for this allocation, or by it, so no later hold may keep it out.
         if not is_nominated and not any(restart.is_for(job, ordinal) for restart in restarts):
             free.take(self._reserved_against(job, slot, now_ms, preempts=bool(victims)))

@@ -9,6 +9,8 @@ placed on another node, unless a local volume *ties* it to this one. What is hel
     cannot start there, and may be rolled back  what the last one had
     cannot use the node, as after a drain       only the quota
 
+`scheduler.state.shared_places` keeps what no single allocation inherits.
+
 A restart hold differs from a nomination in two ways. It outlasts changes of the job's version and of the node's
 generation, because updates and reboots are what it is for. And while the allocation cannot run on the node, its claim
 there lies dormant: a database that was preempted or drained is first in line when its node is available again.
@@ -23,6 +25,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from copy import copy
+from operator import sub
 from typing import Final
 
 import numpy as np
@@ -36,12 +39,13 @@ from scheduler.engine.rules.selectors import required_node_affinity
 from scheduler.engine.rules.taints import untolerated
 from scheduler.engine.usage import DIMENSIONS, Usage, allocation_usage
 from scheduler.model.containers.task import has_local_volumes
-from scheduler.model.resources import requests_of
+from scheduler.model.resources import GPU, requests_of
 from scheduler.model.types import ALL_POOLS, Capacity, NodeState
 from scheduler.state.blame import WorkingOn
 from scheduler.state.claims import FreeCapacity
 from scheduler.state.evaluations import expects_attempt
-from scheduler.state.holds import Hold, HoldKind, Holds, RestartHold
+from scheduler.state.holds import SHARED, Hold, HoldKind, Holds, RestartHold
+from scheduler.state.shared_places import SharedPlaces, concurrency
 from scheduler.state.tables.allocations import NONE, AttemptTable
 from scheduler.state.tables.jobs import JobRecord, JobTable
 from scheduler.state.tables.namespaces import NamespaceTable
@@ -50,9 +54,11 @@ from scheduler.state.tables.services import DynamicPorts
 from scheduler.state.tables.volumes import VolumeTable, claims_of
 
 UNTIED_MAX: Final = 256
-"""With this many restart holds, a namespace gets more only for updates, gangs and volumes. Every plan reads them."""
+"""Every plan reads all restart holds. So a job's further places are shared, unless it is a gang or has volumes."""
 UPDATED_MAX: Final = 1024
-"""The limit for one job's update, whose holds rarely last long. A namespace has twice as many."""
+"""The same limit for an update, whose holds rarely last long. A namespace has twice as many."""
+FIRST_HOLDS: Final = 8
+"""A job gets this many holds however large the other restarting jobs are. A namespace has `UNTIED_MAX` of these."""
 
 
 class RestartHolds(Struct, frozen=True):
@@ -66,14 +72,31 @@ class RestartHolds(Struct, frozen=True):
     volumes: VolumeTable
     dynamic_ports: DynamicPorts
 
+    @property
+    def shared(self) -> SharedPlaces:
+        """The holds that belong to a job as a whole."""
+        return SharedPlaces(self.holds, self.attempts)
+
     def keep(self, job: JobRecord, row: int) -> bool:
         """Hold the place of an attempt that has just ended, if it is entitled. Return whether the next one fits."""
         ordinal, slot = self.attempts.ordinal[row], self.attempts.node[row]
-        if job.newest_row(ordinal) != row or (heir := self._heir(job, row)) == NONE:
+        if job.newest_row(ordinal) != row or ordinal >= job.wanted:
+            return False
+        heir = self._heir(job, row)
+        self.keep_remainder(job, row, has_heir=heir != NONE)
+        if heir == NONE:
             return False
         stored = Hold(HoldKind.RESTART, slot, heir, inherited_from=NONE if heir == ordinal else ordinal)
-        if not self.is_awaited(job, stored) or not self._is_entitled(job, row):
+        if not self.is_awaited(job, stored):
             return False
+        if not has_local_volumes(job.spec.workload.task):
+            if self.attempts.stop_index[row] and self._gives_way(job, row):
+                return False
+            limit = UPDATED_MAX if self._is_updated(job, row) else UNTIED_MAX
+            is_within_limits = self.holds.count(job, HoldKind.RESTART) < limit and self._namespace_has_room(job, row)
+            if not (is_within_limits or job.spec.gang):
+                self._share(job, row, Counter(self.attempts.usage(row)) & Counter(job.usage))
+                return False
         self.holds.keep_for_restart(job, heir, slot, stored.inherited_from)
         return heir == ordinal and self.is_usable(job, stored)
 
@@ -84,23 +107,43 @@ class RestartHolds(Struct, frozen=True):
             return ordinal
         # An updated batch job starts again from index 0. With `parallelism`, other indexes thus replace those that ran.
         starts_over = job.spec.batch.parallelism and self._is_updated(job, row) and not job.is_pinned
-        if not starts_over or self.holds.count(job, HoldKind.RESTART) >= min(len(job.pending), UPDATED_MAX):
+        if not starts_over or self.holds.count(job, HoldKind.RESTART) - len(self.holds.shared(job)) >= min(
+            len(job.pending), UPDATED_MAX
+        ):
             return NONE
         holders = dict.fromkeys(hold.ordinal for hold in self.holds.of(job.number, HoldKind.RESTART))
         return next((other for other in range(job.admitted) if other in job.pending and other not in holders), NONE)
 
-    def _is_entitled(self, job: JobRecord, row: int) -> bool:
-        """Return whether the successor of an ended attempt gets a hold."""
-        if has_local_volumes(job.spec.workload.task):
-            return True
-        if self.attempts.stop_index[row] and self._gives_way(job, row):
+    def keep_remainder(self, job: JobRecord, row: int, *, has_heir: bool) -> None:
+        """Hold what no single allocation inherits of an ended attempt, if an update has changed count and size."""
+        if job.newest_row(self.attempts.ordinal[row]) != row or not self._is_reshaped(job, row):
+            return
+        remainder = Counter(self.attempts.usage(row)) - Counter(job.usage if has_heir else {})
+        if remainder and self.shared.are_awaited(job):
+            self._share(job, row, remainder)
+
+    def _is_reshaped(self, job: JobRecord, row: int) -> bool:
+        """Return whether an update has stopped an attempt, and wants more allocations, or fewer and larger ones."""
+        if job.stopped or job.is_system or not (self.attempts.stop_index[row] and self._is_updated(job, row)):
             return False
-        if job.spec.gang:
-            return True
-        in_namespace = sum(count for _, count in self.holds.restarting(job.namespace))
-        if self._is_updated(job, row):
-            return self.holds.count(job, HoldKind.RESTART) < UPDATED_MAX and in_namespace < 2 * UPDATED_MAX
-        return in_namespace < UNTIED_MAX
+        change = concurrency(job.spec) - concurrency(self.jobs.spec_of(job, self.attempts.version[row]))
+        return change > 0 or (change < 0 and not Counter(job.usage) <= Counter(self.attempts.usage(row)))
+
+    def _share(self, job: JobRecord, row: int, amounts: Amounts) -> None:
+        slot, ended_ms = self.attempts.node[row], self.attempts.ended_ms[row]
+        if job.is_system or job.delay.until_ms > ended_ms:  # a system job goes first on its nodes anyway
+            return
+        if slot in self.holds.shared(job) or self._namespace_has_room(job, row, extra=UNTIED_MAX):
+            self.shared.add(job, slot, amounts, ended_ms)
+
+    def _namespace_has_room(self, job: JobRecord, row: int, extra: int = 0) -> bool:
+        """Return whether the namespace's limits, raised by `extra`, allow a hold for an ended attempt."""
+        counts = [count for _, count in self.holds.restarting(job.namespace)]
+        has_room = sum(counts) < 2 * UPDATED_MAX + extra
+        if self.holds.count(job, HoldKind.RESTART) >= FIRST_HOLDS:
+            return has_room
+        first_holds = sum(min(count, FIRST_HOLDS) for count in counts)
+        return first_holds < UNTIED_MAX + extra or (has_room and self._is_updated(job, row))
 
     def _gives_way(self, job: JobRecord, row: int) -> bool:
         """Return whether a stopped attempt leaves its place to others."""
@@ -124,7 +167,8 @@ class RestartHolds(Struct, frozen=True):
         owner, ordinal = self.jobs.by_number[self.attempts.job[row]], self.attempts.ordinal[row]
         if owner.stopped or owner.spec.priority < job.spec.priority or not self._is_updated(owner, row):
             return False
-        return owner.newest_row(ordinal) == row and owner.wants(ordinal) and self._suits(owner, self.attempts.node[row])
+        is_inherited = owner.wants(ordinal) or self._is_reshaped(owner, row)
+        return owner.newest_row(ordinal) == row and is_inherited and self._suits(owner, self.attempts.node[row])
 
     def is_awaited(self, job: JobRecord, stored: Hold) -> bool:
         """Return whether the hold's predecessor has ended on its node, and another attempt will follow."""
@@ -153,17 +197,23 @@ class RestartHolds(Struct, frozen=True):
             for stored in self.holds.of(job.number, HoldKind.RESTART)
             if (job.number, stored.ordinal) not in on_nodes
         )
-        if quota_only := [hold for hold in self._evaluate(others) if hold.slot == NONE]:
+        quota_only = [hold for hold in self._evaluate(others) if hold.slot == NONE]
+        for job, _ in self.holds.restarting():
+            if self.namespaces.has_quota(job.namespace):
+                quota_only += self.shared.quota(job)
+        if quota_only:
             by_slot[NONE] = quota_only
         return by_slot
 
     def of(self, job: JobRecord) -> list[RestartHold]:
-        """Return the job's holds that are in force. Their `fits` is not set."""
-        return self._evaluate((job, stored) for stored in self.holds.of(job.number, HoldKind.RESTART))
+        """Return the job's holds that are in force. Their `fits` is not set, and shared holds keep only quota."""
+        holds = self._evaluate((job, stored) for stored in self.holds.of(job.number, HoldKind.RESTART))
+        return holds + self.shared.quota(job)
 
     def on(self, slot: int) -> list[RestartHold]:
         """Return the holds that claim capacity on a node, in order of precedence."""
         active = [hold for hold in self._evaluate(self.holds.on_node(slot, (HoldKind.RESTART,))) if hold.slot == slot]
+        active += self._shared_on(slot, active)
         # An allocation may not grow at the expense of a neighbour that only wants its own capacity back.
         ranks = self._growth_ranks(slot, active)
         active.sort(
@@ -176,6 +226,30 @@ class RestartHolds(Struct, frozen=True):
                     free.take([self.holds.claim_of(hold.sized_as)])
                     active[position] = replace(hold, fits=True)
         return active
+
+    def _shared_on(self, slot: int, others: Sequence[RestartHold]) -> list[RestartHold]:
+        """Return a node's shared holds. They claim only what the others leave, so no two jobs wait for each other."""
+        holders = (self.jobs.by_number[number] for number in sorted(self.holds.on.get(slot, ())))
+        jobs = [job for job in holders if slot in self.holds.shared(job)]
+        if not jobs or self.nodes.entries[slot].lost_index:
+            return []
+        free, capacities, shared = FreeCapacity(self.nodes, self.attempts, slot), self.nodes.capacities, []
+        free.take(self.holds.claim_of(hold.inherited) for hold in others)
+        for job in sorted(jobs, key=lambda job: -job.spec.priority):
+            with WorkingOn(job.id):
+                if self._may_share(job, slot):
+                    left = dict(
+                        zip(capacities.resources, map(sub, capacities.allocatable[slot], free.used), strict=True)
+                    )
+                    left[GPU] = int(free.devices.sum()) if job.spec.gpu_thousandths else 0
+                    shared.append(self.shared.capacity(job, slot, left))
+                    free.take([self.holds.claim_of(shared[-1].sized_as)])
+        return shared
+
+    def _may_share(self, job: JobRecord, slot: int) -> bool:
+        """Return whether the job, or the revision that it may roll back to, could use a shared hold on a node."""
+        may_roll_back = job.rollout.is_active and job.spec.update.auto_rollback
+        return not job.quarantine and (may_roll_back or self.could_run(job, slot, waits=True))
 
     def _growth_ranks(self, slot: int, holds: Sequence[RestartHold]) -> dict[JobRecord, tuple[int, ...]]:
         """Rank growing holders by `inherited`: first those that need no other's place, then the least growth."""
@@ -304,7 +378,7 @@ class RestartHolds(Struct, frozen=True):
             return True
         held = Usage()
         for holder, count in self.holds.restarting(job.namespace):
-            held.add(job.namespace, holder.usage, count)
+            held.add(job.namespace, holder.usage, count + holder.replicas if self.holds.shared(holder) else count)
             if holder.rollout.is_active and holder.spec.update.auto_rollback:
                 # A hold may have the size of an earlier revision. Counting the largest of them too errs safely.
                 largest = Counter[str]()
@@ -328,7 +402,7 @@ class RestartHolds(Struct, frozen=True):
         slots: list[int] = []
         holds = [hold for hold in holds if hold.slot != NONE]
         for volume, writes in claims_of(job.spec.workload, 0).items():
-            others = (hold for hold in holds if writes and hold.job is not job)
+            others = (hold for hold in holds if writes and hold.job is not job and hold.ordinal != SHARED)
             slots += [hold.slot for hold in others if claims_of(hold.job.spec.workload, hold.ordinal).get(volume)]
         held_slots: dict[JobRecord, list[int]] = {}
         for hold in holds:
@@ -353,8 +427,10 @@ def quota_respected_by(job: JobRecord, own: RestartHold | None, holds: Iterable[
     if not (own.grows or job.spec.gang):  # a gang may have more members than holds
         return []
     # If two holders each need the other's quota, the one that grows less gets it. Otherwise both would stay down.
-    growth = own.growth
-    respected = (hold for hold in rivals if hold.job is not job and not (hold.grows and hold.growth >= growth))
+    # Growth into a shared hold does not count.
+    growth, others = own.growth, [hold for hold in rivals if hold.job is not job]
+    sharing = dict.fromkeys(hold.job for hold in others if hold.ordinal == SHARED)
+    respected = (hold for hold in others if hold.job in sharing or not (hold.grows and hold.growth >= growth))
     return [replace(hold, sized_as=hold.inherited) if hold.grows else hold for hold in respected]
 
 

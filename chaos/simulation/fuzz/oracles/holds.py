@@ -20,7 +20,7 @@ from chaos.simulation.fuzz.oracles.node_fit import has_room, suits
 from scheduler.engine.usage import allocation_usage, dominant_share
 from scheduler.model.resources import capacity_fields
 from scheduler.model.types import NodeState
-from scheduler.state.holds import Hold, HoldKind
+from scheduler.state.holds import SHARED, Hold, HoldKind
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.jobs import JobRecord
@@ -63,6 +63,8 @@ class HoldModel:
             for number, holds in sorted(by_job.items())
             for hold in holds
         ]
+        self._shared = [(job, hold) for job, hold in self._stored if hold.ordinal == SHARED and self._is_short(job)]
+        self._stored = [(job, hold) for job, hold in self._stored if hold.ordinal != SHARED]
         restarts = [self._restart(job, hold) for job, hold in self._stored if hold.kind is HoldKind.RESTART]
         self._restarts = [restart for restart in restarts if restart is not None]
         self._restarts.sort(key=lambda restart: (-restart.job.spec.priority, restart.grows, not restart.is_tied))
@@ -70,6 +72,7 @@ class HoldModel:
     def slots_held_against(self, job: JobRecord, ordinal: int) -> set[int]:
         """Return the nodes that a hold may keep a pending allocation off for long."""
         slots = {hold.slot for holder, hold in self._stored if holder is not job and self._binds(holder, hold, job)}
+        slots |= {hold.slot for _, hold in self._shared_against(job)}
         slots |= self._awaited_by_system_jobs(job)
         return slots | {restart.slot for restart in self.restarts_against(job, ordinal)}
 
@@ -102,7 +105,19 @@ class HoldModel:
             gives_way = gives_way and not self._is_shared(restart, job)
             if gives_way and restart.job.namespace == job.namespace and restart.job.spec.priority >= job.spec.priority:
                 held.update(restart.sized_as.usage)
+        for holder, hold in self._shared_against(job):
+            if holder.namespace == job.namespace and (own is None or own.grows or job.spec.gang):
+                held.update(dict(hold.amounts))
         return held
+
+    def _is_short(self, job: JobRecord) -> bool:
+        """Return whether a job has yet to place an allocation of its current revision."""
+        return not job.stopped and (job.rollout.is_active or len(job.pending) > 0 or job.live != job.wanted)
+
+    def _shared_against(self, job: JobRecord) -> list[tuple[JobRecord, Hold]]:
+        """Return the holds that belong to other jobs as a whole, and that the job must leave alone."""
+        others = ((holder, hold) for holder, hold in self._shared if holder is not job)
+        return [(holder, hold) for holder, hold in others if holder.spec.priority >= job.spec.priority]
 
     def _is_shared(self, restart: Restart, job: JobRecord) -> bool:
         """A gang's members share their places. So does an untied allocation that waits for an earlier one."""

@@ -219,7 +219,7 @@ class IdleCapacity:
         claims = [
             (place.job, place.node, max(place.millicores, _millicores(place.job.file)))
             for place in self._places.vacated.values()
-            if Cause.UNWANTED not in place.causes and not _is_complete(place)
+            if (Cause.UNWANTED not in place.causes or _passes_to_its_job(place)) and not _is_complete(place)
         ]
         claims += [(holder, node, _millicores(holder.file)) for holder, node in self._places.nominations.values()]
         for holder, node, millicores in claims:
@@ -254,6 +254,13 @@ class IdleCapacity:
             if node in nodes and holder is not job and holder.priority >= job.priority and _pending_count(name, holder):
                 return False
         return True
+
+
+def _passes_to_its_job(place: Attempt) -> bool:
+    """Return whether an update to fewer and larger allocations still needs the place of a surplus one."""
+    job = place.job
+    updated = sum(_growth(attempt) == 0 for attempt in job.live)
+    return _growth(place) > 0 and updated < job.submission.number("replicas")
 
 
 def _is_complete(attempt: Attempt) -> bool:

@@ -49,7 +49,7 @@ from scheduler.state.blame import WorkingOn
 from scheduler.state.claims import FreeCapacity
 from scheduler.state.estimates import LONG_RUN_MS, NEVER
 from scheduler.state.evaluations import due_ms
-from scheduler.state.holds import Hold, HoldKind, Reservation
+from scheduler.state.holds import SHARED, Hold, HoldKind, Reservation
 from scheduler.state.results import Change, Result
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE
@@ -492,11 +492,20 @@ def _useless_restart_holds(store: StateStore, now_ms: int) -> list[tuple[JobReco
     for job, _ in store.holds.restarting():
         with store.jobs.guard(job, "checking its holds"):
             excluded = excluded_nodes(store, job)
-            holds = store.holds.of(job.number, HoldKind.RESTART)
+            holds = [hold for hold in store.holds.of(job.number, HoldKind.RESTART) if hold.ordinal != SHARED]
             ordinals = [hold.ordinal for hold in holds if _is_useless(store, job, hold, excluded, now_ms)]
+            if store.holds.shared(job) and _are_shared_holds_useless(store, job, now_ms):
+                ordinals.append(SHARED)
         if ordinals:
             useless.append((job, ordinals))
     return useless
+
+
+def _are_shared_holds_useless(store: StateStore, job: JobRecord, now_ms: int) -> bool:
+    """Return whether a job needs its shared holds no longer, or has not used them in time. See `_is_useless`."""
+    changed_ms = max(hold.since_ms for hold in store.holds.shared(job).values())
+    is_overdue = now_ms >= store.blind_time.deadline_ms(changed_ms, job.spec.update.deadline_ms + RULES_WAIT_MS)
+    return is_overdue or job.is_system or not store.restart_holds.shared.are_awaited(job)
 
 
 def _is_useless(store: StateStore, job: JobRecord, hold: Hold, excluded: list[int], now_ms: int) -> bool:

@@ -217,7 +217,7 @@ def test_update_has_its_own_limit_on_holds(monkeypatch: pytest.MonkeyPatch) -> N
     world.submit(spec(cpu=100, release=2, replicas=5, **RECREATE))
     for allocation in stopping(world):
         world.ends(allocation, STOPPED)
-    assert [count for _, count in world.state.store.holds.restarting()] == [3]
+    assert [count for _, count in world.state.store.holds.restarting()] == [3 + 1], "the rest share one hold"
 
 
 @pytest.mark.parametrize("seed", seeds(200, in_ci=2))
@@ -229,7 +229,8 @@ def test_planner_and_apply_agree_through_random_updates_and_no_hold_is_left(seed
     for release in range(60):
         if rng.random() < 0.5:
             kind = rng.choice(kinds)
-            updated = spec(kind, rng.choice([100, 300, 500]), release, priority=rng.choice([0, 0, 1]), **KINDS[kind])
+            fields = KINDS[kind] | ({} if kind == "system" or rng.random() < 0.5 else {"replicas": rng.randint(2, 4)})
+            updated = spec(kind, rng.choice([100, 300, 500]), release, priority=rng.choice([0, 0, 1]), **fields)
             world.submit(replace(updated, gpu_thousandths=rng.choice([0, 0, 300, 700])))
         if rng.random() < 0.1:
             world.cordon("a2", rng.choice(["ready", "ready", "cordoned", "draining"]))
@@ -304,3 +305,69 @@ def test_growth_does_not_take_reserved_capacity(cpu: int, reserved: int, starts:
     stop_all(world)
     assert bool(Planner(world.state).plan(world.now_ms).placements) == starts
     assert bool(world.plan(world.at("default/web.0", "a1")).placed) == starts
+
+
+RESHAPED: dict[str, dict[str, Any]] = {
+    "recreate": RECREATE,
+    "rolling": {"strategy": {"rollingUpdate": {"maxUnavailable": "100%", "maxSurge": 0}}},
+    "ordered": {"podManagementPolicy": "OrderedReady", "minReadySeconds": 0, **RECREATE},
+    "batch": {"kind": "batch"},
+    "gang": {"gang": True, **RECREATE},
+}
+
+
+@pytest.mark.parametrize("scarce", ["capacity", "quota"])
+@pytest.mark.parametrize(("before", "after"), [(6, 2), (2, 6), (4, 6), (6, 4)])
+@pytest.mark.parametrize("kind", RESHAPED)
+def test_update_of_count_and_size_inherits_what_the_job_held(kind: str, before: int, after: int, scarce: str) -> None:
+    limits = {"cpu": 8000, "quota": 1800} if scarce == "quota" else {}
+    world = two_nodes(spec(cpu=1800 // before, replicas=before, **RESHAPED[kind]), spec("queued", 150), **limits)
+    assert not world.submit(spec(cpu=1800 // after, replicas=after, **RESHAPED[kind])).code
+    for _ in range(12):
+        for allocation in stopping(world)[-1:]:
+            world.ends(allocation, STOPPED)
+        for node in ("a1", "a2"):
+            assert world.plan(world.at("default/queued.0", node)).refused
+        world.settle(20_000)
+    assert (live(world, "web"), live(world, "queued")) == (after, 0)
+    assert not world.state.store.holds.restarting()
+
+
+@pytest.mark.parametrize(("cpu", "started"), [(900, ["web.0"]), (500, ["queued.0", "web.0"]), (6000, ["queued.0"])])
+def test_fewer_and_larger_allocations_leave_what_they_cannot_use(cpu: int, started: list[str]) -> None:
+    world = Cluster(spec(cpu=300, replicas=3), spec("queued", 300))
+    world.submit(spec(cpu=cpu))
+    world.ends("default/web.2", STOPPED)
+    world.state = restored(world.state)
+    world.planner = Planner(world.state)
+    assert ("is held for default/web" in reason(world, "queued")) == (cpu < 6000)
+    assert sorted(finish(world)) == started
+    world.settle(HOUR_MS)
+    assert not world.state.store.holds.on
+
+
+def test_update_to_fewer_allocations_of_the_same_size_holds_nothing_for_the_rest() -> None:
+    world = Cluster(spec(cpu=300, replicas=3), spec("queued", 300))
+    world.submit(spec(cpu=300, release=2))
+    world.ends("default/web.2", STOPPED)
+    assert world.settle() == ["queued.0"]
+
+
+@pytest.mark.parametrize("scarce", ["capacity", "quota"])
+@pytest.mark.parametrize("cause", ["update", "failure"])
+def test_places_beyond_the_limit_on_holds_are_kept(cause: str, scarce: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(restart_holds, "UNTIED_MAX", 10)
+    monkeypatch.setattr(restart_holds, "UPDATED_MAX", 10)
+    limits = {"cpu": 8000, "quota": 2000} if scarce == "quota" else {}
+    world = two_nodes(spec("other", 500), spec(cpu=100, replicas=15, **RECREATE), spec("queued", 50), **limits)
+    if cause == "update":
+        world.submit(spec(cpu=100, release=2, replicas=15, **RECREATE))
+    for ordinal in range(15):
+        world.ends(f"default/web.{ordinal}", STOPPED if cause == "update" else BAD)
+    world.ends("default/other.0", BAD)
+    assert sum(count for _, count in world.state.store.holds.restarting()) <= 13
+    for node in ("a1", "a2"):
+        assert world.plan(world.at("default/queued.0", node)).refused
+    finish(world)
+    assert (live(world, "web"), live(world, "other"), live(world, "queued")) == (15, 1, 0)
+    assert not world.state.store.holds.on

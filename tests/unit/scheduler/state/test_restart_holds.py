@@ -224,10 +224,10 @@ def test_untied_allocation_may_move_and_then_frees_its_node() -> None:
 
 def test_only_untied_holds_are_limited(monkeypatch) -> None:
     monkeypatch.setattr(restart_holds, "UNTIED_MAX", 1)
-    world = Cluster(job("web", replicas=2), database())
-    for allocation in ("default/web.0", "default/web.1", DB):
+    world = Cluster(job("web", replicas=3), database())
+    for allocation in ("default/web.0", "default/web.1", "default/web.2", DB):
         world.ends(allocation, BAD)
-    assert [count for _, count in world.state.store.holds.restarting()] == [1, 1]
+    assert [count for _, count in world.state.store.holds.restarting()] == [1 + 1, 1], "the rest share one hold"
 
 
 @pytest.mark.parametrize("mutations", [(), ("restart-holds-ignored",)])
