@@ -29,14 +29,18 @@ def no_starvation(trace: Trace) -> Finding:
     """Check that a waiting job does not lose its reservation to a later job of equal or lower priority.
 
     A reservation is followed until something happens that may end it, such as a placement of its job, a change of a
-    node, or the finding that it cannot be met.
+    node, or the finding that it cannot be met. Batch work that starts on a reserved node must leave room for the job.
     """
     verdict = Verdict("no-starvation")
     clock_steps_back = [note.number("step_index") for note in trace.kind("note") if note.number("step_ms") < 0]
-    for _, events in applied_from_start(trace, "reserve", *_OF_JOB, *_OF_CLUSTER):
+    for _, events in applied_from_start(trace, "reserve", "pool", "booking", *_OF_JOB, *_OF_CLUSTER):
         ranks: dict[str, _Rank] = {}  # by job
         held: dict[str, Event] = {}  # by job, the reservation that it certainly still has
+        spare = _SpareCapacity(verdict)
         for event in events:
+            spare.check(event, held)
+            if event.k in ("pool", "booking"):
+                continue
             if event.k in _OF_CLUSTER:
                 held.clear()
                 continue
@@ -60,6 +64,67 @@ def no_starvation(trace: Trace) -> Finding:
                 held[job] = event
                 verdict.checked += 1
     return verdict.finding("no nodes were reserved")
+
+
+class _SpareCapacity:
+    """Check that the batch work that started on a reserved node could have run beside the waiting job.
+
+    The trace shows a job's size only at its placement, so this looks back from there.
+    """
+
+    def __init__(self, verdict: Verdict) -> None:
+        self._verdict = verdict
+        self._allocatable = Allocatable()
+        self._jobs: dict[str, Event] = {}
+        self._may_hold: set[str] = set()
+        """The jobs that may have a hold, which comes before a reservation."""
+        self._running: dict[str, dict[str, int]] = {}
+        """By reserved node and allocation, the millicores of spare capacity in use."""
+        self._peaks: dict[str, int] = {}
+        """By reserved node, the largest sum of those."""
+
+    def check(self, event: Event, held: dict[str, Event]) -> None:
+        """Follow an event. `held` has the reservations before it, by job."""
+        if event.k in ("node", "pool"):
+            self._allocatable.update(event)
+            self._peaks.clear()
+        elif event.k == "job":
+            self._jobs[event.text("job")] = event
+        elif event.k in ("preempt", "booking"):
+            self._may_hold.add(event.text("job"))
+        elif event.k == "rebalance":  # the trace does not name the job that it nominates
+            self._may_hold |= self._jobs.keys()
+        elif event.k == "reserve":
+            for node in map(str, event.sequence("nodes")):
+                self._running[node], self._peaks[node] = {}, 0
+        elif event.k == "place" and event.text("do") == "release":
+            self._running.get(event.text("node"), {}).pop(event.text("allocation"), None)
+        elif event.k == "place" and event.text("do") == "bind" and event.text("node") in self._peaks:
+            for reservation in held.values():
+                if event.text("node") in reservation.sequence("nodes"):
+                    self._check_bind(event, reservation)
+
+    def _check_bind(self, bind: Event, reservation: Event) -> None:
+        node, holder = bind.text("node"), reservation.text("job")
+        if bind.text("job") == holder:
+            peak = self._peaks[node]
+            if peak and peak + _cpu_of(bind) > self._allocatable.of(node).get("cpu_millicores", 0):
+                text = f"later jobs took {peak}m of {node}, which left no room for the reservation of {holder}"
+                self._verdict.violated(text, reservation, bind)
+        elif self._needs_spare_capacity(bind, holder):
+            self._running[node][bind.text("allocation")] = _cpu_of(bind)
+            self._peaks[node] = max(self._peaks[node], sum(self._running[node].values()))
+        else:
+            del self._peaks[node]  # the holder may now have to wait for work on spare capacity too
+
+    def _needs_spare_capacity(self, bind: Event, holder: str) -> bool:
+        """Return whether a placement has no other right to a reserved node, such as backfilling or a restart hold."""
+        job = self._jobs.get(bind.text("job"))
+        if job is None or bind.text("job") in self._may_hold or any(map(job.has, ("estimate_ms", "available"))):
+            return False
+        is_batch = "parallelism" in job.mapping("rules")
+        is_first = job.number("version") == bind.number("attempt") == 1
+        return is_batch and is_first and priority_of(job) <= priority_of(self._jobs[holder])
 
 
 def _update_rank(ranks: dict[str, _Rank], event: Event) -> None:

@@ -89,6 +89,17 @@ def any_job_takes_over(self: reservation.ReservationPass, current: Sequence[Rese
 
 
 @mutation(
+    "spare-capacity-overused",
+    replaces="scheduler.state.holds:Holds.reserved_claims",
+    checker="no-starvation",
+    lesson="if small jobs take free capacity that a reservation will need, the large job waits for them too",
+)
+def everything_is_spare(self: Holds, reservation: Reservation, slot: int, count: int) -> list[Claim]:
+    """Treat all free capacity of a reserved node as spare."""
+    return []
+
+
+@mutation(
     "system-job-overtaken",
     replaces="scheduler.state.apply.placement.system_claims:claims_on",
     checker="system-job-first",
