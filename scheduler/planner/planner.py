@@ -112,6 +112,10 @@ _RETIRED_PER_DECISION: Final = 4
 """Retiring this many in-flight placements costs as much as one decision."""
 _PENALTIES_PER_DECISION: Final = 256
 """Penalising this many nodes costs as much as one decision."""
+MOVE_SEARCHES_MAX: Final = 64
+"""How often one cycle may search in vain for another node for a nominated allocation. The next cycle continues."""
+_DECISIONS_PER_MOVE_SEARCH: Final = 8
+"""A search for a gang, or for another replica's job, counts once more for this many decisions."""
 FAILED_CYCLES_MAX: Final = 16
 """After this many cycles that spent their budget on unschedulable jobs, the namespaces of those jobs miss one cycle.
 
@@ -126,6 +130,7 @@ class SchedulingCycle:
 
     Attributes:
         budget: Remaining decisions. Failed decisions and other expensive steps count too.
+        move_searches: How many more searches for nominated allocations may fail.
         failed: The namespaces with a job that was tried in this cycle and did not fit.
     """
 
@@ -146,6 +151,7 @@ class SchedulingCycle:
         """See `new_job.nodes_to_avoid`."""
         self.table = table
         self.budget = limit
+        self.move_searches = MOVE_SEARCHES_MAX
         self.placements: list[Placement] = []
         self.blocked: dict[str, None] = {}
         self.failed: dict[str, None] = {}
@@ -261,18 +267,25 @@ class SchedulingCycle:
 
     def _move_nominees(self, priority: int) -> None:
         """Place the nominated allocations of one priority on other nodes that have become free. They do not preempt."""
+        searched = self._planner.searched_nominees
         for job, nominated in self._nominees.get(priority, {}).items():
-            if self.budget <= 0:
+            if self.budget <= 0 or self.move_searches <= 0:
                 return
+            untried = [placement for placement in nominated if placement.allocation not in searched]
+            if not untried or job.feasibility_key in self._without_free_node:
+                continue
             budget, placed_before = self.budget, len(self.placements)
             with self._state.store.jobs.guard(job, "planning"):
-                self._move_nominee(job, nominated)
-            if len(self.placements) == placed_before:
-                self.budget = budget  # every cycle repeats this search, so it must not keep the queue from its turn
+                self._move_nominee(job, untried)
+            if len(self.placements) > placed_before:
+                continue
+            if self.move_searches > 0:  # otherwise the search was cut short
+                searched.update(dict.fromkeys(placement.allocation for placement in untried))
+            # Every cycle repeats this search, so it has its own limit and does not keep the queue from its turn.
+            self.move_searches -= 1 + (budget - self.budget) // _DECISIONS_PER_MOVE_SEARCH
+            self.budget = budget
 
     def _move_nominee(self, job: JobRecord, nominated: Sequence[Placement]) -> None:
-        if job.feasibility_key in self._without_free_node:
-            return
         tracker, request = self._planner.tracker, self._request_for(job)
         keys = ((placement.allocation, placement.attempt) for placement in nominated)
         entries = {key: entry for key in keys if (entry := tracker.get(key)) and job.pending.is_ready(entry.ordinal)}
@@ -297,8 +310,11 @@ class SchedulingCycle:
                     budget = self.budget
                 elif are_alike:
                     return
+                else:
+                    self.move_searches -= 1
+                    self._planner.searched_nominees[key[0]] = None
                 self.budget = budget
-                if budget <= 0:
+                if budget <= 0 or self.move_searches <= 0:
                     return
 
     def _move_allocation(self, key: AttemptKey, nomination: InFlightPlacement) -> bool:
@@ -360,7 +376,22 @@ class SchedulingCycle:
             taken = any(slot in nodes.port_holders.get(port, ()) for port in job.ports)
             cache, later = self.table.cache, self._nominated_later.get(placement.allocation)
             fits = cache.is_within_capacity(slot) if later is None else bool((cache.left[:, slot] + later >= 0).all())
+            fits = fits or self._fits_in_own_place(job, placement)
             return not taken and fits and not self._violates_constraints(job, slot)
+
+    def _fits_in_own_place(self, job: JobRecord, placement: Placement) -> bool:
+        """Return whether a nominated replacement fits on its held node, where other nominations may still wait."""
+        store = self._state.store
+        slot, ordinal = store.nodes.slot_of[placement.node], store.locate(placement.allocation)[1]
+        if not any(hold.is_for(job, ordinal) for hold in self._planner.restart_holds().get(slot, ())):
+            return False
+        nominees = [holder for holder, _ in store.holds.nominations_on(slot)]
+        has_unapplied = self._planner.tracker.on_node.get(slot, 0) > len(nominees)
+        if has_unapplied or any(planned.node == placement.node for planned in self.placements):
+            return False  # the state does not show those placements yet
+        count = nominees.count(job) if job.spec.gang else 1
+        free = store.holds.available_to(job, ordinal, slot, self._now_ms, overrides_nominations=False, count=count)
+        return free.check(job, count) is None
 
     def _has_hardware(self, job: JobRecord, nominated: Sequence[Placement]) -> bool:
         """Return whether apply would find the exclusive CPUs and aligned GPUs of an allocation or gang free."""
@@ -626,17 +657,17 @@ class SchedulingCycle:
         self._shares.charge(job, 1)
         return True
 
-    def _nominations_behind(self, hold: RestartHold) -> list[Assumption]:
-        """Return the nominations that need not delay a holder, because their victims will free enough for them."""
+    def _nominations_behind(self, hold: RestartHold, count: int = 1) -> list[Assumption]:
+        """Return the nominations that need not delay `count` holders, because their victims will free enough."""
         store, job, slot = self._state.store, hold.job, hold.slot
-        if not hold.precedes_nominations or not store.holds.nominations_on(slot):
+        if not hold.fits or not store.holds.nominations_on(slot):
             return []
         stopping = [row for row in sorted(store.nodes.rows[slot]) if store.attempts.stop_index[row]]
         for victims in (None, stopping):  # it must fit now, and beside all nominations later
             free = store.holds.available_to(
-                job, hold.ordinal, slot, self._now_ms, victims=victims, overrides_nominations=False
+                job, hold.ordinal, slot, self._now_ms, victims=victims, overrides_nominations=False, count=count
             )
-            if free.check(job) is not None:
+            if free.check(job, count) is not None:
                 return []
         nominations = (entry for entry in self._withheld if isinstance(entry, InFlightPlacement) and entry.slot == slot)
         return [entry for entry in nominations if entry.record.spec.priority <= job.spec.priority]
@@ -883,8 +914,26 @@ class SchedulingCycle:
             return
         if job.pending.backing_off() or self._state.store.has_stopping_member(job):
             return
+        if self._place_before_nominations(job, keys):
+            return
         if not self._place_members(job, keys, self._addresses.for_gang(job), preempts=True):
             self._mark_unschedulable(job, request)
+
+    def _place_before_nominations(self, job: JobRecord, keys: dict[int, AttemptKey]) -> bool:
+        """Try to return a gang to places that are free beside waiting nominations. Return whether it worked."""
+        holds = [hold for hold in self.restarts.of(job).values() if hold.fits]
+        places = Counter(hold.slot for hold in holds)
+        by_slot = {hold.slot: hold for hold in holds}
+        behind = {slot: self._nominations_behind(hold, places[slot]) for slot, hold in by_slot.items()}
+        if not any(behind.values()):
+            return False
+        room = self._addresses.for_gang(job)
+        with self._scope.nested() as scope:
+            for slot, nominations in behind.items():
+                if nominations:
+                    scope.lift(nominations)
+                    room[slot] = min(room[slot], places[slot])
+            return self._place_members(job, keys, room, preempts=False)
 
     def _place_members(self, job: JobRecord, keys: dict[int, AttemptKey], addresses: Int64s, *, preempts: bool) -> bool:
         """Like `_place_all`, in a topology domain that has room for the whole gang."""
@@ -1146,7 +1195,8 @@ class ProposedPlan(Struct, frozen=True):
 class Planner:
     """Make plans against one state, and cache what does not change between cycles.
 
-    The caches never affect a decision: a new planner makes the same plan, apart from `FAILED_CYCLES_MAX`.
+    The caches never affect a decision: a new planner makes the same plan, apart from `FAILED_CYCLES_MAX` and
+    `MOVE_SEARCHES_MAX`.
     """
 
     def __init__(self, state: ClusterState) -> None:
@@ -1155,6 +1205,8 @@ class Planner:
         self.blocked_evals = BlockedEvals(state, self._blocked_stamp, self._equivalence_class)
         self.system_claims = SystemClaims()
         self.reserved_requests = ReservedRequests()
+        self.searched_nominees: dict[str, None] = {}
+        """The nominated allocations that found no other node. They are skipped until all others have been tried."""
         self._retries = 0
         """Counts the calls of `retry_all`."""
         self._ownership: Hashable = None
@@ -1237,7 +1289,9 @@ class Planner:
             self._failed_cycles += 1
             self._failed_namespaces |= cycle.failed
         more = cycle.budget <= 0 or bool(left_out) or self.blocked_evals.can_unpark()
-        more = more or not self.system_claims.is_complete
+        more = more or not self.system_claims.is_complete or cycle.move_searches <= 0
+        if cycle.move_searches > 0:
+            self.searched_nominees.clear()
         return ProposedPlan(tuple(cycle.placements), tuple(cycle.blocked), more, self.state.store.shards.epoch)
 
     def plan_new_job(

@@ -141,11 +141,6 @@ class RestartHold(Struct, frozen=True, eq=False):
         """What the next attempt needs beyond its inherited place, by quota dimension."""
         return Counter(self.job.usage) - Counter(self.inherited.usage)
 
-    @property
-    def precedes_nominations(self) -> bool:
-        """Whether the holder may return at once while nominations of its priority or below wait for their victims."""
-        return self.fits and not self.grows and self.sized_as is self.job and precedes_later_nominations(self.job)
-
     def is_for(self, job: JobRecord, ordinal: int) -> bool:
         """Return whether this is an allocation's own hold. The members of a gang own theirs together."""
         return self.job is job and self.ordinal != SHARED and (self.ordinal == ordinal or job.spec.gang)
@@ -503,6 +498,7 @@ class Holds:
         *,
         victims: Sequence[int] | None = None,
         overrides_nominations: bool = True,
+        count: int = 1,
     ) -> FreeCapacity:
         """Return what is free on a node for one allocation of a job, or for its whole gang.
 
@@ -514,14 +510,17 @@ class Holds:
             victims: If the placement preempts, the rows of the attempts whose capacity counts as free.
             overrides_nominations: Whether nominations of lower priorities are ignored. Apply allows that, because a
                 plan may be older than a nomination. Planners leave all nominated capacity alone.
+            count: How many members of a gang are to go to the node.
         """
         free = FreeCapacity(self._nodes, self._attempts, slot, victims or ())
         if slot not in self.on:
             return free
         is_nominated, restarts = False, self._restarts_on(slot)
-        inherits = victims is None and any(own.is_for(job, ordinal) and own.precedes_nominations for own in restarts)
+        nominations = self.nominations_on(slot)
+        places = [own for own in restarts if own.fits and own.is_for(job, ordinal)]
+        inherits = victims is None and bool(nominations and places) and self._precede_nominations(places, count, now_ms)
         counted: list[tuple[JobRecord, Hold]] = []
-        for holder, hold in self.nominations_on(slot):
+        for holder, hold in nominations:
             if holder is job and (job.spec.gang or hold.ordinal == ordinal):
                 is_nominated = True
                 if victims is None and precedes_later_nominations(job):
@@ -552,6 +551,25 @@ class Holds:
         ):
             free.take(self._reserved_against(job, slot, now_ms, preempts=bool(victims)))
         return free
+
+    def _precede_nominations(self, places: Sequence[RestartHold], count: int, now_ms: int) -> bool:
+        """Return whether `count` allocations may return to their places on a node while nominations wait for victims.
+
+        That applies to nominations of their priority or below. Beyond their places, the allocations get only what the
+        nominations will not need.
+        """
+        job, ordinal, slot = places[0].job, places[0].ordinal, places[0].slot
+        if count <= len(places) and all(own.sized_as is job and not own.grows for own in places):
+            return True
+        leaving = []
+        for row in sorted(self._nodes.rows[slot]):
+            owner = self._jobs.by_number[self._attempts.job[row]]
+            is_updated = self._attempts.version[row] < owner.revision_start and not owner.stopped
+            keeps_its_place = is_updated and owner.spec.priority >= job.spec.priority
+            if self._attempts.stop_index[row] and not keeps_its_place:
+                leaving.append(row)
+        later = self.available_to(job, ordinal, slot, now_ms, victims=leaving, overrides_nominations=False)
+        return later.check(job, count) is None
 
     def grows_into_reservation(self, own: RestartHold) -> bool:
         """Return whether a reservation will fit beside the holds on a node, but not once this holder has grown.

@@ -103,7 +103,7 @@ class Places:
         places = [
             place
             for place in self.vacated.values()
-            if place.job is not job and place.job.priority >= job.priority and self._is_inherited(place)
+            if place.job is not job and place.job.priority >= job.priority and self.is_inherited(place)
         ]
         if own is None or own.node != node or millicores > own.millicores:
             here = [place for place in places if place.node == node]
@@ -127,7 +127,7 @@ class Places:
             )
             self._taken.setdefault(place.allocation, (bind.t, problem))
 
-    def _is_inherited(self, place: Attempt) -> bool:
+    def is_inherited(self, place: Attempt) -> bool:
         """Return whether a replacement certainly has a claim to this place. A gang has one only as a whole."""
         job = place.job
         if not job.is_gang:
@@ -211,8 +211,27 @@ class IdleCapacity:
             if self._may_use(job, node):
                 claimed = sum(millicores for _, where, millicores in claims if where == node)
                 claimed += self._awaited_by_system_jobs(job, node)
-                nodes += [node] * ((_free_millicores(self._model, node) - claimed) // _millicores(job.file))
+                room = _free_millicores(self._model, node) - claimed
+                nodes += [node] * max(room // _millicores(job.file), self._returning(job, node, room))
         return nodes if len(nodes) >= needed else []
+
+    def _returning(self, job: Job, node: str, room: int) -> int:
+        """Count the replacements that fit in their places, because victims will supply nominations of equal priority.
+
+        `room` is the millicores that are free beside all claims.
+        """
+        nominees = [other for other, where in self._places.nominations.values() if where == node and other is not job]
+        peers = [other for other in nominees if other.priority == job.priority and not other.is_stopped]
+        if not peers:
+            return 0
+        lower = [
+            attempt for attempt in self._model.live if attempt.node == node and attempt.job.priority < job.priority
+        ]
+        supplied = sum(attempt.millicores for attempt in lower if Cause.PREEMPTED in attempt.causes)
+        room += min(supplied, sum(_millicores(other.file) for other in peers))
+        places = [place for place in self._places.vacated.values() if place.job is job and place.node == node]
+        updated = [place for place in places if place.causes and self._places.is_inherited(place)]
+        return min(len(updated), room // _millicores(job.file))
 
     def _claims_against(self, job: Job) -> Iterator[tuple[Job, str, int]]:
         """Yield (holder, node, millicores) for the places and nominations that the job may have to leave alone."""

@@ -25,11 +25,13 @@ Rejection = tuple[str, str]
 """(code, reason)."""
 
 
-def available_for(store: StateStore, job: JobRecord, ordinal: int, placement: Placement) -> FreeCapacity:
-    """Return what is free for a placement on its node, once its victims have exited."""
+def available_for(
+    store: StateStore, job: JobRecord, ordinal: int, placement: Placement, count: int = 1
+) -> FreeCapacity:
+    """Return what is free on a node for a placement, or `count` of a gang, once the victims have exited."""
     victims = None if placement.victims is None else victims_of(store, placement)
     slot = store.nodes.slot_of[placement.node]
-    return store.holds.available_to(job, ordinal, slot, store.command_time_ms, victims=victims)
+    return store.holds.available_to(job, ordinal, slot, store.command_time_ms, victims=victims, count=count)
 
 
 def check_capacity(
@@ -41,7 +43,7 @@ def check_capacity(
     is_simple = not needs_more and slot not in store.holds.on
     if is_simple and capacities.fits(slot, store.nodes.vector(job.need), capacities.allocated[slot]):
         return None  # the usual case needs no working copy of the node's capacity
-    return available_for(store, job, ordinal, placement).check(job, others + 1)
+    return available_for(store, job, ordinal, placement, others + 1).check(job, others + 1)
 
 
 def check_victims(store: StateStore, job: JobRecord, placement: Placement) -> Rejection | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import permutations
 from random import Random
 from typing import Any
+from unittest.mock import create_autospec
 
 import msgspec
 import pytest
@@ -16,7 +17,7 @@ from scheduler.jobspec.resolve import resolve_object
 from scheduler.jobspec.schema import REQUIRED
 from scheduler.model import commands
 from scheduler.model.types import Cpus, Gpus, Limits, ResolvedJob
-from scheduler.planner.planner import Planner
+from scheduler.planner.planner import MOVE_SEARCHES_MAX, Planner, SchedulingCycle
 from scheduler.planner.system_claims import NODES_PER_REFRESH
 from scheduler.state.apply.placement.reservation import WAITED_MS
 from scheduler.state.estimates import LONG_RUN_MS
@@ -419,3 +420,92 @@ def test_claim_keeps_only_the_devices_that_it_needs(device: str, room: int) -> N
     assert len(world.run(with_devices("other", device, replicas=9))) == room
     world.ends("default/first.0")
     assert world.run() == ["shipper.0"]
+
+
+def beside_a_nomination(device: str, **fields: Any) -> Cluster:
+    """Return a node with 500m to spare, on which `web` runs and `queued` waits for a victim."""
+    world = Cluster()
+    world.register("a1", cpu=4500, **FOUR_DEVICES[device])
+    world.run(with_devices("web", device, **fields))
+    rest = 4 - fields.get("replicas", 1)
+    world.run(with_devices("victim", device, rest, priority=-1))
+    assert world.run(with_devices("queued", device, rest)) == []
+    return world
+
+
+@pytest.mark.parametrize("device", FOUR_DEVICES)
+@pytest.mark.parametrize("fields", [{}, {"gang": True, "replicas": 2}])
+@pytest.mark.parametrize("memory_mib", [64, 128])
+def test_replacement_does_not_wait_for_another_victim(device: str, fields: dict[str, Any], memory_mib: int) -> None:
+    world = beside_a_nomination(device, **fields)
+    updated = with_devices("web", device, command=("/bin/false",), memory_bytes=memory_mib * MIB, **fields)
+    world.submit(updated)
+    members = [f"web.{ordinal}" for ordinal in range(updated.replicas)]
+    for member in members:
+        world.ends(f"default/{member}", STOPPED)
+    assert "being freed" not in world.why("web")
+    assert sorted(world.run()) == members
+    world.ends("default/victim.0", STOPPED)
+    assert world.run() == ["queued.0"]
+
+
+@pytest.mark.parametrize("gang", [False, True])
+def test_replacement_grows_only_into_what_a_nomination_will_not_need(gang: bool) -> None:
+    world = Cluster("a1")
+    world.run(sized("web", 200, gang=gang), sized("victim", 300, priority=-1))
+    world.run(sized("queued", 700))
+    world.submit(sized("web", 400, gang=gang))
+    world.ends("default/web.0", STOPPED)
+    assert world.run() == []
+    assert "capacity on a1 is being freed for default/queued.0" in world.why("web")
+    assert world.plan(world.at("default/web.0", "a1")).refused
+    assert world.run(sized("web", 300, gang=gang)) == ["web.0"]
+    world.ends("default/victim.0", STOPPED)
+    assert world.run() == ["queued.0"]
+
+
+@pytest.mark.parametrize("gang", [False, True])
+def test_growing_replacement_waits_only_for_its_own_victim(gang: bool) -> None:
+    world = Cluster("a1")
+    world.run(sized("slow", 600, priority=-2), sized("quick", 200, priority=-1))
+    world.submit(sized("queued", 600))
+    world.run(sized("web", 200, gang=gang), foreign="queued")
+    world.run()
+    world.submit(sized("web", 400, gang=gang))
+    world.ends("default/web.0", STOPPED)
+    assert world.run() == []
+    world.ends("default/quick.0", STOPPED)
+    assert world.run() == ["web.0"]
+
+
+def test_failed_searches_of_nominees_are_bounded_and_reach_every_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    count = MOVE_SEARCHES_MAX + 10
+    world = Cluster(*(f"a{number}" for number in range(count + 1)))
+    world.run(sized("victim", 800, replicas=count + 1))
+    world.submit(sized("picky", 800, priority=10, replicas=count, affinity={"podAntiAffinity": term("guard")}))
+    world.submit(sized("last", 800, priority=5))
+    for _ in range(12):
+        world.run()
+    assert len(world.state.nominations()) == count + 1
+    world.register("free", cpu=1000)
+    world.submit(sized("guard", 100, priority=20))
+    assert world.plan(world.at("default/guard.0", "free")).placed
+    search = create_autospec(SchedulingCycle._move_allocation, side_effect=SchedulingCycle._move_allocation)
+    monkeypatch.setattr(SchedulingCycle, "_move_allocation", search)
+    first = world.planner.plan(world.now_ms)
+    assert search.call_count <= MOVE_SEARCHES_MAX
+    assert first.more
+    second = world.planner.plan(world.now_ms)
+    assert [placement.allocation for placement in second.placements] == ["default/last.0"]
+    assert not second.more
+
+
+@pytest.mark.parametrize("mutations", [(), ("spare-capacity-overused",)])
+def test_checker_notices_when_spare_capacity_starves_the_large_job(mutations: tuple[str, ...]) -> None:
+    with apply_mutations(mutations):
+        world = reserved()
+        small = world.run(sized("small", 100, kind="batch", replicas=4))
+        for allocation in ("first.0", *small):
+            world.ends(f"default/{allocation}")
+        assert "large.0" in world.run()
+    assert world.finding("no-starvation").ok is (not mutations)

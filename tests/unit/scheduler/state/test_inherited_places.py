@@ -254,7 +254,7 @@ def test_nominated_job_of_equal_priority_does_not_take_an_inherited_place(fields
     world.settle(1_000)
     assert stopping(world) == ["default/victim.0"]
     assert live(world, "queued") == 0
-    assert live(world, "web") == 1 or "gang" in fields
+    assert live(world, "web") == 1
     finish(world)
     assert (live(world, "web"), live(world, "queued")) == (1, 1)
 
