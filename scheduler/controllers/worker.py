@@ -421,11 +421,13 @@ class StateEngine:
         ownership: Callable[[], Hashable],
         fresh: Callable[[], bool],
         wall_ms: Callable[[], int],
+        awaited: Callable[[], Sequence[str]] = tuple,
     ) -> None:
         self._node = node
         self._state = state
         self._planner = Planner(state)
         self._absent = absent
+        self._awaited = awaited
         self._is_responsible = is_responsible
         self._ownership = ownership
         self._fresh = fresh
@@ -450,6 +452,7 @@ class StateEngine:
                 self._wall_ms(),
                 limit=limit,
                 absent=self._absent(),
+                awaited=self._awaited(),
                 in_flight=in_flight,
                 skip=skip,
                 owner=self._node,
@@ -545,6 +548,7 @@ class SchedulingService:
             node,
             state,
             absent=self.absent,
+            awaited=lambda: presence.awaited,
             is_responsible=self.is_responsible,
             ownership=lambda: self._live,
             fresh=lambda: self._fresh,

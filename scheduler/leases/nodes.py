@@ -56,6 +56,8 @@ TRACED_RENEWALS_MAX = 64
 """Maximum number of renewals listed in one trace event."""
 CHECK_GAP_NS_PER_NODE = 25_000
 """Spaces out the expiry checks of a large cluster. Each visits all silent nodes, which may be all nodes."""
+PLAN_AGE_MS_MAX = 1_000
+"""How long a new leader relies on a planner's knowledge of a lease. It allows for the offset of their clocks."""
 LATE_LEASES = 0.1
 UNAPPLIED_MAX = 1_024
 """The leader is behind if its timer is late by `LATE_LEASES` of a lease, or more entries than this await apply."""
@@ -185,6 +187,13 @@ class NodeLeaseManager(LeaseManager):
         if renewal.node not in self._rejected:
             self._rejected[renewal.node] = renewal.number
             self._trace.emit("lease", do="refused", node=renewal.node, number=renewal.number, deadline_ns=0, why=code)
+
+    def may_have_expired(self, node: str, planned_ms: int) -> bool:
+        """Return whether a lease may have expired since a planner saw it, at the Unix time `planned_ms`."""
+        end_ns = None if self._table is None else self._table.lease_end_ns(node)
+        if end_ns is None:  # waiting for the node's first renewal would delay all placements after an election
+            return self._wall_ms() - planned_ms > PLAN_AGE_MS_MAX
+        return self._now_ns() >= end_ns
 
     # -- duplicate agents --------------------------------------------------------------------------
 

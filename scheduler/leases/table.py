@@ -208,6 +208,11 @@ class LeaseTable:
         entry = self._entries.get(node)
         return self._elected_ns if entry is None else entry.seen_ns
 
+    def lease_end_ns(self, node: str) -> int | None:
+        """Return when the node's lease ends at the latest, or None if it has none from this leader."""
+        entry = self._entries.get(node)
+        return None if entry is None or entry.seen_ns == self._elected_ns else entry.seen_ns + entry.duration_ns
+
     def _touch(self, entry: _Entry, now_ns: int) -> None:
         if self.is_outage and now_ns - entry.seen_ns >= self.timing.lease_ns // 2:
             self._await_reconnects(now_ns)

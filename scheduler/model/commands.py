@@ -221,6 +221,10 @@ class QuarantineJob(Struct, frozen=True, gc=False, array_like=True, tag=70):
     time_ms: TimeMs
 
 
+LEASE_EXPIRED: Final = -1
+"""The leader puts this in place of `Placement.node_generation`, so that apply rejects the placement."""
+
+
 class Placement(Struct, frozen=True, gc=False, array_like=True):
     """The decision to run one attempt of an allocation on `node`."""
 

@@ -361,6 +361,9 @@ class SchedulingCycle:
 
     def _admit_nominated(self, job: JobRecord, nominated: Sequence[Placement]) -> bool:
         """Return whether a nominated allocation or gang can be placed now. If so, charge its namespace for it."""
+        nodes = self._state.store.nodes
+        if not all(self.table.view.present[nodes.last_slot(placement.node)] for placement in nominated):
+            return False
         return (
             all(self._victims_have_exited(job, placement) for placement in nominated)
             and self._has_hardware(job, nominated)
@@ -1094,7 +1097,7 @@ class SchedulingCycle:
         if not self._state.store.nodes.by_priority.any_below(job.spec.priority):
             return None
         self.budget -= _PREEMPTION_COST
-        if self._fits_soon(job, request, within):
+        if self._fits_soon(job, request, within) or self._fits_on_awaited_node(job, request, within):
             return None
         with self._without_spare():
             preempted = find_preemption(
@@ -1124,6 +1127,22 @@ class SchedulingCycle:
         if not self._withheld or not (request.rules.pod_affinity.required or request.rules.spread):
             return False
         return NodePicker(self.table, job.id, request, within, self._still_reserved()).best(job.id) is not None
+
+    def _fits_on_awaited_node(self, job: JobRecord, request: PlacementRequest, within: Sequence[DomainFilter]) -> bool:
+        """Return whether the job has room or a restart hold on a node that is absent, but may return soon."""
+        if not self._planner.awaited:
+            return False
+        view, cache = self.table.view, self.table.cache
+        has_room = gang.fit_counts(request, cache.left, cache.gpus(), {}, {}) > 0
+        for hold in self.restarts.of(job).values():
+            if hold.fits and job.pending.is_ready(hold.ordinal):
+                has_room[hold.slot] = True
+        usable = np.logical_and.reduce([self._awaited, view.ready, has_room, *filters.static_masks(view, request)])
+        return any(all(rule.admits(slot) for rule in within) for slot in np.flatnonzero(usable).tolist())
+
+    @cached_property
+    def _awaited(self) -> Mask:
+        return ~self._state.store.nodes.present(self._planner.awaited)
 
     def _victim_ids(self, preempted: Preemption) -> Victims:
         store = self._state.store
@@ -1161,6 +1180,8 @@ class SchedulingCycle:
         if request.ports or self.table.needs_hardware(request) or self._state.store.failures.repeated(job):
             return False
         if job.is_pinned or self.restarts.of(job) or self._closed_nodes(job):
+            return False
+        if self._fits_on_awaited_node(job, request, ()):  # the loss of that node lets it preempt
             return False
         return not self.table.has_workload_rules(request) or lacks_capacity(
             self._state, self.table, job.spec.priority, request
@@ -1223,6 +1244,7 @@ class Planner:
         """(log index, the restart holds in force at that index)."""
         self._victims: tuple[int, dict[tuple[str, int], int | None]] = (-1, {})
         """(log index, the rows of in-flight victims by allocation and epoch at that index)."""
+        self.awaited: Sequence[str] = ()
         self._present: tuple[object, Mask] = (None, np.zeros(0, dtype=bool))
         self.total_capacity: Amounts = {}  # the total capacity of all nodes
 
@@ -1232,6 +1254,7 @@ class Planner:
         *,
         limit: int = PLACEMENTS_PER_CYCLE_MAX,
         absent: Sequence[str] = (),
+        awaited: Sequence[str] = (),
         in_flight: Mapping[AttemptKey, Placement] = NO_PLACEMENTS,
         skip: Collection[AttemptKey] = (),
         owner: str = "",
@@ -1244,6 +1267,7 @@ class Planner:
             now_ms: Unix milliseconds. Decides which backoffs have ended.
             limit: The most placements in the plan.
             absent: Nodes without a live session. They get no placements.
+            awaited: The absent nodes that may return soon. A job that has room on one of them does not preempt.
             in_flight: Placements that are proposed but not yet applied. They are assumed first and not planned again.
             skip: (allocation, attempt) pairs that were rejected too often to retry now.
             owner: This replica, whose shard is preferred. Empty for no preference.
@@ -1256,6 +1280,9 @@ class Planner:
         jobs = self.state.store.jobs
         jobs.promote(now_ms)
         self._ownership = ownership
+        if awaited != self.awaited:
+            self.awaited = awaited
+            self.retry_all()
         is_parking = self.blocked_evals.is_parking
         if not jobs.queue and not is_parking:
             return ProposedPlan((), (), more=False)

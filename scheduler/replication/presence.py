@@ -33,6 +33,8 @@ FULL_WINDOW_LEASE_S = 10.0
 """With a shorter lease, `POLL_S`, `ABSENT_S` and the following times shrink in proportion."""
 MARGIN_S = 0.5
 """Allows for the delays of a renewal, a list and a plan."""
+AWAITED_S = 20.0
+"""How long a node may take to reconnect. Its loss alone would be no limit: it may use a replica that is not linked."""
 POLL_GAP_S = 0.2
 """The shortest time between two polls while absent nodes return."""
 
@@ -57,7 +59,7 @@ class NodePresence:
         connected: Returns the nodes that have a session with this replica, and `lease_left_s_min` of their lease.
         registered: Returns the IDs of the registered nodes.
         now_s: Monotonic seconds.
-        on_change: Called when `absent` changes.
+        on_change: Called when `absent` or `awaited` changes.
         slack_s: Returns the time to add to a timeout for network latency.
         lease_s: The configured lease duration.
         age_s: Returns how long ago a node first registered.
@@ -82,6 +84,9 @@ class NodePresence:
         self._age_s = age_s
         self._absent: tuple[str, ...] = ()
         self._absent_set: frozenset[str] = frozenset()
+        self.awaited: tuple[str, ...] = ()
+        """The absent nodes that may still be reconnecting."""
+        self._all_absent_s = -inf
         self._valid_until_s = -inf
         self._node_count = 0
         """`_absent` is valid until that time, and for this number of registered nodes."""
@@ -163,6 +168,8 @@ class NodePresence:
 
     def _refresh(self) -> None:
         now_s, unlisted = self._now_s(), set(self._registered())
+        if len(self._absent) == self._node_count:  # after a start or an outage, the nodes return one by one
+            self._all_absent_s = now_s
         self._node_count = len(unlisted)
         window_s = ABSENT_S * self._scale + self._slack_s()
         oldest_s = now_s
@@ -181,6 +188,9 @@ class NodePresence:
             else:
                 absent.append(node)
         self._valid_until_s = oldest_s + window_s
-        if tuple(absent) != self._absent:
+        since_s = now_s - AWAITED_S * self._scale
+        awaited = tuple(node for node in absent if max(self._seen_s[node], self._all_absent_s) > since_s)
+        if tuple(absent) != self._absent or awaited != self.awaited:
+            self.awaited = awaited
             self._absent, self._absent_set = tuple(absent), frozenset(absent)
             self._on_change()

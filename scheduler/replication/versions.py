@@ -30,7 +30,7 @@ class VersionGate:
         reached: Returns the result of `log_version`.
         term: Returns the current Raft term.
         rules: `commands.RULES`.
-        check: Raises a `SkerryError` to reject a well-formed command.
+        check: Returns the command to append. Raises a `SkerryError` to reject a well-formed command.
         stamp: Returns a command's `Envelope.stamp_us`. It may reject the command too.
         blind: Returns `Envelope.blind` for a command that has been accepted.
     """
@@ -43,7 +43,7 @@ class VersionGate:
         reached: Callable[[], int | None] = always_zero,
         term: Callable[[], int] = always_zero,
         rules: int = commands.RULES,
-        check: Callable[[commands.Command], None] = lambda _: None,
+        check: Callable[[commands.Command], commands.Command] = lambda command: command,
         stamp: Callable[[commands.Command], int] = lambda _: 0,
         blind: Callable[[], commands.Period | None] = lambda: None,
     ) -> None:
@@ -80,7 +80,7 @@ class VersionGate:
         if holds_jobs and len(data) > commands.COMMAND_BYTES_MAX:
             raise BadCommand.because(f"it is larger than {commands.COMMAND_BYTES_MAX} bytes")
         version = self._entry_version(max(envelope.version, commands.version_of(command)))
-        self._check(command)
+        command = self._check(command)
         entry = commands.encode(command, version, self._stamp(command), self._blind())
         self._admitted = (self._term(), version)
         return entry

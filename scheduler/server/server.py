@@ -25,6 +25,7 @@ from scheduler.controllers.leader import LeaderLoop
 from scheduler.engine.inputs import Profile
 from scheduler.engine.profiles import BUILT_IN
 from scheduler.fsm import FSM
+from scheduler.leases.late_plans import check_leases
 from scheduler.model.commands import Command, RegisterNode
 from scheduler.server.parts.api import ClientApi
 from scheduler.server.parts.context import ReplicaContext
@@ -201,10 +202,11 @@ class Replica:
         self.scheduling.worker.leader_changed()
         self._leader_loop.role_changed(change)
 
-    def _check_command(self, command: Command) -> None:
+    def _check_command(self, command: Command) -> Command:
         self.replication.revert_guard.check_command(command, has_heard_node=self.leases.nodes.has_renewed)
         if isinstance(command, RegisterNode):
             self.leases.nodes.check_registration(command)
+        return check_leases(command, self.leases.nodes.may_have_expired)
 
     def _is_revoked(self, principal: Principal) -> bool:
         """Check for revocation. This runs for every frame of every session, so it reads the clock only if it must."""

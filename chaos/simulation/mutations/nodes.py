@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from msgspec import structs
@@ -295,13 +295,13 @@ def no_containers(self: object, pod: object) -> list[object]:
 
 @mutation(
     "placed-after-lease-expiry",
-    replaces="scheduler.server.parts.scheduling:Scheduling._with_lasting_lease",
+    replaces="scheduler.leases.nodes:NodeLeaseManager.may_have_expired",
     checker="placeable",
-    lesson="a silent node's session outlasts its lease, and a grace period delays its loss",
+    lesson="a plan may arrive after a node's lease has expired, and a grace period delays the node's loss",
 )
-def all_connected(self: object, connected: Iterable[str]) -> list[str]:
-    """Place work on every node that has a session."""
-    return list(connected)
+def trust_planner(self: object, node: str, planned_ms: int) -> bool:
+    """Accept a plan without checking the leases."""
+    return False
 
 
 @mutation(

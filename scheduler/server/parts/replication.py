@@ -68,7 +68,7 @@ class ReplicationLayer:
     """Keep the local state in step with the other replicas.
 
     Args:
-        check_command: Called before a command is proposed to Raft. It raises an error to refuse the command.
+        check_command: Returns a command as it is proposed to Raft. It raises an error to refuse the command.
         on_link_rejected: Called with (peer, code) when a peer rejects this replica's handshake.
 
     Attributes:
@@ -79,7 +79,7 @@ class ReplicationLayer:
         self,
         context: ReplicaContext,
         *,
-        check_command: Callable[[Command], None],
+        check_command: Callable[[Command], Command],
         on_link_rejected: Callable[[str, str], None],
     ) -> None:
         config = context.config
@@ -169,7 +169,7 @@ class ReplicationLayer:
             wall_clock=context.wall_clock,
         )
 
-    def _create_driver(self, check_command: Callable[[Command], None]) -> Driver:
+    def _create_driver(self, check_command: Callable[[Command], Command]) -> Driver:
         context, host, store = self._context, self._context.host, self._context.log_store
         version_gate = VersionGate(
             context.node,

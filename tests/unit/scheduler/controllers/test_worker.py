@@ -290,7 +290,7 @@ async def test_no_job_is_planned_at_submission_until_a_burst_is_over() -> None:
         consensus=Mock(),
         proposer=Mock(propose=propose),
         state=world.state,
-        presence=Mock(absent=()),
+        presence=Mock(absent=(), awaited=()),
         now_s=lambda: 0.0,
         wall_ms=lambda: world.now_ms,
         log=Mock(),

@@ -19,6 +19,7 @@ from scheduler.leases import nodes as node_leases
 from scheduler.leases.nodes import NodeLeaseManager
 from scheduler.leases.renewals import Grant, Renewal, RenewalForwarder, RenewRequest, RenewResponse
 from scheduler.leases.table import FLAP_LOSSES, FLAP_WINDOW_NS, FLAPPING, MS_NS, FlapDetector, LeaseTiming
+from scheduler.leases.late_plans import check_leases
 from scheduler.model import commands
 from scheduler.model.types import Capacity
 from tests.support.scheduler.scheduler_world import SchedulerWorld, job
@@ -480,3 +481,27 @@ def test_renewals_may_take_longer_once_leases_have_grown(bound_ms: int, timeout_
 
     run_virtually(forward())
     assert renew.call_args.args[0].timeout_ms == timeout_ms
+
+
+@pytest.mark.parametrize("is_submission", [False, True])
+@pytest.mark.parametrize("has_renewed", [False, True])
+@pytest.mark.parametrize(("delay_ms", "node"), [(50, "a1"), (1_500, "a3")])
+async def test_delayed_plan_avoids_expired_leases(
+    delay_ms: int, node: str, has_renewed: bool, is_submission: bool
+) -> None:
+    bench = Bench("a1", "a2", "a3")
+    world = bench.world
+    placement = world.at("default/web.0", "a1", job_version=1, spares=(("a2", 1), ("a3", 1)))
+    plan = commands.Plan((placement,), "n2", "test", world.now_ms)
+    if not is_submission:
+        world.submit(job())
+    command = commands.SubmitJob(job(), "r", -1, world.now_ms, plan=plan) if is_submission else plan
+    async with bench.leading():
+        bench.now_ns += 1
+        if has_renewed:
+            await bench.renew("a1")
+        bench.now_ns += delay_ms * MS_NS
+        world.now_ms += delay_ms
+        await bench.renew("a3")
+        world.apply(check_leases(command, bench.keeper.may_have_expired))
+    assert world.formatted("default/web.0").node == node

@@ -7,7 +7,7 @@ from random import Random
 import msgspec
 import pytest
 
-from scheduler.replication.presence import ABSENT_S, POLL_S, NodePresence
+from scheduler.replication.presence import ABSENT_S, AWAITED_S, POLL_S, NodePresence
 from scheduler.replication.proposals import BadRpc
 
 
@@ -103,3 +103,17 @@ async def test_lists_give_the_same_result_as_a_timestamp_for_each_node() -> None
 async def test_malformed_list_is_rejected() -> None:
     with pytest.raises(BadRpc):
         await Cluster().presence().serve("n2", msgspec.msgpack.encode([1]))
+
+
+async def test_nodes_are_awaited_for_a_limited_time_after_the_first_returns() -> None:
+    cluster = Cluster()
+    presence = cluster.presence()
+    cluster.sessions = {}
+    for _ in range(3):
+        await presence.poll()
+        cluster.now_s += AWAITED_S
+    cluster.sessions = {"a1": (0, 0)}
+    for awaited in (("a2",), ()):
+        await presence.poll()
+        assert (presence.absent, presence.awaited) == (("a2",), awaited)
+        cluster.now_s += AWAITED_S
