@@ -180,9 +180,20 @@ def _deferred_until(trace: Trace, old: Attempt, back: Event) -> float:
         return back.t
     placed = log_position(trace, old.allocation, old.epoch)
     replaced_s = [event.t for epoch, event in ready.items() if log_position(trace, old.allocation, epoch) > placed]
-    # The time that nodes get to reconnect after a fault does not count.
-    longest_s = DEFERRAL_MS_MAX / 1000 + RECONNECT_LEASES * DEFAULT_LEASE_S + REPORT_S
+    longest_s, reconnect_s = DEFERRAL_MS_MAX / 1000, RECONNECT_LEASES * DEFAULT_LEASE_S + REPORT_S
+    if _may_be_blind(trace, back.t - reconnect_s, _fault_free_until(trace, old.node, back.t, longest_s)):
+        longest_s += reconnect_s  # the deferral stands still until the nodes have had time to reconnect
     return min([_fault_free_until(trace, old.node, back.t, longest_s), *replaced_s])
+
+
+def _may_be_blind(trace: Trace, since_s: float, until_s: float) -> bool:
+    """Return whether a period has an election, or faults on a replica or on all nodes."""
+    if any(since_s <= event.t <= until_s for event in trace.kind("role")):
+        return True
+    faults = [fault for fault in trace.derive(fault_intervals) if fault.overlaps(since_s, until_s)]
+    if any(not fault.nodes or any(map(fault.touches, trace.voters)) for fault in faults):
+        return True
+    return all(any(fault.touches(node) for fault in faults) for node, _ in trace.derive(_node_changes))
 
 
 def _bound_at(bind: Event) -> int:
@@ -353,7 +364,7 @@ def _was_requested_by_fork(trace: Trace, stop: Event) -> bool:
     """Return whether a fork changed the attempt's job or replaced the attempt, or its agent evicted it."""
     allocation, epoch = attempt_of(stop)
     job = allocation.rpartition(".")[0]
-    for event in fork_events(trace, "edit", "roll", "place", "evict"):
+    for event in fork_events(trace, "edit", "roll", "place", "keep", "evict"):
         if event.hlc > stop.hlc:
             break
         if event.text("do") == "evict":

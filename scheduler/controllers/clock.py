@@ -37,7 +37,8 @@ class ClockController(Controller):
     def _tick_ms(self) -> int:
         if self._blindness.is_log_stalled():
             return 0  # if the last proposal was rejected, only another one can show that the log works
-        if not _has_timers(self._state.store):
+        # No timer runs while all nodes are lost, which may last for months.
+        if not _has_timers(self._state.store) or self._state.store.nodes.are_all_lost():
             return TICK_MS
         # Blind time is recorded as it passes, so that no rollout is shown as stalled because of it.
         return 0 if self._blindness.has_unrecorded_time() else TIMER_TICK_MS

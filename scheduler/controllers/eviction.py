@@ -35,6 +35,8 @@ class EvictionController(Controller):
         store = self._state.store
         while True:
             slots, soonest_ms = list(store.nodes.evicting) if store.jobs.with_timed_tolerations else [], inf
+            if slots and store.nodes.are_all_lost():  # tolerations stand still, so each proposal would change nothing
+                slots = []
             for first in range(0, len(slots), NODES_PER_BATCH):
                 command, next_ms = eviction_due(store, self._wall_ms(), slots[first : first + NODES_PER_BATCH])
                 if command is not None:

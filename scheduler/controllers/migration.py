@@ -23,11 +23,13 @@ class MigrationController(Controller):
 
     Args:
         absent: Returns the nodes without a session.
+        is_outage: Returns whether all nodes are silent, or are still returning from that.
     """
 
-    def __init__(self, *, absent: Callable[[], Sequence[str]], **shared: Any) -> None:
+    def __init__(self, *, absent: Callable[[], Sequence[str]], is_outage: Callable[[], bool], **shared: Any) -> None:
         super().__init__(**shared)
         self._absent = absent
+        self._is_outage = is_outage
 
     def applied(self, index: int) -> None:
         """Wake the loop if there is a migration or a queued move."""
@@ -38,8 +40,9 @@ class MigrationController(Controller):
         """Run until cancelled."""
         while True:
             await self._abort_overdue()
-            while (command := advance_due(self._state, self._wall_ms(), self._absent())) is not None:
-                if await self._propose(command, "a move was not committed") is None:
+            while not self._is_outage():  # a move from a lost node would fail its whole batch
+                command = advance_due(self._state, self._wall_ms(), self._absent())
+                if command is None or await self._propose(command, "a move was not committed") is None:
                     break
             await asyncio.sleep(RETRY_S)
             await self._woken.wait(POLL_S if self._has_work() else IDLE_S)

@@ -221,7 +221,7 @@ class QuarantineJob(Struct, frozen=True, gc=False, array_like=True, tag=70):
     time_ms: TimeMs
 
 
-LEASE_EXPIRED: Final = -1
+LEASE_EXPIRED = -1
 """The leader puts this in place of `Placement.node_generation`, so that apply rejects the placement."""
 
 

@@ -191,6 +191,8 @@ class Fork:
                 events.append(self.event("place", **{key: fields[key] for key in _PLACEMENT_FIELDS}))
             elif kind == "place" and fields["do"] == "release" and self.is_available(fields["job"]):
                 events.append(self.event("release", **{key: fields[key] for key in _PLACEMENT_FIELDS}))
+            elif kind == "keep":
+                events.append(self.event("keep", **{key: fields[key] for key in ("job", "allocation", "node")}))
             elif kind == "roll" and (fields.get("replaced") or fields["phase"] == "run-failed"):
                 events.append(self.event("roll", job=fields["job"], replaced=fields.get("replaced", [])))
         if isinstance(result, LossResult):

@@ -122,7 +122,9 @@ class ClusterState(ABC):
                 applications.follow_removal(self.store, envelope.command)
             if self.store.migrations.active:
                 timed = getattr(envelope.command, "command", envelope.command)
-                changes = migrations.follow(self.store, index, getattr(timed, "time_ms", 0))
+                changes = migrations.follow(
+                    self.store, index, getattr(timed, "time_ms", 0), is_blind=envelope.blind is not None
+                )
                 result = replace(result, changes=(*result.changes, *changes))
             result = self._follow_progress(index, envelope.command, result)
             self._propagate(index, envelope.command, result)

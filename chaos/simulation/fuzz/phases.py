@@ -94,6 +94,7 @@ class Phases:
         self._membership = membership
         self._node_loss = node_loss
         self._trace = trace
+        self._recovered_ms = 0
         self.failures: list[Failure] = []
         self.settled = Settled()
 
@@ -152,6 +153,8 @@ class Phases:
         self._mark("over")
 
     async def _settles(self) -> bool:
+        # All faults are healed. If nodes are still reconnecting, the polling waits for the timeouts that this delays.
+        self._recovered_ms = self._cluster.wall_ms()
         replicas, agents = self._plan.profile.replica_names, self._plan.surviving_agents
         return await self._converges(FINAL_STATE, replicas, agents, self._recovery_timeout_s(), at_end=True)
 
@@ -270,7 +273,7 @@ class Phases:
                 lambda: convergence.check_limit_usage(state),
                 lambda: convergence.check_locks(state),
                 lambda: check_restarts(state, check_backoff=no_clock_steps),
-                lambda: check_progress(state, cluster.wall_ms() if no_clock_steps else 0),
+                lambda: check_progress(state, cluster.wall_ms() if no_clock_steps else 0, self._recovered_ms),
                 lambda: convergence.check_job_specs(state, cluster.processes(), self._clients.job_files()),
                 lambda: convergence.check_periodic_runs(state, self._clients.job_files(), cluster.wall_ms()),
                 lambda: convergence.check_anti_affinity(cluster.processes(), self._clients.job_files()),

@@ -87,7 +87,12 @@ class Scheduling:
         self.controllers: list[Controller] = [
             ClockController(blindness=blindness, **shared),
             GcController(kept_ms=1000 * context.config.retention.finished_jobs_s, **shared),
-            MigrationController(absent=self.worker.absent, is_blind=blindness.has_unrecorded_time, **shared),
+            MigrationController(
+                absent=self.worker.absent,
+                is_outage=blindness.is_outage,
+                is_blind=blindness.has_unrecorded_time,
+                **shared,
+            ),
             DeploymentController(is_blind=blindness.is_outage, **shared),
             PeriodicController(**shared),
             EvictionController(**shared),

@@ -438,6 +438,10 @@ class NodeTable:
             self._topology_of = (self.label_index.changes, len(self))
         return self._topology
 
+    def are_all_lost(self) -> bool:
+        """Return whether there are nodes, and none of them can report."""
+        return bool(self.slot_of) and all(self.entries[slot].lost_index for slot in self.slot_of.values())
+
     def present(self, absent: Iterable[str]) -> Mask:
         """Return a mask of all nodes except the named ones. Unknown names are ignored."""
         flags = np.ones(len(self), dtype=bool)

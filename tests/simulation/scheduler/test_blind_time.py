@@ -108,15 +108,19 @@ def test_fenced_service_does_not_make_an_outage_restart_batch_work(cluster: SimC
     assert len({fields["index"] for _, fields in events_of(cluster.world, "node") if fields["do"] == "lost"}) == 1
 
 
-@pytest.mark.parametrize("mutations", [[], ["placed-after-lease-expiry"]])
-def test_nothing_is_placed_on_a_node_whose_lease_has_expired(cluster: SimCluster, mutations: list[str]) -> None:
+@pytest.mark.parametrize(("is_stale", "mutations"), [(False, []), (True, []), (True, ["placed-after-lease-expiry"])])
+def test_nothing_is_placed_on_a_node_whose_lease_has_expired(
+    cluster: SimCluster, monkeypatch: pytest.MonkeyPatch, is_stale: bool, mutations: list[str]
+) -> None:
+    if is_stale:
+        monkeypatch.setattr("scheduler.replication.presence.NodePresence.absent", ())
     with apply_mutations(mutations):
         start_fenced_service(cluster)
         cut(cluster, "a1")
-        cluster.world.run_for(4.5 if mutations else 2.7)
+        cluster.world.run_for(4.5 if is_stale else 2.7)
         cluster.submit("late", *IDLE, nodeSelector={"skerry/node": "a1"})
         cluster.world.run_for(6.5)
-    assert ("default/late.0" in traced(cluster, "place", "allocation")) == bool(mutations)
+    assert ("default/late.0" in traced(cluster, "place", "allocation")) == is_stale
     assert violated(cluster) == (["placeable"] if mutations else [])
 
 
@@ -157,3 +161,17 @@ def test_kept_copy_is_replaced_if_a_higher_token_was_used(cluster: SimCluster, m
     [survivor] = cluster.running()
     assert (survivor == copy) == bool(mutations)
     assert violated(cluster) == (["surplus-copy-stops"] if mutations else [])
+
+
+def test_log_is_idle_while_all_nodes_are_lost(cluster: SimCluster) -> None:
+    cluster.submit("train", *IDLE, kind="batch", job_timeout_seconds=6)
+    cluster.until(cluster.running)
+    for node in cluster.nodes:
+        cut(cluster, node)
+    cluster.until(lambda: "lost" in traced(cluster, "node", "do"))
+    before = cluster.call("GET", "/v1/nodes")["index"]
+    cluster.world.run_for(10)
+    assert cluster.call("GET", "/v1/nodes")["index"] <= before + 1
+    cluster.heal()
+    cluster.world.run_for(4)
+    assert "run-failed" not in traced(cluster, "roll", "phase")

@@ -12,8 +12,11 @@ LATE_MS: Final = 2_000
 """Allowed lateness of a timer: the leader's clock may be 500 ms behind, and commits take time."""
 
 
-def check_progress(state: FSM, now_ms: int) -> str:
-    """Return the first job that is stuck or has outlived its run at the true Unix time `now_ms`, or ""."""
+def check_progress(state: FSM, now_ms: int, recovered_ms: int = 0) -> str:
+    """Return the first job that is stuck or has outlived its run at the true Unix time `now_ms`, or "".
+
+    No fault can explain blind time after `recovered_ms`, so timeouts run from then on, whatever the state records.
+    """
     for record in state.store.jobs:
         if record.stopped or record.quarantine or record.status.awaited or record.awaits_first_run:
             continue
@@ -23,8 +26,11 @@ def check_progress(state: FSM, now_ms: int) -> str:
             if not any(attempts.is_live(row) and not attempts.is_abandoned(row) for row in rows):
                 return f"{record.id} waits for old attempts, although none is left"
             continue
-        check = _check_order if record.spec.ordered else _check_batch
-        if problem := check(state, record, now_ms):
+        if record.spec.ordered:
+            problem = _check_order(state, record, now_ms)
+        else:
+            problem = _check_batch(state, record, now_ms, recovered_ms)
+        if problem:
             return f"{record.id} {problem}"
     return ""
 
@@ -35,7 +41,7 @@ def _current_rows(state: FSM, record: JobRecord) -> list[int]:
     return [row for row in rows if record.is_current(attempts.version[row], attempts.epoch[row])]
 
 
-def _check_batch(state: FSM, record: JobRecord, now_ms: int) -> str:
+def _check_batch(state: FSM, record: JobRecord, now_ms: int, recovered_ms: int) -> str:
     """Describe a batch job that runs on after its end or timeout, or uses too little parallelism. Else return ""."""
     if record.spec.workload.kind != "batch":
         return ""
@@ -45,7 +51,10 @@ def _check_batch(state: FSM, record: JobRecord, now_ms: int) -> str:
         return f"still has work after {record.progress.outcome}" if unstopped or len(record.pending) else ""
     if rules.job_timeout_seconds and unstopped:
         first_ms = min(attempts.placed_ms[row] for row in rows)
-        if now_ms > state.store.blind_time.deadline_ms(first_ms, 1_000 * rules.job_timeout_seconds + LATE_MS):
+        allowed_ms = 1_000 * rules.job_timeout_seconds + LATE_MS
+        latest_ms = max(first_ms, recovered_ms) + allowed_ms
+        # The recorded blind time can only make the check stricter.
+        if now_ms > min(latest_ms, state.store.blind_time.deadline_ms(first_ms, allowed_ms)):
             return f"has been active for {now_ms - first_ms} ms, beyond its timeout"
     # One success means that a work queue is empty. The other workers may finish, but no new one starts.
     if rules.work_queue and any(attempts.state(row) is AllocationState.COMPLETE for row in rows):

@@ -115,6 +115,8 @@ class LiveDrainPolicy(MovePolicy):
         is_in_backoff = store.attempts.awaits_restart(row)
         has_memory = state is AllocationState.UNKNOWN or (state is AllocationState.RUNNING and not is_in_backoff)
         if has_memory and not store.attempts.is_ready(row) and migrations.may_keep_memory(store, row):
+            if state is AllocationState.UNKNOWN and not store.attempts.lost_index[row]:
+                return Obstacle(Reaction.WAIT, "migration-busy", f"{move.source} has not reported since its return")
             why = f"{move.allocation} was not migrated: it is not ready, or {move.source} is lost"
             return Obstacle(Reaction.FAIL, "migration-failed", why)
         rejection = migrations.check_source(store, move.allocation, move.epoch)

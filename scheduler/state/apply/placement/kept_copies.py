@@ -16,7 +16,7 @@ import numpy as np
 from scheduler.engine.rules.taints import is_tolerated
 from scheduler.model.containers.task import is_pod
 from scheduler.model.lifecycle import AttemptEvent, exit_event
-from scheduler.model.provisional import PROVISIONAL_BASE, is_provisional
+from scheduler.model.provisional import is_provisional
 from scheduler.model.types import AllocationState, Exit, ExitReason, TaintEffect
 from scheduler.state.apply.placement.surplus import defer_stop
 from scheduler.state.blame import WorkingOn
@@ -27,8 +27,6 @@ from scheduler.state.store import StateStore
 
 def keep_copies(store: StateStore, slot: int, index: int) -> list[Change]:
     """Keep the copies on a returning node that may be kept. Call it before its attempts are reset."""
-    if store.is_fork:  # a merge cannot take back a committed stop order
-        return []
     changes = []
     for row in sorted(store.nodes.rows[slot]):
         with WorkingOn(store.job_of(row).id):
@@ -79,7 +77,7 @@ def _stop_outdated_copy(store: StateStore, cancelled: int, index: int, now_ms: i
     """Stop the kept copy, because the attempt in the row `cancelled` has been reported as started."""
     attempts, job = store.attempts, store.job_of(cancelled)
     row = job.newest_row(attempts.ordinal[cancelled])
-    is_older = attempts.epoch[row] < attempts.epoch[cancelled]
+    is_older = attempts.attempt[row] < attempts.attempt[cancelled]  # a provisional epoch would not tell
     if store.is_fork or not is_older or not store.is_live(row) or attempts.stop_index[row]:
         return []
     _stop(store, [row], "its replacement had started with a higher fencing token", index)
@@ -116,8 +114,8 @@ def _unstarted_replacements(store: StateStore, row: int) -> list[int]:
     later = chain[: chain.index(row)]
     if not later or attempts.epoch[later[-1]] != attempts.stop_index[row]:
         return []
-    if any(is_provisional(attempts.epoch[attempt]) for attempt in (row, *later)):
-        return []  # such epochs do not say which attempt is older
+    if store.is_fork and not is_provisional(attempts.stop_index[row]):
+        return []  # a merge cannot take back a committed stop order
     if _has_outdated_token(store, row, chain):
         return []
     placed_at = [attempts.epoch[attempt] for attempt in later]
@@ -132,7 +130,7 @@ def _unstarted_replacements(store: StateStore, row: int) -> list[int]:
 def _has_outdated_token(store: StateStore, row: int, chain: list[int]) -> bool:
     """Return whether an attempt with a higher fencing token is known to have started, even a cancelled one."""
     attempts = store.attempts
-    newer = (other for other in chain if attempts.epoch[row] < attempts.epoch[other] < PROVISIONAL_BASE)
+    newer = (other for other in chain if attempts.attempt[row] < attempts.attempt[other])
     return any(attempts.started_ms[other] or has_run(store, other, attempts.exits.get(other)) for other in newer)
 
 

@@ -176,6 +176,8 @@ def _reported(
             _stop(store, migration, migration.source_epoch, f"it was migrated: {migration.reason}", index)
             return replace(migration, phase=Phase.STOPPING, stopped_ms=time_ms)
         case "destination", Step.RECEIVED, Phase.TRANSFERRING:
+            if store.attempts.lost_index[store.find(migration.allocation, migration.id)]:  # the report was delayed
+                return _abort(store, migration, f"{node} was lost", index)
             return _commit(store, replace(migration, size_bytes=report.size_bytes), index)
         case "destination", Step.RESUMED, Phase.COMMITTED:
             return replace(migration, phase=Phase.SUCCEEDED, downtime_ms=report.downtime_ms)
@@ -262,18 +264,21 @@ def can_abort(migration: Migration) -> bool:
     return not (migration.is_live and migration.phase in (Phase.COMMITTED, Phase.ABORTING))
 
 
-def follow(store: StateStore, index: int, time_ms: int) -> list[Change]:
-    """Advance or abort the migrations whose job, attempts or nodes the command at `index` has changed."""
+def follow(store: StateStore, index: int, time_ms: int, *, is_blind: bool) -> list[Change]:
+    """Advance or abort the migrations whose job, attempts or nodes the command at `index` has changed.
+
+    While the leader `is_blind`, the loss of a node says little. It counts if the node is still lost afterwards.
+    """
     changes = []
     for before in store.migrations.active:
         with WorkingOn(allocation=before.allocation):
-            after = _followed(store, before, index, time_ms)
+            after = _followed(store, before, index, time_ms, is_blind=is_blind)
             if after is not before:
                 changes.append(_save(store, after, index, time_ms))
     return changes
 
 
-def _followed(store: StateStore, migration: Migration, index: int, time_ms: int) -> Migration:
+def _followed(store: StateStore, migration: Migration, index: int, time_ms: int, *, is_blind: bool) -> Migration:
     source, destination = (store.find(migration.allocation, epoch) for epoch in (migration.source_epoch, migration.id))
     if migration.phase is Phase.ABORTING:
         return replace(migration, phase=Phase.FAILED) if _ended(store, source) else migration
@@ -287,7 +292,7 @@ def _followed(store: StateStore, migration: Migration, index: int, time_ms: int)
         if not migration.is_live and store.attempts.is_ready(destination):
             return replace(migration, phase=Phase.SUCCEEDED, downtime_ms=max(0, time_ms - migration.stopped_ms))
         return migration
-    if why := _obstacle(store, migration, source, destination):
+    if why := _obstacle(store, migration, source, destination, is_blind=is_blind):
         return _abort(store, migration, why, index)
     if migration.method == RESTART and store.attempts.is_ready(destination):
         return replace(_commit(store, migration, index), phase=Phase.SUCCEEDED)
@@ -296,7 +301,7 @@ def _followed(store: StateStore, migration: Migration, index: int, time_ms: int)
     return migration
 
 
-def _obstacle(store: StateStore, migration: Migration, source: int, destination: int) -> str:
+def _obstacle(store: StateStore, migration: Migration, source: int, destination: int, *, is_blind: bool) -> str:
     """Return why a migration that is not committed yet must be aborted, or ""."""
     (job, ordinal), attempts = store.locate(migration.allocation), store.attempts
     if job is None or job.stopped or not job.wants(ordinal):
@@ -308,7 +313,9 @@ def _obstacle(store: StateStore, migration: Migration, source: int, destination:
         return "the job was changed"
     if migration.phase is not Phase.STOPPING and (ended := _ended(store, source)):
         return f"the old attempt {ended}"
-    lost = [attempts.node[row] for row in (source, destination) if attempts.state(row) is AllocationState.UNKNOWN]
+    if is_blind and store.is_live(source) and not attempts.fence[source]:  # a fenced source ends with its lease
+        return ""
+    lost = [attempts.node[row] for row in (source, destination) if attempts.lost_index[row]]
     return f"{store.nodes.names[lost[0]]} was lost" if lost else ""
 
 

@@ -9,9 +9,11 @@ from typing import Any
 
 import pytest
 
+from chaos.checkers import CHECKERS
 from chaos.simulation.net.links import CUT
 from chaos.simulation.sandboxer import SANDBOXER_DIRECTORY
 from chaos.simulation.world import World
+from chaos.trace.events import trace_of
 from testbed.sim.settings import REPLICAS, quiet
 from tests.support.budget import sample
 from tests.support.sim.cluster import SimCluster
@@ -145,3 +147,28 @@ def test_paused_workload_is_resumed_after_its_node_loses_the_journal(step: str, 
         assert not workload.paused
         cluster.until(lambda: len(cluster.running()) == len(copies(cluster)) == 1)
         assert most_copies(world) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("step", "stays_away"), [("reserved", ""), ("preparing", ""), ("paused", ""), ("paused", "destination")]
+)
+def test_loss_of_all_nodes_aborts_only_if_one_stays_away(step: str, stays_away: str) -> None:
+    with World(1) as world:
+        cluster = start(world, "keep")
+        nodes = begin(cluster)
+        run_to(cluster, step)
+
+        def cut(node: str) -> None:
+            world.network.impair(node, [*product([node], REPLICAS), *product(REPLICAS, [node])], CUT)
+
+        for node in nodes.values():
+            cut(node)
+        cluster.until(lambda: any(fields["do"] == "lost" for _, fields in events_of(world, "node")))
+        cluster.heal()
+        if stays_away:
+            cut(nodes[stays_away])
+        assert ended(cluster)["phase"] == ("failed" if stays_away else "succeeded")
+        assert len(copies(cluster)) == most_copies(world) == 1
+        trace = trace_of(world.recording.records_by_process)
+        assert not [name for name, check in CHECKERS.items() if check(trace).ok is False]

@@ -111,7 +111,8 @@ def test_surplus_copy_must_stop_soon_after_reconnect_unless_a_fault_delays_it(en
 
 
 @pytest.mark.parametrize(
-    ("ready", "end_ms", "ok"), [([5], 100_000, True), ([5], 200_000, False), ([5, 9], 100_000, False)]
+    ("ready", "end_ms", "ok"),
+    [([5], 100_000, True), ([5], 155_000, False), ([5], 200_000, False), ([5, 9], 100_000, False)],
 )
 def test_ready_surplus_copy_may_wait_a_bounded_time_for_its_replacement(ready, end_ms, ok):
     run = Run().start(10, "a1", 5, on_disconnect="replace")

@@ -16,10 +16,10 @@ from cluster.errors import OutcomeUnknown, SkerryError
 from raft.errors import NotLeader
 from scheduler.errors import NodeInUse
 from scheduler.leases import nodes as node_leases
+from scheduler.leases.late_plans import check_leases
 from scheduler.leases.nodes import NodeLeaseManager
 from scheduler.leases.renewals import Grant, Renewal, RenewalForwarder, RenewRequest, RenewResponse
 from scheduler.leases.table import FLAP_LOSSES, FLAP_WINDOW_NS, FLAPPING, MS_NS, FlapDetector, LeaseTiming
-from scheduler.leases.late_plans import check_leases
 from scheduler.model import commands
 from scheduler.model.types import Capacity
 from tests.support.scheduler.scheduler_world import SchedulerWorld, job

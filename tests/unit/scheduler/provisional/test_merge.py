@@ -450,3 +450,46 @@ def test_replacement_of_a_lost_attempt_gets_only_the_remaining_retries() -> None
     world.schedule()
     [replacement], _ = world.state.desired_for("a2")
     assert replacement.retries == 1
+
+
+@pytest.mark.parametrize("returns_to", ["fork", "quorum", "quorum that lost it"])
+def test_copy_is_kept_if_its_provisional_replacement_never_started(returns_to: str) -> None:
+    world = SchedulerWorld("a1", "a2")
+    world.submit(available())
+    world.plan(world.at(WEB_0, "a1"))
+    world.runs(WEB_0)
+    side = ForkedWorld(world, 1, "a2")
+    side.lose("a1")
+    side.start()
+    if returns_to == "fork":
+        side.register("a1")
+        assert [bool(side.state.desired_for(node)[0]) for node in ("a1", "a2")] == [True, False]
+    elif returns_to == "quorum that lost it":
+        world.lose("a1")
+    side.merge()
+    world.register("a1")
+    assert [bool(world.state.desired_for(node)[0]) for node in ("a1", "a2")] == [True, False]
+
+
+def test_adopted_copy_is_kept_if_its_replacement_never_started() -> None:
+    world = SchedulerWorld("a1", "a2")
+    world.submit(available())
+    side = ForkedWorld(world, 1, "a1")
+    side.start(WEB_0)
+    side.merge()
+    world.lose("a1")
+    assert world.schedule().placed
+    world.register("a1")
+    assert [bool(world.state.desired_for(node)[0]) for node in ("a1", "a2")] == [True, False]
+
+
+def test_fork_takes_back_no_committed_stop_order() -> None:
+    world = SchedulerWorld("a1", "a2")
+    world.submit(available())
+    world.plan(world.at(WEB_0, "a1"))
+    world.runs(WEB_0)
+    world.lose("a1")
+    world.schedule()
+    side = ForkedWorld(world, 1, "a1")
+    side.register("a1")
+    assert side.formatted(WEB_0).node == "a2"

@@ -243,3 +243,13 @@ def test_trace_shows_whether_an_aborted_migration_stopped_its_source(step: Step)
     world.tell("a1", step)
     failed = reworded_trace(world.events).kind("migrate")[-1]
     assert (failed.number("source_epoch") in stopped_epochs(failed)) == (step is Step.NOT_RESUMED)
+
+
+def test_drain_waits_for_the_first_report_of_a_returned_node() -> None:
+    world = Drained("gvisor")
+    world.lose("a1")
+    world.register("a1", labels={driver_label("gvisor"): AVAILABLE})
+    world.advance()
+    world.runs("default/web.0")
+    world.advance()
+    assert world.state.store.migrations.active
