@@ -442,6 +442,11 @@ class Core:
         return state.space is not Space.NONE and (started_ns is None or state.now_ns - started_ns < STALLED_NS)
 
     @property
+    def is_writing_term(self) -> bool:
+        """Whether a new term or vote is not durable yet. The replica sends no message until it is."""
+        return not self._state.unstable.hard_state_durable
+
+    @property
     def lag(self) -> Lag:
         """What this replica fails to do in time with the entries that it knows to be committed."""
         return self._state.lag

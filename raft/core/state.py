@@ -46,6 +46,8 @@ CATCH_UP_ENTRIES = 500
 """A replica with more entries than this left to apply is catching up."""
 OBSERVER_INTERVAL_NS_MAX = 250_000_000
 """A read at an observer can wait for two intervals, which must stay well within its timeout."""
+SLOW_WRITE_FACTOR = 4
+"""A write may have to wait for the previous one, and a timeout is twice the expected latency."""
 NEVER_NS = 1 << 62
 """A deadline that is never reached."""
 
@@ -163,6 +165,7 @@ class State:
         leader_commit_index: The commit index that a leader last announced, which may be beyond the local log.
         restoring: Whether the state machine is still loading the snapshot at `applied_index`.
         timeout_ns: The current election timeout T.
+        late_vote_ns: How long the last vote took that came too late to count. 0 once there is a leader.
         peer_grace, disk_grace: The extra time that the peers and the disk get after this replica has stalled.
         last_append_ns: When the log last grew, or the process started. Used by `LeaderLease`, like the next two.
         released_term: The term whose leader has released its lease.
@@ -203,7 +206,9 @@ class State:
         self.space = Space.OK
         self.refetch_after: int | None = None
         self._election_timeout = AdaptiveTimeout(config.election_timeout_ns, config.max_timeout_ns)
-        self._disk_timeout = AdaptiveTimeout(config.election_timeout_ns, config.max_local_timeout_ns)
+        self._disk_timeout = AdaptiveTimeout(config.election_timeout_ns, config.max_timeout_ns)
+        self._last_write_ns = 0
+        self.late_vote_ns = 0
         self.timeout_ns = self._election_timeout.timeout_ns
         self.write_ns = 0
         self._reply_windows: dict[str, tuple[int, int, int]] = {}
@@ -344,6 +349,7 @@ class State:
 
     def observe_write(self, latency_ns: int) -> None:
         """Feed a local write's latency into the disk timeout, which also bounds how long a candidate waits."""
+        self._last_write_ns = latency_ns
         if self._disk_timeout.observe(latency_ns, self.now_ns):
             self._report_timeout(TimeoutKind.DISK, self._disk_timeout, latency_ns, "a local write")
 
@@ -373,8 +379,10 @@ class State:
         """
         timeout = self.timeout_ns
         if self.role is Role.CANDIDATE:  # votes must be written to disk first
-            timeout = max(timeout, self._disk_timeout.timeout_ns)
+            timeout = max(timeout, self.write_timeout_ns)
         self.election_deadline_ns = self.now_ns + timeout + self.rng.below(timeout + 1)
+        if self.role is Role.CANDIDATE:
+            self.election_deadline_ns += self.late_vote_ns
         if not self.is_fit_to_lead:
             self.election_deadline_ns += 2 * timeout
 
@@ -392,8 +400,13 @@ class State:
 
     @property
     def write_timeout_ns(self) -> int:
-        """The longer of the election timeout and twice the recent write latency, up to `max_local_timeout_ns`."""
-        return min(max(self.timeout_ns, self._disk_timeout.timeout_ns), self.config.max_local_timeout_ns)
+        """The longer of the election timeout and twice the recent write latency.
+
+        It exceeds `max_local_timeout_ns` only while the disk is that slow. With a fixed limit, a quorum that needs such
+        a disk would depose one leader after another.
+        """
+        limit_ns = max(self.config.max_local_timeout_ns, SLOW_WRITE_FACTOR * self._last_write_ns)
+        return min(max(self.timeout_ns, self._disk_timeout.timeout_ns), limit_ns)
 
     def disk_is_hung(self) -> bool:
         """Return whether a local write has hung."""
@@ -423,6 +436,8 @@ class State:
             self.progress = {}
             self.reset_election_timer()
         self.role, self.leader, self.is_leader = role, leader, role is Role.LEADER
+        if leader is not None:
+            self.late_vote_ns = 0
         if before != (role, self.term, leader):
             self.effects.append(RoleChanged(role, self.term, leader, reason, cause))
 

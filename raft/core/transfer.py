@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from raft.core.events import LeadershipTransferred, SlowDisks, TransferLeadership, TransferRefused, WritesTimed
 from raft.core.progress import ProgressState
+from raft.core.quorum import jointly_won
 from raft.core.state import NEVER_NS, State
 from raft.messages import Lag, TimeoutNow
 
@@ -173,8 +174,15 @@ class SlowDiskDetector:
             state.effects.append(SlowDisks(slow, best_ns))
         self.disks = slow
         self._periods = self._periods + 1 if state.id in names else 0
-        if self._periods >= PERIODS:
+        if self._periods >= PERIODS and self._has_quorum_without_leader():
             self._transfer.try_transfer(tuple([name for name in latencies if name not in names]))
+
+    def _has_quorum_without_leader(self) -> bool:
+        """If not, a successor's election and all of its commits would wait for the slow disk anyway."""
+        state = self._state
+        since_ns = state.now_ns - state.timeout_ns
+        answers = {progress.store: progress.heard_ns >= since_ns for progress in state.progress.values()}
+        return jointly_won(state.halves, answers)
 
     def _latencies(self) -> dict[str, int]:
         """Return the write latency of each replica that reported one recently."""

@@ -11,6 +11,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Protocol
 
+from msgspec.structs import replace
+
 from cluster.constant_functions import always_zero
 from cluster.errors import SkerryError, StoreError
 from cluster.protocols import Clock, File, Rng
@@ -21,6 +23,7 @@ from raft.core.events import Proposal, Reverted, RoleChanged
 from raft.core.state import CoreConfig
 from raft.errors import DiskFull
 from raft.messages import Append, Message, Snapshot
+from raft.node.disk_probe import PROBE_PERIOD_S, DiskProbe
 from raft.node.pending import (
     Outcome,
     Waiter,
@@ -149,10 +152,12 @@ class Driver:
         on_exit = self._from_thread_end
         self._writer = threads.worker("raft-writer", self._write_in_thread, on_exit)
         self._preallocator = threads.worker("raft-filler", self._preallocate_in_thread, on_exit)
+        self._disk_probe = DiskProbe()
+        self._prober = threads.worker("raft-prober", self._probe_in_thread, on_exit)
         self._job_threads = {
             name: threads.worker(f"raft-state-{name}", self._run_job_in_thread, on_exit) for name in JobQueue
         }
-        self._threads: list[Worker[Any]] = [self._writer, self._preallocator, *self._job_threads.values()]
+        self._threads: list[Worker[Any]] = [self._writer, self._preallocator, self._prober, *self._job_threads.values()]
 
     # -- public interface --
 
@@ -206,6 +211,11 @@ class Driver:
         """On a leader, the sorted ids of the followers that follow its log and make progress."""
         return self._node.core.replicating_followers
 
+    @property
+    def stalled_s(self) -> float:
+        """For how long this replica has stalled in total."""
+        return self._node.stalled_ns / 1e9
+
     def is_behind_quorum(self, within_s: float) -> bool:
         """Return whether a quorum confirmed a read this recently, at an index that is not applied here yet."""
         index, confirmed_ns = self._node.last_read
@@ -213,7 +223,8 @@ class Driver:
 
     def status(self) -> DriverStatus:
         """Return this replica's status, including follower progress if it is the leader."""
-        return status_of(self._node.core, self._node.applier.index)
+        status = status_of(self._node.core, self._node.applier.index)
+        return replace(status, can_append=False) if self._disk_probe.is_overdue else status
 
     def receive(self, sender: str, message: Message, store: str) -> None:
         """Handle a peer's message, or drop it if the inbox is full. `store` comes from the peer's handshake.
@@ -342,7 +353,11 @@ class Driver:
         for thread in self._threads:
             thread.start()
         self._node.tracer.recovered()
-        tasks = [self._every(_REPORT_S, self._report_disk), self._every(_PREALLOCATE_S, self._preallocate)]
+        tasks = [
+            self._every(_REPORT_S, self._report_disk),
+            self._every(_PREALLOCATE_S, self._preallocate),
+            self._every(PROBE_PERIOD_S, self._probe_disk),
+        ]
         periodic = [self._loop.create_task(task) for task in tasks]
         try:
             self._preallocate()
@@ -451,6 +466,17 @@ class Driver:
         except BaseException as error:
             self._from_thread(self._fail, error)
         self._preallocating = False
+
+    def _probe_disk(self) -> None:
+        if self._disk_probe.on_period(self._store.frames):
+            self._prober.submit(None)
+
+    def _probe_in_thread(self, _: None) -> None:
+        try:
+            self._store.probe()
+        except StoreError as error:
+            self._from_thread(self._fail, error)
+        self._from_thread(self._disk_probe.on_finished)
 
     def _run_job_in_thread(self, job: Job) -> None:
         job.run(self._clock)

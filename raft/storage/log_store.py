@@ -11,6 +11,7 @@ from __future__ import annotations
 import errno
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import closing
 
 from msgspec import Struct
 
@@ -75,6 +76,7 @@ FRAME_OVERHEAD_BYTES = FRAME_HEADER_BYTES + 128
 """Upper bound on the bytes that a frame adds to its entries: header, hard state and padding."""
 _RESERVE_SHARE = 64
 _RESERVE_BYTES_MIN = 4096
+PROBE_NAME = "disk-probe"
 DIVERGED_NAME = "state-diverged"
 
 
@@ -284,6 +286,17 @@ class LogStore:
             removed += 1
         self._disk.sync_directory()
         return removed
+
+    def probe(self) -> None:
+        """Overwrite and sync one byte outside the log. Blocks; raises StoreError if the disk has failed."""
+        try:
+            with closing(self._disk.open(PROBE_NAME, create=True)) as file:
+                file.write_at(0, b"\n")
+                file.sync()
+        except OSError as error:
+            # The log's segments are allocated and open, so a lack of space or of descriptors does not stop it.
+            if error.errno in (errno.EIO, errno.EROFS):
+                raise _disk_error("the data directory could not be written", error) from error
 
     def mark_diverged(self, diverged: bool) -> None:
         """Durably set or clear the marker that the snapshots hold a diverged state. Blocks; raises OSError."""

@@ -10,6 +10,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from cluster.constant_functions import always_zero
 from cluster.errors import NoQuorum, OutcomeUnknown, SkerryError
 from cluster.runtime.clock import Wakeup
 from cluster.serialization.decoding import DECODE_ERRORS
@@ -80,6 +81,7 @@ class ProvisionalService:
         unapplied: Returns the entries that were in the log at startup and have not been applied since.
         is_usable: Returns False while the replicated state has diverged, or has committed entries left to apply.
         connected: Returns the nodes that have a provisional session.
+        stalled_s: Returns for how long this replica has stalled in total.
         lease_s: The configured duration of node leases. A large cluster may have committed a longer one.
 
     Attributes:
@@ -103,6 +105,7 @@ class ProvisionalService:
         trace: Trace,
         log: Logger,
         wall_ms: Callable[[], int],
+        stalled_s: Callable[[], float] = always_zero,
     ) -> None:
         self.state = committed.empty()
         self.fork: Fork | None = None
@@ -120,6 +123,7 @@ class ProvisionalService:
         self._trace = trace
         self._log = log
         self._wall_ms = wall_ms
+        self._stalled_s = stalled_s
         self._is_idle = False
         self._last_index = 0
         self._disk_error = ""
@@ -239,7 +243,14 @@ class ProvisionalService:
                 waiter.set_result(None)
 
     async def _has_quorum(self) -> bool:
-        deadline_s = asyncio.get_running_loop().time() + QUORUM_TIMEOUT_S
+        stalled_before_s = self._stalled_s()
+        if await self._confirms_read(QUORUM_TIMEOUT_S):
+            return True
+        # The peers get back, once, the time in which this replica could not hear them. A fork ends all its sessions.
+        return await self._confirms_read(min(self._stalled_s() - stalled_before_s, QUORUM_TIMEOUT_S))
+
+    async def _confirms_read(self, within_s: float) -> bool:
+        deadline_s = asyncio.get_running_loop().time() + within_s
         while (left_s := deadline_s - asyncio.get_running_loop().time()) > 0:
             try:
                 await self._proposer.barrier(timeout_s=left_s)

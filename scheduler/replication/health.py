@@ -211,9 +211,10 @@ def quorum_health(rows: Sequence[ReplicaStatus]) -> QuorumHealth:
         return unavailable("the replicas' states differ, no majority agrees: writes are halted")
 
     # A replica with a full or hung disk still answers heartbeats, but cannot help to commit a write.
+    # If it leads, one of the others takes over, at the latest with the next write.
     stuck = [row.id for row in reachable if not row.can_append]
     appending = [replica for replica in following if replica not in stuck]
-    if _spare_voters(voter_sets, appending) < 0 or not leader.can_append:
+    if _spare_voters(voter_sets, appending) < 0:
         return unavailable(
             f"{', '.join(stuck)} cannot append to the log (the disk is full or hangs): writes are halted"
         )

@@ -149,6 +149,7 @@ def normalize(core: Core, config: CoreConfig) -> None:
     state.leader_heard_ns = 0 if state.leader_is_active() else -NEVER_NS
     state.now_ns, state.election_deadline_ns = 0, 2 * T_NS
     state.lag_timer, state.leader_commit_index = LagTimer(), 0  # only this timer reads the index
+    state._last_write_ns = 0
     announces = is_leader and replication.commit_deadline_ns != NEVER_NS
     replication.heartbeat_deadline_ns = T_NS // 4 if is_leader else NEVER_NS
     replication.commit_deadline_ns = T_NS // 16 if announces else NEVER_NS

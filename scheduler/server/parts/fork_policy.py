@@ -37,6 +37,8 @@ class ForkPolicy:
             return False
         if self.membership().is_being_removed:
             return False  # it could never merge the edits that it acknowledged
+        if self._driver.core.is_writing_term and self._driver.leader is not None:
+            return False  # its own disk keeps it from asking the leader, and would not take the fork's journal either
         # The commit index stays low while a snapshot or the missing entries are still being received. The leader's
         # heartbeats would be no proof of a quorum, because they also arrive in a one-way partition.
         # On a slow network, a read round outlasts the search for a quorum, and its confirmation is that much older.

@@ -205,7 +205,11 @@ class ReplicationLayer:
 
     def reaches_leader(self) -> bool:
         """Return whether this replica leads, or has a healthy link with the leader."""
-        return self.leader() == self._context.node or self.leader() in self.healthy_peers()
+        leader = self.leader()
+        if leader is None or leader not in self.healthy_peers():
+            return leader == self._context.node
+        # A saturated link still delivers pongs and commit indexes, but later than any timeout can adapt to.
+        return self.links.round_trip_s(leader) < max(LAG_NS, self.driver.core.config.max_timeout_ns) / 1e9
 
     def replicating_peers(self) -> list[str]:
         """Return the linked peers to which this leader replicates normally, and that make progress."""

@@ -175,6 +175,7 @@ class AgentSessions:
             journal=Journal(context.disk),
             membership=fork_policy.membership,
             unapplied=fork_policy.unapplied,
+            stalled_s=lambda: replication.driver.stalled_s,
             is_usable=fork_policy.may_fork,
             connected=lambda: sorted(self.provisional.by_node()),
             lease_s=context.config.lease.duration_ms / 1000,

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from itertools import permutations
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 import structlog
@@ -18,6 +19,7 @@ from scheduler.api.endpoints.status import not_ready_reason
 from scheduler.server.server import Replica
 from testbed.sim.settings import REPLICAS, config_of, quiet
 from tests.support.sim.cluster import SimCluster
+from tests.support.sim.nodes import events_of
 
 NOTICED_S = 5
 
@@ -168,3 +170,79 @@ def test_shared_stall_changes_neither_the_leader_nor_the_owners(bench: Bench, st
     status = bench.status()
     assert (status["term"], status["health"], status["survives"]) == (before["term"], "healthy", 1)
     assert bench.replicas["n1"].state.store.shards.epoch == 1
+
+
+@pytest.mark.parametrize("name", ["n1", "n3"])
+def test_hung_disk_of_an_idle_cluster_shows_in_the_status(bench: Bench, name: str) -> None:
+    index = bench.replicas["n1"].state.index
+    heal = hang_disk(bench, name)
+    bench.world.run_for(NOTICED_S)
+    status = bench.status()
+    assert (status["health"], status["survives"]) == ("degraded", 0)
+    assert not bench.is_ready(name)
+
+    heal()
+    bench.world.run_for(1)
+    assert bench.status()["summary"].startswith("healthy; survives 1")
+    assert bench.replicas["n1"].state.index == index
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("slow", [("n2",), ("n2", "n3")])
+@pytest.mark.parametrize("sync_s", [1, 2])
+def test_leader_lasts_if_the_quorum_needs_a_slow_disk(bench: Bench, slow: tuple[str, ...], sync_s: int) -> None:
+    for name in slow:
+        bench.world.hosts[name].storage.extra_ns = sync_s * 10**9
+    bench.cluster.replicas["n1"].crash()
+    bench.world.run_for(20 * sync_s)
+    term = bench.status()["term"]
+    bench.cluster.submit("web", "/bin/sleep", "900", replicas=3)
+    bench.cluster.until(lambda: len(bench.cluster.running()) == 3, 10 * sync_s)
+    for number in range(20 // sync_s):  # long enough for the leader to find that its disk is slow
+        bench.cluster.submit(f"job{number}", "/bin/true", replicas=0)
+    assert bench.status()["term"] == term
+
+
+def test_candidate_waits_for_a_voter_with_a_slow_disk(bench: Bench) -> None:
+    bench.world.network.impair("behind", [("n1", "n2")], CUT)
+    bench.cluster.submit("only-n3-can-win", "/bin/true", replicas=0)
+    bench.world.hosts["n2"].storage.extra_ns = 10**9
+    bench.cluster.replicas["n1"].crash()
+    bench.cluster.until(lambda: bench.replicas["n2"].replication.leader() == "n3", NOTICED_S)
+
+
+def test_replica_does_not_take_its_hung_disk_for_a_lost_quorum(bench: Bench) -> None:
+    hang_disk(bench, "n1")
+    bench.cluster.submit("web", "/bin/sleep", "900", consistency="available")
+    bench.world.run_for(NOTICED_S)
+    assert not events_of(bench.world, "provisional")
+
+
+@pytest.mark.parametrize("stall_s", [1.99, 5])
+def test_replica_does_not_take_its_stall_for_a_lost_quorum(bench: Bench, stall_s: float) -> None:
+    world = bench.world
+    bench.cluster.submit("web", "/bin/sleep", "900", consistency="available")
+    world.network.impair("zones", list(permutations(REPLICAS, 2)), LinkEffect(latency_ms=20))
+    world.run_for(0.5)
+    service = bench.replicas["n1"].sessions.fork_service
+    with patch.object(service, "_has_quorum", wraps=service._has_quorum) as has_quorum:
+        while not has_quorum.called:
+            world.run_for(0.005)
+    for name in REPLICAS:
+        world.hosts[name].pause()
+    world.run_for(stall_s)
+    for name in REPLICAS:
+        world.hosts[name].resume()
+    world.run_for(3)
+    assert not events_of(world, "provisional")
+
+
+@pytest.mark.slow
+def test_follower_behind_a_saturated_link_is_not_ready(bench: Bench) -> None:
+    bench.world.network.impair("narrow", [("n1", "n3")], LinkEffect(bytes_per_s=8000))
+    readiness = []
+    for number in range(50):
+        bench.cluster.submit(f"large{number}", "/bin/true", replicas=0, env={"TEXT": "x" * 20_000})
+        bench.world.run_for(1)
+        readiness.append(bench.is_ready("n3"))
+    assert not any(readiness[20:])

@@ -157,7 +157,7 @@ def test_bootstrap_names_the_missing_replica() -> None:
 
 
 @pytest.mark.parametrize(
-    ("full", "survives"), [((), 1), (("n2",), 0), (("n1",), None), (("n2", "n3"), None), (("n1", "n2", "n3"), None)]
+    ("full", "survives"), [((), 1), (("n2",), 0), (("n1",), 0), (("n2", "n3"), None), (("n1", "n2", "n3"), None)]
 )
 def test_only_replicas_that_can_append_count(full: tuple[str, ...], survives: int | None) -> None:
     rows = [
