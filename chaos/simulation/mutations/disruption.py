@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 
+from agents.supervision.reconcile import StartWorkload
+from agents.supervision.runner import AllocRunner
 from chaos.simulation.mutations.registry import mutation
 from scheduler.model.commands import Placement
 from scheduler.model.types import ResolvedJob
 from scheduler.state.apply.jobs import deployment
 from scheduler.state.restart_holds import RestartHolds
+from scheduler.state.results import Change
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
+
+START_DELAY_S = 5.0
+_start = AllocRunner._start
 
 
 @mutation(
@@ -54,3 +61,38 @@ def stay_nominated(self: object, job: JobRecord, nominated: Sequence[Placement])
 def never_paused(self: object, start_ms: int, length_ms: int) -> int:
     """Let every timer run on through an outage."""
     return start_ms + length_ms
+
+
+@mutation(
+    "crash-loop-always-leaves",
+    replaces="scheduler.sessions.hand_back:_has_other_node",
+    checker="no-needless-disruption",
+    lesson="ending the attempt of a crash loop gains nothing if no other node can take it",
+)
+def assume_other_node(state: object, row: int, absent: Sequence[str], *, may_wait: bool) -> bool:
+    """Ask for every crash loop to be handed back."""
+    return True
+
+
+@mutation(
+    "returned-copy-stopped",
+    replaces="scheduler.state.apply.nodes.node_lifecycle:keep_copies",
+    checker="no-needless-disruption",
+    lesson="a returning node's copy has done work, and a replacement that never started has not",
+)
+def keep_no_copy(store: StateStore, slot: int, index: int) -> list[Change]:
+    """Stop the copy on a returning node as soon as a replacement is placed."""
+    return []
+
+
+@mutation(
+    "start-delayed",
+    replaces="agents.supervision.runner:AllocRunner._start",
+    checker="no-needless-disruption",
+    lesson="a placement serves no client until its node starts the process",
+    role="agent",
+)
+async def start_late(self: AllocRunner, order: StartWorkload) -> None:
+    """Wait before each start."""
+    await asyncio.sleep(START_DELAY_S)
+    await _start(self, order)

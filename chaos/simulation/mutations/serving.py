@@ -7,7 +7,11 @@ from typing import TYPE_CHECKING
 
 from chaos.simulation.mutations.registry import mutation
 from raft.core.core import Core
+from scheduler.model.commands import AllocationStatus
 from scheduler.replication.health import ReplicaStatus
+from scheduler.state.apply.nodes.status_reports import EXITED, _apply
+from scheduler.state.results import Change
+from scheduler.state.store import StateStore
 
 if TYPE_CHECKING:
     from scheduler.server.parts.replication import ReplicationLayer
@@ -54,3 +58,17 @@ def no_broken_links(rows: Sequence[ReplicaStatus]) -> list[tuple[str, str]]:
 )
 def no_grace(self: Core) -> None:
     """Count a replica's own stall as its peers' silence."""
+
+
+@mutation(
+    "exit-not-shown",
+    replaces="scheduler.state.apply.nodes.status_reports:_apply",
+    checker="true-status",
+    lesson="an attempt whose exit report is dropped is shown as running, although its process is gone",
+)
+def only_ordered_exits(
+    store: StateStore, row: int, status: AllocationStatus, index: int, time_ms: int, changes: list[Change]
+) -> None:
+    """Drop the report of an exit that no stop order has caused."""
+    if status.state != EXITED or store.attempts.stop_index[row]:
+        _apply(store, row, status, index, time_ms, changes)

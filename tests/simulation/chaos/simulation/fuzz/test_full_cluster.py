@@ -4,9 +4,15 @@ from __future__ import annotations
 
 import pytest
 
+from chaos.faults.steps import Step
+from chaos.simulation.fuzz.faults import step_on
 from chaos.simulation.fuzz.oracles.disruption import CHECKER
+from chaos.simulation.fuzz.plan import Plan
 from chaos.simulation.fuzz.run import runner
 from chaos.simulation.fuzz.seeds import draw_full_cluster, draw_outage
+from chaos.simulation.fuzz.workloads.full_cluster import with_equal_nodes
+from chaos.simulation.fuzz.workloads.generator import START_MS, Call
+from chaos.simulation.profile import draw_profile
 
 SEEDS_MAX = 30
 
@@ -26,5 +32,52 @@ def test_mutation_is_caught_in_a_seed_that_passes_without_it(name, draw, first_s
     plans = (draw(seed, "direct") for seed in range(first_seed, first_seed + SEEDS_MAX))
     with runner([name]) as run:
         plan = next(plan for plan in plans if CHECKER in [failure.checker for failure in run(plan, False).failures])
+    with runner() as run:
+        assert run(plan, False).failures == ()
+
+
+PROFILE = with_equal_nodes(draw_profile(44, "direct"), 2)
+LEASE_MS = PROFILE.lease.duration_ms
+CRASH_LOOP = {"command": ["/bin/sim-run", "50", "1", "lean"], "nodeSelector": {"skerry/node": "a1"}}
+OUTAGE = Step("5s", fault="isolate-agents", for_=f"{LEASE_MS + 5_000}ms")
+# The replacement for the copy on a1 is placed on a2, which never hears of it. Then a1 returns first.
+STAGGERED_OUTAGE = (
+    step_on("isolate", 5_000, LEASE_MS + 4_000, ["a1"]),
+    step_on("isolate", 5_000 + LEASE_MS, 8_000, ["a2"]),
+)
+
+
+@pytest.mark.parametrize(
+    ("name", "fields", "submit_ms", "faults", "problem"),
+    [
+        ("crash-loop-always-leaves", CRASH_LOOP, START_MS, (), "no other node to go to"),
+        ("start-delayed", {}, START_MS, (), "did not start within"),
+        ("returned-copy-stopped", {"kind": "batch", "replicas": 2}, START_MS, STAGGERED_OUTAGE, "had not started"),
+        ("placed-after-lease-expiry", {}, 5_600 + LEASE_MS, (OUTAGE,), "whose lease had expired"),
+    ],
+)
+@pytest.mark.slow
+def test_mutation_is_caught_by_its_own_rule(name, fields, submit_ms, faults, problem):
+    file = {
+        "name": "web",
+        "namespace": "default",
+        "kind": "service",
+        "replicas": 1,
+        "command": ["/bin/sim-run", "forever", "0", "lean"],
+        "resources": {"requests": {"cpu": "100m", "memory": "16Mi"}},
+        "nodeSelector": {},
+        "on_disconnect": "replace",
+        **fields,
+    }
+    load: tuple[Call, ...] = (
+        Call(submit_ms, "submit", "web", "submit.0", "n1", job=file),
+        Call(PROFILE.safety_ms, "stop", "web", "stop.1", "n1"),
+    )
+    if OUTAGE in faults:  # a grace period delays the loss of a node beyond its lease
+        fenced = file | {"name": "fenced", "on_disconnect": "stop", "terminationGracePeriodSeconds": 3}
+        load = (Call(START_MS, "submit", "fenced", "submit.2", "n1", job=fenced), *load)
+    plan = Plan(PROFILE, faults, load, (*PROFILE.replica_names, *PROFILE.agent_names), (), has_simple_jobs=True)
+    with runner([name]) as run:
+        assert problem in str([failure.detail for failure in run(plan, False).failures if failure.checker == CHECKER])
     with runner() as run:
         assert run(plan, False).failures == ()

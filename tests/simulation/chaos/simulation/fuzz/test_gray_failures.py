@@ -49,3 +49,8 @@ def test_cluster_keeps_serving_whichever_replica_is_half_broken(fault, replica):
 )
 def test_mutation_is_caught_by_its_oracle(name, failure):
     assert list(violated(failure, name)) == [MUTATIONS[name].checker]
+
+
+@pytest.mark.slow
+def test_process_that_is_shown_as_running_must_exist():
+    assert "is shown as running, but has no process" in violated(HUNG_FOLLOWER, "exit-not-shown")["true-status"]
