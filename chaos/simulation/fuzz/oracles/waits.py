@@ -35,6 +35,14 @@ def _growth(place: Attempt) -> int:
     return _millicores(place.job.file) - _millicores(place.file)
 
 
+def _devices(placement: Event | None) -> set[tuple[str, int]]:
+    """Return the GPUs and exclusive CPUs that a `place` event binds or releases."""
+    if placement is None:
+        return set()
+    gpus = {("gpu", device) for device in placement.mapping("gpus").get("devices", ())}
+    return gpus | {("cpu", cpu) for cpu in placement.sequence("cpus")}
+
+
 def _free_millicores(model: ClusterModel, node: str) -> int:
     used = sum(attempt.millicores for attempt in model.live if attempt.node == node)
     return model.allocatable.of(node).get(CPU, 0) - used
@@ -98,7 +106,8 @@ class Places:
             # What a higher priority has taken is gone. Capacity that is freed later is not the inherited place.
             took_cpu = place.node == node and _free_millicores(model, node) - millicores < place.millicores
             took_quota = place.job.namespace == job.namespace and _free_quota(model, job.namespace) <= 1
-            if place.job.priority < job.priority and (took_cpu or took_quota):
+            took_device = place.node == node and not _devices(place.release).isdisjoint(_devices(bind))
+            if place.job.priority < job.priority and (took_cpu or took_quota or took_device):
                 self._forfeited.add(place)
         places = [
             place

@@ -138,6 +138,19 @@ def test_only_a_higher_priority_may_take_the_place_of_a_replacement(resource, no
     assert (f"took its {resource}" in run.problems()) == (priority <= 0)
 
 
+@pytest.mark.parametrize("device", [0, 1])
+def test_place_is_forfeited_once_a_higher_priority_has_taken_its_gpu(device):
+    run = Run()
+    run.submit("urgent", priority=1)
+    run.submit("queued")
+    run.submit("web", **UPDATE)
+    run.stop({**run.web, "gpus": {"devices": [0]}})
+    urgent = {"job": "default/urgent", "allocation": "default/urgent.0", "epoch": run.index + 1}
+    run.commit("place", do="bind", node="a1", gpus={"devices": [device]}, **urgent)
+    run.place("queued", "a1")
+    assert ("took its CPU" in run.problems()) == (device == 1)
+
+
 @pytest.mark.parametrize("excuse", ["", "selector", "quota", "fault"])
 def test_nominated_job_may_not_wait_beside_a_free_node(excuse):
     run = Run()
