@@ -103,6 +103,7 @@ class LinkAcceptor:
         self._on_hello = on_hello
         self._clock = clock
         self._wall_ns = wall_ns
+        self._swept_ns = 0
         self._tracer = tracer
         self._on_item = on_item
         self._on_silent = on_silent
@@ -164,9 +165,11 @@ class LinkAcceptor:
     def sweep(self) -> None:
         """Close links that are silent, or whose store or certificate is retired. Call this about once a second."""
         now_ns, retired = self._clock.now_ns(), self._identity().retired
+        previous_ns, self._swept_ns = self._swept_ns, now_ns
         for links in list(self._links.values()):
             for link in tuple(links):
-                if now_ns - link.heard_ns > SILENT_NS:
+                # Only the silence up to the previous sweep counts, because this process may have stalled since.
+                if previous_ns - link.heard_ns > SILENT_NS:
                     self._log.info("closing a silent link", peer=link.peer)
                     link.cut()
                 elif link.store_id in retired:

@@ -26,6 +26,7 @@ from cluster.protocols import Clock, Rng
 from cluster.runtime.clock import Wakeup
 from cluster.runtime.majority_clock import MajorityClock
 from cluster.telemetry.trace import Tracer
+from raft.core.timeouts import GracePeriod
 from raft.messages import Append, Message, SnapshotChunk
 from raft.transport.framing import (
     BATCH_BYTES,
@@ -317,6 +318,8 @@ class PeerLink:
         self._pings_sent_ns: deque[int] = deque(maxlen=PINGS_TIMED_MAX)
         self._ping_due_ns = 0
         self._unresponsive_reported = False
+        self._check_due_ns = 0
+        self._grace = GracePeriod()
         self._changed = Wakeup()
         self._writer_wakeup: asyncio.Future[None] | None = None
         self._up_waiters: set[asyncio.Future[None]] = set()
@@ -412,7 +415,9 @@ class PeerLink:
         try:
             async with asyncio.TaskGroup() as self._group:
                 while True:
-                    await self._changed.wait(self._check())
+                    delay_s = self._check()
+                    self._check_due_ns = self._context.clock.now_ns() + int(delay_s * 1e9)
+                    await self._changed.wait(delay_s)
         finally:
             if (session := self.session) is not None:
                 self.session = None
@@ -426,10 +431,14 @@ class PeerLink:
         if session is None:
             self._start_attempt()
             return self._delay_s()
-        if session.writing_since_ns and now_ns - session.writing_since_ns > STUCK_NS:
+        # A late check shows that this process has stalled. New handshakes could outlast Raft's own grace period.
+        if now_ns - self._check_due_ns > self._suspect_ns // 2:
+            self._grace.grant(now_ns, self._suspect_ns, answered_ns=session.last_pong_ns)
+        is_excused = now_ns < self._grace.until_ns
+        if not is_excused and session.writing_since_ns and now_ns - session.writing_since_ns > STUCK_NS:
             self._on_session_lost(session, "stuck")
             return 0.0
-        silence_ns = now_ns - session.last_pong_ns
+        silence_ns = 0 if is_excused else now_ns - session.last_pong_ns
         if silence_ns > UNRESPONSIVE_NS and not self._unresponsive_reported:
             self._unresponsive_reported = True
             self._on_lost(self, "no pong for 3 s")

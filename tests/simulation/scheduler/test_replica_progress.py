@@ -246,3 +246,19 @@ def test_follower_behind_a_saturated_link_is_not_ready(bench: Bench) -> None:
         bench.world.run_for(1)
         readiness.append(bench.is_ready("n3"))
     assert not any(readiness[20:])
+
+
+@pytest.mark.parametrize("stall_s", [4, 15])
+def test_links_survive_a_long_shared_stall(bench: Bench, stall_s: float) -> None:
+    """New handshakes can take longer than the one election timeout that the peers get after a stall."""
+    world = bench.world
+    world.network.impair("zones", list(permutations(REPLICAS, 2)), LinkEffect(latency_ms=1))
+    links = [link for replica in bench.replicas.values() for link in replica.replication.links._links.values()]
+    connections = [link.session for link in links]
+    for name in REPLICAS:
+        world.hosts[name].pause()
+    world.run_for(stall_s)
+    for name in REPLICAS:
+        world.hosts[name].resume()
+    world.run_for(3)
+    assert [link.session for link in links] == connections
