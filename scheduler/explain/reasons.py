@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import islice
 from operator import le
@@ -217,8 +218,24 @@ def blocking_quota(state: ClusterState, job: JobRecord) -> BlockingQuota | None:
     count = job.pending.ready_count() if job.spec.gang else min(1, job.pending.ready_count())
     if not count or not state.store.namespaces.has_quota(job.namespace):
         return None
-    held = state.store.restart_holds.quota_held_against(job, next(iter(job.pending.ready())))
+    ordinal = next(iter(job.pending.ready()))
+    held = Counter(state.store.restart_holds.quota_held_against(job, ordinal))
+    for nominee in _nominees_with_quota(state.store, job, ordinal).values():
+        held.update(nominee.usage)
     return over_quota(state.store.namespaces, job.namespace, job.usage, count, held)
+
+
+def _nominees_with_quota(store: StateStore, job: JobRecord, ordinal: int) -> dict[str, JobRecord]:
+    """Return the jobs of the nominated allocations whose quota planners keep from an allocation, by allocation."""
+    nominations = store.holds.nominations()
+    if not nominations or any(holder is job for holder, _ in nominations):
+        return {}
+    nominees = {
+        holder.allocation(hold.ordinal): holder for holder, hold in nominations if holder.namespace == job.namespace
+    }
+    for restart in store.restart_holds.holding_quota_against(job, ordinal):  # these are counted already
+        nominees.pop(restart.holder, None)
+    return nominees
 
 
 def _describe_rollout(store: StateStore, job: JobRecord, now_ms: int) -> str:
@@ -354,8 +371,9 @@ def _held_for_restart(state: ClusterState, job: JobRecord) -> str:
     if store.namespaces.shortfalls(job.namespace, job.usage, count):
         return ""
     if blocking_quota(state, job):
-        hold = restarts.holding_quota_against(job, ordinal)[0]
-        return f"; quota is held for {hold.holder}"
+        holders = [hold.holder for hold in restarts.holding_quota_against(job, ordinal)]
+        holders += _nominees_with_quota(store, job, ordinal)
+        return f"; quota is held for {holders[0]}"
     for slot in store.holds.slots((HoldKind.RESTART,)):
         if restarts.could_run(job, slot) and (holds := respected_by(job, ordinal, restarts.on(slot))):
             return f"; capacity on {store.nodes.names[slot]} is held for {holds[0].holder}"

@@ -268,7 +268,8 @@ class SchedulingCycle:
     def _move_nominees(self, priority: int) -> None:
         """Place the nominated allocations of one priority on other nodes that have become free. They do not preempt."""
         searched = self._planner.searched_nominees
-        for job, nominated in self._nominees.get(priority, {}).items():
+        # All replicas must use one order, or two could each leave a free node to the other's job.
+        for job, nominated in sorted(self._nominees.get(priority, {}).items(), key=lambda item: item[0].number):
             if self.budget <= 0 or self.move_searches <= 0:
                 return
             untried = [placement for placement in nominated if placement.allocation not in searched]
@@ -642,13 +643,14 @@ class SchedulingCycle:
         within, excluded = [gang.only(self.table, usable)], self._state.excluded_nodes(job)
         with self._backfilling(job, (hold.slot,)), self._scope.nested() as scope:
             self.restarts.lend(hold, scope)
-            scope.lift(self._nominations_behind(hold))
+            behind = self._nominations_behind(hold)
+            scope.lift(behind)
             if not (yields_to_reservation or self._state.store.holds.grows_into_reservation(hold)):
                 scope.lift(assumption for assumption in self._still_reserved() if assumption.slot == hold.slot)
             picker = NodePicker(self.table, job.id, request, within, self._withheld)
             slot = picker.least_penalized(key[0], self._penalties(job, hold.ordinal), excluded)
             self.budget -= picker.setup_cost + picker.cost + self.restarts.cost_of(hold)
-            if slot is None:
+            if slot is None and not behind:  # a placement that preempts must respect all nominations
                 preempted = self._preempt(job, request, within=[*within, *gang.excluding(self.table, excluded)])
                 if preempted is not None:
                     slot, victims = preempted.slot, self._victim_ids(preempted)
@@ -661,12 +663,13 @@ class SchedulingCycle:
         return True
 
     def _nominations_behind(self, hold: RestartHold, count: int = 1) -> list[Assumption]:
-        """Return the nominations that need not delay `count` holders, because their victims will free enough."""
+        """Return the nominations that must not delay `count` holders whose places on one node are free."""
         store, job, slot = self._state.store, hold.job, hold.slot
         if not hold.fits or not store.holds.nominations_on(slot):
             return []
         stopping = [row for row in sorted(store.nodes.rows[slot]) if store.attempts.stop_index[row]]
-        for victims in (None, stopping):  # it must fit now, and beside all nominations later
+        # On a node that is being vacated, it must also fit beside the nominations, or the moves would be in vain.
+        for victims in (None, stopping) if store.is_being_vacated(slot) else (None,):
             free = store.holds.available_to(
                 job, hold.ordinal, slot, self._now_ms, victims=victims, overrides_nominations=False, count=count
             )

@@ -509,3 +509,32 @@ def test_checker_notices_when_spare_capacity_starves_the_large_job(mutations: tu
             world.ends(f"default/{allocation}")
         assert "large.0" in world.run()
     assert world.finding("no-starvation").ok is (not mutations)
+
+
+def test_two_replicas_do_not_leave_a_free_node_to_each_other() -> None:
+    world = Cluster("a1", "a2")
+    world.run(sized("victim", 800, replicas=2))
+    world.run(sized("older", 800, priority=10, gang=True), sized("newer", 800, priority=10, gang=True))
+    world.register("free", cpu=1000)
+    assert world.run(foreign="older") == []
+    assert world.run(foreign="newer") == ["older.0"]
+
+
+def test_explanation_names_the_nomination_that_has_the_last_quota() -> None:
+    world = nominated()
+    world.apply(commands.SetNamespace("default", {"allocations": 2}, (), 1, world.now_ms))
+    world.register("small", cpu=100)
+    assert world.run(sized("tiny", 100)) == []
+    assert "quota is held for default/urgent.0" in world.why("tiny")
+    assert "next plan" not in world.why("tiny")
+
+
+def test_replacement_returns_although_a_nomination_counted_on_its_place() -> None:
+    world = Cluster("a1")
+    world.run(sized("web", 500), sized("victim", 500, priority=-1))
+    world.submit(sized("queued", 800))
+    world.submit(sized("web", 500, command=["/bin/false"]))
+    victims = tuple((name, world.formatted(name).epoch) for name in ("default/web.0", "default/victim.0"))
+    assert not world.plan(world.at("default/queued.0", "a1", victims=victims)).refused
+    world.ends("default/web.0", STOPPED)
+    assert world.run() == ["web.0"]
