@@ -153,6 +153,7 @@ class Agent:
         self._reconciler = Reconciler(settings.exited_retained)
         self._reporter = Reporter()
         self._witness = LogWitness(data_dir)
+        self._is_log_reverted = False
         self._metrics = MetricsTracker(self.now_ns, pulls)
         self._logs = LogService(read_output or LogFiles(data_dir.directory).read, self._reconciler.live_epochs)
         self._execs = ExecService()
@@ -331,6 +332,7 @@ class Agent:
     def on_accepted(self, response: SessionAccepted) -> None:
         """Begin a session with the quorum. Raises SessionRejected for another cluster."""
         self.registration.bind_cluster(response)
+        self._is_log_reverted = bool(response.revert_alert)
         if response.revert_alert:
             log.error(response.revert_alert, code=LogReverted.code)
         self._contact.session_started()
@@ -361,8 +363,12 @@ class Agent:
         if not message.lease_ms:
             return
         deadline_ns = lease.deadline_ns(sent_ns, message.lease_ms * lease.MS_NS)
+        registration = message.registration
+        if self._is_log_reverted and self._witness.position is not None:
+            # The newest registration may be among the lost entries, and the sandboxer ignores a lease for an older one.
+            registration = max(registration, self._witness.position.index)
         if self._runner is not None:
-            self._runner.renew(deadline_ns, message.registration)
+            self._runner.renew(deadline_ns, registration)
         self._contact.trace_lease(message, sent_ns, deadline_ns)
 
     def on_desired(self, desired: Desired) -> None:

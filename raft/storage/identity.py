@@ -142,8 +142,8 @@ def check_identity(identity: Identity, *, node: str, cluster: str, inode: str) -
     if identity.inode != inode:
         raise StoreCloned(
             f"the data directory is a copy: it was created as inode {identity.inode} and is now {inode}",
-            hint="a copy could vote twice: use the original directory, start with an empty one, "
-            "or start a new generation from it with `skerry recover`",
+            hint="a copy could vote twice: use the original directory, or empty this one so that the replica rejoins; "
+            "only if the cluster has lost its quorum for good, run `skerry recover`",
             found=identity.inode,
             expected=inode,
         )

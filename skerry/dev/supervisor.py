@@ -514,5 +514,5 @@ class Supervisor:
 
 def running_ids(status: StatusResponse) -> list[str]:
     """Return the IDs of the running replicas and agents in a status response."""
-    replicas = [row.id for row in status.replicas if row.role != UNREACHABLE and row.state == "ok"]
+    replicas = [row.id for row in status.replicas if row.role != UNREACHABLE and row.state in ("ok", "lagging")]
     return replicas + [row.id for row in status.nodes if row.session]

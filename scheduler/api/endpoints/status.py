@@ -202,6 +202,7 @@ def _unknown_volume_warnings(state: ClusterState) -> list[str]:
 
 
 def _row(row: ReplicaStatus) -> ReplicaSummary:
+    is_lagging = row.consistency == ConsistencyStatus.OK and not row.makes_progress
     return ReplicaSummary(
         id=row.id,
         role=row.role,
@@ -210,7 +211,7 @@ def _row(row: ReplicaStatus) -> ReplicaSummary:
         commit_index=row.commit_index,
         applied_index=row.applied_index,
         digest=row.digest,
-        state=row.consistency,
+        state="lagging" if is_lagging else row.consistency,
         election_timeout_ms=row.election_timeout_ms,
         program=row.version,
         topology=row.topology,

@@ -20,7 +20,8 @@ class ReplicaSummary(Struct, frozen=True, kw_only=True):
     Attributes:
         role: Its Raft role, or ``unreachable``.
         digest: A hash of its state at `applied_index`, or "" if none was requested.
-        state: The result of comparing the replica's state with the other replicas' states.
+        state: The result of comparing the replica's state with the other replicas' states. It is ``lagging`` instead
+            of ``ok`` while the replica does not store and apply committed entries in time.
         program: The version of Skerry that it runs.
         routes: How it reaches each of the other replicas.
         clock_error_us: The bound on its wall clock's error, or null if that is unknown.

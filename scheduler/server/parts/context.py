@@ -108,7 +108,8 @@ class ReplicaContext:
             self.log.warning(text, hint=hint)
             self.tracer.emit("note", text=text)
             return text
-        text = f"store {retired.store} is corrupt and was retired: {retired.reason}"
+        problem = "had gone back" if retired.code == StoreReverted.code else "is corrupt"
+        text = f"store {retired.store} {problem} and was retired: {retired.reason}"
         self.log.error(
             text,
             code=retired.code,

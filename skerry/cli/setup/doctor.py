@@ -365,6 +365,8 @@ def check_status(status: StatusResponse, own_version: str) -> Iterator[Finding]:
     """Check the quorum, versions and nodes in a response of `client.cluster.status`."""
     if not status.available:
         remedy = "start the stopped replicas or repair their network; if most are gone for good, see `skerry recover`"
+        if status.alerts and all(row.leader for row in status.replicas):
+            remedy = "all replicas run and hear a leader, so see the alerts below"
         yield Finding("quorum", "failed", status.summary, remedy)
     else:
         fine = f"leader {status.leader}, survives {status.survives} more replica failure(s)"

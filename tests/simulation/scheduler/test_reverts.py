@@ -223,8 +223,9 @@ def test_restarted_agent_notices_a_log_that_has_overtaken_it_in_the_same_term(wo
     assert cluster.submit("without-a-witness")["code"] == "log-reverted"
 
 
-def test_node_that_registered_again_in_the_lost_entries_gets_a_lease_after_the_recovery(world: World) -> None:
+def test_node_that_registered_again_in_the_lost_entries_keeps_its_lease(world: World) -> None:
     cluster = Cluster(world, 1)
+    cluster.submit("early", on_disconnect="stop")
     cluster.save("n1")
     node = cluster.nodes["a1"]
     for settings in (replace(node.settings, labels={"for": "a-while"}), node.settings):
@@ -234,9 +235,11 @@ def test_node_that_registered_again_in_the_lost_entries_gets_a_lease_after_the_r
         world.run_for(1)
     cluster.revert("n1")
     cluster.until(cluster.is_halted)
+    world.run_for(12)
+    assert len(node.running()) == 1
     cluster.recover("n1")
     cluster.submit("fenced", on_disconnect="stop")
-    cluster.until(node.running)
+    cluster.until(lambda: len(node.running()) == 2)
 
 
 def test_lock_waits_for_a_witness_after_a_restart(world: World) -> None:
