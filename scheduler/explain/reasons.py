@@ -31,7 +31,7 @@ from scheduler.model.types import (
 )
 from scheduler.model.units import format_duration, format_time
 from scheduler.planner.preemption import passing_without
-from scheduler.state import views
+from scheduler.state import lost_quota, views
 from scheduler.state.apply.jobs import progress
 from scheduler.state.apply.jobs.deployment import step_of
 from scheduler.state.apply.nodes.attributes import describe_evictions
@@ -222,7 +222,8 @@ def blocking_quota(state: ClusterState, job: JobRecord) -> BlockingQuota | None:
     held = Counter(state.store.restart_holds.quota_held_against(job, ordinal))
     for nominee in _nominees_with_quota(state.store, job, ordinal).values():
         held.update(nominee.usage)
-    return over_quota(state.store.namespaces, job.namespace, job.usage, count, held)
+    balance = lost_quota.credit(job, state.store.attempts, lost_quota.heirs(job, state.store.attempts)[:count], held)
+    return over_quota(state.store.namespaces, job.namespace, job.usage, count, balance)
 
 
 def _nominees_with_quota(store: StateStore, job: JobRecord, ordinal: int) -> dict[str, JobRecord]:

@@ -14,6 +14,7 @@ from typing import Final
 from scheduler.engine.rules.resources import Amounts
 from scheduler.engine.usage import UNIT, Usage, count_within_limits, dominant_share
 from scheduler.planner.inflight import InFlightTracker
+from scheduler.state import lost_quota
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
 
@@ -32,6 +33,7 @@ class NamespaceShares:
 
     def __init__(self, store: StateStore, tracker: InFlightTracker, total: Amounts) -> None:
         self._namespaces = store.namespaces
+        self._attempts = store.attempts
         self._tracker = tracker
         self._total = total
         self._limited = len(store.namespaces.named) > 0
@@ -45,6 +47,10 @@ class NamespaceShares:
             for name, count in self._tracker.counts():
                 if (job := self._tracker.job(name)) is not None:
                     self._in_flight.add(job.namespace, job.usage, count)
+                    if self._namespaces.has_quota(job.namespace):
+                        self._in_flight.add(
+                            job.namespace, lost_quota.credit(job, self._attempts, self._tracker.of(name))
+                        )
         return self._namespaces.usage.combined(namespace, self._in_flight)
 
     def charge(self, job: JobRecord, count: int) -> None:
@@ -62,18 +68,37 @@ class NamespaceShares:
 
         return self._namespaces.quota_left(job.namespace, job.usage, used)
 
-    def charge_nominated(self, job: JobRecord, count: int) -> bool:
-        """Charge `count` nominated allocations to the quota. Return False if they do not fit.
+    def affordable_heirs(self, job: JobRecord, held: Amounts, limit: int) -> dict[int, None]:
+        """Return up to `limit` allocations that the quota allows with what they inherit from lost attempts.
+
+        For a gang, return all ready members or none.
+        """
+        in_flight = self._tracker.of(job.id)
+        heirs = [ordinal for ordinal in lost_quota.heirs(job, self._attempts) if ordinal not in in_flight]
+        if job.spec.gang:
+            left = self.quota_left(job, lost_quota.credit(job, self._attempts, heirs, held)) or 0
+            return dict.fromkeys(job.pending.ready()) if left >= job.pending.ready_count() else {}
+        affordable: dict[int, None] = {}
+        for ordinal in heirs[:limit]:
+            balance = lost_quota.credit(job, self._attempts, (ordinal,), held)
+            if (self.quota_left(job, balance) or 0) > len(affordable):
+                affordable[ordinal], held = None, balance
+        return affordable
+
+    def recount(self) -> None:
+        """Read the planned allocations again, because `charge` does not know what they inherit."""
+        self._in_flight = None
+
+    def charge_nominated(self, job: JobRecord, ordinals: Sequence[int]) -> bool:
+        """Charge nominated allocations to the quota. Return False if they do not fit.
 
         Only committed usage and earlier calls count here, because the in-flight usage already includes all nominations.
         """
-        namespaces = self._namespaces
-        allowed = namespaces.quota_left(
-            job.namespace, job.usage, lambda name: namespaces.usage.combined(name, self._nominated)
-        )
-        if allowed is not None and allowed < count:
+        held = lost_quota.credit(job, self._attempts, ordinals, self._nominated.of(job.namespace))
+        if self._namespaces.shortfalls(job.namespace, job.usage, len(ordinals), held=held):
             return False
-        self._nominated.add(job.namespace, job.usage, count)
+        for ordinal in ordinals:
+            self._nominated.add(job.namespace, lost_quota.credit(job, self._attempts, (ordinal,), job.usage))
         return True
 
     def share(self, namespace: str) -> int:

@@ -85,6 +85,7 @@ from scheduler.planner.reservations import ReservedRequests
 from scheduler.planner.restart_holds import WithheldRestarts
 from scheduler.planner.system_claims import SystemClaims
 from scheduler.planner.undo import UndoScope
+from scheduler.state import lost_quota
 from scheduler.state.apply.placement.preemption import available_for
 from scheduler.state.cluster_state import ClusterState
 from scheduler.state.evaluations import next_attempt
@@ -179,6 +180,8 @@ class SchedulingCycle:
         """The nominated jobs that another replica plans."""
         self._without_free_node: dict[Hashable, None] = {}
         """The feasibility keys of the nominated jobs for which no node has room."""
+        self._heirs: dict[int, None] = {}
+        """If the current job's namespace is at its quota, the only ordinals that its turn may place."""
         self._blocked_count = 0
         planner.blocked_evals.expire()
 
@@ -298,6 +301,8 @@ class SchedulingCycle:
             if job.id in self._foreign_nominees and all(self._victims_have_exited(job, own) for own in nominated):
                 return
             count, held = len(entries) if job.spec.gang else 1, self.restarts.quota_held_against(job)
+            ordinals = [entry.ordinal for entry in entries.values()]
+            held = lost_quota.credit(job, self._state.store.attempts, ordinals[:count], held)
             if self._state.store.namespaces.shortfalls(job.namespace, job.usage, count, held=held):
                 return
             if job.spec.gang:
@@ -335,7 +340,7 @@ class SchedulingCycle:
             penalties = self._penalties(job, nomination.ordinal)
             slot = picker.least_penalized(key[0], penalties, self._state.excluded_nodes(job))
         self.budget -= picker.setup_cost + picker.cost
-        if slot is None or not self._shares.charge_nominated(job, 1):
+        if slot is None or not self._shares.charge_nominated(job, [nomination.ordinal]):
             return False
         if job.id not in self._foreign_nominees:
             with self._scope.nested() as given_up:
@@ -348,7 +353,8 @@ class SchedulingCycle:
 
     def _move_gang(self, job: JobRecord, nominations: Mapping[AttemptKey, InFlightPlacement], loan: UndoScope) -> None:
         """Place a nominated gang if all members fit now, on any mix of its own nodes and others."""
-        if len(nominations) < len(job.pending) or not self._shares.charge_nominated(job, len(nominations)):
+        ordinals = [nomination.ordinal for nomination in nominations.values()]
+        if len(nominations) < len(job.pending) or not self._shares.charge_nominated(job, ordinals):
             return
         slots = [nomination.slot for nomination in nominations.values()]
         loan.lift(assumption for assumption in self._still_reserved() if assumption.slot in slots)
@@ -365,11 +371,12 @@ class SchedulingCycle:
         nodes = self._state.store.nodes
         if not all(self.table.view.present[nodes.last_slot(placement.node)] for placement in nominated):
             return False
+        ordinals = [self._state.store.locate(placement.allocation)[1] for placement in nominated]
         return (
             all(self._victims_have_exited(job, placement) for placement in nominated)
             and self._has_hardware(job, nominated)
             and not self._waits_beside_holds(job, nominated)
-            and self._shares.charge_nominated(job, len(nominated))
+            and self._shares.charge_nominated(job, ordinals)
         )
 
     def _victims_have_exited(self, job: JobRecord, placement: Placement) -> bool:
@@ -509,7 +516,7 @@ class SchedulingCycle:
         if self._planner.blocked_evals.cause_of(job) is not None or next(self._unplaced(job), None) is None:
             return False
         quota_left = self._shares.quota_left(job)
-        return quota_left is None or quota_left > 0
+        return quota_left is None or quota_left > 0 or bool(self._shares.affordable_heirs(job, {}, 1))
 
     def _reach_reservations(
         self, reservations: Sequence[Reservation], priority: int, is_local: Callable[[str], bool] | None
@@ -566,8 +573,11 @@ class SchedulingCycle:
         quota_left = self._shares.quota_left(job, self._quota_held_against(job))
         placed_before = len(self.placements)
         if quota_left is not None and quota_left < (job.pending.ready_count() if job.spec.gang else 1):
-            self._block(job, "held")
-            return
+            self._heirs = self._shares.affordable_heirs(job, self._quota_held_against(job), limit)
+            quota_left = len(self._heirs)
+            if not quota_left:
+                self._block(job, "held")
+                return
         if not job.spec.gang:
             limit = min(limit, self.budget if share_limit is None else self._shares.count_until(share_limit, job))
             limit = min(limit, self.budget if quota_left is None else min(quota_left, self.budget))
@@ -584,6 +594,9 @@ class SchedulingCycle:
         else:
             self._place(job, limit, movable=movable and quota_left is None)
         self._shares.charge(job, len(self.placements) - placed_before)
+        if self._heirs:
+            self._heirs = {}
+            self._shares.recount()
 
     def _quota_held_against(self, job: JobRecord) -> Amounts:
         """Return the quota that the job must leave to restart holds, and to system jobs that any replica can place."""
@@ -1086,7 +1099,7 @@ class SchedulingCycle:
         """Yield (key, ordinal) for the job's ready allocations that are neither in flight nor skipped."""
         in_flight = self._planner.tracker.of(job.id)
         for ordinal in job.pending.ready() if among is None else among:
-            if ordinal not in in_flight:
+            if ordinal not in in_flight and (not self._heirs or ordinal in self._heirs):
                 key = job.allocation(ordinal), next_attempt(job, self._state.store.attempts, ordinal)
                 if key not in self._skip:
                     yield key, ordinal
@@ -1397,6 +1410,7 @@ class Planner:
             or self.nominated_with_spread(above=job)  # their constraints select by labels
             or not _has_built_in_profile(store, job)  # a plugin sees labels
             or store.failures.of(job)
+            or (store.namespaces.has_quota(job.namespace) and lost_quota.heirs(job, store.attempts))
         )
         if is_unique:
             return job_key(job)

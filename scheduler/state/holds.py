@@ -38,6 +38,7 @@ from scheduler.engine.rules import gpus
 from scheduler.engine.rules.resources import Amounts
 from scheduler.engine.usage import dominant_share, total_capacity
 from scheduler.model.types import ALL_POOLS
+from scheduler.state import lost_quota
 from scheduler.state.blame import WorkingOn, blame
 from scheduler.state.claims import Claim, FreeCapacity
 from scheduler.state.estimates import NEVER, Estimates
@@ -381,6 +382,10 @@ class Holds:
         is_unchanged = job.version == hold.version and node.generation == hold.generation
         return is_unchanged and node.is_schedulable and hold.ordinal in job.pending
 
+    def _is_within_quota(self, job: JobRecord, ordinal: int) -> bool:
+        credit = lost_quota.credit(job, self._attempts, (ordinal,))
+        return not self._namespaces.shortfalls(job.namespace, job.usage, held=credit)
+
     def nominations(self) -> list[tuple[JobRecord, Hold]]:
         """Return `nominations_on` for all nodes."""
         return [nomination for slot in self.slots(NOMINATED) for nomination in self.nominations_on(slot)]
@@ -394,7 +399,7 @@ class Holds:
         current = []
         for job, hold in self.on_node(slot, NOMINATED):
             with WorkingOn(job.id):
-                if self._is_current(job, hold) and self._namespaces.quota_left(job.namespace, job.usage) != 0:
+                if self._is_current(job, hold) and self._is_within_quota(job, hold.ordinal):
                     current.append((job, hold))
         current.sort(key=lambda nomination: -nomination[0].spec.priority)
         stop_index = self._attempts.stop_index

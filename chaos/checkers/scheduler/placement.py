@@ -304,9 +304,15 @@ def _ineligible_reason(event: Event) -> str:
 
 
 def quota(trace: Trace) -> Finding:
-    """Check that no placement takes a namespace over its quota. Lowering a quota does not stop allocations."""
+    """Check that no placement takes a namespace over its quota. Lowering a quota does not stop allocations.
+
+    An attempt on a lost node counts until its replacement is placed, and again if it is kept after all.
+    """
     verdict = Verdict("quota")
-    for incarnation, events in applied_from_start(trace, "place", "namespace"):
+    for incarnation, events in applied_from_start(trace, "place", "namespace", "node", "keep"):
+        lost: set[str] = set()
+        replaced: dict[tuple[str, int], Event] = {}
+        binds: dict[str, list[Event]] = {}
         quotas: dict[str, dict[str, int]] = {}
         allocated: dict[str, Event] = {}
         usage_by_namespace: dict[str, Counter[str]] = {}
@@ -314,12 +320,26 @@ def quota(trace: Trace) -> Finding:
             if event.k == "namespace":
                 quotas[event.text("namespace")] = event.mapping("quota")
                 continue
+            if event.k == "node":
+                if event.get("do") == "lost":
+                    lost.add(event.text("node"))
+                elif event.get("do") == "register":
+                    lost.discard(event.text("node"))
+                continue
             name, do = event.text("allocation").partition("/")[0], event.get("do")
             usage = usage_by_namespace.setdefault(name, Counter())
+            if do == "kept" and (kept := replaced.pop(_copy(event), None)) is not None:
+                allocated[_attempt(kept)] = kept
+                usage.update(_quota_usage(kept))
             if do in ("bind", "release") and (before := allocated.pop(_attempt(event), None)) is not None:
                 usage.subtract(_quota_usage(before))
             if do != "bind":
                 continue
+            for earlier in binds.get(event.text("allocation"), ()):
+                if earlier.text("node") in lost and allocated.pop(_attempt(earlier), None) is not None:
+                    replaced[_copy(earlier)] = earlier
+                    usage.subtract(_quota_usage(earlier))
+            binds.setdefault(event.text("allocation"), []).append(event)
             allocated[_attempt(event)] = event
             added = _quota_usage(event)
             usage.update(added)
@@ -333,6 +353,10 @@ def quota(trace: Trace) -> Finding:
                         event,
                     )
     return verdict.finding("nothing was placed under a quota")
+
+
+def _copy(event: Event) -> tuple[str, int]:
+    return event.text("allocation"), event.number("epoch")
 
 
 def _quota_usage(bound: Event) -> dict[str, int]:

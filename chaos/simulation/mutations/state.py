@@ -218,7 +218,7 @@ def last_subnet_again(self: Subnets, network: ClusterNetwork) -> int | None:
     checker="quota",
     lesson="two replicas can both plan to use the rest of a quota, so it must be rechecked at commit",
 )
-def quota_unchecked(store: StateStore, job: JobRecord) -> Rejection | None:
+def quota_unchecked(store: StateStore, job: JobRecord, ordinal: int) -> Rejection | None:
     """Commit a placement without rechecking the quota."""
     return None
 

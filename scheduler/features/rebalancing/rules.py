@@ -212,7 +212,7 @@ def check_beneficiary(
     placement = Placement(job.allocation(ordinal), attempt, job.version, entry.node, entry.generation, leaving)
     return (
         check_job(store, job, ordinal, placement)
-        or check_quota(store, job)
+        or check_quota(store, job, ordinal)
         or check_node(store, job, ordinal, placement, None)
         or check_capacity(store, job, ordinal, placement, 0)
         or check_constraints(store, job, placement.node)

@@ -97,6 +97,8 @@ class RandomCommands(RuleBasedStateMachine):
         """Of CPU and memory, by pool."""
         self.boots: dict[str, tuple[str, str]] = {}
         self.granted: dict[tuple[str, str], tuple[bytes, int, int, str]] = {}
+        self.uncharged: set[tuple[str, int]] = set()
+        """The attempts whose quota has passed to a replacement."""
         self.requests = 0
         self.agents: dict[str, tuple[int, DesiredStateTracker, Reconciler]] = {}
         """By node: index of the registration, what its agent was told, and what that made of it."""
@@ -150,7 +152,7 @@ class RandomCommands(RuleBasedStateMachine):
             assert amount <= capacity.get(key, 0), "overcommit makes no node larger for one request"
 
     def _taken(self) -> dict[str, int]:
-        asked = [fields["requests"] for fields in self.cache.values()]
+        asked = [fields["requests"] for key, fields in self.cache.items() if key not in self.uncharged]
         totals = {name: sum(requests.get(key, 0) for requests in asked) for name, key in REQUESTS.items()}
         return {name: total for name, total in {**totals, "allocations": len(asked)}.items() if total}
 

@@ -370,6 +370,10 @@ def check_accounting(state: FSM) -> str:
     live: dict[str, int] = {}
     for record in store.jobs:
         live[record.namespace] = live.get(record.namespace, 0) + record.live
+    for row, _ in store.attempts.uncharged.items():
+        if not store.is_live(row) or not store.attempts.stop_index[row]:
+            return f"an attempt of {store.allocation_of(row)} is exempt from the quota, but is no surplus copy"
+        live[store.job_of(row).namespace] -= 1
     for namespace, count in sorted(live.items()):
         if (counted := store.namespaces.usage.of(namespace).get("allocations", 0)) != count:
             return f"{count} attempts are live in namespace {namespace}, but {counted} count towards its quota"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection
 
 from chaos.simulation.fuzz.oracles.affinity import NO_AFFINITY, AffinityModel
@@ -35,6 +36,10 @@ def check_placement(state: FSM, reachable: Collection[str], now_ms: int, affinit
         # The oracle does not search for a packing, so it reports a gang only if each member could have its own node.
         needed = len(job.pending) if job.spec.gang else 1
         held_quota = holds.quota_held_against(job, _next_ordinal(job))
+        for ordinal in job.pending.ready() if job.spec.gang else (_next_ordinal(job),):
+            row = job.newest_row(ordinal)
+            if row != NONE and store.attempts.lost_index[row]:  # the replacement inherits its quota
+                held_quota.subtract(Counter(store.attempts.usage(row)) & Counter(job.usage))
         if store.namespaces.shortfalls(job.namespace, job.usage, needed, held=held_quota):
             continue
         feasible: list[str] = []

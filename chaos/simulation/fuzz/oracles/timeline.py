@@ -18,7 +18,7 @@ from chaos.trace.migrations import stopped_epochs
 
 CPU: Final = "cpu_millicores"
 _COMMITTED: Final = frozenset(
-    {"job", "roll", "place", "status", "preempt", "reserve", "migrate", "node", "pool", "namespace"}
+    {"job", "roll", "place", "status", "preempt", "reserve", "migrate", "node", "pool", "namespace", "keep"}
 )
 _LOCAL: Final = frozenset({"run", "role", "fault", "heal"})
 _CHANGED_IN_PLACE: Final = frozenset({"replicas", "priority"})
@@ -114,6 +114,8 @@ class Attempt:
     causes: set[Cause] = field(default_factory=set)
     release: Event | None = None
     was_lost: bool = False
+    is_charged: bool = True
+    """False once its quota has passed to a replacement."""
     is_fenced: bool = False
     """Whether the workload needs its node's lease."""
     has_begun: bool = False

@@ -50,7 +50,9 @@ def _free_millicores(model: ClusterModel, node: str) -> int:
 
 def _free_quota(model: ClusterModel, namespace: str) -> float:
     quota = model.quotas.get(namespace)
-    return float("inf") if quota is None else quota - sum(attempt.job.namespace == namespace for attempt in model.live)
+    if quota is None:
+        return float("inf")
+    return quota - sum(attempt.job.namespace == namespace and attempt.is_charged for attempt in model.live)
 
 
 class Places:
@@ -63,6 +65,7 @@ class Places:
         self.nominations: dict[str, tuple[Job, str]] = {}
         """By allocation, its job and the node on which it waits for victims."""
         self._forfeited: set[Attempt] = set()
+        self._lost: set[str] = set()
         self._closed: dict[str, bool] = {}
         """By node, whether it is lost, cordoned or draining."""
         self._taken: dict[str, tuple[float, str]] = {}
@@ -76,8 +79,14 @@ class Places:
                 yield problem
         if event.k == "node":
             self._closed[event.text("node")] = event.text("state") != "ready"
+            if event.text("do") == "lost":
+                self._lost.add(event.text("node"))
+            elif event.text("do") == "register":
+                self._lost.discard(event.text("node"))
             if event.text("do") != "register":  # a reboot is a restart like any other
                 self._forfeit(lambda attempt: attempt.node == event.text("node"))
+        elif event.k == "keep" and (kept := self._model.attempt_of(event)):
+            kept.is_charged = True
         elif event.k in ("place", "preempt") and event.text("job") in self._model.jobs:
             self._follow(self._model.jobs[event.text("job")], event)
 
@@ -92,7 +101,12 @@ class Places:
         elif event.text("do") == "bind":
             self._taken.pop(allocation, None)
             self.nominations.pop(allocation, None)
-            self._bind(job, event, self.vacated.pop(allocation, None))
+            lost = [
+                old for old in job.live if old.allocation == allocation and old.node in self._lost and old.is_charged
+            ]
+            self._bind(job, event, self.vacated.pop(allocation, None) or next(iter(lost), None))
+            for old in lost:
+                old.is_charged = False
 
     def _forfeit(self, select: Callable[[Attempt], bool]) -> None:
         self._forfeited.update(filter(select, (*self._model.live, *self.vacated.values())))

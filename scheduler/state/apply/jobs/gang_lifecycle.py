@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from scheduler.model.commands import Placement
 from scheduler.model.types import AllocationState
+from scheduler.state import lost_quota
 from scheduler.state.apply.placement import preemption
 from scheduler.state.apply.placement.preemption import Rejection
 from scheduler.state.evaluations import due_ms
@@ -59,7 +60,7 @@ def check_gang(
     by_node: dict[str, list[Placement]] = {}
     for placement in placements:
         by_node.setdefault(placement.node, []).append(placement)
-    counted: list[int] = []
+    counted: list[tuple[int, int]] = []
     try:
         for ordinal, placement in members:
             if here := by_node.pop(placement.node, None):
@@ -69,11 +70,11 @@ def check_gang(
             if found is not None:
                 why = f"{placement.allocation} cannot go to {placement.node}: {found[0]}, {found[1]}"
                 return "gang-incomplete", why
-            counted.append(store.nodes.slot_of[placement.node])
-            _count_member(store, job, counted[-1], 1)
+            counted.append((ordinal, store.nodes.slot_of[placement.node]))
+            _count_member(store, job, *counted[-1], 1)
     finally:
-        for slot in counted:
-            _count_member(store, job, slot, -1)
+        for ordinal, slot in counted:
+            _count_member(store, job, ordinal, slot, -1)
     return None
 
 
@@ -86,10 +87,10 @@ def _with_all_victims(placements: list[Placement]) -> Placement:
     )
 
 
-def _count_member(store: StateStore, job: JobRecord, slot: int, sign: int) -> None:
+def _count_member(store: StateStore, job: JobRecord, ordinal: int, slot: int, sign: int) -> None:
     """Count a member towards quota and affinity, or stop counting it if `sign` is -1."""
     store.jobs.workloads.add(job.id, slot, sign)
-    store.namespaces.usage.add(job.namespace, job.usage, sign)
+    store.namespaces.usage.add(job.namespace, lost_quota.credit(job, store.attempts, (ordinal,), job.usage), sign)
 
 
 def next_gang_action(

@@ -42,6 +42,7 @@ from scheduler.errors import JobError
 from scheduler.model.commands import Reserve
 from scheduler.model.containers.task import has_empty_dir
 from scheduler.model.types import NO_CRON, RestartPolicy
+from scheduler.state import lost_quota
 from scheduler.state.apply.clock_steps import STEP_MS
 from scheduler.state.apply.jobs import gang_lifecycle
 from scheduler.state.apply.placement import plan_apply, system_claims
@@ -692,7 +693,8 @@ def _may_be_placed(store: StateStore, job: JobRecord, ordinals: Sequence[int]) -
     """Return whether free capacity would be of use to these allocations."""
     if job.spec.gang and store.has_stopping_member(job):
         return False  # the reservation would cover only part of the gang
-    return not store.namespaces.shortfalls(job.namespace, job.usage, len(ordinals))
+    credit = lost_quota.credit(job, store.attempts, ordinals)
+    return not store.namespaces.shortfalls(job.namespace, job.usage, len(ordinals), held=credit)
 
 
 def _began_ms(job: JobRecord) -> int:

@@ -28,6 +28,8 @@ class RandomLosses(RandomCommands):
 
     def __init__(self) -> None:
         super().__init__()
+        self.newest: dict[str, int] = {}
+        """By allocation, the epoch of its wanted attempt."""
         self.forsaken: dict[tuple[str, int], None] = {}
         """Bookings whose node was declared lost since they were made."""
 
@@ -81,12 +83,17 @@ class RandomLosses(RandomCommands):
         for kind, fields in result.changes:
             if kind == "keep":  # like a replaced attempt, a cancelled one does not delay the next
                 self.forsaken.update({(fields["allocation"], epoch): None for epoch in fields["stopped"]})
+                self.uncharged.discard((fields["allocation"], fields["epoch"]))
+                self.newest[fields["allocation"]] = fields["epoch"]
             if kind != "place" or fields["do"] == "refuse":
                 continue
             key = (fields["allocation"], fields["epoch"])
             if fields["do"] == "bind":
                 others = [other for other in self.cache if other[0] == key[0]]
                 assert all(other in self.forsaken for other in others), "only what was on a lost node is replaced"
+                if (before := (key[0], self.newest.get(key[0], 0))) in others:
+                    self.uncharged.add(before)
+                self.newest[key[0]] = key[1]
                 self.cache[key] = fields
                 self._fits(fields["node"], fields["requests"])
                 self.seen["replaced"] += bool(others)

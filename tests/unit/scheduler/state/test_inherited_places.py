@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from chaos.simulation.mutations import apply_mutations
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.types import Cpus, Gpus, Limits, ResolvedJob
@@ -62,7 +63,8 @@ def two_nodes(*specs: ResolvedJob, cpu: int = 1000, quota: int = 0) -> Cluster:
 
 def stopping(world: Cluster) -> list[str]:
     store = world.state.store
-    return [store.allocation_of(row) for rows in store.nodes.rows for row in rows if store.attempts.stop_index[row]]
+    reachable = (row for rows in store.nodes.rows for row in rows if not store.attempts.lost_index[row])
+    return [store.allocation_of(row) for row in reachable if store.attempts.stop_index[row]]
 
 
 def finish(world: Cluster) -> list[str]:
@@ -371,3 +373,70 @@ def test_places_beyond_the_limit_on_holds_are_kept(cause: str, scarce: str, monk
     finish(world)
     assert (live(world, "web"), live(world, "other"), live(world, "queued")) == (15, 1, 0)
     assert not world.state.store.holds.on
+
+
+def lost_at_quota(**fields: Any) -> Cluster:
+    """Return a namespace at its quota, with a waiting job, whose service was on the lost node a1."""
+    world = Cluster(spec(cpu=400, replicas=2, **fields), spec("queued", 400))
+    set_quota(world, 800)
+    world.register("a2", cpu=1200)
+    world.settle()
+    world.lose("a1")
+    return world
+
+
+@pytest.mark.parametrize("long_queue_jobs", [0, 512])
+@pytest.mark.parametrize("fields", [{}, {"gang": True}, {"kind": "batch"}, {"on_disconnect": "stop"}])
+def test_replacement_inherits_the_quota_of_a_lost_attempt(
+    fields: dict[str, Any], long_queue_jobs: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("scheduler.planner.blocked.LONG_QUEUE_JOBS", long_queue_jobs)
+    world = lost_at_quota(**fields)
+    assert world.plan(world.at("default/queued.0", "a2")).refused
+    assert "quota" not in reason(world, "web")
+    assert sorted(finish(world)) == ["web.0", "web.1"]
+    assert world.finding("quota").ok
+    assert restored(world.state).store.namespaces.usage.of("default")["cpu"] == 800
+    world.ends("default/web.0", BAD)
+    assert finish(world) == ["web.0"]
+    world.apply(commands.RemoveNode("a1", world.now_ms))
+    assert world.state.store.namespaces.usage.of("default")["cpu"] == 800
+
+
+def test_replacement_of_a_lost_attempt_preempts_at_the_quota() -> None:
+    world = lost_at_quota()
+    world.submit(spec("low", 1200, namespace="other", priority=-1))
+    assert world.plan(world.at("other/low.0", "a2")).placed
+    assert sorted(finish(world)) == ["web.0", "web.1"]
+
+
+def test_kept_copy_of_a_lost_attempt_is_charged_again() -> None:
+    world = lost_at_quota()
+    assert world.plan(world.at("default/web.0", "a2")).placed
+    world.register("a1", cpu=1000)
+    assert world.state.store.namespaces.usage.of("default")["cpu"] == 1200
+
+
+def test_checker_notices_when_another_job_takes_the_quota_of_a_lost_attempt() -> None:
+    world = lost_at_quota()
+    with apply_mutations(("quota-not-rechecked",)):
+        world.plan(world.at("default/queued.0", "a2"))
+    assert world.finding("quota").ok is False
+
+
+@pytest.mark.parametrize("skew", [1, 2])
+def test_waiting_job_does_not_shut_a_replacement_out_by_spread(skew: int) -> None:
+    selector = {"matchLabels": {"app": "shop"}}
+    rule = {
+        "topologyKey": "skerry/node",
+        "maxSkew": skew,
+        "whenUnsatisfiable": "DoNotSchedule",
+        "labelSelector": selector,
+    }
+    fields: dict[str, Any] = {"labels": {"app": "shop"}, "topologySpreadConstraints": [rule]}
+    world = two_nodes(spec("full", 1000), spec(**fields))
+    world.ends("default/web.0", BAD)
+    world.submit(spec("queued", 100, **fields))
+    assert world.settle() == ([] if skew == 1 else ["queued.0"])
+    assert skew > 1 or "default/web" in reason(world, "queued")
+    assert finish(world) == ["web.0"]

@@ -1,0 +1,34 @@
+"""Pass the quota of an attempt on a lost node to its replacement.
+
+The attempt stays charged until its replacement is placed, and only that placement may count the quota as free. Freeing
+it at the loss would let a waiting job take it. The namespace would then stay over its quota when the node returns.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+
+from scheduler.engine.rules.resources import Amounts
+from scheduler.state.tables.allocations import NONE, AttemptTable
+from scheduler.state.tables.jobs import JobRecord
+
+
+def heirs(job: JobRecord, attempts: AttemptTable) -> list[int]:
+    """Return the ready allocations whose last attempt is on a lost node."""
+    if not job.live:
+        return []
+    rows = job.newest[job.newest != NONE]
+    lost = rows[attempts.lost_index.gather(rows) > 0]
+    return list(filter(job.pending.is_ready, attempts.ordinal.gather(lost).tolist()))
+
+
+def credit(job: JobRecord, attempts: AttemptTable, ordinals: Iterable[int], held: Amounts | None = None) -> Amounts:
+    """Return `held` less the quota that these allocations inherit from lost attempts. Amounts may be negative."""
+    balance = dict(held or {})
+    for ordinal in ordinals:
+        row = job.newest_row(ordinal)
+        if row != NONE and attempts.is_abandoned(row) and row not in attempts.uncharged:
+            for name, amount in (Counter(attempts.usage(row)) & Counter(job.usage)).items():
+                balance[name] = balance.get(name, 0) - amount
+    return balance
