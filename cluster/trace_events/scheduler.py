@@ -141,6 +141,8 @@ class Place(Applied, frozen=True, tag="place"):
     driver: str = ""
     held: dict[str, int] = {}
     """After a release, the requests that stay held for the allocation's next attempt, if that fits on the node."""
+    shared: dict[str, int] = {}
+    """After a release, the requests that stay held on the node for any allocation of the job."""
     migrates: int = 0
     """The epoch of the source, if the attempt is the destination of a migration."""
     state: str = ""

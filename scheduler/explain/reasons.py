@@ -31,6 +31,7 @@ from scheduler.model.types import (
 )
 from scheduler.model.units import format_duration, format_time
 from scheduler.planner.preemption import passing_without
+from scheduler.planner.restart_holds import skewing
 from scheduler.state import lost_quota, views
 from scheduler.state.apply.jobs import progress
 from scheduler.state.apply.jobs.deployment import step_of
@@ -196,8 +197,8 @@ def _fit_note(
         return f"; the job keeps failing on {names}, so it waits for capacity on another node"
     if 0 < members_if_empty < job.pending.ready_count():
         return f", all or none; even if nothing else ran, the nodes would have room for {members_if_empty} at once"
-    if fitting and (holder := _repelling_holder(store, job)):
-        return f"; anti-affinity keeps it away from the places that are held for {holder.id}"
+    if fitting and (repelled := _repelled_by_holder(store, job)):
+        return repelled
     if fitting and job.spec.gang:
         room = f", all or none; {fitting} of {nodes['nodes']} nodes have room for one"
         if members_now < job.pending.ready_count():
@@ -381,13 +382,17 @@ def _held_for_restart(state: ClusterState, job: JobRecord) -> str:
     return ""
 
 
-def _repelling_holder(store: StateStore, job: JobRecord) -> JobRecord | None:
-    """Return a restarting job that anti-affinity would keep from its place, if this job went there first."""
+def _repelled_by_holder(store: StateStore, job: JobRecord) -> str:
+    """Describe the rule that would keep a restarting job from its place, if this job went there first."""
     for holder, _ in store.holds.restarting() if store.jobs.depends_on_workloads(job) else ():
-        is_respected = holder is not job and holder.spec.priority >= job.spec.priority
-        if is_respected and store.restart_holds.repelled(job, store.restart_holds.of(holder)):
-            return holder
-    return None
+        if holder is job or holder.spec.priority < job.spec.priority:
+            continue
+        holds = store.restart_holds.of(holder)
+        if store.restart_holds.repelled(job, holds):
+            return f"; anti-affinity keeps it away from the places that are held for {holder.id}"
+        if skewing(store, job, holds):
+            return f"; topology spread keeps it away from the places that are held for {holder.id}"
+    return ""
 
 
 def _preemption_note(state: ClusterState, job: JobRecord) -> str:

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final
 
+import numpy as np
+
+from scheduler.engine import constraints
 from scheduler.engine.assume_cache import Assumption
+from scheduler.engine.constraints import NodeMetadata
 from scheduler.engine.rules.resources import Amounts
+from scheduler.engine.rules.topology_spread import hard, selects
 from scheduler.planner.inflight import InFlightTracker
 from scheduler.planner.undo import UndoScope
 from scheduler.state.holds import SHARED, RestartHold, respected_by
@@ -122,7 +127,7 @@ class WithheldRestarts:
         respected = [hold for hold in self._assumed if not hold.is_shared_within(job)]
         # A holder may move within its own topology domain, or change domains with another holder of its job.
         repelling = [hold for hold in respected if not is_holder or hold.is_tied or hold.job is not job]
-        closed = rules.repelled(job, repelling)
+        closed = rules.repelled(job, repelling) + skewing(self._store, job, respected)
         by_slot: dict[int, list[RestartHold]] = {}
         for hold in respected:
             by_slot.setdefault(hold.slot, []).append(hold)
@@ -135,3 +140,27 @@ class WithheldRestarts:
         if not self._lower:
             return penalties
         return {**{hold.slot: 1 for hold in self._lower if hold.is_tied and hold.slot != NONE}, **penalties}
+
+
+def skewing(store: StateStore, job: JobRecord, holds: Iterable[RestartHold]) -> list[int]:
+    """Return the nodes on which the job's pending allocations could use up the skew that a holder needs to return."""
+    if not hard(job.spec.rules.spread):  # the holder's last attempt would not have kept it out either
+        return []
+    held_slots: dict[JobRecord, list[int]] = {}
+    for hold in holds:
+        is_rival = hold.job is not job or hold.is_tied  # untied allocations of one job can stand in for each other
+        if is_rival and hold.slot != NONE and hold.job.namespace == job.namespace and hold.job.spec.rules.spread:
+            held_slots.setdefault(hold.job, []).append(hold.slot)
+    nodes, workloads, slots = store.nodes, store.jobs.workloads, list[int]()
+    nodes_meta = NodeMetadata(nodes.names, nodes.topology(), nodes.label_index.taints)
+    for holder, held in held_slots.items():
+        filters = constraints.spread_filters(nodes_meta, request_for(holder, nodes.capacities.resources), workloads)
+        for constraint, rule in zip(hard(holder.spec.rules.spread), filters, strict=True):
+            if rule.counter is None or not selects(constraint, job.incoming.labels):
+                continue
+            domains, returning = np.unique(rule.domain_of[held], return_counts=True)
+            # `limit` applies to the count that the last holder finds when it returns.
+            found = workloads.sums(rule.counter)[domains] + job.pending.ready_count() + returning - 1
+            full = domains[(found > rule.limit) & (domains >= 0)]
+            slots += np.flatnonzero(np.isin(rule.domain_of, full)).tolist()
+    return slots

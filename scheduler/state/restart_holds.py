@@ -39,7 +39,7 @@ from scheduler.engine.rules.selectors import required_node_affinity
 from scheduler.engine.rules.taints import untolerated
 from scheduler.engine.usage import DIMENSIONS, Usage, allocation_usage
 from scheduler.model.containers.task import has_local_volumes
-from scheduler.model.resources import GPU, requests_of
+from scheduler.model.resources import GPU, capacity_fields, requests_of
 from scheduler.model.types import ALL_POOLS, Capacity, NodeState
 from scheduler.state.blame import WorkingOn
 from scheduler.state.claims import FreeCapacity
@@ -212,8 +212,7 @@ class RestartHolds(Struct, frozen=True):
 
     def on(self, slot: int) -> list[RestartHold]:
         """Return the holds that claim capacity on a node, in order of precedence."""
-        active = [hold for hold in self._evaluate(self.holds.on_node(slot, (HoldKind.RESTART,))) if hold.slot == slot]
-        active += self._shared_on(slot, active)
+        active = self._claiming(slot)
         # An allocation may not grow at the expense of a neighbour that only wants its own capacity back.
         ranks = self._growth_ranks(slot, active)
         active.sort(
@@ -226,6 +225,15 @@ class RestartHolds(Struct, frozen=True):
                     free.take([self.holds.claim_of(hold.sized_as)])
                     active[position] = replace(hold, fits=True)
         return active
+
+    def shared_requests(self, job: JobRecord, slot: int) -> dict[str, int]:
+        """Return what the job's shared hold claims on a node, for the trace."""
+        shared = (hold for hold in self._claiming(slot) if hold.job is job and hold.ordinal == SHARED)
+        return next((capacity_fields(hold.sized_as.need) for hold in shared), {})
+
+    def _claiming(self, slot: int) -> list[RestartHold]:
+        active = [hold for hold in self._evaluate(self.holds.on_node(slot, (HoldKind.RESTART,))) if hold.slot == slot]
+        return active + self._shared_on(slot, active)
 
     def _shared_on(self, slot: int, others: Sequence[RestartHold]) -> list[RestartHold]:
         """Return a node's shared holds. They claim only what the others leave, so no two jobs wait for each other."""

@@ -41,7 +41,7 @@ class _Holds:
         """The namespaces that may have a quota."""
         self._ended_on: dict[str, str] = {}
         self._held: dict[str, Event] = {}
-        """By allocation, the release that began the hold."""
+        """By allocation, or by job and node if it is shared, the release that began the hold."""
         self._volumes: dict[str, set[str]] = {}
 
     def apply(self, event: Event) -> None:
@@ -84,6 +84,9 @@ class _Holds:
         elif job is not None and not job.has("available"):  # a merge may replace its attempts
             self._verdict.checked += 1
             self._held[allocation] = event
+        if event.has("shared") and job is not None and not job.has("available"):
+            self._verdict.checked += 1
+            self._held[f"{event.text('job')} ({event.text('node')})"] = event
 
     def _bind(self, event: Event) -> None:
         allocation, node = event.text("allocation"), event.text("node")
@@ -92,7 +95,8 @@ class _Holds:
         self._volumes[allocation] = set(event.mapping("volumes"))
         self._forget(lambda hold: self._may_displace(event, hold))
         for holder, hold in self._held.items():
-            for resource, amount in _amounts(hold.mapping("held")).items() if hold.text("node") == node else ():
+            amounts = _amounts(hold.mapping("held" if holder == hold.text("allocation") else "shared"))
+            for resource, amount in amounts.items() if hold.text("node") == node else ():
                 if used[resource] + amount > self._allocatable.of(node).get(resource, 0):
                     self._verdict.violated(f"{allocation} took the {resource} held for {holder} on {node}", hold, event)
 
@@ -100,6 +104,8 @@ class _Holds:
         """Return whether a placement may use up a hold, or take its volume, capacity or quota."""
         allocation, holder = bind.text("allocation"), hold.text("allocation")
         if allocation == holder or self._volumes[allocation] & self._volumes.get(holder, set()):
+            return True
+        if hold.has("shared") and bind.text("job") == hold.text("job"):
             return True
         job, namespace = self._jobs.get(bind.text("job")), allocation.partition("/")[0]
         outranks = job is None or priority_of(job) > priority_of(self._jobs[hold.text("job")])

@@ -236,11 +236,15 @@ def test_planner_and_apply_agree_through_random_updates_and_no_hold_is_left(seed
             world.submit(replace(updated, gpu_thousandths=rng.choice([0, 0, 300, 700])))
         if rng.random() < 0.1:
             world.cordon("a2", rng.choice(["ready", "ready", "cordoned", "draining"]))
+        if release == 45:
+            world.lose("a1")
         for row in [row for rows in store.nodes.rows for row in rows if rng.random() < 0.3]:
-            world.ends(store.allocation_of(row), STOPPED if store.attempts.stop_index[row] else BAD)
+            if not store.attempts.lost_index[row]:
+                world.ends(store.allocation_of(row), STOPPED if store.attempts.stop_index[row] else BAD)
         world.settle(rng.choice([0, 1000, 60_000]))
         assert not Planner(world.state).plan(world.now_ms).placements, "the planner missed a change"
     assert world.finding("place-kept").ok is not False
+    assert world.finding("quota").ok
     for kind in kinds:
         world.stop(kind)
     assert not store.holds.on
@@ -440,3 +444,13 @@ def test_waiting_job_does_not_shut_a_replacement_out_by_spread(skew: int) -> Non
     assert world.settle() == ([] if skew == 1 else ["queued.0"])
     assert skew > 1 or "default/web" in reason(world, "queued")
     assert finish(world) == ["web.0"]
+
+
+@pytest.mark.parametrize("mutations", [(), ("restart-holds-ignored",)])
+def test_checker_notices_when_shared_capacity_is_taken(mutations: tuple[str, ...]) -> None:
+    with apply_mutations(mutations):
+        world = Cluster(spec(cpu=300, replicas=3), spec("queued", 300))
+        world.submit(spec(cpu=900))
+        world.ends("default/web.2", STOPPED)
+        world.settle()
+    assert world.finding("place-kept").ok is (not mutations)
