@@ -105,6 +105,7 @@ def test_broken_replica_counts_for_nothing_until_it_recovers(
     cluster.submit("only-write", "/bin/true", replicas=0)
     bench.world.run_for(NOTICED_S)
     bench.assert_does_not_count(name)
+    assert [row["id"] for row in bench.status()["replicas"] if row["state"] == "lagging"] == [name]
 
     for job in jobs:
         cluster.call("POST", f"/v1/jobs/default/{job}/scale", replicas=1)

@@ -35,21 +35,28 @@ def check_placement(state: FSM, reachable: Collection[str], now_ms: int, affinit
             continue
         # The oracle does not search for a packing, so it reports a gang only if each member could have its own node.
         needed = len(job.pending) if job.spec.gang else 1
-        held_quota = holds.quota_held_against(job, _next_ordinal(job))
-        for ordinal in job.pending.ready() if job.spec.gang else (_next_ordinal(job),):
-            row = job.newest_row(ordinal)
-            if row != NONE and store.attempts.lost_index[row]:  # the replacement inherits its quota
-                held_quota.subtract(Counter(store.attempts.usage(row)) & Counter(job.usage))
-        if store.namespaces.shortfalls(job.namespace, job.usage, needed, held=held_quota):
-            continue
         feasible: list[str] = []
         for node in _usable_nodes(state, job, reachable, holds, affinity):
+            # Each node has its own allocation of a system job, which cannot use the quota that another one holds.
+            ordinal = job.ordinal_on.get(store.nodes.slot_of[node], _next_ordinal(job))
+            if not _has_quota(state, holds, job, ordinal, needed):
+                continue
             earlier_members = [(job.id, other) for other in feasible] if job.spec.gang else []
             if not affinity.violation(job.id, node, placed + earlier_members):
                 feasible.append(node)
         if len(feasible) >= needed:
             return f"{job.id} is pending, but fits on {', '.join(feasible)}"
     return ""
+
+
+def _has_quota(state: FSM, holds: HoldModel, job: JobRecord, ordinal: int, needed: int) -> bool:
+    """Return whether the quota that holds leave covers an allocation, or the `needed` members of its gang."""
+    store, held_quota = state.store, holds.quota_held_against(job, ordinal)
+    for member in job.pending.ready() if job.spec.gang else (ordinal,):
+        row = job.newest_row(member)
+        if row != NONE and store.attempts.lost_index[row]:  # the replacement inherits its quota
+            held_quota.subtract(Counter(store.attempts.usage(row)) & Counter(job.usage))
+    return not store.namespaces.shortfalls(job.namespace, job.usage, needed, held=held_quota)
 
 
 def _has_due_allocation(job: JobRecord, now_ms: int) -> bool:

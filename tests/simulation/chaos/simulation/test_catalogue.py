@@ -8,6 +8,7 @@ from math import inf
 import pytest
 from msgspec.structs import replace
 
+from chaos.report.story.headlines import headlines
 from chaos.report.story.summary import explain_trace
 from chaos.scenario.schema import builtin_scenarios
 from chaos.simulation.mutations import MUTATIONS
@@ -73,6 +74,9 @@ def test_scenario_has_its_documented_verdict_and_shows_its_lesson(name, tmp_path
         assert low <= result.metrics[metric] <= high, metric
     if name in STORIES:
         assert re.search(STORIES[name], "\n".join(sentence.line for sentence in explain_trace(read_trace(tmp_path))))
+    if name == "hung-follower":
+        summary = {line.label: line.text for line in headlines(read_trace(tmp_path))}
+        assert re.fullmatch(r"n\d lost its shard to n\d and n\d\.", summary["Shards"])
 
 
 def test_partial_partition_deposes_the_leader_without_pre_vote(tmp_path):

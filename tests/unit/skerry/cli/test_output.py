@@ -156,6 +156,13 @@ def test_doctor_judges_the_status(change, expected):
     assert problems(doctor.check_status(fake_response(StatusResponse, STATUS | change), "1.0")) == expected
 
 
+@pytest.mark.parametrize("leader", ["n1", None])
+def test_doctor_blames_stopped_replicas_only_if_one_hears_no_leader(leader):
+    halted = {"available": False, "alerts": ["the log has gone back"], "replicas": [{"leader": leader}]}
+    quorum = next(doctor.check_status(fake_response(StatusResponse, STATUS | halted), "1.0"))
+    assert ("stopped replicas" in quorum.remedy) == (leader is None)
+
+
 def test_nodes_that_lack_the_same_features_share_one_short_note():
     why = "no cgroups (v2: not mounted (yet); v1: /cpu/{}: denied): no limits; no bridge network (UID 9): no addresses"
     reasons = {"a1": why.format("a1"), "a2": why.format("a2"), "a3": "the firewall drops packets (FORWARD); open it"}
