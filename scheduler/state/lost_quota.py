@@ -2,6 +2,7 @@
 
 The attempt stays charged until its replacement is placed, and only that placement may count the quota as free. Freeing
 it at the loss would let a waiting job take it. The namespace would then stay over its quota when the node returns.
+If the attempt is kept after all, it takes the quota back from its cancelled replacement.
 """
 
 from __future__ import annotations

@@ -40,7 +40,7 @@ from scheduler.engine.rules.taints import untolerated
 from scheduler.engine.usage import DIMENSIONS, Usage, allocation_usage
 from scheduler.model.containers.task import has_local_volumes
 from scheduler.model.resources import GPU, capacity_fields, requests_of
-from scheduler.model.types import ALL_POOLS, Capacity, NodeState
+from scheduler.model.types import ALL_POOLS, Capacity, NodeState, ResolvedJob
 from scheduler.state.blame import WorkingOn
 from scheduler.state.claims import FreeCapacity
 from scheduler.state.evaluations import expects_attempt
@@ -122,12 +122,32 @@ class RestartHolds(Struct, frozen=True):
         if remainder and self.shared.are_awaited(job):
             self._share(job, row, remainder)
 
+    def keep_held_remainders(self, job: JobRecord, before: ResolvedJob, now_ms: int) -> None:
+        """Like `keep_remainder`, for the attempts that ended before the update. Call it before rows are dropped."""
+        usage_before = Counter(allocation_usage(requests_of(before), before.gpu_thousandths))
+        if job.is_system or not _changes_shape(job, before, usage_before):
+            return
+        remainders: dict[int, Counter[str]] = {}
+        surplus: dict[int, None] = {}
+        for hold in self.holds.of(job.number, HoldKind.RESTART):
+            row = NONE if hold.ordinal == SHARED else hold.predecessor_row(job)
+            if row == NONE or self.attempts.is_live(row):
+                continue
+            remainder = Counter(self.attempts.usage(row)) & usage_before
+            if hold.ordinal < concurrency(job.spec):
+                remainder -= Counter(job.usage)
+            else:
+                surplus[hold.ordinal] = None
+            remainders.setdefault(hold.slot, Counter()).update(remainder)
+        self.holds.release(job, (HoldKind.RESTART,), ordinals=surplus)
+        for slot, remainder in remainders.items():
+            self.shared.add(job, slot, remainder, now_ms)
+
     def _is_reshaped(self, job: JobRecord, row: int) -> bool:
-        """Return whether an update has stopped an attempt, and wants more allocations, or fewer and larger ones."""
+        """Return whether an update that changes the shape of the job has stopped an attempt."""
         if job.stopped or job.is_system or not (self.attempts.stop_index[row] and self._is_updated(job, row)):
             return False
-        change = concurrency(job.spec) - concurrency(self.jobs.spec_of(job, self.attempts.version[row]))
-        return change > 0 or (change < 0 and not Counter(job.usage) <= Counter(self.attempts.usage(row)))
+        return _changes_shape(job, self.jobs.spec_of(job, self.attempts.version[row]), self.attempts.usage(row))
 
     def _share(self, job: JobRecord, row: int, amounts: Amounts) -> None:
         slot, ended_ms = self.attempts.node[row], self.attempts.ended_ms[row]
@@ -423,6 +443,12 @@ class RestartHolds(Struct, frozen=True):
                         domain_of = self.nodes.topology().domains(term.topology_key)
                         slots += (np.isin(domain_of, domain_of[held]) & (domain_of >= 0)).nonzero()[0].tolist()
         return slots
+
+
+def _changes_shape(job: JobRecord, before: ResolvedJob, usage_before: Amounts) -> bool:
+    """Return whether a job wants more allocations than before, or fewer and larger ones."""
+    change = concurrency(job.spec) - concurrency(before)
+    return change > 0 or (change < 0 and not Counter(job.usage) <= Counter(usage_before))
 
 
 def quota_respected_by(job: JobRecord, own: RestartHold | None, holds: Iterable[RestartHold]) -> list[RestartHold]:

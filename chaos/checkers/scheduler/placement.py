@@ -306,7 +306,7 @@ def _ineligible_reason(event: Event) -> str:
 def quota(trace: Trace) -> Finding:
     """Check that no placement takes a namespace over its quota. Lowering a quota does not stop allocations.
 
-    An attempt on a lost node counts until its replacement is placed, and again if it is kept after all.
+    An attempt on a lost node counts until its replacement is placed, and instead of that if it is kept after all.
     """
     verdict = Verdict("quota")
     for incarnation, events in applied_from_start(trace, "place", "namespace", "node", "keep"):
@@ -328,9 +328,14 @@ def quota(trace: Trace) -> Finding:
                 continue
             name, do = event.text("allocation").partition("/")[0], event.get("do")
             usage = usage_by_namespace.setdefault(name, Counter())
-            if do == "kept" and (kept := replaced.pop(_copy(event), None)) is not None:
-                allocated[_attempt(kept)] = kept
-                usage.update(_quota_usage(kept))
+            if event.k == "keep":
+                if do == "kept" and (kept := replaced.pop(_copy(event), None)) is not None:
+                    allocated[_attempt(kept)] = kept
+                    usage.update(_quota_usage(kept))
+                for cancelled in binds.get(event.text("allocation"), ()) if do == "kept" else ():
+                    if cancelled.number("epoch") in event.sequence("stopped") and _attempt(cancelled) in allocated:
+                        usage.subtract(_quota_usage(allocated.pop(_attempt(cancelled))))
+                continue
             if do in ("bind", "release") and (before := allocated.pop(_attempt(event), None)) is not None:
                 usage.subtract(_quota_usage(before))
             if do != "bind":

@@ -11,6 +11,8 @@ Either of the two may finish its batch work before the stop order arrives. That 
 
 from __future__ import annotations
 
+from collections import Counter
+
 import numpy as np
 
 from scheduler.engine.rules.taints import is_tolerated
@@ -31,7 +33,7 @@ def keep_copies(store: StateStore, slot: int, index: int) -> list[Change]:
     for row in sorted(store.nodes.rows[slot]):
         with WorkingOn(store.job_of(row).id):
             replacements = _unstarted_replacements(store, row)
-            if replacements and _is_wanted(store, row) and _may_stay(store, row):
+            if replacements and _is_wanted(store, row) and _may_stay(store, row) and _regains_quota(store, row):
                 changes.append(_keep(store, row, replacements, index))
     return changes
 
@@ -162,10 +164,21 @@ def _may_stay(store: StateStore, row: int) -> bool:
     return all(is_tolerated(spec.tolerations, taint) for taint in taints if taint.effect is TaintEffect.NO_EXECUTE)
 
 
+def _regains_quota(store: StateStore, row: int) -> bool:
+    """Return whether the quota covers a copy. Other work may have taken what its replacement no longer uses."""
+    attempts, job = store.attempts, store.job_of(row)
+    needed, newest = Counter(attempts.usage(row)), job.newest_row(attempts.ordinal[row])
+    if store.is_live(newest):
+        needed -= Counter(attempts.usage(newest))
+    return row not in attempts.uncharged or not store.namespaces.shortfalls(job.namespace, needed)
+
+
 def _keep(store: StateStore, row: int, replacements: list[int], index: int) -> Change:
     attempts, job = store.attempts, store.job_of(row)
     live = [replacement for replacement in replacements if store.is_live(replacement)]
     _stop(store, live, "the attempt that it was to replace still runs", index)
+    for replacement in live:  # its node may never report the exit
+        store.uncharge(replacement)
     attempts.stop_index[row] = 0
     store.promote(row)
     store.holds.release(job, (*NOMINATED, HoldKind.RESTART), ordinals=(attempts.ordinal[row],))

@@ -18,7 +18,7 @@ from scheduler.state.holds import Hold, HoldKind, Reservation
 from tests.support.budget import seeds
 from tests.support.scheduler.controlled_world import Cluster
 from tests.support.scheduler.local_volumes import reason, volume_job
-from tests.support.scheduler.scheduler_world import BAD, MIB, STOPPED, job
+from tests.support.scheduler.scheduler_world import BAD, MIB, NODE_FAULT, STOPPED, job
 from tests.support.scheduler.snapshots import restored
 
 HOUR_MS = 3_600_000
@@ -418,7 +418,11 @@ def test_kept_copy_of_a_lost_attempt_is_charged_again() -> None:
     world = lost_at_quota()
     assert world.plan(world.at("default/web.0", "a2")).placed
     world.register("a1", cpu=1000)
-    assert world.state.store.namespaces.usage.of("default")["cpu"] == 1200
+    assert world.state.store.namespaces.usage.of("default")["cpu"] == 800
+    (cancelled,) = world.state.desired_for("a2")[1]
+    world.report(cancelled.allocation, "exited", NODE_FAULT, node="a2", epoch=cancelled.epoch)
+    assert live(world, "web") == 2
+    assert world.state.store.namespaces.usage.of("default")["cpu"] == 800
 
 
 def test_checker_notices_when_another_job_takes_the_quota_of_a_lost_attempt() -> None:
@@ -454,3 +458,46 @@ def test_checker_notices_when_shared_capacity_is_taken(mutations: tuple[str, ...
         world.ends("default/web.2", STOPPED)
         world.settle()
     assert world.finding("place-kept").ok is (not mutations)
+
+
+def test_cancelled_replacement_on_a_lost_node_does_not_keep_the_quota_from_an_update() -> None:
+    world = lost_at_quota(**RECREATE)
+    assert len(world.schedule().placed) == 2
+    world.register("a1", cpu=1000)
+    world.lose("a2")
+    world.submit(spec(cpu=400, release=2, replicas=2, **RECREATE))
+    assert sorted(finish(world)) == ["web.0", "web.1"]
+    assert world.finding("quota").ok
+    assert restored(world.state).store.namespaces.usage.of("default")["cpu"] == 800
+
+
+@pytest.mark.parametrize("is_taken", [False, True])
+def test_copy_is_kept_only_if_no_other_job_has_taken_its_quota(is_taken: bool) -> None:
+    world = lost_at_quota()
+    assert len(world.schedule().placed) == 2
+    world.ends("default/web.1", NODE_FAULT)
+    if is_taken:
+        world.submit(spec("urgent", 400, priority=1))
+        assert world.settle() == ["urgent.0"]
+    world.register("a1", cpu=1000)
+    kept = [event.text("allocation") for event in world.events if event.k == "keep"]
+    assert kept == (["default/web.0"] if is_taken else ["default/web.0", "default/web.1"])
+    assert world.state.store.namespaces.usage.of("default")["cpu"] == 800
+
+
+@pytest.mark.parametrize("scarce", ["capacity", "quota"])
+@pytest.mark.parametrize("counts", [(3, 3, 1), (1, 1, 3), (1, 3, 6), (6, 3, 1), (3, 1, 3), (1, 3, 1)])
+def test_second_update_inherits_from_attempts_that_have_ended(counts: tuple[int, ...], scarce: str) -> None:
+    first, *updates = (
+        spec(cpu=900 // count, release=release, replicas=count, **RECREATE) for release, count in enumerate(counts)
+    )
+    world = Cluster(first, cpu=8000 if scarce == "quota" else 900)
+    if scarce == "quota":
+        set_quota(world, 900)
+    world.submit(spec("queued", 100))
+    for update in updates:
+        world.submit(update)
+        stop_all(world)
+    assert world.plan(world.at("default/queued.0", "a1")).refused
+    assert len(finish(world)) == live(world, "web") == counts[-1]
+    assert not world.state.store.holds.restarting()
