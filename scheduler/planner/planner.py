@@ -584,9 +584,11 @@ class SchedulingCycle:
         # Whether booked or reserved capacity is free depends on the job. Repacking would not take that into account.
         if job.spec.gang and self.restarts.of(job):
             self._place_held_gang(job)
-        elif job.spec.ordered and self.restarts.of(job):
-            with self._backfilling(job) as scope:
+        elif (job.spec.ordered or self._heirs) and self.restarts.of(job):
+            passed_on = {hold.slot: None for hold in self.restarts.of(job).values() if hold.lacks_quota}
+            with self._backfilling(job, passed_on), self._scope.nested() as scope:
                 scope.lift(self.restarts.shared_within(job))
+                scope.lift(assumption for assumption in self._still_reserved() if assumption.slot in passed_on)
                 self._place(job, limit, movable=False)
         elif self._booked_slots or (self._reserved and job.spec.estimate_ms) or self._planner.admitting(job):
             with self._backfilling(job):
@@ -1047,7 +1049,7 @@ class SchedulingCycle:
         self._planner.blocked_evals.expire()  # it may satisfy the affinity of a blocked job
         self._addresses.note_placed(entry.slot)
         if not entry.record.spec.gang:  # a gang's holds are still lent; see `_place_held_gang`
-            self.restarts.note_placed(entry.record, entry.ordinal)
+            self.restarts.note_placed(entry.record, entry.ordinal, entry.slot)
         if victims is not None:
             self._scope.mark_withheld([entry])
         view = self.table.view

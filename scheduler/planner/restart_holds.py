@@ -49,6 +49,8 @@ class WithheldRestarts:
         self._by_job: dict[int, dict[int, RestartHold]] = {}
         self._shared: dict[int, list[RestartHold]] = {}
         """By job number, the shared holds on nodes. They stay whole for the cycle, although placements use them up."""
+        self._lent: dict[RestartHold, Assumption] = {}
+        """The shared holds of the job whose turn it is."""
         for hold in waiting:
             if hold.ordinal != SHARED:
                 self._by_job.setdefault(hold.job.number, {})[hold.ordinal] = hold
@@ -71,12 +73,17 @@ class WithheldRestarts:
         """Return the job's holds by ordinal."""
         return self._by_job.get(job.number, {})
 
-    def note_placed(self, job: JobRecord, ordinal: int) -> None:
-        """Drop the hold of an allocation that has been planned."""
+    def note_placed(self, job: JobRecord, ordinal: int, slot: int = NONE) -> None:
+        """Drop the hold of an allocation that has been planned on the node in `slot`."""
         if self._by_job and (hold := self._by_job.get(job.number, {}).pop(ordinal, None)):
             del self._reached[hold]
-            if hold.slot != NONE:
-                self._scope.lift([self._assumed.pop(hold)])
+            if hold.slot == NONE:
+                return
+            assumption = self._assumed.pop(hold)
+            self._scope.lift([assumption])
+            if self._lent and slot not in (NONE, hold.slot):  # apply adds the old place to the job's shared holds
+                self._shared[job.number].append(hold)
+                self._lent[hold] = assumption
 
     def cost_of(self, own: RestartHold) -> int:
         """Return the extra cost of placing a holder, in decisions. Apply reads all holds of its node for it."""
@@ -94,11 +101,12 @@ class WithheldRestarts:
     @contextmanager
     def lending_shared(self, job: JobRecord) -> Iterator[None]:
         """Free the job's shared holds for its turn."""
-        lent = {hold: self._assumed.pop(hold) for hold in self._shared.get(job.number, ())}
-        self._scope.lift(lent.values())
+        self._lent = {hold: self._assumed.pop(hold) for hold in self._shared.get(job.number, ())}
+        self._scope.lift(self._lent.values())
         yield
-        self._scope.assume(lent.values())
-        self._assumed |= lent
+        self._scope.assume(self._lent.values())
+        self._assumed |= self._lent
+        self._lent = {}
 
     def lend(self, own: RestartHold, scope: UndoScope) -> None:
         """Free for a holder its own hold and those that it need not respect, until `scope` ends."""

@@ -129,6 +129,8 @@ class RestartHold(Struct, frozen=True, eq=False):
     """Whether the next attempt needs something that the ended one did not have."""
     inherited: JobRecord
     """Like `sized_as`, but never with more than the ended attempt had."""
+    lacks_quota: bool = False
+    """Whether the quota is too small for the growth, and another allocation of the job could stand in for this one."""
     fits: bool = False
     """Whether it fits now, besides the earlier holds that fit."""
 
@@ -150,10 +152,12 @@ class RestartHold(Struct, frozen=True, eq=False):
         """Return whether any allocation of the job may use this hold.
 
         A gang is placed as a whole. And in an ordered update, an allocation that waits for its turn must not keep out
-        the one that it waits for.
+        the one that it waits for. Nor may one that lacks quota keep out one that inherits quota from a lost attempt.
         """
         if self.job is not job:
             return False
+        if self.lacks_quota:
+            return True
         return job.spec.gang or self.ordinal == SHARED or not (self.is_tied or self.ordinal in job.pending)
 
 
@@ -545,17 +549,23 @@ class Holds:
             # An allocation that also has a nomination here was handled above, and must not count twice.
             if not any(holder is restart.job and hold.ordinal == restart.ordinal for holder, hold in counted):
                 free.take([self.claim_of(restart.sized_as)])
-        if any(restart.job is job and restart.ordinal == SHARED for restart in restarts):
+        if any(restart.job is job and (restart.ordinal == SHARED or restart.lacks_quota) for restart in restarts):
             return free
         # The capacity was freed for this allocation, or by it, so no later hold may keep it out.
         if not is_nominated and not any(restart.is_for(job, ordinal) for restart in restarts):
             free.take(self._reserved_against(job, slot, now_ms, preempts=bool(victims)))
             free.take(self.booked_against(job, slot, now_ms, self.outranking(job)))
-        elif not is_nominated and any(
-            own.is_for(job, ordinal) and self.grows_into_reservation(own) for own in restarts
-        ):
-            free.take(self._reserved_against(job, slot, now_ms, preempts=bool(victims)))
+        elif not is_nominated:
+            grows = any(own.is_for(job, ordinal) and self.grows_into_reservation(own) for own in restarts)
+            if grows or (not overrides_nominations and self._yields_to_reservation(job, slot)):
+                free.take(self._reserved_against(job, slot, now_ms, preempts=bool(victims)))
         return free
+
+    def _yields_to_reservation(self, job: JobRecord, slot: int) -> bool:
+        """Return whether planners leave the job's inherited place on a node to a higher priority's reservation."""
+        if job.is_pinned or job.spec.gang:
+            return False
+        return any(other.spec.priority > job.spec.priority for other, _ in self.on_node(slot, (HoldKind.RESERVATION,)))
 
     def _precede_nominations(self, places: Sequence[RestartHold], count: int, now_ms: int) -> bool:
         """Return whether `count` allocations may return to their places on a node while nominations wait for victims.

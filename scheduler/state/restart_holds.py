@@ -336,7 +336,8 @@ class RestartHolds(Struct, frozen=True):
         quota_left = self.namespaces.quota_left(job.namespace, sized_as.usage)
         if (quota_left is None and slot == NONE) or (quota_left == 0 and not (grows and is_tied)):
             return None
-        return RestartHold(job, job.version, stored.ordinal, slot, sized_as, is_tied, grows, inherited)
+        lacks_quota = grows and not job.is_pinned and self.namespaces.quota_left(job.namespace, job.usage) == 0
+        return RestartHold(job, job.version, stored.ordinal, slot, sized_as, is_tied, grows, inherited, lacks_quota)
 
     def _inherited(self, job: JobRecord, row: int) -> JobRecord:
         """Return the job if it needs no more than an ended attempt had, or else a copy that is cut down to that."""

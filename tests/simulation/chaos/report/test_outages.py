@@ -71,7 +71,7 @@ def test_outages_match_the_true_unavailability(rate, delay_ms, start_ms, fault, 
     elections_ms = [e.ms for e in trace.kind("role") if e.get("role") == "leader" and e.ms > began_ms]
     reported = [outage for outage in outages(trace) if outage.run == result.run]
     longest_ms = max((outage.duration_ms for outage in reported), default=0)
-    summary = headlines(trace, (), run=result.run)[2].text
+    summary = next(line.text for line in headlines(trace, (), run=result.run) if line.label == "Availability")
     assert result.metrics["unavailable_ms"] == longest_ms
     assert (f"lasted {duration(longest_ms)}" if reported else "No outage of the whole cluster") in summary
 

@@ -42,7 +42,7 @@ def test_healthy_cluster_elects_once_at_any_latency(round_trip_ms: int, minutes:
 
 @pytest.mark.parametrize("round_trip_ms", sample([1, 10, 100], in_ci=[10]))
 def test_killed_leader_is_replaced_quickly_and_writes_resume(round_trip_ms: int) -> None:
-    found = failovers(round_trip_ms, range(3))
+    found = failovers(round_trip_ms, range(5))  # about one in seven needs a third round trip
     assert median([failover.elected_ms for failover in found]) <= ELECTED_MS + round_trip_ms
     assert median([failover.acknowledged_ms for failover in found]) <= ROUND_TRIPS * max(round_trip_ms, 2)
 

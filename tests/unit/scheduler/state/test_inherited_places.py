@@ -501,3 +501,24 @@ def test_second_update_inherits_from_attempts_that_have_ended(counts: tuple[int,
     assert world.plan(world.at("default/queued.0", "a1")).refused
     assert len(finish(world)) == live(world, "web") == counts[-1]
     assert not world.state.store.holds.restarting()
+
+
+def test_growing_job_at_its_quota_does_not_wait_for_itself_after_a_node_is_lost() -> None:
+    world = two_nodes(spec(cpu=600, replicas=2, kind="batch"), spec("queued"), quota=1200)
+    world.submit(spec(cpu=900, release=2, replicas=2, kind="batch"))
+    world.lose("a1")
+    finish(world)
+    store = world.state.store
+    assert [store.job_of(row).name for row in store.nodes.rows[store.nodes.slot_of["a2"]]] == ["web"]
+    assert all(world.finding(name).ok is not False for name in ("quota", "place-kept", "no-starvation"))
+
+
+def test_explain_does_not_promise_a_place_that_a_higher_priority_has_reserved() -> None:
+    world = Cluster(spec(cpu=300), spec("work", kind="batch"), cpu=1000)
+    world.ends("default/web.0", BAD)
+    world.submit(spec("large", 1000, priority=1, preemptionPolicy="Never"))
+    world.now_ms += HOUR_MS
+    world.apply(commands.Reserve(world.now_ms))
+    assert not world.schedule().placed
+    assert "reserved for default/large" in reason(world, "web")
+    assert "next plan" not in reason(world, "web")
