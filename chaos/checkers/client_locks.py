@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from chaos.checkers.base import LeaderRule, Rule
+from chaos.checkers.base import Rule
 from chaos.trace.events import Event, Incarnation, Trace
 from chaos.trace.faults import replica_clock_drifted, timing_fault
 from chaos.trace.raft_state import STATE_REPLACED
@@ -160,7 +160,7 @@ def _token(event: Event) -> tuple[int, ...]:
     return tuple(part for part in event.sequence("token") if isinstance(part, int))
 
 
-class NoEarlySessionExpiry(LeaderRule):
+class NoEarlySessionExpiry(Rule):
     """A session expires no sooner than one TTL after it opened, or after the election of the leader that expires it.
 
     A new leader knows of no renewals, so it must wait a full TTL. Renewals are not traced and are not checked.
@@ -174,13 +174,36 @@ class NoEarlySessionExpiry(LeaderRule):
         self._opened: dict[str, Event] = {}
         self._ended: dict[str, Event] = {}
         self._leader_appends: list[tuple[Event, Event]] = []
-        """(election, append by that leader), in time order."""
+        """(election, append of that leader's entries on any replica), in time order."""
+        self._elections: dict[int, Event] = {}
+        self._first_index: dict[int, int] = {}
+        """By term, the first entry that its leader wrote."""
+
+    def on_role(self, event: Event) -> None:
+        """Record the election of each term."""
+        if event.get("role") == "leader":
+            self._elections[event.number("term")] = event
 
     def on_append(self, event: Event) -> None:
         """Record which leader wrote the entries."""
-        election = self._leaders.get((event.n, event.inc))
-        if election is not None:
-            self._leader_appends.append((election, event))
+        # An append is traced once it is durable. By then its leader may have stepped down, or crashed.
+        term = event.number("last_term")
+        election = self._elections.get(term)
+        if election is None:
+            return
+        self._leader_appends.append((election, event))
+        if (event.n, event.inc) == (election.n, election.inc):
+            self._first_index.setdefault(term, event.number("first"))
+
+    def _first_appends(self, index: int) -> list[tuple[Event, Event]]:
+        """Return (election, earliest append) for each leader that wrote an entry at this index."""
+        by_term: dict[int, tuple[Event, Event]] = {}
+        for election, append in self._leader_appends:
+            term = election.number("term")
+            # A follower that catches up gets the entries of earlier terms in the same append.
+            if max(append.number("first"), self._first_index.get(term, 0)) <= index <= append.number("index"):
+                by_term.setdefault(term, (election, append))
+        return list(by_term.values())
 
     def on_session(self, event: Event) -> None:
         """Record the first event that opens or expires each session."""
@@ -193,9 +216,7 @@ class NoEarlySessionExpiry(LeaderRule):
         """Check the time of each expiry."""
         for session, ended in self._ended.items():
             opened, index = self._opened.get(session), ended.number("index")
-            appends = [
-                pair for pair in self._leader_appends if pair[1].number("first") <= index <= pair[1].number("index")
-            ]
+            appends = self._first_appends(index)
             if opened is None or not appends:
                 continue
             # Several leaders may have written this index, and even the oldest entry can win (Raft, Figure 8). The trace

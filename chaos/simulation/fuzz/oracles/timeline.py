@@ -111,6 +111,7 @@ class Attempt:
     epoch: int
     node: str
     millicores: int
+    bind: Event
     causes: set[Cause] = field(default_factory=set)
     release: Event | None = None
     was_lost: bool = False
@@ -200,7 +201,7 @@ class ClusterModel:
         if event.text("do") == "bind":
             allocation, epoch = event.text("allocation"), event.number("epoch")
             millicores = event.mapping("requests").get(CPU, 0)
-            attempt = Attempt(job, job.file, allocation, epoch, event.text("node"), millicores)
+            attempt = Attempt(job, job.file, allocation, epoch, event.text("node"), millicores, event)
             if not job.wants(allocation):
                 attempt.causes.add(Cause.UNWANTED)
             source = self.attempts.get((allocation, event.number("migrates")))

@@ -35,12 +35,15 @@ def _growth(place: Attempt) -> int:
     return _millicores(place.job.file) - _millicores(place.file)
 
 
-def _devices(placement: Event | None) -> set[tuple[str, int]]:
-    """Return the GPUs and exclusive CPUs that a `place` event binds or releases."""
-    if placement is None:
-        return set()
-    gpus = {("gpu", device) for device in placement.mapping("gpus").get("devices", ())}
-    return gpus | {("cpu", cpu) for cpu in placement.sequence("cpus")}
+def _exclusive_resources(bind: Event) -> set[tuple[str, object]]:
+    """Return the GPUs, exclusive CPUs, host ports and writable volumes of a placement."""
+    by_kind = {
+        "gpu": bind.mapping("gpus").get("devices", ()),
+        "cpu": bind.sequence("cpus"),
+        "port": bind.sequence("ports"),
+        "volume": [volume for volume, writes in bind.mapping("volumes").items() if writes],
+    }
+    return {(kind, name) for kind, names in by_kind.items() for name in names}
 
 
 def _free_millicores(model: ClusterModel, node: str) -> int:
@@ -120,8 +123,8 @@ class Places:
             # What a higher priority has taken is gone. Capacity that is freed later is not the inherited place.
             took_cpu = place.node == node and _free_millicores(model, node) - millicores < place.millicores
             took_quota = place.job.namespace == job.namespace and _free_quota(model, job.namespace) <= 1
-            took_device = place.node == node and not _devices(place.release).isdisjoint(_devices(bind))
-            if place.job.priority < job.priority and (took_cpu or took_quota or took_device):
+            took_other = place.node == node and bool(_exclusive_resources(place.bind) & _exclusive_resources(bind))
+            if place.job.priority < job.priority and (took_cpu or took_quota or took_other):
                 self._forfeited.add(place)
         places = [
             place

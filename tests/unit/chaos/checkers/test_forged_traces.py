@@ -1285,9 +1285,13 @@ def test_session_expiry_is_not_blamed_on_an_entry_from_before_the_session() -> N
     assert finding(made, "no-early-session-expiry").ok is True
 
 
-def test_session_expiry_is_not_blamed_on_a_later_leader_whose_entry_was_overwritten() -> None:
+@pytest.mark.parametrize("was_deposed", [False, True])
+def test_session_expiry_is_not_blamed_on_a_later_leader_whose_entry_was_overwritten(was_deposed: bool) -> None:
     made = full_run()
     index = first(made, "session", made.leader, do="expired")["index"]
+    if was_deposed:  # before the expiry was durable on its own slow disk
+        earlier = [line for line in made.lines("append", made.leader) if line["index"] < index][-1]
+        made.insert(made.leader, "role", earlier, role="follower", term=made.term, leader=None, why="")
     rival = next(node for node in ALL if node != made.leader)
     made.emit(rival, "role", role="leader", term=made.term + 1, leader=rival, why="")
     made.emit(rival, "append", term=made.term + 1, first=index, index=index, last_term=made.term + 1)

@@ -30,6 +30,7 @@ EXEMPT_COMMANDS = {
     "RevokeIdentity": NEEDS_TLS,
     "QuarantineJob": "only a bug in the scheduler causes it",
     "PurgeJob": "every simulated scenario ends with it, and it removes a job as Collect does",
+    "RecordRevert": "it needs a reverted majority and halts the cluster, so test_reverts.py simulates it instead",
     "DelayJob": "nothing proposes it: the rules of other commands apply it directly",
 }
 COVERING_SEEDS = (80005, 80166, 80214, 80209, 80046, 80211, 80002, 80084, 80163, 80143, 80049, 80212, 80013)
@@ -121,8 +122,10 @@ def test_every_job_field_is_generated():
 
 @pytest.mark.slow
 def test_feature_that_is_never_drawn_is_reported_with_its_nested_fields(monkeypatch):
-    monkeypatch.delitem(job_fields.REVISION_FEATURES, "init containers")
-    monkeypatch.delitem(job_fields.REVISION_FEATURES, "pod")
+    # Restoring deleted items would change their order, and so the plan of every seed in later tests.
+    features = dict(job_fields.REVISION_FEATURES)
+    del features["init containers"], features["pod"]
+    monkeypatch.setattr(job_fields, "REVISION_FEATURES", features)
     assert {"JobSpec.init_containers", "InitContainer.name"} <= missing_fields(range(10))
 
 

@@ -57,7 +57,7 @@ STAGGERED_OUTAGE = (
     ],
 )
 @pytest.mark.slow
-def test_mutation_is_caught_by_its_own_rule(name, fields, submit_ms, faults, problem):
+def test_mutation_is_caught_by_its_own_rule(name, fields, submit_ms, faults, problem, monkeypatch):
     file = {
         "name": "web",
         "namespace": "default",
@@ -74,6 +74,7 @@ def test_mutation_is_caught_by_its_own_rule(name, fields, submit_ms, faults, pro
         Call(PROFILE.safety_ms, "stop", "web", "stop.1", "n1"),
     )
     if OUTAGE in faults:  # a grace period delays the loss of a node beyond its lease
+        monkeypatch.setattr("scheduler.replication.presence.NodePresence.absent", ())  # as if the plan were delayed
         fenced = file | {"name": "fenced", "on_disconnect": "stop", "terminationGracePeriodSeconds": 3}
         load = (Call(START_MS, "submit", "fenced", "submit.2", "n1", job=fenced), *load)
     plan = Plan(PROFILE, faults, load, (*PROFILE.replica_names, *PROFILE.agent_names), (), has_simple_jobs=True)

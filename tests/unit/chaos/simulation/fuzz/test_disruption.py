@@ -20,14 +20,14 @@ UPDATE = {"env": {"VERSION": "2"}}
 class Run:
     """A forged run on the nodes a1 and a2, each of which has room for one allocation. `web` runs on a1."""
 
-    def __init__(self, **web_fields: Any) -> None:
+    def __init__(self, bound: dict[str, Any] | None = None, **web_fields: Any) -> None:
         self.now_s = self.index = 0
         self.calls: list[Call] = []
         self.timeline = Timeline(lambda: self.now_s * 10**9)
         for node in ("a1", "a2"):
             self.commit("node", do="register", node=node, state="ready", capacity={"cpu_millicores": 1000})
         self.submit("web", **web_fields)
-        self.web = self.place("web", "a1")
+        self.web = self.place("web", "a1", **(bound or {}))
 
     def commit(self, kind: str, **fields: Any) -> None:
         self.index += 1
@@ -40,9 +40,10 @@ class Run:
         traced = {"replicas": file["replicas"], "priority": file["priority"], "request_id": str(self.index)}
         self.commit("job", do="submit", job=f"default/{name}", outcome="replaced", **traced)
 
-    def place(self, name: str, node: str, *, starts: bool = True) -> dict[str, Any]:
+    def place(self, name: str, node: str, *, starts: bool = True, **bound: Any) -> dict[str, Any]:
         attempt = {"allocation": f"default/{name}.0", "epoch": self.index + 1}
-        self.commit("place", do="bind", job=f"default/{name}", node=node, requests={"cpu_millicores": 600}, **attempt)
+        bound["requests"] = {"cpu_millicores": 600}
+        self.commit("place", do="bind", job=f"default/{name}", node=node, **bound, **attempt)
         if starts:
             self.run("began", attempt)
         return attempt
@@ -138,17 +139,17 @@ def test_only_a_higher_priority_may_take_the_place_of_a_replacement(resource, no
     assert (f"took its {resource}" in run.problems()) == (priority <= 0)
 
 
-@pytest.mark.parametrize("device", [0, 1])
-def test_place_is_forfeited_once_a_higher_priority_has_taken_its_gpu(device):
-    run = Run()
+@pytest.mark.parametrize("resource", [{}, {"gpus": {"devices": [0]}}, {"ports": [80]}, {"volumes": {"data": True}}])
+def test_place_is_forfeited_once_a_higher_priority_has_taken_a_part_of_it(resource):
+    run = Run(bound=resource)
     run.submit("urgent", priority=1)
     run.submit("queued")
     run.submit("web", **UPDATE)
-    run.stop({**run.web, "gpus": {"devices": [0]}})
+    run.stop(run.web)
     urgent = {"job": "default/urgent", "allocation": "default/urgent.0", "epoch": run.index + 1}
-    run.commit("place", do="bind", node="a1", gpus={"devices": [device]}, **urgent)
+    run.commit("place", do="bind", node="a1", **resource, **urgent)
     run.place("queued", "a1")
-    assert ("took its CPU" in run.problems()) == (device == 1)
+    assert ("took its CPU" in run.problems()) == (not resource)
 
 
 @pytest.mark.parametrize("excuse", ["", "selector", "quota", "fault"])
