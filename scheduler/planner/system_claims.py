@@ -32,7 +32,7 @@ from scheduler.state.tables.jobs import JobRecord
 
 NODES_PER_REFRESH: Final = 16
 RECHECK_MS: Final = 60_000
-"""How often the rotation starts again while the state does not change. A claim can lapse with time alone."""
+"""How often all claims are recomputed even if the state has not changed, because a claim can expire."""
 HARDWARE_CHECKS_MAX: Final = 64
 """On how many nodes one decision looks for GPUs or exclusive CPUs beside those that are claimed."""
 

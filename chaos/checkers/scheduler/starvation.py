@@ -81,10 +81,10 @@ class _SpareCapacity:
         self._running: dict[str, dict[str, int]] = {}
         """By reserved node and allocation, the millicores of spare capacity in use."""
         self._peaks: dict[str, int] = {}
-        """By reserved node, the largest sum of those."""
+        """By reserved node, the most millicores of spare capacity that were in use at once."""
 
     def check(self, event: Event, held: dict[str, Event]) -> None:
-        """Follow an event. `held` has the reservations before it, by job."""
+        """Check the use of spare capacity. `held` maps each job to its reservation before the event."""
         if event.k in ("node", "pool"):
             self._allocatable.update(event)
             self._peaks.clear()

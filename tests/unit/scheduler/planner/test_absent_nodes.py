@@ -1,4 +1,4 @@
-"""A node without a lease gets no work, and a short absence costs no other work its place."""
+"""A node without a lease gets no work, and a briefly disconnected node causes no preemption elsewhere."""
 
 from __future__ import annotations
 
