@@ -524,14 +524,17 @@ async def _upgrade(client: Client, address: str, token: str, path: str, timeout_
 
 
 def _upgrade_error(address: str, error: DialRefused) -> SessionRejected | SessionLost:
+    code, message, hint = refusal_of(error)
     if error.status in (401, 403):
-        code, message, hint = refusal_of(error)
         return SessionRejected(
             f"{address} does not accept this agent's credentials: {message}",
             hint=hint or "check security.tls_dir or security.node_token",
             refusal=code if code in FATAL_REJECTIONS else "bad-token",
         )
-    advice = "; agents join at a replica's link port, not its API port" if error.status == 404 else ""
+    if error.status == 404:
+        advice = "; agents join at a replica's link port, not its API port"
+    else:
+        advice = f": {message} ({hint})" if hint else ""
     retry_after = error.header("Retry-After")[:9]
     return SessionLost(
         f"{address} answered the session request with HTTP {error.status}{advice}",

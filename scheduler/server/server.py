@@ -151,6 +151,7 @@ class Replica:
                         ("provisional", self.sessions.fork_service.run()),
                         ("guard", self.sessions.consistency_guard.run()),
                         ("reverts", self.replication.revert_guard.run()),
+                        ("read-probe", self.replication.read_probe.run()),
                         ("leader-loop", self._leader_loop.run()),
                         ("driver", self.replication.driver.run()),
                     )

@@ -12,6 +12,7 @@ from math import ceil, inf
 from msgspec.structs import replace
 
 from cluster.errors import SkerryError, TooManyRequests
+from cluster.http.problems import refusal_response
 from cluster.identity.principal import Gate, Principal, Role
 from cluster.net.interfaces import NotAnUpgrade, Response, UpgradeHandler, UpgradeRequest
 from cluster.telemetry.log import Logger
@@ -91,6 +92,8 @@ class SessionAcceptor:
         try:
             principal = self._gate.admit(request, (Role.NODE,))
             self._check_admission()
+        except SessionDenied as error:
+            return refusal_response(error)  # the agent can read only the headers of a refused upgrade
         except SkerryError as error:
             return self._error_response(error)
         if (wait_s := self._reserve_admission()) is None:
@@ -134,7 +137,8 @@ class SessionAcceptor:
                 "state-diverged", f"replica {self._replica}: {self._suspended}", "connect to another replica"
             )
         if self._is_catching_up():
-            raise SessionDenied("overloaded", f"replica {self._replica} is catching up", "connect to another replica")
+            hint = "connect to another replica; if this lasts, check this replica's disk and links"
+            raise SessionDenied("overloaded", f"replica {self._replica} is catching up", hint)
         if self._stopping or self._open_connections > self._sessions_max:
             raise SessionDenied(
                 "overloaded", f"replica {self._replica} accepts no more agents", "connect to another replica"

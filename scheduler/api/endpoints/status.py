@@ -104,7 +104,7 @@ class StatusHandler:
         """Return the leader and the applied index, or raise NotReady.
 
         A replica is ready if it reaches a leader and makes progress. One that is partitioned, or whose disk hangs,
-        passes `/healthz` but is not ready.
+        passes `/healthz` but is not ready. Ready means that it serves reads: writes may be halted, as after a revert.
         """
         row = self._services.health.own()
         if reason := not_ready_reason(row):

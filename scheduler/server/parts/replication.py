@@ -19,6 +19,7 @@ from scheduler.model.commands import VERSION, Command
 from scheduler.replication.blindness import BlindnessDetector
 from scheduler.replication.events import EventBroker
 from scheduler.replication.proposals import PROPOSE, Proposals
+from scheduler.replication.read_probe import ReadProbe
 from scheduler.replication.reverts import RevertGuard
 from scheduler.replication.rpc import Replicas
 from scheduler.replication.state_machine import RaftStateMachine
@@ -123,6 +124,7 @@ class ReplicationLayer:
             slack_s=self.slack_s,
         )
         self.replicas.add_handler(PROPOSE, self.proposals.serve)
+        self.read_probe = ReadProbe(self._leader_round_trip_s, self.proposals.barrier)
         self.revert_guard = RevertGuard(
             driver=self.driver,
             state=context.state,
@@ -204,12 +206,16 @@ class ReplicationLayer:
         return self.links.responsive_peers(LINK_HEALTHY_NS)
 
     def reaches_leader(self) -> bool:
-        """Return whether this replica leads, or has a healthy link with the leader."""
+        """Return whether this replica leads, or has a link with the leader over which it can serve reads."""
+        return self.leader() == self._context.node or self.read_probe.link_serves_reads()
+
+    def _leader_round_trip_s(self) -> float | None:
+        """Return the round trip to the leader, or None if the link is unhealthy or too slow for any timeout."""
         leader = self.leader()
         if leader is None or leader not in self.healthy_peers():
-            return leader == self._context.node
-        # A saturated link still delivers pongs and commit indexes, but later than any timeout can adapt to.
-        return self.links.round_trip_s(leader) < max(LAG_NS, self.driver.core.config.max_timeout_ns) / 1e9
+            return None
+        round_trip_s = self.links.round_trip_s(leader)
+        return round_trip_s if round_trip_s < max(LAG_NS, self.driver.core.config.max_timeout_ns) / 1e9 else None
 
     def replicating_peers(self) -> list[str]:
         """Return the linked peers to which this leader replicates normally, and that make progress."""

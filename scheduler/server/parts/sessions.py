@@ -221,6 +221,9 @@ class AgentSessions:
 
         Agents need some replica to renew their leases. So they stay with the leader, and with a replica that lacks no
         committed entry, as when every disk is full.
+
+        An agent that reaches no other replica must leave too. This one cannot tell it of stops and placements, and a
+        renewed lease would keep the cluster from replacing its allocations.
         """
         follows_leader = self._replication.leader() not in (None, self._context.node)
         return follows_leader and self._replication.driver.core.lag is not Lag.NONE

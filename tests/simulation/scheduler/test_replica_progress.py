@@ -239,14 +239,65 @@ def test_replica_does_not_take_its_stall_for_a_lost_quorum(bench: Bench, stall_s
 
 
 @pytest.mark.slow
-def test_follower_behind_a_saturated_link_is_not_ready(bench: Bench) -> None:
-    bench.world.network.impair("narrow", [("n1", "n3")], LinkEffect(bytes_per_s=8000))
+@pytest.mark.parametrize(("bytes_per_s", "write_bytes"), [(8000, 20_000), (2000, 3000)])
+def test_follower_behind_a_saturated_link_is_not_ready(bench: Bench, bytes_per_s: int, write_bytes: int) -> None:
+    bench.world.network.impair("narrow", [("n1", "n3")], LinkEffect(bytes_per_s=bytes_per_s))
+    assert not any(readiness_during_writes(bench, write_bytes, seconds=30)[3:])
+    assert bench.status()["survives"] == 0
+
+    bench.cluster.heal()
+    bench.cluster.until(lambda: bench.is_ready("n3"), 90)
+
+
+@pytest.mark.parametrize(
+    ("effect", "settling_s"),
+    [
+        (LinkEffect(bytes_per_s=30_000), 0),
+        (LinkEffect(latency_ms=300), 0),
+        (LinkEffect(latency_ms=730, jitter_ms=100), 5),
+        (LinkEffect(latency_ms=2000), 12),
+    ],
+    ids=["busy", "distant", "around-the-limit", "very-distant"],
+)
+def test_follower_behind_a_link_that_keeps_up_stays_ready(bench: Bench, effect: LinkEffect, settling_s: int) -> None:
+    bench.world.network.impair("slow", [pair for pair in permutations(REPLICAS, 2) if "n3" in pair], effect)
+    bench.world.run_for(settling_s)
+    assert all(readiness_during_writes(bench, 20_000, seconds=15))
+
+
+def readiness_during_writes(bench: Bench, write_bytes: int, seconds: int) -> list[bool]:
+    """Write once a second, and return whether n3 was ready at the end of each second."""
     readiness = []
-    for number in range(50):
-        bench.cluster.submit(f"large{number}", "/bin/true", replicas=0, env={"TEXT": "x" * 20_000})
+    for number in range(seconds):
+        bench.cluster.submit(f"large{number}", "/bin/true", replicas=0, env={"TEXT": "x" * write_bytes})
         bench.world.run_for(1)
         readiness.append(bench.is_ready("n3"))
-    assert not any(readiness[20:])
+    return readiness
+
+
+@pytest.mark.parametrize("repaired", ["disk", "links"])
+def test_node_that_reaches_only_a_hung_follower_is_cut_off(bench: Bench, repaired: str) -> None:
+    cluster = bench.cluster
+    cluster.submit("web", "/bin/sleep", "900", on_disconnect="stop")
+    [(_, _, node)] = cluster.until(cluster.running)
+    bench.world.network.impair("cut", [(node, "n1"), ("n1", node), (node, "n2"), ("n2", node)], CUT)
+    cluster.until(lambda: node in bench.replicas["n3"].sessions.regular.by_node())
+    repair_disk = hang_disk(bench, "n3")
+    cluster.submit("only-write", "/bin/true", replicas=0)
+
+    with patch("agents.connection.session.log") as agent_log:
+        cluster.until(lambda: any(where != node for _, _, where in cluster.running()))
+    assert not cluster.nodes[node].running()
+    assert "this replica makes no progress" in str(agent_log.mock_calls)
+    assert "HTTP 503: replica n3 is catching up" in str(agent_log.mock_calls)
+    alerts = bench.status()["alerts"]
+    assert any(alert.startswith(f"node {node}: lost") for alert in alerts)
+    assert any("n3" in alert and "disk" in alert for alert in alerts)
+
+    repair = repair_disk if repaired == "disk" else cluster.heal
+    repair()
+    cluster.submit("pinned", "/bin/sleep", "900", nodeSelector={"skerry/node": node})
+    cluster.until(cluster.nodes[node].running)
 
 
 @pytest.mark.parametrize("stall_s", [4, 15])

@@ -192,6 +192,9 @@ def test_reverted_cluster_keeps_its_work_and_issues_nothing_until_it_is_recovere
     world.run_for(12)
     assert all(cluster.is_halted(via) for via in cluster.replicas)
     assert node.running() == [early, late]
+    for via in cluster.replicas:
+        assert cluster.ask("/readyz", via)["ready"]
+        assert cluster.ask("/v1/jobs/default/early", via)["allocations"]
 
     cluster.recover("n1")
     assert int(cluster.lock()["token"].partition(":")[0]) > int(lost_token.partition(":")[0])

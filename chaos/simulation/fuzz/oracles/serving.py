@@ -74,9 +74,12 @@ def check_started(state: FSM, node_of: Mapping[str, str], started: Collection[st
 
 
 def check_readiness(samples: Mapping[str, Sequence[StatusSample]]) -> str:
-    """Describe a replica that was ready in all of its samples, but served no read. Otherwise return ""."""
+    """Describe a replica that failed a read more than once just after it was ready. Otherwise return "".
+
+    One failure is excused, because the replica may have broken between the two requests.
+    """
     for replica, answers in samples.items():
-        if all(sample.is_ready and not sample.serves_reads for sample in answers):
+        if sum(sample.is_ready and not sample.serves_reads for sample in answers) > 1:
             return f"{replica} is ready, but serves no reads"
     return ""
 

@@ -164,6 +164,21 @@ def test_nominated_job_may_not_wait_beside_a_free_node(excuse):
     assert ("fit on a2" in run.problems(has_simple_jobs=True)) == (not excuse)
 
 
+@pytest.mark.parametrize("priority", [-1, 0, 1])
+def test_replacement_may_wait_only_behind_a_nomination_of_higher_priority(priority):
+    pinned: dict[str, Any] = {"nodeSelector": {"skerry/node": "a1"}}
+    run = Run(**pinned)
+    run.commit("node", do="register", node="a1", state="ready", capacity={"cpu_millicores": 1200})
+    run.submit("victim", priority=-2, **pinned)
+    run.place("victim", "a1")
+    run.submit("nominee", priority=priority, **pinned)
+    victims = ["default/victim.0"]
+    run.commit("preempt", job="default/nominee", allocation="default/nominee.0", node="a1", victims=victims)
+    run.submit("web", **pinned, **UPDATE)
+    run.stop(run.web)
+    assert ("default/web was pending" in run.problems(has_simple_jobs=True)) == (priority <= 0)
+
+
 @pytest.mark.parametrize("after_s", [1, 10])
 def test_nothing_is_placed_once_an_outage_has_outlasted_the_leases(after_s):
     run = Run()

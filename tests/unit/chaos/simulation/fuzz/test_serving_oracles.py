@@ -37,6 +37,7 @@ def test_replica_that_stays_ready_must_serve_reads():
     failing, serving = StatusSample(is_ready=True), StatusSample(is_ready=True, serves_reads=True)
     assert check_readiness({"n1": [serving] * 2, "n2": [failing] * 2}) == "n2 is ready, but serves no reads"
     assert check_readiness({"n1": [failing, serving], "n2": [failing, StatusSample()]}) == ""
+    assert check_readiness({"n1": [failing, StatusSample(), failing]}), "flapping is no excuse"
 
 
 def test_highest_lasting_claim_of_any_replica_is_tested():
