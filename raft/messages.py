@@ -154,9 +154,9 @@ class AppendReply(Struct, frozen=True, gc=False, array_like=True, tag=2):
     the Append's `prev_index`, and the hint gives the conflicting term and its first index, or the end of the log
     (§5.3).
 
-    A reply to a timed heartbeat echoes `sent_ns` and reports the follower's election timeout (`timeout_ns`) and recent
-    write latency (`write_ns`). Otherwise these are 0. Every reply reports the follower's `space` and `lag`, and whether
-    it is `catching_up` (see `State.catching_up`).
+    A reply to a timed heartbeat echoes `sent_ns` and reports the follower's election timeout (`timeout_ns`), recent
+    write latency (`write_ns`) and `State.write_delay_ns`. Otherwise these are 0. Every reply reports the follower's
+    `space` and `lag`, and whether it is `catching_up` (see `State.catching_up`).
     """
 
     term: Term
@@ -171,6 +171,7 @@ class AppendReply(Struct, frozen=True, gc=False, array_like=True, tag=2):
     space: Space = Space.OK
     catching_up: bool = False
     lag: Lag = Lag.NONE
+    write_delay_ns: Annotated[int, Meta(ge=0)] = 0
 
 
 class VoteRequest(Struct, frozen=True, gc=False, array_like=True, tag=3):

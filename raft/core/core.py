@@ -98,7 +98,7 @@ RaftMessage = (
 """Messages of the Raft protocol proper, as opposed to bootstrap and digest messages. Most frequent first."""
 _RESPONSES = (AppendReply, VoteReply, SnapshotReply)
 STALLED_NS = 5_000_000_000
-"""A replica reports that it cannot append once a write has taken this long."""
+"""A replica reports that it cannot append once a write has taken this long, not counting its time in the queue."""
 
 
 class Core:
@@ -438,8 +438,7 @@ class Core:
     def can_append(self) -> bool:
         """Whether the local disk takes entries: it has room, and no write has stalled."""
         state = self._state
-        started_ns = state.unstable.oldest_write_ns
-        return state.space is not Space.NONE and (started_ns is None or state.now_ns - started_ns < STALLED_NS)
+        return state.space is not Space.NONE and not state.disk_is_silent_for(STALLED_NS)
 
     @property
     def is_writing_term(self) -> bool:

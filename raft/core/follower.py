@@ -139,10 +139,10 @@ def _rejection(state: State, message: Append, hint_term: int, hint_index: int) -
     return AppendReply(state.term, False, message.prev_index, hint_term, hint_index, message.sequence, *status)
 
 
-def _status_fields(state: State, message: Append) -> tuple[int, int, int, Space, bool, Lag]:
+def _status_fields(state: State, message: Append) -> tuple[int, int, int, Space, bool, Lag, int]:
     """Return the last fields of a reply: echoed send time, election timeout, write latency and condition."""
     timing = (message.sent_ns, state.timeout_ns, state.write_ns) if message.sent_ns else (0, 0, 0)
-    return *timing, state.space, state.catching_up, state.lag
+    return *timing, state.space, state.catching_up, state.lag, state.write_delay_ns if message.sent_ns else 0
 
 
 def on_log_check(state: State, sender: str, check: LogCheck) -> None:

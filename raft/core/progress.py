@@ -39,6 +39,7 @@ class Progress:
         heard_ns: Time of its last reply in this term; `started_ns` before the first.
         started_ns: When this leader started tracking it.
         timeout_ns, write_ns: Its reported election timeout and write latency; 0 until reported.
+        write_delay_ns: Its `State.write_delay_ns`, as last reported.
         space: The room on its disk, as last reported.
         catching_up: Whether its state machine is far behind, as last reported.
         lag: Whether it stores and applies committed entries in time, as last reported.
@@ -65,6 +66,7 @@ class Progress:
         self.started_ns = now_ns
         self.timeout_ns = 0
         self.write_ns = 0
+        self.write_delay_ns = 0
         self.space = Space.OK
         self.catching_up = False
         self.lag = Lag.NONE

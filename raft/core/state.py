@@ -26,8 +26,8 @@ from raft.core.events import (
 )
 from raft.core.lag import LAG_NS, LagTimer
 from raft.core.log import EMPTY_BASE, Log, Unstable
-from raft.core.progress import Progress
-from raft.core.quorum import Halves
+from raft.core.progress import Progress, ProgressState
+from raft.core.quorum import Halves, jointly_won
 from raft.core.timeouts import LOCAL_FACTOR, SAMPLES, AdaptiveTimeout, GracePeriod
 from raft.messages import (
     SNAPSHOT_CHUNK_BYTES_MAX,
@@ -208,6 +208,7 @@ class State:
         self._election_timeout = AdaptiveTimeout(config.election_timeout_ns, config.max_timeout_ns)
         self._disk_timeout = AdaptiveTimeout(config.election_timeout_ns, config.max_timeout_ns)
         self._last_write_ns = 0
+        self._write_finished_ns = now_ns
         self.late_vote_ns = 0
         self.timeout_ns = self._election_timeout.timeout_ns
         self.write_ns = 0
@@ -349,7 +350,7 @@ class State:
 
     def observe_write(self, latency_ns: int) -> None:
         """Feed a local write's latency into the disk timeout, which also bounds how long a candidate waits."""
-        self._last_write_ns = latency_ns
+        self._last_write_ns, self._write_finished_ns = latency_ns, self.now_ns
         if self._disk_timeout.observe(latency_ns, self.now_ns):
             self._report_timeout(TimeoutKind.DISK, self._disk_timeout, latency_ns, "a local write")
 
@@ -411,6 +412,37 @@ class State:
     def disk_is_hung(self) -> bool:
         """Return whether a local write has hung."""
         return self.now_ns >= self.disk_deadline_ns()
+
+    def disk_is_silent_for(self, duration_ns: int) -> bool:
+        """Return whether the disk has had work for this long without finishing any. A slow disk finishes some."""
+        oldest = self.unstable.oldest_write_ns
+        if oldest is None or self.now_ns < self.disk_grace.until_ns:
+            return False
+        return self.now_ns - max(oldest, self._write_finished_ns) >= duration_ns
+
+    @property
+    def write_delay_ns(self) -> int:
+        """The last write's latency, or the age of a write in flight if that is more. It shows a slowdown at once."""
+        oldest = self.unstable.oldest_write_ns
+        return self._last_write_ns if oldest is None else max(self._last_write_ns, self.now_ns - oldest)
+
+    def followers_can_take_over(self, *, delay_ns_max: int, stored_index: int = 0) -> bool:
+        """Return whether the followers with quick disks are a quorum without this leader.
+
+        If not, a successor's election and all of its commits would wait for a slow disk too.
+
+        Args:
+            delay_ns_max: The highest `write_delay_ns` that counts as quick.
+            stored_index: An index that they must have stored. A follower that needs a snapshot is exempt, because it
+                may be waiting for the leader's disk.
+        """
+        is_quick = {
+            progress.store: progress.write_delay_ns <= delay_ns_max
+            for progress in self.progress.values()
+            if progress.heard_ns >= self.now_ns - self.timeout_ns
+            and (progress.match >= stored_index or progress.state is ProgressState.SNAPSHOT)
+        }
+        return jointly_won(self.halves, is_quick)
 
     # -- changes -------------------------------------------------------------------------------
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from raft.core.events import LeadershipTransferred, SlowDisks, TransferLeadership, TransferRefused, WritesTimed
 from raft.core.progress import ProgressState
-from raft.core.quorum import jointly_won
 from raft.core.state import NEVER_NS, State
 from raft.messages import Lag, TimeoutNow
 
@@ -68,7 +67,8 @@ class LeadershipTransfer:
             return
         # `match` is 0 until the first reply, and so long the follower's space is unknown.
         known = {peer: one for peer, one in state.progress.items() if one.match}
-        is_behind = state.catching_up or state.lag_timer.is_stuck
+        # If it is the disk that is stuck, `check_disk` decides: the followers' disks may be slow too.
+        is_behind = state.catching_up or (state.lag_timer.is_stuck and state.lag is not Lag.LOG)
         targets = tuple(
             [peer for peer, one in known.items() if one.space < state.space or (is_behind and one.lag is Lag.NONE)]
         )
@@ -174,15 +174,8 @@ class SlowDiskDetector:
             state.effects.append(SlowDisks(slow, best_ns))
         self.disks = slow
         self._periods = self._periods + 1 if state.id in names else 0
-        if self._periods >= PERIODS and self._has_quorum_without_leader():
+        if self._periods >= PERIODS and state.followers_can_take_over(delay_ns_max=state.timeout_ns):
             self._transfer.try_transfer(tuple([name for name in latencies if name not in names]))
-
-    def _has_quorum_without_leader(self) -> bool:
-        """If not, a successor's election and all of its commits would wait for the slow disk anyway."""
-        state = self._state
-        since_ns = state.now_ns - state.timeout_ns
-        answers = {progress.store: progress.heard_ns >= since_ns for progress in state.progress.values()}
-        return jointly_won(state.halves, answers)
 
     def _latencies(self) -> dict[str, int]:
         """Return the write latency of each replica that reported one recently."""

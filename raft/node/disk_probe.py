@@ -18,23 +18,27 @@ class DiskProbe:
         self._frames = 0
         self._is_in_flight = False
         self._waited_periods = 0
+        self._probe_periods = 0  # since the last probe began, whatever the log has written meanwhile
+        self._extra_periods = 0
 
     @property
     def is_overdue(self) -> bool:
         """Whether the disk appears to hang."""
-        return self._waited_periods >= OVERDUE_PERIODS
+        return self._waited_periods >= OVERDUE_PERIODS + self._extra_periods
 
     def on_period(self, frames: int) -> bool:
         """Return whether to start a probe, given the number of log frames that have been written so far."""
+        self._probe_periods += 1
         if frames != self._frames:
             self._frames, self._waited_periods = frames, 0
             return False
         if self._is_in_flight:
             self._waited_periods += 1
             return False
-        self._is_in_flight = True
+        self._is_in_flight, self._probe_periods = True, 0
         return True
 
     def on_finished(self) -> None:
-        """Record that the probe has returned."""
+        """Record that the probe has returned. After a slow probe, the next one gets up to twice as long."""
+        self._extra_periods = min(self._probe_periods, OVERDUE_PERIODS)
         self._is_in_flight, self._waited_periods = False, 0

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from itertools import permutations
+from itertools import count, permutations
 from typing import Any
 from unittest.mock import Mock, patch
 
+import msgspec
 import pytest
 import structlog
 from msgspec.structs import replace
@@ -202,6 +203,47 @@ def test_leader_lasts_if_the_quorum_needs_a_slow_disk(bench: Bench, slow: tuple[
     for number in range(20 // sync_s):  # long enough for the leader to find that its disk is slow
         bench.cluster.submit(f"job{number}", "/bin/true", replicas=0)
     assert bench.status()["term"] == term
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("slow", [REPLICAS, ("n1", "n2"), ("n2", "n3")])
+@pytest.mark.parametrize("sync_s", [1, 3])
+def test_sudden_slowdown_of_the_quorum_causes_no_outage(bench: Bench, slow: tuple[str, ...], sync_s: int) -> None:
+    async def submit(host: Any) -> None:
+        job = {"name": f"job{next(numbers)}", "command": ["/bin/true"], "kind": "service", "replicas": 0}
+        body = msgspec.json.encode({"job": job, "request_id": job["name"]})
+        async with host.network.client(reuse=False) as client:
+            await client.call("n1:7200", "POST", "/v1/jobs", headers={"Authorization": "Bearer t"}, body=body)
+
+    numbers, term = count(), bench.status()["term"]
+    for name in slow:
+        bench.world.hosts[name].storage.extra_ns = sync_s * 10**9
+    for _ in range(50):
+        bench.cluster.caller.spawn("submit", submit)
+        bench.world.run_for(0.4)
+        status = bench.status()
+        assert status["health"] != "unavailable", status["summary"]
+        assert status["term"] == term
+    assert "default/job30" in bench.replicas["n1"].state.store.jobs.by_id
+
+
+def test_only_the_first_slow_probe_looks_like_a_hung_disk(bench: Bench) -> None:
+    for name in ("n2", "n3"):
+        bench.world.hosts[name].storage.extra_ns = 3_900_000_000
+    bench.world.run_for(6)
+    for _ in range(10):
+        bench.world.run_for(0.5)
+        assert bench.status()["health"] == "healthy"
+
+
+def test_leader_that_cannot_commit_is_shown_as_unavailable(bench: Bench) -> None:
+    for name in ("n1", "n2"):
+        hang_disk(bench, name)
+    driver = bench.replicas["n1"].replication.driver
+    driver.core._replication.append_noop()
+    bench.world.run_for(NOTICED_S)
+    assert driver.core.role == "leader"
+    assert bench.status()["summary"].startswith("unavailable; n1, n2 cannot append")
 
 
 def test_candidate_waits_for_a_voter_with_a_slow_disk(bench: Bench) -> None:

@@ -61,3 +61,22 @@ def test_idle_disks_are_not_reported(table: ManualCluster) -> None:
     for _ in range(2 * PERIODS):
         timed(table, n1=90, n2=0, n3=0)
     assert table["n1"].slow_disks == ()
+
+
+@pytest.mark.parametrize(
+    ("syncing", "after_ns", "leads_ns"),
+    [(("n2", "n3"), 0, T), (("n2", "n3"), 2 * T, 8 * T), (("n2",), 0, 8 * T), ((), 0, 8 * T)],
+)
+def test_hung_leader_leaves_early_only_for_a_quorum_of_quick_disks(
+    table: ManualCluster, syncing: tuple[str, ...], after_ns: int, leads_ns: int
+) -> None:
+    table.propose("n1", b"x")
+    started_ns = table.now
+    while table["n1"].role == "leader":
+        assert table.now - started_ns < leads_ns
+        table.deliver()
+        if syncing and table.now - started_ns >= after_ns:
+            table.sync(*syncing)
+        table.deliver()
+        table.beat("n1")
+    assert table.now - started_ns == leads_ns

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raft.core.core import STALLED_NS
 from raft.core.events import PeerGone, ReadReady, ReadRequested, Role, Stalled
 from raft.messages import VoteReply, VoteRequest
 from tests.support.raft.manual_cluster import ManualCluster, T
@@ -81,3 +82,12 @@ def test_stalled_followers_replace_an_exited_leader_at_once(table: ManualCluster
         table.step(name, PeerGone(table.now, "n1"))
     table.settle(["n2", "n3"])
     assert table["n2"].leader in ("n2", "n3")
+
+
+def test_long_stall_is_not_reported_as_a_hung_disk(table: ManualCluster) -> None:
+    table.propose("n1", b"x")
+    table.now += STALLED_NS
+    stall(table, "n1")
+    assert table["n1"].can_append
+    table.tick("n1", table.now + T)
+    assert not table["n1"].can_append
