@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import subprocess
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -19,6 +18,7 @@ from agents.logs import started_ns
 from agents.node.disk_space import HEADROOM_PERCENT, is_full
 from agents.sandboxer.output import TEMPORARY, VAR_TEMPORARY, WORK
 from agents.sandboxer.protocol import OUTPUT_DIRECTORY, directory_name
+from agents.storage.tools import run_tool
 from scheduler.model.agent_protocol import Key
 from scheduler.model.provisional import is_provisional
 from scheduler.model.types import DISK_PRESSURE, Taint, TaintEffect
@@ -146,9 +146,5 @@ def _has_entries(path: Path) -> bool:
 
 
 async def _succeeds(*command: str) -> bool:
-    process = await asyncio.create_subprocess_exec(*command, stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-    try:
-        return await process.wait() == 0
-    finally:
-        with suppress(ProcessLookupError):
-            process.kill()
+    status, _ = await run_tool(*command)
+    return status == 0

@@ -15,7 +15,6 @@ import os
 import re
 import shutil
 import stat
-import subprocess
 import tempfile
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -39,6 +38,7 @@ from agents.sandboxer.start_errors import is_node_error
 from agents.storage.container_files import IMAGE_VOLUMES, LAYERS, image_volumes, layer_name
 from agents.storage.experiment_disks import EXPERIMENTS, link_of
 from agents.storage.local_volume_inventory import volume_ids
+from agents.storage.tools import run_tool
 from agents.storage.writable_copies import update_copies
 from cluster.runtime.exits import Eviction, EvictionLimit
 from cluster.runtime.files import sync_path
@@ -597,13 +597,5 @@ async def _delete(path: Path) -> None:
 
 async def _run(*command: str) -> tuple[int, bytes]:
     """Run a tool that walks directories, and return its exit status and output. Raises OSError, also on a timeout."""
-    process = await asyncio.create_subprocess_exec(
-        *command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
-    )
-    try:
-        async with asyncio.timeout(TOOL_TIMEOUT_S):
-            output, _ = await process.communicate()
-            return await process.wait(), output
-    finally:
-        with suppress(ProcessLookupError):
-            process.kill()
+    async with asyncio.timeout(TOOL_TIMEOUT_S):
+        return await run_tool(*command)

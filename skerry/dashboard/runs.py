@@ -223,7 +223,8 @@ class Library:
         finally:
             with contextlib.suppress(ProcessLookupError):
                 process.kill()
-        if await process.wait():
+            await process.wait()
+        if process.returncode:
             await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
             reason = output.decode(errors="replace").strip().rpartition("\n")[2][:LINE_LENGTH_MAX]
             raise DashboardError(f"the report could not be written: {reason}")
