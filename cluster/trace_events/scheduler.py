@@ -216,6 +216,15 @@ class Keep(Applied, frozen=True, tag="keep"):
     """The epochs of the attempts that must stop, or have ended."""
 
 
+class Uncharge(Applied, frozen=True, tag="uncharge"):
+    """A surplus attempt on a lost node no longer counts towards its namespace's quota."""
+
+    allocation: str
+    job: str
+    node: str
+    epoch: int
+
+
 class Migrate(Applied, frozen=True, tag="migrate"):
     """A migration entered the phase `do`."""
 

@@ -95,7 +95,8 @@ class RestartHolds(Struct, frozen=True):
             limit = UPDATED_MAX if self._is_updated(job, row) else UNTIED_MAX
             is_within_limits = self.holds.count(job, HoldKind.RESTART) < limit and self._namespace_has_room(job, row)
             if not (is_within_limits or job.spec.gang):
-                self._share(job, row, Counter(self.attempts.usage(row)) & Counter(job.usage))
+                inherited = Counter(self.attempts.usage(row)) & Counter(job.usage)
+                self._share(job, row, inherited, self.attempts.ended_ms[row])
                 return False
         self.holds.keep_for_restart(job, heir, slot, stored.inherited_from)
         return heir == ordinal and self.is_usable(job, stored)
@@ -103,6 +104,8 @@ class RestartHolds(Struct, frozen=True):
     def _heir(self, job: JobRecord, row: int) -> int:
         """Return the allocation that follows an ended attempt, or `NONE`."""
         ordinal = self.attempts.ordinal[row]
+        if ordinal >= job.replicas and self._is_reshaped(job, row):  # the surge may end before it gets an attempt
+            return NONE
         if expects_attempt(job, self.attempts, ordinal):
             return ordinal
         # An updated batch job starts again from index 0. With `parallelism`, other indexes thus replace those that ran.
@@ -120,7 +123,16 @@ class RestartHolds(Struct, frozen=True):
             return
         remainder = Counter(self.attempts.usage(row)) - Counter(job.usage if has_heir else {})
         if remainder and self.shared.are_awaited(job):
-            self._share(job, row, remainder)
+            self._share(job, row, remainder, self.attempts.ended_ms[row])
+
+    def share_lost_quota(self, job: JobRecord, row: int, now_ms: int) -> bool:
+        """Hold an abandoned attempt's quota for its whole job if an update requires that. Return whether it does."""
+        is_postponed = job.spec.batch.parallelism and job.admitted <= self.attempts.ordinal[row]
+        if not (self._is_reshaped(job, row) or (is_postponed and self._is_updated(job, row))):
+            return False
+        if self.shared.are_awaited(job):
+            self._share(job, row, self.attempts.usage(row), now_ms)
+        return True
 
     def keep_held_remainders(self, job: JobRecord, before: ResolvedJob, now_ms: int) -> None:
         """Like `keep_remainder`, for the attempts that ended before the update. Call it before rows are dropped."""
@@ -144,17 +156,18 @@ class RestartHolds(Struct, frozen=True):
             self.shared.add(job, slot, remainder, now_ms)
 
     def _is_reshaped(self, job: JobRecord, row: int) -> bool:
-        """Return whether an update that changes the shape of the job has stopped an attempt."""
-        if job.stopped or job.is_system or not (self.attempts.stop_index[row] and self._is_updated(job, row)):
+        """Return whether an update that changes the shape of the job has stopped an attempt, or would have."""
+        is_replaced = self.attempts.stop_index[row] or job.rollout.is_active
+        if job.stopped or job.is_system or not (is_replaced and self._is_updated(job, row)):
             return False
         return _changes_shape(job, self.jobs.spec_of(job, self.attempts.version[row]), self.attempts.usage(row))
 
-    def _share(self, job: JobRecord, row: int, amounts: Amounts) -> None:
-        slot, ended_ms = self.attempts.node[row], self.attempts.ended_ms[row]
-        if job.is_system or job.delay.until_ms > ended_ms:  # a system job goes first on its nodes anyway
+    def _share(self, job: JobRecord, row: int, amounts: Amounts, now_ms: int) -> None:
+        slot = self.attempts.node[row]
+        if job.is_system or job.delay.until_ms > now_ms:  # a system job goes first on its nodes anyway
             return
         if slot in self.holds.shared(job) or self._namespace_has_room(job, row, extra=UNTIED_MAX):
-            self.shared.add(job, slot, amounts, ended_ms)
+            self.shared.add(job, slot, amounts, now_ms)
 
     def _namespace_has_room(self, job: JobRecord, row: int, extra: int = 0) -> bool:
         """Return whether the namespace's limits, raised by `extra`, allow a hold for an ended attempt."""
@@ -334,8 +347,12 @@ class RestartHolds(Struct, frozen=True):
             else:
                 slot = NONE
         quota_left = self.namespaces.quota_left(job.namespace, sized_as.usage)
-        if (quota_left is None and slot == NONE) or (quota_left == 0 and not (grows and is_tied)):
+        if quota_left is None and slot == NONE:
             return None
+        if quota_left == 0 and not (grows and is_tied):
+            if not self._is_reshaped(job, row):
+                return None
+            slot = NONE  # a larger sibling has borrowed some of its quota, which other old attempts will give back
         lacks_quota = grows and not job.is_pinned and self.namespaces.quota_left(job.namespace, job.usage) == 0
         return RestartHold(job, job.version, stored.ordinal, slot, sized_as, is_tied, grows, inherited, lacks_quota)
 

@@ -36,6 +36,7 @@ _MESSAGES = {
     ("keep", "kept"): "kept on {node}, because its replacement has not started",
     ("keep", "succeeded"): "succeeded on {node} before its stop order arrived",
     ("keep", "outdated"): "stopping on {node}, because its replacement had started after all",
+    ("uncharge", None): "no longer counts towards the quota, because {node} is lost",
     ("restart", "wait"): "container {container} exited on {node} ({why}) and waits for a restart",
     ("restart", "start"): "container {container} restarted on {node} (restart {restarts}, last exit: {why})",
     **{("migrate", phase.value): "migration from {source} to {destination}: {do} ({why})" for phase in Phase},

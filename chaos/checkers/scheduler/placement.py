@@ -38,6 +38,7 @@ APPLIED_KINDS = (
     "deadline",
     "migrate",
     "keep",
+    "uncharge",
     "rebalance",
     "live-drain",
     "hold-released",
@@ -307,14 +308,15 @@ def quota(trace: Trace) -> Finding:
     """Check that no placement takes a namespace over its quota. Lowering a quota does not stop allocations.
 
     An attempt on a lost node counts until its replacement is placed, and instead of that if it is kept after all.
+    One that has no replacement counts until its `uncharge` event.
     """
     verdict = Verdict("quota")
-    for incarnation, events in applied_from_start(trace, "place", "namespace", "node", "keep"):
+    for incarnation, events in applied_from_start(trace, "place", "namespace", "node", "keep", "uncharge"):
         lost: set[str] = set()
         replaced: dict[tuple[str, int], Event] = {}
         binds: dict[str, list[Event]] = {}
         quotas: dict[str, dict[str, int]] = {}
-        allocated: dict[str, Event] = {}
+        allocated: dict[tuple[str, int], Event] = {}
         usage_by_namespace: dict[str, Counter[str]] = {}
         for event in events:
             if event.k == "namespace":
@@ -326,26 +328,31 @@ def quota(trace: Trace) -> Finding:
                 elif event.get("do") == "register":
                     lost.discard(event.text("node"))
                 continue
-            name, do = event.text("allocation").partition("/")[0], event.get("do")
+            name = event.text("allocation").partition("/")[0]
             usage = usage_by_namespace.setdefault(name, Counter())
+            if event.k == "uncharge":
+                if event.text("node") in lost and _copy(event) in allocated:
+                    usage.subtract(_quota_usage(allocated.pop(_copy(event))))
+                continue
+            do = event.get("do")
             if event.k == "keep":
                 if do == "kept" and (kept := replaced.pop(_copy(event), None)) is not None:
-                    allocated[_attempt(kept)] = kept
+                    allocated[_copy(kept)] = kept
                     usage.update(_quota_usage(kept))
                 for cancelled in binds.get(event.text("allocation"), ()) if do == "kept" else ():
-                    if cancelled.number("epoch") in event.sequence("stopped") and _attempt(cancelled) in allocated:
-                        usage.subtract(_quota_usage(allocated.pop(_attempt(cancelled))))
+                    if cancelled.number("epoch") in event.sequence("stopped") and _copy(cancelled) in allocated:
+                        usage.subtract(_quota_usage(allocated.pop(_copy(cancelled))))
                 continue
-            if do in ("bind", "release") and (before := allocated.pop(_attempt(event), None)) is not None:
+            if do in ("bind", "release") and (before := allocated.pop(_copy(event), None)) is not None:
                 usage.subtract(_quota_usage(before))
             if do != "bind":
                 continue
             for earlier in binds.get(event.text("allocation"), ()):
-                if earlier.text("node") in lost and allocated.pop(_attempt(earlier), None) is not None:
+                if earlier.text("node") in lost and allocated.pop(_copy(earlier), None) is not None:
                     replaced[_copy(earlier)] = earlier
                     usage.subtract(_quota_usage(earlier))
             binds.setdefault(event.text("allocation"), []).append(event)
-            allocated[_attempt(event)] = event
+            allocated[_copy(event)] = event
             added = _quota_usage(event)
             usage.update(added)
             for resource, limit in quotas.get(name, {}).items():

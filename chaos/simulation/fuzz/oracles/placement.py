@@ -54,7 +54,8 @@ def _has_quota(state: FSM, holds: HoldModel, job: JobRecord, ordinal: int, neede
     store, held_quota = state.store, holds.quota_held_against(job, ordinal)
     for member in job.pending.ready() if job.spec.gang else (ordinal,):
         row = job.newest_row(member)
-        if row != NONE and store.attempts.lost_index[row]:  # the replacement inherits its quota
+        if row != NONE and store.attempts.lost_index[row] and row not in store.attempts.uncharged:
+            # The replacement inherits its quota.
             held_quota.subtract(Counter(store.attempts.usage(row)) & Counter(job.usage))
     return not store.namespaces.shortfalls(job.namespace, job.usage, needed, held=held_quota)
 

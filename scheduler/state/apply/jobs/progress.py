@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 from scheduler.model.batch import Outcome, SuccessRule
 from scheduler.model.commands import RollOut, RolloutTarget
 from scheduler.model.types import AllocationState, RestartPolicy
+from scheduler.state import lost_quota
 from scheduler.state.blame import WorkingOn
 from scheduler.state.pages import Int64s
 from scheduler.state.results import Change
@@ -38,19 +39,43 @@ def follow(store: StateStore, index: int, now_ms: int) -> list[Change]:
     changes: list[Change] = []
     for number in sorted(store.jobs.touched):
         job = store.jobs.by_number.get(number)
-        if job is None or job.stopped or job.quarantine or job.status.awaited:
+        if job is None or job.quarantine:
             continue
         with WorkingOn(job.id):
-            if job.spec.workload.kind != "batch":
-                _update(store, job, replace(job.progress, recreating=_is_recreating(store, job)), now_ms)
-                if job.spec.ordered:
-                    _start_in_order(store, job, now_ms)
-                    _stop_in_order(store, job, index)
-            elif not job.replicas:
-                _update(store, job, initial_progress(job.spec), now_ms)
-            elif job.progress.outcome is None:
-                changes += _follow_batch(store, job, index, now_ms)
+            if not (job.stopped or job.status.awaited):
+                changes += _follow_job(store, job, index, now_ms)
+            changes += _uncharge_surplus(store, job, index, now_ms)
     store.jobs.touched.clear()
+    return changes
+
+
+def _follow_job(store: StateStore, job: JobRecord, index: int, now_ms: int) -> list[Change]:
+    if job.spec.workload.kind != "batch":
+        _update(store, job, replace(job.progress, recreating=_is_recreating(store, job)), now_ms)
+        if job.spec.ordered:
+            _start_in_order(store, job, now_ms)
+            _stop_in_order(store, job, index)
+    elif not job.replicas:
+        _update(store, job, initial_progress(job.spec), now_ms)
+    elif job.progress.outcome is None:
+        return _follow_batch(store, job, index, now_ms)
+    return []
+
+
+def _uncharge_surplus(store: StateStore, job: JobRecord, index: int, now_ms: int) -> list[Change]:
+    """Stop charging the abandoned attempts that must stop and have no single successor. See `lost_quota`."""
+    attempts = store.attempts
+    continued = job.admitted if job.spec.workload.kind == "batch" else job.wanted
+    changes: list[Change] = []
+    for row in lost_quota.lost_rows(job, attempts):
+        if row in attempts.uncharged or not (attempts.stop_index[row] and attempts.is_abandoned(row)):
+            continue
+        is_surplus = job.stopped or attempts.ordinal[row] >= continued
+        if store.restart_holds.share_lost_quota(job, row, now_ms) or is_surplus:
+            store.uncharge(row)
+            store.jobs.unblock_events += 1
+            attempt = {"allocation": store.allocation_of(row), "job": job.id, "epoch": attempts.epoch[row]}
+            changes.append(("uncharge", {"index": index, "node": store.nodes.names[attempts.node[row]], **attempt}))
     return changes
 
 

@@ -180,6 +180,8 @@ def _mark_node_lost(store: StateStore, entry: Registration, index: int, by: str,
             attempts.lost_index[row] = index
             store.update_pending(store.job_of(row), attempts.ordinal[row])
             store.jobs.touch(store.job_of(row))
+            if attempts.stop_index[row]:  # it may have to give up its quota
+                store.jobs.touched[attempts.job[row]] = None
         except Exception as error:
             blame(error, store.job_of(row).id)
             raise

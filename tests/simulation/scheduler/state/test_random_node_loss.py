@@ -85,6 +85,9 @@ class RandomLosses(RandomCommands):
                 self.forsaken.update({(fields["allocation"], epoch): None for epoch in fields["stopped"]})
                 self.uncharged.discard((fields["allocation"], fields["epoch"]))
                 self.newest[fields["allocation"]] = fields["epoch"]
+            if kind == "uncharge":
+                assert self.state.store.nodes.entry(fields["node"]).lost_index
+                self.uncharged.add((fields["allocation"], fields["epoch"]))
             if kind != "place" or fields["do"] == "refuse":
                 continue
             key = (fields["allocation"], fields["epoch"])

@@ -15,7 +15,7 @@ from scheduler.model.types import Cpus, Gpus, Limits, ResolvedJob
 from scheduler.planner.planner import Planner
 from scheduler.state import restart_holds
 from scheduler.state.holds import Hold, HoldKind, Reservation
-from tests.support.budget import seeds
+from tests.support.budget import sample, seeds
 from tests.support.scheduler.controlled_world import Cluster
 from tests.support.scheduler.local_volumes import reason, volume_job
 from tests.support.scheduler.scheduler_world import BAD, MIB, NODE_FAULT, STOPPED, job
@@ -39,6 +39,7 @@ KINDS: dict[str, dict[str, Any]] = {
     "gang-recreate": {"replicas": 2, "gang": True, **RECREATE},
     "gang-batch": {"replicas": 2, "gang": True, "kind": "batch"},
 }
+COUNTED_KINDS = [kind for kind in KINDS if kind != "system"]
 
 
 def spec(name: str = "web", cpu: int = 600, release: int = 1, **fields: Any) -> ResolvedJob:
@@ -522,3 +523,77 @@ def test_explain_does_not_promise_a_place_that_a_higher_priority_has_reserved() 
     assert not world.schedule().placed
     assert "reserved for default/large" in reason(world, "web")
     assert "next plan" not in reason(world, "web")
+
+
+def shaped(kind: str, count: int, release: int) -> ResolvedJob:
+    """Return a job that runs `count` allocations at once, with 900m in all."""
+    counts = {"replicas": 6, "parallelism": count} if kind == "parallelism" else {"replicas": count}
+    return spec(cpu=900 // count, release=release, **KINDS[kind] | counts)
+
+
+@pytest.mark.parametrize("order", ["update", "lose update", "update lose", "lose update remove"])
+@pytest.mark.parametrize(("before", "after"), [(3, 1), (1, 3), (3, 2), (2, 3)])
+@pytest.mark.parametrize("kind", sample(COUNTED_KINDS, COUNTED_KINDS, in_gate=("recreate", "surge", "canary")))
+def test_job_that_changes_shape_inherits_the_quota_of_its_lost_attempts(
+    kind: str, before: int, after: int, order: str
+) -> None:
+    for node in ("a1", "a2"):
+        world = two_nodes(shaped(kind, before, 1), spec("queued", 100), quota=900)
+        for step in order.split():
+            if step == "lose":
+                world.lose(node)
+            elif step == "remove":
+                world.apply(commands.RemoveNode(node, world.now_ms))
+            else:
+                assert not world.submit(shaped(kind, after, 2)).code
+        started = finish(world)
+        assert world.finding("quota").ok
+        store = world.state.store
+        serving = [row for rows in store.nodes.rows for row in rows if not store.attempts.lost_index[row]]
+        if any(store.attempts.version[row] == 1 and store.job_of(row).id == "default/web" for row in serving):
+            # The rollout may stop no further attempt. A gang that stays incomplete gives up its holds.
+            assert store.jobs.by_id["default/web"].rollout.is_active
+            assert "queued.0" not in started or kind == "gang", node
+        else:
+            assert sorted(started) == [f"web.{ordinal}" for ordinal in range(after)], node
+            assert restored(world.state).store.namespaces.usage.of("default")["cpu"] == 900
+            assert not store.holds.restarting()
+
+
+@pytest.mark.parametrize(("policy", "started"), [("replace", ["queued.0"]), ("stop", ["queued.0"]), ("keep", [])])
+def test_lost_attempt_that_is_no_longer_wanted_frees_its_quota(policy: str, started: list[str]) -> None:
+    world = two_nodes(spec(on_disconnect=policy), spec("queued"), quota=900)
+    world.lose(world.formatted("default/web.0").node)
+    world.submit(spec(on_disconnect=policy, replicas=0))
+    assert finish(world) == started
+
+
+def test_batch_job_that_starts_over_inherits_the_quota_of_a_lost_index() -> None:
+    world = two_nodes(shaped("parallelism", 1, 1), quota=900)
+    world.ends("default/web.0")
+    world.settle()
+    world.submit(spec("queued"))
+    world.lose(world.formatted("default/web.1").node)
+    world.submit(shaped("parallelism", 1, 2))
+    assert finish(world) == ["web.0"]
+
+
+def test_quota_checker_tells_attempts_with_the_same_number_apart() -> None:
+    world = two_nodes(spec(cpu=100), spec(cpu=100, replicas=0), spec(), quota=600)
+    world.lose(world.formatted("default/web.0").node)
+    assert finish(world) == ["web.0"]
+    assert world.finding("quota").ok
+
+
+def test_service_is_retried_once_its_own_placement_admits_it_to_a_reservation() -> None:
+    world = two_nodes(spec("filler", 500, replicas=2, kind="batch"), spec("large", 900))
+    store = world.state.store
+    world.register("a3", cpu=400)
+    world.submit(spec(cpu=400))
+    assert not world.plan(world.at("default/web.0", "a3")).refused
+    world.runs("default/web.0")
+    world.settle(HOUR_MS)
+    assert [reservation.job.id for reservation in store.holds.reservations()] == ["default/large"]
+    world.submit(spec(cpu=400, replicas=2))
+    world.lose("a3")
+    assert sorted(world.settle()) == ["web.0", "web.1"]
