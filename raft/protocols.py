@@ -61,6 +61,15 @@ class StateMachine(Protocol):
         """
         ...
 
+    def is_snapshot_due(self, entries: int, log_bytes: int, snapshot_bytes: int) -> bool:
+        """Return whether a restart would take so long that a snapshot should not wait for the configured limits.
+
+        Args:
+            entries, log_bytes: What has been applied since the last snapshot, and would have to be replayed.
+            snapshot_bytes: The size of that snapshot, or 0.
+        """
+        ...
+
     def freeze(self) -> Frozen:
         """Return an immutable view of the current state. Must be fast, because it runs on the event loop."""
         ...

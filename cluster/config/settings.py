@@ -317,10 +317,10 @@ class RaftSection(_Section, frozen=True):
         int, Meta(ge=1 << 20, le=1 << 40, description="log size at which writes fail with log-full")
     ] = 4 << 30
     snapshot_log_bytes: Annotated[
-        int, Meta(ge=1 << 12, le=1 << 40, description="take a snapshot after applying this many bytes of log")
+        int, Meta(ge=1 << 12, le=1 << 40, description="take a snapshot after at most this many bytes of log")
     ] = 64 << 20
     snapshot_entries: Annotated[
-        int, Meta(ge=16, le=1 << 32, description="take a snapshot after applying this many entries")
+        int, Meta(ge=16, le=1 << 32, description="take a snapshot after at most this many entries")
     ] = 50_000
     snapshot_chunk_bytes: Annotated[
         int, Meta(ge=1 << 10, le=1 << 20, description="chunk size for snapshot transfers")

@@ -10,6 +10,9 @@ its bytes arrive and what they cost, and can line up many connections. Three rul
 - Only `WATCHED_MAX` anonymous connections can wake the event loop, because even putting one in the queue takes time.
 
 asyncio's own TLS allows none of this. It also hides a connection until its handshake is complete.
+
+Agents have credentials, but thousands of them can send or close together, for example after a stall. Their connections
+take turns in a queue of their own, where anonymous clients cannot delay them. Links between replicas never wait.
 """
 
 from __future__ import annotations
@@ -27,6 +30,8 @@ from cluster.runtime.clock import Pacer
 
 TURNS_PER_ITERATION: Final = 4
 """How many reads, requests and closes of anonymous connections a port handles in one event loop iteration."""
+AGENT_TURNS_PER_ITERATION: Final = 128
+"""The same for the reads and closes of agents. Heartbeats must get through even when iterations are long."""
 TURN_BYTES: Final = 1024
 """The most that one turn reads. It holds the head of a normal request, or 37 key updates."""
 WATCHED_MAX: Final = 1024
@@ -62,6 +67,7 @@ class Acceptor:
         self.limits = limits
         self.shutdown_s = shutdown_s
         self.pacer = Pacer(TURNS_PER_ITERATION)
+        self.agent_pacer = Pacer(AGENT_TURNS_PER_ITERATION)
         self.thread = ThreadPoolExecutor(1, "handshakes")
         self.buffer = memoryview(bytearray(READ_BYTES))
         self.handshaking: dict[Accepted, None] = {}
@@ -98,6 +104,7 @@ class Accepted(asyncio.BufferedProtocol, asyncio.Transport):
         self._socket: asyncio.Transport
         self._protocol: asyncio.Protocol | None = None
         self._is_paced = acceptor.limits.pace_anonymous
+        self._is_agent = False
         self._is_paused = False
         """Whether the HTTP server wants no more data."""
         self._steps_waiting = 0
@@ -109,6 +116,10 @@ class Accepted(asyncio.BufferedProtocol, asyncio.Transport):
         if is_paced != self._is_paced:
             self._is_paced = is_paced
             self._update_reading()
+
+    def mark_agent(self) -> None:
+        """Make the connection take turns with those of other agents while it is authenticated."""
+        self._is_agent = True
 
     async def wait_for_turn(self) -> None:
         """Return when a request may be handled. One read can bring many pipelined requests."""
@@ -134,15 +145,18 @@ class Accepted(asyncio.BufferedProtocol, asyncio.Transport):
     def data_received(self, data: bytes) -> None:
         """Process data now, or in the connection's turn."""
         if self._is_paced:
-            self._in_turn(partial(self._receive, data))
+            self._in_turn(self._acceptor.pacer, partial(self._receive, data))
+        elif self._is_agent and not self._acceptor.agent_pacer.try_start():
+            self._in_turn(self._acceptor.agent_pacer, partial(self._receive, data))
         else:
             self._receive(data)
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Tell the HTTP server. That takes a turn too, because many connections can end together."""
         self._acceptor.watched.pop(self, None)
-        if self._is_paced:
-            self._acceptor.pacer.call(partial(asyncio.get_running_loop().call_soon, self._end, exc))
+        if self._is_paced or self._is_agent:
+            pacer = self._acceptor.pacer if self._is_paced else self._acceptor.agent_pacer
+            pacer.call(partial(asyncio.get_running_loop().call_soon, self._end, exc))
         else:
             self._end(exc)
 
@@ -209,9 +223,9 @@ class Accepted(asyncio.BufferedProtocol, asyncio.Transport):
         if protocol is not None:
             protocol.connection_lost(error)
 
-    def _in_turn(self, step: Callable[[], None]) -> None:
+    def _in_turn(self, pacer: Pacer, step: Callable[[], None]) -> None:
         self._suspend()
-        self._acceptor.pacer.call(partial(self._continue_with, step))
+        pacer.call(partial(self._continue_with, step))
 
     def _suspend(self) -> None:
         """Stop reading until `_continue_with` is called."""

@@ -199,6 +199,10 @@ class UpgradeRequest(Protocol):
         """Report that the client has valid credentials; see `ListenLimits.pace_anonymous`."""
         ...
 
+    def mark_agent(self) -> None:
+        """Report that the client is one of many agents, which share a part of each event loop iteration."""
+        ...
+
     async def accept(self, *, frame_bytes_max: int, close_s: float) -> Channel:
         """Accept the upgrade. Raises NotAnUpgrade, or another ConnectionError if the client has disconnected."""
         ...

@@ -621,6 +621,11 @@ class SocketUpgradeRequest(_BaseRequest):
         """The identity in the client's verified certificate, or ""."""
         return certificate_uri(self._request.get_extra_info("peercert"))
 
+    def mark_agent(self) -> None:
+        """Report that the client is one of many agents, which share a part of each event loop iteration."""
+        if isinstance(self._request.transport, Accepted):
+            self._request.transport.mark_agent()
+
     async def accept(self, *, frame_bytes_max: int, close_s: float) -> SocketChannel:
         """Accept the upgrade; raises NotAnUpgrade or another ConnectionError."""
         ws = web.WebSocketResponse(max_msg_size=frame_bytes_max, compress=False, autoping=False, timeout=close_s)

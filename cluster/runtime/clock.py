@@ -73,8 +73,8 @@ class Wakeup:
 class Pacer:
     """Start at most `per_iteration` pieces of work per event loop iteration, in order of arrival.
 
-    The loop polls its sockets and timers between iterations. Raft messages and lease renewals bypass the pacer, so they
-    wait for one portion of a burst instead of all of it.
+    The loop polls its sockets and timers between iterations. Raft messages bypass the pacer, so they wait
+    for one portion of a burst instead of all of it.
     """
 
     def __init__(self, per_iteration: int) -> None:
@@ -84,13 +84,19 @@ class Pacer:
 
     def call(self, start: Callable[[], object]) -> None:
         """Call `start` now or in a later iteration. It must not raise."""
-        if self._started >= self._per_iteration:
+        if self.try_start():
+            start()
+        else:
             self._queue.append(start)
-            return
+
+    def try_start(self) -> bool:
+        """Take a turn if this iteration has one left, and return whether it had."""
+        if self._started >= self._per_iteration:
+            return False
         if not self._started:
             asyncio.get_running_loop().call_soon(self._next_iteration)
         self._started += 1
-        start()
+        return True
 
     async def wait(self) -> None:
         """Return when the caller may start its work."""

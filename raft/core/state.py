@@ -69,7 +69,7 @@ class CoreConfig(Struct, frozen=True, kw_only=True):
         uncommitted_bytes_max: Above this, proposals are rejected with `overloaded`.
         log_entries_max, log_bytes_max: Above these, proposals are rejected with `log-full`. They are reached only if
         snapshots cannot be written.
-        snapshot_log_bytes, snapshot_entries: Take a snapshot after applying this much.
+        snapshot_log_bytes, snapshot_entries: Take a snapshot after applying this much, at the latest.
         snapshot_chunk_bytes: Maximum size of a snapshot chunk.
         snapshot_bytes_per_s: Rate limit for sending snapshots, shared by all followers.
         snapshot_catchup_entries: Entries kept before a snapshot, for followers that are slightly behind.

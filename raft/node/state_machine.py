@@ -239,15 +239,21 @@ class Snapshotter:
         self._requested_after = effect.after
 
     def _due(self, index: int) -> bool:
-        core, config = self._core, self._config
-        since = core.snapshot.index if core.snapshot is not None else 0
-        due = index > since and (
-            (self._requested_after is not None and index > self._requested_after)
-            or index - since >= config.snapshot_entries
-            or core.log.bytes_between(max(since, core.log.base_index), index) >= config.snapshot_log_bytes
-        )
+        snapshot = self._core.snapshot
+        since = snapshot.index if snapshot is not None else 0
+        is_requested = self._requested_after is not None and index > self._requested_after
+        due = index > since and (is_requested or self._is_replay_long(since, index))
         self._not_due_at = -1 if due else index
         return due
+
+    def _is_replay_long(self, since: int, index: int) -> bool:
+        core, config = self._core, self._config
+        entries = index - since
+        log_bytes = core.log.bytes_between(max(since, core.log.base_index), index)
+        if entries >= config.snapshot_entries or log_bytes >= config.snapshot_log_bytes:
+            return True
+        snapshot_bytes = core.snapshot.id.size_bytes if core.snapshot is not None else 0
+        return self._machine.is_snapshot_due(entries, log_bytes, snapshot_bytes)
 
     def _abort_on_close(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
         for chunk in chunks:

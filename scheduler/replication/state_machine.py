@@ -16,6 +16,7 @@ from cluster.telemetry.log import Logger
 from raft.messages import COMMAND, Entry
 from raft.protocols import Observer
 from scheduler.errors import CommandTooNew, LogReverted
+from scheduler.replication import snapshot_policy
 from scheduler.replication.events import EventBroker
 from scheduler.replication.failed_entries import describe_failure
 from scheduler.state import ClusterState
@@ -87,6 +88,10 @@ class RaftStateMachine:
         for listener in self.on_applied:
             listener(self.state.index)
         return results
+
+    def is_snapshot_due(self, entries: int, log_bytes: int, snapshot_bytes: int) -> bool:
+        """Return whether replaying these entries would take much longer than writing a snapshot."""
+        return snapshot_policy.is_snapshot_due(self.state.store, entries, log_bytes, snapshot_bytes)
 
     def freeze(self) -> FrozenState:
         """Return a point-in-time snapshot that later entries do not change."""

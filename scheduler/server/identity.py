@@ -92,8 +92,10 @@ class LinkGuard:
     ) -> Response | None:
         try:
             if roles != PUBLIC:
-                self._gate.admit(request, roles)
+                principal = self._gate.admit(request, roles)
                 request.mark_authenticated()
+                if principal.role == Role.NODE:
+                    request.mark_agent()
         except SkerryError as error:
             self._audit(
                 AuditRecord(address=request.remote or "", action=f"link {path}", result=error.code, refused=True)

@@ -35,6 +35,8 @@ from scheduler.protocols import Trace
 SEND_S = 5.0
 """The session is closed if a send blocks for this long."""
 CLOSE_S = 1.0
+CLOSES_PER_ITERATION = 64
+"""How many sessions a replica ends in one event loop iteration. Thousands at once would cause an election."""
 REQUESTS_MAX = 128
 """Maximum number of concurrent requests of each kind per session."""
 _REPLY_TO: dict[type, type[AgentReply]] = {LogsRequest: LogsReply, ExecRequest: ExecReply, ProbeRequest: ProbeReply}

@@ -80,6 +80,14 @@ class DesiredStateTracker:
             or any(self._records.get(key) != at for key, at in nodes.stops.of(slot).items())
         )
 
+    def full_set_size(self) -> int:
+        """Return the number of attempts in the next message if it is a full set, and otherwise 0."""
+        store = self._state.store
+        if store is self._store and self._index:
+            return 0
+        slot = store.nodes.slot_of.get(self._node)
+        return 0 if slot is None else len(store.nodes.rows[slot])
+
     def _was_sent(self, row: int, epoch: int) -> bool:
         order = self._sent.get(row)
         return order is not None and order.epoch == epoch

@@ -7,6 +7,7 @@ A session never blocks the loop. If its agent is slow to read, the session finis
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from itertools import islice
 from typing import Final
@@ -22,6 +23,8 @@ RETRY_S: Final = 0.2
 BATCH_MAX: Final = 1024
 PER_ITERATION: Final = 48
 """Sessions served per event loop iteration. Raft messages and submissions are handled in between."""
+ATTEMPTS_PER_SESSION: Final = 8
+"""A new session is sent all of its node's attempts. This many of them count as another session."""
 INTERVAL_S_PER_NODE: Final = 0.00006
 INTERVAL_S_MAX: Final = 0.05
 """Batches start this far apart in a large cluster, so that more nodes share each barrier."""
@@ -91,10 +94,14 @@ class Fanout:
 
     async def _push(self, sessions: list[AgentSession]) -> None:
         await self._proposer.barrier(timeout_s=BARRIER_S)
-        for first in range(0, len(sessions), PER_ITERATION):
-            if first:
-                await asyncio.sleep(0)
+        waiting = deque(sessions)
+        while waiting:
             await self._catalog.refresh()
             self._check_open()  # a fork may have ended since the barrier
-            for session in sessions[first : first + PER_ITERATION]:
-                session.stream.push()
+            budget = PER_ITERATION
+            while waiting and budget > 0:
+                stream = waiting.popleft().stream
+                budget -= 1 + stream.full_set_size() // ATTEMPTS_PER_SESSION
+                stream.push()
+            if waiting:
+                await asyncio.sleep(0)

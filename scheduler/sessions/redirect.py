@@ -13,11 +13,13 @@ sessions without naming an owner, because its own view of the owners is out of d
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 from typing import Protocol
 
 from cluster.constant_functions import always_zero
+from scheduler.sessions.connection import CLOSES_PER_ITERATION
 
 POLL_S = 1.0
 REDIRECT_AFTER_S = 10.0
@@ -39,6 +41,21 @@ class Closable(Protocol):
     async def end(self, reason: str, address: str = "", owner: str = "") -> None:
         """Send `Goodbye` and close."""
         ...
+
+
+async def end_sessions(sessions: Sequence[Closable], reason: str, *, timeout_s: float | None = None) -> None:
+    """End sessions, a few in each event loop iteration. `timeout_s` applies to each, so none is left out."""
+
+    async def end(session: Closable) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await session.end(reason)
+
+    async with asyncio.TaskGroup() as group:
+        for number, session in enumerate(sessions, 1):
+            group.create_task(end(session))
+            if number % CLOSES_PER_ITERATION == 0:
+                await asyncio.sleep(0)
 
 
 class RedirectPolicy:
@@ -156,6 +173,4 @@ class Redirector:
         """
         sessions = self._sessions()
         count = len(sessions) if self._is_stuck() else REDIRECTS_MAX
-        async with asyncio.TaskGroup() as group:
-            for session in list(islice(sessions.values(), count)):
-                group.create_task(session.end("this replica makes no progress"))
+        await end_sessions(list(islice(sessions.values(), count)), "this replica makes no progress")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Callable, Iterable, Mapping
 from itertools import islice
 
@@ -15,8 +14,9 @@ from scheduler.model.node_metrics import NodeMetrics
 from scheduler.replication.health import ReplicaStatus
 from scheduler.replication.proposals import Proposer
 from scheduler.sessions.catalog import CatalogPublisher
-from scheduler.sessions.connection import SessionConnection
+from scheduler.sessions.connection import CLOSES_PER_ITERATION, SessionConnection
 from scheduler.sessions.fanout import Fanout
+from scheduler.sessions.redirect import end_sessions
 from scheduler.sessions.reports import ReportBatcher
 from scheduler.sessions.session import AgentSession
 from scheduler.state import ClusterState
@@ -75,9 +75,14 @@ class SessionRegistry:
             while True:
                 idle_s = max(IDLE_S, self.lease_ms() / 2000)
                 since_s = asyncio.get_running_loop().time() - idle_s
-                for session in self._by_node.values():
-                    session.close_if_idle(since_s)
+                await self._close_idle(since_s)
                 await asyncio.sleep(idle_s / IDLE_CHECKS)
+
+    async def _close_idle(self, since_s: float) -> None:
+        for number, session in enumerate(list(self._by_node.values()), 1):
+            session.close_if_idle(since_s)
+            if number % CLOSES_PER_ITERATION == 0:
+                await asyncio.sleep(0)
 
     def create(
         self, connection: SessionConnection, hello: AgentHello, check_credentials: Callable[[], None]
@@ -174,6 +179,4 @@ class SessionRegistry:
 
     async def end_all(self, why: str) -> None:
         """Disconnect all agents. They may connect again."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(GOODBYE_S):
-                await asyncio.gather(*(session.end(why) for session in self._by_node.values()))
+        await end_sessions(list(self._by_node.values()), why, timeout_s=GOODBYE_S)

@@ -86,6 +86,10 @@ class DesiredStream:
         """Return whether the agent lacks desired state or waits for the catalog, and can be sent them now."""
         return self._can_push() and (self._desired.has_changes() or self._awaits_catalog())
 
+    def full_set_size(self) -> int:
+        """See `DesiredStateTracker.full_set_size`."""
+        return self._desired.full_set_size()
+
     def push(self) -> None:
         """Send the changes of the desired state, after the catalog that they need.
 

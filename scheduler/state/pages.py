@@ -24,6 +24,8 @@ OBJECTS_SHIFT: Final = 8
 """256 objects per page, so that copying a page on its first write takes microseconds."""
 PAGE_BYTES_MAX: Final = 256 << 20
 """Must hold the largest page, and the largest row: see `scheduler.state.deduplication`."""
+KEPT_BYTES_MAX: Final = 16 << 10
+"""A page that is larger after compression is not kept in that form, which could double the memory of a state."""
 
 _COMPRESSION: Final = 1
 T = TypeVar("T")
@@ -41,17 +43,23 @@ class Page:
 
     Attributes:
         value: The data in memory, which several stores may share.
+        packed: The compressed content, if it was kept from an earlier snapshot. The page then has no shared values.
     """
 
-    __slots__ = ("_digest", "_encode", "value")
+    __slots__ = ("_digest", "_encode", "packed", "value")
 
-    def __init__(
-        self, value: Any, encode: Callable[[Any], Iterable[SharedValue | bytes]], content: bytes | None = None
-    ) -> None:
-        """`encode` returns the `parts` of the value. `content` is the last of them, if it is already known."""
+    def __init__(self, value: Any, encode: Callable[[Any], Iterable[SharedValue | bytes]]) -> None:
+        """`encode` returns the `parts` of the value."""
         self.value = value
+        self.packed: bytes | None = None
         self._encode = encode
-        self._digest = None if content is None else digest_of(content)
+        self._digest: bytes | None = None
+
+    def keep(self, packed_content: bytes, digest: bytes) -> None:
+        """Remember how a page without shared values is stored, so that the next snapshot need not encode it."""
+        self._digest = digest
+        if len(packed_content) <= KEPT_BYTES_MAX:
+            self.packed = packed_content
 
     def digest(self) -> bytes:
         """Return the digest of the content, computed once. It covers the shared values through their references."""
@@ -344,9 +352,15 @@ class Column:
         values = np.frombuffer(content, dtype="<i8")
         if values.any():
             values = values.astype(np.int64)
-            self._add(values, _page(values, content))
+            self._add(values, _page(values))
         else:
             self._add(*_blank(PAGE_ROWS))
+
+    def keep_last(self, packed_content: bytes, digest: bytes) -> None:
+        """Call `Page.keep` on the page that was just loaded, unless it is the blank one that all stores share."""
+        page = self._frozen[-1]
+        if page is not None and page is not _blank(PAGE_ROWS)[1]:
+            page.keep(packed_content, digest)
 
     def adopt(self, page: Page) -> None:
         """Append a frozen page of another store."""
@@ -372,8 +386,8 @@ def _blank(rows: int) -> tuple[Int64s, Page]:
     return zeros, _page(zeros)
 
 
-def _page(values: Int64s, content: bytes | None = None) -> Page:
-    return Page(values, lambda cells: (cells.astype("<i8", copy=False).tobytes(),), content)
+def _page(values: Int64s) -> Page:
+    return Page(values, lambda cells: (cells.astype("<i8", copy=False).tobytes(),))
 
 
 class Table:

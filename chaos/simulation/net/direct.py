@@ -364,6 +364,9 @@ class DirectUpgradeRequest:
     def mark_authenticated(self) -> None:
         """Do nothing: there is no socket to pace."""
 
+    def mark_agent(self) -> None:
+        """Do nothing: there is no socket to pace."""
+
     async def accept(self, *, frame_bytes_max: int, close_s: float) -> DirectChannel:
         """Accept the upgrade. Raises ConnectionError if the client has disconnected."""
         self._end.send(UPGRADED, HEAD_BYTES)

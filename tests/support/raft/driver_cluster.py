@@ -78,6 +78,9 @@ class Memory:
             self.entries.append(entry)
         return [entry.data for entry in entries]
 
+    def is_snapshot_due(self, entries: int, log_bytes: int, snapshot_bytes: int) -> bool:
+        return False
+
     def freeze(self) -> FrozenMemory:
         return FrozenMemory(self, list(self.entries))
 

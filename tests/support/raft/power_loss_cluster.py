@@ -171,6 +171,9 @@ class Replica:
         self.applied.extend(entries)
         return [None] * len(entries)
 
+    def is_snapshot_due(self, entries: int, log_bytes: int, snapshot_bytes: int) -> bool:
+        return False
+
     def freeze(self) -> Frozen:
         return Frozen(list(self.applied))
 

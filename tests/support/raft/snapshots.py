@@ -41,6 +41,9 @@ class Ledger:
             )
         return [None] * len(entries)
 
+    def is_snapshot_due(self, entries: int, log_bytes: int, snapshot_bytes: int) -> bool:
+        return False
+
     def freeze(self) -> FrozenLedger:
         return FrozenLedger(self.name, self.index, self.digest)
 

@@ -7,20 +7,22 @@ import contextlib
 import os
 import ssl
 import threading
-from collections.abc import Callable
-from itertools import pairwise
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import uvloop
 from aiohttp import web
 
 from cluster.identity.certificates import Authority, Credentials
-from cluster.identity.principal import Role
+from cluster.identity.principal import Principal, Role
 from cluster.net import accepted
 from cluster.net.accepted import TURNS_PER_ITERATION
-from cluster.net.interfaces import ListenLimits
-from cluster.net.tcp import SocketRequest, listen
+from cluster.net.interfaces import ChannelClosed, ListenLimits, UpgradeRequest
+from cluster.net.tcp import SocketRequest, SocketUpgradeRequest, listen
+from scheduler.model.agent_protocol import SESSION_PATH
+from scheduler.server.identity import LinkGuard
+from tests.support.bursts import largest_step
 
 pytestmark = pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 PACED = ListenLimits(pace_anonymous=True)
@@ -82,13 +84,6 @@ def test_bursts_are_paced_until_a_client_authenticates(credentials: Credentials,
         served.append(request.path)
         return web.Response(text="done")
 
-    async def largest_step(count: Callable[[], int], target: int) -> int:
-        counts = [count()]
-        while counts[-1] != target:
-            await asyncio.sleep(0)
-            counts.append(count())
-        return max(abs(after - before) for before, after in pairwise(counts))
-
     async def burst() -> list[int]:
         server, client = (credentials.api, credentials.client) if tls else (None, None)
         listener = await listen(handle, "127.0.0.1:0", key="test", limits=PACED, tls=server)
@@ -110,6 +105,55 @@ def test_bursts_are_paced_until_a_client_authenticates(credentials: Credentials,
 
     for most_in_one_iteration in run(burst()):
         assert (most_in_one_iteration <= 3 * TURNS_PER_ITERATION) == (path == "/anonymous")
+
+
+@pytest.mark.parametrize("tls", [True, False], ids=["tls", "clear-text"])
+@pytest.mark.parametrize("role", [Role.NODE, Role.REPLICA])
+def test_messages_and_closes_of_agents_take_turns_and_none_is_lost(
+    monkeypatch: pytest.MonkeyPatch, credentials: Credentials, run, tls: bool, role: Role
+) -> None:
+    connections, turns, received = 40, 2, []
+    head = (
+        f"GET {SESSION_PATH} HTTP/1.1\r\nHost: test\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
+        "Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
+    )
+    masked_frame = b"\x82\x81\0\0\0\0x"
+
+    async def serve(request: UpgradeRequest) -> None:
+        channel = await request.accept(frame_bytes_max=100, close_s=1)
+        with contextlib.suppress(ChannelClosed):
+            while True:
+                received.append(await channel.receive())
+
+    async def handle(request: web.BaseRequest) -> web.StreamResponse:
+        upgrade = SocketUpgradeRequest(request)
+        guard = LinkGuard(Mock(admit=lambda *_: Principal("test", role, "a1")), Mock(), Mock(), Mock())
+        await guard.protect({SESSION_PATH: serve})[SESSION_PATH](upgrade)
+        assert upgrade.response is not None
+        return upgrade.response
+
+    async def burst() -> list[int]:
+        server, client = (credentials.api, credentials.client) if tls else (None, None)
+        listener = await listen(handle, "127.0.0.1:0", key="test", limits=PACED, tls=server)
+        async with asyncio.timeout(60):
+            writers = []
+            for _ in range(connections):
+                reader, writer = await asyncio.open_connection("127.0.0.1", listener.port, ssl=client)
+                writer.write(head.encode())
+                await reader.readuntil(b"\r\n\r\n")
+                writers.append(writer)
+            for writer in writers:
+                writer.write(masked_frame)
+            messages = await largest_step(lambda: len(received), connections)
+            for writer in writers:
+                writer.transport.abort()
+            closes = await largest_step(lambda: listener.connections, 0)
+        await listener.close()
+        return [messages, closes]
+
+    monkeypatch.setattr(accepted, "AGENT_TURNS_PER_ITERATION", turns)
+    for most_in_one_iteration in run(burst()):
+        assert (most_in_one_iteration <= 3 * turns) == (role == Role.NODE)
 
 
 def test_only_anonymous_connections_are_dropped_when_too_many_wait(monkeypatch: pytest.MonkeyPatch, run) -> None:

@@ -158,6 +158,9 @@ class Machine:
         self.slices: list[int] = []
         self.seen: list[int] = []
 
+    def is_snapshot_due(self, entries: int, log_bytes: int, snapshot_bytes: int) -> bool:
+        return False
+
     def apply(self, some: Sequence[Entry]) -> list[int]:
         self.clock.now += self.cost_ns * len(some)
         self.slices.append(len(some))
