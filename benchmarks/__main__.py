@@ -15,7 +15,7 @@ import sys
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from tempfile import TemporaryDirectory, mkdtemp
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TextIO
 
 import click
 import msgspec
@@ -299,6 +299,12 @@ def submit(
     "--run", "runs", multiple=True, default=("settle,idle,offered,kill",), show_default=True, metavar="NAME",
     help="Runs, in order, on one cluster per size. Comma-separated or repeated.",
 )  # fmt: skip
+@click.option(
+    "--prepared",
+    type=click.Path(path_type=Path, file_okay=False),
+    help="Start with --per-node allocations on each node. That state is built once, and cached in this directory.",
+)
+@click.option("--chart", type=click.File("w", "utf-8", lazy=False), help="Plot P99 against the rate in this SVG file.")
 @click.option("--seconds", type=click.FloatRange(0.5, 600), default=15, show_default=True, help="Length of one load.")
 @click.option(
     "--hold-seconds", type=click.FloatRange(1, 86_400), default=300, show_default=True, help="Length of `hold`."
@@ -334,6 +340,7 @@ def submit(
 def scale(
     nodes: str,
     runs: tuple[str, ...],
+    chart: TextIO | None,
     repeat: int,
     keep: Path | None,
     save: Path | None,
@@ -349,8 +356,9 @@ def scale(
     The nodes register first. Then come the runs:
       settle      wait until the sessions have moved to their shard owners
       idle        only heartbeats
-      offered     submit --rate placements a second, and measure their latency
-      mixed       the same rate of unlike jobs with ports and placement rules; all must be placed
+      offered     submit --rate placements a second, and measure their latency; all placed, no election or lapse
+      mixed       like offered, with unlike jobs that have ports and placement rules
+      churn       like mixed, but each job ends after 5 s: batch jobs succeed, and services are stopped
       kinds       the load of offered, beside one job of each kind in turn; all must be placed
       kill        kill the leader, and wait until every node has renewed its lease
       restart     kill the leader, start it again, and wait until it has caught up; no lease may lapse
@@ -361,13 +369,16 @@ def scale(
       burst       submit 400 jobs at once
       exhaustion  fill the cluster, submit more, then free the capacity
 
+    offered, mixed and churn can have their own rate and seconds, as in mixed:400 or mixed:800:60. Equal steps have
+    equal arrivals. For each of these loads, the highest rate that keeps a P99 of 80 ms is reported.
+
     Phases with a load also count log entries, consensus rounds, socket writes and task switches per placement, and
     split the latency. benchmarks/scale/costs.py defines these figures. Each election is listed with its cause.
-    The phase `clear` stops the jobs of the previous run. The replicas have default settings, except that
-    network.name_all_jobs is off and the default namespace may use the whole cluster.
+    The phase `clear` stops the jobs of the previous run, except before restart. The replicas have default settings,
+    and the default namespace may use the whole cluster.
 
     --docs takes docs/benchmarks.md. It also rewrites the charts and the sizing guide, from all phases in --save.
-    Phases with the same name and cluster size count as repeats, and are shown as a median with its range.
+    Phases with the same name, rate and cluster size count as repeats, and are shown as a median with its range.
     A table whose runs are not in that file becomes "Not measured".
 
     To compare two versions, run them alternately, the older one with --source, and --save each to its own file.
@@ -376,16 +387,17 @@ def scale(
     from benchmarks.machine import machine
     from benchmarks.scale import report
     from benchmarks.scale.docs import SIZING, write_docs
+    from benchmarks.scale.rates import describe_rates, highest_rates, rate_plot
     from benchmarks.scale.runs import Options, parse_runs, run_bench
+    from chaos.report.pages.plot import image
 
-    sizes, names = _numbers("--nodes", nodes, 20_000), parse_runs(runs)
+    sizes, steps = _numbers("--nodes", nodes, 20_000), parse_runs(runs, is_prepared=load["prepared"] is not None)
     before = None if baseline is None else report.load(baseline)["phases"]
     if saved is not None and save is not None:
         raise UsageError("--from measures nothing that --save could save", hint="leave one of them out")
     if docs is not None and not (docs.parent / SIZING).is_file():
         raise UsageError(f"{docs.parent / SIZING} does not exist", hint="pass --docs docs/benchmarks.md")
-    if load["source"] is not None and not (load["source"] / "scheduler").is_dir():  # this commit would run instead
-        raise UsageError(f"{load['source']} is not a checkout of Skerry", hint="create one with `git worktree add`")
+    _check_source(load["source"], load["prepared"])
     if save is not None:
         report.save(save, [])  # a file that cannot be used is reported before the measurement
     if keep is not None:
@@ -398,7 +410,7 @@ def scale(
 
     if saved is None:
         signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl-C: no process outlives this
-        phases = asyncio.run(run_bench(sizes * repeat, names, Options(**load), keep, ended))
+        phases = asyncio.run(run_bench(sizes * repeat, steps, Options(**load), keep, ended))
         result: dict[str, Any] = {"v": 1, "environment": machine(), "phases": phases}
     else:
         result = report.load(saved)
@@ -406,14 +418,26 @@ def scale(
         progress("\n".join(map(report.describe, phases)))
     if docs is not None:
         write_docs(docs, result if save is None else report.load(save))
+    if chart is not None:
+        chart.write(image(rate_plot(phases)))
+    for sentence in describe_rates(phases):
+        progress(sentence)
     changes = [] if before is None else report.compare(before, phases)
     if output == "json":
-        print_json({**result, "comparison": json.loads(json.dumps(changes))})  # medians as plain numbers
+        comparison = json.loads(json.dumps(changes))  # medians as plain numbers
+        print_json({**result, "highest_rates": highest_rates(phases), "comparison": comparison})
     elif changes:
         print_table(list(changes[0]), [[f"{value}" for value in row.values()] for row in changes])
     elif before is not None:
         progress(f"{baseline} has none of these phases at these sizes")
     return 1 if any(phase["problems"] for phase in phases) else 0
+
+
+def _check_source(source: Path | None, prepared: Path | None) -> None:
+    if source is not None and not (source / "scheduler").is_dir():  # this commit would run instead
+        raise UsageError(f"{source} is not a checkout of Skerry", hint="create one with `git worktree add`")
+    if source is not None and prepared is not None:
+        raise UsageError("--prepared builds a state for this commit only", hint=f"run the benchmark in {source}")
 
 
 @bench.command("owners")

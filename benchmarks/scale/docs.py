@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from benchmarks.scale.phases import Phase
+from benchmarks.scale.rates import describe_rates, rate_plot
 from benchmarks.scale.report import summarize
 from chaos.report.pages.plot import Axis, Plot, Series, image
 from testbed.doc_tables import rewrite_table
@@ -20,7 +21,12 @@ _PER_PLACEMENT: Final = {"CPU per placement": "{cpu_ms_per_placement:.2f} ms"}
 _HARM: Final = {"Elections": "{new_terms}", "Lapsed leases": "{lapsed_leases:,}"}
 _WORDS: Final = ("{state}", "{title}", "{outcome}")
 _LOADS: Final = {"offered": "empty", "filled offered": "filled"}
-_MIXED: Final = {"mixed": "empty", "filled mixed": "filled"}
+_MIXED: Final = {
+    "mixed": "empty",
+    "filled mixed": "filled",
+    "churn": "empty, jobs end",
+    "filled churn": "filled, jobs end",
+}
 _LATENCY: Final = {
     "Cluster": "{state}",
     "Offered": "{offered_per_s:,.0f}/s",
@@ -60,10 +66,12 @@ def write_docs(document: Path, result: Mapping[str, Any]) -> None:
     """
     phases, directory = _by_size(summarize(result["phases"])), document.parent / CHARTS
     loads, conditions = _select(phases, _LOADS), _conditions(result)
+    rates = "\n".join(f"- {sentence}" for sentence in describe_rates(result["phases"]))
     sections = {
         "conditions": conditions,
         "latency": _chart(directory / "latency.svg", _latency_plot(phases)) + _table(loads, _LATENCY),
-        "mixed": _table(_select(phases, _MIXED), _LATENCY),
+        "mixed": _table(_select(phases, _MIXED), _LATENCY | {"Sent": "{sent_mb_per_s:.1f} MB/s"}),
+        "rates": _chart(directory / "rates.svg", rate_plot(result["phases"])) + (rates or "Not measured."),
         "cpu": _chart(directory / "cpu.svg", _cpu_plot(phases)) or "Not measured.",
         "stress": _stress(phases),
         "restart": _table(_select(phases, {"restart": ""}), _RESTART),
@@ -116,8 +124,10 @@ def _nodes_axis(phases: Sequence[Phase]) -> Axis:
 
 
 def _series(phases: Sequence[Phase], label: str, name: str, figure: str, colour: str) -> list[Series]:
-    """Return a line through the medians of a figure, and a vertical line for each range."""
-    points = [(phase["nodes"], phase[figure]) for phase in phases if phase["phase"] == name and figure in phase]
+    """Return a line through the medians of a figure, and a vertical line for each range, at the highest rate."""
+    measured = [phase for phase in phases if phase["phase"] == name and figure in phase]
+    rate = max((phase.get("rate", 0) for phase in measured), default=0)
+    points = [(phase["nodes"], phase[figure]) for phase in measured if phase.get("rate", 0) == rate]
     ranges = [Series("", [(nodes, spread.low), (nodes, spread.high)], "line", colour) for nodes, spread in points]
     return [Series(label, [(nodes, float(spread)) for nodes, spread in points], "line-dots", colour), *ranges]
 

@@ -20,9 +20,13 @@ STATIC_PORTS: Final = range(10_000, 30_000)
 
 
 class Mix:
-    """Draw jobs for a cluster of `nodes` nodes. The sequence is the same in every run."""
+    """Draw jobs for a cluster of `nodes` nodes. The sequence is the same in every run.
 
-    def __init__(self, nodes: int) -> None:
+    With `run_time_s`, batch allocations succeed after that time. Otherwise they run until they are stopped.
+    """
+
+    def __init__(self, nodes: int, run_time_s: float = 0) -> None:
+        self._batch_fields = {"command": ["sleep", f"{run_time_s:g}"]} if run_time_s else {}
         self._nodes = nodes
         self._rng = Random(0)  # noqa: S311  no secrets
         self._drawn = 0
@@ -40,6 +44,7 @@ class Mix:
             "resources": {"requests": requests},
             "priority": rng.choice(PRIORITIES),
             "labels": labels,
+            **(self._batch_fields if kind.endswith("batch") else {}),
             **self._rules(kind, {"labelSelector": {"matchLabels": labels}}),
         }
 

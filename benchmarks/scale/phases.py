@@ -32,17 +32,22 @@ CENSUS_NODES_PER_S: Final = 20_000
 RECEIPTS_WAIT_S: Final = 2.0
 LOSS_S_MAX: Final = 120
 
+LOADS: Final = ("offered", "mixed", "churn")
+"""The runs that submit at a given rate."""
+
+_KEEPS_UP: Final[dict[str, float]] = {"unplaced": 0, "new_terms": 0, "lapsed_leases": 0}
 _NO_HARM: Final = {"lapsed_leases": 0, "nodes_lost": 0, "loss_pauses": 0}
 LIMITS: Final[dict[str, dict[str, float]]] = {
     "hold": {**_NO_HARM, "event_gaps": 0, "declared_lost_s": LOSS_S_MAX},
     "fill": {"lapsed_leases": 0, "nodes_lost": 0},
+    "resume": {"nodes_lost": 0},
     "restart": {"lapsed_leases": 0},
     "overload": {"lapsed_leases": 0, "new_terms": 0, "missing_jobs": 0, "unplaced_jobs": 0},
     "big-job submit": {"new_terms": 0},
     "big-job update": {"new_terms": 0},
     "big-job stop": {"new_terms": 0},
-    "mixed": {"unplaced": 0},
-    "filled mixed": {"unplaced": 0},
+    **dict.fromkeys(LOADS, _KEEPS_UP),
+    **{f"filled {load}": _KEEPS_UP for load in LOADS},
     **{f"beside {kind}": {"unplaced": 0} for kind in KINDS},
     "burst": {"unplaced": 0},
     "exhausted": {"placed_while_full": 0},

@@ -23,9 +23,9 @@ COMPARED: Final = (
     "caught_up_s", "declared_lost_s", "new_terms", "lapsed_leases", "nodes_lost",
     "log_entries_per_placement", "consensus_rounds_per_placement", "socket_writes_per_placement",
     "task_switches_per_placement", "acknowledged_p50_ms", "queue_mean_ms", "plan_mean_ms", "commit_mean_ms",
-    "assigned_p50_ms",
+    "assigned_p50_ms", "sent_mb_per_s",
 )  # fmt: skip
-_KEY: Final = ("phase", "nodes", "replicas", "filled")
+_KEY: Final = ("phase", "nodes", "replicas", "filled", "rate")
 """Phases that agree in these are repeats of one measurement."""
 _COMMON: Final = (
     "{phase}, {nodes:,} nodes, {replicas} replicas: {seconds:g} s\n"
@@ -124,7 +124,8 @@ def compare(before: Sequence[Phase], after: Sequence[Phase]) -> list[dict[str, A
         for figure in COMPARED:
             old, new = other.get(figure), phase.get(figure)
             if old is not None and new is not None and (old or new):
-                row = {name: phase.get(name, False) for name in _KEY} | {"figure": figure, "before": old, "after": new}
+                row = {name: phase.get(name, False) for name in _KEY} | {"rate": phase.get("rate", "")}
+                row |= {"figure": figure, "before": old, "after": new}
                 ratio = round(new / old, 2) if old else None
                 rows.append(row | {"ratio": ratio, "runs": f"{other['runs']} and {phase['runs']}"})
     return rows

@@ -15,11 +15,13 @@ from msgspec import Struct
 
 from benchmarks.scale.kinds import KINDS
 from benchmarks.scale.mix import Mix
-from benchmarks.scale.phases import LOSS_S_MAX, Phase, Recorder, Unfinished
+from benchmarks.scale.phases import LOADS, LOSS_S_MAX, Phase, Recorder, Unfinished
+from benchmarks.scale.prepared import FILL_JOB, FILL_JOB_SIZE, restore_prepared
 from benchmarks.submit.cluster import TIMEOUT_S, Cluster, allow_connections
 from benchmarks.submit.load import JOB, LoadGenerator, no_overrides
-from benchmarks.submit.nodes import CORES, node_name
+from benchmarks.submit.nodes import CORES, Prepared, node_name
 from cluster.runtime.clock import SystemClock
+from scheduler.server.restore import RestoreResult
 from skerry.errors import UsageError
 
 TIMER_S: Final = 0.1
@@ -32,7 +34,10 @@ BURST_JOBS: Final = 400
 PENDING_JOBS: Final = 200
 RESERVED_AFTER_S: Final = 16
 """A service counts as starving after 10 s, and the leader looks for such jobs every 5 s."""
-FILL_JOB_SIZE: Final = 500
+RUN_TIME_S: Final = 5.0
+"""How long the jobs of `churn` run, but at most for a third of the load."""
+RATE_MAX: Final = 100_000
+SECONDS_MAX: Final = 600
 FILL_CALLERS: Final = 4
 FILL_STEP: Final = 10 * FILL_JOB_SIZE
 """`fill` waits whenever the simulated nodes are this many allocations behind.
@@ -53,6 +58,14 @@ class Options(Struct, frozen=True):
     copies: int
     tls: bool = True
     source: Path | None = None
+    prepared: Path | None = None
+
+
+class Step(Struct, frozen=True):
+    """One of `RUNS`. One of `LOADS` may have its own rate and then its own seconds as `arguments`."""
+
+    name: str
+    arguments: tuple[float, ...] = ()
 
 
 class Runs(Recorder):
@@ -71,13 +84,25 @@ class Runs(Recorder):
             await self.cluster.start_nodes(self.nodes, realistic=True)
             await self.nodes_reach("all nodes leased", TIMEOUT_S + self.nodes / 20, lambda c: c.renewed == self.nodes)
 
-    async def restore(self) -> None:
+    async def resume(self, restored: RestoreResult) -> None:
+        """Start the nodes of a prepared state, and wait until each has a lease and knows its allocations."""
+        self._filled, self.is_filled = self.nodes * self._options.per_node, True
+        async with self.phase("resume"):
+            catalog = restored.generation, await self.cluster.catalog_index()
+            await self.cluster.start_nodes(self.nodes, realistic=True, prepared=Prepared(restored.index, catalog))
+            await self.nodes_reach(
+                "all nodes resumed",
+                TIMEOUT_S + self.nodes / 20,
+                lambda census: census.renewed == self.nodes and census.running == self._filled,
+            )
+
+    async def restore(self, *, keep_jobs: bool = False) -> None:
         """Undo the previous run: restart a killed replica, and stop all jobs but those of `fill`."""
         for name in [name for name in self.cluster.replicas if name not in self.cluster.alive]:
             async with self.phase("rejoin"):
                 await self.cluster.start_replica(name)
                 await self.wait(f"{name} caught up", _timeout_s(self._filled / 10), self._caught_up(name))
-        if self._loads:
+        if self._loads and not keep_jobs:
             async with self.phase("clear"):
                 await self._stop_jobs(self._loads)
                 await self._all_running(self._filled)
@@ -93,13 +118,19 @@ class Runs(Recorder):
         async with self.phase("filled idle" if self._filled else "idle"):
             await asyncio.sleep(self._options.seconds)
 
-    async def offered(self) -> None:
-        """Submit at a fixed rate."""
-        await self._offer("offered", no_overrides)
+    async def offered(self, rate: float = 0, seconds: float = 0) -> None:
+        """Submit `rate` placements a second. Both arguments default to the options."""
+        await self._offer("offered", no_overrides, rate, seconds)
 
-    async def mixed(self) -> None:
-        """Submit unlike jobs with ports and placement rules at the same rate."""
-        await self._offer("mixed", Mix(self.nodes).draw)
+    async def mixed(self, rate: float = 0, seconds: float = 0) -> None:
+        """Like `offered`, with unlike jobs that have ports and placement rules."""
+        await self._offer("mixed", Mix(self.nodes).draw, rate, seconds)
+
+    async def churn(self, rate: float = 0, seconds: float = 0) -> None:
+        """Like `mixed`, but batch jobs succeed and services are stopped while others arrive."""
+        run_time_s = min(RUN_TIME_S, (seconds or self._options.seconds) / 3)
+        await self._offer("churn", Mix(self.nodes, run_time_s).draw, rate, seconds, run_time_s)
+        self._loads.pop()  # its jobs have ended
 
     async def kinds(self) -> None:
         """Submit the same plain load beside each of `KINDS` in turn."""
@@ -111,16 +142,40 @@ class Runs(Recorder):
                     if not (await neighbours.submit(time.monotonic(), job_file)).acknowledged:
                         raise Unfinished(f"{kind}: a job was not accepted")
                 await asyncio.sleep(RESERVED_AFTER_S if kind == "reservation" else self._options.seconds / 5)
-            await self._offer(f"beside {kind}", no_overrides, seed="kinds")
+            await self._offer(f"beside {kind}", no_overrides)
 
-    async def _offer(self, name: str, draw: Callable[[], Mapping[str, Any]], seed: str = "") -> None:
-        load = self._load(name.replace(" ", "-"), seed=seed)
+    async def _offer(
+        self,
+        name: str,
+        draw: Callable[[], Mapping[str, Any]],
+        rate: float = 0,
+        seconds: float = 0,
+        run_time_s: float = 0,
+    ) -> None:
+        rate, seconds = rate or self._options.rate, seconds or self._options.seconds
+        load = self._load(name.replace(" ", "-"))
         await self.cluster.connect()
         async with self.phase(f"filled {name}" if self._filled else name) as found:
-            await load.open_loop(self._options.rate, self._options.seconds, draw)
+            if name in LOADS:
+                found["rate"] = rate
+            found["sent_mb_per_s"], _ = await asyncio.gather(
+                self._sent_mb_per_s(seconds), load.open_loop(rate, seconds, draw, run_time_s)
+            )
             offered = sum(job.size for job in load.jobs.values())
-            found |= {"offered_per_s": round(offered / self._options.seconds), **latencies(load)}
-            await self.nodes_reach("all reported", _timeout_s(offered), lambda census: not census.unreported)
+            found |= {"offered_per_s": round(offered / seconds), **latencies(load)}
+            # A backlog belongs to this phase's CPU time, and must not burden the next run.
+            if run_time_s:
+                await self._all_running(self._filled)
+            else:
+                await self.wait("all placed", _timeout_s(found["unplaced"]), load.all_placed())
+                await self.nodes_reach("all reported", _timeout_s(offered), lambda census: not census.unreported)
+            found["placements"] = sum(len(job.placed) for job in load.jobs.values())
+
+    async def _sent_mb_per_s(self, seconds: float) -> float:
+        """Measure only while jobs arrive, because the quieter end of a phase would lower the mean."""
+        before, began_s = self.cluster.sent_bytes(), time.monotonic()
+        await asyncio.sleep(seconds)
+        return round((self.cluster.sent_bytes() - before) / (time.monotonic() - began_s) / 1e6, 2)
 
     async def kill(self) -> None:
         """Kill the leader, and watch until every node has renewed its lease."""
@@ -164,7 +219,7 @@ class Runs(Recorder):
 
         async def place(first: int) -> None:
             size = min(FILL_JOB_SIZE, total - first)
-            job = await load.submit(time.monotonic(), _service(size, cpu="500m", memory="2Gi"))
+            job = await load.submit(time.monotonic(), {**FILL_JOB, "replicas": size})
             await job.all_placed.wait()
 
         async def place_step(first: int) -> None:
@@ -259,8 +314,9 @@ class Runs(Recorder):
             await self.wait("all placed", _timeout_s(self.nodes), load.all_placed())
             found |= {"all_placed_s": round(time.monotonic() - freed_s, 2), **latencies(load)}
 
-    def _load(self, name: str, *, retry: bool = True, seed: str = "") -> LoadGenerator:
-        self._loads.append(LoadGenerator(self.events, f"{name}-{len(self.events.jobs)}", retry=retry, seed=seed))
+    def _load(self, name: str, *, retry: bool = True) -> LoadGenerator:
+        """Return a new load. All have the same seed, so that their arrivals do not depend on earlier runs."""
+        self._loads.append(LoadGenerator(self.events, f"{name}-{len(self.events.jobs)}", retry=retry, seed="scale"))
         return self._loads[-1]
 
     async def _kill_leader(self, found: Phase) -> None:
@@ -289,19 +345,14 @@ class Runs(Recorder):
     async def _stop_jobs(self, loads: Iterable[LoadGenerator]) -> None:
         """Stop the jobs that exist, which may include some that were never acknowledged."""
         writer = LoadGenerator(self.events, "stop")
-
-        async def stop(name: str) -> None:
-            await writer.post(f"/v1/jobs/{name}/stop", {"request_id": name.replace("/", "-stop-")}, time.monotonic())
-
         names = [name for load in loads for name, job in load.jobs.items() if job.acknowledged or job.placed]
-        await _for_each(names, stop, CALLERS)
+        await _for_each(names, writer.stop, CALLERS)
 
 
 RUNS: Final = (
     "settle",
     "idle",
-    "offered",
-    "mixed",
+    *LOADS,
     "kinds",
     "kill",
     "restart",
@@ -315,17 +366,33 @@ RUNS: Final = (
 """The runs that share a cluster. Each is a method of `Runs`."""
 
 
-def parse_runs(options: Sequence[str]) -> list[str]:
-    """Split comma-separated run names. Raises UsageError for an unknown name or an impossible order."""
-    names = [name for option in options for name in option.split(",")]
+def parse_runs(options: Sequence[str], *, is_prepared: bool = False) -> list[Step]:
+    """Parse comma-separated ``NAME[:RATE[:SECONDS]]``. Raises UsageError for a bad step or an impossible order."""
+    steps = [_parse_step(text) for option in options for text in option.split(",")]
+    names = [step.name for step in steps]
     for name in names:
         if name not in RUNS:
             raise UsageError(f"--run {name} is not known", hint=f"one of {', '.join(RUNS)}")
+        if is_prepared and name in ("fill", "exhaustion"):
+            raise UsageError(f"{name} needs an empty cluster", hint="leave out --prepared")
         if name in ("fill", "hold", "big-job", "exhaustion") and names.count(name) > 1:
             raise UsageError(f"--run {name} is given twice", hint="it can be used once per cluster")
     if "fill" in names and "exhaustion" in names[names.index("fill") :]:
         raise UsageError("exhaustion needs an empty cluster", hint="put it before fill")
-    return names
+    return steps
+
+
+def _parse_step(text: str) -> Step:
+    name, *numbers = text.split(":")
+    limits = (RATE_MAX, SECONDS_MAX) if name in LOADS else ()
+    with suppress(ValueError):  # not a number, or too many
+        arguments = tuple(map(float, numbers))
+        if all(0 < value <= limit for value, limit in zip(arguments, limits[: len(arguments)], strict=True)):
+            return Step(name, arguments)
+    raise UsageError(
+        f"--run {text} is not valid",
+        hint=f"only {', '.join(LOADS)} take a rate (to {RATE_MAX}) and seconds (to {SECONDS_MAX}), as in mixed:400:20",
+    )
 
 
 def latencies(load: LoadGenerator) -> dict[str, Any]:
@@ -343,7 +410,7 @@ def latencies(load: LoadGenerator) -> dict[str, Any]:
 
 
 async def run_bench(
-    sizes: Sequence[int], runs: Sequence[str], options: Options, keep: Path | None, say: Callable[[Phase], None]
+    sizes: Sequence[int], runs: Sequence[Step], options: Options, keep: Path | None, say: Callable[[Phase], None]
 ) -> list[Phase]:
     """Measure `runs` on a new cluster for each size.
 
@@ -367,6 +434,9 @@ async def run_bench(
                 place = stack.enter_context(TemporaryDirectory(prefix="skerry-scale-"))
             else:
                 place = mkdtemp(prefix=f"{nodes}-nodes-", dir=keep)
+            restored = None
+            if options.prepared is not None:
+                restored = await restore_prepared(options.prepared, nodes, options.per_node, Path(place) / "n1")
             async with Cluster(
                 Path(place),
                 owners=3,
@@ -374,12 +444,13 @@ async def run_bench(
                 timer_s=TIMER_S,
                 tls=options.tls,
                 source=options.source,
+                restored=restored is not None,
             ) as cluster:
                 running = Runs(cluster, nodes, options, done)
-                await running.register()
-                for name in runs:
-                    await running.restore()
-                    await getattr(running, name.replace("-", "_"))()
+                await (running.register() if restored is None else running.resume(restored))
+                for step in runs:
+                    await running.restore(keep_jobs=step.name == "restart")
+                    await getattr(running, step.name.replace("-", "_"))(*step.arguments)
     return phases
 
 

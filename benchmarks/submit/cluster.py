@@ -12,6 +12,7 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from http import HTTPStatus
 from pathlib import Path
 from types import TracebackType
@@ -23,7 +24,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from benchmarks.machine import cpu_s, memory_mib
 from benchmarks.raft.cluster import free_addresses
-from benchmarks.submit.nodes import HEARTBEAT_S, RECEIPTS, Census, NodesConfig, Receipts
+from benchmarks.submit.nodes import HEARTBEAT_S, RECEIPTS, Census, NodesConfig, Prepared, Receipts
 from benchmarks.submit.replica import Reading
 from cluster.errors import SkerryError
 from cluster.identity.principal import node_token
@@ -40,6 +41,8 @@ POLL_S = 0.1
 QUIET_S = 3.0
 """Sessions have settled once none has ended for this long."""
 SETTLE_S_MAX = 120.0
+RESTORED_TIMEOUT_S = 300.0
+"""How long a restored cluster may take to load its state, and how long its first leader waits for the nodes."""
 SPARE_FILES = 2048
 KEEPALIVE_S = 60.0
 CONNECTIONS = 32
@@ -82,6 +85,7 @@ class Cluster:
         settings: Environment variables that override the replicas' settings.
         timer_s: Interval of the timer that measures event loop stalls. It costs CPU time on an idle replica.
         source: Another checkout, whose product code the replicas and nodes run. The benchmark's code stays this one.
+        restored: The first replica's data directory holds a restored backup.
     """
 
     def __init__(
@@ -98,6 +102,7 @@ class Cluster:
         settings: Mapping[str, str] | None = None,
         timer_s: float = 0.005,
         source: Path | None = None,
+        restored: bool = False,
     ) -> None:
         self.replicas = tuple(f"n{number + 1}" for number in range(replicas))
         addresses = free_addresses(2 * replicas)
@@ -110,6 +115,7 @@ class Cluster:
         self._nodes = nodes
         self._realistic = realistic
         self._source = source
+        self._restored = restored
         self._flags = [str(timer_s)]
         if steps:
             self._flags.append("--steps")
@@ -134,19 +140,23 @@ class Cluster:
         self._directory.mkdir(parents=True, exist_ok=True)
         if self._source:  # the processes start in this directory, so they find this package before the source's
             (self._directory / "benchmarks").symlink_to(Path(__file__).parents[1])
+        timeout_s = RESTORED_TIMEOUT_S if self._restored else TIMEOUT_S
         try:
             for name in self.replicas:
                 await self.start_replica(name)
                 if name not in self.replicas[: self._voters]:
                     await self.gauges(name)  # on one machine, the handshakes of all links at once can time out
-            await self.until(self._is_formed)
+            if self._restored:
+                for name in self.replicas[1:]:
+                    await self.until(partial(self._add_member, name), timeout_s)
+            await self.until(self._is_formed, timeout_s)
             await self.until(self._raise_shares)
             if self._nodes:
                 await self.start_nodes(self._nodes, realistic=self._realistic)
                 await self.until(self._all_leased)
         except TimeoutError:
             await self._stop()
-            message = f"the benchmark's cluster was not ready within {TIMEOUT_S:g} s; its status was: {self._summary}"
+            message = f"the benchmark's cluster was not ready within {timeout_s:g} s; its status was: {self._summary}"
             raise Unreachable(message, hint="use a less busy machine") from None
         except BaseException:
             await self._stop()
@@ -160,8 +170,11 @@ class Cluster:
 
     async def start_replica(self, name: str) -> None:
         """Start a replica, or restart one that was killed."""
-        readings = str(self._readings(name))
-        await self._start(name, "benchmarks.submit.replica", readings, *self._flags, env=self._settings(name))
+        readings, settings = str(self._readings(name)), self._settings(name)
+        if self._restored and name == self.replicas[0] and not self.kills:
+            # One process starts all nodes, which can take longer than a leader waits for real agents.
+            settings["SKERRY_LEASE_RECONNECT_ALLOWANCE_MS"] = str(round(1000 * RESTORED_TIMEOUT_S))
+        await self._start(name, "benchmarks.submit.replica", readings, *self._flags, env=settings)
 
     async def start_nodes(
         self,
@@ -172,11 +185,14 @@ class Cluster:
         realistic: bool = False,
         owners: Sequence[str] = (),
         heartbeat_s: float = HEARTBEAT_S,
+        prepared: Prepared | None = None,
     ) -> None:
         """Start a process with `count` fake nodes. See `NodesConfig`."""
         ca_directory = str(self._directory) if self._tls else ""
         addresses, of_owners = tuple(self._links.values()), {owner: self._links[owner] for owner in owners}
-        config = NodesConfig(addresses, self._token, first, count, ca_directory, realistic, of_owners, heartbeat_s)
+        config = NodesConfig(
+            addresses, self._token, first, count, ca_directory, realistic, of_owners, heartbeat_s, prepared
+        )
         await self._start(name, "benchmarks.submit.nodes", msgspec.json.encode(config).decode())
 
     async def start_agent(self, name: str, **settings: str) -> None:
@@ -266,6 +282,16 @@ class Cluster:
         async with self.http.get(self.apis[name] + path) as answer:
             return await answer.json()
 
+    async def catalog_index(self) -> int:
+        """Wait until every replica has derived its catalog, and return an index from which all can continue."""
+
+        async def derived() -> int | None:
+            with suppress(aiohttp.ClientError, KeyError):  # an error response has no index
+                return max([int((await self.get(name, "/v1/services"))["index"]) for name in self.alive])
+            return None
+
+        return await self.until(derived, RESTORED_TIMEOUT_S)
+
     async def job_ids(self, name: str) -> set[str]:
         """List all jobs at a replica."""
         ids, query = set[str](), ""
@@ -322,9 +348,17 @@ class Cluster:
 
     def writes(self, name: str) -> int:
         """Return how many write system calls the thread of a replica's event loop has made."""
+        return self._loop_io(name, "syscw")
+
+    def sent_bytes(self) -> int:
+        """Return how much the running replicas' event loops have written. Other threads write the Raft log."""
+        self.check()
+        return sum(self._loop_io(name, "wchar") for name in self.alive)
+
+    def _loop_io(self, name: str, counter: str) -> int:
         pid = self._processes[name].pid
         fields = Path(f"/proc/{pid}/task/{pid}/io").read_text(encoding="utf-8").split()
-        return int(fields[fields.index("syscw:") + 1])
+        return int(fields[fields.index(f"{counter}:") + 1])
 
     def memory_mib(self) -> dict[str, float]:
         """Return the resident memory of each running process."""
@@ -363,8 +397,6 @@ class Cluster:
         return {
             "SKERRY_CLUSTER_NAME": "bench",
             "SKERRY_CLUSTER_SHARD_OWNERS_MAX": str(self._owners),
-            # The networking guide advises this for large or busy clusters. The variable shows what the default costs.
-            "SKERRY_NETWORK_NAME_ALL_JOBS": os.environ.get("SKERRY_NETWORK_NAME_ALL_JOBS", "false"),
             "SKERRY_REPLICA_ID": name,
             "SKERRY_REPLICA_DATA_DIR": str(self._directory / name),
             "SKERRY_REPLICA_LISTEN_LINKS": self._links[name],
@@ -392,6 +424,15 @@ class Cluster:
                 cwd=self._directory if self._source else None,
                 limit=LINE_BYTES_MAX,
             )
+
+    async def _add_member(self, name: str) -> bool | None:
+        """Add a replica to a restored cluster, as ``skerry replica --join`` does."""
+        body = {"id": name, "address": self._links[name]}
+        with suppress(aiohttp.ClientError):
+            async with self.http.post(f"{self.apis[self.replicas[0]]}/v1/members", json=body) as answer:
+                self._summary = f"adding {name}: {await answer.text()}"
+                return answer.ok or None
+        return None
 
     async def _is_formed(self) -> bool | None:
         """Return True once all replicas have joined and the expected number own shards, else None."""

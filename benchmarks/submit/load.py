@@ -143,7 +143,7 @@ class LoadGenerator:
 
     async def submit(self, due_s: float, job_file: Mapping[str, Any] | None = None) -> Submitted:
         """Submit one job. Its size is random unless `job_file`, whose fields override the defaults, has one."""
-        name = f"{self._name}-{len(self.jobs) + 1}"
+        name = self._next_name()
         wanted = {**JOB, "name": name, "replicas": self._rng.randint(1, SIZE_MAX), **(job_file or {})}
         job = self.jobs[f"default/{name}"] = self._events.jobs[f"default/{name}"] = Submitted(due_s, wanted["replicas"])
         if wanted["kind"] == "system":  # its size is the number of nodes, and is not waited for
@@ -152,6 +152,13 @@ class LoadGenerator:
         job.acknowledged = await self.post("/v1/jobs", {"job": wanted, "request_id": name}, due_s)
         job.acknowledged_s = time.monotonic()
         return job
+
+    def _next_name(self) -> str:
+        return f"{self._name}-{len(self.jobs) + 1}"
+
+    async def stop(self, job_id: str) -> None:
+        """Request that a job is stopped."""
+        await self.post(f"/v1/jobs/{job_id}/stop", {"request_id": job_id.replace("/", "-stop-")}, time.monotonic())
 
     async def post(self, path: str, request: Mapping[str, Any], due_s: float) -> bool:
         """Send a write to the replicas in turn, and return whether one acknowledged it."""
@@ -202,19 +209,51 @@ class LoadGenerator:
             for _ in range(callers):
                 group.create_task(caller())
 
-    async def open_loop(
-        self, per_s: float, seconds: float, draw: Callable[[], Mapping[str, Any]] = no_overrides
-    ) -> None:
-        """Submit Poisson arrivals at `per_s` placements a second. Return when all are placed or late.
+    def arrivals(
+        self, per_s: float, seconds: float, draw: Callable[[], Mapping[str, Any]]
+    ) -> list[tuple[float, dict[str, Any]]]:
+        """Return (seconds from the start, `job_file` from `draw`) for jobs with `per_s` placements a second in all.
 
-        `draw` returns each job's `job_file`, as for `submit`.
+        Sorted uniform times are a Poisson process with a given number of arrivals. If that number were random too, a
+        short load could miss its rate by a tenth.
         """
-        due_s = time.monotonic()
-        end_s = due_s + seconds
+        job_files, remaining = [], max(1, round(per_s * seconds))
+        while remaining:
+            job_file = {"replicas": self._rng.randint(1, SIZE_MAX), **draw()}
+            job_file["replicas"] = min(job_file["replicas"], remaining)
+            remaining -= job_file["replicas"]
+            job_files.append(job_file)
+        offsets_s = sorted(self._rng.uniform(0, seconds) for _ in job_files)
+        return list(zip(offsets_s, job_files, strict=True))
+
+    async def open_loop(
+        self,
+        per_s: float,
+        seconds: float,
+        draw: Callable[[], Mapping[str, Any]] = no_overrides,
+        stop_after_s: float = 0,
+    ) -> None:
+        """Submit the jobs of `arrivals`. Return when all are placed or late.
+
+        With `stop_after_s`, each service is stopped that long after it was placed.
+        """
+
+        async def run_job(due_s: float, job_file: Mapping[str, Any]) -> None:
+            job_id = f"default/{self._next_name()}"
+            job = await self.submit(due_s, job_file)
+            if stop_after_s and job.acknowledged and job_file.get("kind") == "service":
+                with suppress(TimeoutError):  # then it counts as not placed
+                    await asyncio.wait_for(job.all_placed.wait(), LATE_S)
+                await asyncio.sleep(stop_after_s)
+                await self.stop(job_id)
+
+        schedule = self.arrivals(per_s, seconds, draw)
+        began_s = time.monotonic()
+        end_s = began_s + seconds
         async with asyncio.TaskGroup() as group:
-            while (due_s := due_s + self._rng.expovariate(per_s / SIZE_MEAN)) < end_s:
-                await asyncio.sleep(due_s - time.monotonic())
-                group.create_task(self.submit(due_s, draw()))
+            for offset_s, job_file in schedule:
+                await asyncio.sleep(began_s + offset_s - time.monotonic())
+                group.create_task(run_job(began_s + offset_s, job_file))
         with suppress(TimeoutError):
             async with asyncio.timeout(end_s + LATE_S - time.monotonic()):
                 await self.all_placed()

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from benchmarks.scale.report import describe
-from benchmarks.scale.runs import Options, run_bench
+from benchmarks.scale.runs import Options, parse_runs, run_bench
 from benchmarks.submit.nodes import HEARTBEAT_S
 
 
@@ -13,7 +15,7 @@ from benchmarks.submit.nodes import HEARTBEAT_S
 async def test_small_cluster_finishes_a_job_update_a_load_and_a_leader_kill() -> None:
     # Placements need no read round. A phase is sure to have one only if the nodes renew their leases during it.
     options = Options(seconds=2 * HEARTBEAT_S, hold_seconds=1, rate=200, per_node=2, copies=8)
-    phases = await run_bench([4], ["big-job", "mixed", "fill", "restart", "kill"], options, None, lambda _: None)
+    phases = await run_bench([4], parse_runs(["big-job,mixed,fill,restart,kill"]), options, None, lambda _: None)
     found = {phase["phase"]: phase for phase in phases}
     # A busy machine can cause an election, which fails the verdict of big-job.
     assert all(problem.startswith("new_terms") for phase in phases for problem in phase["problems"])
@@ -33,3 +35,17 @@ async def test_small_cluster_finishes_a_job_update_a_load_and_a_leader_kill() ->
     assert "was killed" in describe(found["restart"])
     assert found["kill"]["new_terms"] >= 1
     assert "first_placement_ms" in describe(found["kill"])
+
+
+@pytest.mark.slow
+async def test_prepared_cluster_keeps_its_allocations_while_other_jobs_start_and_end(tmp_path: Path) -> None:
+    options = Options(seconds=1, hold_seconds=1, rate=20, per_node=3, copies=1, prepared=tmp_path)
+    phases = await run_bench([6], parse_runs(["churn:40:2,offered,restart"]), options, None, lambda _: None)
+    assert all(problem.startswith("new_terms") for phase in phases for problem in phase["problems"])
+    assert [(phase["phase"], phase.get("placements"), phase["allocations"]) for phase in phases] == [
+        ("resume", None, 18),
+        ("filled churn", 80, 18),
+        ("filled offered", 20, 38),
+        ("restart", None, 38),
+    ]
+    assert phases[1]["sent_mb_per_s"] > 0

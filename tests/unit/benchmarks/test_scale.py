@@ -26,6 +26,8 @@ from benchmarks.scale.docs import SIZING, write_docs
 from benchmarks.scale.elections import explain_elections
 from benchmarks.scale.mix import Mix
 from benchmarks.scale.phases import PAUSE_MESSAGE, verdict
+from benchmarks.scale.prepared import build_backup
+from benchmarks.scale.rates import highest_rates
 from benchmarks.scale.runs import latencies
 from benchmarks.submit.load import SIZE_MEAN, Events, LoadGenerator, Submitted
 from benchmarks.submit.nodes import DEFERRED_COMMIT_S, Census, Node, NodesConfig
@@ -36,6 +38,8 @@ from scheduler.model.networking.catalog import CatalogUpdate
 from scheduler.model.networking.catalog_stream import CatalogBatch, pack
 from scheduler.model.networking.network import NodeSubnet
 from scheduler.protocols import NoTrace
+from scheduler.server.restore import inspect as inspect_backup
+from scheduler.state.catalog import CatalogFeed
 
 DOCS = Path(__file__).parents[3] / "docs"
 PASSING = {
@@ -44,6 +48,7 @@ PASSING = {
     "placed_while_full": 0,
 }  # fmt: skip
 S_NS = 10**9
+WORKLOAD: Any = SimpleNamespace(task=SimpleNamespace(command=("/bin/true",)))
 
 
 @pytest.mark.parametrize(
@@ -57,7 +62,9 @@ S_NS = 10**9
         *((f"big-job {step}", "new_terms") for step in ("submit", "update", "stop")),
         *(("fill", counter) for counter in ("lapsed_leases", "nodes_lost")),
         ("restart", "lapsed_leases"),
-        ("mixed", "unplaced"),
+        ("resume", "nodes_lost"),
+        ("churn", "unplaced"),
+        *(("filled mixed", counter) for counter in ("unplaced", "new_terms", "lapsed_leases")),
         ("burst", "unplaced"),
         ("exhausted", "placed_while_full"),
         ("freed", "unplaced"),
@@ -101,11 +108,11 @@ def test_node_takes_its_subnet_from_a_catalog_without_decoding_it(stamp: tuple[s
     batch = CatalogBatch(1, 7, 0, (pack(encode(CatalogUpdate(0, 7, nodes=subnets))),))
     assert node.skim_catalog(encode_frame(Frame(*stamp, batch)))
     assert node.hello().catalog == (1, 7)
-    assignment = Assignment("default/job.0", 1, 1, cast("Any", None))
+    assignment = Assignment("default/job.0", 1, 1, WORKLOAD)
     node.on_desired(cast("Desired", SimpleNamespace(index=1, gone=(), assignments=(assignment,), stops=())))
     status = node.next_status(0)
     assert status is not None
-    assert status.reports[0].address == "10.0.1.1"
+    assert status.reports[0].address == "10.0.1.2"
 
 
 def test_missing_assignment_raises_the_latency_quantiles() -> None:
@@ -176,6 +183,38 @@ def test_mix_has_valid_jobs_of_every_kind_at_the_usual_size() -> None:
     assert Mix(nodes=1).draw()["replicas"] == 1
 
 
+def test_equal_steps_have_equal_arrivals_at_exactly_their_rate() -> None:
+    events = Events(cast("Any", None))
+    first, second = (LoadGenerator(events, name, seed="same").arrivals(400, 5, Mix(200).draw) for name in "ab")
+    assert first == second
+    assert sum(job_file["replicas"] for _, job_file in first) == 2000
+    assert 0 < first[0][0] < first[-1][0] < 5
+
+
+def test_prepared_allocations_run_and_have_distinct_addresses(tmp_path: Path) -> None:
+    build_backup(tmp_path / "backup", nodes=30, per_node=20)
+    feed = CatalogFeed(inspect_backup(tmp_path / "backup")[1])
+    feed.refresh()
+    assert len({endpoint.address for endpoint in feed.catalog.full().endpoints if endpoint.ready}) == 600
+
+
+@pytest.mark.parametrize(
+    ("p99s_ms", "failed_rate", "highest"),
+    [((30, 80, 81), 0, 400), ((30, 90, 70), 0, 200), ((30, 40, 50), 400, 200), ((81, 90, 99), 0, None)],
+)
+def test_highest_rate_is_below_the_first_slow_or_failed_step(
+    tmp_path: Path, p99s_ms: tuple[int, ...], failed_rate: int, highest: int | None
+) -> None:
+    phases = [
+        PASSING | {"phase": "mixed", "rate": rate, "p99_ms": p99_ms, "problems": ["failed"] * (rate == failed_rate)}
+        for rate, p99_ms in zip((200, 400, 800), p99s_ms, strict=True)
+    ]
+    assert highest_rates(phases[::-1]) == {"mixed, 100 nodes": highest}
+    report.save(tmp_path / "result.json", phases)
+    main(["scale", "--from", str(tmp_path / "result.json"), "--chart", str(tmp_path / "rates.svg")])
+    assert ">mixed<" in minidom.parse(str(tmp_path / "rates.svg")).toxml()
+
+
 def test_saved_failure_exits_with_1(tmp_path: Path) -> None:
     path = tmp_path / "result.json"
     for problems, code in (([], 0), (["new_terms is 1"], 1)):
@@ -185,7 +224,18 @@ def test_saved_failure_exits_with_1(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     "arguments",
-    ["--run nap", "--run fill,exhaustion", "--run fill --run fill", "--nodes 0", "--source /", f"--compare {__file__}"],
+    [
+        "--run nap",
+        "--run fill,exhaustion",
+        "--run fill --run fill",
+        "--nodes 0",
+        "--source /",
+        f"--compare {__file__}",
+        "--run idle:5",
+        "--run mixed:nan",
+        "--run mixed:1:2:3",
+        "--run fill --prepared cache",
+    ],
 )
 def test_bad_arguments_are_usage_errors(arguments: str) -> None:
     assert main(["scale", *arguments.split()]) == 2
@@ -211,7 +261,7 @@ def test_docs_show_figures_and_failures(tmp_path: Path) -> None:
     write_docs(tmp_path / "benchmarks.md", {"environment": machine(), "phases": phases})
     page = (tmp_path / "benchmarks.md").read_text()
     assert all(text in page for text in ("4,321 ms", "**Failed:** nodes_lost is 7", "**Failed:** n1 ended early"))
-    assert "| 55 (50 to 70) ms | 0 |  | 3 |" in page
+    assert "| 55 (50 to 70) ms | 0 |  |  | 3 |" in page
     assert "8,765 MiB" in (tmp_path / SIZING).read_text()
     assert "charts/cpu.svg" not in page
     minidom.parse(str(tmp_path / "charts" / "latency.svg"))
@@ -220,7 +270,7 @@ def test_docs_show_figures_and_failures(tmp_path: Path) -> None:
 def test_phase_does_not_wait_for_a_deferred_acknowledgement() -> None:
     node = Node("node-0", NodesConfig(("127.0.0.1:1",), "token", 0, 1, "", True), NoTrace(), {})
     node.on_accepted(SessionAccepted("cluster", "n1", "n1"))
-    node.on_desired(Desired(1, 1, (Assignment("default/job.0", 1, 1, cast("Any", None)),), ()))
+    node.on_desired(Desired(1, 1, (Assignment("default/job.0", 1, 1, WORKLOAD),), ()))
     assert node.next_status(0.0) is not None
     node._reported_s -= 2 * DEFERRED_COMMIT_S
     node.add_to(census := Census(), 0, node.now_ns())
