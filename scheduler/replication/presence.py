@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
+from itertools import filterfalse
 from math import inf
 
 import msgspec
@@ -158,8 +159,22 @@ class NodePresence:
             if previous is not None:
                 self._retire(previous)
         self._lists[replica] = _SessionList(encoded, nodes, self._now_s())
-        if self._absent and not self._absent_set.isdisjoint(nodes):
+        if self._absent and (returned := self._absent_set.intersection(nodes)):
+            self._note_returned(returned)
+
+    def _note_returned(self, returned: frozenset[str]) -> None:
+        """Remove nodes from `absent` without examining all others. While thousands reconnect, every list has some."""
+        if len(self._absent) == self._node_count:  # the first return after an outage makes all others awaited
             self._refresh()
+            return
+        self._absent = tuple(filterfalse(returned.__contains__, self._absent))
+        self.awaited = tuple(filterfalse(returned.__contains__, self.awaited))
+        self._absent_set -= returned
+        self._valid_until_s = min(self._valid_until_s, self._now_s() + self._window_s())
+        self._on_change()
+
+    def _window_s(self) -> float:
+        return ABSENT_S * self._scale + self._slack_s()
 
     def _retire(self, listed: _SessionList) -> None:
         for node in listed.nodes:
@@ -171,7 +186,7 @@ class NodePresence:
         if len(self._absent) == self._node_count:  # after a start or an outage, the nodes return one by one
             self._all_absent_s = now_s
         self._node_count = len(unlisted)
-        window_s = ABSENT_S * self._scale + self._slack_s()
+        window_s = self._window_s()
         oldest_s = now_s
         for replica, listed in list(self._lists.items()):
             if now_s - listed.reported_s < window_s:

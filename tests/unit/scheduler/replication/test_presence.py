@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from random import Random
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -117,3 +118,27 @@ async def test_nodes_are_awaited_for_a_limited_time_after_the_first_returns() ->
         await presence.poll()
         assert (presence.absent, presence.awaited) == (("a2",), awaited)
         cluster.now_s += AWAITED_S
+
+
+async def test_returning_nodes_cost_no_scan_of_all_nodes_and_can_become_absent_again() -> None:
+    nodes = [f"a{number}" for number in range(9)]
+    registered, now_s, on_change = Mock(return_value=nodes), Mock(return_value=0.0), Mock()
+    presence = NodePresence(
+        node="n1",
+        peers=Mock(),
+        linked=tuple,
+        connected=lambda: nodes[:1],
+        registered=registered,
+        now_s=now_s,
+        on_change=on_change,
+        age_s=lambda node: 100.0,
+    )
+    await presence.poll()
+    for count in range(2, len(nodes)):
+        registered.reset_mock()
+        on_change.reset_mock()
+        await presence.serve("n2", msgspec.msgpack.encode(nodes[1:count]))
+        assert (registered.call_count, on_change.call_count) == (0, 1)
+        assert presence.absent == presence.awaited == tuple(nodes[count:])
+    now_s.return_value = ABSENT_S
+    assert presence.absent == tuple(nodes)
