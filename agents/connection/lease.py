@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from cluster.protocols import Clock
-from scheduler.model.agent_protocol import RENEWALS_PER_LEASE
+from scheduler.model.agent_protocol import RENEWALS_PER_LEASE, SPARSE_RENEWALS_PER_LEASE
 
 MS_NS: Final = 1_000_000
 CONFIRM_TIMEOUT_DIVISOR: Final = 3
@@ -35,6 +35,12 @@ def heartbeat_timing(lease_ms: int, heartbeat_s: float, confirm_timeout_s: float
         return heartbeat_s, confirm_timeout_s or CONFIRM_TIMEOUT_S
     lease_s = lease_ms / 1000
     return min(heartbeat_s, lease_s / RENEWALS_PER_LEASE), confirm_timeout_s or lease_s / CONFIRM_TIMEOUT_DIVISOR
+
+
+def sparse_extra_s(lease_ms: int, required_interval_s: float) -> float:
+    """Return the seconds that sparse heartbeats add to both results of `heartbeat_timing`, or 0 for normal ones."""
+    required_ms = min(round(required_interval_s * 1000), lease_ms // SPARSE_RENEWALS_PER_LEASE)
+    return max(0, required_ms - lease_ms // RENEWALS_PER_LEASE) / 1000
 
 
 class LeaseTraceSampler:

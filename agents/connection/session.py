@@ -28,8 +28,10 @@ from cluster.protocols import Rng
 from cluster.runtime.clock import Wakeup
 from cluster.serialization.decoding import DECODE_ERRORS
 from scheduler.model.agent_protocol import (
+    BATCHES_PER_LEASE,
     FRAME_BYTES_MAX,
     PROVISIONAL_REFUSAL,
+    RENEWALS_PER_LEASE,
     SESSION_PATH,
     AgentHello,
     AgentReply,
@@ -92,10 +94,10 @@ RETRY_SPREAD_DIVISOR = 4
 OVERDUE_DIVISOR = 4
 """Shortens a large cluster's interval after a missed confirmation. Its agents need half a lease to leave a replica."""
 INTERVALS_PER_USAGE = 3
-"""In a large cluster, usage and metrics are sent once in this many heartbeat intervals. They are most of the cost."""
+"""In a large cluster, usage and metrics are sent at most once in this many normal intervals. They are costly."""
 HELLO_SLACK_S = 10.0
 DIAL_SLACK_DIVISOR = 2
-"""In a large cluster, a dial may take 1/N of the heartbeat interval longer. A busy replica is slow to respond."""
+"""In a large cluster, a dial may take 1/N of `spread_s` longer. A busy replica is slow to respond."""
 DIAL_HARD_TIMEOUT_S = 10.0
 """Hard limit on one connection attempt, in case a broken connection ignores the other timeouts."""
 REJECTED_ROUNDS_MAX = 2
@@ -191,7 +193,13 @@ class Session:
         """Lease duration announced by the replica, or 0 if it announced none."""
         self.required_interval_s = 0.0
         """The heartbeat interval that a large cluster requires, or 0. It overrides the agent's own."""
-        self._timing_changed = Wakeup()
+        self._is_spread = False
+        self._heartbeat_due = Wakeup()
+        self._heartbeat_timer: asyncio.TimerHandle | None = None
+        self._extra_s = 0.0
+        """`lease.sparse_extra_s` as of the last confirmation."""
+        self._sparse_due_s = self._early_s = 0.0
+        """When the next sparse heartbeat is due on the lease clock, and how much earlier it is sent."""
         self._heartbeats_sent = 0
         self._log_slots = SharedSlots(LOG_REQUESTS_MAX)
         self._open_refusals = 0
@@ -210,6 +218,18 @@ class Session:
     def replica(self) -> str:
         """ID of the replica that accepted this session, or "" before the handshake."""
         return self._replica
+
+    @property
+    def spread_s(self) -> float:
+        """See `ReplicaRotation.spread_s`."""
+        return min(self.required_interval_s, self.lease_ms / 1000 / RENEWALS_PER_LEASE)
+
+    def interval_left(self) -> float | None:
+        """Return the share of a sparse interval that the last renewal still covers, or None for normal heartbeats."""
+        return max(0.0, 1 - self._silent_s() / self.required_interval_s) if self._extra_s else None
+
+    def _silent_s(self) -> float:
+        return (self._handler.now_ns() - self._confirmed_ns) / 1e9
 
     async def handshake(self) -> None:
         """Send the hello and wait for the response.
@@ -254,6 +274,7 @@ class Session:
             reason = error.message
             raise error from None
         finally:
+            self._cancel_heartbeat()
             for number, reply in self._value_requests.items():
                 if not reply.done():
                     reply.set_result(ValuesReply(number, error="the session with the replica ended"))
@@ -317,14 +338,18 @@ class Session:
 
         A large cluster dictates the interval (`required_interval_s`). To spare its replicas, the agent then starts at a
         random point of the interval, and omits the usage from most heartbeats.
+
+        A sparse interval applies only after a confirmation. An unconfirmed heartbeat is repeated, and its replica is
+        left, as soon after it as with normal heartbeats.
         """
-        is_spread, usage_due_ns = False, 0.0
+        usage_due_ns = 0.0
         while True:
             required_s = self.required_interval_s
             interval_s, confirm_timeout_s = lease.heartbeat_timing(
                 self.lease_ms, required_s or heartbeat_s, 0.0 if required_s else configured_timeout_s
             )
-            silent_s = (self._handler.now_ns() - self._confirmed_ns) / 1e9
+            confirm_timeout_s += self._extra_s
+            silent_s = self._silent_s()
             if silent_s > confirm_timeout_s + self._latency_ns / 1e9:
                 raise SessionLost(f"{self._replica} confirmed no heartbeat for {silent_s:.1f} s")
             self._check_conditions()
@@ -333,14 +358,37 @@ class Session:
             if required_s and now_ns < usage_due_ns:
                 heartbeat = replace(heartbeat, usage={}, unsteady=(), metrics=None, usage_omitted=True)
             else:  # half an interval early, so that an early timer does not cost a whole interval
-                usage_due_ns = now_ns + (INTERVALS_PER_USAGE - 0.5) * required_s * 1e9
+                usage_due_ns = now_ns + (INTERVALS_PER_USAGE - 0.5) * interval_s * 1e9
+            sparse_s = interval_s + lease.sparse_extra_s(self.lease_ms, required_s)
+            if required_s and not self._is_spread:  # many nodes connect, or learn of a new interval, at the same moment
+                self._is_spread = True
+                sparse_s = jitter_s(rng, sparse_s)
+                interval_s = min(interval_s, sparse_s)
+            elif required_s:
+                interval_s = max(min(interval_s, confirm_timeout_s - silent_s), interval_s / OVERDUE_DIVISOR)
+            self._sparse_due_s = now_ns / 1e9 + self._early_s + sparse_s
+            self._schedule_heartbeat(interval_s)
             await self._send(heartbeat, confirm_timeout_s)
-            if required_s and not is_spread:  # many nodes connect, or learn of a new interval, at the same moment
-                interval_s = jitter_s(rng, interval_s)
-            elif required_s and silent_s > confirm_timeout_s - interval_s / 2:
-                interval_s /= OVERDUE_DIVISOR
-            has_new_timing = await self._timing_changed.wait(interval_s)
-            is_spread = not has_new_timing
+            await self._heartbeat_due.wait()
+
+    def _schedule_heartbeat(self, delay_s: float) -> None:
+        self._cancel_heartbeat()
+        self._heartbeat_timer = self._heartbeat_due.set_after(delay_s)
+
+    def _cancel_heartbeat(self) -> None:
+        if self._heartbeat_timer is not None:
+            self._heartbeat_timer.cancel()
+
+    def _postpone_heartbeat(self) -> None:
+        """Wait for the rest of a sparse interval, now that every heartbeat is confirmed.
+
+        A replica confirms a batch of nodes at once. They all wait for a whole number of batch intervals, so their next
+        heartbeats arrive together and wake the replica once. The remainder is carried over. Otherwise the groups would
+        drift and merge into ever larger bursts.
+        """
+        left_s = max(0.0, self._sparse_due_s - self._handler.now_ns() / 1e9)
+        self._early_s = left_s % (self.lease_ms / 1000 / BATCHES_PER_LEASE)
+        self._schedule_heartbeat(left_s - self._early_s)
 
     async def _status_loop(self) -> None:
         """Send subscriptions and status messages, resending each status until it is committed."""
@@ -377,7 +425,11 @@ class Session:
         timing = message.lease_ms, message.heartbeat_ms / 1000
         if message.lease_ms and timing != (self.lease_ms, self.required_interval_s):
             self.lease_ms, self.required_interval_s = timing
-            self._timing_changed.set()
+            self._is_spread = False
+            self._heartbeat_due.set()
+        self._extra_s = lease.sparse_extra_s(self.lease_ms, self.required_interval_s)
+        if self._extra_s and not self._sent_ns:
+            self._postpone_heartbeat()
         self._handler.on_heartbeat_confirmed(message, sent_ns)
 
     def _on_logs_request(self, request: LogsRequest, tasks: asyncio.TaskGroup) -> None:
@@ -557,7 +609,7 @@ class ReplicaRotation:
     misconfigured replica therefore cannot stop a working agent.
 
     Attributes:
-        spread_s: In a large cluster, its heartbeat interval. A failed replica then has thousands of agents, so they
+        spread_s: In a large cluster, a sixth of the lease. A failed replica then has thousands of agents, so they
             wait for a random part of it and choose the next replica at random. 0 in a small cluster.
     """
 
@@ -626,16 +678,20 @@ class ReplicaRotation:
         if address in self._replicas:
             self._index, self._failures = self._replicas.index(address), 0
 
-    def failed(self, *, fatal: bool, retry_after_s: float = 0.0) -> float:
+    def failed(self, *, fatal: bool, retry_after_s: float = 0.0, interval_left: float | None = None) -> float:
         """Advance to another replica after a failure, and return the backoff in seconds.
 
         A busy replica's `retry_after_s` adds a random delay of up to that long.
+
+        Sparse heartbeats leave less of the lease. So `Session.interval_left` replaces most of the random delay, and the
+        nodes whose leases end first dial first. It spreads them too, because their heartbeats are spread.
         """
         is_first = not self._failures
         if self.spread_s and is_first and len(self._replicas) > 2:
             self._index += self._rng.below(len(self._replicas) - 1)
-        spread_s = self.spread_s if is_first else self.spread_s / RETRY_SPREAD_DIVISOR
-        return self._advance(fatal=fatal) + jitter_s(self._rng, max(spread_s, retry_after_s))
+        spread_s = self.spread_s if is_first and interval_left is None else self.spread_s / RETRY_SPREAD_DIVISOR
+        turn_s = (interval_left or 0.0) * (self.spread_s - spread_s)
+        return self._advance(fatal=fatal) + turn_s + jitter_s(self._rng, max(spread_s, retry_after_s))
 
     def _advance(self, *, fatal: bool) -> float:
         """Move on to the next replica. Return 50 to 100% of a backoff that doubles with each failed round."""
@@ -751,7 +807,7 @@ class Dialer:
             try:
                 await session.run(heartbeat_s=heartbeat_s, confirm_timeout_s=confirm_timeout_s, rng=self._rng)
             finally:
-                self._rotation.spread_s = session.required_interval_s
+                self._rotation.spread_s = session.spread_s
         except SessionRejected as error:
             return self._on_rejected(address, error)
         except SessionLost as error:
@@ -762,7 +818,11 @@ class Dialer:
                 log.info("reconnecting", replica=owner, address=address, why=error.message)
                 return self._rotation.redirected(owner, str(error.details.get("owner_address", "")))
             log.warning("session lost" if session else "replica unreachable", address=address, why=error.message)
-            return self._rotation.failed(fatal=False, retry_after_s=error.details.get("retry_after_s", 0))
+            return self._rotation.failed(
+                fatal=False,
+                retry_after_s=error.details.get("retry_after_s", 0),
+                interval_left=session.interval_left() if session else None,
+            )
         finally:
             self._session = None
             self.online.clear()

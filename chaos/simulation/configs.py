@@ -24,7 +24,7 @@ from cluster.config.settings import (
     TraceSection,
 )
 from cluster.identity.principal import node_token
-from scheduler.model.agent_protocol import RENEWALS_PER_LEASE
+from scheduler.model.agent_protocol import SPARSE_RENEWALS_PER_LEASE
 from scheduler.model.types import NO_CPUS, NO_GPUS, Cpus, Gpus, parse_taint
 from scheduler.state.apply.jobs import gc
 
@@ -89,8 +89,9 @@ def _lease_section(lease: LeaseProfile) -> LeaseSection:
     section = LeaseSection(duration_ms=lease.duration_ms, drift_ppm=lease.drift_ppm, fence_margin_ms=lease.delta_ms)
     if not lease.scaled:
         return section
-    base_ms = lease.duration_ms // 3  # enough for one node; three or more get the profile's duration
-    rate = RENEWALS_PER_LEASE * 1000 // base_ms + 1
+    base_ms = lease.duration_ms // 3
+    # Two nodes get the profile's duration, and four also get sparse heartbeats.
+    rate = max(1, 4 * SPARSE_RENEWALS_PER_LEASE * 1000 // lease.duration_ms)
     return replace(section, duration_ms=base_ms, duration_max_ms=lease.duration_ms, renewals_per_s=rate)
 
 

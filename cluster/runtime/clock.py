@@ -57,6 +57,10 @@ class Wakeup:
         """End the current wait, or the next one if no task is waiting."""
         self._event.set()
 
+    def set_after(self, delay_s: float) -> asyncio.TimerHandle:
+        """Call `set` after a delay. Unlike the timeout of `wait`, another task can cancel this."""
+        return asyncio.get_running_loop().call_later(delay_s + _TIMER_SLACK_S, self.set)
+
     async def wait(self, timeout_s: float = inf) -> bool:
         """Wait up to `timeout_s` seconds and return whether the event was set."""
         if timeout_s == inf:

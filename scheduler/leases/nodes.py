@@ -180,7 +180,8 @@ class NodeLeaseManager(LeaseManager):
             self._trace_rejection(renewal, code)
             return Grant(code, 0, 0)
         self._rejected.pop(renewal.node, None)
-        return Grant(GRANTED, lease_ns // MS_NS, confirmed.registration, self._timing.heartbeat_ms(lease_ns))
+        heartbeat_ms = self._timing.heartbeat_ms(lease_ns, len(table))
+        return Grant(GRANTED, lease_ns // MS_NS, confirmed.registration, heartbeat_ms)
 
     def _trace_rejection(self, renewal: Renewal, code: str) -> None:
         """Trace only the first of a node's consecutive rejections."""

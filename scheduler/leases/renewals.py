@@ -21,6 +21,7 @@ from cluster.serialization.decoding import DECODE_ERRORS
 from cluster.telemetry.log import Logger
 from raft.errors import NotLeader
 from scheduler.leases.table import MS_NS, LeaseTiming
+from scheduler.model.agent_protocol import BATCHES_PER_LEASE
 from scheduler.model.commands import Command, encode
 from scheduler.replication.proposals import BadRpc, Batcher, Consensus, Peers, decode_rpc
 from scheduler.state import ClusterState
@@ -34,8 +35,6 @@ ROUNDS_PER_LEASE = 10
 ROUND_GAP_S = 0.1
 """Delay before the next batch is sent while one is still in flight. It is small compared with a lease."""
 CALL_RENEWALS_MAX = 4_096
-BATCHES_PER_LEASE = 300
-"""Once leases have grown, a replica sends no more batches than this, so that more renewals share each one."""
 PROPOSE_S = 5.0
 RETRY_S = 0.1
 IDLE_NS = 5_000 * MS_NS

@@ -21,7 +21,7 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from scheduler.model.agent_protocol import RENEWALS_PER_LEASE
+from scheduler.model.agent_protocol import RENEWALS_PER_LEASE, SPARSE_RENEWALS_PER_LEASE
 from scheduler.model.types import Taint, TaintEffect
 
 MS_NS: Final = 1_000_000
@@ -62,9 +62,15 @@ class LeaseTiming(Struct, frozen=True, kw_only=True):
         lease_ns = max(self.lease_ns, bound_ms * MS_NS)
         return replace(self, lease_ns=lease_ns, reconnect_ns=self.reconnect_ns * lease_ns // self.lease_ns)
 
-    def heartbeat_ms(self, lease_ns: int) -> int:
-        """Return the heartbeat interval for a lease of `lease_ns`, or 0 if the lease has not grown."""
-        return lease_ns // RENEWALS_PER_LEASE // MS_NS if lease_ns > self.lease_ns else 0
+    def heartbeat_ms(self, lease_ns: int, nodes: int) -> int:
+        """Return the heartbeat interval for a lease of `lease_ns`, or 0 if the lease has not grown.
+
+        Heartbeats become sparse if the nodes reach `renewals_per_s` even then, because the lease is at its limit.
+        """
+        if lease_ns <= self.lease_ns:
+            return 0
+        is_sparse = nodes * SPARSE_RENEWALS_PER_LEASE >= self.renewals_per_s * lease_ns / 1e9
+        return lease_ns // (SPARSE_RENEWALS_PER_LEASE if is_sparse else RENEWALS_PER_LEASE) // MS_NS
 
     def horizon_ns(self, duration_ns: int, grace_ns: int) -> int:
         """Return how long after a renewal a node's fenced workloads are certain to have exited.

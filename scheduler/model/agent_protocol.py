@@ -63,7 +63,11 @@ NO_CAPACITY = Capacity(0, 0, 0)
 
 
 RENEWALS_PER_LEASE = 6
-"""An agent sends at least this many heartbeats per lease duration."""
+"""An agent sends at least this many heartbeats per lease duration, unless the leader asks for sparse heartbeats."""
+SPARSE_RENEWALS_PER_LEASE = 3
+"""The largest clusters ask for only this many. With fewer, a healthy node would be silent for half a lease."""
+BATCHES_PER_LEASE = 300
+"""Once leases have grown, a replica sends no more batches of renewals than this, so that more share each one."""
 
 
 class LogPosition(Struct, frozen=True, gc=False, array_like=True):

@@ -161,7 +161,10 @@ class BlindnessDetector:
         return max(self._lease_ms, self._state.store.nodes.lease_bound_ms) / 1000
 
     def _quiet_s(self) -> float:
-        """Return a time that is longer than any heartbeat interval, and shorter than it takes to lose a node."""
+        """Return a time that is longer than the gaps between renewals, and shorter than it takes to lose a node.
+
+        Sparse heartbeats have a longer interval, but then many nodes are spread over it.
+        """
         lease_s = self._lease_s()
         return min(max(QUIET_S, lease_s / 4), lease_s / 2)
 

@@ -125,7 +125,7 @@ class SessionAcceptor:
         return turn_s - now_s
 
     def _retry_later(self) -> Response:
-        """Refuse an agent, which then waits for a random part of a heartbeat interval."""
+        """Refuse an agent, which then waits for a random time of up to a sixth of a lease."""
         error = TooManyRequests(f"replica {self._replica} is admitting other agents", hint="retry later")
         interval_s = ceil(self._registry.lease_ms() / RENEWALS_PER_LEASE / 1000)
         return replace(self._error_response(error), headers={"Retry-After": str(interval_s)})

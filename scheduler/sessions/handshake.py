@@ -98,7 +98,7 @@ class Handshake:
             self._replica,
             self._leader(),
             lease_ms,
-            self._timing.heartbeat_ms(lease_ms * MS_NS),
+            self._timing.heartbeat_ms(lease_ms * MS_NS, len(self._state.store.nodes.slot_of)),
             supports_subscriptions=supports_subscriptions,
             revert_alert=self._revert_guard.alert if self._revert_guard else "",
         )

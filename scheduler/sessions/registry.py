@@ -9,7 +9,7 @@ from itertools import islice
 from msgspec.structs import replace
 
 from scheduler.leases.table import MS_NS, LeaseTiming
-from scheduler.model.agent_protocol import AgentHello, Heartbeat
+from scheduler.model.agent_protocol import RENEWALS_PER_LEASE, AgentHello, Heartbeat
 from scheduler.model.node_metrics import NodeMetrics
 from scheduler.replication.health import ReplicaStatus
 from scheduler.replication.proposals import Proposer
@@ -132,12 +132,15 @@ class SessionRegistry:
         return replace(status, sessions=usage, progress=self.progress())
 
     def heartbeats(self, *, settled: bool = False) -> dict[str, Heartbeat]:
-        """Return each node's last heartbeat if it is recent: at most a third of a lease old.
+        """Return each node's last heartbeat if it is recent: at most a third of a lease old, or half if sparse.
 
         With `settled`, leave out sessions that are younger than that. An agent has one session at a time, so two
         replicas then do not return the same node, even if one has not noticed that its session is dead.
         """
-        since_s = asyncio.get_running_loop().time() - self.lease_ms() / 3000
+        lease_ms = self.lease_ms()
+        interval_ms = self._timing.heartbeat_ms(lease_ms * MS_NS, self._node_count())
+        recent_ms = max(lease_ms / 3, interval_ms + lease_ms / RENEWALS_PER_LEASE)
+        since_s = asyncio.get_running_loop().time() - recent_ms / 1000
         return {
             node: session.last_heartbeat
             for node, session in self._by_node.items()

@@ -2,7 +2,7 @@
 
 One task reads the agent's messages. It starts further tasks as needed, to answer a request for a secret, for
 example. The replica's `Fanout` sends desired state through `stream`, after a read barrier. Anything that cannot
-be confirmed gets no response. The agent resends it, and switches to another replica after a third of its lease.
+be confirmed gets no response. The agent resends it, and switches to another replica well before its lease ends.
 """
 
 from __future__ import annotations

@@ -400,6 +400,12 @@ def test_default_lease_grows_in_steps_up_to_its_limit(nodes: int, lease_s: int) 
     assert replace(timing, lease_ns_max=0).scaled_ns(nodes) == 10 * 10**9
 
 
+@pytest.mark.parametrize(("nodes", "interval_s"), [(416, 0), (1_000, 5), (4_999, 10), (5_000, 20), (50_000, 20)])
+def test_only_the_largest_clusters_have_sparse_heartbeats(nodes: int, interval_s: int) -> None:
+    timing = replace(RULES, lease_ns=10 * 10**9, renewals_per_s=250, lease_ns_max=60 * 10**9)
+    assert timing.heartbeat_ms(timing.scaled_ns(nodes), nodes) == 1000 * interval_s
+
+
 async def test_longer_lease_is_granted_only_after_its_bound_is_committed() -> None:
     bench = Bench("a1", "a2", "a3", timing=SCALED)
     bench.log.clear()

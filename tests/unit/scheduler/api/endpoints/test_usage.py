@@ -131,6 +131,9 @@ async def test_replica_exports_neither_a_new_session_nor_a_silent_one() -> None:
         )
     assert (list(registry.metrics()), list(registry.heartbeats())) == (["steady"], ["steady", "new"])
 
+    registry._timing = MagicMock(lease_ns=timing.lease_ns, heartbeat_ms=lambda *_: 30_000)
+    assert list(registry.metrics()) == ["steady", "silent"], "a sparse heartbeat may be a little late"
+
 
 @pytest.mark.parametrize(
     "data",
