@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from operator import gt, neg
+from functools import lru_cache
+from operator import neg
 from typing import Final
 
 import numpy as np
@@ -17,6 +18,12 @@ NAMES_MAX: Final = 64
 
 LEVELS_MAX: Final = 64
 """The most distinct priorities tracked. Allocations of further priorities are never found for preemption."""
+
+
+@lru_cache(maxsize=1024)
+def interned(amounts: tuple[int, ...]) -> tuple[int, ...]:
+    """Return an equal tuple that nodes of the same size share. Unlike a copy for each, it stays in the CPU's cache."""
+    return amounts
 
 
 class NodeChangeLog:
@@ -109,6 +116,7 @@ class NodeCapacities:
 
     def put(self, slot: int, sizes: tuple[int, ...], largest: tuple[int, ...], generation: int, *, ready: bool) -> None:
         """Set a node's capacity. The slot after the last one adds a node."""
+        sizes, largest = interned(sizes), interned(largest)
         if slot == len(self.allocatable):
             self.allocatable.append(sizes)
             self.largest.append(largest)
@@ -122,16 +130,19 @@ class NodeCapacities:
 
     def set_allocatable(self, slot: int, first: tuple[int, ...]) -> None:
         """Replace a node's allocatable amounts for the first resources only."""
-        self.allocatable[slot] = (*first, *self.allocatable[slot][len(first) :])
+        self.allocatable[slot] = interned((*first, *self.allocatable[slot][len(first) :]))
         self.resizes += 1
 
     def fits(self, slot: int, need: Sequence[int], in_use: Sequence[int]) -> bool:
         """Return whether `need` fits on a node on top of `in_use`."""
-        for want, total, used in zip(need, self.allocatable[slot], in_use, strict=True):
-            if want > total - used:
+        allocatable, largest = self.allocatable[slot], self.largest[slot]
+        for resource, want in enumerate(need):
+            if want > allocatable[resource] - in_use[resource]:
                 return False
-        # With overcommit, the sum may exceed the physical capacity, but a single request may not.
-        return not any(map(gt, need, self.largest[slot]))
+            # With overcommit, the sum may exceed the physical capacity, but a single request may not.
+            if resource < EXTENDED_FROM and want > largest[resource]:
+                return False
+        return True
 
 
 class UsageByPriority:

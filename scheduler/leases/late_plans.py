@@ -28,7 +28,11 @@ def check_leases(command: Command, has_expired: HasExpired) -> Command:
 def _mark_expired(plan: Plan, has_expired: HasExpired) -> Plan:
     placements = []
     for placement in plan.placements:
-        generation = LEASE_EXPIRED if has_expired(placement.node, plan.time_ms) else placement.node_generation
-        spares = tuple(spare for spare in placement.spares if not has_expired(spare[0], plan.time_ms))
-        placements.append(replace(placement, node_generation=generation, spares=spares))
+        marked = placement
+        if has_expired(placement.node, plan.time_ms):
+            marked = replace(marked, node_generation=LEASE_EXPIRED)
+        if placement.spares:
+            spares = tuple(spare for spare in placement.spares if not has_expired(spare[0], plan.time_ms))
+            marked = replace(marked, spares=spares)
+        placements.append(marked)
     return replace(plan, placements=tuple(placements))

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import heapq
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache, partial
 from typing import Any, Final, Generic, Protocol, TypeVar, overload
 
@@ -288,6 +288,15 @@ class Column:
         cells, within = self._cells, PAGE_ROWS - 1
         return [cells[row // PAGE_ROWS][row & within] for row in rows]
 
+    def put_many(self, values: Mapping[int, int]) -> None:
+        """Write a value to each of a few rows."""
+        cells, within = self._cells, PAGE_ROWS - 1
+        for row, value in values.items():
+            try:
+                cells[row // PAGE_ROWS][row & within] = value
+            except TypeError:  # the page is frozen
+                self[row] = value
+
     def gather(self, rows: Int64s) -> Int64s:
         """Return the values of the given rows, in that order."""
         if len(self._pages) == 1:
@@ -367,15 +376,20 @@ class Column:
         self._add(page.value, page)
 
 
-def fill(columns: Iterable[Column], row: int, values: Iterable[int]) -> None:
-    """Write a new, zeroed row to several columns. Much faster than separate assignments."""
-    page, cell = row // PAGE_ROWS, row & (PAGE_ROWS - 1)
-    for column, value in zip(columns, values, strict=True):
-        if value:
-            try:
-                column._cells[page][cell] = value
-            except TypeError:
-                column[row] = value
+def fill(rows: Sequence[int], values: Mapping[Column, int]) -> None:
+    """Give new, zeroed rows one value for each column. Much faster than separate assignments."""
+    cells_by_page: dict[int, list[int]] = {}
+    for row in rows:
+        cells_by_page.setdefault(row // PAGE_ROWS, []).append(row & (PAGE_ROWS - 1))
+    for page, cells in cells_by_page.items():
+        for column, value in values.items():
+            if not value:
+                continue  # a page of zeros uses no memory
+            if column._frozen[page] is not None:
+                column._make_writable(page)
+            view = column._cells[page]
+            for cell in cells:
+                view[cell] = value
 
 
 @lru_cache

@@ -12,7 +12,7 @@ rules that may concern it with a few lookups per label, however many other rules
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cached_property
 from typing import Final, Literal, Protocol
@@ -271,11 +271,12 @@ class WorkloadIndex:
             jobs = list(filter(other.__contains__, jobs))
         return jobs
 
-    def record_change(self, job: str, slot: int, number: int = 1) -> None:
-        """Update the counters after a group's own count on a node changed by `number`."""
+    def record_change(self, job: str, slots: Collection[int], number: int = 1) -> None:
+        """Update the counters after a group's own count on each of these nodes changed by `number`."""
         if self._counters:
             for counter, weight in self.counters_of(job):
-                counter.add(slot, number * weight)
+                for slot in slots:
+                    counter.add(slot, number * weight)
         if job in self._groups and self._has_workloads(job):
             self._active[job] = None
         else:
@@ -325,7 +326,7 @@ class WorkloadIndex:
             del hypothetical[slot]
             if not hypothetical:
                 del self._hypothetical[job]
-        self.record_change(job, slot, number)
+        self.record_change(job, (slot,), number)
 
     @contextmanager
     def without(self, job: str, slot: int) -> Iterator[None]:

@@ -25,6 +25,7 @@ _RESERVED_RANGES: Final = {
 }
 RESERVED_ADDRESSES: Final = 3
 """A subnet's first address belongs to the node's tunnel, its second to the node, and its last is never used."""
+_OCTETS: Final = {str(number): number for number in range(256)}
 
 
 @lru_cache(maxsize=1 << 14)  # every status report needs it
@@ -38,7 +39,7 @@ def allocation_addresses(subnet: str) -> range:
 def address_number(address: str) -> int:
     """Return a valid IPv4 address as a number, in a fraction of the time that `ipaddress` takes."""
     first, second, third, fourth = address.split(".")
-    return int(first) << 24 | int(second) << 16 | int(third) << 8 | int(fourth)
+    return _OCTETS[first] << 24 | _OCTETS[second] << 16 | _OCTETS[third] << 8 | _OCTETS[fourth]
 
 
 def address_text(number: int) -> str:

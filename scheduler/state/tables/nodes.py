@@ -109,10 +109,10 @@ def _reindex(index: dict[M, dict[int, None]], slot: int, old: Iterable[M], new: 
         index.setdefault(key, {})[slot] = None
 
 
-def _count(counters: dict[M, Counter[str]], outer: M, inner: str, change: int) -> None:
+def _count(counters: dict[M, dict[str, int]], outer: M, inner: str, change: int) -> None:
     """Change one count, and keep no zeros."""
-    counter = counters.setdefault(outer, Counter())
-    counter[inner] += change
+    counter = counters.setdefault(outer, {})
+    counter[inner] = counter.get(inner, 0) + change
     if not counter[inner]:
         del counter[inner]
     if not counter:
@@ -398,14 +398,16 @@ class NodeTable:
         """Slots of the nodes that have as many live attempts as their subnet has addresses."""
         self.dynamic_held = Counter[str]()
         """How many dynamic host ports are held, by node address."""
-        self.dynamic_held_by: dict[str, Counter[str]] = {}
+        self.dynamic_held_by: dict[str, dict[str, int]] = {}
         """`dynamic_held` for each namespace that holds any."""
-        self._dynamic_held_on: dict[int, Counter[str]] = {}
+        self._dynamic_held_on: dict[int, dict[str, int]] = {}
         """How many dynamic host ports are held, by slot and namespace."""
         self.endpoints_changed: dict[int, dict[int, None]] = {}
         """Slots whose registration or endpoints changed since the last catalog update, with the rows that may have."""
         self.draining: dict[int, None] = {}
         """Slots of the draining nodes."""
+        self.lost: dict[int, None] = {}
+        """Slots of the lost nodes, including those that were removed since."""
         self.evicting: dict[int, None] = {}
         """Slots of nodes with NoExecute taints."""
         self.gpus = GpuCapacity()
@@ -531,6 +533,7 @@ class NodeTable:
     def _note_state(self, slot: int, registration: Registration) -> None:
         if registration.subnet:
             self.subnets.taken[registration.subnet] = None
+        set_member(self.lost, slot, registration.lost_index > 0)
         set_member(self.draining, slot, registration.state is NodeState.DRAINING)
         set_member(
             self.evicting, slot, any(taint.effect is TaintEffect.NO_EXECUTE for taint in registration.all_taints())

@@ -64,6 +64,8 @@ def _follow_job(store: StateStore, job: JobRecord, index: int, now_ms: int) -> l
 
 def _uncharge_surplus(store: StateStore, job: JobRecord, index: int, now_ms: int) -> list[Change]:
     """Stop charging the abandoned attempts that must stop and have no single successor. See `lost_quota`."""
+    if store.nodes.lost.keys().isdisjoint(job.per_node.keys()):
+        return []  # every submission gets here, and reading its attempts costs far more
     attempts = store.attempts
     continued = job.admitted if job.spec.workload.kind == "batch" else job.wanted
     changes: list[Change] = []

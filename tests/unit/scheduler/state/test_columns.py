@@ -38,7 +38,7 @@ def test_frozen_pages_do_not_see_later_writes() -> None:
     before = [list(page.parts()) for page in frozen]
     column[1] = 50
     column[2] = 51
-    fill([column, still], PAGE_ROWS + 1, (52, 0))
+    fill([PAGE_ROWS + 1], {column: 52, still: 0})
     assert (still[1], still[2], column[1], column[2]) == (5, 0, 50, 51)
     assert (still[PAGE_ROWS + 1], column[PAGE_ROWS + 1]) == (0, 52)
     assert [list(page.parts()) for page in frozen] == before
