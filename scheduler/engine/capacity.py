@@ -21,7 +21,7 @@ LEVELS_MAX: Final = 64
 
 
 @lru_cache(maxsize=1024)
-def interned(amounts: tuple[int, ...]) -> tuple[int, ...]:
+def _interned(amounts: tuple[int, ...]) -> tuple[int, ...]:
     """Return an equal tuple that nodes of the same size share. Unlike a copy for each, it stays in the CPU's cache."""
     return amounts
 
@@ -116,7 +116,7 @@ class NodeCapacities:
 
     def put(self, slot: int, sizes: tuple[int, ...], largest: tuple[int, ...], generation: int, *, ready: bool) -> None:
         """Set a node's capacity. The slot after the last one adds a node."""
-        sizes, largest = interned(sizes), interned(largest)
+        sizes, largest = _interned(sizes), _interned(largest)
         if slot == len(self.allocatable):
             self.allocatable.append(sizes)
             self.largest.append(largest)
@@ -130,7 +130,7 @@ class NodeCapacities:
 
     def set_allocatable(self, slot: int, first: tuple[int, ...]) -> None:
         """Replace a node's allocatable amounts for the first resources only."""
-        self.allocatable[slot] = interned((*first, *self.allocatable[slot][len(first) :]))
+        self.allocatable[slot] = _interned((*first, *self.allocatable[slot][len(first) :]))
         self.resizes += 1
 
     def fits(self, slot: int, need: Sequence[int], in_use: Sequence[int]) -> bool:

@@ -74,9 +74,9 @@ class DesiredStateTracker:
         newest = next(reversed(nodes.rows[slot]), None)
         return (
             nodes.stops_index[slot] > self._index
+            or not (newest is None or self._was_sent(newest, nodes.rows[slot][newest]))
             or bool(store.volumes.removed_on(self._node, self._index))
             or nodes.entries[slot].registered_index != self._registration
-            or not (newest is None or self._was_sent(newest, nodes.rows[slot][newest]))
             or any(self._records.get(key) != at for key, at in nodes.stops.of(slot).items())
         )
 
@@ -143,9 +143,9 @@ class DesiredStateTracker:
                 self._hand_backs.pop(row, None)
         stopped: list[int] = []
         if store.nodes.stops_index[slot] > self._index:
-            stopped = [
-                row for row in sent if store.attempts.stop_index[row] > self._index or self._is_outdated(store, row)
-            ]
+            for row, stop_index in zip(sent, store.attempts.stop_index.values_at(sent), strict=True):
+                if stop_index > self._index or self._is_outdated(store, row, stop_index):
+                    stopped.append(row)
         changed = []
         for row in (*stopped, *reversed(new)):
             current = instruction_for(store, row)
@@ -155,18 +155,20 @@ class DesiredStateTracker:
             changed.append(current)
         return gone, changed
 
-    def _is_outdated(self, store: StateStore, row: int) -> bool:
+    def _is_outdated(self, store: StateStore, row: int, stop_index: int) -> bool:
         """Return whether a sent assignment has a stop order now, or another migration, volumes or `hand_back`."""
         sent = self._sent[row]
         if not isinstance(sent, Assignment):
             return False
-        if store.attempts.stop_index[row] and row not in store.attempts.deferred_ms:
+        if stop_index and row not in store.attempts.deferred_ms:
             return True
         if sent.volumes and sent.volumes != store.volumes.assigned({mount.volume: False for mount in sent.volumes}):
             return True
-        if sent.hand_back != self._wants_back(store, row):
+        # One stop order brings every attempt of the node here, so the usual answers are found without further calls.
+        if sent.hand_back != (row in store.attempts.containers and self._wants_back(store, row)):
             return True
-        return sent.migration != store.migrations.of(sent.allocation, sent.epoch)
+        migration = store.migrations.of(sent.allocation, sent.epoch) if store.migrations.active else None
+        return sent.migration != migration
 
     def _wants_back(self, store: StateStore, row: int) -> bool:
         """Return `wants_back`. It is costly, so it is evaluated once per backoff unless a new reason comes up."""

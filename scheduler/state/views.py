@@ -796,8 +796,8 @@ def instruction_for(store: StateStore, row: int) -> Assignment | StopOrder:
     stop_index = attempts.stop_index[row]
     if stop_index and attempts.effective_state(row) is AllocationState.STOPPING and row not in attempts.deferred_ms:
         return StopOrder(name, epoch, stop_index)
-    gpus = attempts.gpus.get(row)
-    spec = store.jobs.spec_of(job, attempts.version[row])
+    gpus, version = attempts.gpus.get(row), attempts.version[row]
+    spec = store.jobs.spec_of(job, version)
     workload = spec.workload
     if workload.task.runtime_class_name == AUTO:
         task = msgspec.structs.replace(workload.task, runtime_class_name=attempts.drivers.get(row) or PROCESS)
@@ -809,7 +809,7 @@ def instruction_for(store: StateStore, row: int) -> Assignment | StopOrder:
         attempts.attempt[row],
         workload,
         devices,
-        attempts.need(row),
+        job.need if version >= job.revision_start else attempts.need(row),
         ports=attempts.mappings[row] if workload.ports else (),
         labels=spec.rules.labels,
         migration=store.migrations.of(name, epoch) if store.migrations.active else None,

@@ -744,10 +744,10 @@ class NodeTable:
         if row in self.with_endpoints.get(slot, ()):
             self.endpoints_changed.setdefault(slot, {})[row] = None
 
-    def touch_stops(self, slot: int, index: int) -> None:
-        """Record that attempts on the node were ordered to stop at `index`, or their assignments changed."""
+    def touch_stops(self, slot: int, index: int, row: int | None = None) -> None:
+        """Like `touch`, if attempts on the node were ordered to stop at `index`, or their assignments changed."""
         self.stops_index[slot] = index
-        self.touch(slot, index)
+        self.touch(slot, index, row)
 
     def changed_since(self, index: int) -> list[str]:
         """Return the nodes that changed after `index`, oldest change first, in O(result)."""

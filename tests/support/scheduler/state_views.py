@@ -22,6 +22,7 @@ def whole(state: FSM) -> dict[str, Any]:
         "usage": (store.usage.by_namespace, +store.usage.total, nodes.dynamic_held_by),
         "nodes": [(slot, entry, nodes.used(slot), sorted(nodes.rows[slot])) for slot, entry in nodes.entries.items()],
         "names": (list(nodes.names), dict(nodes.slot_of)),
+        "lost": sorted(nodes.lost),
         "stops": [nodes.stops.of(slot) for slot in range(len(nodes))],
         "ports": {port: dict(sorted(holders.items())) for port, holders in sorted(nodes.port_holders.items())},
         "labels": {label: sorted(holders) for label, holders in sorted(nodes.label_index.labels.items())},

@@ -123,3 +123,13 @@ def test_iteration_does_not_scan_the_placed_ordinals_of_a_large_job() -> None:
     first = min(timeit.repeat(lambda: next(waiting.ready()), number=20, repeat=20))
     whole = min(timeit.repeat(lambda: list(waiting.ready()), number=20, repeat=20))
     assert first < whole / 10
+
+
+def test_block_writes_span_pages_and_leave_snapshots_alone() -> None:
+    column, rows = Column(), [PAGE_ROWS + 1, 0, PAGE_ROWS]
+    column.grow(2 * PAGE_ROWS)
+    blank = column.snapshot()
+    fill(rows, {column: 7})
+    filled = column.snapshot()
+    column.put_many({0: 1, PAGE_ROWS: 2})
+    assert [version.values_at(rows) for version in (blank, filled, column)] == [[0, 0, 0], [7, 7, 7], [7, 1, 2]]

@@ -66,6 +66,8 @@ def random_placements(rng: Random, world: SchedulerWorld) -> list[Placement]:
         for ordinal in [*rng.sample(range(6), 4), rng.randrange(7)]:
             first, spare = (world.at(record.allocation(ordinal), node) for node in rng.sample(NODES, 2))
             spares = ((spare.node, spare.node_generation),) * rng.randint(0, 1)
+            if rng.random() < 0.05:
+                first = replace(first, node="unregistered")
             placements.append(replace(first, spares=spares, victims=() if rng.random() < 0.05 else None))
     return placements
 
@@ -119,3 +121,17 @@ def test_hold_released_earlier_in_the_batch_does_not_block_a_placement() -> None
     world.submit(job(replicas=2))
     assert not world.plan(world.at("default/web.0", "a2", victims=())).refused
     assert not world.plan(world.at("default/web.0", "a1"), world.at("default/web.1", "a2")).refused
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_single_stop_on_a_node_changes_only_its_own_endpoint(replicas: int) -> None:
+    world, ports = SchedulerWorld("a1"), [{"name": "http", "containerPort": 80}]
+    for name in ("web", "other"):
+        world.submit(resolve_object({"name": name, "command": ["/bin/true"], "replicas": replicas, "ports": ports}))
+    assert len(world.schedule().placed) == 2 * replicas
+    store = world.state.store
+    store.nodes.endpoints_changed.clear()
+    world.stop("web")
+    changed = {store.allocation_of(row) for row in store.nodes.endpoints_changed[0]}
+    assert changed >= {f"default/web.{ordinal}" for ordinal in range(replicas)}
+    assert replicas > 1 or len(changed) == 1
