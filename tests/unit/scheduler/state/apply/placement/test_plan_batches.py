@@ -135,3 +135,17 @@ def test_single_stop_on_a_node_changes_only_its_own_endpoint(replicas: int) -> N
     changed = {store.allocation_of(row) for row in store.nodes.endpoints_changed[0]}
     assert changed >= {f"default/web.{ordinal}" for ordinal in range(replicas)}
     assert replicas > 1 or len(changed) == 1
+
+
+@pytest.mark.parametrize(("check", "node_cpu", "quota_cpu"), [("check_quota", 9000, 200), ("check_node", 100, 9000)])
+@pytest.mark.parametrize("is_mutated", [False, True])
+def test_block_has_no_second_copy_of_a_check(
+    monkeypatch: pytest.MonkeyPatch, check: str, node_cpu: int, quota_cpu: int, is_mutated: bool
+) -> None:
+    world = SchedulerWorld("a1", "a2", cpu=node_cpu)
+    world.submit(job(replicas=4))
+    assert not world.apply(SetNamespace("default", {"cpu": quota_cpu}, (), 0, world.now_ms)).code
+    if is_mutated:
+        monkeypatch.setattr(plan_apply, check, lambda *_: None)
+    placements = [world.at(f"default/web.{ordinal}", node) for ordinal, node in enumerate(["a1", "a2"] * 2)]
+    assert len(world.plan(*placements).placed) == (4 if is_mutated else 2)
