@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+from cluster.constant_functions import always_zero
 from cluster.errors import StoreError
 from cluster.protocols import Clock
 from raft.core.core import Core
@@ -41,8 +42,12 @@ from raft.protocols import Frozen, StateMachine, Transport
 from raft.storage.log_store import LogStore
 from raft.storage.snapshot_files import SnapshotDamaged
 
-BATCH_NS = 4_000_000
-"""Target duration of one batch. Each batch has a fixed cost, so it must have room for several typical entries."""
+BATCH_NS = 12_000_000
+"""The CPU time that one batch should stay below. A batch never waits for entries.
+
+Its entries share all the work that follows it, such as the messages with their results. Time spent waiting for a CPU
+does not count: batches would otherwise be smallest, and entries most expensive, when the machine is busiest.
+"""
 _ENTRIES_MAX = 1024
 _ENTRIES_FIRST = 32
 
@@ -63,8 +68,11 @@ class Applier:
         has_work: Whether committed entries are ready to be applied.
     """
 
-    def __init__(self, machine: StateMachine, clock: Clock, stop_every: int) -> None:
+    def __init__(
+        self, machine: StateMachine, clock: Clock, stop_every: int, off_cpu_ns: Callable[[], int] = always_zero
+    ) -> None:
         """End a batch at every multiple of `stop_every`, so that a digest can be taken there."""
+        self._off_cpu_ns = off_cpu_ns
         self.index = 0
         self.paused = self.has_work = False
         self._stop_every = stop_every
@@ -101,9 +109,9 @@ class Applier:
         size = min(self._size, self._stop_every - self.index % self._stop_every)
         entries: Sequence[Entry] = head[self._offset : self._offset + size]
         assert entries[0].index == self.index + 1, "entries are applied in order, once"
-        started = self._clock.now_ns()
+        started_ns = self._cpu_ns()
         results = self._machine.apply(entries)
-        duration_ns = self._clock.now_ns() - started
+        duration_ns = self._cpu_ns() - started_ns
         assert 0 < len(results) <= len(entries), "the state machine must return one result per applied entry"
         entries = entries[: len(results)]
         self.index = entries[-1].index
@@ -114,6 +122,9 @@ class Applier:
             self.has_work = bool(self._queue)
         self._adapt(len(entries), duration_ns)
         return entries, results
+
+    def _cpu_ns(self) -> int:
+        return self._clock.now_ns() - self._off_cpu_ns()
 
     def _adapt(self, count: int, duration_ns: int) -> None:
         """Halve the batch size if the batch was too slow, or double it if a full batch was fast."""

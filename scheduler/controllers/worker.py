@@ -61,6 +61,11 @@ replica's CPU busy.
 """
 PLANS_MAX = 4
 """Maximum number of plans in flight."""
+BURST_WAIT_S = 0.5
+"""During a burst of submissions, a worker that has emptied its queue waits up to this long for its plan to be applied.
+
+The jobs that arrive meanwhile then share one planning cycle and one log entry.
+"""
 PLANNED_SUBMISSIONS_MAX = 32
 """A submission is planned only while fewer than this are in flight, with or without a plan.
 
@@ -148,6 +153,7 @@ class Worker:
         now_s: Monotonic seconds.
         wall_ms: Unix milliseconds, for display only.
         quarantine: Takes a job out of the queue when planning fails on it. Without it the error ends `run`.
+        is_burst: Returns whether many submissions are in flight. See `BURST_WAIT_S`.
     """
 
     def __init__(
@@ -160,6 +166,7 @@ class Worker:
         wall_ms: Callable[[], int],
         log: Logger,
         quarantine: Callable[[JobError], Awaitable[None]] | None = None,
+        is_burst: Callable[[], bool] = lambda: False,
     ) -> None:
         self._node = node
         self._engine = engine
@@ -168,6 +175,9 @@ class Worker:
         self._wall_ms = wall_ms
         self._log = log
         self._quarantine = quarantine
+        self._is_burst = is_burst
+        self._has_more = False
+        """Whether the last planner call left allocations untried."""
         self._woken = Wakeup()
         self._backoffs = Backoffs()
         self._in_flight: dict[AttemptKey, Placement] = {}
@@ -203,8 +213,11 @@ class Worker:
                 began_s = self._now_s()
                 if self._plans < PLANS_MAX and (plan := await self._build_plan()) is not None:
                     self._plans += 1
-                    group.create_task(self._submit(plan, self._now_s() - began_s), name="plan")
-                    await asyncio.sleep(0)  # send this plan before making the next
+                    commit = group.create_task(self._submit(plan, self._now_s() - began_s), name="plan")
+                    if self._is_burst() and not self._has_more:
+                        await asyncio.wait([commit], timeout=BURST_WAIT_S)
+                    else:
+                        await asyncio.sleep(0)  # send this plan before making the next
                 else:
                     await self._idle()
 
@@ -227,6 +240,7 @@ class Worker:
                 if placements:
                     break
                 continue
+            self._has_more = result.more
             self._add_in_flight(result.placements)
             ring_epoch = ring_epoch if placements else result.ring_epoch  # keep the oldest epoch
             placements += result.placements
@@ -563,6 +577,7 @@ class SchedulingService:
             wall_ms=wall_ms,
             log=log,
             quarantine=self.quarantine,
+            is_burst=lambda: self._submissions_in_flight() >= PLANNED_SINGLES_MAX,
         )
 
     @property
@@ -642,10 +657,12 @@ class SchedulingService:
             if submission.response is None:
                 self._release(submission)
 
+    def _submissions_in_flight(self) -> int:
+        return len(self._submissions) + self._unplanned_in_flight
+
     def _plan_submission(self, spec: ResolvedJob) -> _PlannedSubmission | None:
         in_flight_max = PLANNED_SINGLES_MAX if spec.replicas == 1 else PLANNED_SUBMISSIONS_MAX
-        is_burst = len(self._submissions) + self._unplanned_in_flight >= in_flight_max
-        if is_burst:
+        if self._submissions_in_flight() >= in_flight_max:
             return None
         owners = self._state.store.shards.owners
         if owners and self._node not in owners and self._consensus.leader == self._node:

@@ -23,8 +23,11 @@ from scheduler.state import ClusterState
 from scheduler.state.results import Result
 from scheduler.state.snapshot import FrozenState
 
-BATCH_NS_MAX: Final = 5_000_000
-"""A batch ends after this long. Raft sizes it by the cost of earlier entries, which says nothing about the next."""
+BATCH_NS_MAX: Final = 15_000_000
+"""A batch ends after this much elapsed time, which is a tenth of the default election timeout.
+
+Raft sizes it by the CPU time of earlier entries, which says nothing about the next ones or about waits for a CPU.
+"""
 FREED_PER_BATCH: Final = 50
 """How many parts of a replaced store are freed after each batch. Freeing a large store at once takes over 100 ms."""
 

@@ -168,7 +168,7 @@ class Machine:
         return [entry.index for entry in some]
 
 
-@pytest.mark.parametrize(("cost_ns", "low", "high"), [(1_000, 128, 1024), (500_000, 4, 8), (5_000_000, 1, 1)])
+@pytest.mark.parametrize(("cost_ns", "low", "high"), [(1_000, 128, 1024), (500_000, 12, 24), (15_000_000, 1, 1)])
 def test_apply_batch_size_adapts_to_its_cost(cost_ns: int, low: int, high: int) -> None:
     clock = Clock()
     machine = Machine(clock, cost_ns)
@@ -181,6 +181,19 @@ def test_apply_batch_size_adapts_to_its_cost(cost_ns: int, low: int, high: int) 
     typical = sorted(machine.slices)[len(machine.slices) // 2]
     assert low <= typical <= high
     assert typical * cost_ns <= 2 * BATCH_NS or typical == 1
+
+
+def test_waiting_for_a_cpu_does_not_shrink_apply_batches() -> None:
+    def batch_sizes(slowdown: int) -> list[int]:
+        clock = Clock()
+        machine = Machine(clock, 500_000 * slowdown)
+        applier = Applier(machine, clock, 1 << 30, lambda: clock.now - clock.now // slowdown)
+        applier.add(Apply(entries(1, 200)))
+        while applier.has_work:
+            applier.apply_batch()
+        return machine.slices
+
+    assert batch_sizes(4) == batch_sizes(1)
 
 
 def test_a_histogram_counts_every_duration() -> None:
@@ -372,7 +385,7 @@ def test_replay_is_reported_and_throttled_only_under_cpu_contention(is_contended
             rests, clock.now = rests + 1, node.deadline_ns
         before = node.applier.index
         node.apply_committed(clock.now)
-        assert 0 < node.applier.index - before <= 64
+        assert 0 < node.applier.index - before <= 128
     assert bool(rests) == is_contended
     assert not node.core.catching_up
 

@@ -14,6 +14,7 @@ from cluster.constant_functions import always_zero
 from cluster.errors import OutcomeUnknown
 from raft.errors import NotLeader
 from scheduler.controllers.worker import (
+    BURST_WAIT_S,
     DECISIONS,
     PLACEMENTS_MAX,
     PLANNED_SINGLES_MAX,
@@ -275,6 +276,49 @@ def test_slow_planning_ends_a_plan_early_or_pauses_the_worker(places: bool) -> N
     run_virtually(main())
     assert {len(plan.placements) for plan in plans} == ({2} if places else set())
     assert (calls_s[2] - calls_s[1] >= 2 * PLANNING_S) != places
+
+
+@pytest.mark.parametrize(
+    ("is_burst", "first_size", "commit_s", "sizes"),
+    [
+        pytest.param(False, 1, BURST_WAIT_S / 2, [1, 1, 1, 1], id="no-burst"),
+        pytest.param(True, 1, BURST_WAIT_S / 2, [1, 3], id="burst"),
+        pytest.param(True, 1, 10 * BURST_WAIT_S, [1, 3], id="commit-hangs"),
+        pytest.param(True, PLACEMENTS_MAX + 1, BURST_WAIT_S / 2, [PLACEMENTS_MAX, 1, 3], id="backlog-does-not-wait"),
+    ],
+)
+def test_jobs_of_a_burst_share_the_next_plan(
+    is_burst: bool, first_size: int, commit_s: float, sizes: list[int]
+) -> None:
+    engine, plans = Engine(*(f"d/first.{ordinal}" for ordinal in range(first_size))), list[Plan]()
+
+    async def propose(plan: Plan, timeout_s: float) -> Applied:
+        plans.append(plan)
+        await asyncio.sleep(commit_s)
+        engine.waiting -= {(name, 1) for name in names(plan)}
+        return Applied(1, 1, PlanResult(index=1))
+
+    async def main() -> None:
+        worker = Worker(
+            node="n1",
+            engine=engine,
+            propose=propose,
+            now_s=always_zero,
+            wall_ms=always_zero,
+            log=structlog.get_logger(),
+            is_burst=lambda: is_burst,
+        )
+        async with asyncio.TaskGroup() as group:
+            running = group.create_task(worker.run())
+            for number in range(3):
+                await asyncio.sleep(BURST_WAIT_S / 10)
+                engine.waiting.add((f"d/later-{number}.0", 1))
+                worker.wake()
+            await asyncio.sleep(min(commit_s, BURST_WAIT_S))
+            running.cancel()
+
+    run_virtually(main())
+    assert [len(plan.placements) for plan in plans] == sizes
 
 
 async def test_no_job_is_planned_at_submission_until_a_burst_is_over() -> None:
