@@ -106,6 +106,8 @@ class Registration:
             bridge=has_bridge,
             cpus=Cpus(policy=self._settings.cpus.policy) if "cpuset" in lacking else self._settings.cpus,
             catalog=(0, 0) if self._network is None else self._network.catalog_position,
+            topics=() if self._network is None else self._network.subscription.topics,
+            network_digest=0 if self._network is None else self._network.network_digest,
         )
 
     def _lacking_controllers(self, available: tuple[str, ...] | None) -> dict[str, str]:

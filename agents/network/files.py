@@ -46,6 +46,14 @@ def read_workloads(path: Path) -> tuple[LocalWorkload, ...]:
         return ()
 
 
+def read_topics(path: Path) -> list[str]:
+    """Return a saved `Subscription.used`, or none if it is missing or damaged."""
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=list[str])
+    except (OSError, msgspec.MsgspecError):
+        return []
+
+
 def read_address_history(path: Path) -> list[tuple[str, str]]:
     """Return a saved `AddressPool.history`, or none if it is missing or damaged."""
     try:

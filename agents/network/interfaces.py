@@ -21,6 +21,9 @@ class WorkloadNetwork(Hook, Protocol):
 
     @property
     def catalog_position(self) -> tuple[int, int]: ...
+
+    @property
+    def network_digest(self) -> int: ...
     @property
     def has_bridge(self) -> bool: ...
     @property

@@ -39,7 +39,7 @@ from cluster.net.reachability import find_unreachable
 from scheduler.model.agent_protocol import Assignment, Key, ProbeReply, ProbeRequest
 from scheduler.model.containers.task import is_pod
 from scheduler.model.networking.catalog import Catalog, CatalogUpdate
-from scheduler.model.networking.catalog_stream import EVERYTHING, CatalogPage
+from scheduler.model.networking.catalog_stream import EVERYTHING, CatalogPage, rules_topic
 from scheduler.model.networking.network import ClusterNetwork
 from scheduler.model.types import PortMapping
 
@@ -111,6 +111,11 @@ class NodeNetwork:
         return self._catalogs.position
 
     @property
+    def network_digest(self) -> int:
+        """See `AgentHello.network_digest`."""
+        return self._catalogs.network_digest
+
+    @property
     def has_bridge(self) -> bool:
         """Whether workloads get the bridge network by default."""
         return not self._problems.bridge_error
@@ -165,6 +170,8 @@ class NodeNetwork:
                 self._reserve(key, workload.ports if workload.address else ())
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._resolve_replicas(), FIRST_LOOKUP_TIMEOUT_S)
+        # A partial catalog would otherwise lose these names until the DNS server reports them again.
+        self.subscription.use(await self._thread.run(files.read_topics, self._saved.topics_file))
         await self._read_used_services()  # before the previous agent's table is replaced
         self._invalidate()
         await self._update()
@@ -257,9 +264,12 @@ class NodeNetwork:
 
     def on_catalog(self, update: CatalogPage) -> None:
         """Take a page of a catalog update. Raises CatalogGap."""
+        was_partial = self.catalog.is_partial
         if self._catalogs.on_committed(update):
             self._follow_subnet()
             self._changed.set()
+        if self.catalog.is_partial != was_partial:
+            log.info("the service catalog is now whole" if was_partial else "the service catalog is now partial")
 
     def _follow_subnet(self) -> None:
         """Stop handing out an old subnet's addresses at once, because another node may have it by now."""
@@ -423,8 +433,12 @@ class NodeNetwork:
         # The catalog is saved first, so that the next agent does not go back to older rules.
         await self._saved.save_catalog(self._catalogs, update)
         delta, stale_flows = await self._thread.run(_update_rules, rules, update, workloads)
+        # A workload can outlive its attempt in the replicas' state, and a partial catalog must keep its rules.
+        own_rules = [rules_topic(workload.job) for workload in workloads if workload.job in rules.catalog.policies]
         # Faults and captures can involve any workload, and must know its address from their first packet on.
-        self.subscription.require([EVERYTHING] if self._settings.chaos_listen else rules.enforcer.topics())
+        self.subscription.require(
+            [EVERYTHING] if self._settings.chaos_listen else [*rules.enforcer.topics(), *own_rules]
+        )
         try:
             await self._kernel_table.write(rules)
         finally:
@@ -469,6 +483,7 @@ class NodeNetwork:
         for number in itertools.count(1):
             await asyncio.sleep(CHECK_INTERVAL_S)
             await self._check()
+            await self._saved.save_topics(self.subscription.used)
             self._firewall.is_check_due |= number % FIREWALL_CHECK_EVERY == 0
             if number % SLOW_CHECK_EVERY == 0:
                 await self._check_routes()

@@ -28,11 +28,15 @@ class NodeCatalog:
         self._changes: CatalogChanges | None = None
         """The changes to `current` since `take_update`. None if only a full set can tell."""
         self._needs_full = False
+        self.network_digest = 0
+        """See `AgentHello.network_digest`."""
         self._combine()
 
     @property
     def position(self) -> tuple[int, int]:
         """The (generation, index) from which the next session can continue, or zeros."""
+        if self.committed.is_partial:  # no delta of the whole catalog applies to it
+            return self.committed.generation, 0
         return (0, 0) if self._needs_full else (self.committed.generation, self.committed.index)
 
     def take_update(self) -> CatalogUpdate:
@@ -56,9 +60,12 @@ class NodeCatalog:
         """Take a page from the quorum, and return whether `current` may have changed. Raises CatalogGap."""
         try:
             update, digest = (page.unpack(), page.digest) if isinstance(page, CatalogBatch) else (page, None)
-            applied = self.committed.apply(update, digest)
+            if isinstance(page, CatalogBatch) and page.network_digests is not None:
+                applied = self._apply_partial(update, page.withdrawn, *page.network_digests)
+            else:
+                applied, self.network_digest = self.committed.apply(update, digest), 0
         except CatalogGap:
-            self._needs_full = True
+            self._needs_full, self.network_digest = True, 0
             raise
         if applied is not None:
             if not applied.since:
@@ -70,6 +77,38 @@ class NodeCatalog:
         if self.overlay is not None:
             self.overlay = _unmerged(self.overlay, self.committed)
         return self._combine()
+
+    def _apply_partial(
+        self, page: CatalogUpdate, withdrawn: tuple[str, ...], kept_digest: int, new_digest: int
+    ) -> CatalogUpdate | None:
+        """Like `Catalog.apply`. A partial catalog also changes with the node's topics, so its index may stay equal."""
+        catalog = self.committed
+        pages, held = catalog.collect_pages(page), (catalog.generation, catalog.index)
+        if not pages:
+            return None
+        if (page.generation, page.index) < held or (page.since and (page.generation, page.since) != held):
+            raise CatalogGap(f"a partial catalog leads from {page.since} to {page.index}, but ours is at {held[1]}")
+        if kept_digest not in (0, self.network_digest):
+            raise CatalogGap(f"partial catalog {page.index} continues another list of nodes")
+        if not page.since:
+            withdrawn = (*catalog.services, *catalog.endpoints, *catalog.policies, *catalog.jobs)
+        names = dict.fromkeys(withdrawn)
+        removal = CatalogUpdate(
+            page.generation,
+            page.index,
+            page.since,
+            gone_services=tuple(name for name in names if name in catalog.services),
+            gone_endpoints=tuple(key for name in names for key in catalog.endpoints.get(name, ())),
+            gone_policies=tuple(name for name in names if name in catalog.policies),
+            gone_jobs=tuple(name for name in names if name in catalog.jobs),
+            gone_nodes=() if kept_digest else tuple(catalog.nodes),
+            gone_gateways=() if kept_digest else tuple(catalog.gateways),
+        )
+        # Joined first, so that an entry that is withdrawn and sent again never leaves the rules.
+        update = replace(join_pages([removal, *pages]), is_partial=True)
+        catalog.merge(update)
+        self.network_digest = new_digest
+        return update
 
     def on_provisional(self, update: CatalogUpdate) -> bool:
         """Take a page of a fork's overlay, and return whether `current` may have changed."""

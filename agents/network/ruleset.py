@@ -23,6 +23,7 @@ from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from agents.network.balancing import Balancer, Flow, Target
 from agents.network.policy import EGRESS, INGRESS, Enforcer, LocalWorkload
@@ -175,7 +176,10 @@ class Ruleset:
 
     def delta_to(self, update: CatalogUpdate) -> CatalogUpdate:
         """Return an update as a delta against `catalog`, also if it is a full set."""
-        return update if update.since else CatalogChanges.between(self.catalog, update).as_update(update.index)
+        if update.since:
+            return update
+        delta = CatalogChanges.between(self.catalog, update).as_update(update.index)
+        return replace(delta, is_partial=bool(update.is_partial))
 
     def update(self, delta: CatalogUpdate, workloads: Sequence[LocalWorkload]) -> dict[str, list[ConntrackFilter]]:
         """Bring `table` up to date with a catalog delta and the node's current workloads. Does no I/O.
@@ -196,7 +200,10 @@ class Ruleset:
         self._find_flows_of_gone_peers(delta, stale)
         if self.node.translates_remote_ports:
             self._update_remote_ports(delta, stale)
+        was_partial = self.catalog.is_partial
         self.catalog.merge(delta)
+        if self.catalog.is_partial != was_partial or (was_partial and (delta.services or delta.gone_services)):
+            self._handle_unserved()
 
         policies_changed = bool(delta.policies or delta.gone_policies)
         if self.node.translates_remote_ports and (policies_changed or delta.nodes):
@@ -220,6 +227,17 @@ class Ruleset:
                 stale[flow.namespace] += _removed_flows(flow) if backends_gained < 0 else self._missed_flows(flow)
         self.enforcer.update(delta, changed_by_job, workloads)
         return {namespace: list(dict.fromkeys(filters)) for namespace, filters in stale.items() if filters}
+
+    def _handle_unserved(self) -> None:
+        """Refuse connections to a virtual IP without a backend, unless a partial catalog may just lack its service.
+
+        The dropped packet makes the node subscribe to the address, and TCP's retransmission then succeeds.
+        """
+        is_partial = self.catalog.is_partial
+        services = self.catalog.services.values() if is_partial else ()
+        self.table.set_elements("known_services", {s.address: "" for s in services if is_ipv4(s.address)})
+        drop_unknown = ["ip daddr != @known_services drop"] if is_partial else []
+        self.table.put_chain("unserved", *drop_unknown, "goto refuse")
 
     def _find_flows_of_gone_peers(self, delta: CatalogUpdate, stale: defaultdict[str, list[ConntrackFilter]]) -> None:
         """Add to `stale` the UDP flows of the removed endpoints that a network policy names as peers.
@@ -444,6 +462,8 @@ class Ruleset:
         table, node = self.table, self.node
         cluster_range = node.network.range
         table.put_chain("refuse", "meta l4proto tcp reject with tcp reset", "reject")
+        table.put_set("known_services", "type ipv4_addr")
+        self._handle_unserved()
         outside = f"ip saddr != @nodes ip saddr != {cluster_range}"
         table.put_chain(
             "to_workload",
@@ -465,7 +485,7 @@ class Ruleset:
             f"ip saddr vmap @{EGRESS}",
             hook="filter hook input priority 0",
         )
-        table.put_chain("output", f"ip daddr {SERVICE_RANGE} goto refuse", hook="filter hook output priority 0")
+        table.put_chain("output", f"ip daddr {SERVICE_RANGE} goto unserved", hook="filter hook output priority 0")
 
     def _add_port_filters(self) -> None:
         table, node = self.table, self.node
@@ -501,7 +521,7 @@ class Ruleset:
             *uplink_guard(uplinks),
             _ESTABLISHED,
             f"iifname {ours} ct state invalid drop",
-            f"iifname {ours} ip daddr {SERVICE_RANGE} goto refuse",
+            f"iifname {ours} ip daddr {SERVICE_RANGE} goto unserved",
             f"ip daddr {cluster_range} ip saddr != {cluster_range} ct status & dnat == 0 drop",
             "ip saddr . ip daddr @hairpin accept",
             f"iifname {ours} ip saddr vmap @{EGRESS}",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterable
 from pathlib import Path
 
 import msgspec
@@ -26,6 +27,8 @@ class SavedState:
         self._problems = problems
         self.catalog_file = directory / "catalog"
         self.addresses_file = directory / "addresses"
+        self.topics_file = directory / "topics"
+        self._saved_topics: list[str] = []
         self.workloads_file = Path(firewall.state_path(bridge_name))
         self._writer = files.CatalogWriter(self.catalog_file)
         self._saved_workloads: tuple[LocalWorkload, ...] | None = None
@@ -46,6 +49,14 @@ class SavedState:
             self._saved_workloads = workloads
             with contextlib.suppress(OSError):  # without it, addresses are only reused sooner
                 await self._thread.run(files.replace_file, self.addresses_file, msgspec.json.encode(history))
+
+    async def save_topics(self, used: Iterable[str]) -> None:
+        """Save the names and virtual IPs in use if they have changed."""
+        topics = sorted(used)
+        if topics != self._saved_topics:
+            with contextlib.suppress(OSError):  # the next call tries again
+                await self._thread.run(files.replace_file, self.topics_file, msgspec.json.encode(topics))
+                self._saved_topics = topics
 
     async def save_catalog(self, catalogs: NodeCatalog, update: CatalogUpdate) -> None:
         """Save an update that has just been taken. A full disk must not keep dead endpoints in the rules."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 from scheduler.model.networking.catalog_stream import EVERYTHING, TOPIC_CHARS_MAX, TOPICS_MAX, CatalogSubscription
@@ -34,12 +34,17 @@ class Subscription:
         self._progress = asyncio.Event()
 
     @property
+    def topics(self) -> tuple[str, ...]:
+        """All current topics."""
+        return self._request.topics
+
+    @property
     def has_everything(self) -> bool:
         """Whether every change is urgent for this node."""
         return self._request.topics == (EVERYTHING,)
 
     @property
-    def used(self) -> Container[str]:
+    def used(self) -> Collection[str]:
         """The names and virtual IPs that the node's workloads have used recently."""
         return self._used_s
 
@@ -77,7 +82,7 @@ class Subscription:
             self.on_change()
 
     def session_started(self, *, is_supported: bool) -> None:
-        """Begin a session, which has no topics yet. A replica without subscriptions sends every change at once."""
+        """Begin a session, with unconfirmed topics. A replica without subscriptions sends every change at once."""
         self._sent = self._confirmed = 0 if self._request.topics else self._request.number
         self._is_responsive = is_supported
 

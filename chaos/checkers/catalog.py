@@ -85,12 +85,19 @@ def published_endpoints(trace: Trace) -> Finding:
             text = f"the catalog of {event.n} went back from index {_version(previous)[1]} to {_version(event)[1]}"
             verdict.violated(text, previous, event)
         for key in catalog.endpoints | live:
+            if key not in catalog.endpoints and not _must_list(event, key):
+                continue
             attempt = live.get(key)
             if problem := _endpoint_problem(catalog.endpoints.get(key), attempt, addresses.get(key, [])):
                 evidence = [] if attempt is None else [attempt.bound, attempt.stopped or attempt.changed]
                 text = f"in the catalog of {event.n} at index {event.number('index')}, {key[0]} (epoch {key[1]})"
                 verdict.violated(f"{text} {problem}", event, *evidence)
     return verdict.finding("no node traced a catalog")
+
+
+def _must_list(catalog: Event, key: AttemptId) -> bool:
+    """A partial catalog may lack the jobs that its node does not follow. Whatever it lists must still be current."""
+    return catalog.get("followed") is None or key[0].rpartition(".")[0] in catalog.sequence("followed")
 
 
 def _endpoint_problem(endpoint: _Endpoint | None, attempt: _Attempt | None, addresses: list[str]) -> str:

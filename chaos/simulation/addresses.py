@@ -36,11 +36,12 @@ class CatalogTracer:
         self._endpoints: dict[Key, Endpoint] = {}
         self._services: dict[str, str] = {}
 
-    def trace(self, catalog: Catalog) -> None:
+    def trace(self, catalog: Catalog, subscription: Subscription) -> None:
         """Emit a `catalog` event with the differences from the previous one."""
         endpoints = {key: endpoint for of_job in catalog.endpoints.values() for key, endpoint in of_job.items()}
         services = {name: service.address for name, service in catalog.services.items()}
         addresses = dict.fromkeys(self._services, "") | services
+        followed = list(subscription.topics) if subscription.follows(()) else []
         self._tracer.emit(
             "catalog",
             generation=catalog.generation,
@@ -48,6 +49,7 @@ class CatalogTracer:
             endpoints=[_row(endpoint) for key, endpoint in endpoints.items() if endpoint != self._endpoints.get(key)],
             gone_endpoints=[key for key in self._endpoints if key not in endpoints],
             services=[(name, address) for name, address in addresses.items() if address != self._services.get(name)],
+            followed=followed if catalog.is_partial else None,
         )
         self._endpoints, self._services = endpoints, services
 
@@ -79,6 +81,11 @@ class SimNodeNetwork:
         """See `NodeCatalog.position`."""
         return self._catalogs.position
 
+    @property
+    def network_digest(self) -> int:
+        """See `AgentHello.network_digest`."""
+        return self._catalogs.network_digest
+
     async def attach(self, bridge_error: str) -> None:
         """Use the subnet of the saved catalog, so that provisional work can start without a quorum."""
         self._follow_subnet()
@@ -95,7 +102,7 @@ class SimNodeNetwork:
     def on_catalog(self, update: CatalogPage) -> None:
         """Take a page of a catalog update. Raises CatalogGap."""
         if self._catalogs.on_committed(update):
-            self._catalog_tracer.trace(self._catalogs.committed)
+            self._catalog_tracer.trace(self._catalogs.committed, self.subscription)
         self._follow_subnet()
 
     def on_provisional_catalog(self, update: CatalogUpdate) -> None:
@@ -118,6 +125,8 @@ class SimNodeNetwork:
         """Save the address that the pool has just chosen. A job's second allocation looks its peers up."""
         if launch.assignment.ports and launch.assignment.allocation.endswith(".1"):
             self.subscription.use([launch.assignment.allocation.rpartition(".")[0]])
+        if self._catalogs.current.is_partial:  # following only the latest job makes jobs leave the catalog too
+            self.subscription.require([launch.assignment.allocation.rpartition(".")[0]])
         self._files.address_history = self.addresses.history()
 
     async def collect(self, live: frozenset[Key]) -> None:

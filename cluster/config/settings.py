@@ -91,9 +91,7 @@ class NetworkSection(_Section, frozen=True):
     vxlan_port: Annotated[
         int, Meta(ge=1, le=65535, description="UDP port on which nodes exchange workload traffic")
     ] = 4789
-    name_all_jobs: Annotated[
-        bool, Meta(description="also name jobs without a port, subdomain or service; turn it off in large clusters")
-    ] = True
+    name_all_jobs: Annotated[bool, Meta(description="also name jobs without a port, subdomain or service")] = True
 
 
 class ReplicaSection(_Section, frozen=True):
@@ -471,6 +469,10 @@ class LinksSection(_Section, frozen=True):
     catalog_messages_per_s: Annotated[
         int, Meta(ge=0, le=2000, description="rate at which a replica sends agents the services that they do not use")
     ] = 100
+    catalog_bytes_per_s: Annotated[
+        int,
+        Meta(ge=0, le=1 << 30, description="budget for sending unused services; above it, agents get none"),
+    ] = 2 << 20
     admissions_per_s: Annotated[
         int, Meta(ge=1, le=100_000, description="limit on the agent sessions that one replica opens per second")
     ] = 100

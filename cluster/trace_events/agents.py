@@ -82,6 +82,8 @@ class Catalog(Declaration, frozen=True, tag="catalog"):
     gone_endpoints: list[tuple[str, int]]
     services: list[tuple[str, str]]
     """(service, virtual IP), where the IP is empty if the service is gone or has none."""
+    followed: list[str] | None = None
+    """If the catalog is partial, the jobs that it must list in full because their subscription is confirmed."""
 
 
 class Secret(Declaration, frozen=True, tag="secret"):

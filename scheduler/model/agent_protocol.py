@@ -19,7 +19,7 @@ from scheduler.model.containers.images import ImageNames
 from scheduler.model.containers.task import ObjectName
 from scheduler.model.migration import REPORTS_MAX, Migration, MigrationReport
 from scheduler.model.networking.catalog import CatalogUpdate
-from scheduler.model.networking.catalog_stream import CatalogBatch, CatalogSubscription
+from scheduler.model.networking.catalog_stream import CatalogBatch, CatalogSubscription, Topics
 from scheduler.model.networking.network import PeerPath
 from scheduler.model.node_metrics import ALLOCATIONS_MAX, NodeMetrics, UsageByAllocation
 from scheduler.model.pins import ImageDigest, ImageName
@@ -105,6 +105,10 @@ class AgentHello(Struct, frozen=True, gc=False, array_like=True, tag=1):
     """The (generation, index) of the catalog to continue from, or zeros. None to get it all without subscribing."""
     position: LogPosition | None = None
     """The newest position that this node has received."""
+    topics: Topics = ()
+    """The node's topics so far. A partial catalog would otherwise lack them until the first subscription."""
+    network_digest: int = 0
+    """If the node has a partial catalog, the last of its `CatalogBatch.network_digests`."""
 
 
 class SessionAccepted(Struct, frozen=True, gc=False, array_like=True, tag=2):

@@ -13,7 +13,8 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from scheduler.model.networking.catalog import Catalog, CatalogUpdate, Endpoint, Service, paginate
-from scheduler.state.catalog import PAGE_BYTES_MAX, CatalogFeed, Cursor
+from scheduler.state.catalog import CatalogFeed, Cursor
+from scheduler.state.catalog_parts import PAGE_BYTES_MAX
 from scheduler.state.cluster_state import ClusterState
 
 T = TypeVar("T")
@@ -33,6 +34,7 @@ class ForkFeed(CatalogFeed):
         self, state: ClusterState, committed: Callable[[], CatalogFeed], *, name_all_jobs: bool = True
     ) -> None:
         super().__init__(state, name_all_jobs=name_all_jobs)
+        self._lists_all = False  # the overlay has only available jobs, which `Listing` includes
         self._committed = committed
         self._base = Catalog()
         """The committed catalog when the fork was made or loaded."""

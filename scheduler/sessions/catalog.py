@@ -3,18 +3,23 @@
 A change goes at once to the nodes for which it is urgent. All others get it in a *batch*, which is sent to one session
 after another within a budget of messages. The next batch begins when all have had this one. More changes thus make the
 batches larger, but not more frequent. A small or quiet cluster does not use up the budget, so its batches do not wait.
+
+The size of the batches has a budget too. Above it there are none, and each node gets only the part of the catalog that
+it uses: see `scheduler.state.catalog_views`.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Final
 
 from scheduler.sessions.session import AgentSession
-from scheduler.state.catalog import STEP_ENTRIES, CatalogFeed
+from scheduler.state.catalog import CatalogFeed
+from scheduler.state.catalog_parts import STEP_ENTRIES
 
 DELAY_S: Final = 0.05
 """Changes are collected for this long."""
@@ -24,6 +29,42 @@ BURST_S: Final = 10.0
 """An unused budget accumulates for this long."""
 BATCH_S_MAX: Final = 10.0
 """A batch reaches all sessions within this time, whatever the budget. A node is thus at most twice that behind."""
+ENTRY_BYTES: Final = 32
+"""What an entry counts against the byte budget. Compressing a batch only to measure it would stall the event loop."""
+BYTES_BURST_S: Final = 60.0
+"""An unused byte budget accumulates for this long."""
+PARTIAL_S_MIN: Final = 600.0
+"""Catalogs stay partial for at least this long, because going back sends every node the whole catalog."""
+REVIEW_INTERVAL_S: Final = 1.0
+
+
+class ByteBudget:
+    """Decides whether a replica can afford to keep the whole catalog on all of its nodes."""
+
+    def __init__(self, bytes_per_s: int) -> None:
+        self._bytes_per_s = bytes_per_s
+        self._burst_bytes = self._left_bytes = bytes_per_s * BYTES_BURST_S
+        self._refilled_s = 0.0
+        self._exceeded_s: float | None = None
+
+    def try_spend(self, entries: int, now_s: float) -> bool:
+        """Pay for sending this many entries. Return False if that exceeds the budget."""
+        refill_bytes = (now_s - self._refilled_s) * self._bytes_per_s
+        self._left_bytes, self._refilled_s = min(self._burst_bytes, self._left_bytes + refill_bytes), now_s
+        if entries * ENTRY_BYTES > self._left_bytes:
+            self._exceeded_s = now_s
+            return False
+        self._left_bytes -= entries * ENTRY_BYTES
+        return True
+
+    def is_exceeded(self, entries_for_all_nodes: int, now_s: float) -> bool:
+        """Return whether catalogs must be partial. All nodes may connect at once, so one burst must serve them."""
+        needed_bytes = entries_for_all_nodes * ENTRY_BYTES
+        if needed_bytes >= self._burst_bytes:
+            self._exceeded_s = now_s
+        elif self._exceeded_s is not None and now_s >= self._exceeded_s + PARTIAL_S_MIN:
+            self._exceeded_s = None
+        return self._exceeded_s is not None
 
 
 class CatalogPublisher:
@@ -33,14 +74,20 @@ class CatalogPublisher:
         feed: The catalog.
         sessions: This replica's sessions, by node.
         messages_per_s: The budget for batches.
+        bytes_per_s: The budget for their size, or None for no limit.
     """
 
-    def __init__(self, feed: CatalogFeed, sessions: Mapping[str, AgentSession], messages_per_s: int = 0) -> None:
+    def __init__(
+        self,
+        feed: CatalogFeed,
+        sessions: Mapping[str, AgentSession],
+        messages_per_s: int = 0,
+        bytes_per_s: int | None = None,
+    ) -> None:
         self.feed = feed
         self._sessions = sessions
-        self._topics_of: dict[str, dict[str, None]] = {}
-        self._subscribers: dict[str, dict[str, None]] = {}
-        """The nodes by topic."""
+        self._bytes = None if bytes_per_s is None or not feed.supports_subscriptions else ByteBudget(bytes_per_s)
+        self._next_review_s = -math.inf
         self._urgent: deque[str] = deque()
         self._awaiting_batch: deque[str] = deque()
         self._messages_per_s = messages_per_s
@@ -53,13 +100,9 @@ class CatalogPublisher:
 
     def subscribe(self, node: str, topics: Iterable[str]) -> None:
         """Replace a node's topics."""
-        for topic in self._topics_of.pop(node, ()):
-            del self._subscribers[topic][node]
-            if not self._subscribers[topic]:
-                del self._subscribers[topic]
-        for topic in topics:
-            self._topics_of.setdefault(node, {})[topic] = None
-            self._subscribers.setdefault(topic, {})[node] = None
+        self.feed.subscribe(node, topics)
+        if self.feed.is_partial:  # the node then gets its new names even if no quorum confirms the subscription
+            self._schedule()
 
     def applied(self) -> None:
         """Schedule a round if the catalog may have changed."""
@@ -87,7 +130,23 @@ class CatalogPublisher:
             await self._caught_up.wait()
             self.feed.refresh()
 
+    def review_budget(self) -> None:
+        """Choose between whole and partial catalogs. Call it now and then, because an idle cluster has no rounds."""
+        now_s = asyncio.get_running_loop().time()
+        # A new store may be much larger than the last one.
+        if self._bytes is not None and (now_s >= self._next_review_s or self.feed.has_new_store):
+            self._next_review_s = now_s + REVIEW_INTERVAL_S
+            self._set_partial(self._bytes.is_exceeded(self.feed.entries_for_all_nodes(), now_s))
+
+    def _set_partial(self, is_partial: bool) -> None:
+        if is_partial != self.feed.is_partial:
+            self.feed.set_partial(is_partial)
+            for session in self._sessions.values():
+                session.stream.request_push()
+            self._schedule()
+
     def _catch_up(self) -> None:
+        self.review_budget()
         if self._caught_up is None and not self.feed.advance(STEP_ENTRIES):
             self._caught_up = asyncio.Event()
             asyncio.get_running_loop().call_soon(self._step, self._caught_up, STEP_ENTRIES)
@@ -101,8 +160,9 @@ class CatalogPublisher:
             asyncio.get_running_loop().call_soon(self._step, done, entries + entries // 256 + 1)
 
     def _publish(self) -> None:
-        if not self._urgent:  # a change for many nodes makes the next delta larger, instead of queueing more
+        if not self._urgent or self.feed.views.by_node:  # a view is read from the current catalog
             self._catch_up()
+        if not self._urgent:  # a change for many nodes makes the next delta larger, instead of queueing more
             self.feed.seal()
             self._urgent = deque(self._urgent_nodes())
         self._push(self._urgent, self.feed.sealed_version, SESSIONS_PER_DELAY)
@@ -112,16 +172,25 @@ class CatalogPublisher:
 
     def _urgent_nodes(self) -> Iterable[str]:
         audience = self.feed.take_audience()
-        nodes = audience.nodes
+        nodes = audience.nodes | self.feed.views.take_outdated()
         for topic in audience.topics:
-            nodes.update(self._subscribers.get(topic, ()))
-        return nodes | dict.fromkeys(self._sessions) if audience.is_everyone else nodes
+            nodes.update(self.feed.views.subscribers.get(topic, ()))
+        return nodes | dict.fromkeys(self._nodes_without_view()) if audience.is_everyone else nodes
+
+    def _nodes_without_view(self) -> list[str]:
+        views = self.feed.views.by_node
+        return [] if len(views) == len(self._sessions) else [node for node in self._sessions if node not in views]
+
+    def _begin_batch(self, now_s: float) -> None:
+        self._awaiting_batch = deque(self._nodes_without_view())
+        entries = self.feed.begin_batch() * len(self._awaiting_batch)
+        if self._bytes is not None and not self.feed.is_partial and not self._bytes.try_spend(entries, now_s):
+            self._set_partial(True)
 
     def _continue_batch(self) -> None:
-        if not self._awaiting_batch and self.feed.batch_version != self.feed.sealed_version:
-            self.feed.begin_batch()
-            self._awaiting_batch = deque(self._sessions)
         now_s = asyncio.get_running_loop().time()
+        if not self._awaiting_batch and self.feed.batch_version != self.feed.sealed_version:
+            self._begin_batch(now_s)
         rate_per_s = max(self._messages_per_s, len(self._sessions) / BATCH_S_MAX)
         burst = max(self._messages_per_s * BURST_S, 1 + rate_per_s)
         self._budget = min(burst, self._budget + (now_s - self._refilled_s) * rate_per_s)

@@ -38,7 +38,7 @@ class SessionRegistry:
         generation: Returns the cluster's generation.
         wall_ms: Unix milliseconds, for display only.
         check_open: See `Fanout`.
-        catalog_messages_per_s: See `CatalogPublisher`.
+        catalog_messages_per_s, catalog_bytes_per_s: See `CatalogPublisher`.
     """
 
     def __init__(
@@ -53,6 +53,7 @@ class SessionRegistry:
         check_open: Callable[[], None],
         catalog: CatalogFeed,
         catalog_messages_per_s: int,
+        catalog_bytes_per_s: int | None = None,
     ) -> None:
         self._state = state
         self._new_session = new_session
@@ -63,7 +64,7 @@ class SessionRegistry:
         self._reports = ReportBatcher(
             proposer, wall_ms, nodes=self._node_count, owners=lambda: len(state.store.shards.owners)
         )
-        self.publisher = CatalogPublisher(self.catalog, self._by_node, catalog_messages_per_s)
+        self.publisher = CatalogPublisher(self.catalog, self._by_node, catalog_messages_per_s, catalog_bytes_per_s)
         self._fanout = Fanout(self._by_node, proposer, self.publisher, check_open, nodes=self._node_count)
         self._seen_index = 0
 
@@ -76,6 +77,7 @@ class SessionRegistry:
                 idle_s = max(IDLE_S, self.lease_ms() / 2000)
                 since_s = asyncio.get_running_loop().time() - idle_s
                 await self._close_idle(since_s)
+                self.publisher.review_budget()
                 await asyncio.sleep(idle_s / IDLE_CHECKS)
 
     async def _close_idle(self, since_s: float) -> None:
@@ -117,6 +119,7 @@ class SessionRegistry:
         """Remove a session, unless a newer one has replaced it."""
         if self._by_node.get(session.node) is session:
             self.publisher.subscribe(session.node, ())
+            self.catalog.views.close(session.node)
             del self._by_node[session.node]
 
     def _node_count(self) -> int:

@@ -15,6 +15,7 @@ from scheduler.sessions.connection import SessionConnection
 from scheduler.sessions.desired_state import DesiredStateTracker, split_frames
 from scheduler.sessions.tasks import SessionTasks
 from scheduler.state.catalog import CatalogFeed, Cursor
+from scheduler.state.catalog_views import View
 
 Page = CatalogPage | Desired
 """A part of the ordered stream that tells an agent what to run."""
@@ -63,14 +64,23 @@ class DesiredStream:
         self._catalog_due = 0
         """The highest version that `push_catalog` was asked for."""
         self.can_subscribe = hello.catalog is not None and catalog.supports_subscriptions
-        self._wants_everything = not self.can_subscribe
+        self._first_topics = hello.topics if self.can_subscribe else (EVERYTHING,)
+        self._wants_everything = EVERYTHING in self._first_topics
+        self._node = hello.node
+        self._view: View | None = None
+        """Takes the place of `_catalog_sent` while the agent gets a partial catalog."""
+        self._network_digest = hello.network_digest if known_generation == generation else 0
         self._unconfirmed_subscription = 0
         self._is_behind = False
         """Whether a task is still sending pages. Nothing new is pushed until it has finished."""
 
     def start(self) -> None:
         """Ask for the session's first push."""
-        self._subscribe([EVERYTHING] if self._wants_everything else [])
+        self._subscribe(self._first_topics)
+        self._mark_dirty()
+
+    def request_push(self) -> None:
+        """Ask for a push, because the catalog has become partial or whole."""
         self._mark_dirty()
 
     def try_subscribe(self, subscription: CatalogSubscription) -> bool:
@@ -103,6 +113,8 @@ class DesiredStream:
 
         Deltas need no barrier: the session began with one, and all are committed.
         """
+        if self._view is not None:
+            return self._push_view(self._view)
         if version <= self._catalog_sent.version or self._is_halted():
             return False
         self._catalog_due = max(self._catalog_due, version)
@@ -112,17 +124,47 @@ class DesiredStream:
             self._send_pages(self._catalog_pages(self._catalog_due))
         return True
 
+    def _push_view(self, view: View) -> bool:
+        if not view.is_outdated or self._is_halted():
+            return False
+        if not view.index:
+            self._mark_dirty()
+        elif self._catalog.is_stale:
+            self._catalog.views.retry(view)  # a stale feed always has a round of the publisher ahead
+        elif self._tasks.is_open and not self._is_behind:
+            self._send_pages(self._catalog_pages())
+        return True
+
+    def _needs_view(self) -> bool:
+        return self._catalog.is_partial and not self._wants_everything
+
+    def _choose_catalog(self) -> None:
+        """Change between the whole catalog and a view, if necessary. Either then starts afresh."""
+        if not self._needs_view():
+            self._catalog.views.close(self._node)
+            self._view = None
+        elif self._view is None:
+            self._view = self._catalog.views.open(self._node, self._network_digest)
+            self._catalog_sent = Cursor()
+        self._network_digest = 0  # it describes the agent only until the first update
+
     def _awaits_catalog(self) -> bool:
-        return bool(self._unconfirmed_subscription) or self._catalog.needs_full(self._catalog_sent)
+        if self._unconfirmed_subscription or self._needs_view() != (self._view is not None):
+            return True
+        return self._catalog.needs_full(self._catalog_sent) if self._view is None else not self._view.index
 
     def _lacks_rules_for(self, desired: Desired | None) -> bool:
         """Return whether the agent would start a workload with outdated network policies or subnets."""
+        if self._view is not None:  # a new assignment may bring its job's rules into the view
+            return self._view.is_outdated or bool(self._catalog.catalog.policies)
         for assignment in desired.assignments if desired else ():
             if self._catalog_sent.version < self._catalog.urgency.version_to_start(assignment.workload.namespace):
                 return True
         return False
 
     def _catalog_pages(self, until: int | None = None, subscription: int = 0) -> Iterator[CatalogPage]:
+        if self._view is not None:
+            return self._catalog.view_batches(self._generation, self._view, subscription)
         if self.can_subscribe:
             return self._catalog.batches(self._generation, self._catalog_sent, until, subscription)
         return self._catalog.updates(self._generation, self._catalog_sent, until)
@@ -138,6 +180,7 @@ class DesiredStream:
         frames = () if desired is None else split_frames(self._for_agent(desired))
         if self._wants_everything or self._awaits_catalog() or self._lacks_rules_for(desired):
             subscription, self._unconfirmed_subscription = self._unconfirmed_subscription, 0
+            self._choose_catalog()
             yield from self._catalog_pages(subscription=subscription)
         yield from frames
 

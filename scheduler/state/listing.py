@@ -1,7 +1,7 @@
-"""Decide which jobs without ports the catalog lists if ``network.name_all_jobs`` is off.
+"""Decide which jobs without ports the catalog lists if it does not list them all.
 
-Every node gets the whole catalog. With all allocations in it, the replicas' traffic grows with nodes times allocations,
-which thousands of nodes cannot afford. As in Kubernetes, a job is then listed only if somebody has asked for it.
+That is the case if ``network.name_all_jobs`` is off, and while nodes get only partial catalogs. Most allocations of a
+large cluster are never looked up, and deriving their endpoints would cost every replica time and memory.
 """
 
 from __future__ import annotations
@@ -16,9 +16,15 @@ from scheduler.state.tables.jobs import JobRecord
 
 
 class Listing:
-    """The jobs that have their own names, that a service selects, or whose namespace a policy takes peers from."""
+    """The jobs that have their own names, that a service selects, or whose namespace a policy takes peers from.
 
-    def __init__(self) -> None:
+    Args:
+        on_demand: Whether all jobs have names, and the feed lists the others when a node asks. No node asks for
+            available jobs, or for the labels by which a policy selects its own workloads, so these are included.
+    """
+
+    def __init__(self, *, on_demand: bool) -> None:
+        self._on_demand = on_demand
         self._named: dict[str, None] = {}
         self._rules_about = Counter[str]()
         """How many rules select peers in each namespace."""
@@ -35,22 +41,33 @@ class Listing:
         """
         namespaces_before, slots = dict.fromkeys(self._rules_about), dict[int, None]()
         for name, policy in changed.items():
-            self._rules_about.update(_peer_namespaces(policy))
-            self._rules_about.subtract(_peer_namespaces(catalog.policies.get(name)))
+            self._rules_about.update(self._namespaces(policy))
+            self._rules_about.subtract(self._namespaces(catalog.policies.get(name)))
             selected_before = catalog.services[name].jobs if name in catalog.services else ()
             for job_id in (name, *selected_before, *store.jobs.selections.jobs_of.get(name, ())):
                 job = store.jobs.get(job_id)
                 is_selected = job_id in store.jobs.selections.services_of
                 is_named = job is not None and (is_selected or job.spec.workload.has_own_names)
+                is_named |= self._on_demand and job is not None and job.spec.is_available
                 if job is not None and is_named != (job_id in self._named):
                     slots |= dict.fromkeys(sorted(job.per_node))
                 self._named.pop(job_id, None)
                 if is_named:
                     self._named[job_id] = None
         self._rules_about = +self._rules_about
-        if dict.fromkeys(self._rules_about) != namespaces_before:
+        namespaces = dict.fromkeys(self._rules_about)
+        if (ALL_NAMESPACES in namespaces) != (ALL_NAMESPACES in namespaces_before):
             slots |= dict.fromkeys(store.nodes.with_endpoints)
+        elif namespaces != namespaces_before:
+            for job in store.jobs.by_id.values():
+                if (job.namespace in namespaces) != (job.namespace in namespaces_before):
+                    slots |= dict.fromkeys(sorted(job.per_node))
         return slots
+
+    def _namespaces(self, policy: Policy | None) -> Iterator[str]:
+        yield from _peer_namespaces(policy)
+        if self._on_demand and policy is not None and policy.selector is not None:
+            yield policy.namespace
 
 
 def _peer_namespaces(policy: Policy | None) -> Iterator[str]:

@@ -54,6 +54,10 @@ class Urgency:
         """Return the feed's version that a node needs before it starts a workload of this namespace."""
         return max(self._network_version, self._rules_version.get(namespace, 0))
 
+    def has_selectors(self, namespace: str) -> bool:
+        """Return whether a policy selects jobs of this namespace, so that their labels decide their rules."""
+        return bool(self._selecting.get(namespace))
+
     def classify(self, store: StateStore, before: Catalog, delta: CatalogUpdate, version: int) -> Audience:
         """Return the audience of a delta that `before` does not have yet, and that will be part of `version`."""
         audience = Audience({EVERYTHING: None})
@@ -65,7 +69,7 @@ class Urgency:
             if POLICY_MARK in name:
                 audience.is_everyone = True
             elif (job := store.jobs.get(name)) is not None:
-                audience.is_everyone |= _is_available(store, name)
+                audience.is_everyone |= is_available(store, name)
                 audience.nodes |= {store.nodes.names[slot]: None for slot in sorted(job.per_node)}
         _add_topics(audience, store, before, delta)
         return audience
@@ -84,7 +88,7 @@ class Urgency:
         ended = Counter(allocation.rpartition(".")[0] for allocation, _ in delta.gone_endpoints)
         unlisted = (job for job, count in ended.items() if count >= len(before.endpoints.get(job, ())))
         relabelled = (*unlisted, *delta.gone_jobs, *(entry.id for entry in delta.jobs))
-        yield from (job for job in relabelled if self._selecting.get(namespace_of(job)))
+        yield from (job for job in relabelled if self.has_selectors(namespace_of(job)))
 
 
 def _add_topics(audience: Audience, store: StateStore, before: Catalog, delta: CatalogUpdate) -> None:
@@ -93,9 +97,9 @@ def _add_topics(audience: Audience, store: StateStore, before: Catalog, delta: C
     for endpoint in (*filter(None, map(before.endpoint, delta.gone_endpoints)), *delta.endpoints):
         jobs[endpoint.job] = audience.topics[endpoint.address] = None
     for entry in (*map(before.job, jobs), *delta.jobs):
-        audience.topics |= dict.fromkeys(_job_topics(entry))
+        audience.topics |= dict.fromkeys(job_topics(entry))
     names = dict.fromkeys((*jobs, *delta.gone_services, *(service.id for service in delta.services)))
-    audience.is_everyone |= any(_is_available(store, name) for name in names)
+    audience.is_everyone |= any(is_available(store, name) for name in names)
     for job in jobs:
         names |= store.jobs.selections.services_of.get(job, {})
     for service in (*filter(None, map(before.services.get, names)), *delta.services):
@@ -103,12 +107,14 @@ def _add_topics(audience: Audience, store: StateStore, before: Catalog, delta: C
         audience.is_everyone |= any(port.node_port for port in service.ports)
 
 
-def _is_available(store: StateStore, name: str) -> bool:
+def is_available(store: StateStore, name: str) -> bool:
+    """Return whether a job with this ID exists and has `consistency: available`."""
     job = store.jobs.get(name)
     return job is not None and job.number in store.jobs.available
 
 
-def _job_topics(entry: JobEntry) -> Iterator[str]:
+def job_topics(entry: JobEntry) -> Iterator[str]:
+    """Yield the topics of a job, apart from the topics of its services and addresses."""
     namespace = namespace_of(entry.id)
     yield entry.id
     if entry.subdomain:

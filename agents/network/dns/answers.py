@@ -202,7 +202,7 @@ class Zone:
             case [] | ["svc"] | ["pod"] | [_, "pod"]:
                 return Records()
             case [namespace, "svc"]:
-                return Records() if self._names_in[namespace] else None
+                return Records() if self._names_in[namespace] or self._catalog.is_partial else None
             case [dashed, _, "pod"] if self._is_ours(address := dashed.replace("-", ".")):
                 return Records([address])
             case [*name, "svc"]:

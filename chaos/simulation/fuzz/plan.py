@@ -420,6 +420,8 @@ class Plan(Struct, frozen=True):
     applications: tuple[ApplicationStep, ...] = ()
     catalog_messages_per_s: int = 100
     """With 0, the catalog's batches are as slow as in a large and busy cluster."""
+    catalog_bytes_per_s: int = 2 << 20
+    """With 0, nodes get partial catalogs from the start. With a few bytes, they change to them during the run."""
 
     @property
     def surviving_agents(self) -> tuple[str, ...]:
@@ -475,6 +477,7 @@ def draw_plan(seed: int, transport: Transport | None = None, available: bool | N
         shared_stall=draw_shared_stall(profile),
         subnet_prefix=stream(seed, "subnets").choice(SUBNET_PREFIXES),
         catalog_messages_per_s=stream(seed, "catalog").choice((0, 100)),
+        catalog_bytes_per_s=stream(seed, "catalog-bytes").choice((0, 25, *[2 << 20] * 4)),
     )
     if has_available_jobs(seed) if available is None else available:
         load, splits = draw_available(profile)

@@ -164,6 +164,7 @@ def _simulate(world: World, plan: Plan) -> Observations:
             "network.subnet_prefix": plan.subnet_prefix,
             "cluster.reservation_delay_s": 0,  # the default is longer than any run
             "links.catalog_messages_per_s": plan.catalog_messages_per_s,
+            "links.catalog_bytes_per_s": plan.catalog_bytes_per_s,
         }
         cluster = SimCluster(world, plan.profile, trace, plan.settings | overrides)
         cluster.unexpected_exits = unexpected_exits

@@ -9,6 +9,8 @@ from msgspec.structs import replace
 from chaos.simulation.mutations.registry import mutation
 from scheduler.model.networking.catalog import Endpoint, Service
 from scheduler.state.catalog import CatalogFeed
+from scheduler.state.catalog_parts import Delta
+from scheduler.state.catalog_views import View, Views
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import AttemptTable
 from scheduler.state.tables.nodes import NodeTable
@@ -16,6 +18,7 @@ from scheduler.state.tables.services import format_address
 from scheduler.state.urgency import ReuseGuard
 
 _endpoint, _service = CatalogFeed._endpoint, CatalogFeed._service
+_read_names = Views._read_names
 
 
 @mutation(
@@ -62,6 +65,17 @@ def ignore_change(self: NodeTable, slot: int, row: int) -> None:
 def reuse_never_near(self: ReuseGuard, store: StateStore, slot: int, rows: Collection[int]) -> bool:
     """Leave the end of an endpoint to the next batch, even if its address is reused."""
     return False
+
+
+@mutation(
+    "partial-catalog-not-withdrawn",
+    replaces="scheduler.state.catalog_views:Views._read_names",
+    checker="published-endpoints",
+    lesson="a node that no longer hears of a job must forget its addresses, because other jobs will get them",
+)
+def withdraw_nothing(self: Views, view: View, topics: dict[str, None], withdrawn: list[str]) -> list[Delta]:
+    """Let a node keep the entries of a name that has left its view."""
+    return _read_names(self, view, topics, [])
 
 
 @mutation(

@@ -284,6 +284,8 @@ class CatalogUpdate(Struct, frozen=True, tag=20, array_like=True):
     gateways: tuple[str, ...] = ()
     """The addresses of HTTP gateways, which may connect to dynamic host ports."""
     gone_gateways: tuple[str, ...] = ()
+    is_partial: bool | None = None
+    """The new value of `Catalog.is_partial`, if any. Only agents set it, for their own files and rules."""
 
 
 class CatalogGap(Exception):
@@ -309,6 +311,8 @@ class Catalog(Struct, eq=False):
     """By ``namespace/name``. Only `/v1/catalog` carries them; agents do not need them."""
     gateways: dict[str, None] = {}
     """The addresses of the HTTP gateways."""
+    is_partial: bool = False
+    """Whether it has only what one node uses, so that a missing service may still exist."""
     _pages: list[CatalogUpdate] = field(default_factory=list)
     _shared: dict[str, None] = {}
     """The jobs whose endpoints a copy of this catalog also refers to."""
@@ -319,19 +323,15 @@ class Catalog(Struct, eq=False):
         Replicas derive their catalogs at different indexes. One may never see a short-lived entry that another has
         sent, and its delta would then not remove it. Such a delta applies only if the result has this `digest`.
         """
-        if update.page == 0:
-            self._pages = []
-        if update.page != len(self._pages):
-            raise CatalogGap(f"page {update.page} of catalog {update.index} follows {len(self._pages)} pages")
-        self._pages.append(update)
-        if update.more:
-            return None
-        pages, self._pages = self._pages, []
-        if (update.generation, update.index) <= (self.generation, self.index):
+        pages = self.collect_pages(update)
+        offered, held = (update.generation, update.index), (self.generation, self.index)
+        # A replica may list further jobs on demand, without a change to its log.
+        is_addition = update.since == update.index and any(page.endpoints for page in pages)
+        if not pages or offered < held or (offered == held and not (self.is_partial or is_addition)):
             return None
         if not update.since:
             self.services, self.endpoints, self.policies, self.nodes, self.jobs = {}, {}, {}, {}, {}
-            self.gateways = {}
+            self.gateways, self.is_partial = {}, False
         elif (update.generation, update.since) != (self.generation, self.index):
             raise CatalogGap(f"a catalog delta starts at {update.since}, but the catalog is at {self.index}")
         whole = join_pages(pages)
@@ -339,6 +339,18 @@ class Catalog(Struct, eq=False):
             raise CatalogGap(f"the changes since catalog {self.index} do not lead to the replica's catalog")
         self.merge(whole)
         return whole
+
+    def collect_pages(self, update: CatalogUpdate) -> list[CatalogUpdate]:
+        """Take one page, and return all pages of the update if it is the last. Raises CatalogGap."""
+        if update.page == 0:
+            self._pages = []
+        if update.page != len(self._pages):
+            raise CatalogGap(f"page {update.page} of catalog {update.index} follows {len(self._pages)} pages")
+        self._pages.append(update)
+        if update.more:
+            return []
+        pages, self._pages = self._pages, []
+        return pages
 
     def digest_change(self, delta: CatalogUpdate) -> int:
         """Return the bits that a delta would flip in the catalog's digest, which is the XOR of its entries' hashes."""
@@ -356,6 +368,8 @@ class Catalog(Struct, eq=False):
     def merge(self, update: CatalogUpdate) -> None:
         """Apply an update's entries without checking its order."""
         self.generation, self.index, self.network = update.generation, update.index, update.network or self.network
+        if update.is_partial is not None:
+            self.is_partial = update.is_partial
         for name in update.gone_services:
             self.services.pop(name, None)
         for name in update.gone_policies:
@@ -440,6 +454,7 @@ class Catalog(Struct, eq=False):
             dict(self.jobs),
             self.routes,
             dict(self.gateways),
+            is_partial=self.is_partial,
             _shared=dict(self._shared),
         )
 
@@ -476,6 +491,7 @@ class Catalog(Struct, eq=False):
             tuple(self.jobs.values()),
             network=self.network,
             gateways=tuple(self.gateways),
+            is_partial=self.is_partial or None,
         )
 
     def members(self, service: Service, *, fallback: bool = False) -> list[Endpoint]:

@@ -1,7 +1,8 @@
 """The session messages with which an agent subscribes to parts of the catalog, and receives it in batches.
 
 Every node gets every change, in order, so its catalog is always the whole catalog at some log index. A subscription
-only decides *when*: a change to one of its *topics* is sent at once, together with all earlier changes.
+only decides *when*: a change to one of its *topics* is sent at once, together with all earlier changes. In a
+cluster that is too large or busy for that, a node gets a *partial* catalog, and its topics also decide what is in it.
 
 A topic is the ID of a job or service, the address of an endpoint or service, or the result of a function below.
 """
@@ -19,6 +20,7 @@ from scheduler.model.networking.catalog import CatalogGap, CatalogUpdate, join_p
 
 EVERYTHING: Final = "*"
 """The topic of every change."""
+RULES_PREFIX: Final = ":rules:"
 TOPICS_MAX: Final = 1024
 """A node that needs more subscribes to `EVERYTHING`."""
 TOPIC_CHARS_MAX: Final = 512
@@ -31,6 +33,11 @@ Topics = Annotated[tuple[Annotated[str, Meta(max_length=TOPIC_CHARS_MAX)], ...],
 def label_topic(namespace: str, key: str, value: str) -> str:
     """Return the topic of the jobs with a label. `namespace` may be `ALL_NAMESPACES`."""
     return f"{namespace}:{key}={value}"
+
+
+def rules_topic(job: str) -> str:
+    """Return the topic of the network rules in a job's file, without its endpoints."""
+    return RULES_PREFIX + job
 
 
 def docker_names_topic(namespace: str) -> str:
@@ -59,6 +66,13 @@ class CatalogBatch(Struct, frozen=True, gc=False, array_like=True, tag=35):
     """For a delta that continues an earlier session, the digest of the resulting catalog. See `Catalog.apply`."""
     subscription: int = 0
     """The number of the `CatalogSubscription` that it responds to, or 0."""
+    network_digests: tuple[int, int] | None = None
+    """Set if the catalog is partial: the digests of its nodes and gateways before and after this update.
+
+    The agent keeps them even if `since` is 0, and forgets them if the first digest is 0.
+    """
+    withdrawn: tuple[str, ...] = ()
+    """The IDs whose service, policy, job entry and endpoints leave a partial catalog before the pages apply."""
 
     def unpack(self) -> CatalogUpdate:
         """Return the page. Raises CatalogGap if a part is damaged, or the parts are too large."""

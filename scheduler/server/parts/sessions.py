@@ -138,6 +138,7 @@ class AgentSessions:
             check_open=check_open,
             catalog=catalog,
             catalog_messages_per_s=config.links.catalog_messages_per_s,
+            catalog_bytes_per_s=config.links.catalog_bytes_per_s,
         )
         handshake = Handshake(
             replica=context.node,

@@ -678,7 +678,7 @@ class JobTable:
         self.recharge(record)
         if self.workloads.put(record.id, record.group):
             self.selections.put_job(record.id, record.namespace, record.group.labels)
-        if record.id in self.networked or _shapes_catalog(record.spec):
+        if record.id in self.networked or _shapes_catalog(record.spec) or record.spec.is_available:
             self.networked[record.id] = self.networked_changed[record.id] = None
         self.gpu_demand.put(record.number, record.spec)
         set_member(self.gangs, record.number, record.spec.gang)

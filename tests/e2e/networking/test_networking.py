@@ -334,6 +334,27 @@ def test_node_reaches_a_new_service_before_the_next_batch_and_an_unused_one_when
 
 
 @pytest.mark.slow
+def test_node_with_a_partial_catalog_reaches_services_at_first_use_and_keeps_them(tmp_path: Path) -> None:
+    settings = ["--set=links.catalog_bytes_per_s=0"]
+    for node in ("a1", "a2"):
+        settings += [f"--set={node}:agent.labels=at={node}", f"--set={node}:agent.chaos_listen="]
+    with isolated_cluster(tmp_path, "--no-gateway", *settings, agents=2) as cluster:
+        probe = {"tcpSocket": {"port": 6379}, "periodSeconds": 1}
+        for name in ("first", "unused"):
+            run(cluster, name, "a1", SERVER, "6379", ports=[{"containerPort": 6379}], readinessProbe=probe)
+        run(cluster, "bare", "a1", SERVER, "6379", readinessProbe=probe)
+        assert ask(cluster, "client", "a2", "bare") == {"bare": "a1"}
+        without_lookup = "import socket; print(socket.create_connection(('242.64.0.1', 6379), 10).recv(9).decode())"
+        assert cluster.on_node("a2", sys.executable, "-c", without_lookup).stdout == "a1\n"
+        control(cluster, "kill", "a2")
+        control(cluster, "start", "a2")
+        assert ask(cluster, "second-client", "a2", "first") == {"first": "a1"}
+        control(cluster, "kill", "n1")
+        for name, answer in (("bare", "a1\n"), ("unused", "")):
+            assert cluster.on_node("a2", sys.executable, "-c", NODE_CLIENT, name, "10").stdout == answer
+
+
+@pytest.mark.slow
 def test_cut_off_node_prefers_the_copies_that_it_reaches(tmp_path: Path) -> None:
     with isolated_cluster(tmp_path, "--no-gateway") as cluster:
 

@@ -854,7 +854,8 @@ async def test_node_subscribes_to_what_it_uses_and_resolves_without_a_replica(
             return str(dns.query.udp(dns.message.make_query(name, "A"), node.gateway, 30).answer[0][0])
 
     assert client.connect(VIP, 80) == "refused"
-    await eventually(lambda: subscription._request.topics == (VIP, "n:role=api"), "it follows the IP and the peers")
+    topics = VIP, ":rules:n/client", "n:role=api"
+    await eventually(lambda: subscription.topics == topics, "it follows the IP, its own rules and their peers")
     table = node.network._rules.table
     assert table.is_listed_in(shell(f"nft --handle list table inet {table.name}"), with_elements=True)
 

@@ -55,6 +55,7 @@ QUICK = (
     "unready-endpoint-published",
     "ended-endpoint-kept",
     "reused-address-not-urgent",
+    "partial-catalog-not-withdrawn",
     "fenced-endpoint-last-known",
     "virtual-ip-not-from-state",
     "failure-recorded-as-complete",

@@ -53,11 +53,16 @@ def _differences(state: FSM, processes: Processes, catalogs: Mapping[str, Catalo
         ready = [endpoint for endpoint in catalog.full().endpoints if endpoint.ready and endpoint.address]
         listed = {(endpoint.allocation, endpoint.epoch): (endpoint.node, endpoint.address) for endpoint in ready}
         for key in sorted(listed | actual):
+            is_followed = key[0].rpartition(".")[0] in catalog.services
+            if catalog.is_partial and not is_followed and catalog.endpoint(key) is None:
+                continue  # a partial catalog that has a job's service has all of its endpoints
             if listed.get(key) != actual.get(key):
                 text = f"{key[0]} of epoch {key[1]} is ready at {actual.get(key, 'no address')}"
                 differences[node, key] = f"{text}, but the catalog of {node} has {listed.get(key, 'no ready endpoint')}"
         for name, job in sorted(store.jobs.by_id.items()):
             service = catalog.services.get(name)
+            if service is None and catalog.is_partial and not job.spec.is_available:
+                continue
             is_due = bool(job.spec.workload.ports) and not job.stopped
             # A declared service may have the job's name. Only the job's implicit service comes and goes with it.
             if (service is None or service.is_own) and is_due != (service is not None):

@@ -32,7 +32,7 @@ def test_progress_counts_only_for_the_nodes_own_allocations() -> None:
     world = SchedulerWorld("a1")
     world.submit(job())
     world.schedule()
-    registry = build(SessionRegistry, state=world.state, catalog_messages_per_s=0)
+    registry = build(SessionRegistry, state=world.state, catalog_messages_per_s=0, catalog_bytes_per_s=None)
     for node in ("a1", "a2"):
         registry._by_node[node] = Mock(node=node, progress={"default/web.0": node, "default/other.0": node})
     assert registry.progress() == {"default/web.0": "a1"}

@@ -5,18 +5,16 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 from random import Random
-from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.msgpack import encode
-from msgspec.structs import replace
 
 from agents.network.dns.lookups import REPEAT_S, LookupReporter
 from agents.network.overlay import NodeCatalog
 from agents.network.subscription import CONFIRM_S, KEPT_S, Subscription
 from scheduler.model.agent_protocol import Desired
-from scheduler.model.networking.catalog import POLICY_MARK, Catalog, CatalogGap, CatalogUpdate, Policy
+from scheduler.model.networking.catalog import POLICY_MARK, CatalogGap, CatalogUpdate, Policy
 from scheduler.model.networking.catalog_stream import (
     EVERYTHING,
     TOPICS_MAX,
@@ -27,62 +25,15 @@ from scheduler.model.networking.catalog_stream import (
     pack,
 )
 from scheduler.model.networking.network import ClusterNetwork
-from scheduler.sessions.catalog import BATCH_S_MAX, DELAY_S, CatalogPublisher
-from scheduler.sessions.fanout import Fanout
-from scheduler.sessions.session import AgentSession
+from scheduler.sessions.catalog import BATCH_S_MAX
 from scheduler.state import catalog as feeds
+from scheduler.state import catalog_parts
 from scheduler.state.catalog import CatalogFeed, Cursor
+from tests.support.scheduler.catalog_cluster import LAST, NODES, Cluster
 from tests.support.scheduler.scheduler_world import SchedulerWorld
 from tests.support.scheduler.services import job, put_service
-from tests.support.scheduler.sessions import HELLO, FakeConnection, session_of
 from tests.support.scheduler.snapshots import restored
 from tests.support.virtual_loop import run_virtually
-
-NODES = [f"a{number}" for number in range(10)]
-LAST = NODES[-1]
-"""It is the last to get each batch."""
-
-
-class Cluster:
-    """A replica with a session for each of `NODES`."""
-
-    def __init__(self, messages_per_s: int = 0, subnet_prefix: int = 24) -> None:
-        self.world = SchedulerWorld(*NODES, network=ClusterNetwork(subnet_prefix=subnet_prefix))
-        self.wires = {node: FakeConnection() for node in NODES}
-        sessions: dict[str, AgentSession] = {}
-        self.publisher = CatalogPublisher(CatalogFeed(self.world.state), sessions, messages_per_s)
-        self.fanout = Fanout(sessions, AsyncMock(), self.publisher)
-        for node, wire in self.wires.items():
-            sessions[node] = session_of(
-                self.world,
-                wire,
-                hello=replace(HELLO, node=node, catalog=(0, 0)),
-                catalog=self.publisher.feed,
-                mark_dirty=partial(self.fanout.mark, [node]),
-                subscribe=partial(self.publisher.subscribe, node),
-            )
-        self.tasks = [asyncio.create_task(session.serve()) for session in sessions.values()]
-        self.tasks.append(asyncio.create_task(self.fanout.run()))
-
-    async def wait(self, seconds: float = 2 * DELAY_S) -> None:
-        self.publisher.applied()
-        self.fanout.mark(NODES)
-        await asyncio.sleep(seconds)
-
-    def place(self, name: str, node: str = "a0", address: str = "", **fields: Any) -> None:
-        self.world.submit(job(name, **fields))
-        self.world.plan(self.world.at(f"default/{name}.0", node))
-        if address:
-            self.world.report(f"default/{name}.0", "running", address=address)
-
-    def batches(self, node: str = LAST) -> list[CatalogBatch]:
-        return [message for message in self.wires[node].sent if isinstance(message, CatalogBatch)]
-
-    def catalog(self, node: str = LAST) -> Catalog:
-        received = NodeCatalog()
-        for batch in self.batches(node):
-            received.on_committed(batch)
-        return received.current
 
 
 def test_messages_do_not_grow_with_the_rate_of_unrelated_changes() -> None:
@@ -205,7 +156,7 @@ def test_another_replica_sends_only_what_was_missed_unless_that_leaves_an_entry_
 
 def test_any_mix_of_batches_deltas_and_sessions_gives_the_catalog_at_its_index(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(feeds, "DELTAS_KEPT", 4)
-    monkeypatch.setattr(feeds, "BATCH_BYTES_MAX", 150)
+    monkeypatch.setattr(catalog_parts, "BATCH_BYTES_MAX", 150)
     rng, world, node, cursor = Random(0), SchedulerWorld("a1"), NodeCatalog(), Cursor()
     feed, services_at = CatalogFeed(world.state), {}
     for _ in range(500):

@@ -15,7 +15,7 @@ from scheduler.model.networking.catalog import DYNAMIC_PORTS, Catalog, CatalogGa
 from scheduler.model.networking.network import ClusterNetwork, NodeSubnet
 from scheduler.model.types import Capacity, NetworkRule
 from scheduler.planner.planner import Planner
-from scheduler.state import catalog, views
+from scheduler.state import catalog, catalog_parts, views
 from scheduler.state.catalog import CatalogFeed, describe_endpoint
 from scheduler.state.tables import services
 from tests.support.budget import seeds
@@ -168,9 +168,10 @@ def test_catalog_ignores_older_updates_and_detects_gaps() -> None:
 
 @pytest.mark.parametrize("seed", seeds(4))
 def test_deltas_add_up_to_the_catalog_of_a_restored_snapshot(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(catalog, "PAGE_BYTES_MAX", 600)
+    monkeypatch.setattr(catalog_parts, "PAGE_BYTES_MAX", 600)
     monkeypatch.setattr(catalog, "DELTAS_KEPT", 3)
     monkeypatch.setattr(catalog, "STEP_ENTRIES", 4)
+    monkeypatch.setattr(catalog_parts, "STEP_ENTRIES", 4)
     rng, world = Random(seed), SchedulerWorld("a1", "a2", network=ClusterNetwork())
     reader = CatalogReader(CatalogFeed(world.state))
     for step in range(250):
