@@ -772,11 +772,11 @@ def forecast(traces: Path, docs: Path | None, output: str) -> int:
 
 @bench.command()
 @_traces_option("the subdirectory swf_nasa")
-@_parts_option("first-half", "second-half")
+@_parts_option("first-half", "second-half", "saturated")
 @docs_option
 @output_option
 def waits(traces: Path, parts: tuple[str, ...], docs: Path | None, output: str) -> int:
-    """Compare the waits in Skerry's queue with first fit and EASY backfilling."""
+    """Compare the waits and utilisation of Skerry's queue with first fit and EASY backfilling."""
     from benchmarks.policies.waits import PARTS
 
     return _compare("waits", {part: PARTS[part] for part in parts}, traces, docs, output)

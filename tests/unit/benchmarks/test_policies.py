@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks.__main__ import main
-from benchmarks.policies import baselines, rebalance, sites, warm_pool
+from benchmarks.policies import baselines, rebalance, sites, waits, warm_pool
 from benchmarks.policies.baselines import QueuedJob
 from benchmarks.policies.planetlab import CLOUDSIM, read_days
 from benchmarks.policies.results import Measured, against_first, markdown_tables
@@ -138,3 +138,11 @@ def test_table_shows_changes_from_the_first_row_and_refuses_a_first_row_of_zero(
     assert markdown_tables(cells).splitlines()[2:] == ["| plain | 200.0 |", "| other | -25.0% (3 moves) |"]
     with pytest.raises(UsageError, match="is 0"):
         list(against_first("kWh", "day", [Measured("plain", 0), Measured("other", 0)]))
+
+
+def test_utilisation_counts_only_work_before_the_last_submission_and_needs_a_saturating_load(tmp_path):
+    (tmp_path / "swf_nasa").mkdir()
+    write_log(tmp_path / "swf_nasa", [(0, 1, 1)] * 3 + [(100, 500, 96), (110, 500, 64), (200, 500, 64)])
+    assert [cell.text for cell in waits.utilisation(tmp_path, half=1, scale=1)] == ["75.0%"] * 3
+    with pytest.raises(UsageError, match="offers a load of only"):
+        list(waits.utilisation(tmp_path, half=1, scale=100))
