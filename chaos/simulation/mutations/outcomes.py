@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 import numpy as np
 from msgspec.structs import replace
 
@@ -16,7 +18,7 @@ from scheduler.state.tables.jobs import JobRecord, Progress
 
 LOWEST_PRIORITY = -1_000
 
-_note_address = StateStore.note_address
+_note_addresses = StateStore.note_addresses
 
 
 @mutation(
@@ -76,15 +78,20 @@ def never_recreating(store: StateStore, job: JobRecord) -> bool:
 
 @mutation(
     "priority-forgotten",
-    replaces="scheduler.state.store:StateStore.note_address",
+    replaces="scheduler.state.store:StateStore.note_addresses",
     checker="preemption-by-priority",
     lesson="an attempt that loses its job's priority can be preempted by less important work",
 )
-def forget_priority(self: StateStore, row: int, address: str) -> None:
+def forget_priority(self: StateStore, addresses: Mapping[int, str]) -> None:
     """Give an attempt the lowest priority once its node reports it."""
-    _note_address(self, row, address)
-    attempts, rows = self.attempts, np.array([row], dtype=np.int64)
-    amounts = attempts.vectors(rows, self.nodes.capacities.resources)
+    _note_addresses(self, addresses)
+    for row in addresses:
+        _set_lowest_priority(self, row)
+
+
+def _set_lowest_priority(store: StateStore, row: int) -> None:
+    attempts, rows = store.attempts, np.array([row], dtype=np.int64)
+    amounts = attempts.vectors(rows, store.nodes.capacities.resources)
     if attempts.priority[row] != LOWEST_PRIORITY:
-        self.nodes.by_priority.move(rows, attempts.node.gather(rows), amounts, attempts.priority[row], LOWEST_PRIORITY)
+        store.nodes.by_priority.move(rows, attempts.node.gather(rows), amounts, attempts.priority[row], LOWEST_PRIORITY)
         attempts.priority[row] = LOWEST_PRIORITY

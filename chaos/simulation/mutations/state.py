@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice
 from weakref import WeakKeyDictionary
 
@@ -407,10 +407,11 @@ _counted: WeakKeyDictionary[StateStore, int] = WeakKeyDictionary()
     checker="equal-digests",
     lesson="if applying depends on anything outside the replicated state, the same log gives different states",
 )
-def note_every_other_start(self: StateStore, row: int, time_ms: int) -> None:
+def note_every_other_start(self: StateStore, times_ms: Mapping[int, int]) -> None:
     """Depend on a counter that is not in snapshots, so restored replicas diverge."""
-    number = _counted[self] = _counted.get(self, 0) + 1
-    _note_started(self, row, time_ms if number % 2 else time_ms + 1)
+    for row, time_ms in times_ms.items():
+        number = _counted[self] = _counted.get(self, 0) + 1
+        _note_started(self, {row: time_ms if number % 2 else time_ms + 1})
 
 
 @mutation(

@@ -45,6 +45,8 @@ QUICK = (
     "commit-earlier-term-by-count",
     "ack-before-sync",
     "apply-twice",
+    "capacity-freed-at-stop",
+    "quota-not-rechecked",
     "non-member-served",
     "truncate-committed",
     "renewal-without-quorum-round",

@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from chaos.checkers.base import Finding
+from chaos.simulation.mutations import apply_mutations
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.provisional import PROVISIONAL_BASE, JobMerge, ProvisionalAttempt
@@ -79,6 +80,20 @@ def test_node_allocated_beyond_its_overcommit_limit_is_found(monkeypatch: pytest
 
     assert filled(told=True).ok is True
     assert filled(told=False).ok is False
+
+
+def test_capacity_freed_at_stop_is_found_and_not_freed_again_at_exit() -> None:
+    """Freeing it twice would crash the replicas before they overfill a node."""
+    with apply_mutations(("capacity-freed-at-stop",)):
+        world = TracedWorld("a1", cpu=100)
+        world.submit(job())
+        world.schedule()
+        world.stop()
+        world.submit(job("next"))
+        world.schedule()
+        world.ends("default/web.0")
+        assert world.free("a1")[0] == 0
+    assert world.finding("capacity").ok is False
 
 
 def test_attempt_numbers_restart_after_scaling_down_and_up() -> None:
