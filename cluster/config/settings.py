@@ -20,7 +20,7 @@ SECRET_KEYS = frozenset({"security.chaos_token", "security.link_token", "securit
 """Never shown, logged or traced."""
 
 CERTIFICATE_LIFETIME_S = 30 * 86_400
-RESERVATION_DELAY_S = 8 * 3_600
+RESERVATION_DELAY_S = 4 * 3_600
 TOKEN_PATTERN = r"^([\x21-\x7e]{8,512})?$"  # noqa: S105  a pattern, not a token
 ID_PATTERN = r"^([a-z][a-z0-9-]{0,30})?$"
 CLUSTER_PATTERN = r"^[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?$"
@@ -75,11 +75,7 @@ class ClusterSection(_Section, frozen=True):
     ] = 0
     reservation_delay_s: Annotated[
         int,
-        Meta(
-            ge=0,
-            le=604_800,
-            description="longest wait before a batch job may reserve nodes, unless its pool is overloaded",
-        ),
+        Meta(ge=0, le=604_800, description="longest wait before a batch job may reserve nodes"),
     ] = RESERVATION_DELAY_S
 
 

@@ -4,11 +4,10 @@ Small allocations take capacity as soon as it is freed, so a gang or a large all
 has waited longest therefore gets the nodes that are closest to fitting it once their batch jobs end. It keeps them
 until it is placed, and no later job of its priority takes them over. Each node pool has at most one reservation.
 
-Reserved capacity is idle, so five rules limit the cost:
+Reserved capacity is idle, so four rules limit the cost:
 
 - Other work may use the capacity that the job will not need (`scheduler.state.spare`).
 - Most large batch jobs find a gap by themselves, and get some time to do so (`ReservationPass._delay_ms`).
-- Those jobs get no reservation while their pool has idled too much (`scheduler.state.tables.idle_budgets`).
 - A reservation does not wait for services, or for batch work that will not end soon (`Estimates.may_end`).
 - A reservation expires if the work that it waited for has ended and the job still is not placed (`UNUSED_MS`).
 
@@ -39,7 +38,6 @@ from scheduler.engine.constraints import colocation_domains, has_workload_rules
 from scheduler.engine.profiles import BUILT_IN, profile_name
 from scheduler.engine.rules.selectors import Int64s
 from scheduler.engine.rules.topology_spread import hard
-from scheduler.engine.usage import UNIT, dominant_share
 from scheduler.errors import JobError
 from scheduler.model.commands import Reserve
 from scheduler.model.containers.task import has_empty_dir
@@ -64,9 +62,9 @@ T = TypeVar("T")
 
 WAITED_MS: Final = 10_000
 """The shortest wait after which a job counts as starving."""
-FULL_DELAY_PERCENT: Final = 20
+FULL_DELAY_PERCENT: Final = 10
 """A batch job that needs this share of its pool waits for the whole delay, and a smaller one in proportion."""
-MAJORITY_DELAY_DIVISOR: Final = 32
+MAJORITY_DELAY_DIVISOR: Final = 16
 """A job that needs more than half of its pool rarely finds a gap, so its delay is this many times shorter.
 
 Giving all jobs that short delay turns a busy queue into first come, first served: the jobs that waited behind one
@@ -106,10 +104,7 @@ def reserve(store: StateStore, index: int, command: Reserve) -> Result:
             changes.append(("hold-released", {"index": index, "job": job.id}))
         for feature in store.features:
             changes.extend(feature.refresh(index, command.time_ms))
-        one_pass = ReservationPass(store, command.time_ms, command.delay_ms)
-        for pool, idle_share in one_pass.due_charges():
-            store.idle_budgets.charge(pool, idle_share, command.time_ms, command.delay_ms)
-        decision = one_pass.decide()
+        decision = ReservationPass(store, command.time_ms, command.delay_ms).decide()
     except JobError:  # raised only while deciding; the leader's controller hits the same error and quarantines the job
         decision = Decision()
     if decision.expiring is not None:
@@ -174,57 +169,11 @@ class ReservationPass:
     def command(self) -> Reserve | None:
         """Return the command to propose, or None if it would change nothing."""
         store, now_ms = self._store, self._now_ms
-        # Evaluate all, so that a JobError in any of them reaches the controller.
-        actions, charges, decision = list(_gang_actions(store, now_ms)), self.due_charges(), self.decide()
-        is_due = bool(actions or charges) or decision != Decision() or store.failures.is_outdated(now_ms)
+        # Evaluate both, so that a JobError in either reaches the controller.
+        actions, decision = list(_gang_actions(store, now_ms)), self.decide()
+        is_due = bool(actions) or decision != Decision() or store.failures.is_outdated(now_ms)
         is_due = is_due or any(feature.needs_refresh(now_ms) for feature in store.features)
         return Reserve(now_ms, self._delay_max_ms) if _useless_restart_holds(store, now_ms) or is_due else None
-
-    def due_charges(self) -> list[tuple[str, int]]:
-        """Return (pool, idle share) for each reservation that is due to be charged. See `IdleBudgets.charge`."""
-        store, charges = self._store, []
-        for reservation in store.holds.reservations():
-            job, holds = reservation.job, reservation.holds
-            with store.jobs.guard(job, "reserving capacity"):
-                charge_ms = store.idle_budgets.next_charge_ms(job.spec.pool, holds[0].since_ms, self._delay_max_ms)
-                if charge_ms is not None and self._delay_ms(job, len(holds)) and self._is_reached(charge_ms):
-                    charges.append((job.spec.pool, self._idle_share(reservation)))
-        return charges
-
-    def _idle_share(self, reservation: Reservation) -> int:
-        """Return the share of the pool that is reserved and free. On each node, the scarcest resource counts."""
-        estimates, job, idle_share = self._store.estimates, reservation.job, 0
-        need, share = estimates.need(job), self._share(job, 1)
-        for slot, count in Counter(hold.slot for hold in reservation.holds).items():
-            amounts = zip(estimates.free(slot), need, strict=True)
-            free_shares = [share * max(0, free) // needed for free, needed in amounts if needed]
-            idle_share += min([share * count, *free_shares])
-        return idle_share
-
-    def _share(self, job: JobRecord, count: int) -> int:
-        """Return the dominant share of `count` allocations, where `UNIT` is the job's whole pool."""
-        return count * dominant_share(job.usage, self._capacity_of(job.spec.pool), weight=1)
-
-    def _is_majority(self, job: JobRecord, count: int) -> bool:
-        return 2 * self._share(job, count) > UNIT
-
-    def _is_paused(self, job: JobRecord, count: int) -> bool:
-        """Return whether the job is subject to its pool's idle budget, and that is spent."""
-        until_ms = self._store.idle_budgets.paused_until_ms(job.spec.pool, self._delay_max_ms)
-        return not self._is_reached(until_ms) and self._delay_ms(job, count) > 0
-
-    def _follows_majority(self, holds: Sequence[Hold]) -> bool:
-        """Return whether a batch job on these nodes will free more than half of its pool at once.
-
-        The next such job may then reserve even during a pause, which saves draining the pool again.
-        """
-        store = self._store
-        slots = dict.fromkeys(hold.slot for hold in holds)
-        owners = dict.fromkeys(store.job_of(row) for slot in slots for row in store.nodes.rows[slot])
-        return any(
-            owner.spec.workload.kind == "batch" and self._is_majority(owner, owner.live if owner.spec.gang else 1)
-            for owner in owners
-        )
 
     def decide(self) -> Decision:
         """Decide on at most one change to the reservations. Further changes are left to the next pass.
@@ -282,8 +231,6 @@ class ReservationPass:
             with store.jobs.guard(job, "reserving capacity"):
                 holds = self._find_holds(job, ordinals, turns)
                 if holds is None:
-                    continue
-                if self._is_paused(job, len(ordinals)) and not self._follows_majority(holds):
                     continue
                 reservation = _reservation_of(store, job, holds, self._now_ms)
                 if all(_may_take_over(store, reservation, other) for other in replaced):
@@ -353,8 +300,6 @@ class ReservationPass:
                 if job.number in nominated or job in claimants or store.holds.has_bookings(job):
                     continue  # capacity is already set aside for it
                 ordinals = _next_ordinals(job)
-                if self._is_paused(job, len(ordinals)) and not self._is_majority(job, len(ordinals)):
-                    continue
                 since_ms = _waiting_since_ms(store, job, ordinals)
                 delay_ms = max(WAITED_MS, self._delay_ms(job, len(ordinals)))
                 if self._is_reached(since_ms + delay_ms) and _may_be_placed(store, job, ordinals):
@@ -364,8 +309,7 @@ class ReservationPass:
             job = store.jobs.by_number[number]
             with store.jobs.guard(job, "reserving capacity"):
                 is_unique = job.is_pinned or store.jobs.depends_on_workloads(job) or store.failures.of(job)
-                is_paused = self._is_paused(job, len(ordinals))
-                fit = job.feasibility_key, len(ordinals), job.spec.priority, job.spec.preemption, is_paused
+                fit = job.feasibility_key, len(ordinals), job.spec.priority, job.spec.preemption
                 key = number if is_unique or _uses_plugins(store, job) else fit
                 classes.setdefault(key, (job, ordinals))
         return list(classes.values())
@@ -383,10 +327,15 @@ class ReservationPass:
         # part is soon requeued. And while there are bookings, they leave no gaps to find.
         if spec.cron != NO_CRON or (spec.gang and job.live) or store.holds.has_bookings():
             return 0
-        longest_ms = self._delay_max_ms
-        if self._is_majority(job, count):
+        total, longest_ms = self._capacity_of(spec.pool), self._delay_max_ms
+        # The share of each resource of the pool, scaled so that the whole pool is `longest_ms`.
+        shares_ms = [
+            longest_ms * count * amount // total[name] for name, amount in job.usage.items() if total.get(name)
+        ]
+        share_ms = max(shares_ms, default=0)
+        if 2 * share_ms > longest_ms:
             return longest_ms // MAJORITY_DELAY_DIVISOR
-        return min(longest_ms, longest_ms * self._share(job, count) * 100 // (FULL_DELAY_PERCENT * UNIT))
+        return min(longest_ms, share_ms * 100 // FULL_DELAY_PERCENT)
 
     def _is_reached(self, time_ms: int) -> bool:
         """Return whether a Unix time has been reached. If not, record in `next_ms` when the answer will change."""

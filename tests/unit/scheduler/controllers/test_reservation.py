@@ -249,9 +249,9 @@ def test_reservation_ends_when_its_job_exceeds_the_quota(held):
 @pytest.mark.parametrize(
     ("nodes", "changes", "wait_ms"),
     [
-        (1, {}, 18_750),
+        (1, {}, 37_500),
         (2, {}, 600_000),
-        (20, {}, 150_000),
+        (20, {}, 300_000),
         (1, {"kind": "service"}, WAITED_MS),
         (1, {"priority": 1}, WAITED_MS),
     ],
@@ -531,4 +531,4 @@ def test_delay_depends_on_the_share_of_the_pool():
     world.schedule()
     small(world, "lost", pool="empty")
     small(world, "large", cpu_millicores=1000, pool="other")
-    assert holder_after(world, 18_750, 600_000) == "large"
+    assert holder_after(world, 37_500, 600_000) == "large"
