@@ -199,10 +199,10 @@ def test_report_does_not_examine_a_dependency_once_for_each_waiting_job() -> Non
     world = SchedulerWorld("a1")
     submit(world, "db", replicas=2)
     world.schedule()
-    for number in range(200):
+    for number in range(400):
         submit(world, f"web{number}", depends_on=["db", "missing"])
-    assert calls_in(lambda: world.runs("noisy/db.0")) < 200
-    assert calls_in(lambda: world.runs("noisy/db.1")) < 200 * 12
+    assert calls_in(lambda: world.runs("noisy/db.0")) < 400
+    assert calls_in(lambda: world.runs("noisy/db.1")) < 400 * 12
 
 
 def put_service(world: SchedulerWorld, name: str, ports: int = 1, **selector: str) -> str:
