@@ -40,20 +40,22 @@ class Listing:
             changed: The IDs of the changed jobs, services and policies, each with its new policy if it has one.
         """
         namespaces_before, slots = dict.fromkeys(self._rules_about), dict[int, None]()
+        job_ids: dict[str, None] = {}
         for name, policy in changed.items():
             self._rules_about.update(self._namespaces(policy))
             self._rules_about.subtract(self._namespaces(catalog.policies.get(name)))
             selected_before = catalog.services[name].jobs if name in catalog.services else ()
-            for job_id in (name, *selected_before, *store.jobs.selections.jobs_of.get(name, ())):
-                job = store.jobs.get(job_id)
-                is_selected = job_id in store.jobs.selections.services_of
-                is_named = job is not None and (is_selected or job.spec.workload.has_own_names)
-                is_named |= self._on_demand and job is not None and job.spec.is_available
-                if job is not None and is_named != (job_id in self._named):
-                    slots |= dict.fromkeys(sorted(job.per_node))
-                self._named.pop(job_id, None)
-                if is_named:
-                    self._named[job_id] = None
+            job_ids |= dict.fromkeys((name, *selected_before, *store.jobs.selections.jobs_of.get(name, ())))
+        for job_id in job_ids:
+            job = store.jobs.get(job_id)
+            is_selected = job_id in store.jobs.selections.services_of
+            is_named = job is not None and (is_selected or job.spec.workload.has_own_names)
+            is_named |= self._on_demand and job is not None and job.spec.is_available
+            if job is not None and is_named != (job_id in self._named):
+                slots |= dict.fromkeys(sorted(job.per_node))
+            self._named.pop(job_id, None)
+            if is_named:
+                self._named[job_id] = None
         self._rules_about = +self._rules_about
         namespaces = dict.fromkeys(self._rules_about)
         if (ALL_NAMESPACES in namespaces) != (ALL_NAMESPACES in namespaces_before):
