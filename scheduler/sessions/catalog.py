@@ -5,7 +5,7 @@ after another within a budget of messages. The next batch begins when all have h
 batches larger, but not more frequent. A small or quiet cluster does not use up the budget, so its batches do not wait.
 
 The size of the batches has a budget too. Above it there are none, and each node gets only the part of the catalog that
-it uses: see `scheduler.state.catalog_views`.
+it uses: see `scheduler.state.catalog_views`. A small cluster is exempt.
 """
 
 from __future__ import annotations
@@ -36,6 +36,8 @@ BYTES_BURST_S: Final = 60.0
 PARTIAL_S_MIN: Final = 600.0
 """Catalogs stay partial for at least this long, because going back sends every node the whole catalog."""
 REVIEW_INTERVAL_S: Final = 1.0
+FULL_NODE_ENTRIES: Final = 254
+"""A node and the endpoints that fill a subnet of the default size."""
 
 
 class ByteBudget:
@@ -46,6 +48,14 @@ class ByteBudget:
         self._burst_bytes = self._left_bytes = bytes_per_s * BYTES_BURST_S
         self._refilled_s = 0.0
         self._exceeded_s: float | None = None
+
+    def exempts(self, nodes: int) -> bool:
+        """Return whether a cluster is so small that one burst would serve it even if all nodes were full.
+
+        Its nodes always get the whole catalog. Otherwise one tenant's churn could take away the services that a node
+        needs when it is cut off. The traffic still has a bound: the changes times this small number of nodes.
+        """
+        return nodes * nodes * FULL_NODE_ENTRIES * ENTRY_BYTES < self._burst_bytes
 
     def try_spend(self, entries: int, now_s: float) -> bool:
         """Pay for sending this many entries. Return False if that exceeds the budget."""
@@ -87,7 +97,7 @@ class CatalogPublisher:
         self.feed = feed
         self._sessions = sessions
         self._bytes = None if bytes_per_s is None or not feed.supports_subscriptions else ByteBudget(bytes_per_s)
-        self._next_review_s = -math.inf
+        self._next_review_s = self._next_listing_review_s = -math.inf
         self._urgent: deque[str] = deque()
         self._awaiting_batch: deque[str] = deque()
         self._messages_per_s = messages_per_s
@@ -136,7 +146,12 @@ class CatalogPublisher:
         # A new store may be much larger than the last one.
         if self._bytes is not None and (now_s >= self._next_review_s or self.feed.has_new_store):
             self._next_review_s = now_s + REVIEW_INTERVAL_S
-            self._set_partial(self._bytes.is_exceeded(self.feed.entries_for_all_nodes(), now_s))
+            entries = 0 if self._bytes.exempts(self.feed.node_count) else self.feed.entries_for_all_nodes()
+            self._set_partial(self._bytes.is_exceeded(entries, now_s))
+        # Listing all jobs again is expensive, so a node that keeps reconnecting must not cause it each time.
+        if self.feed.is_partial and now_s >= self._next_listing_review_s:
+            self._next_listing_review_s = now_s + PARTIAL_S_MIN
+            self.feed.review_listing()
 
     def _set_partial(self, is_partial: bool) -> None:
         if is_partial != self.feed.is_partial:
@@ -156,19 +171,26 @@ class CatalogPublisher:
             self.feed.seal()  # the next round may find the feed in the middle of another large change
             self._caught_up = None
             done.set()
+            if self.feed.views.by_node:  # views can only be read from a current feed, which a round may never find
+                self._push_urgent()
+                self._schedule()
         else:  # the steps grow, so that they overtake a state that keeps changing
             asyncio.get_running_loop().call_soon(self._step, done, entries + entries // 256 + 1)
 
     def _publish(self) -> None:
         if not self._urgent or self.feed.views.by_node:  # a view is read from the current catalog
             self._catch_up()
+        if self._caught_up is None or not self.feed.views.by_node:  # otherwise the last step does it
+            self._push_urgent()
+        self._continue_batch()
+        self._is_due = False
+        self._schedule()
+
+    def _push_urgent(self) -> None:
         if not self._urgent:  # a change for many nodes makes the next delta larger, instead of queueing more
             self.feed.seal()
             self._urgent = deque(self._urgent_nodes())
         self._push(self._urgent, self.feed.sealed_version, SESSIONS_PER_DELAY)
-        self._continue_batch()
-        self._is_due = False
-        self._schedule()
 
     def _urgent_nodes(self) -> Iterable[str]:
         audience = self.feed.take_audience()
@@ -184,7 +206,9 @@ class CatalogPublisher:
     def _begin_batch(self, now_s: float) -> None:
         self._awaiting_batch = deque(self._nodes_without_view())
         entries = self.feed.begin_batch() * len(self._awaiting_batch)
-        if self._bytes is not None and not self.feed.is_partial and not self._bytes.try_spend(entries, now_s):
+        if self._bytes is None or self.feed.is_partial or self._bytes.exempts(self.feed.node_count):
+            return
+        if not self._bytes.try_spend(entries, now_s):
             self._set_partial(True)
 
     def _continue_batch(self) -> None:

@@ -31,7 +31,7 @@ from scheduler.model.networking.catalog import (
     Service,
     join_pages,
 )
-from scheduler.model.networking.catalog_stream import RULES_PREFIX, CatalogBatch, rules_topic
+from scheduler.model.networking.catalog_stream import EVERYTHING, RULES_PREFIX, CatalogBatch, rules_topic
 from scheduler.model.shares import namespace_of
 from scheduler.state.catalog_parts import Delta, Part, batched
 from scheduler.state.store import StateStore
@@ -142,6 +142,9 @@ class Views:
     def subscribe(self, node: str, topics: Iterable[str]) -> list[str]:
         """Replace a node's topics, and return the topics that had no subscriber before."""
         wanted = dict.fromkeys(topics)
+        if EVERYTHING in wanted and node in self.by_node:
+            # The view must keep its names until the whole catalog replaces it, which needs a read barrier.
+            wanted = {**self._topics_of_node.get(node, {}), EVERYTHING: None}
         new = [topic for topic in wanted if topic not in self.subscribers]
         for topic in _relink(node, wanted, self._topics_of_node, self.subscribers):
             self._mark([node], self._names_of_topic.get(topic, ()))

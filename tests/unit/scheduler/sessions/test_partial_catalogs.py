@@ -26,7 +26,8 @@ from scheduler.model.networking.catalog_stream import (
     rules_topic,
 )
 from scheduler.model.networking.network import ClusterNetwork
-from scheduler.sessions.catalog import BATCH_S_MAX, PARTIAL_S_MIN, ByteBudget
+from scheduler.sessions import catalog as publishing
+from scheduler.sessions.catalog import BATCH_S_MAX, DELAY_S, PARTIAL_S_MIN, ByteBudget
 from scheduler.state import catalog_parts, catalog_views
 from scheduler.state.catalog import CatalogFeed
 from tests.support.scheduler.catalog_cluster import LAST, Cluster
@@ -66,6 +67,71 @@ def test_cut_off_node_among_100_reaches_a_service_that_it_never_used() -> None:
         cut_off.set_cut_off(True)
         virtual_ip = cut_off.current.services["default/web"].address
         assert f"{virtual_ip} . 80 : {ADDRESS} . 80" in rules_of(cut_off.current, "a99").table.take_all()
+
+    run_virtually(main())
+
+
+@pytest.mark.parametrize(("nodes", "is_partial"), [(124, False), (125, True)])
+def test_churn_leaves_a_small_cluster_its_whole_catalog(
+    nodes: int, is_partial: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    begin_batch = CatalogFeed.begin_batch
+    monkeypatch.setattr(CatalogFeed, "begin_batch", lambda feed: begin_batch(feed) + 40_000)
+
+    async def main() -> None:
+        names = [f"a{number}" for number in range(nodes)]
+        cluster = Cluster(DEFAULTS.catalog_messages_per_s, bytes_per_s=DEFAULTS.catalog_bytes_per_s, nodes=names)
+        await cluster.wait()
+        cluster.place("web", address=ADDRESS)
+        await cluster.wait(2 * BATCH_S_MAX)
+        assert ("default/web" not in cluster.catalog().services) == is_partial
+
+    run_virtually(main())
+
+
+def test_node_keeps_its_view_while_it_waits_for_the_whole_catalog() -> None:
+    async def main() -> None:
+        cluster = Cluster(bytes_per_s=0)
+        cluster.place("web", address=ADDRESS)
+        await subscribe(cluster, "default/web")
+        cluster.tasks[-1].cancel()  # as if the fanout's read barrier did not return
+        await subscribe(cluster, EVERYTHING)
+        assert "default/web" in cluster.catalog().endpoints
+        cluster.world.ends("default/web.0")
+        await cluster.wait()
+        assert not cluster.catalog().endpoints
+
+    run_virtually(main())
+
+
+def test_view_is_updated_although_every_round_finds_a_large_change(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(publishing, "STEP_ENTRIES", 1)
+
+    async def main() -> None:
+        cluster = Cluster(bytes_per_s=0)
+        cluster.place("web", address=ADDRESS)
+        await subscribe(cluster, "default/web")
+        assert cluster.catalog().endpoints
+        cluster.world.ends("default/web.0")
+        for number in range(20):
+            for prefix in "ab":
+                cluster.world.submit(job(f"{prefix}{number}"))
+            cluster.publisher.applied()
+            await asyncio.sleep(DELAY_S / 2)
+        assert not cluster.catalog().endpoints
+
+    run_virtually(main())
+
+
+def test_replica_stops_listing_all_jobs_once_no_node_wants_them() -> None:
+    async def main() -> None:
+        cluster = Cluster(bytes_per_s=0)
+        await subscribe(cluster, EVERYTHING)
+        await subscribe(cluster)
+        await asyncio.sleep(PARTIAL_S_MIN)
+        cluster.place("batch", address=ADDRESS, ports=[])
+        await cluster.wait()
+        assert not cluster.publisher.feed.catalog.endpoints
 
     run_virtually(main())
 
