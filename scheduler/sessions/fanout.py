@@ -97,7 +97,7 @@ class Fanout:
         waiting = deque(sessions)
         while waiting:
             await self._catalog.refresh()
-            self._check_open()  # a fork may have ended since the barrier
+            self._check_open()  # since the barrier, a fork may have ended or the state may have diverged
             budget = PER_ITERATION
             while waiting and budget > 0:
                 stream = waiting.popleft().stream

@@ -50,7 +50,7 @@ class Handshake:
         wall_ms: Unix milliseconds, for display only.
         timing: The configured lease timing, from which agents derive their heartbeat interval.
         revert_guard: None for a fork, which may be behind its agents.
-        check_open: Raises SessionDenied while agents must go elsewhere.
+        check_open: Raises SkerryError while agents must go elsewhere.
     """
 
     def __init__(

@@ -198,13 +198,15 @@ class AgentSessions:
         service.on_switched.append(self._switch_sessions)
 
     def _check_sessions_open(self, *, provisional: bool) -> None:
-        """Raise SessionDenied unless agents of this kind are admitted now. Only one kind is at a time."""
+        """Raise SkerryError unless agents of this kind are served now. Only one kind is at a time."""
         node = self._context.node
         if self.fork_service.is_active and not provisional:
             message = f"replica {node} has no quorum, and schedules available jobs provisionally"
             raise SessionDenied(PROVISIONAL_REFUSAL, message, "try another replica, or open a provisional session")
         if provisional and not self.fork_service.is_active:
             raise SessionDenied("not-provisional", f"replica {node} has no active fork", "open a normal session")
+        if not provisional:
+            self.consistency_guard.check()  # sessions end gradually, and a push may already have passed its barrier
 
     def _is_catching_up(self) -> bool:
         """Return whether agents should try another replica, because this one is far behind a leader.

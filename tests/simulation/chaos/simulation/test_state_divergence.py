@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from typing import Any
 
@@ -11,6 +12,8 @@ from msgspec.structs import replace
 from chaos.simulation.loop.incarnation import INCARNATION
 from chaos.simulation.world import World
 from cluster.config.settings import RaftSection
+from scheduler.sessions.catalog import CatalogPublisher
+from scheduler.sessions.registry import SessionRegistry
 from scheduler.state.apply.jobs import job_lifecycle
 from testbed.sim.settings import REPLICAS, quiet
 from tests.support.budget import seeds
@@ -100,3 +103,38 @@ def test_diverged_state_is_replaced_and_its_agents_reconnect_elsewhere(
         assert len(cluster.running()) == 2 + EVERY
         assert cluster.store.rejected == 0
         assert not world.loop.failures
+
+
+def test_push_in_progress_ends_when_the_state_is_found_diverged(monkeypatch: pytest.MonkeyPatch) -> None:
+    settings(monkeypatch)
+    odd = breaks_on(monkeypatch)
+    refresh, end_all, is_ending = CatalogPublisher.refresh, SessionRegistry.end_all, asyncio.Event()
+    sent_meanwhile = []
+
+    async def refresh_late(publisher: CatalogPublisher) -> None:
+        if odd.get(INCARNATION.get().host.name):
+            await is_ending.wait()  # the push has passed its barrier
+        await refresh(publisher)
+
+    async def end_slowly(registry: SessionRegistry, why: str) -> None:
+        """Take several event loop iterations, as with hundreds of sessions."""
+        before = len(told(world, wrong, "send"))
+        is_ending.set()
+        for _ in range(10):
+            await asyncio.sleep(0)
+        sent_meanwhile.extend(event["type"] for event in told(world, wrong, "send")[before:])
+        await end_all(registry, why)
+
+    monkeypatch.setattr(CatalogPublisher, "refresh", refresh_late)
+    monkeypatch.setattr(SessionRegistry, "end_all", end_slowly)
+    with World(0, policy="random") as world:
+        cluster = SimCluster(world, nodes=6)
+        cluster.submit("one", *FOREVER)
+        world.run_for(2.0)
+        _, wrong = max((len(told(world, name, "conn")), name) for name in REPLICAS if name != leader_of(world))
+        odd[wrong] = True
+        for number in range(EVERY):
+            cluster.submit(f"odd{number}", *FOREVER)
+        world.run_for(1.0)
+        assert is_ending.is_set()
+        assert "Desired" not in sent_meanwhile
