@@ -23,7 +23,7 @@ from scheduler.state import ClusterState
 from scheduler.state.catalog import CatalogFeed
 
 IDLE_S = 15.0
-"""A session is closed after this long without a frame, or after half a lease if that is longer."""
+"""A session is closed after this long without a frame, or later if leases are long; see `_idle_s`."""
 IDLE_CHECKS = 10
 """How often all sessions are checked in that time. A timer for each would have to be moved for every frame."""
 GOODBYE_S = 1.0
@@ -74,11 +74,17 @@ class SessionRegistry:
             group.create_task(self._fanout.run(), name="fanout")
             group.create_task(self._reports.run(), name="reports")
             while True:
-                idle_s = max(IDLE_S, self.lease_ms() / 2000)
+                idle_s = self._idle_s()
                 since_s = asyncio.get_running_loop().time() - idle_s
                 await self._close_idle(since_s)
                 self.publisher.review_budget()
                 await asyncio.sleep(idle_s / IDLE_CHECKS)
+
+    def _idle_s(self) -> float:
+        """Return how long a session may be silent. A heartbeat may be a third of a lease late, even a sparse one."""
+        lease_ms = self.lease_ms()
+        interval_ms = self._timing.heartbeat_ms(lease_ms * MS_NS, self._node_count())
+        return max(IDLE_S, lease_ms / 2000, (interval_ms + lease_ms / 3) / 1000)
 
     async def _close_idle(self, since_s: float) -> None:
         for number, session in enumerate(list(self._by_node.values()), 1):
