@@ -166,6 +166,7 @@ class Agent:
         if network is not None:
             hooks = (network.addresses, *hooks, network, *fault_hooks)
             network.subscription.on_change = self.wakeup.set
+            network.subscription.live_jobs = self._reconciler.live_jobs
         self._file_updater = None
         if secret_files is not None and addresses is not None:
             running = self._reconciler.running

@@ -265,7 +265,7 @@ class NodeNetwork:
     def on_catalog(self, update: CatalogPage) -> None:
         """Take a page of a catalog update. Raises CatalogGap."""
         was_partial = self.catalog.is_partial
-        if self._catalogs.on_committed(update):
+        if self._catalogs.on_committed(update, self.subscription):
             self._follow_subnet()
             self._changed.set()
         if self.catalog.is_partial != was_partial:

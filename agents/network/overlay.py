@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from agents.network.subscription import Subscription
 from scheduler.model.agent_protocol import Key
 from scheduler.model.networking.catalog import Catalog, CatalogChanges, CatalogGap, CatalogUpdate, join_pages
 from scheduler.model.networking.catalog_stream import CatalogBatch, CatalogPage
@@ -28,6 +29,8 @@ class NodeCatalog:
         self._changes: CatalogChanges | None = None
         """The changes to `current` since `take_update`. None if only a full set can tell."""
         self._needs_full = False
+        self._kept_rules: list[str] = []
+        """The jobs whose rules stay although they were withdrawn. Each partial update reviews them."""
         self.network_digest = 0
         """See `AgentHello.network_digest`."""
         self._combine()
@@ -56,12 +59,12 @@ class NodeCatalog:
         if self._changes is not None:
             self._changes.add(delta)
 
-    def on_committed(self, page: CatalogPage) -> bool:
+    def on_committed(self, page: CatalogPage, subscription: Subscription | None = None) -> bool:
         """Take a page from the quorum, and return whether `current` may have changed. Raises CatalogGap."""
         try:
             update, digest = (page.unpack(), page.digest) if isinstance(page, CatalogBatch) else (page, None)
             if isinstance(page, CatalogBatch) and page.network_digests is not None:
-                applied = self._apply_partial(update, page.withdrawn, *page.network_digests)
+                applied = self._apply_partial(update, page, subscription, *page.network_digests)
             else:
                 applied, self.network_digest = self.committed.apply(update, digest), 0
         except CatalogGap:
@@ -79,7 +82,12 @@ class NodeCatalog:
         return self._combine()
 
     def _apply_partial(
-        self, page: CatalogUpdate, withdrawn: tuple[str, ...], kept_digest: int, new_digest: int
+        self,
+        page: CatalogUpdate,
+        batch: CatalogBatch,
+        subscription: Subscription | None,
+        kept_digest: int,
+        new_digest: int,
     ) -> CatalogUpdate | None:
         """Like `Catalog.apply`. A partial catalog also changes with the node's topics, so its index may stay equal."""
         catalog = self.committed
@@ -90,16 +98,22 @@ class NodeCatalog:
             raise CatalogGap(f"a partial catalog leads from {page.since} to {page.index}, but ours is at {held[1]}")
         if kept_digest not in (0, self.network_digest):
             raise CatalogGap(f"partial catalog {page.index} continues another list of nodes")
+        withdrawn = batch.withdrawn
         if not page.since:
             withdrawn = (*catalog.services, *catalog.endpoints, *catalog.policies, *catalog.jobs)
         names = dict.fromkeys(withdrawn)
+        sent = dict.fromkeys(policy.id for part in pages for policy in part.policies)
+        in_doubt = names | dict.fromkeys(self._kept_rules)
+        lost_rules = [name for name in in_doubt if name in catalog.policies and name not in sent]
+        if subscription is not None:
+            self._kept_rules = subscription.keep_rules(lost_rules, batch.subscription)
         removal = CatalogUpdate(
             page.generation,
             page.index,
             page.since,
             gone_services=tuple(name for name in names if name in catalog.services),
             gone_endpoints=tuple(key for name in names for key in catalog.endpoints.get(name, ())),
-            gone_policies=tuple(name for name in names if name in catalog.policies),
+            gone_policies=tuple(name for name in lost_rules if name not in self._kept_rules),
             gone_jobs=tuple(name for name in names if name in catalog.jobs),
             gone_nodes=() if kept_digest else tuple(catalog.nodes),
             gone_gateways=() if kept_digest else tuple(catalog.gateways),

@@ -7,7 +7,13 @@ import contextlib
 from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
-from scheduler.model.networking.catalog_stream import EVERYTHING, TOPIC_CHARS_MAX, TOPICS_MAX, CatalogSubscription
+from scheduler.model.networking.catalog_stream import (
+    EVERYTHING,
+    TOPIC_CHARS_MAX,
+    TOPICS_MAX,
+    CatalogSubscription,
+    rules_topic,
+)
 
 KEPT_S: Final = 6 * 3600
 """How long a name or virtual IP stays subscribed after its last use. Programs cache addresses far beyond the TTL."""
@@ -20,10 +26,12 @@ class Subscription:
 
     Attributes:
         on_change: Called when `next_request` has something new.
+        live_jobs: Returns the jobs with an attempt that runs on this node or may still start.
     """
 
     def __init__(self) -> None:
         self.on_change: Callable[[], None] = lambda: None
+        self.live_jobs: Callable[[], Collection[str]] = tuple
         self._required: dict[str, None] = {}
         self._used_s: dict[str, float] = {}
         """When each topic was last used, least recently used first."""
@@ -72,6 +80,24 @@ class Subscription:
             has_changed = True
         if has_changed:
             self._update_request()
+
+    def keep_rules(self, jobs: Collection[str], confirming: int) -> list[str]:
+        """Return the jobs whose withdrawn network rules the node must keep for now, and subscribe to those rules.
+
+        A replica withdraws rules when the job no longer has any, but also when the attempt has ended in its state. The
+        workload may then still start or run. Only a confirmed subscription excludes the second cause.
+
+        Args:
+            jobs: The jobs whose rules an update of a partial catalog would remove.
+            confirming: The number of the request that this update confirms, or 0.
+        """
+        if not jobs:
+            return []
+        followed = self.topics if self._request.number in (self._confirmed, confirming) else ()
+        live = self.live_jobs()
+        kept = [job for job in jobs if job in live and rules_topic(job) not in followed]
+        self.use(map(rules_topic, kept))
+        return kept
 
     def _update_request(self) -> None:
         topics = tuple(sorted(self._required | self._used_s))

@@ -158,9 +158,16 @@ class Reconciler:
 
     def live_epochs(self, allocation: str) -> tuple[int, ...]:
         """Return the epochs of `allocation` that are live, or assigned and not yet started."""
+        return tuple(epoch for name, epoch in self._live_or_waiting() if name == allocation)
+
+    def live_jobs(self) -> dict[str, None]:
+        """Return the IDs of the jobs with an attempt that is live, or assigned and not yet started."""
+        return {allocation.rpartition(".")[0]: None for allocation, _ in self._live_or_waiting()}
+
+    def _live_or_waiting(self) -> tuple[Key, ...]:
         assigned = (*self._assignments, *self._undecided)
         waiting = [key for key in assigned if key not in self._records and key not in self._exit_committed]
-        return tuple(epoch for name, epoch in (*self.live(), *waiting) if name == allocation)
+        return (*self.live(), *waiting)
 
     def running(self) -> list[Assignment]:
         """Return the assignments of the live attempts that have no stop order."""

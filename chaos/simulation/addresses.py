@@ -101,7 +101,7 @@ class SimNodeNetwork:
 
     def on_catalog(self, update: CatalogPage) -> None:
         """Take a page of a catalog update. Raises CatalogGap."""
-        if self._catalogs.on_committed(update):
+        if self._catalogs.on_committed(update, self.subscription):
             self._catalog_tracer.trace(self._catalogs.committed, self.subscription)
         self._follow_subnet()
 

@@ -13,6 +13,8 @@ import pytest
 from agents.network.overlay import NodeCatalog
 from agents.network.policy import LocalWorkload, policies_of
 from agents.network.ruleset import Node, Ruleset
+from agents.network.subscription import Subscription
+from agents.supervision.reconcile import Reconciler
 from cluster.config.settings import LinksSection
 from scheduler.jobspec.network import resolve_network_policy
 from scheduler.model import commands
@@ -231,6 +233,41 @@ def test_rules_arrive_before_their_workload_and_stay_while_the_node_asks() -> No
         cluster.world.ends("default/db.0")
         await subscribe(cluster, rules_topic("default/db"))
         assert "default/db" in cluster.catalog().policies
+
+    run_virtually(main())
+
+
+@pytest.mark.parametrize("reconnects", [False, True])
+@pytest.mark.parametrize("has_rules", [True, False], ids=["attempt ends", "job drops its rules"])
+def test_starting_workload_loses_its_rules_only_if_its_job_has_none(has_rules: bool, reconnects: bool) -> None:
+    async def main() -> None:
+        cluster, node, subscription, reconciler = Cluster(bytes_per_s=0), NodeCatalog(), Subscription(), Reconciler(1)
+        subscription.live_jobs = reconciler.live_jobs
+        subscription.session_started(is_supported=True)
+        wire = cluster.wires[LAST]
+
+        async def receive_catalog() -> None:
+            wire.sent.clear()
+            await cluster.wait()
+            for batch in cluster.batches():
+                node.on_committed(batch, subscription)
+
+        cluster.place("db", LAST, ingress=[], ports=[])
+        await receive_catalog()
+        reconciler.apply_desired(next(message for message in wire.sent if isinstance(message, Desired)))
+        if has_rules:
+            cluster.world.ends("default/db.0")
+        else:
+            cluster.world.submit(job("db", ports=[]))
+        cluster.place("next", LAST, ports=[])  # an end that the node has reported causes no push by itself
+        if reconnects:
+            cluster.publisher.feed.views.by_node[LAST].index = 0  # a new session's view starts afresh
+        await receive_catalog()
+        assert "default/db" in node.current.policies
+        wire.inbox.put_nowait(subscription.next_request())
+        await receive_catalog()
+        assert ("default/db" in node.current.policies) == has_rules
+        assert not subscription.keep_rules(["default/other"], 0)
 
     run_virtually(main())
 
