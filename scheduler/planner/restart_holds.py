@@ -125,7 +125,7 @@ class WithheldRestarts:
             return {}
         if job.spec.gang:
             own = next(iter(self.of(job).values()), None)
-        return quota_of(quota_respected_by(job, own, self._reached))
+        return self._store.namespaces.free_part(job.namespace, quota_of(quota_respected_by(job, own, self._reached)))
 
     def closed_to(self, job: JobRecord, *, is_holder: bool = False) -> list[int]:
         """Return the nodes where the job would shut out a holder, or take its address or ports."""

@@ -350,7 +350,7 @@ class RestartHolds(Struct, frozen=True):
         if quota_left is None and slot == NONE:
             return None
         if quota_left == 0 and not (grows and is_tied):
-            if not self._is_reshaped(job, row):
+            if not (grows and self._is_reshaped(job, row)):
                 return None
             slot = NONE  # a larger sibling has borrowed some of its quota, which other old attempts will give back
         lacks_quota = grows and not job.is_pinned and self.namespaces.quota_left(job.namespace, job.usage) == 0
@@ -409,7 +409,7 @@ class RestartHolds(Struct, frozen=True):
 
     def quota_held_against(self, job: JobRecord, ordinal: int = NONE) -> Amounts:
         """Return the part of its namespace's quota that an allocation must leave to holds."""
-        return quota_of(self.holding_quota_against(job, ordinal))
+        return self.namespaces.free_part(job.namespace, quota_of(self.holding_quota_against(job, ordinal)))
 
     def holding_quota_against(self, job: JobRecord, ordinal: int) -> list[RestartHold]:
         """Return the holds whose quota an allocation must leave alone."""

@@ -144,6 +144,14 @@ class NamespaceTable:
         row = self.named.get(namespace)
         return row is not None and bool(row.quota)
 
+    def free_part(self, namespace: str, held: Amounts) -> Amounts:
+        """Cut held amounts down to the unused quota. More would keep out a replacement that adds no usage."""
+        quota, used = self.get(namespace).quota, self.usage.of(namespace)
+        return {
+            name: min(amount, max(0, quota[name] - used.get(name, 0))) if name in quota else amount
+            for name, amount in held.items()
+        }
+
     def shortfalls(
         self,
         namespace: str,

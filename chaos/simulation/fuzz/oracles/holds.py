@@ -234,7 +234,9 @@ class HoldModel:
             else:
                 slot = NONE
         if store.namespaces.shortfalls(job.namespace, inherited_usage) and not (is_tied and grows):
-            return None
+            if not grows or previous.spec.replicas == job.spec.replicas:
+                return None
+            slot = NONE  # a job that changes its shape keeps what is left of the quota
         growth = Counter(job.usage) - inherited_usage
         return Restart(job, hold.ordinal, slot, sized_as=sized_as, is_tied=is_tied, grows=grows, growth=growth)
 

@@ -597,3 +597,12 @@ def test_service_is_retried_once_its_own_placement_admits_it_to_a_reservation() 
     world.submit(spec(cpu=400, replicas=2))
     world.lose("a3")
     assert sorted(world.settle()) == ["web.0", "web.1"]
+
+
+def test_hold_on_quota_that_is_not_free_does_not_keep_out_the_heir_of_a_lost_attempt() -> None:
+    world = two_nodes(spec(cpu=300), spec("other", 100, replicas=3, **RECREATE), quota=600)
+    assert not world.submit(spec("other", 500, replicas=1, **RECREATE)).code
+    finish(world)
+    set_quota(world, 300)
+    world.lose(world.formatted("default/web.0").node)
+    assert finish(world) == ["web.0"]
