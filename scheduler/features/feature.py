@@ -17,7 +17,7 @@ from scheduler.protocols import Trace
 from scheduler.replication.proposals import Consensus
 from scheduler.replication.rpc import Replicas
 from scheduler.state import ClusterState
-from scheduler.state.catalog import CatalogFeed
+from scheduler.state.catalog.feed import CatalogFeed
 from scheduler.state.hooks import FeatureState
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord

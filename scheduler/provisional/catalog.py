@@ -13,8 +13,8 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from scheduler.model.networking.catalog import Catalog, CatalogUpdate, Endpoint, Service, paginate
-from scheduler.state.catalog import CatalogFeed, Cursor
-from scheduler.state.catalog_parts import PAGE_BYTES_MAX
+from scheduler.state.catalog.feed import CatalogFeed, Cursor
+from scheduler.state.catalog.parts import PAGE_BYTES_MAX
 from scheduler.state.cluster_state import ClusterState
 
 T = TypeVar("T")

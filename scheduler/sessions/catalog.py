@@ -5,7 +5,7 @@ after another within a budget of messages. The next batch begins when all have h
 batches larger, but not more frequent. A small or quiet cluster does not use up the budget, so its batches do not wait.
 
 The size of the batches has a budget too. Above it there are none, and each node gets only the part of the catalog that
-it uses: see `scheduler.state.catalog_views`. A small cluster is exempt.
+it uses: see `scheduler.state.catalog.views`. A small cluster is exempt.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from contextlib import suppress
 from typing import Final
 
 from scheduler.sessions.session import AgentSession
-from scheduler.state.catalog import CatalogFeed
-from scheduler.state.catalog_parts import STEP_ENTRIES
+from scheduler.state.catalog.feed import CatalogFeed
+from scheduler.state.catalog.parts import STEP_ENTRIES
 
 DELAY_S: Final = 0.05
 """Changes are collected for this long."""

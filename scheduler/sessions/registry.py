@@ -20,7 +20,7 @@ from scheduler.sessions.redirect import end_sessions
 from scheduler.sessions.reports import ReportBatcher
 from scheduler.sessions.session import AgentSession
 from scheduler.state import ClusterState
-from scheduler.state.catalog import CatalogFeed
+from scheduler.state.catalog.feed import CatalogFeed
 
 IDLE_S = 15.0
 """A session is closed after this long without a frame, or later if leases are long; see `_idle_s`."""

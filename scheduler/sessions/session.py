@@ -49,7 +49,7 @@ from scheduler.sessions.tasks import SessionTasks
 from scheduler.sessions.volumes import InventoryTracker
 from scheduler.state import ClusterState
 from scheduler.state.apply.merge import is_past_merge
-from scheduler.state.catalog import CatalogFeed
+from scheduler.state.catalog.feed import CatalogFeed
 
 IMAGES_INTERVAL_S = 5.0
 VALUE_REQUESTS_MAX = 96

@@ -14,8 +14,8 @@ from scheduler.model.networking.catalog_stream import EVERYTHING, CatalogPage, C
 from scheduler.sessions.connection import SessionConnection
 from scheduler.sessions.desired_state import DesiredStateTracker, split_frames
 from scheduler.sessions.tasks import SessionTasks
-from scheduler.state.catalog import CatalogFeed, Cursor
-from scheduler.state.catalog_views import View
+from scheduler.state.catalog.feed import CatalogFeed, Cursor
+from scheduler.state.catalog.views import View
 
 Page = CatalogPage | Desired
 """A part of the ordered stream that tells an agent what to run."""

@@ -8,14 +8,14 @@ from msgspec.structs import replace
 
 from chaos.simulation.mutations.registry import mutation
 from scheduler.model.networking.catalog import Endpoint, Service
-from scheduler.state.catalog import CatalogFeed
-from scheduler.state.catalog_parts import Delta
-from scheduler.state.catalog_views import View, Views
+from scheduler.state.catalog.feed import CatalogFeed
+from scheduler.state.catalog.parts import Delta
+from scheduler.state.catalog.urgency import ReuseGuard
+from scheduler.state.catalog.views import View, Views
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import AttemptTable
 from scheduler.state.tables.nodes import NodeTable
 from scheduler.state.tables.services import format_address
-from scheduler.state.urgency import ReuseGuard
 
 _endpoint, _service = CatalogFeed._endpoint, CatalogFeed._service
 _read_names = Views._read_names
@@ -23,7 +23,7 @@ _read_names = Views._read_names
 
 @mutation(
     "unready-endpoint-published",
-    replaces="scheduler.state.catalog:CatalogFeed._endpoint",
+    replaces="scheduler.state.catalog.feed:CatalogFeed._endpoint",
     checker="published-endpoints",
     lesson="a process that has started cannot serve traffic until it passes its readiness probe",
 )
@@ -58,7 +58,7 @@ def ignore_change(self: NodeTable, slot: int, row: int) -> None:
 
 @mutation(
     "reused-address-not-urgent",
-    replaces="scheduler.state.urgency:ReuseGuard.is_reuse_near",
+    replaces="scheduler.state.catalog.urgency:ReuseGuard.is_reuse_near",
     checker="reused-address-withdrawn",
     lesson="a node that waits for the next batch would take the address's new owner for the previous one",
 )
@@ -69,7 +69,7 @@ def reuse_never_near(self: ReuseGuard, store: StateStore, slot: int, rows: Colle
 
 @mutation(
     "partial-catalog-not-withdrawn",
-    replaces="scheduler.state.catalog_views:Views._read_names",
+    replaces="scheduler.state.catalog.views:Views._read_names",
     checker="published-endpoints",
     lesson="a node that no longer hears of a job must forget its addresses, because other jobs will get them",
 )
@@ -80,7 +80,7 @@ def withdraw_nothing(self: Views, view: View, topics: dict[str, None], withdrawn
 
 @mutation(
     "virtual-ip-not-from-state",
-    replaces="scheduler.state.catalog:CatalogFeed._service",
+    replaces="scheduler.state.catalog.feed:CatalogFeed._service",
     checker="published-services",
     lesson="nodes get their catalogs from different replicas, so only the log can assign virtual IPs",
 )

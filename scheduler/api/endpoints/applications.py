@@ -54,7 +54,7 @@ from scheduler.model.types import NO_CRON, RequestId
 from scheduler.replication.proposals import Applied
 from scheduler.state import ClusterState
 from scheduler.state.apply.applications import changed_meanwhile, member_of
-from scheduler.state.catalog import CatalogFeed
+from scheduler.state.catalog.feed import CatalogFeed
 
 MEMBERS_PER_COST = 100
 """This many members double the work of summarizing an application."""

@@ -48,7 +48,7 @@ from scheduler.model.responses.services import (
 )
 from scheduler.model.types import Name, job_id
 from scheduler.provisional.catalog import ForkFeed
-from scheduler.state.catalog import CatalogFeed, describe_endpoint
+from scheduler.state.catalog.feed import CatalogFeed, describe_endpoint
 
 WAIT_MS_MAX = 30_000
 POLL_S = 0.05

@@ -38,7 +38,7 @@ from scheduler.model.features.autoscaling import (
     Point,
 )
 from scheduler.model.features.traffic import TrafficReport
-from scheduler.state.catalog_parts import STEP_ENTRIES
+from scheduler.state.catalog.parts import STEP_ENTRIES
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.usage.feed import OfJobs, Page
 from scheduler.usage.forecast import Forecast

@@ -27,7 +27,7 @@ from scheduler.sessions.relay import SESSION_REQUEST, AgentRelay
 from scheduler.sessions.secrets import ValueService
 from scheduler.sessions.session import AgentSession
 from scheduler.state import ClusterState
-from scheduler.state.catalog import CatalogFeed
+from scheduler.state.catalog.feed import CatalogFeed
 
 REDIRECT_ROUND_TRIP_S_MAX = 0.5
 """Agents are not redirected over slower links, because reconnecting would use up much of their lease."""

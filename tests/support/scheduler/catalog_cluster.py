@@ -18,7 +18,7 @@ from scheduler.model.networking.network import ClusterNetwork
 from scheduler.sessions.catalog import DELAY_S, CatalogPublisher
 from scheduler.sessions.fanout import Fanout
 from scheduler.sessions.session import AgentSession
-from scheduler.state.catalog import CatalogFeed
+from scheduler.state.catalog.feed import CatalogFeed
 from tests.support.scheduler.scheduler_world import SchedulerWorld
 from tests.support.scheduler.services import job
 from tests.support.scheduler.sessions import HELLO, FakeConnection, session_of

@@ -10,7 +10,7 @@ from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.networking.catalog import Catalog, CatalogUpdate, ServiceSpec
 from scheduler.model.types import ResolvedJob
-from scheduler.state.catalog import CatalogFeed, Cursor
+from scheduler.state.catalog.feed import CatalogFeed, Cursor
 from tests.support.scheduler.scheduler_world import SchedulerWorld
 
 

@@ -39,7 +39,7 @@ from scheduler.model.networking.catalog_stream import CatalogBatch, pack
 from scheduler.model.networking.network import NodeSubnet
 from scheduler.protocols import NoTrace
 from scheduler.server.restore import inspect as inspect_backup
-from scheduler.state.catalog import CatalogFeed
+from scheduler.state.catalog.feed import CatalogFeed
 
 DOCS = Path(__file__).parents[3] / "docs"
 PASSING = {

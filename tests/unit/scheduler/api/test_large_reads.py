@@ -12,7 +12,7 @@ from aiohttp.test_utils import RawTestServer
 from cluster.net.interfaces import Response
 from cluster.net.tcp import BODY_STEP_BYTES, web_response
 from scheduler.jobspec.resolve import resolve_object
-from scheduler.state.catalog import CatalogFeed
+from scheduler.state.catalog.feed import CatalogFeed
 from tests.support.clusters.large_cluster import get_json, idle_replica
 from tests.support.scheduler.scheduler_world import SchedulerWorld
 

@@ -10,7 +10,7 @@ from scheduler.model.commands import PutService
 from scheduler.model.networking.catalog import CatalogUpdate, ServicePort, ServiceSpec, paginate
 from scheduler.model.types import PlacementRules
 from scheduler.provisional.catalog import ForkFeed
-from scheduler.state.catalog import CatalogFeed, Cursor
+from scheduler.state.catalog.feed import CatalogFeed, Cursor
 from tests.support.scheduler.forks import WEB, WEB_0, ForkedWorld, available
 from tests.support.scheduler.scheduler_world import STOPPED, SchedulerWorld, job
 

@@ -11,7 +11,7 @@ from scheduler.sessions.catalog import CatalogPublisher
 from scheduler.sessions.connection import CLOSES_PER_ITERATION
 from scheduler.sessions.fanout import ATTEMPTS_PER_SESSION, PER_ITERATION, Fanout
 from scheduler.sessions.redirect import end_sessions
-from scheduler.state.catalog import CatalogFeed
+from scheduler.state.catalog.feed import CatalogFeed
 from tests.support.bursts import largest_step
 from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 from tests.support.scheduler.sessions import FakeConnection, session_of

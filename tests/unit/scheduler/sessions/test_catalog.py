@@ -14,7 +14,7 @@ from scheduler.model.networking.catalog_stream import EVERYTHING
 from scheduler.model.networking.network import ClusterNetwork
 from scheduler.sessions import catalog as publishing
 from scheduler.sessions.catalog import DELAY_S, SESSIONS_PER_DELAY, CatalogPublisher
-from scheduler.state.catalog import CatalogFeed, Cursor
+from scheduler.state.catalog.feed import CatalogFeed, Cursor
 from tests.support.scheduler.scheduler_world import SchedulerWorld
 from tests.support.scheduler.services import job
 from tests.support.virtual_loop import run_virtually

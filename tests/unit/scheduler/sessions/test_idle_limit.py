@@ -9,7 +9,7 @@ import pytest
 
 from scheduler.leases.table import LeaseTiming
 from scheduler.sessions.registry import SessionRegistry
-from scheduler.state.catalog import CatalogFeed
+from scheduler.state.catalog.feed import CatalogFeed
 from tests.support.scheduler.scheduler_world import SchedulerWorld
 from tests.support.virtual_loop import run_virtually
 

@@ -30,8 +30,9 @@ from scheduler.model.networking.catalog_stream import (
 from scheduler.model.networking.network import ClusterNetwork
 from scheduler.sessions import catalog as publishing
 from scheduler.sessions.catalog import BATCH_S_MAX, DELAY_S, PARTIAL_S_MIN, ByteBudget
-from scheduler.state import catalog_parts, catalog_views
-from scheduler.state.catalog import CatalogFeed
+from scheduler.state.catalog import parts as catalog_parts
+from scheduler.state.catalog import views as catalog_views
+from scheduler.state.catalog.feed import CatalogFeed
 from tests.support.scheduler.catalog_cluster import LAST, Cluster
 from tests.support.scheduler.scheduler_world import SchedulerWorld
 from tests.support.scheduler.services import job, put_service

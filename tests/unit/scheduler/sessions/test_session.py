@@ -24,7 +24,7 @@ from scheduler.sessions.heartbeats import RENEWALS_MAX
 from scheduler.sessions.reports import INTERVAL_S_MAX, NODES_MAX, REPORTS_MAX, ReportBatcher
 from scheduler.sessions.session import AgentSession
 from scheduler.sessions.statuses import STATUSES_MAX
-from scheduler.state.catalog import CatalogFeed
+from scheduler.state.catalog.feed import CatalogFeed
 from scheduler.state.results import StatusesResult, StatusResult
 from tests.support.scheduler.scheduler_world import SchedulerWorld, job
 from tests.support.scheduler.sessions import FakeConnection, session_of

@@ -26,9 +26,9 @@ from scheduler.model.networking.catalog_stream import (
 )
 from scheduler.model.networking.network import ClusterNetwork
 from scheduler.sessions.catalog import BATCH_S_MAX
-from scheduler.state import catalog as feeds
-from scheduler.state import catalog_parts
-from scheduler.state.catalog import CatalogFeed, Cursor
+from scheduler.state.catalog import feed as feeds
+from scheduler.state.catalog import parts as catalog_parts
+from scheduler.state.catalog.feed import CatalogFeed, Cursor
 from tests.support.scheduler.catalog_cluster import LAST, NODES, Cluster
 from tests.support.scheduler.scheduler_world import SchedulerWorld
 from tests.support.scheduler.services import job, put_service

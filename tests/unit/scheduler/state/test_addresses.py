@@ -11,7 +11,7 @@ from scheduler.model.networking.catalog import JobEntry
 from scheduler.model.networking.network import ClusterNetwork, NodeSubnet
 from scheduler.model.types import Capacity
 from scheduler.server.main import check_config
-from scheduler.state.catalog import CatalogFeed
+from scheduler.state.catalog.feed import CatalogFeed
 from tests.support.scheduler.scheduler_world import SchedulerWorld
 from tests.support.scheduler.services import CatalogReader, job
 from tests.support.scheduler.snapshots import restored

@@ -27,8 +27,8 @@ from scheduler.model.types import ResolvedJob
 from scheduler.planner.planner import FAILED_CYCLES_MAX, Planner
 from scheduler.sessions.catalog import CatalogPublisher
 from scheduler.state.apply.jobs.deployment import rollout_due
-from scheduler.state.catalog import CatalogFeed, Cursor
-from scheduler.state.catalog_parts import STEP_ENTRIES
+from scheduler.state.catalog.feed import CatalogFeed, Cursor
+from scheduler.state.catalog.parts import STEP_ENTRIES
 from tests.support.api_calls import api_call
 from tests.support.scheduler.scheduler_world import SchedulerWorld
 

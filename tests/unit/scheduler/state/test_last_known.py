@@ -16,7 +16,7 @@ from scheduler.model import commands
 from scheduler.model.types import Capacity, ContainerStatus, ExitReason
 from scheduler.state.apply.nodes.node_lifecycle import awaits_lost_nodes
 from scheduler.state.apply.placement.surplus import DEFERRAL_MS_MAX
-from scheduler.state.catalog import CatalogFeed
+from scheduler.state.catalog.feed import CatalogFeed
 from skerry.gateway.routing import Table
 from tests.support.scheduler.scheduler_world import BAD, SchedulerWorld
 

@@ -13,7 +13,7 @@ from scheduler.jobspec.network import resolve_network_policy
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.networking.catalog import CatalogChanges, NetworkPolicySpec, ServiceSpec
-from scheduler.state.catalog import CatalogFeed
+from scheduler.state.catalog.feed import CatalogFeed
 from tests.support.scheduler.scheduler_world import SchedulerWorld
 
 SERVICE = commands.PutService(ServiceSpec(name="all", selector={"app": "a"}, headless=True))

@@ -16,7 +16,7 @@ from scheduler.model import commands
 from scheduler.model.networking.catalog import CatalogUpdate, NetworkPolicySpec, Policy
 from scheduler.model.types import NetworkRule, Requirement, ResolvedJob
 from scheduler.state.apply.merge import runtime_digest
-from scheduler.state.catalog import CatalogFeed, Cursor
+from scheduler.state.catalog.feed import CatalogFeed, Cursor
 from tests.support.limits import shrink
 from tests.support.scheduler.scheduler_world import SchedulerWorld
 

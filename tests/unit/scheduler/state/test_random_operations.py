@@ -25,7 +25,7 @@ from scheduler.model.types import Taint, TaintEffect
 from scheduler.planner.planner import Planner
 from scheduler.state.apply.jobs import dependencies, deployment
 from scheduler.state.apply.placement import reservation
-from scheduler.state.catalog import CatalogFeed
+from scheduler.state.catalog.feed import CatalogFeed
 from tests.support.budget import seeds
 from tests.support.scheduler.scheduler_world import BAD, OK, STOPPED, SchedulerWorld
 from tests.support.scheduler.state_queries import job_detail

@@ -12,7 +12,7 @@ from scheduler.jobspec.resolve import resolve_object
 from scheduler.jobspec.routes import parse_route
 from scheduler.model import commands
 from scheduler.model.networking.routes import Backend
-from scheduler.state.catalog import CatalogFeed, Cursor
+from scheduler.state.catalog.feed import CatalogFeed, Cursor
 from tests.support.limits import shrink
 from tests.support.scheduler.scheduler_world import SchedulerWorld
 from tests.support.scheduler.services import job

@@ -15,8 +15,10 @@ from scheduler.model.networking.catalog import DYNAMIC_PORTS, Catalog, CatalogGa
 from scheduler.model.networking.network import ClusterNetwork, NodeSubnet
 from scheduler.model.types import Capacity, NetworkRule
 from scheduler.planner.planner import Planner
-from scheduler.state import catalog, catalog_parts, views
-from scheduler.state.catalog import CatalogFeed, describe_endpoint
+from scheduler.state import views
+from scheduler.state.catalog import feed as catalog
+from scheduler.state.catalog import parts as catalog_parts
+from scheduler.state.catalog.feed import CatalogFeed, describe_endpoint
 from scheduler.state.tables import services
 from tests.support.budget import seeds
 from tests.support.scheduler.scheduler_world import SchedulerWorld

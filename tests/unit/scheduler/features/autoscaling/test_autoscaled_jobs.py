@@ -14,7 +14,7 @@ from scheduler.jobspec.resolve import resolve_object
 from scheduler.model import commands
 from scheduler.model.features.autoscaling import DECISIONS_KEPT
 from scheduler.model.types import ResolvedJob
-from scheduler.state.catalog import CatalogFeed
+from scheduler.state.catalog.feed import CatalogFeed
 from scheduler.state.tables.jobs import REQUESTS_KEPT, JobRecord
 from tests.support.scheduler.scheduler_world import SchedulerWorld
 

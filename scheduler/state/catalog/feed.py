@@ -28,15 +28,15 @@ from scheduler.model.networking.routes import Backend
 from scheduler.model.responses.services import ServiceEndpoint, ServicePortSummary, ServiceSummary
 from scheduler.model.types import PortMapping, job_id
 from scheduler.state.apply.jobs.deployment import canary_versions
-from scheduler.state.catalog_parts import ITEMS_PER_ENTRY, STEP_ENTRIES, Delta, Part, batched, numbered
-from scheduler.state.catalog_views import View, Views
+from scheduler.state.catalog.listing import Listing
+from scheduler.state.catalog.parts import ITEMS_PER_ENTRY, STEP_ENTRIES, Delta, Part, batched, numbered
+from scheduler.state.catalog.urgency import Audience, ReuseGuard, Urgency
+from scheduler.state.catalog.views import View, Views
 from scheduler.state.cluster_state import ClusterState
-from scheduler.state.listing import Listing
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
 from scheduler.state.tables.nodes import REGISTRATION
 from scheduler.state.tables.services import format_address
-from scheduler.state.urgency import Audience, ReuseGuard, Urgency
 
 K = TypeVar("K")
 V = TypeVar("V")

@@ -33,9 +33,9 @@ from scheduler.model.networking.catalog import (
 )
 from scheduler.model.networking.catalog_stream import EVERYTHING, RULES_PREFIX, CatalogBatch, rules_topic
 from scheduler.model.shares import namespace_of
-from scheduler.state.catalog_parts import Delta, Part, batched
+from scheduler.state.catalog.parts import Delta, Part, batched
+from scheduler.state.catalog.urgency import Urgency, is_available, job_topics
 from scheduler.state.store import StateStore
-from scheduler.state.urgency import Urgency, is_available, job_topics
 
 WITHDRAWN_MAX: Final = 1024
 """A view that loses more names at once is sent again from the start."""

@@ -1,0 +1,1 @@
+"""Derive the service catalog from the replicated state, and decide which node gets what."""
