@@ -106,9 +106,8 @@ async def test_failed_starts_taint_the_node_only_if_its_own_test_fails_too(node:
         assert await node.rig.client.self_test(thorough=True) == ""
     sandboxer = node.rig.client.hello.pid
     limits = resource.prlimit(sandboxer, resource.RLIMIT_NOFILE)
-    used = {int(name) for name in os.listdir(f"/proc/{sandboxer}/fd")}
-    first_free = min(set(range(len(used) + 1)) - used)
-    resource.prlimit(sandboxer, resource.RLIMIT_NOFILE, (first_free, limits[1]))
+    # With any higher limit, a self-test that is still running could free descriptors below it.
+    resource.prlimit(sandboxer, resource.RLIMIT_NOFILE, (0, limits[1]))
     try:
         node.starts.failures += 1
         await node.fails("sandboxer", "Too many open files")
