@@ -26,8 +26,10 @@ STALE_FLOWS: Final = "UDP flows can outlast a stopped allocation, and evade poli
 _GET_GENERATION: Final = 10 << 8 | 16
 _GET_CONNTRACK_STATISTICS, _NETLINK_ERROR = 1 << 8 | 5, 2
 _GET_ELEMENTS, _DUMP_REQUEST, _NETLINK_DONE, _INET = 10 << 8 | 13, 0x301, 3, 1
-_ELEMENT_KEY: Final = (3, 1, 1, 1)
-"""The nested attributes NFTA_SET_ELEM_LIST_ELEMENTS, NFTA_LIST_ELEM, NFTA_SET_ELEM_KEY and NFTA_DATA_VALUE."""
+_ELEMENT: Final = (3, 1)
+"""The nested attributes NFTA_SET_ELEM_LIST_ELEMENTS and NFTA_LIST_ELEM."""
+_KEY, _DATA = (1, 1), (2, 1)
+"""NFTA_SET_ELEM_KEY and NFTA_SET_ELEM_DATA, each with its NFTA_DATA_VALUE."""
 _GENERATION_ID: Final = slice(24, 28)
 """Follows the netlink header, the nfgenmsg and the attribute's header."""
 _OWN_TABLE: Final = re.compile(r"sk[0-9a-f]{8}")
@@ -100,10 +102,10 @@ def _ask_netfilter(message_type: int) -> bytes:
         return link.recv(4096)
 
 
-def list_addresses(table: str, name: str) -> list[str]:
-    """Return the elements of a set of IPv4 addresses, without the cost of starting nft. Raises OSError."""
+def list_addresses(table: str, name: str) -> list[list[str]]:
+    """Return the IPv4 addresses in each element of a set or map, without the cost of starting nft. Raises OSError."""
     request = struct.pack("=B3x", _INET) + text_attribute(1, table) + text_attribute(2, name)
-    addresses: list[str] = []
+    addresses: list[list[str]] = []
     with netfilter_socket() as link:
         link.send(struct.pack("=IHHII", 16 + len(request), _GET_ELEMENTS, _DUMP_REQUEST, 0, 0) + request)
         messages = b""
@@ -114,7 +116,9 @@ def list_addresses(table: str, name: str) -> list[str]:
                 if code < 0:
                     raise OSError(-code, f"cannot list the set {name}")
                 return addresses
-            addresses += map(socket.inet_ntoa, _nested(messages[20:length], _ELEMENT_KEY))
+            for element in _nested(messages[20:length], _ELEMENT):
+                fields = b"".join((*_nested(element, _KEY), *_nested(element, _DATA)))
+                addresses.append([socket.inet_ntoa(fields[start : start + 4]) for start in range(0, len(fields), 4)])
             messages = messages[length:]
 
 

@@ -17,6 +17,7 @@ import structlog
 
 from agents.network import cut_off, files, host, routing
 from agents.network.addresses import AddressPool
+from agents.network.dns.lookups import Lookups
 from agents.network.dns.node_dns import NodeDns, has_own_resolv_conf
 from agents.network.dns.resolv_conf import DOMAIN
 from agents.network.forwarding import HostFirewall
@@ -26,10 +27,10 @@ from agents.network.netfilter import probe_queue
 from agents.network.policy import LocalWorkload, policies_of
 from agents.network.probe import probe_peers
 from agents.network.problems import NetworkProblems
-from agents.network.ruleset import USED_SERVICES, ConntrackFilter, Node, Ruleset, flows_of, is_ipv4
+from agents.network.ruleset import USED_SERVICES, WANTED_SERVICES, ConntrackFilter, Node, Ruleset, flows_of, is_ipv4
 from agents.network.saved_state import SavedState
 from agents.network.stale_flows import StaleFlows
-from agents.network.subscription import Subscription
+from agents.network.subscription import CONFIRM_S, NODE, PARTIAL_CONFIRM_S, Subscription
 from agents.network.table import Table
 from agents.prestart.hooks import POD, Launch, NodeFault, PrestartDelayed
 from agents.sandboxer.linux import firewall
@@ -39,7 +40,7 @@ from cluster.net.reachability import find_unreachable
 from scheduler.model.agent_protocol import Assignment, Key, ProbeReply, ProbeRequest
 from scheduler.model.containers.task import is_pod
 from scheduler.model.networking.catalog import Catalog, CatalogUpdate
-from scheduler.model.networking.catalog_stream import EVERYTHING, CatalogPage, rules_topic
+from scheduler.model.networking.catalog_stream import ALL_PEERS, EVERYTHING, CatalogPage, rules_topic
 from scheduler.model.networking.network import ClusterNetwork
 from scheduler.model.types import PortMapping
 
@@ -89,6 +90,8 @@ class NodeNetwork:
         adopted = files.read_workloads(self._saved.workloads_file)
         self._workloads = {(workload.allocation, workload.epoch): workload for workload in adopted}
         self.subscription = Subscription()
+        self.subscription.is_listed = lambda name: name in self.catalog.services or name in self.catalog.endpoints
+        self._peer_topics: dict[str, list[str]] = {}
         self._reserved: dict[Key, contextlib.ExitStack] = {}
         self._rules: Ruleset | None = None
         self._tunnel: routing.Tunnel | None = None
@@ -219,20 +222,38 @@ class NodeNetwork:
 
     async def _read_used_services(self) -> None:
         try:
-            self.subscription.use(await self._thread.run(host.list_addresses, self._bridge.name, USED_SERVICES))
+            used = await self._thread.run(host.list_addresses, self._bridge.name, USED_SERVICES)
+            self.subscription.renew([address for (address,) in used])
+            wanted = await self._thread.run(host.list_addresses, self._bridge.name, WANTED_SERVICES)
         except FileNotFoundError:  # there is no table yet
             return
         except OSError:
             self.subscription.use([EVERYTHING])
+            return
+        namespace_at = {workload.address: workload.namespace for workload in self.workloads} if wanted else {}
+        by_owner: dict[str, list[str]] = {}
+        for _, caller, address in wanted:
+            by_owner.setdefault(namespace_at.get(caller, NODE), []).append(address)
+        for owner, addresses in by_owner.items():
+            self.subscription.use(addresses, owner)
 
-    async def _follow(self, topics: Collection[str] = ()) -> None:
-        """Subscribe to topics, and wait until the rules and the catalog file are current for all topics."""
-        is_followed = bool(topics) and self.subscription.follows(topics)
-        self.subscription.use(topics)
-        if is_followed:
-            return  # a lookup of a name that is followed already must not wait for unrelated rules
-        await self.subscription.wait_until_confirmed()
-        await asyncio.shield(self._update())
+    async def _follow(self, lookups: Lookups) -> list[str]:
+        """Subscribe to topics. Wait briefly, and return those for which the rules and the catalog file are current."""
+        subscription = self.subscription
+        for namespace, topics in lookups.items():
+            subscription.use(topics, namespace)
+        requested = list(filter(subscription.has, itertools.chain(*lookups.values())))
+        is_followed = all(map(subscription.follows, requested))
+        if not is_followed:
+            await self._wait_for_replica()
+        followed = list(filter(subscription.follows, requested))
+        # A lookup of a name that is followed already must not wait for unrelated rules.
+        if not is_followed:
+            await asyncio.shield(self._update())
+        return followed
+
+    async def _wait_for_replica(self) -> None:
+        await self.subscription.wait_until_confirmed(PARTIAL_CONFIRM_S if self.catalog.is_partial else CONFIRM_S)
 
     async def _follow_replicas(self) -> None:
         while True:
@@ -333,7 +354,8 @@ class NodeNetwork:
         await asyncio.shield(self._update())
         is_restricted = bool(address and policies_of(self.catalog, local, self.catalog.policies.values()))
         if is_restricted:  # the node may not have followed the peers of its rules until now
-            await self._follow()
+            await self._wait_for_replica()
+            await asyncio.shield(self._update())
         if self._problems.failure:
             raise NodeFault(f"preparing its network: {self._problems.failure}")
         if self._rules is None:
@@ -436,15 +458,29 @@ class NodeNetwork:
         # A workload can outlive its attempt in the replicas' state, and a partial catalog must keep its rules.
         own_rules = [rules_topic(workload.job) for workload in workloads if workload.job in rules.catalog.policies]
         # Faults and captures can involve any workload, and must know its address from their first packet on.
-        self.subscription.require(
-            [EVERYTHING] if self._settings.chaos_listen else [*rules.enforcer.topics(), *own_rules]
-        )
+        if self._settings.chaos_listen:
+            self.subscription.require({NODE: [EVERYTHING]})
+        else:
+            self._peer_topics = rules.enforcer.topics()
+            self.subscription.require({NODE: own_rules, **self._peer_topics})
         try:
             await self._kernel_table.write(rules)
         finally:
             await self._thread.run(self._tunnel.update, delta, rules.catalog.nodes)
         self._stale_flows.add(stale_flows)
-        self._problems.warn_of_incomplete_rules(self._rules)
+        self._problems.warn_of_incomplete_rules(self._rules, self._namespaces_without_peers())
+
+    def _namespaces_without_peers(self) -> list[str]:
+        """Return the namespaces whose rules select peers that a partial catalog does not get."""
+        if not self.catalog.is_partial:
+            return []
+        subscription = self.subscription
+        is_refused = subscription.follows(ALL_PEERS)  # otherwise the catalog would be whole
+        return sorted(
+            namespace
+            for namespace, topics in self._peer_topics.items()
+            if (is_refused and ALL_PEERS in topics) or not all(map(subscription.has, topics))
+        )
 
     async def _set_up(self, network: ClusterNetwork, subnet: IPv4Network) -> None:
         """Create the bridge and the DNS server if necessary. Start with new rules if the node has changed."""
@@ -496,7 +532,7 @@ class NodeNetwork:
                 self._changed.set()
             if self._frozen or self._rules is None:
                 return
-            self._problems.warn_of_incomplete_rules(self._rules)
+            self._problems.warn_of_incomplete_rules(self._rules, self._namespaces_without_peers())
             if self._kernel_table.have_uplinks_changed():
                 self._invalidate()
             if not self._dns.check_server():

@@ -27,7 +27,6 @@ from msgspec.structs import replace
 
 from agents.network.balancing import Balancer, Flow, Target
 from agents.network.policy import EGRESS, INGRESS, Enforcer, LocalWorkload
-from agents.network.subscription import KEPT_S
 from agents.network.table import Table
 from agents.sandboxer.linux.network import FIRST_OFFSET, GATEWAY_OFFSET, Bridge, tunnel_name
 from scheduler.model.agent_protocol import Key
@@ -64,7 +63,16 @@ The outer packet inherits it, and no unprivileged socket can set it. A mark woul
 BEFORE_FIREWALL, AFTER_FIREWALL = "before_firewall", "after_firewall"
 """The chains that count the test packets of `agents.network.forwarding`."""
 USED_SERVICES: Final = "used_services"
-"""The set in which the kernel records the virtual IPs of new connections."""
+"""The set in which the kernel records the virtual IPs that carry traffic."""
+WANTED_SERVICES: Final = "wanted_services"
+"""The map in which the kernel records calls to virtual IPs without a backend, from (slot, caller) to the virtual IP.
+
+Each caller has 16 slots, so that a scan of the range cannot hide the calls of other workloads.
+"""
+_RECORD_USE: Final = (
+    f"ct original ip daddr {SERVICE_RANGE} ct status dnat add @{USED_SERVICES} {{ ct original ip daddr }}"
+)
+_RECORD_WANT: Final = f"add @{WANTED_SERVICES} {{ ip daddr & 0.0.0.15 . ip saddr : ip daddr }}"
 _TCP_OR_UDP: Final = "meta l4proto { tcp, udp }"
 _TO_PORT: Final = "meta l4proto . th dport"
 _ESTABLISHED: Final = "ct state established,related accept"
@@ -237,7 +245,7 @@ class Ruleset:
         services = self.catalog.services.values() if is_partial else ()
         self.table.set_elements("known_services", {s.address: "" for s in services if is_ipv4(s.address)})
         drop_unknown = ["ip daddr != @known_services drop"] if is_partial else []
-        self.table.put_chain("unserved", *drop_unknown, "goto refuse")
+        self.table.put_chain("unserved", _RECORD_WANT, *drop_unknown, "goto refuse")
 
     def _find_flows_of_gone_peers(self, delta: CatalogUpdate, stale: defaultdict[str, list[ConntrackFilter]]) -> None:
         """Add to `stale` the UDP flows of the removed endpoints that a network policy names as peers.
@@ -414,12 +422,9 @@ class Ruleset:
     def _add_translations(self) -> None:
         """Add the NAT chains: DNAT for DNS, virtual IPs and published ports, and SNAT so that replies return here."""
         table, node, ours = self.table, self.node, self._ours
-        # A full set misses addresses, but has enough of them to make the node subscribe to everything.
-        table.put_set(USED_SERVICES, f"type ipv4_addr; size {TOPICS_MAX + 1}; flags dynamic,timeout; timeout {KEPT_S}s")
         table.put_chain(
             "virtual",
             redirect_dns(node.gateway, node.dns_port),
-            f"ip daddr {SERVICE_RANGE} update @{USED_SERVICES} {{ ip daddr }}",
             f"ip daddr . {_TO_PORT} vmap @services",
         )
         table.put_chain(
@@ -462,6 +467,9 @@ class Ruleset:
         table, node = self.table, self.node
         cluster_range = node.network.range
         table.put_chain("refuse", "meta l4proto tcp reject with tcp reset", "reject")
+        recorded = f"size {4 * TOPICS_MAX}; flags dynamic,timeout"
+        table.put_set(USED_SERVICES, f"type ipv4_addr; {recorded}; timeout 60s")
+        table.put_set(WANTED_SERVICES, f"type ipv4_addr . ipv4_addr : ipv4_addr; {recorded}; timeout 2s")
         table.put_set("known_services", "type ipv4_addr")
         self._handle_unserved()
         outside = f"ip saddr != @nodes ip saddr != {cluster_range}"
@@ -480,12 +488,15 @@ class Ruleset:
             f"iifname {ANY_NODE} {self._is_vxlan} drop",
             f"iifname != {ANY_NODE} iifname != lo goto from_outside",
             f"iifname != {self._ours} accept",
+            _RECORD_USE,
             _ESTABLISHED,
             f"ip daddr {node.gateway} {_TCP_OR_UDP} th dport {node.dns_port} accept",
             f"ip saddr vmap @{EGRESS}",
             hook="filter hook input priority 0",
         )
-        table.put_chain("output", f"ip daddr {SERVICE_RANGE} goto unserved", hook="filter hook output priority 0")
+        table.put_chain(
+            "output", _RECORD_USE, f"ip daddr {SERVICE_RANGE} goto unserved", hook="filter hook output priority 0"
+        )
 
     def _add_port_filters(self) -> None:
         table, node = self.table, self.node
@@ -519,6 +530,7 @@ class Ruleset:
         self.table.put_chain(
             "forward",
             *uplink_guard(uplinks),
+            _RECORD_USE,
             _ESTABLISHED,
             f"iifname {ours} ct state invalid drop",
             f"iifname {ours} ip daddr {SERVICE_RANGE} goto unserved",

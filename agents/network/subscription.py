@@ -1,10 +1,15 @@
-"""Track the parts of the catalog that a node uses, so that its replica sends their changes at once."""
+"""Track the parts of the catalog that a node uses, so that its replica sends their changes at once.
+
+Workloads choose the topics, so their number and their rate of change are limited. Each topic has an *owner*, which is
+a namespace or the node itself. If there are too many, the owners get equal shares, and lose their oldest topics.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
+from itertools import chain, islice, zip_longest
 from typing import Final
 
 from scheduler.model.networking.catalog_stream import (
@@ -19,6 +24,15 @@ KEPT_S: Final = 6 * 3600
 """How long a name or virtual IP stays subscribed after its last use. Programs cache addresses far beyond the TTL."""
 CONFIRM_S: Final = 0.5
 """After waiting this long for the replica, the node makes do with the catalog that it has."""
+PARTIAL_CONFIRM_S: Final = 2.0
+"""The same for a partial catalog, where giving up fails the lookup. DNS clients wait 5 s by default."""
+CHANGE_INTERVAL_S: Final = 1.0
+CHANGES_BURST: Final = 256
+"""After this many changes, an owner's new topics are requested only once per `CHANGE_INTERVAL_S`."""
+NODE: Final = ""
+"""The owner of the topics that belong to no namespace."""
+_KEPT_RULES: Final = ":rules"
+"""The owner of the topics of `keep_rules`, which no traffic may displace."""
 
 
 class Subscription:
@@ -27,14 +41,21 @@ class Subscription:
     Attributes:
         on_change: Called when `next_request` has something new.
         live_jobs: Returns the jobs with an attempt that runs on this node or may still start.
+        is_listed: Returns whether the catalog has a job or service with this ID.
     """
 
     def __init__(self) -> None:
         self.on_change: Callable[[], None] = lambda: None
         self.live_jobs: Callable[[], Collection[str]] = tuple
-        self._required: dict[str, None] = {}
-        self._used_s: dict[str, float] = {}
-        """When each topic was last used, least recently used first."""
+        self.is_listed: Callable[[str], bool] = lambda _: False
+        self._required: Mapping[str, Collection[str]] = {}
+        self._used_s: dict[str, dict[str, float]] = {}
+        """By owner, when each topic was last used, least recently used first."""
+        self._next_change_s: dict[str, float] = {}
+        """By owner, when it may next change the request. A time in the past is saved-up credit."""
+        self._changed_owners: dict[str, None] = {}
+        self._requested_in: dict[str, int] = {}
+        """For each current topic, the number of the request that added it."""
         self._request = CatalogSubscription(1, ())
         self._sent = self._confirmed = 0
         self._is_responsive = False
@@ -54,32 +75,78 @@ class Subscription:
     @property
     def used(self) -> Collection[str]:
         """The names and virtual IPs that the node's workloads have used recently."""
-        return self._used_s
+        return {topic: None for topic in chain(*self._used_s.values()) if self.has(topic)}
 
-    def follows(self, topics: Iterable[str]) -> bool:
-        """Return whether the replica already sends the changes of these topics at once."""
-        is_requested = self.has_everything or all(topic in self._used_s for topic in topics)
-        return is_requested and self._confirmed == self._request.number
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether the replica has confirmed all current topics."""
+        return self._confirmed == self._request.number
 
-    def require(self, topics: Iterable[str]) -> None:
-        """Replace the topics that do not expire."""
-        required = dict.fromkeys(topics)
-        if required != self._required:
-            self._required = required
+    def has(self, topic: str) -> bool:
+        """Return whether a topic is requested."""
+        return self.has_everything or topic in self._requested_in
+
+    def follows(self, topic: str) -> bool:
+        """Return whether the replica already sends the changes of a topic at once."""
+        number = self._requested_in.get(EVERYTHING if self.has_everything else topic)
+        return number is not None and number <= self._confirmed
+
+    def require(self, topics: Mapping[str, Collection[str]]) -> None:
+        """Replace the topics that do not expire, given by owner."""
+        if topics != self._required:
+            self._required = topics
             self._update_request()
 
-    def use(self, topics: Iterable[str]) -> None:
-        """Subscribe to topics for `KEPT_S`, and forget the expired ones."""
-        now_s, used_s, has_changed = asyncio.get_running_loop().time(), self._used_s, False
+    def use(self, topics: Iterable[str], owner: str = NODE) -> None:
+        """Subscribe to topics for `KEPT_S`. Every call also forgets expired topics, and requests deferred ones."""
+        now_s, used_s = asyncio.get_running_loop().time(), self._used_s.setdefault(owner, {})
         for topic in topics:
-            kept = topic if topic in used_s or len(used_s) < TOPICS_MAX else EVERYTHING
-            has_changed |= used_s.pop(kept, None) is None
-            used_s[kept] = now_s
-        while used_s and next(iter(used_s.values())) < now_s - KEPT_S:
-            del used_s[next(iter(used_s))]
-            has_changed = True
-        if has_changed:
+            used_s.pop(topic, None)
+            used_s[topic] = now_s
+            if not self.has(topic):
+                self._changed_owners[owner] = None
+        if len(used_s) > 2 * TOPICS_MAX:
+            kept = _share(self._by_kind(used_s))
+            self._used_s[owner] = {topic: at_s for topic, at_s in used_s.items() if topic in kept}
+        has_expired = self._expire(now_s)
+        if self._take_change(now_s) or has_expired:
             self._update_request()
+
+    def renew(self, topics: Collection[str]) -> None:
+        """Like `use`, for topics whose user is unknown. They count for the node, and for the owners that have them."""
+        for owner, used_s in list(self._used_s.items()):
+            if owner != NODE and (owned := [topic for topic in topics if topic in used_s]):
+                self.use(owned, owner)
+        self.use(topics)
+
+    def _expire(self, now_s: float) -> bool:
+        has_expired = False
+        for owner, used_s in list(self._used_s.items()):
+            while used_s and next(iter(used_s.values())) < now_s - KEPT_S:
+                del used_s[next(iter(used_s))]
+                has_expired = True
+            if not used_s:
+                del self._used_s[owner]
+                self._next_change_s.pop(owner, None)
+        return has_expired
+
+    def _take_change(self, now_s: float) -> bool:
+        """Return whether an owner with new topics may change the request now, and charge it for that."""
+        earliest_s = now_s - CHANGES_BURST * CHANGE_INTERVAL_S
+        for owner in self._changed_owners:
+            next_s = max(earliest_s, self._next_change_s.get(owner, earliest_s))
+            if next_s <= now_s:
+                self._next_change_s[owner] = next_s + CHANGE_INTERVAL_S
+                return True
+        return False
+
+    def _by_kind(self, used_s: dict[str, float]) -> list[list[str]]:
+        """Split an owner's topics, newest first, so that external domains displace no services or virtual IPs."""
+        kinds: dict[tuple[bool, bool], list[str]] = {}
+        for topic in reversed(used_s):
+            is_name = "/" in topic
+            kinds.setdefault((is_name, self.is_listed(topic)), []).append(topic)
+        return list(kinds.values())
 
     def keep_rules(self, jobs: Collection[str], confirming: int) -> list[str]:
         """Return the jobs whose withdrawn network rules the node must keep for now, and subscribe to those rules.
@@ -96,15 +163,17 @@ class Subscription:
         followed = self.topics if self._request.number in (self._confirmed, confirming) else ()
         live = self.live_jobs()
         kept = [job for job in jobs if job in live and rules_topic(job) not in followed]
-        self.use(map(rules_topic, kept))
+        self.use(map(rules_topic, kept), _KEPT_RULES)
         return kept
 
     def _update_request(self) -> None:
-        topics = tuple(sorted(self._required | self._used_s))
-        if EVERYTHING in topics or len(topics) > TOPICS_MAX or any(len(topic) > TOPIC_CHARS_MAX for topic in topics):
-            topics = (EVERYTHING,)
+        self._changed_owners = {}
+        groups = [*self._required.values(), *chain(*map(self._by_kind, self._used_s.values()))]
+        topics = (EVERYTHING,) if EVERYTHING in chain(*groups) else tuple(sorted(_share(groups)))
         if topics != self._request.topics:
-            self._request = CatalogSubscription(self._request.number + 1, topics)
+            number = self._request.number + 1
+            self._request = CatalogSubscription(number, topics)
+            self._requested_in = {topic: self._requested_in.get(topic, number) for topic in topics}
             self.on_change()
 
     def session_started(self, *, is_supported: bool) -> None:
@@ -130,12 +199,19 @@ class Subscription:
         self._progress = asyncio.Event()
         self.on_change()
 
-    async def wait_until_confirmed(self) -> None:
+    async def wait_until_confirmed(self, timeout_s: float = CONFIRM_S) -> None:
         """Wait until the catalog is current for all topics so far. A node that is cut off waits at most once."""
         number = self._request.number
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(CONFIRM_S):
+            async with asyncio.timeout(timeout_s):
                 while self._is_responsive and self._confirmed < number:
                     await self._progress.wait()
         if self._confirmed < number:
             self._is_responsive = False
+
+
+def _share(groups: Iterable[Iterable[str]]) -> dict[str, None]:
+    """Take topics from each group in turn, until a request is full."""
+    in_turn = chain.from_iterable(zip_longest(*groups, fillvalue=""))
+    valid = {topic: None for topic in in_turn if 0 < len(topic) <= TOPIC_CHARS_MAX}
+    return dict.fromkeys(islice(valid, TOPICS_MAX))

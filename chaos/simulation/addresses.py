@@ -9,7 +9,7 @@ from typing import Any
 
 from agents.network.addresses import AddressPool
 from agents.network.overlay import NodeCatalog
-from agents.network.subscription import Subscription
+from agents.network.subscription import NODE, Subscription
 from agents.prestart.hooks import Launch
 from agents.sandboxer.linux.network import NetworkAttachment, VethConfig
 from agents.sandboxer.messages import Spec
@@ -41,7 +41,7 @@ class CatalogTracer:
         endpoints = {key: endpoint for of_job in catalog.endpoints.values() for key, endpoint in of_job.items()}
         services = {name: service.address for name, service in catalog.services.items()}
         addresses = dict.fromkeys(self._services, "") | services
-        followed = list(subscription.topics) if subscription.follows(()) else []
+        followed = list(subscription.topics) if subscription.is_confirmed else []
         self._tracer.emit(
             "catalog",
             generation=catalog.generation,
@@ -126,7 +126,7 @@ class SimNodeNetwork:
         if launch.assignment.ports and launch.assignment.allocation.endswith(".1"):
             self.subscription.use([launch.assignment.allocation.rpartition(".")[0]])
         if self._catalogs.current.is_partial:  # following only the latest job makes jobs leave the catalog too
-            self.subscription.require([launch.assignment.allocation.rpartition(".")[0]])
+            self.subscription.require({NODE: [launch.assignment.allocation.rpartition(".")[0]]})
         self._files.address_history = self.addresses.history()
 
     async def collect(self, live: frozenset[Key]) -> None:

@@ -136,7 +136,7 @@ class DesiredStream:
         return True
 
     def _needs_view(self) -> bool:
-        return self._catalog.is_partial and not self._wants_everything
+        return self._catalog.is_partial and not self._wants_everything and self._node not in self._catalog.whole_nodes
 
     def _choose_catalog(self) -> None:
         """Change between the whole catalog and a view, if necessary. Either then starts afresh."""
@@ -155,7 +155,9 @@ class DesiredStream:
 
     def _lacks_rules_for(self, desired: Desired | None) -> bool:
         """Return whether the agent would start a workload with outdated network policies or subnets."""
-        if self._view is not None:  # a new assignment may bring its job's rules into the view
+        if self._view is not None:  # a new assignment or stop record may bring its job's rules into the view
+            if desired and desired.stops and self._catalog.has_stop_records(self._node):
+                return True
             return self._view.is_outdated or bool(self._catalog.catalog.policies)
         for assignment in desired.assignments if desired else ():
             if self._catalog_sent.version < self._catalog.urgency.version_to_start(assignment.workload.namespace):

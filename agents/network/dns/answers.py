@@ -289,6 +289,19 @@ class Zone:
         return sorted(records[:RECORDS_MAX])
 
 
+def unknown_response(query: dns.message.Message) -> dns.message.Message:
+    """Return the response for a name that may exist, although a partial catalog lacks it.
+
+    That is SERVFAIL, unless a search list may have made the name: ``example.org.svc.cluster.local`` looks like a
+    service. musl ends its search at SERVFAIL, and would never ask for ``example.org``. Such a name gets NXDOMAIN
+    without an SOA record, which is not cached (RFC 2308, section 5). A short name's search still ends in SERVFAIL.
+    """
+    response = dns.message.make_response(query, recursion_available=True)
+    is_in_domain = _labels(query)[-2:] == DOMAIN.split(".")
+    response.set_rcode(dns.rcode.NXDOMAIN if is_in_domain else dns.rcode.SERVFAIL)
+    return response
+
+
 def _labels(query: dns.message.Message) -> list[str]:
     return [label.decode("latin-1").lower() for label in query.question[0].name.labels[:-1]]
 

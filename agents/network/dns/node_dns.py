@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection
 from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Final
 
 from agents.network import files, host
-from agents.network.dns.lookups import serve_lookups
+from agents.network.dns.lookups import Follow, serve_lookups
 from agents.network.dns.resolv_conf import resolv_conf
 from agents.network.dns.resolver_launcher import ResolverOptions, ensure_resolver, host_resolvers
 from agents.network.problems import NetworkProblems
@@ -51,7 +50,7 @@ class NodeDns:
         self._resolver_exits = 0
         """How many checks in a row have found the DNS server dead."""
 
-    async def ensure_server(self, subnet: IPv4Network, follow: Callable[[Collection[str]], Awaitable[None]]) -> int:
+    async def ensure_server(self, subnet: IPv4Network, follow: Follow) -> int:
         """Start or adopt the server, and return its port. `follow` gets the topics of its lookups. Raises OSError."""
         if self._lookups is None:
             self._lookups = await serve_lookups(self._lookups_socket, follow)

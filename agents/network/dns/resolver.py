@@ -16,9 +16,10 @@ from pathlib import Path
 from typing import Final
 
 import dns.message
+import dns.rcode
 import msgspec
 
-from agents.network.dns.answers import Zone
+from agents.network.dns.answers import Zone, unknown_response
 from agents.network.dns.lookups import LookupReporter
 from agents.network.dns.resolver_launcher import ResolverOptions
 from agents.network.dns.server import DnsServer
@@ -45,6 +46,7 @@ class Resolver:
         """Read the changes to the files."""
         if self._reader.refresh():
             self._zone.update(self._reader.catalogs.take_update())
+            self.lookups.is_partial = self._reader.catalogs.committed.is_partial
         with contextlib.suppress(OSError):
             status = self._workloads_file.stat()
             if (status.st_ino, status.st_mtime_ns) != self._workloads_version:
@@ -56,12 +58,18 @@ class Resolver:
         if not self._reports_lookups:
             return []
         self.refresh()
-        return self.lookups.report(self._zone.topics(query, self.namespace_of(client)))
+        namespace = self.namespace_of(client)
+        return self.lookups.report(self._zone.topics(query, namespace), namespace)
 
     def resolve(self, query: dns.message.Message, client: str) -> dns.message.Message | None:
         """See `server.Resolve`."""
         self.refresh()
-        return self._zone.answer(query, self.namespace_of(client), self._workload_at.get(client))
+        namespace = self.namespace_of(client)
+        response = self._zone.answer(query, namespace, self._workload_at.get(client))
+        if response is None or response.rcode() != dns.rcode.NXDOMAIN or not self.lookups.is_partial:
+            return response
+        is_certain = self.lookups.is_followed(self._zone.topics(query, namespace), namespace)
+        return response if is_certain else unknown_response(query)
 
     def namespace_of(self, client: str) -> str:
         """Return the namespace of the workload with an address."""

@@ -19,10 +19,11 @@ from msgspec.structs import replace
 from scheduler.model.networking.catalog import CatalogGap, CatalogUpdate, join_pages
 
 EVERYTHING: Final = "*"
-"""The topic of every change."""
+"""The topic of every change. It has no budget, so no workload or job file may make a node subscribe to it."""
+ALL_PEERS: Final = ":peers"
+"""Like `EVERYTHING`, but only for as many nodes as the budget allows. The others keep their partial catalogs."""
 RULES_PREFIX: Final = ":rules:"
 TOPICS_MAX: Final = 1024
-"""A node that needs more subscribes to `EVERYTHING`."""
 TOPIC_CHARS_MAX: Final = 512
 UNPACKED_BYTES_MAX: Final = 4 << 20
 _COMPRESSED_BYTES_MIN: Final = 4096

@@ -31,7 +31,7 @@ from scheduler.state.apply.jobs.deployment import canary_versions
 from scheduler.state.catalog.listing import Listing
 from scheduler.state.catalog.parts import ITEMS_PER_ENTRY, STEP_ENTRIES, Delta, Part, batched, numbered
 from scheduler.state.catalog.urgency import Audience, ReuseGuard, Urgency
-from scheduler.state.catalog.views import View, Views
+from scheduler.state.catalog.views import View, Views, stopping_jobs
 from scheduler.state.cluster_state import ClusterState
 from scheduler.state.store import StateStore
 from scheduler.state.tables.jobs import JobRecord
@@ -69,7 +69,9 @@ class CatalogFeed:
     def __init__(self, state: ClusterState, *, name_all_jobs: bool = True) -> None:
         self.views = Views()
         self.is_partial = False
-        """Whether nodes get only their views, unless they subscribe to everything."""
+        """Whether nodes get only their views, unless they subscribe to everything or are in `whole_nodes`."""
+        self.whole_nodes: dict[str, None] = {}
+        """The subscribers of `ALL_PEERS` for which the budget has room."""
         self._name_all_jobs = self._lists_all = name_all_jobs
         self._listing = Listing(on_demand=name_all_jobs)
         self.catalog = Catalog()
@@ -152,7 +154,7 @@ class CatalogFeed:
 
     def review_listing(self) -> None:
         """List all jobs without ports only if some node gets the whole catalog."""
-        if self.is_partial and EVERYTHING not in self.views.subscribers:
+        if self.is_partial and not self.whole_nodes and EVERYTHING not in self.views.subscribers:
             self._lists_all = False  # an endpoint that nobody needs is removed when it next changes
         else:
             self._list_all()
@@ -174,6 +176,10 @@ class CatalogFeed:
                 self._names[topic] = self._asked[topic] = None
             elif (slot := self.views.slot_at(store, topic)) is not None:
                 self._review(store, [slot])
+
+    def has_stop_records(self, node: str) -> bool:
+        """Return whether a node may run workloads that have no live attempt."""
+        return bool(stopping_jobs(self._state.store, node))
 
     def view_batches(self, generation: int, view: View, subscription: int = 0) -> Iterator[CatalogBatch]:
         """Like `batches`, for a node that gets only its view."""

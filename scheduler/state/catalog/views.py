@@ -17,7 +17,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from ipaddress import IPv4Network
-from itertools import takewhile
+from itertools import islice, takewhile
 from typing import Final
 
 from msgspec import Struct
@@ -120,6 +120,9 @@ class Views:
         self.subscribers: Index = {}
         self.by_node: dict[str, View] = {}
         self._topics_of_node: Index = {}
+        self._stopping_jobs: Index = {}
+        """By node, the jobs of its stop records: workloads that may still run, but have no live attempt."""
+        self._stopping_nodes: Index = {}
         self._outdated: dict[str, None] = {}
         self.reset(Catalog(), Urgency(), {})
 
@@ -158,6 +161,7 @@ class Views:
     def close(self, node: str) -> None:
         """Forget a node's view, if it has one."""
         self.by_node.pop(node, None)
+        _relink(node, {}, self._stopping_jobs, self._stopping_nodes)
 
     @property
     def has_outdated(self) -> bool:
@@ -210,6 +214,8 @@ class Views:
                 self.index_names(store, [name])
             if changes.policies:
                 self._mark(self.subscribers.get(rules_topic(name), ()))
+            if name in self._stopping_nodes:
+                self._mark(self._stopping_nodes[name])
             if changes.jobs and self.by_node:
                 self._mark_excerpts(endpoints.values())
             if not self._mark_followers(name, self._topics_of_name.get(name, ())):
@@ -346,12 +352,19 @@ class Views:
         """Like `_read_names`. Excerpts are few, so they are derived again and compared."""
         catalog, before = self._catalog, view.excerpts
         view.excerpts = {}
-        for name, endpoints in self._excerpted(store, view.node, topics).items():
+        stopping = stopping_jobs(store, view.node)
+        _relink(view.node, stopping, self._stopping_jobs, self._stopping_nodes)
+        needed = {name: tuple(rows.values()) for name, rows in self._excerpted(store, view.node, topics).items()}
+        for name in stopping:
+            # Any endpoint makes the node use the job's current labels.
+            count = 1 if self._urgency.has_selectors(namespace_of(name)) else 0
+            needed[name] = needed.get(name) or tuple(islice(catalog.endpoints.get(name, {}).values(), count))
+        for name, endpoints in needed.items():
             if name not in view.names and (endpoints or name in catalog.policies):
                 view.excerpts[name] = CatalogUpdate(
                     0,
                     0,
-                    endpoints=tuple(endpoints.values()),
+                    endpoints=endpoints,
                     policies=(catalog.policies[name],) if name in catalog.policies else (),
                     jobs=(catalog.jobs[name],) if endpoints and name in catalog.jobs else (),
                 )
@@ -376,6 +389,13 @@ class Views:
                     if endpoint.address == topic:
                         jobs.setdefault(endpoint.job, {})[row] = endpoint
         return jobs
+
+
+def stopping_jobs(store: StateStore, node: str) -> dict[str, None]:
+    """Return the jobs of a node's stop records."""
+    slot = store.nodes.slot_of.get(node)
+    records = () if slot is None else store.nodes.stops.of(slot)
+    return {allocation.rpartition(".")[0]: None for allocation, _ in records}
 
 
 def _relink(key: str, values: dict[str, None], forward: Index, backward: Index) -> list[str]:

@@ -48,7 +48,7 @@ from scheduler.model.networking.catalog import (
     ServicePort,
 )
 from scheduler.model.networking.network import NodeSubnet
-from scheduler.model.types import NetworkRule, PortMapping
+from scheduler.model.types import NetworkRule, PortMapping, Requirement
 from testbed.clusters.isolated_cluster import isolated_network
 from testbed.polling import eventually
 from testbed.sandboxer.rig import CLUSTER, Rig, assignment
@@ -870,3 +870,77 @@ async def test_node_subscribes_to_what_it_uses_and_resolves_without_a_replica(
     assert await asyncio.to_thread(lookup, "web") == VIP, "the first answer waits for the replica"
     monkeypatch.setattr(subscription, "on_change", lambda: None)
     assert await asyncio.to_thread(lookup, "unused") == "242.64.0.2", "but not for ever"
+
+
+@pytest.mark.slow
+async def test_partial_catalog_denies_a_name_only_after_the_replica_has_confirmed_it(world: World) -> None:
+    await world.publish(is_partial=True)
+    node = world.nodes[0]
+    client, subscription = await node.run("n/client.0"), node.network.subscription
+
+    def lookup(name: str) -> tuple[str, bool]:
+        """Return the response code, and whether a denial may be cached."""
+        with client.namespace.entered():
+            response = dns.query.udp(dns.message.make_query(name, "A"), node.gateway, 30)
+        return dns.rcode.to_text(response.rcode()), bool(response.authority)
+
+    subscription.use(["n/missing", "n:docker"])
+    subscription.confirm(subscription.next_request().number)
+    subscription.session_lost()
+    expected = {
+        "missing": ("NXDOMAIN", True),
+        "web": ("NOERROR", False),
+        "unused": ("SERVFAIL", False),
+        "9.0.64.242.in-addr.arpa": ("SERVFAIL", False),
+        # The search for an external name must go on.
+        "example.org.n.svc.cluster.local": ("NXDOMAIN", False),
+        "example.org.svc.cluster.local": ("NXDOMAIN", False),
+    }
+    assert {name: await asyncio.to_thread(lookup, name) for name in expected} == expected
+
+
+@pytest.mark.slow
+async def test_traffic_of_an_established_flow_renews_its_service(world: World) -> None:
+    await world.publish(REMOTE)
+    node = world.nodes[0]
+    workload, echo = await node.run("n/client.0"), world.outside.socket(socket.SOCK_DGRAM, 7, REMOTE.address)
+    used = f"set inet {bridge_name(CLUSTER, node.rig.node)} used_services"
+    for caller in (workload, world.machine):
+        client = caller.socket(socket.SOCK_DGRAM)
+        for _ in range(2):
+            shell(f"nft flush {used}")  # as if the element had expired
+            client.sendto(b"ping", (VIP, 7))
+            echo.sendto(*echo.recvfrom(9))
+            assert client.recv(9) == b"ping"
+            assert VIP in shell(f"nft list {used}")
+    await eventually(lambda: VIP in node.network.subscription.topics, "the node follows the service")
+
+
+@pytest.mark.slow
+async def test_scan_of_virtual_ips_neither_subscribes_to_everything_nor_hides_other_calls(world: World) -> None:
+    await world.publish(services=(), is_partial=True)
+    node = world.nodes[0]
+    scanner = (await node.run("other/scanner.0")).socket(socket.SOCK_DGRAM)
+    client = (await node.run("n/client.0")).socket(socket.SOCK_DGRAM)
+
+    def is_followed_during_scan() -> bool:
+        for number in range(5000):
+            scanner.sendto(b"", (f"242.64.{1 + number // 256}.{number % 256}", 7))
+        client.sendto(b"", (VIP, 7))
+        assert not node.network.subscription.has_everything
+        return VIP in node.network.subscription.topics
+
+    await eventually(is_followed_during_scan, "the node follows the client's service")
+    shell("nft list ruleset | nft --check -f -")
+
+
+@pytest.mark.slow
+async def test_node_warns_if_the_replica_refuses_the_peers_of_a_rule(world: World) -> None:
+    rule = NetworkRule("*", expressions=(Requirement("untrusted", "DoesNotExist"),))
+    await world.publish(policies=(Policy("n/db", (rule,)),), is_partial=True)
+    network = world.nodes[0].network
+    await world.nodes[0].run("n/db.0")
+    assert not network.problems
+    network.subscription.confirm(network.subscription.next_request().number)
+    await network._check()
+    assert "namespace n select more peers" in str(network.problems)

@@ -10,9 +10,9 @@ from unittest.mock import AsyncMock
 import pytest
 from msgspec.msgpack import encode
 
-from agents.network.dns.lookups import REPEAT_S, LookupReporter
+from agents.network.dns.lookups import PENDING_MAX, REPEAT_S, LookupReporter
 from agents.network.overlay import NodeCatalog
-from agents.network.subscription import CONFIRM_S, KEPT_S, Subscription
+from agents.network.subscription import CHANGE_INTERVAL_S, CHANGES_BURST, CONFIRM_S, KEPT_S, Subscription
 from scheduler.model.agent_protocol import Desired
 from scheduler.model.networking.catalog import POLICY_MARK, CatalogGap, CatalogUpdate, Policy
 from scheduler.model.networking.catalog_stream import (
@@ -190,12 +190,50 @@ def test_cut_off_node_waits_once_and_its_topics_are_limited_and_expire() -> None
             await subscription.wait_until_confirmed()
         assert clock() - began_s == pytest.approx(CONFIRM_S)
         subscription.use(map(str, range(TOPICS_MAX)))
-        assert subscription.has_everything
+        assert len(subscription.topics) == TOPICS_MAX
         await asyncio.sleep(KEPT_S + 1)
         subscription.use(["default/a"])
         request = subscription.next_request()
         assert request is not None
         assert request.topics == ("default/a",)
+
+    run_virtually(main())
+
+
+def test_flood_of_topics_displaces_neither_other_owners_nor_services_in_use() -> None:
+    async def main() -> None:
+        subscription = Subscription()
+        subscription.is_listed = "crawler/db".__eq__
+        subscription.use(["crawler/db"], "crawler")
+        subscription.use(["shop/web", "242.64.0.1"], "shop")
+        await asyncio.sleep(KEPT_S - 1)
+        subscription.renew(["242.64.0.1"])
+        flood = [f"org/site-{number}" for number in range(3 * TOPICS_MAX)]
+        subscription.require({"crawler": ["x" * 999, *flood], "shop": ["shop:app=web"]})
+        subscription.use(flood, "crawler")
+        assert len(subscription.topics) == TOPICS_MAX
+        assert {"crawler/db", "shop/web", "shop:app=web", flood[-1]} < set(subscription.topics)
+        await asyncio.sleep(2)
+        subscription.renew([f"242.65.{number // 256}.{number % 256}" for number in range(3 * TOPICS_MAX)])
+        assert "242.64.0.1" in subscription.topics
+
+    run_virtually(main())
+
+
+def test_flood_of_lookups_is_rate_limited_and_delays_no_other_namespace() -> None:
+    async def main() -> None:
+        subscription, reporter = Subscription(), LookupReporter("")
+        flood = [f"org/site-{number}" for number in range(2 * CHANGES_BURST)]
+        assert len(reporter.report(flood, "crawler")) == PENDING_MAX
+        assert reporter.report(["shop/web"], "shop")
+        for topic in flood:
+            subscription.use([topic], "crawler")
+        assert len(subscription.topics) <= CHANGES_BURST + 1
+        await asyncio.sleep(CHANGE_INTERVAL_S)
+        subscription.renew([])
+        assert subscription.has(flood[-1])
+        subscription.use(["shop/web"], "shop")
+        assert subscription.has("shop/web")
 
     run_virtually(main())
 
@@ -230,11 +268,11 @@ def test_flood_of_subscriptions_ends_the_session() -> None:
 def test_lookup_waits_for_the_agent_again_after_a_pause(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         reporter = LookupReporter("")
-        monkeypatch.setattr(reporter, "_send", AsyncMock())
+        monkeypatch.setattr(reporter, "_send", AsyncMock(return_value=frozenset()))
         reporting = asyncio.create_task(reporter.run())
         for pause_s, waits in ((0, True), (1, False), (REPEAT_S, False), (3 * REPEAT_S, True)):
             await asyncio.sleep(pause_s)
-            assert bool(reporter.report(["default/web"])) is waits
+            assert bool(reporter.report(["default/web"], "default")) is waits
         reporting.cancel()
 
     run_virtually(main())
