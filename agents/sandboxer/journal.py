@@ -241,8 +241,9 @@ class JournalWriter:
                 message = self._sock.recv(MESSAGE_BYTES_MAX, socket.MSG_DONTWAIT)
             except BlockingIOError:
                 return lines, traced, last, False
-            except ConnectionError:
-                message = b""
+            except ConnectionResetError:
+                # The sandboxer left a message unread. Linux reports that once, ahead of the records still queued.
+                continue
             if not message:
                 return lines, traced, last, True
             if message[:1] == RECORD:

@@ -1,7 +1,8 @@
-"""Journal compaction by the writer process."""
+"""The journal's writer process: compaction, and the death of the sandboxer."""
 
 from __future__ import annotations
 
+import socket
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -9,7 +10,7 @@ from typing import Any
 from agents.sandboxer import adoption
 from agents.sandboxer import journal as journal_file
 from agents.sandboxer.core import meta_to_record
-from agents.sandboxer.journal import COMPACT_BYTES, Journal
+from agents.sandboxer.journal import COMPACT_BYTES, DURABLE, RECORD, Journal, JournalWriter
 from agents.sandboxer.loop import Loop
 from agents.sandboxer.messages import AttemptMeta
 
@@ -54,3 +55,14 @@ def test_compaction_keeps_the_journal_small_and_equivalent(tmp_path: Path) -> No
     now, before = (adoption.rebuild(nothing_runs, which, "boot-1") for which in (read.records, records))
     assert now.state == before.state
     assert now.records == before.records
+
+
+def test_writer_gets_the_last_records_of_a_sandboxer_that_died_with_an_unread_acknowledgement(tmp_path: Path) -> None:
+    line = journal_file.encode_record({"k": "boot", "b": "boot-1"})
+    sandboxer, writer = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    with sandboxer, writer:
+        sandboxer.send(RECORD + b"2 " + line)
+        writer.send(DURABLE + b"1")
+        sandboxer.close()
+        lines, _, last, ended = JournalWriter(writer, str(tmp_path / "journal"), None)._receive_batch()
+    assert (lines, last, ended) == ([line], 2, True)
