@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from testbed.clusters.dev_cluster import CliCluster
+from testbed.polling import until
 
 pytestmark = pytest.mark.root
 
@@ -63,9 +64,11 @@ def test_application_is_updated_and_removed_as_a_unit(cluster: CliCluster, tmp_p
 
     removed = cluster.run("app", "rm", "shop")
     assert (removed.returncode, "volume default/data: kept" in removed.stdout) == (0, True), removed.stderr
+    until(lambda: "stopping" not in states().values(), "the allocations have exited")
     assert [name for name, state in states().items() if state != "stopped"] == ["default/separate"]
     assert cluster.run("app", "ls").stdout.split()[-4:] == ["default/shop", "0", "1", "0"]
-    assert [file.read_text() for file in cluster.directory.rglob("application-row")] == ["kept\n"]
+    rows = cluster.directory.glob("a*/volumes/local/default/data/data/application-row")
+    assert [file.read_text() for file in rows] == ["kept\n"]
 
     run([DB], "--app", "shop", "--wait")
     cluster.json("app", "rm", "shop", "--volumes")

@@ -14,6 +14,7 @@ import termios
 import time
 from collections.abc import Iterator
 from itertools import pairwise
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -99,7 +100,9 @@ def test_exec_passes_binary_streams_and_the_exit_code(cluster: CliCluster) -> No
         assert (ran.returncode, ran.stderr, ran.stdout == data) == (7, b"oops", True)
     missing = run(cluster, "exec", "daemon", "--", "no-such-program")
     assert (missing.returncode, b"no-such-program" in missing.stderr) == (1, True)
-    files = [file for file in cluster.directory.rglob("*") if file.suffix in (".jsonl", ".log")]
+    # Unlike rglob, os.walk skips a directory that an agent deletes meanwhile.
+    paths = (Path(parent, name) for parent, _, names in os.walk(cluster.directory) for name in names)
+    files = [file for file in paths if file.suffix in (".jsonl", ".log")]
     assert files
     assert not any(text in file.read_bytes() for file in files for text in (b"PRIVATE-INPUT", b"UFJJVkFURS1JTlBV"))
 

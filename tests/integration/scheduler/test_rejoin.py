@@ -203,8 +203,11 @@ async def test_reverted_follower_rejoins_without_a_service_manager(tmp_path: Pat
         leader = await cluster.whole(60.0)
         reverted, other = cluster.followers(leader)
         saved = {path: path.read_bytes() for path in (tmp_path / reverted).glob("log-*.seg")}
+        # The leader notices only the loss of an acknowledged entry. Without `other`, the commit proves that it is one.
+        await cluster.replicas[other].kill()
         await cluster.submit("forgotten", via=leader)
-        await cluster.until(lambda: has_all(cluster, reverted, {"forgotten"}))
+        await cluster.start(other)
+        await cluster.whole(60.0)
         await cluster.replicas[reverted].kill()
         for path, content in saved.items():
             path.write_bytes(content)
