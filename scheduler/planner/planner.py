@@ -853,6 +853,8 @@ class SchedulingCycle:
             own_slot = claimed.slots.item(position)
             planned = self.table.cache.peers(job.id).get(own_slot, 0)
             counts[position] = max(counts[position], own[own_slot] - planned)
+        if shared := self.restarts.shared_slots(job):
+            counts[np.isin(claimed.slots, list(shared))] = len(job.pending)
         return claimed.slots, counts
 
     def _held_for_spread(self, job: JobRecord) -> list[int]:

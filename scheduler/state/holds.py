@@ -171,6 +171,16 @@ def respected_by(job: JobRecord, ordinal: int, holds: Sequence[RestartHold]) -> 
     return [hold for hold in holds if hold.job.spec.priority >= job.spec.priority and not hold.is_shared_within(job)]
 
 
+def is_stalled_before(gang: JobRecord, job: JobRecord) -> bool:
+    """Return whether a gang is incomplete, and a job may therefore not count on its end.
+
+    The gang cannot finish without more capacity, which the job's claim might deny it. Between two incomplete gangs, a
+    requeue decides.
+    """
+    is_incomplete = bool(gang.gang_status.incomplete_ms)
+    return is_incomplete and gang.spec.priority >= job.spec.priority and not job.gang_status.incomplete_ms
+
+
 def precedes_later_nominations(job: JobRecord) -> bool:
     """Return whether a nominated allocation may start before the victims of its node's later nominations have exited.
 
@@ -607,16 +617,22 @@ class Holds:
     def eventually_available_to(self, job: JobRecord, slot: int, leaving: Sequence[int]) -> FreeCapacity:
         """Return what a node could offer a job once the attempts in `leaving` have ended, in order to reserve it.
 
-        Only nominations and the restart holds of services count. Bookings and batch work pass, and the new reservation
-        would replace the current one.
+        Nominations and the restart holds of services count. Bookings and batch work pass, and the new reservation
+        would replace the current one. But a batch job's hold does not pass while the job needs another node: it might
+        be waiting for one that this job has reserved.
         """
         free = FreeCapacity(self._nodes, self._attempts, slot, leaving)
         nominated = [holder for holder, _ in self.nominations_on(slot) if holder is not job]
         nominated = [holder for holder in nominated if not self.may_preempt(job, holder)]
         free.take(map(self.claim_of, nominated))
+        staying = []
         for restart in respected_by(job, NONE, self._restarts_on(slot)):
-            if restart.job is not job and restart.job.spec.workload.kind != "batch":
-                free.take([self.claim_of(restart.sized_as)])
+            holder = restart.job
+            if holder is job:
+                continue
+            if holder.spec.workload.kind != "batch" or is_stalled_before(holder, job) or free.check(holder) is not None:
+                staying.append(self.claim_of(restart.sized_as))
+        free.take(staying)
         return free
 
     def claim_of(self, job: JobRecord) -> Claim:

@@ -118,8 +118,10 @@ class RestartHolds(Struct, frozen=True):
         return next((other for other in range(job.admitted) if other in job.pending and other not in holders), NONE)
 
     def keep_remainder(self, job: JobRecord, row: int, *, has_heir: bool) -> None:
-        """Hold what no single allocation inherits of an ended attempt, if an update has changed count and size."""
-        if job.newest_row(self.attempts.ordinal[row]) != row or not self._is_reshaped(job, row):
+        """Hold what no single allocation inherits of an ended attempt, if the job's other allocations may need it."""
+        if job.newest_row(self.attempts.ordinal[row]) != row:
+            return
+        if not (self._is_reshaped(job, row) or self._is_needed_by_displaced(job, row)):
             return
         remainder = Counter(self.attempts.usage(row)) - Counter(job.usage if has_heir else {})
         if remainder and self.shared.are_awaited(job):
@@ -161,6 +163,22 @@ class RestartHolds(Struct, frozen=True):
         if job.stopped or job.is_system or not (is_replaced and self._is_updated(job, row)):
             return False
         return _changes_shape(job, self.jobs.spec_of(job, self.attempts.version[row]), self.attempts.usage(row))
+
+    def _is_needed_by_displaced(self, job: JobRecord, row: int) -> bool:
+        """Return whether a shrinking job gives up capacity while an allocation that it keeps has lost its node.
+
+        A job that goes from two replicas to one stops the second, even if only that one has a usable node.
+        """
+        attempts, is_ready = self.attempts, self.nodes.table.columns["ready"]
+        if job.stopped or job.is_pinned or not attempts.stop_index[row] or not is_ready[attempts.node[row]]:
+            return False
+        is_updated = self._is_updated(job, row)
+        count = job.admitted if job.spec.batch.parallelism else job.replicas
+        is_smaller = is_updated and not Counter(attempts.usage(row)) <= Counter(job.usage)
+        if attempts.ordinal[row] < count and not is_smaller:
+            return False
+        kept = job.newest[:count]
+        return not is_ready.gather(attempts.node.gather(kept[kept != NONE])).all()
 
     def _share(self, job: JobRecord, row: int, amounts: Amounts, now_ms: int) -> None:
         slot = self.attempts.node[row]

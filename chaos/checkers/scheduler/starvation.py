@@ -198,7 +198,8 @@ def _comes_after(bind: Event, system_bind: Event, jobs: dict[str, Event]) -> boo
     job = jobs.get(bind.text("job"))
     if job is None or any(map(job.has, ("system", "available", "together"))):
         return False
-    are_first = bind.number("attempt") == system_bind.number("attempt") == 1
+    # After an update, even a first attempt may inherit capacity.
+    are_first = job.number("version") == bind.number("attempt") == system_bind.number("attempt") == 1
     return are_first and priority_of(job) <= priority_of(jobs[system_bind.text("job")])
 
 

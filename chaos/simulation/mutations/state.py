@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from chaos.simulation.mutations.registry import mutation
 from cluster.sharding import Ring, position
-from scheduler.engine.rules.resources import port_key
+from scheduler.engine.rules.resources import Amounts, port_key
 from scheduler.fsm import FSM
 from scheduler.model.applications import Member
 from scheduler.model.commands import AllocationStatus, Command, Placement, ReleaseLock
@@ -27,6 +27,7 @@ from scheduler.state.apply.nodes.attributes import _eviction_deadlines
 from scheduler.state.apply.placement import reservation
 from scheduler.state.apply.placement.plan_apply import check_job
 from scheduler.state.apply.placement.preemption import Rejection
+from scheduler.state.claim_quota import ClaimQuota
 from scheduler.state.claims import Claim
 from scheduler.state.holds import Holds, Reservation, RestartHold
 from scheduler.state.pages import Int64s
@@ -97,6 +98,17 @@ def any_job_takes_over(self: reservation.ReservationPass, current: Sequence[Rese
 def everything_is_spare(self: Holds, reservation: Reservation, slot: int, count: int) -> list[Claim]:
     """Treat all free capacity of a reserved node as spare."""
     return []
+
+
+@mutation(
+    "reservation-ignores-held-quota",
+    replaces="scheduler.state.claim_quota:ClaimQuota._held_by_others",
+    checker="placeable",
+    lesson="a job that waits for a replacement's quota reserves the node that the replacement needs, so neither starts",
+)
+def no_quota_held(self: ClaimQuota, job: JobRecord, own: RestartHold | None) -> Amounts:
+    """Let a job reserve nodes although its quota is held for another."""
+    return {}
 
 
 @mutation(

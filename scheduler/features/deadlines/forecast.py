@@ -32,6 +32,7 @@ from scheduler.model.types import DEADLINE_REPLICAS_MAX, ResolvedJob
 from scheduler.model.units import format_duration
 from scheduler.state.apply.jobs.deployment import still_awaited
 from scheduler.state.blame import WorkingOn
+from scheduler.state.claim_quota import ClaimQuota
 from scheduler.state.estimates import NEVER
 from scheduler.state.evaluations import due_ms
 from scheduler.state.holds import BookedNode
@@ -84,6 +85,7 @@ class Forecaster:
         self._store = store
         self._table = store.feature(DeadlineTable)
         self._now_ms = now_ms
+        self._quota = ClaimQuota(store)
 
     @cached_property
     def _timeline(self) -> Timeline:
@@ -265,7 +267,8 @@ class Forecaster:
     def _is_over_quota(self, demand: Demand) -> bool:
         job = demand.job
         together = demand.count if job.spec.gang else 1
-        return bool(demand.count and self._store.namespaces.shortfalls(job.namespace, job.usage, together))
+        held = self._quota.held_against(job)
+        return bool(demand.count and self._store.namespaces.shortfalls(job.namespace, job.usage, together, held=held))
 
     def _judged(self, demand: Demand, finish_ms: int, nodes: tuple[BookedNode, ...] = ()) -> Booking:
         """Return the booking of a job that is expected to finish at `finish_ms`, with its state and the reason."""

@@ -132,11 +132,23 @@ class HoldModel:
         match hold.kind:
             case HoldKind.RESERVATION:  # it is valid on all of its nodes or on none
                 parts = (part for owner, part in self._stored if owner is holder and part.kind is hold.kind)
-                is_valid = all(self._is_current(holder, part) for part in parts)
+                is_valid = all(self._is_current(holder, part) for part in parts) and not self._lacks_quota(holder, job)
                 return outranks and is_valid and not job.is_system and not self._is_spare(holder, hold.slot, job)
             case HoldKind.BOOKING:
                 return outranks and not holder.stopped and not self._is_exempt_from_booking(job, holder)
         return False  # a nomination is no excuse, because it ends when its victims have exited
+
+    def _lacks_quota(self, holder: JobRecord, job: JobRecord) -> bool:
+        """Return whether a job's restart holds certainly deny the quota to the holder of a reservation."""
+        may_inherit = holder.live or any(restart.job is holder for restart in self._restarts)
+        is_peer = (holder.namespace, holder.spec.priority) == (job.namespace, job.spec.priority)
+        if may_inherit or not is_peer or job.delay.until_ms:
+            return False
+        held = Counter[str]()
+        for restart in self._restarts:
+            if restart.job is job:
+                held += Counter(job.usage) - restart.growth
+        return bool(held and self._store.namespaces.shortfalls(holder.namespace, holder.usage, held=held))
 
     def _is_spare(self, holder: JobRecord, slot: int, job: JobRecord) -> bool:
         """Return whether a job fits now, and also beside the holder once the node's only attempt has ended."""

@@ -42,15 +42,15 @@ from scheduler.errors import JobError
 from scheduler.model.commands import Reserve
 from scheduler.model.containers.task import has_empty_dir
 from scheduler.model.types import NO_CRON, RestartPolicy
-from scheduler.state import lost_quota
 from scheduler.state.apply.clock_steps import STEP_MS
 from scheduler.state.apply.jobs import gang_lifecycle
 from scheduler.state.apply.placement import plan_apply, system_claims
 from scheduler.state.blame import WorkingOn
+from scheduler.state.claim_quota import ClaimQuota
 from scheduler.state.claims import FreeCapacity
 from scheduler.state.estimates import LONG_RUN_MS, NEVER
 from scheduler.state.evaluations import due_ms
-from scheduler.state.holds import SHARED, Hold, HoldKind, Reservation
+from scheduler.state.holds import SHARED, Hold, HoldKind, Reservation, is_stalled_before
 from scheduler.state.results import Change, Result
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE
@@ -160,6 +160,7 @@ class ReservationPass:
 
     def __init__(self, store: StateStore, now_ms: int, delay_ms: int) -> None:
         self._store = store
+        self._quota = ClaimQuota(store)
         self._now_ms = now_ms
         self._delay_max_ms = delay_ms
         self._capacity_of = cache(store.holds.total_capacity)
@@ -206,7 +207,7 @@ class ReservationPass:
         """Return whether the holder can still use its reservation, and the reserved nodes will have room for it."""
         store, job = self._store, reservation.job
         ordinals = [hold.ordinal for hold in reservation.holds]
-        if store.holds.has_bookings(job) or not _may_be_placed(store, job, ordinals):
+        if store.holds.has_bookings(job) or not _may_be_placed(store, self._quota, job, ordinals):
             return False
         if not np.isin([hold.slot for hold in reservation.holds], _nearest_nodes(store, job)).all():
             return False
@@ -302,7 +303,7 @@ class ReservationPass:
                 ordinals = _next_ordinals(job)
                 since_ms = _waiting_since_ms(store, job, ordinals)
                 delay_ms = max(WAITED_MS, self._delay_ms(job, len(ordinals)))
-                if self._is_reached(since_ms + delay_ms) and _may_be_placed(store, job, ordinals):
+                if self._is_reached(since_ms + delay_ms) and _may_be_placed(store, self._quota, job, ordinals):
                     overdue.append((-job.spec.priority, since_ms, job.number, ordinals))
         classes: dict[Hashable, tuple[JobRecord, list[int]]] = {}
         for _, _, number, ordinals in sorted(overdue):
@@ -653,6 +654,7 @@ def starving(
         ):
             overdue.append((-job.spec.priority, began_ms, job.number))
     nominated = dict.fromkeys(job.number for job, _ in store.holds.nominations())
+    quota = ClaimQuota(store)
     for _, _, number in heapq.nsmallest(JOBS_MAX, overdue):
         job = jobs.by_number[number]
         if job.number in nominated:
@@ -660,7 +662,7 @@ def starving(
         if _uses_plugins(store, job):
             continue  # a plugin's filter might reject the nodes
         ordinals = _next_ordinals(job)
-        if _last_progress_ms(store, job, ordinals) <= since_ms and _may_be_placed(store, job, ordinals):
+        if _last_progress_ms(store, job, ordinals) <= since_ms and _may_be_placed(store, quota, job, ordinals):
             yield job, ordinals
 
 
@@ -689,12 +691,11 @@ def _last_progress_ms(store: StateStore, job: JobRecord, ordinals: Sequence[int]
     return max([placed_ms, *(due_ms(job, store.attempts, ordinal) or 0 for ordinal in ordinals)])
 
 
-def _may_be_placed(store: StateStore, job: JobRecord, ordinals: Sequence[int]) -> bool:
+def _may_be_placed(store: StateStore, quota: ClaimQuota, job: JobRecord, ordinals: Sequence[int]) -> bool:
     """Return whether free capacity would be of use to these allocations."""
     if job.spec.gang and store.has_stopping_member(job):
         return False  # the reservation would cover only part of the gang
-    credit = lost_quota.credit(job, store.attempts, ordinals)
-    return not store.namespaces.shortfalls(job.namespace, job.usage, len(ordinals), held=credit)
+    return quota.covers(job, ordinals)
 
 
 def _began_ms(job: JobRecord) -> int:
@@ -763,7 +764,7 @@ def _eventual_fit_count(
         # The gang's own running members will not end, because they wait for the missing ones.
         ends = owner.spec.workload.kind == "batch" and not (owner is job and job.spec.gang)
         if may_end is not None:
-            ends = _is_victim(store, job, row) or (ends and may_end(row))
+            ends = _is_victim(store, job, row) or (ends and may_end(row) and not is_stalled_before(owner, job))
         if ends or store.attempts.stop_index[row]:
             leaving.append(row)
     free = store.holds.eventually_available_to(job, slot, leaving)

@@ -20,7 +20,7 @@ from typing import Final
 from scheduler.engine.profiles import BUILT_IN, profile_name
 from scheduler.state.blame import WorkingOn
 from scheduler.state.claims import Claim, FreeCapacity
-from scheduler.state.holds import HoldKind
+from scheduler.state.holds import SHARED, HoldKind, is_stalled_before
 from scheduler.state.spare import reduced_claims
 from scheduler.state.store import StateStore
 from scheduler.state.tables.allocations import NONE
@@ -95,9 +95,9 @@ def is_preceded_on(store: StateStore, job: JobRecord, slot: int) -> bool:
 
 
 def is_exempt(store: StateStore, job: JobRecord, ordinal: int, slot: int) -> bool:
-    """Return whether capacity on the node was freed for an allocation, freed by it, or booked for it."""
+    """Return whether capacity on the node was freed for an allocation, freed by it or its job, or booked for it."""
     holds = (hold for hold in store.holds.on.get(slot, {}).get(job.number, ()) if hold.kind is not HoldKind.RESERVATION)
-    return any(job.spec.gang or hold.ordinal in (ordinal, NONE) for hold in holds)
+    return any(job.spec.gang or hold.ordinal in (ordinal, NONE, SHARED) for hold in holds)
 
 
 def claims_on(
@@ -128,7 +128,10 @@ def _ending_soon(store: StateStore, job: JobRecord, slot: int, now_ms: int) -> l
         for row in store.holds.ending_for(job, slot)
         if store.attempts.stop_index[row]
         or store.holds.may_preempt(job, store.job_of(row))
-        or store.estimates.may_end(row, since_ms, lambda time_ms: time_ms <= now_ms)
+        or (
+            store.estimates.may_end(row, since_ms, lambda time_ms: time_ms <= now_ms)
+            and not is_stalled_before(store.job_of(row), job)
+        )
     ]
 
 
