@@ -75,7 +75,7 @@ class ClusterSection(_Section, frozen=True):
     ] = 0
     reservation_delay_s: Annotated[
         int,
-        Meta(ge=0, le=604_800, description="longest wait before a batch job may reserve nodes"),
+        Meta(ge=0, le=604_800, description="longest wait before a batch job may reserve nodes, cooldowns aside"),
     ] = RESERVATION_DELAY_S
 
 

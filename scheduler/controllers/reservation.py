@@ -15,7 +15,7 @@ class ReservationController(Controller):
     """Periodically propose reservations.
 
     Args:
-        delay_ms: The longest wait before a batch job may get a reservation.
+        delay_ms: The longest wait before a batch job may get a reservation, cooldowns aside.
     """
 
     def __init__(self, *, delay_ms: int = 0, **kwargs: Any) -> None:

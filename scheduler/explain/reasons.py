@@ -37,6 +37,7 @@ from scheduler.state.apply.jobs import progress
 from scheduler.state.apply.jobs.deployment import step_of
 from scheduler.state.apply.nodes.attributes import describe_evictions
 from scheduler.state.apply.placement import plan_apply, system_claims
+from scheduler.state.apply.placement.reservation import is_delayed
 from scheduler.state.claims import Claim
 from scheduler.state.cluster_state import ClusterState
 from scheduler.state.estimates import NEVER
@@ -118,7 +119,8 @@ def reason(
         # If the allocation has a local volume, `nearest` is that volume's node, even after the node was removed.
         removed = f"; {nearest.change}" if nearest and nearest.node not in store.nodes.slot_of else ""
         return f"{backoff_note}{_last_exit(state, row)}{removed}"
-    reserved = _reservation_note(state, job, now_ms) + _booking_note(store, job, now_ms)
+    reserved = _reservation_note(state, job, now_ms) + _cooldown_note(store, job, now_ms)
+    reserved += _booking_note(store, job, now_ms)
     reserved += _nomination_note(store, job, now_ms) + _system_job_note(store, job, now_ms)
     others = f"{_priority_note(state, job)}{reserved}{_held_for_restart(state, job)}{eviction_note}"
     waiting = f"{job.pending.ready_count() or len(job.pending)} of {wanted} allocations wait{others}"
@@ -264,6 +266,15 @@ def _reservation_note(state: ClusterState, job: JobRecord, now_ms: int) -> str:
     """Describe the reservations that affect this job."""
     reservations = state.store.holds.reservations()
     return "".join(_describe_reservation(state, reservation, job, now_ms) for reservation in reservations)
+
+
+def _cooldown_note(store: StateStore, job: JobRecord, now_ms: int) -> str:
+    cooldown = store.holds.cooldowns.get(job.spec.pool)
+    if cooldown is None or cooldown.until_ms <= now_ms:
+        return ""
+    if not is_delayed(store, job) or store.holds.has(job, (HoldKind.RESERVATION,)):
+        return ""
+    return f"; after a backlog, its pool pauses batch reservations until {format_time(cooldown.until_ms)} at the latest"
 
 
 def _describe_reservation(state: ClusterState, reservation: Reservation, job: JobRecord, now_ms: int) -> str:

@@ -650,7 +650,7 @@ class Reserve(Struct, frozen=True, gc=False, array_like=True, tag=61):
 
     time_ms: TimeMs
     delay_ms: TimeMs = 0
-    """The longest wait before a batch job may get a reservation."""
+    """The longest wait before a batch job may get a reservation, cooldowns aside."""
 
 
 class DelayJob(Struct, frozen=True, gc=False, array_like=True, tag=185):

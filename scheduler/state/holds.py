@@ -28,7 +28,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from enum import StrEnum
-from functools import cache
+from functools import cache, partial
 from typing import Final
 
 from msgspec import Struct
@@ -42,7 +42,7 @@ from scheduler.state import lost_quota
 from scheduler.state.blame import WorkingOn, blame
 from scheduler.state.claims import Claim, FreeCapacity
 from scheduler.state.estimates import NEVER, Estimates
-from scheduler.state.pages import Objects, Section
+from scheduler.state.pages import Objects, Section, Value
 from scheduler.state.spare import reduced_claims
 from scheduler.state.tables.allocations import NONE, AttemptTable
 from scheduler.state.tables.jobs import JobRecord, JobTable
@@ -88,6 +88,8 @@ class Hold(Struct, frozen=True, gc=False, array_like=True):
     """The allocation whose place a restart hold keeps, if that is not `ordinal` itself."""
     amounts: tuple[tuple[str, int], ...] = ()
     """What a shared hold keeps, by quota dimension."""
+    cooldown_ms: int = 0
+    """The length of the `Cooldown` that begins when a reservation's job is placed."""
 
     def predecessor_row(self, job: JobRecord) -> int:
         """Return the row of the attempt whose place a restart hold keeps, or `NONE`."""
@@ -111,6 +113,13 @@ class Reservation(Struct, frozen=True):
     def concerns(self, pool: str) -> bool:
         """Return whether the jobs of a pool, which may be `ALL_POOLS`, can use the same nodes as this job."""
         return pool == ALL_POOLS or self.job.spec.pool in (pool, ALL_POOLS)
+
+
+class Cooldown(Struct, frozen=True, gc=False, array_like=True):
+    """The Unix times between which a pool makes no reservation for jobs that are subject to the reservation delay."""
+
+    since_ms: int = 0
+    until_ms: int = 0
 
 
 class RestartHold(Struct, frozen=True, eq=False):
@@ -212,6 +221,8 @@ class Holds:
         """By job number, the Unix time by which a job should be done. Planners try the earliest first."""
         self.expiry_ms: Objects[int] = Objects(int)
         """By job number, the Unix time at which a reservation that the job has not used expires, or expired."""
+        self.cooldowns: dict[str, Cooldown] = {}
+        """By pool. Replaced rather than modified, because a snapshot may share it."""
         self.on: dict[int, dict[int, list[Hold]]] = {}
         """Node slot → job number → the job's holds there. The order of the keys differs between replicas."""
         self._counts: dict[HoldKind, dict[int, int]] = {kind: {} for kind in HoldKind}
@@ -299,10 +310,12 @@ class Holds:
         else:
             self._rows.discard(job.number)
 
-    def note_placed(self, job: JobRecord, ordinal: int, slot: int) -> None:
+    def note_placed(self, job: JobRecord, ordinal: int, slot: int, now_ms: int) -> None:
         """Release what was held for an allocation that has been placed."""
         self.release(job, (*NOMINATED, HoldKind.RESTART), ordinals=(ordinal,))
-        if self.has(job, (HoldKind.RESERVATION,)):
+        if reserved := self.of(job.number, HoldKind.RESERVATION):
+            if reserved[0].cooldown_ms:
+                self._begin_cooldown(job.spec.pool, now_ms, reserved[0].cooldown_ms)
             self.release(job, (HoldKind.RESERVATION,))
             self.expiry_ms.discard(job.number)
         if self.has_bookings():
@@ -314,6 +327,11 @@ class Holds:
             at = next((at for at, node in enumerate(nodes) if node.slot == slot), -1)
             nodes[at] = replace(nodes[at], count=nodes[at].count - 1)
             self.book(job, [node for node in nodes if node.count])
+
+    def _begin_cooldown(self, pool: str, now_ms: int, length_ms: int) -> None:
+        cooldowns = {name: cooldown for name, cooldown in self.cooldowns.items() if cooldown.until_ms > now_ms}
+        cooldowns[pool] = Cooldown(now_ms, now_ms + length_ms)
+        self.cooldowns = dict(sorted(cooldowns.items()))
 
     def _add(self, job: JobRecord, holds: Sequence[Hold]) -> None:
         if holds:
@@ -743,4 +761,9 @@ class Holds:
 
     def sections(self) -> dict[str, Section]:
         """Return the replicated sections."""
-        return {"holds/rows": self._rows, "holds/due_ms": self.due_ms, "holds/expiry_ms": self.expiry_ms}
+        return {
+            "holds/rows": self._rows,
+            "holds/due_ms": self.due_ms,
+            "holds/expiry_ms": self.expiry_ms,
+            "holds/cooldowns": Value(dict[str, Cooldown], lambda: self.cooldowns, partial(setattr, self, "cooldowns")),
+        }

@@ -4,10 +4,11 @@ Small allocations take capacity as soon as it is freed, so a gang or a large all
 has waited longest therefore gets the nodes that are closest to fitting it once their batch jobs end. It keeps them
 until it is placed, and no later job of its priority takes them over. Each node pool has at most one reservation.
 
-Reserved capacity is idle, so four rules limit the cost:
+Reserved capacity is idle, so five rules limit the cost:
 
 - Other work may use the capacity that the job will not need (`scheduler.state.spare`).
 - Most large batch jobs find a gap by themselves, and get some time to do so (`ReservationPass._delay_ms`).
+- In an old backlog, a *cooldown* separates the largest reservations (`ReservationPass._cooldown_ms`).
 - A reservation does not wait for services, or for batch work that will not end soon (`Estimates.may_end`).
 - A reservation expires if the work that it waited for has ended and the job still is not placed (`UNUSED_MS`).
 
@@ -70,6 +71,8 @@ MAJORITY_DELAY_DIVISOR: Final = 16
 Giving all jobs that short delay turns a busy queue into first come, first served: the jobs that waited behind one
 reservation then each get their own, and idle the nodes again.
 """
+COOLDOWN_DELAYS: Final = 6
+"""The length of a cooldown, in reservation delays. It must be much longer than it takes to drain the pool."""
 UNUSED_MS: Final = 300_000
 """How long a job has to use its reservation, once the work that was in its way has ended."""
 PAUSE_MS: Final = 1_800_000
@@ -233,7 +236,7 @@ class ReservationPass:
                 holds = self._find_holds(job, ordinals, turns)
                 if holds is None:
                     continue
-                reservation = _reservation_of(store, job, holds, self._now_ms)
+                reservation = _reservation_of(store, job, holds, self._now_ms, self._cooldown_ms(job, ordinals))
                 if all(_may_take_over(store, reservation, other) for other in replaced):
                     return reservation
         return None
@@ -278,12 +281,16 @@ class ReservationPass:
     def _pending_jobs(self, current: Sequence[Reservation]) -> list[JobRecord]:
         """Return the pending jobs that are old enough to be starving, highest priority first and then oldest first.
 
-        Jobs that rank behind the holder of their pool's reservation are left out. There may be tens of thousands of
-        pending jobs, so the expensive checks are left to `_starving_classes`.
+        Jobs that rank behind the holder of their pool's reservation, or wait for its cooldown, are left out. There may
+        be tens of thousands of pending jobs, so the expensive checks are left to `_starving_classes`.
         """
         rivals = [self._store.jobs.by_id[name] for name in self._store.jobs.pending]
         for held in current:
             rivals = [job for job in rivals if not held.concerns(job.spec.pool) or _precedes(job, held.job)]
+        for pool, cooldown in self._store.holds.cooldowns.items():
+            # The delay may have been shortened since the cooldown began.
+            if not self._is_reached(min(cooldown.until_ms, cooldown.since_ms + COOLDOWN_DELAYS * self._delay_max_ms)):
+                rivals = [job for job in rivals if job.spec.pool != pool or not is_delayed(self._store, job)]
         waiting = (job for job in rivals if self._is_reached(_began_ms(job) + WAITED_MS))
         return sorted(waiting, key=lambda job: (-job.spec.priority, _began_ms(job), job.number))
 
@@ -321,22 +328,36 @@ class ReservationPass:
         The delay grows with the share of the pool that they need, because a larger reservation idles more capacity.
         See `FULL_DELAY_PERCENT` and `MAJORITY_DELAY_DIVISOR`.
         """
-        store, spec = self._store, job.spec
-        if spec.workload.kind != "batch" or store.nodes.by_priority.any_below(spec.priority):
+        if not is_delayed(self._store, job):
             return 0
-        # Waiting is pointless in three cases. A periodic job's next run would restart its wait. A gang that runs in
-        # part is soon requeued. And while there are bookings, they leave no gaps to find.
-        if spec.cron != NO_CRON or (spec.gang and job.live) or store.holds.has_bookings():
-            return 0
-        total, longest_ms = self._capacity_of(spec.pool), self._delay_max_ms
-        # The share of each resource of the pool, scaled so that the whole pool is `longest_ms`.
+        share_ms = self._share_ms(job, count)
+        if 2 * share_ms > self._delay_max_ms:
+            return self._delay_max_ms // MAJORITY_DELAY_DIVISOR
+        return min(self._delay_max_ms, share_ms * 100 // FULL_DELAY_PERCENT)
+
+    def _share_ms(self, job: JobRecord, count: int) -> int:
+        """Return the dominant share of `count` allocations, scaled so that the whole pool is the longest delay."""
+        total, longest_ms = self._capacity_of(job.spec.pool), self._delay_max_ms
         shares_ms = [
             longest_ms * count * amount // total[name] for name, amount in job.usage.items() if total.get(name)
         ]
-        share_ms = max(shares_ms, default=0)
-        if 2 * share_ms > longest_ms:
-            return longest_ms // MAJORITY_DELAY_DIVISOR
-        return min(longest_ms, share_ms * 100 // FULL_DELAY_PERCENT)
+        return max(shares_ms, default=0)
+
+    def _cooldown_ms(self, job: JobRecord, ordinals: Sequence[int]) -> int:
+        """Return the length of the cooldown that is to follow a reservation made now for these allocations.
+
+        In a backlog that is older than the longest delay, every job is overdue. One reservation would follow another,
+        which is first come, first served, and the idle capacity would make the backlog older still. During a cooldown,
+        jobs start as they fit. A reservation for less than half of the pool needs none, as it leaves them the rest.
+
+        The cooldown ends for the whole pool at once, so the job that has waited longest is next. Restarting each job's
+        own delay instead would let a stream of jobs with short delays starve those with long ones.
+        """
+        store, longest_ms = self._store, self._delay_max_ms
+        if not is_delayed(store, job) or 2 * self._share_ms(job, len(ordinals)) < longest_ms:
+            return 0
+        is_backlog_old = self._is_reached(_waiting_since_ms(store, job, ordinals) + longest_ms)
+        return COOLDOWN_DELAYS * longest_ms if is_backlog_old else 0
 
     def _is_reached(self, time_ms: int) -> bool:
         """Return whether a Unix time has been reached. If not, record in `next_ms` when the answer will change."""
@@ -363,6 +384,16 @@ class ReservationPass:
         rotation_turns = outer_turns * other_pages
         self.turns = max(self.turns, rotation_turns)
         return items[:size] + items[start : start + size], rotation_turns
+
+
+def is_delayed(store: StateStore, job: JobRecord) -> bool:
+    """Return whether the reservation delay and cooldowns apply to a job."""
+    spec = job.spec
+    if spec.workload.kind != "batch" or store.nodes.by_priority.any_below(spec.priority):
+        return False
+    # Waiting is pointless in three cases. A periodic job's next run would restart its wait. A gang that runs in
+    # part is soon requeued. And while there are bookings, they leave no gaps to find.
+    return not (spec.cron != NO_CRON or (spec.gang and job.live) or store.holds.has_bookings())
 
 
 def _precedes(job: JobRecord, holder: JobRecord) -> bool:
@@ -600,9 +631,12 @@ def _has_volumes_waiting(store: StateStore, job: JobRecord, hold: Hold) -> bool:
     return store.restart_holds.is_awaited(job, hold) and passes_on_volumes(store, hold.predecessor_row(job), job.spec)
 
 
-def _reservation_of(store: StateStore, job: JobRecord, holds: Sequence[Hold], now_ms: int) -> Reservation:
+def _reservation_of(
+    store: StateStore, job: JobRecord, holds: Sequence[Hold], now_ms: int, cooldown_ms: int = 0
+) -> Reservation:
     start_ms = _start_ms(store, job, holds, now_ms)
-    return Reservation(job, tuple(replace(hold, start_ms=start_ms, since_ms=now_ms) for hold in holds))
+    timed = (replace(hold, start_ms=start_ms, since_ms=now_ms, cooldown_ms=cooldown_ms) for hold in holds)
+    return Reservation(job, tuple(timed))
 
 
 def _start_ms(store: StateStore, job: JobRecord, reserved: Sequence[Hold], now_ms: int) -> int:
