@@ -24,6 +24,10 @@ from scheduler.engine.rules.selectors import Int64s, Mask
 
 _NO_PEERS: Final[Mapping[int, int]] = {}
 _MASKS_MAX: Final = 64
+_REBUILD_SPEEDUP: Final = 8
+"""Building a new cache takes about this many times less per node than updating a changed node."""
+_REBUILD_NODES_MIN: Final = 1024
+"""Fewer nodes are always updated, because a new cache also makes the planner retry its blocked jobs."""
 
 
 class AssumedWorkloads:
@@ -230,6 +234,9 @@ class AssumeCache:
         if capacities is not self.view.capacities or capacities.resources is not self.view.resources or changed is None:
             return False
         if capacities.resizes != self._resizes or _devices(free_gpus) != _devices(self._gpus):
+            return False
+        changed = list(dict.fromkeys(changed))
+        if len(changed) > max(_REBUILD_NODES_MIN, len(self._sizes) // _REBUILD_SPEEDUP):
             return False
         self._read = capacities.changes.end
         self._gpus, self._gpus_left = free_gpus, None

@@ -284,6 +284,18 @@ def test_node_is_rescored_when_another_device_is_assigned() -> None:
     assert ledger.log.since(seen) == [0]
 
 
+def test_cache_is_rebuilt_only_if_many_nodes_have_changed() -> None:
+    world = SchedulerWorld()
+    for number in range(32):
+        world.register(f"n{number}")
+    cache, nodes = ScoreTable(world.state.cluster_view()).cache, world.state.store.nodes
+    with patch("scheduler.engine.assume_cache._REBUILD_NODES_MIN", 0):
+        for name, replicas, is_updated in (("few", 4, True), ("many", 5, False)):
+            world.submit(job(name, replicas=replicas))
+            world.schedule()
+            assert cache.sync(nodes.capacities, nodes.present(()), None) is is_updated
+
+
 class LongQueue(Twins):
     """Two equal states, of which only one keeps its planner."""
 
