@@ -15,7 +15,7 @@ import sys
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from tempfile import TemporaryDirectory, mkdtemp
-from typing import TYPE_CHECKING, Any, TextIO
+from typing import TYPE_CHECKING, Any
 
 import click
 import msgspec
@@ -304,7 +304,11 @@ def submit(
     type=click.Path(path_type=Path, file_okay=False),
     help="Start with --per-node allocations on each node. That state is built once, and cached in this directory.",
 )
-@click.option("--chart", type=click.File("w", "utf-8", lazy=False), help="Plot P99 against the rate in this SVG file.")
+@click.option(
+    "--chart",
+    type=click.Path(dir_okay=False, writable=True, path_type=Path),
+    help="Plot P99 against the rate in this SVG file.",
+)
 @click.option("--seconds", type=click.FloatRange(0.5, 600), default=15, show_default=True, help="Length of one load.")
 @click.option(
     "--hold-seconds", type=click.FloatRange(1, 86_400), default=300, show_default=True, help="Length of `hold`."
@@ -340,7 +344,7 @@ def submit(
 def scale(
     nodes: str,
     runs: tuple[str, ...],
-    chart: TextIO | None,
+    chart: Path | None,
     repeat: int,
     keep: Path | None,
     save: Path | None,
@@ -397,6 +401,8 @@ def scale(
         raise UsageError("--from measures nothing that --save could save", hint="leave one of them out")
     if docs is not None and not (docs.parent / SIZING).is_file():
         raise UsageError(f"{docs.parent / SIZING} does not exist", hint="pass --docs docs/benchmarks.md")
+    if chart is not None and not chart.parent.is_dir():
+        raise UsageError(f"{chart.parent} is not a directory", hint="create it, or pass another file to --chart")
     _check_source(load["source"], load["prepared"])
     if save is not None:
         report.save(save, [])  # a file that cannot be used is reported before the measurement
@@ -419,7 +425,7 @@ def scale(
     if docs is not None:
         write_docs(docs, result if save is None else report.load(save))
     if chart is not None:
-        chart.write(image(rate_plot(phases)))
+        chart.write_text(image(rate_plot(phases)), encoding="utf-8")
     for sentence in describe_rates(phases):
         progress(sentence)
     changes = [] if before is None else report.compare(before, phases)

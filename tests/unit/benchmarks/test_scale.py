@@ -215,6 +215,13 @@ def test_highest_rate_is_below_the_first_slow_or_failed_step(
     assert ">mixed<" in minidom.parse(str(tmp_path / "rates.svg")).toxml()
 
 
+def test_failed_command_keeps_an_earlier_chart(tmp_path: Path) -> None:
+    chart = tmp_path / "rates.svg"
+    chart.write_text("earlier")
+    assert main(["scale", "--chart", str(chart), "--run", "unknown"]) == 2
+    assert chart.read_text() == "earlier"
+
+
 def test_saved_failure_exits_with_1(tmp_path: Path) -> None:
     path = tmp_path / "result.json"
     for problems, code in (([], 0), (["new_terms is 1"], 1)):
