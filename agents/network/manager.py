@@ -40,7 +40,7 @@ from cluster.net.reachability import find_unreachable
 from scheduler.model.agent_protocol import Assignment, Key, ProbeReply, ProbeRequest
 from scheduler.model.containers.task import is_pod
 from scheduler.model.networking.catalog import Catalog, CatalogUpdate
-from scheduler.model.networking.catalog_stream import ALL_PEERS, EVERYTHING, CatalogPage, rules_topic
+from scheduler.model.networking.catalog_stream import EVERYTHING, CatalogPage, rules_topic
 from scheduler.model.networking.network import ClusterNetwork
 from scheduler.model.types import PortMapping
 
@@ -91,7 +91,6 @@ class NodeNetwork:
         self._workloads = {(workload.allocation, workload.epoch): workload for workload in adopted}
         self.subscription = Subscription()
         self.subscription.is_listed = lambda name: name in self.catalog.services or name in self.catalog.endpoints
-        self._peer_topics: dict[str, list[str]] = {}
         self._reserved: dict[Key, contextlib.ExitStack] = {}
         self._rules: Ruleset | None = None
         self._tunnel: routing.Tunnel | None = None
@@ -458,29 +457,15 @@ class NodeNetwork:
         # A workload can outlive its attempt in the replicas' state, and a partial catalog must keep its rules.
         own_rules = [rules_topic(workload.job) for workload in workloads if workload.job in rules.catalog.policies]
         # Faults and captures can involve any workload, and must know its address from their first packet on.
-        if self._settings.chaos_listen:
-            self.subscription.require({NODE: [EVERYTHING]})
-        else:
-            self._peer_topics = rules.enforcer.topics()
-            self.subscription.require({NODE: own_rules, **self._peer_topics})
+        self.subscription.require(
+            [EVERYTHING] if self._settings.chaos_listen else [*rules.enforcer.topics(), *own_rules]
+        )
         try:
             await self._kernel_table.write(rules)
         finally:
             await self._thread.run(self._tunnel.update, delta, rules.catalog.nodes)
         self._stale_flows.add(stale_flows)
-        self._problems.warn_of_incomplete_rules(self._rules, self._namespaces_without_peers())
-
-    def _namespaces_without_peers(self) -> list[str]:
-        """Return the namespaces whose rules select peers that a partial catalog does not get."""
-        if not self.catalog.is_partial:
-            return []
-        subscription = self.subscription
-        is_refused = subscription.follows(ALL_PEERS)  # otherwise the catalog would be whole
-        return sorted(
-            namespace
-            for namespace, topics in self._peer_topics.items()
-            if (is_refused and ALL_PEERS in topics) or not all(map(subscription.has, topics))
-        )
+        self._problems.warn_of_incomplete_rules(self._rules)
 
     async def _set_up(self, network: ClusterNetwork, subnet: IPv4Network) -> None:
         """Create the bridge and the DNS server if necessary. Start with new rules if the node has changed."""
@@ -532,7 +517,7 @@ class NodeNetwork:
                 self._changed.set()
             if self._frozen or self._rules is None:
                 return
-            self._problems.warn_of_incomplete_rules(self._rules, self._namespaces_without_peers())
+            self._problems.warn_of_incomplete_rules(self._rules)
             if self._kernel_table.have_uplinks_changed():
                 self._invalidate()
             if not self._dns.check_server():

@@ -25,7 +25,7 @@ from agents.network.table import Table
 from scheduler.model.agent_protocol import Key
 from scheduler.model.containers.task import DockerNames
 from scheduler.model.networking.catalog import Catalog, CatalogUpdate, Endpoint, JobEntry, Policy
-from scheduler.model.networking.catalog_stream import ALL_PEERS, label_topic
+from scheduler.model.networking.catalog_stream import EVERYTHING, label_topic
 from scheduler.model.types import (
     ALL_NAMESPACES,
     NAMESPACE_NAME,
@@ -88,7 +88,7 @@ class _Selection(NamedTuple):
             if requirement.operator == "In":
                 return [label_topic(self.namespace, requirement.key, value) for value in requirement.values]
         if self.namespace == ALL_NAMESPACES:
-            return [ALL_PEERS]
+            return [EVERYTHING]
         return [label_topic(self.namespace, NAMESPACE_NAME, self.namespace)]
 
 
@@ -150,12 +150,11 @@ class Enforcer:
         """The namespaces that exceed their budget."""
         return sorted(name for name, namespace in self._namespaces.items() if namespace.is_incomplete)
 
-    def topics(self) -> dict[str, list[str]]:
-        """Return the topics of the peers that the rules of local workloads select, by the workloads' namespace."""
-        return {
-            name: [topic for selection in namespace.peers for topic in selection.topics()]
-            for name, namespace in self._namespaces.items()
-        }
+    def topics(self) -> Iterator[str]:
+        """Yield the topics of the peers that the rules of local workloads select."""
+        for namespace in self._namespaces.values():
+            for selection in namespace.peers:
+                yield from selection.topics()
 
     def is_peer(self, key: Key) -> bool:
         """Return whether a rule of a local workload selects an endpoint."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
 from typing import Final
 
 import structlog
@@ -36,19 +35,13 @@ class NetworkProblems:
             log.warning("workload networking is limited", why=problem)
         self.warnings[topic] = problem
 
-    def warn_of_incomplete_rules(self, rules: Ruleset | None, without_peers: Sequence[str] = ()) -> None:
-        """Name the namespaces whose policies do not fit into the rules, or whose peers the catalog lacks."""
+    def warn_of_incomplete_rules(self, rules: Ruleset | None) -> None:
+        """Name the namespaces whose policies do not fit into the rules."""
         problem = ""
         if rules is not None and (incomplete := rules.enforcer.incomplete):
             problem = (
                 f"the network policies of namespace {', '.join(incomplete[:3])} need too many firewall entries, so "
                 "some connections that they allow are dropped: simplify them, or raise agent.namespace_entries"
-            )
-        elif without_peers:
-            problem = (
-                f"the network policies of namespace {', '.join(without_peers[:3])} select more peers than this node "
-                "can follow, so some connections that they allow are dropped: select peers by namespace or by a few "
-                "label values, or raise links.catalog_bytes_per_s"
             )
         if problem != self.warnings.get("size", "") and time.monotonic() >= self._incomplete_until_s:
             self._incomplete_until_s = time.monotonic() + INCOMPLETE_HOLD_S

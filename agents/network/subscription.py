@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable
 from itertools import chain, islice, zip_longest
 from typing import Final
 
@@ -29,6 +29,8 @@ PARTIAL_CONFIRM_S: Final = 2.0
 CHANGE_INTERVAL_S: Final = 1.0
 CHANGES_BURST: Final = 256
 """After this many changes, an owner's new topics are requested only once per `CHANGE_INTERVAL_S`."""
+REQUIRED_MAX: Final = TOPICS_MAX // 2
+"""A node whose network rules need more topics subscribes to `EVERYTHING`."""
 NODE: Final = ""
 """The owner of the topics that belong to no namespace."""
 _KEPT_RULES: Final = ":rules"
@@ -48,7 +50,7 @@ class Subscription:
         self.on_change: Callable[[], None] = lambda: None
         self.live_jobs: Callable[[], Collection[str]] = tuple
         self.is_listed: Callable[[str], bool] = lambda _: False
-        self._required: Mapping[str, Collection[str]] = {}
+        self._required: dict[str, None] = {}
         self._used_s: dict[str, dict[str, float]] = {}
         """By owner, when each topic was last used, least recently used first."""
         self._next_change_s: dict[str, float] = {}
@@ -91,10 +93,11 @@ class Subscription:
         number = self._requested_in.get(EVERYTHING if self.has_everything else topic)
         return number is not None and number <= self._confirmed
 
-    def require(self, topics: Mapping[str, Collection[str]]) -> None:
-        """Replace the topics that do not expire, given by owner."""
-        if topics != self._required:
-            self._required = topics
+    def require(self, topics: Iterable[str]) -> None:
+        """Replace the topics that neither expire nor make room for others."""
+        required = dict.fromkeys(topics)
+        if required != self._required:
+            self._required = required
             self._update_request()
 
     def use(self, topics: Iterable[str], owner: str = NODE) -> None:
@@ -168,13 +171,21 @@ class Subscription:
 
     def _update_request(self) -> None:
         self._changed_owners = {}
-        groups = [*self._required.values(), *chain(*map(self._by_kind, self._used_s.values()))]
-        topics = (EVERYTHING,) if EVERYTHING in chain(*groups) else tuple(sorted(_share(groups)))
+        topics = self._wanted_topics()
         if topics != self._request.topics:
             number = self._request.number + 1
             self._request = CatalogSubscription(number, topics)
             self._requested_in = {topic: self._requested_in.get(topic, number) for topic in topics}
             self.on_change()
+
+    def _wanted_topics(self) -> tuple[str, ...]:
+        required = self._required
+        groups = list(chain(*map(self._by_kind, self._used_s.values())))
+        # Without one of its topics, a network rule would drop connections that it allows.
+        do_required_fit = len(required) <= REQUIRED_MAX and all(len(topic) <= TOPIC_CHARS_MAX for topic in required)
+        if not do_required_fit or EVERYTHING in chain(required, *groups):
+            return (EVERYTHING,)
+        return tuple(sorted(islice(required | _share(groups), TOPICS_MAX)))
 
     def session_started(self, *, is_supported: bool) -> None:
         """Begin a session, with unconfirmed topics. A replica without subscriptions sends every change at once."""

@@ -9,7 +9,7 @@ from typing import Any
 
 from agents.network.addresses import AddressPool
 from agents.network.overlay import NodeCatalog
-from agents.network.subscription import NODE, Subscription
+from agents.network.subscription import Subscription
 from agents.prestart.hooks import Launch
 from agents.sandboxer.linux.network import NetworkAttachment, VethConfig
 from agents.sandboxer.messages import Spec
@@ -126,7 +126,7 @@ class SimNodeNetwork:
         if launch.assignment.ports and launch.assignment.allocation.endswith(".1"):
             self.subscription.use([launch.assignment.allocation.rpartition(".")[0]])
         if self._catalogs.current.is_partial:  # following only the latest job makes jobs leave the catalog too
-            self.subscription.require({NODE: [launch.assignment.allocation.rpartition(".")[0]]})
+            self.subscription.require([launch.assignment.allocation.rpartition(".")[0]])
         self._files.address_history = self.addresses.history()
 
     async def collect(self, live: frozenset[Key]) -> None:

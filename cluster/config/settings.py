@@ -318,7 +318,8 @@ class RaftSection(_Section, frozen=True):
         int, Meta(ge=1 << 12, le=1 << 40, description="take a snapshot after at most this many bytes of log")
     ] = 64 << 20
     snapshot_entries: Annotated[
-        int, Meta(ge=16, le=1 << 32, description="take a snapshot after at most this many entries")
+        int,
+        Meta(ge=16, le=1 << 32, description="entries between snapshots; fewer if replaying them would take seconds"),
     ] = 50_000
     snapshot_chunk_bytes: Annotated[
         int, Meta(ge=1 << 10, le=1 << 20, description="chunk size for snapshot transfers")
@@ -471,7 +472,7 @@ class LinksSection(_Section, frozen=True):
     ] = 100
     catalog_bytes_per_s: Annotated[
         int,
-        Meta(ge=0, le=1 << 30, description="budget for sending unused services; above it, agents get none"),
+        Meta(ge=0, le=1 << 30, description="budget for sending unused services; above it, or with 0, agents get none"),
     ] = 2 << 20
     admissions_per_s: Annotated[
         int, Meta(ge=1, le=100_000, description="limit on the agent sessions that one replica opens per second")

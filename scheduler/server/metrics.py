@@ -73,6 +73,7 @@ def add_metrics(
     )
     read("clock_uncertain", "1 while the clock is not good enough for commit wait", lambda: bool(commit_clock.alert))
     read("sessions", "Agent sessions on this replica", lambda: len(sessions.by_node()))
+    read("catalog_partial", "1 while agents get only the services that they use", lambda: sessions.catalog.is_partial)
     read("lease_duration_seconds", "Duration of node leases", lambda: sessions.lease_ms() / 1000)
     read("scheduling_backlog", "Jobs by which the scheduler is behind", scheduling.backlog)
     read("submissions_shed", "Submissions rejected with overloaded", lambda: submissions.rejected, counts=True)

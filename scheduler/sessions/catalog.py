@@ -17,7 +17,6 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Final
 
-from scheduler.model.networking.catalog_stream import ALL_PEERS
 from scheduler.sessions.session import AgentSession
 from scheduler.state.catalog.feed import CatalogFeed
 from scheduler.state.catalog.parts import STEP_ENTRIES
@@ -57,10 +56,6 @@ class ByteBudget:
         needs when it is cut off. The traffic still has a bound: the changes times this small number of nodes.
         """
         return nodes * nodes * FULL_NODE_ENTRIES * ENTRY_BYTES < self._burst_bytes
-
-    def catalogs_per_burst(self, entries: int) -> int:
-        """Return how many catalogs with this many entries one burst pays for."""
-        return int(self._burst_bytes // (max(1, entries) * ENTRY_BYTES))
 
     def try_spend(self, entries: int, now_s: float) -> bool:
         """Pay for sending this many entries. Return False if that exceeds the budget."""
@@ -103,8 +98,6 @@ class CatalogPublisher:
         self._sessions = sessions
         self._bytes = None if bytes_per_s is None or not feed.supports_subscriptions else ByteBudget(bytes_per_s)
         self._next_review_s = self._next_listing_review_s = -math.inf
-        self._catalog_entries = 0
-        """About how large the whole catalog was at the last review."""
         self._urgent: deque[str] = deque()
         self._awaiting_batch: deque[str] = deque()
         self._messages_per_s = messages_per_s
@@ -118,10 +111,6 @@ class CatalogPublisher:
     def subscribe(self, node: str, topics: Iterable[str]) -> None:
         """Replace a node's topics."""
         self.feed.subscribe(node, topics)
-        if node in self.feed.views.subscribers.get(ALL_PEERS, ()):
-            self._admit([node])
-        else:
-            self.feed.whole_nodes.pop(node, None)
         if self.feed.is_partial:  # the node then gets its new names even if no quorum confirms the subscription
             self._schedule()
 
@@ -158,38 +147,11 @@ class CatalogPublisher:
         if self._bytes is not None and (now_s >= self._next_review_s or self.feed.has_new_store):
             self._next_review_s = now_s + REVIEW_INTERVAL_S
             entries = 0 if self._bytes.exempts(self.feed.node_count) else self.feed.entries_for_all_nodes()
-            self._catalog_entries = entries // max(1, self.feed.node_count)
-            self._admit(self.feed.views.subscribers.get(ALL_PEERS, ()))
             self._set_partial(self._bytes.is_exceeded(entries, now_s))
         # Listing all jobs again is expensive, so a node that keeps reconnecting must not cause it each time.
         if self.feed.is_partial and now_s >= self._next_listing_review_s:
             self._next_listing_review_s = now_s + PARTIAL_S_MIN
             self.feed.review_listing()
-
-    def _admit(self, nodes: Iterable[str]) -> None:
-        """Let subscribers of `ALL_PEERS` have the whole catalog, as far as one burst would serve them all."""
-        if self._bytes is None:
-            return
-        admitted, changed = self.feed.whole_nodes, []
-        nodes_max = self._bytes.catalogs_per_burst(self._catalog_entries)
-        # The margin keeps a catalog of varying size from admitting and dropping the same node again and again.
-        while len(admitted) > 2 * nodes_max:
-            changed.append(admitted.popitem()[0])
-        for node in nodes:
-            if len(admitted) >= nodes_max:
-                break
-            if node in admitted:
-                continue
-            # Replacing a view is paid for, because a tenant can add and remove its rule at any rate.
-            has_view = node in self.feed.views.by_node
-            if has_view and not self._bytes.try_spend(self._catalog_entries, asyncio.get_running_loop().time()):
-                break
-            admitted[node] = None
-            changed.append(node)
-        if changed:
-            self.feed.review_listing()
-        for session in filter(None, map(self._sessions.get, changed)):
-            session.stream.request_push()
 
     def _set_partial(self, is_partial: bool) -> None:
         if is_partial != self.feed.is_partial:

@@ -136,7 +136,7 @@ class DesiredStream:
         return True
 
     def _needs_view(self) -> bool:
-        return self._catalog.is_partial and not self._wants_everything and self._node not in self._catalog.whole_nodes
+        return self._catalog.is_partial and not self._wants_everything
 
     def _choose_catalog(self) -> None:
         """Change between the whole catalog and a view, if necessary. Either then starts afresh."""

@@ -19,9 +19,7 @@ from msgspec.structs import replace
 from scheduler.model.networking.catalog import CatalogGap, CatalogUpdate, join_pages
 
 EVERYTHING: Final = "*"
-"""The topic of every change. It has no budget, so no workload or job file may make a node subscribe to it."""
-ALL_PEERS: Final = ":peers"
-"""Like `EVERYTHING`, but only for as many nodes as the budget allows. The others keep their partial catalogs."""
+"""The topic of every change."""
 RULES_PREFIX: Final = ":rules:"
 TOPICS_MAX: Final = 1024
 TOPIC_CHARS_MAX: Final = 512

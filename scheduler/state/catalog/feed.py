@@ -69,9 +69,7 @@ class CatalogFeed:
     def __init__(self, state: ClusterState, *, name_all_jobs: bool = True) -> None:
         self.views = Views()
         self.is_partial = False
-        """Whether nodes get only their views, unless they subscribe to everything or are in `whole_nodes`."""
-        self.whole_nodes: dict[str, None] = {}
-        """The subscribers of `ALL_PEERS` for which the budget has room."""
+        """Whether nodes get only their views, unless they subscribe to everything."""
         self._name_all_jobs = self._lists_all = name_all_jobs
         self._listing = Listing(on_demand=name_all_jobs)
         self.catalog = Catalog()
@@ -154,7 +152,7 @@ class CatalogFeed:
 
     def review_listing(self) -> None:
         """List all jobs without ports only if some node gets the whole catalog."""
-        if self.is_partial and not self.whole_nodes and EVERYTHING not in self.views.subscribers:
+        if self.is_partial and EVERYTHING not in self.views.subscribers:
             self._lists_all = False  # an endpoint that nobody needs is removed when it next changes
         else:
             self._list_all()

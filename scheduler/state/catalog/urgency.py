@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterator
 from msgspec import Struct
 
 from scheduler.model.networking.catalog import POLICY_MARK, Catalog, CatalogUpdate, Endpoint, JobEntry
-from scheduler.model.networking.catalog_stream import ALL_PEERS, EVERYTHING, docker_names_topic, label_topic
+from scheduler.model.networking.catalog_stream import EVERYTHING, docker_names_topic, label_topic
 from scheduler.model.shares import namespace_of
 from scheduler.model.types import ALL_NAMESPACES
 from scheduler.state.store import StateStore
@@ -60,7 +60,7 @@ class Urgency:
 
     def classify(self, store: StateStore, before: Catalog, delta: CatalogUpdate, version: int) -> Audience:
         """Return the audience of a delta that `before` does not have yet, and that will be part of `version`."""
-        audience = Audience({EVERYTHING: None, ALL_PEERS: None})
+        audience = Audience({EVERYTHING: None})
         if delta.nodes or delta.gone_nodes or delta.gateways or delta.gone_gateways:
             audience.is_everyone, self._network_version = True, version
         self._index_policies(delta)

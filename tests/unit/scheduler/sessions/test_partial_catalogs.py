@@ -33,7 +33,7 @@ from scheduler.sessions.catalog import BATCH_S_MAX, DELAY_S, PARTIAL_S_MIN, Byte
 from scheduler.state.catalog import parts as catalog_parts
 from scheduler.state.catalog import views as catalog_views
 from scheduler.state.catalog.feed import CatalogFeed
-from tests.support.scheduler.catalog_cluster import LAST, NODES, Cluster
+from tests.support.scheduler.catalog_cluster import LAST, Cluster
 from tests.support.scheduler.scheduler_world import SchedulerWorld
 from tests.support.scheduler.services import job, put_service
 from tests.support.scheduler.snapshots import restored
@@ -205,7 +205,7 @@ def test_reused_address_inherits_neither_access_nor_traffic(bytes_per_s: int | N
         cluster.place("web", address=ADDRESS, labels={"app": "shop"})
         cluster.place("db", LAST, ingress=[{"labels": {"app": "shop"}}])
         await cluster.wait()
-        await subscribe(cluster, *rules_of(cluster.catalog(), LAST, db).enforcer.topics()["default"])
+        await subscribe(cluster, *rules_of(cluster.catalog(), LAST, db).enforcer.topics())
         assert ADDRESS in rules_of(cluster.catalog(), LAST, db).table.elements("peers0")
         if not keeps_following:
             await subscribe(cluster)
@@ -319,36 +319,6 @@ def test_workload_gets_new_rules_until_it_exits(bytes_per_s: int | None, change:
         await cluster.wait(2 * BATCH_S_MAX)
         catalog = cluster.catalog()
         assert policies_of(catalog, db, catalog.policies.values())
-
-    run_virtually(main())
-
-
-def test_rule_for_all_namespaces_gets_only_as_many_whole_catalogs_as_the_budget_allows() -> None:
-    async def main() -> None:
-        def whole_nodes() -> list[str]:
-            return [node for node in NODES if "default/batch" in cluster.catalog(node).endpoints]
-
-        cluster, db = Cluster(bytes_per_s=15), LocalWorkload("default/db.0", 1, "10.192.9.2")
-        rule = {"namespace": "*", "matchExpressions": [{"key": "untrusted", "operator": "DoesNotExist"}]}
-        cluster.place("db", LAST, ports=[], ingress=[rule])
-        cluster.place("batch", address=ADDRESS, ports=[])
-        await cluster.wait()
-        topics = tuple(rules_of(cluster.catalog(), LAST, db).enforcer.topics()["default"])
-        for wire in cluster.wires.values():
-            wire.inbox.put_nowait(CatalogSubscription(1, topics))
-        await cluster.wait()
-        assert whole_nodes() == ["a0", "a1"]
-        assert db.address in rules_of(cluster.catalog(), LAST, db).table.elements("ingress")
-
-        cluster.wires["a0"].inbox.put_nowait(CatalogSubscription(2, ()))
-        for pause_s, expected in ((2, ["a1"]), (publishing.BYTES_BURST_S, ["a1", "a2"])):
-            await cluster.wait(pause_s)
-            cluster.publisher.review_budget()
-            await cluster.wait()
-            assert whole_nodes() == expected
-        cluster.world.ends("default/batch.0")
-        await cluster.wait()
-        assert not whole_nodes(), "the end of a peer is urgent"
 
     run_virtually(main())
 

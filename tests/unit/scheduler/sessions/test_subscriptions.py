@@ -209,13 +209,17 @@ def test_flood_of_topics_displaces_neither_other_owners_nor_services_in_use() ->
         await asyncio.sleep(KEPT_S - 1)
         subscription.renew(["242.64.0.1"])
         flood = [f"org/site-{number}" for number in range(3 * TOPICS_MAX)]
-        subscription.require({"crawler": ["x" * 999, *flood], "shop": ["shop:app=web"]})
+        subscription.require(["shop:app=web"])
         subscription.use(flood, "crawler")
         assert len(subscription.topics) == TOPICS_MAX
         assert {"crawler/db", "shop/web", "shop:app=web", flood[-1]} < set(subscription.topics)
         await asyncio.sleep(2)
         subscription.renew([f"242.65.{number // 256}.{number % 256}" for number in range(3 * TOPICS_MAX)])
         assert "242.64.0.1" in subscription.topics
+        for count in (TOPICS_MAX // 2, 2 * TOPICS_MAX):
+            peers = [f"shop:app={number}" for number in range(count)]
+            subscription.require(peers)
+            assert all(map(subscription.has, peers)), "a network rule always gets its peers"
 
     run_virtually(main())
 
