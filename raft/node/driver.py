@@ -271,6 +271,13 @@ class Driver:
         index: int = await waiter
         return index
 
+    async def confirm_leadership(self, *, timeout_s: float, wait_s: float = 0.0) -> int:
+        """Like `read_index`, but do not wait for apply. Entries after the returned index may be committed."""
+        waiter = self._future()
+        self._node.calls.skip_apply(self._submit_read(waiter, timeout_s=timeout_s, wait_s=wait_s))
+        index: int = await waiter
+        return index
+
     async def linearizable_read(self, *, timeout_s: float) -> int:
         """Return a linearizable read index once it is applied. Works on any replica and uses leases if enabled.
 
@@ -282,10 +289,11 @@ class Driver:
         index: int = await waiter
         return index
 
-    def _submit_read(self, waiter: Waiter, *, timeout_s: float, anywhere: bool = False, wait_s: float = 0.0) -> None:
+    def _submit_read(self, waiter: Waiter, *, timeout_s: float, anywhere: bool = False, wait_s: float = 0.0) -> int:
         call_id = self._register_call(waiter, timeout_s, no_quorum_error)
         self._node.queue_read(call_id, anywhere=anywhere, wait_ns=int(wait_s * 1e9))
         self._wake()
+        return call_id
 
     async def transfer_leadership(self, to: str | None = None, *, why: str = "") -> str:
         """Transfer leadership to voter `to`, or to the first voter that is ready, and return the new leader.

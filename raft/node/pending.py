@@ -57,7 +57,7 @@ class Waiter(Protocol):
 class PendingCall:
     """A pending call. `position` is the (term, index) of its proposal, or None until that is appended."""
 
-    __slots__ = ("bucket", "id", "position", "timeout_error", "waiter")
+    __slots__ = ("bucket", "id", "needs_apply", "position", "timeout_error", "waiter")
 
     def __init__(self, call_id: int, waiter: Waiter, bucket: int, timeout_error: Callable[[], SkerryError]) -> None:
         self.id = call_id
@@ -65,6 +65,7 @@ class PendingCall:
         self.bucket = bucket
         self.timeout_error = timeout_error
         self.position: tuple[int, int] | None = None
+        self.needs_apply = True
 
 
 class PendingCalls:
@@ -98,6 +99,16 @@ class PendingCalls:
     def wait_applied(self, call_id: int, index: int) -> None:
         """Resolve the call with `index` once that index is applied."""
         heappush(self._by_applied, (index, call_id))
+
+    def skip_apply(self, call_id: int) -> None:
+        """Let a read end as soon as it is confirmed."""
+        self._pending[call_id].needs_apply = False
+
+    def read_confirmed(self, call_id: int, read_index: int, applied_index: int) -> None:
+        """Resolve a read once the index that it needs is applied and readable."""
+        call = self._pending.get(call_id)
+        if call is not None:
+            self.wait_applied(call_id, read_index if call.needs_apply else min(read_index, applied_index))
 
     def appended(self, call_id: int, term: int, index: int) -> None:
         """Record that the call's proposal became entry (term, index)."""

@@ -125,7 +125,9 @@ class NodeLeaseManager(LeaseManager):
             table.receive(renewal.node, renewal.incarnation, renewal.number, now_ns) for renewal in request.renewals
         ]
         wait_s = batch_delay_s(self._timing.lease_ns, request)
-        index = await self._consensus.read_index(timeout_s=request.timeout_ms / 1000, wait_s=wait_s)
+        # Waiting for apply would let a backlog fence every healthy node. Safety rests on the table: it refuses a node
+        # before its loss is proposed, and a new incarnation waits for the last renewal that it has recorded.
+        index = await self._consensus.confirm_leadership(timeout_s=request.timeout_ms / 1000, wait_s=wait_s)
         if self._active_table() is not table:  # this replica lost and regained the leadership meanwhile
             raise self._not_leader()
         grants = tuple(
@@ -425,11 +427,10 @@ class NodeLeaseManager(LeaseManager):
         """
         awaits_others = bool(self._unsettled) and awaits_lost_nodes(self._state.store)
         for node, since_ns in list(self._unsettled.items()):
-            due_ns = table.settled_at_ns(node, self._grace_ns(node))
-            if due_ns > now_ns:
-                yield due_ns
-            elif awaits_others and now_ns < since_ns + table.timing.reconnect_ns:
+            if awaits_others and now_ns < since_ns + table.timing.reconnect_ns:
                 yield now_ns + PAUSED_POLL_NS
+            elif (due_ns := table.settled_at_ns(node, self._grace_ns(node))) > now_ns:
+                yield due_ns
             elif node not in self._settling:
                 self._settling[node] = None
                 group.create_task(self._propose_settled(node), name="settle")

@@ -385,6 +385,10 @@ class Consensus(Protocol):
         """Commit and apply `data`. Leader only."""
         ...
 
+    async def confirm_leadership(self, *, timeout_s: float, wait_s: float = 0.0) -> int:
+        """Like `read_index`, but do not wait for apply."""
+        ...
+
     async def read_index(self, *, timeout_s: float, wait_s: float = 0.0) -> int:
         """Return a locally applied index confirmed by a quorum round that starts within `wait_s`. Leader only."""
         ...

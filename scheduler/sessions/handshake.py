@@ -28,6 +28,13 @@ from scheduler.state.tables.nodes import DESCRIPTION_FIELDS, Registration
 HELLO_S = 5.0
 BARRIER_S = 3.0
 REGISTER_S = 5.0
+REGISTRATIONS_MAX = 8
+"""How many registrations of each kind a replica has in flight, until it has applied them itself.
+
+A lost node's return takes milliseconds to apply. After a partition, thousands would fill the log faster than that.
+"""
+TURN_S = 3.0
+"""How long a registration waits for the others."""
 AMOUNT_MAX = 1 << 50
 
 _NODE = re.compile(NAME_PATTERN)
@@ -81,6 +88,9 @@ class Handshake:
         self._network = network
         self._revert_guard = revert_guard
         self._check_open = check_open
+        # A node that only reports a change has a lease to lose, so it does not queue behind new and lost nodes.
+        self._joins = asyncio.Semaphore(REGISTRATIONS_MAX)
+        self._updates = asyncio.Semaphore(REGISTRATIONS_MAX)
 
     async def begin(self, connection: SessionConnection, principal: Principal) -> AgentHello:
         """Return the agent's hello once its node is registered. Raises SkerryError if the agent must be rejected."""
@@ -158,6 +168,19 @@ class Handshake:
         registration = self._state.registration(hello.node)
         if registration is not None and not registration.lost_index and self._can_keep(registration, hello):
             return
+        turns = self._joins if registration is None or registration.lost_index else self._updates
+        try:
+            async with asyncio.timeout(TURN_S):
+                await turns.acquire()
+        except TimeoutError:
+            message = f"replica {self._replica} is registering other nodes"
+            raise SessionDenied("overloaded", message, "try again shortly") from None
+        try:
+            await self._commit_registration(hello)
+        finally:
+            turns.release()
+
+    async def _commit_registration(self, hello: AgentHello) -> None:
         command = RegisterNode(
             hello.node,
             hello.incarnation,

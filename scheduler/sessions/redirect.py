@@ -116,6 +116,7 @@ class Redirector:
         address_of: Returns the link address of a replica, or "".
         is_left_behind: Returns whether this replica makes no progress while the cluster does.
         is_stuck: Returns whether it does not advance at all.
+        disconnected: Returns the number of nodes that have no session with any replica, but are not lost yet.
     """
 
     def __init__(
@@ -129,7 +130,9 @@ class Redirector:
         address_of: Callable[[str], str] = lambda _: "",
         is_left_behind: Callable[[], bool] = lambda: False,
         is_stuck: Callable[[], bool] = lambda: False,
+        disconnected: Callable[[], int] = always_zero,
     ) -> None:
+        self._disconnected = disconnected
         self._is_left_behind = is_left_behind
         self._is_stuck = is_stuck
         self._address_of = address_of
@@ -155,7 +158,9 @@ class Redirector:
                 await self._shed_sessions()
                 continue
             share = self._share()
-            if share > LARGE_SHARE and len(self._sessions()) <= SHARE_TOLERANCE * share:
+            is_balanced = share > LARGE_SHARE and len(self._sessions()) <= SHARE_TOLERANCE * share
+            # A redirected node would compete for a session with the nodes whose leases are running out.
+            if is_balanced or self._disconnected() > REDIRECTS_MAX:
                 self._policy.drop_closed(self._sessions())
                 continue
             sessions = dict(self._sessions())

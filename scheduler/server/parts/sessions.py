@@ -102,6 +102,7 @@ class AgentSessions:
             now_s=context.now_s,
             is_left_behind=self._is_left_behind,
             is_stuck=lambda: replication.driver.core.is_stuck,
+            disconnected=lambda: len(absent()) - len(context.state.store.nodes.lost),
         )
         self.relay = AgentRelay(others=replication.roster.peer_ids, sessions=self.regular, peers=replication.links)
         replication.replicas.add_handler(SESSION_REQUEST, self.relay.serve)

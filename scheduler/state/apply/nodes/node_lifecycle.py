@@ -19,6 +19,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from scheduler.engine.capacity import NAMES_MAX
+from scheduler.engine.rules.selectors import Int64s
 from scheduler.model.commands import Loss, NodeSettled, NodesLost, RegisterNode, RemoveNode, SetNodeState
 from scheduler.model.lifecycle import AttemptEvent, next_state
 from scheduler.model.limits import NODES_MAX
@@ -35,6 +36,8 @@ from scheduler.state.results import Change, LossResult, NodeResult
 from scheduler.state.store import LOST_EXIT, StateStore
 from scheduler.state.tables.allocations import NONE
 from scheduler.state.tables.nodes import DESCRIPTION_FIELDS, Registration
+
+_ROWS_PER_CHUNK = 2048
 
 
 def mark_lost(store: StateStore, index: int, command: NodesLost) -> LossResult:
@@ -115,8 +118,16 @@ def is_settled(store: StateStore, slot: int, old: Registration, outcome: str) ->
 
 def awaits_lost_nodes(store: StateStore, except_slot: int = NONE) -> bool:
     """Return whether a lost node has a last known endpoint that will be replaced as soon as a node has room."""
+    # Every returning node asks this, and thousands may return together. So both answers are found early if possible.
+    if not store.jobs.pending:
+        return False
+    (rows,) = (store.attempts.lost_index.dense(store.attempts.table.rows) != 0).nonzero()
+    chunks = (rows[first : first + _ROWS_PER_CHUNK] for first in range(0, len(rows), _ROWS_PER_CHUNK))
+    return any(_has_awaited_endpoint(store, chunk, except_slot) for chunk in chunks)
+
+
+def _has_awaited_endpoint(store: StateStore, rows: Int64s, except_slot: int) -> bool:
     attempts = store.attempts
-    (rows,) = attempts.lost_index.dense(attempts.table.rows).nonzero()
     for column in (attempts.replaceable, attempts.address):
         rows = rows[column.gather(rows) != 0]
     rows = rows[(attempts.stop_index.gather(rows) == 0) & (attempts.node.gather(rows) != except_slot)]

@@ -11,6 +11,7 @@ from cluster.errors import NoQuorum, OutcomeUnknown, SkerryError, StoreError
 from raft.core.events import Role, RoleChanged
 from raft.errors import DiskFull, NoSuccessor, NotLeader, ProposalDropped
 from raft.messages import Append, AppendReply
+from testbed.polling import eventually
 from tests.support.raft.driver_cluster import DriverCluster
 
 T_S = 0.15
@@ -56,6 +57,23 @@ async def test_confirmed_read_sees_acknowledged_writes() -> None:
         indexes = await asyncio.gather(*(leader.driver.read_index(timeout_s=5) for _ in range(50)))
         assert min(indexes) >= outcome.index
         assert leader.driver.applied_index >= max(indexes)
+
+
+async def test_leadership_is_confirmed_despite_unapplied_entries_but_not_without_a_quorum() -> None:
+    async with DriverCluster() as cluster:
+        leader = await cluster.leader()
+        driver = leader.driver
+        applied = await driver.propose(b"x", timeout_s=5)
+        driver._node.applier.pause()
+        with pytest.raises(OutcomeUnknown):
+            await driver.propose(b"y", timeout_s=0.05)
+        await eventually(lambda: driver.core.commit_index > applied.index)
+        with pytest.raises(NoQuorum):
+            await driver.read_index(timeout_s=0.05)
+        assert await driver.confirm_leadership(timeout_s=5) == applied.index
+        cluster.isolate(leader.name)
+        with pytest.raises((NoQuorum, NotLeader)):
+            await driver.confirm_leadership(timeout_s=0.05)
 
 
 async def test_partitioned_leader_never_reports_success() -> None:

@@ -401,3 +401,17 @@ def test_throttled_follower_catches_up_with_a_sustainable_load() -> None:
         node.apply_committed(clock.now)
         clock.now += cost_ns
     assert not node.core.catching_up
+
+
+@pytest.mark.parametrize(("other_work_ms", "applied_per_turn"), [(0, 1), (20, 4), (100, 6)])
+def test_backlog_gets_as_much_time_as_other_work_up_to_a_limit(other_work_ms: int, applied_per_turn: int) -> None:
+    clock = Clock()
+    node = formed_turns(clock, Wire(), cost_ns=5_000_000)
+    for last in range(1, 20):  # entries that are committed one by one are also applied one by one
+        node.queue_message("n2", "b" * 32, Append(1, last, 1, last + 1, 1, entries(last + 1, 1)))
+    node.turn()
+    node.apply_committed(clock.now)
+    clock.now += other_work_ms * 1_000_000
+    before = node.applier.index
+    node.apply_committed(clock.now)
+    assert node.applier.index - before == applied_per_turn

@@ -90,7 +90,7 @@ class Bench:
             unapplied=lambda: self.unapplied,
         )  # fmt: skip
 
-    async def read_index(self, *, timeout_s: float, wait_s: float = 0.0) -> int:
+    async def confirm_leadership(self, *, timeout_s: float, wait_s: float = 0.0) -> int:
         self.rounds_begun += 1
         await self._news()
         await self.rounds.wait()

@@ -156,6 +156,28 @@ def test_replica_of_a_large_cluster_redirects_only_beyond_its_share(share: int, 
     assert any(session.end.called for session in held.values()) == redirects
 
 
+def test_redirects_wait_while_many_nodes_lack_a_session() -> None:
+    session, disconnected = Mock(end=AsyncMock()), Mock(return_value=1000)
+
+    async def main() -> None:
+        redirector = Redirector(
+            sessions=lambda: {"a1": session},
+            owner_of=owner_is_n2,
+            targets=lambda: ["n2"],
+            now_s=asyncio.get_running_loop().time,
+            disconnected=disconnected,
+        )
+        task = asyncio.create_task(redirector.run())
+        await asyncio.sleep(REDIRECT_AFTER_S + 3.0)
+        assert not session.end.called
+        disconnected.return_value = 3
+        await asyncio.sleep(REDIRECT_AFTER_S + 3.0)
+        assert session.end.called
+        task.cancel()
+
+    run_virtually(main())
+
+
 def test_agent_follows_a_redirect_at_once_but_only_to_a_known_address() -> None:
     rotation = ReplicaRotation(("n1:1",), Mock(below=lambda bound: 0))
     rotation.add_replicas(tuple(f"n{number}:1" for number in range(2, 10)))
