@@ -100,8 +100,9 @@ class WithheldRestarts:
 
     @contextmanager
     def lending_shared(self, job: JobRecord) -> Iterator[None]:
-        """Free the job's shared holds for its turn."""
-        self._lent = {hold: self._assumed.pop(hold) for hold in self._shared.get(job.number, ())}
+        """Free the job's shared holds, and the holds that yield to it, for its turn."""
+        yielding = [hold for hold in self._assumed if hold.yields_to is job]
+        self._lent = {hold: self._assumed.pop(hold) for hold in (*self._shared.get(job.number, ()), *yielding)}
         self._scope.lift(self._lent.values())
         yield
         self._scope.assume(self._lent.values())
@@ -125,7 +126,8 @@ class WithheldRestarts:
             return {}
         if job.spec.gang:
             own = next(iter(self.of(job).values()), None)
-        return self._store.namespaces.free_part(job.namespace, quota_of(quota_respected_by(job, own, self._reached)))
+        respected = quota_respected_by(self._store.namespaces, job, own, self._reached)
+        return self._store.namespaces.free_part(job.namespace, quota_of(respected))
 
     def closed_to(self, job: JobRecord, *, is_holder: bool = False) -> list[int]:
         """Return the nodes where the job would shut out a holder, or take its address or ports."""

@@ -49,5 +49,6 @@ class ClaimQuota:
 
     def _held_by_others(self, job: JobRecord, own: RestartHold | None) -> Amounts:
         others = (holder for holder, _ in self._store.holds.restarting(job.namespace) if holder.number != job.number)
-        respected = quota_respected_by(job, own, (hold for holder in others for hold in self._holds_of(holder)))
+        holds = (hold for holder in others for hold in self._holds_of(holder))
+        respected = quota_respected_by(self._store.namespaces, job, own, holds)
         return self._store.namespaces.free_part(job.namespace, quota_of(respected))

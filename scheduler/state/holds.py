@@ -142,6 +142,8 @@ class RestartHold(Struct, frozen=True, eq=False):
     """Whether the quota is too small for the growth, and another allocation of the job could stand in for this one."""
     fits: bool = False
     """Whether it fits now, besides the earlier holds that fit."""
+    yields_to: JobRecord | None = None
+    """The job that may take this place, because each of the two needs the other's."""
 
     @property
     def holder(self) -> str:
@@ -177,6 +179,7 @@ def respected_by(job: JobRecord, ordinal: int, holds: Sequence[RestartHold]) -> 
             # A gang may bring more members to the node than it has holds there, so it also respects the later holds.
             holds = [hold for hold in (holds if job.spec.gang else holds[:position]) if hold.fits]
             break
+    holds = [hold for hold in holds if hold.yields_to is not job]
     return [hold for hold in holds if hold.job.spec.priority >= job.spec.priority and not hold.is_shared_within(job)]
 
 

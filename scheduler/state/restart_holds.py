@@ -17,7 +17,7 @@ there lies dormant: a database that was preempted or drained is first in line wh
 
 Holds on one node may claim more than it has, as after an update to a larger size. Other allocations respect all of
 them. If the holders did too, they would wait for each other forever, so a holder respects only the earlier holds that
-fit.
+fit. Gangs and shared holds have no single place in that order, so `_break_tie` decides for them.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from scheduler.model.types import ALL_POOLS, Capacity, NodeState, ResolvedJob
 from scheduler.state.blame import WorkingOn
 from scheduler.state.claims import FreeCapacity
 from scheduler.state.evaluations import expects_attempt
-from scheduler.state.holds import SHARED, Hold, HoldKind, Holds, RestartHold
+from scheduler.state.holds import SHARED, Hold, HoldKind, Holds, RestartHold, respected_by
 from scheduler.state.shared_places import SharedPlaces, concurrency
 from scheduler.state.tables.allocations import NONE, AttemptTable
 from scheduler.state.tables.jobs import JobRecord, JobTable
@@ -275,7 +275,50 @@ class RestartHolds(Struct, frozen=True):
                 if free.check(hold.sized_as) is None:
                     free.take([self.holds.claim_of(hold.sized_as)])
                     active[position] = replace(hold, fits=True)
-        return active
+        return self._break_tie(slot, active)
+
+    def _break_tie(self, slot: int, holds: list[RestartHold]) -> list[RestartHold]:
+        """If jobs each need another's place on a node, let the one that lacks least take the places of the others."""
+        partial = [hold for hold in holds if hold.ordinal == SHARED or (hold.grows and not hold.is_tied)]
+        by_job = _by_job(holds)
+        if not partial or len(by_job) < 2 or not any(hold.ordinal == SHARED or hold.job.spec.gang for hold in holds):
+            return holds
+        if any(self.attempts.stop_index[row] for row in self.nodes.rows[slot]):  # there may soon be room for all
+            return holds
+        blocked = {
+            job: _lacking(job, self.of(job))
+            for job, own in by_job.items()
+            if len(job.pending) and not self._can_start(own, holds) and self._can_start(own, ())
+        }
+        for job in sorted(blocked, key=lambda job: ([blocked[job][name] for name in DIMENSIONS], job.number)):
+            peers = (hold for hold in partial if hold.job is not job and hold.job.spec.priority == job.spec.priority)
+            waiting = dict.fromkeys(blocked) | self._waiting_for_quota_of(job)
+            yielding = {hold: replace(hold, yields_to=job) for hold in peers if hold.job in waiting}
+            decided = [yielding.get(hold, hold) for hold in holds]
+            if self._can_start(by_job[job], decided):
+                return decided
+        return holds
+
+    def _waiting_for_quota_of(self, job: JobRecord) -> dict[JobRecord, None]:
+        """Return the jobs that yield their quota to this one. They must not keep it off a node instead."""
+        if job.live or not self.namespaces.has_quota(job.namespace):
+            return {}
+        holders = (holder for holder, _ in self.holds.restarting(job.namespace))
+        holds = [hold for holder in holders if holder.spec.priority >= job.spec.priority for hold in self.of(holder)]
+        return _yielding_quota_to(self.namespaces, job, holds)
+
+    def _can_start(self, own: Sequence[RestartHold], holds: Sequence[RestartHold]) -> bool:
+        """Return whether a job can start on the node of its `own` holds, beside those of `holds` that it respects."""
+        job, slot = own[0].job, own[0].slot
+        ordinals = [hold.ordinal for hold in own if hold.ordinal != SHARED] or [NONE]
+        with WorkingOn(job.id):
+            count = 1
+            if job.spec.gang:
+                has_other_nodes = self.holds.count(job, HoldKind.RESTART) > len(own)
+                count = len(ordinals) if has_other_nodes else len(job.pending)
+            free = FreeCapacity(self.nodes, self.attempts, slot)
+            free.take(self.holds.claim_of(hold.sized_as) for hold in respected_by(job, ordinals[0], holds))
+            return free.check(job, count) is None and self._suits(job, slot)
 
     def shared_requests(self, job: JobRecord, slot: int) -> dict[str, int]:
         """Return what the job's shared hold claims on a node, for the trace."""
@@ -433,8 +476,9 @@ class RestartHolds(Struct, frozen=True):
         """Return the holds whose quota an allocation must leave alone."""
         stored = (row for row in self.holds.of(job.number, HoldKind.RESTART) if row.ordinal == ordinal or job.spec.gang)
         own = next((hold for row in stored for hold in self._evaluate([(job, row)])), None)
-        holders = (holder for holder, _ in self.holds.restarting(job.namespace) if own is None or holder is not job)
-        return quota_respected_by(job, own, (hold for holder in holders for hold in self.of(holder)))
+        needs_own = own is None or not job.live
+        holders = (holder for holder, _ in self.holds.restarting(job.namespace) if needs_own or holder is not job)
+        return quota_respected_by(self.namespaces, job, own, (hold for holder in holders for hold in self.of(holder)))
 
     def is_quota_ample(self, job: JobRecord, allocations: int = 1) -> bool:
         """Return True if the quota covers these allocations and all holds. That is much faster than evaluating them."""
@@ -487,11 +531,15 @@ def _changes_shape(job: JobRecord, before: ResolvedJob, usage_before: Amounts) -
     return change > 0 or (change < 0 and not Counter(job.usage) <= Counter(usage_before))
 
 
-def quota_respected_by(job: JobRecord, own: RestartHold | None, holds: Iterable[RestartHold]) -> list[RestartHold]:
+def quota_respected_by(
+    namespaces: NamespaceTable, job: JobRecord, own: RestartHold | None, holds: Iterable[RestartHold]
+) -> list[RestartHold]:
     """Return the holds whose quota an allocation of the job must leave alone. `own` is its hold, if it has one."""
-    rivals = (
+    rivals = [
         hold for hold in holds if hold.job.namespace == job.namespace and hold.job.spec.priority >= job.spec.priority
-    )
+    ]
+    if yielding := _yielding_quota_to(namespaces, job, rivals):
+        rivals = [hold for hold in rivals if hold.job not in yielding]
     if own is None:
         return [hold for hold in rivals if not hold.is_shared_within(job)]
     if not (own.grows or job.spec.gang):  # a gang may have more members than holds
@@ -502,6 +550,42 @@ def quota_respected_by(job: JobRecord, own: RestartHold | None, holds: Iterable[
     sharing = dict.fromkeys(hold.job for hold in others if hold.ordinal == SHARED)
     respected = (hold for hold in others if hold.job in sharing or not (hold.grows and hold.growth >= growth))
     return [replace(hold, sized_as=hold.inherited) if hold.grows else hold for hold in respected]
+
+
+def _yielding_quota_to(
+    namespaces: NamespaceTable, job: JobRecord, holds: Sequence[RestartHold]
+) -> dict[JobRecord, None]:
+    """If jobs are down and each need another's held quota, return those that lack at least as much as this one."""
+    if job.live or not any(hold.job is job for hold in holds):
+        return {}
+    by_job = _by_job(hold for hold in holds if not hold.job.live and hold.job.spec.priority == job.spec.priority)
+    if len(by_job) < 2 or not _lacking(job, by_job[job]):
+        return {}
+    inherited = quota_of(replace(hold, sized_as=hold.inherited) for hold in holds)
+    blocked: dict[JobRecord, list[int]] = {}
+    for peer, own in by_job.items():
+        lacking = _lacking(peer, own)
+        if lacking and namespaces.shortfalls(job.namespace, lacking, held=inherited):
+            blocked[peer] = [lacking[name] for name in DIMENSIONS]
+    if (own_rank := blocked.pop(job, None)) is None:
+        return {}
+    return {peer: None for peer, rank in blocked.items() if rank >= own_rank}
+
+
+def _lacking(job: JobRecord, own: Iterable[RestartHold]) -> Counter[str]:
+    """Return what a job needs beyond all that it inherits, to start one allocation or its gang."""
+    count = job.replicas if job.spec.gang else 1
+    needed = Counter({name: count * amount for name, amount in job.usage.items()})
+    for hold in own:
+        needed.subtract(hold.inherited.usage)
+    return +needed
+
+
+def _by_job(holds: Iterable[RestartHold]) -> dict[JobRecord, list[RestartHold]]:
+    by_job: dict[JobRecord, list[RestartHold]] = {}
+    for hold in holds:
+        by_job.setdefault(hold.job, []).append(hold)
+    return by_job
 
 
 def quota_of(holds: Iterable[RestartHold]) -> Amounts:

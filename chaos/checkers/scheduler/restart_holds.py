@@ -40,6 +40,8 @@ class _Holds:
         self._limited: set[str] = set()
         """The namespaces that may have a quota."""
         self._ended_on: dict[str, str] = {}
+        self._shared_on: dict[str, set[str]] = {}
+        """By job, the nodes on which it has had a shared hold."""
         self._held: dict[str, Event] = {}
         """By allocation, or by job and node if it is shared, the release that began the hold."""
         self._volumes: dict[str, set[str]] = {}
@@ -79,6 +81,8 @@ class _Holds:
         allocation, job = event.text("allocation"), self._jobs.get(event.text("job"))
         self._used.setdefault(event.text("node"), Counter()).subtract(_amounts(event.mapping("requests")))
         self._ended_on[allocation] = event.text("node")
+        if event.has("shared"):
+            self._shared_on.setdefault(event.text("job"), set()).add(event.text("node"))
         if not event.has("held"):  # a success may close a work queue
             self._forget(lambda hold: hold.text("job") == event.text("job"))
         elif job is not None and not job.has("available"):  # a merge may replace its attempts
@@ -116,7 +120,9 @@ class _Holds:
         if may_share_quota and (outranks or allocation in self._ended_on):
             return True
         node = bind.text("node")
-        return node == hold.text("node") and (outranks or self._ended_on.get(allocation) == node)
+        # Of two jobs that each need the other's shared hold, one gets both.
+        both_share = hold.has("shared") and node in self._shared_on.get(bind.text("job"), ())
+        return node == hold.text("node") and (outranks or both_share or self._ended_on.get(allocation) == node)
 
 
 def _amounts(fields: Mapping[str, object]) -> dict[str, int]:
