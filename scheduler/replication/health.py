@@ -260,9 +260,11 @@ def _survives_with_broken_links(
                 reached += [peer for peer in neighbours if peer not in failed and peer not in reached]
         return _spare_voters(voter_sets, [node for node in reached if node in following]) >= 0
 
+    # An observer may reach a majority, but cannot lead it.
+    candidates = [node for node in following if any(node in voters for voters in voter_sets)]
     for count in range(1, limit + 1):
         for failed in combinations(links, count):
-            if not any(leads_quorum(start, failed) for start in following if start not in failed):
+            if not any(leads_quorum(start, failed) for start in candidates if start not in failed):
                 return count - 1
     return limit
 

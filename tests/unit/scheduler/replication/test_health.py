@@ -144,6 +144,16 @@ def test_remaining_voters_must_reach_each_other(count: int, broken: list[str], s
     assert list(route_warnings(rows)) == ([alert("link", broken, "down")] if broken else [])
 
 
+@pytest.mark.parametrize(("topology", "survives"), [("star", 0), ("mesh", 1)])
+def test_observer_helps_two_disconnected_voters_only_as_a_relay(topology: str, survives: int) -> None:
+    roles = {"n1": "leader", "n2": "follower", "n3": "follower", "n4": "observer"}
+    rows = []
+    for name, role in roles.items():
+        routes = tuple(PeerRoute(peer, (), 1.0, {name, peer} != {"n2", "n3"}) for peer in roles if peer != name)
+        rows.append(replace(row(name, role), topology=topology, routes=routes, voter_sets=(("n1", "n2", "n3"),)))
+    assert quorum_health(rows).survives == survives
+
+
 def test_alert_names_a_bounded_number_of_nodes() -> None:
     assert alert("node", list("abcdefg"), "lost") == "nodes a, b, c, d, e and 2 more: lost"
 
