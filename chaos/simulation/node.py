@@ -241,6 +241,13 @@ class SimNode:
         self.sandboxer.die_at(step)
         return True
 
+    def disarm(self) -> None:
+        """Cancel the crash and the journal errors that wait for a workload to start or end, maybe much later."""
+        if self.sandboxer is not None:
+            self.sandboxer.disarm()
+        if SANDBOXER_DIRECTORY in self.host.disks.names():
+            self.host.disks.handle(SANDBOXER_DIRECTORY).disarm()
+
     def stop_agent(self) -> None:
         """Shut the agent down gracefully, as SIGTERM does."""
         self.should_run = False

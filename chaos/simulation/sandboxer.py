@@ -506,6 +506,11 @@ class SimSandboxer:
         assert self._calls is not None, "the sandboxer is not running"
         self._calls.die_at(step, self.process.crash)
 
+    def disarm(self) -> None:
+        """Undo `die_at`."""
+        if self._calls is not None:
+            self._calls.disarm()
+
     def _defer(self, callback: Callable[[], None]) -> None:
         self.process.host.world.loop.call_soon(self._enqueue, callback, context=self._context)
 

@@ -164,6 +164,8 @@ class Phases:
         if not plan.half_broken and plan.shared_stall is None:
             return True
         await self._check_quiescence()  # an election after this point is due to the gray failure
+        for node in self._cluster.nodes.values():
+            node.disarm()
         self._mark("serving")
         serving = ServingPhase(plan, self._cluster, self._api, self._engine, self._fail)
         if plan.shared_stall is not None:

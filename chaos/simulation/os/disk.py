@@ -293,6 +293,10 @@ class FaultyDisk:
         """Fail `count` operations of this kind with errno `number`, after letting `after` of them succeed."""
         self._state.faults.append(InjectedError(operation, number, after, count))
 
+    def disarm(self) -> None:
+        """Undo `fail`."""
+        self._state.faults.clear()
+
     def rot(self, name: str, offset: int, mask: int = 0x01) -> None:
         """Flip the bits of `mask` in one stored byte, silently."""
         content = self._state.names[name]

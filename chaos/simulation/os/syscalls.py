@@ -165,6 +165,10 @@ class Syscalls:
         assert step in CRASH_POINTS, f"unknown crash point {step!r}"
         self._die_at, self._on_death = step, then
 
+    def disarm(self) -> None:
+        """Undo `die_at`."""
+        self._die_at = ""
+
     def die(self) -> None:
         """Close the process's descriptors, terminate the children that have not exec'd and orphan the others."""
         if self.dead:

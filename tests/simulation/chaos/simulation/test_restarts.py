@@ -200,6 +200,16 @@ def test_sandboxer_crash_in_the_middle_of_a_restart_does_not_end_the_attempt(clu
     cluster.until(lambda: len(runs(cluster)) == 3, seconds=15)
 
 
+def test_disarmed_crash_point_does_not_fire(cluster: SimCluster) -> None:
+    start_and_isolate(cluster)
+    node = cluster.nodes["a1"]
+    sandboxer = node.sandboxer
+    assert node.crash_sandboxer_at(CRASH_POINTS[0])
+    node.disarm()
+    cluster.until(lambda: len(runs(cluster)) == 3, seconds=15)
+    assert node.sandboxer is sandboxer
+
+
 @both_shapes
 def test_fenced_workload_is_not_restarted_even_under_the_next_lease(cluster: SimCluster, shape: Any) -> None:
     cluster.submit("web", *sim_run("500", 0, "alone"), on_disconnect="stop", **shape)
