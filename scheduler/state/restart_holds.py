@@ -177,6 +177,8 @@ class RestartHolds(Struct, frozen=True):
         is_smaller = is_updated and not Counter(attempts.usage(row)) <= Counter(job.usage)
         if attempts.ordinal[row] < count and not is_smaller:
             return False
+        if count > UPDATED_MAX:  # reading all of its attempts at each exit would stall the replicas
+            return len(job.pending) > 0 and not is_ready.dense(len(self.nodes)).all()
         kept = job.newest[:count]
         return not is_ready.gather(attempts.node.gather(kept[kept != NONE])).all()
 

@@ -118,6 +118,18 @@ def test_shrinking_job_keeps_a_place_for_the_allocation_that_lost_its_node(kind:
         assert running(world) == ["web"], (release, steps)
 
 
+@pytest.mark.parametrize(("steps", "expected"), [("lose update", ["web"]), ("update", ["queued", "web"])])
+def test_large_shrinking_job_keeps_a_place_only_if_it_needs_one(
+    steps: str, expected: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("scheduler.state.restart_holds.UPDATED_MAX", 0)
+    world = two_nodes(spec(**KINDS["rolling"]), spec("queued"))
+    run_steps(world, steps, spec(**KINDS["rolling"] | {"replicas": 1}))
+    stop_all(world)
+    assert bool(world.plan(world.at("default/queued.0", "a2")).refused) == ("queued" not in expected)
+    assert sorted(running(world)) == expected
+
+
 def test_smaller_revision_keeps_the_rest_of_its_place_for_a_displaced_allocation() -> None:
     world = two_nodes(spec(**KINDS["batch"]), spec("queued", kind="system"))
     run_steps(world, "drain update", spec(cpu=300, **KINDS["batch"]))
