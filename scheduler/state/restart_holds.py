@@ -281,7 +281,7 @@ class RestartHolds(Struct, frozen=True):
 
     def _break_tie(self, slot: int, holds: list[RestartHold]) -> list[RestartHold]:
         """If jobs each need another's place on a node, let the one that lacks least take the places of the others."""
-        partial = [hold for hold in holds if hold.ordinal == SHARED or (hold.grows and not hold.is_tied)]
+        partial = list(filter(self._is_partial, holds))
         by_job = _by_job(holds)
         if not partial or len(by_job) < 2 or not any(hold.ordinal == SHARED or hold.job.spec.gang for hold in holds):
             return holds
@@ -301,6 +301,17 @@ class RestartHolds(Struct, frozen=True):
                 return decided
         return holds
 
+    def _is_partial(self, hold: RestartHold) -> bool:
+        """Return whether a hold is of no use without further capacity, and no volume ties it to its node."""
+        job = hold.job
+        if hold.ordinal == SHARED:
+            return True
+        adds_members = False
+        if job.spec.gang:
+            member_holds = self.holds.count(job, HoldKind.RESTART) - len(self.holds.shared(job))
+            adds_members = len(job.pending) > member_holds
+        return (hold.grows or adds_members) and not hold.is_tied
+
     def _waiting_for_quota_of(self, job: JobRecord) -> dict[JobRecord, None]:
         """Return the jobs that yield their quota to this one. They must not keep it off a node instead."""
         if job.live or not self.namespaces.has_quota(job.namespace):
@@ -314,13 +325,18 @@ class RestartHolds(Struct, frozen=True):
         job, slot = own[0].job, own[0].slot
         ordinals = [hold.ordinal for hold in own if hold.ordinal != SHARED] or [NONE]
         with WorkingOn(job.id):
-            count = 1
-            if job.spec.gang:
-                has_other_nodes = self.holds.count(job, HoldKind.RESTART) > len(own)
-                count = len(ordinals) if has_other_nodes else len(job.pending)
+            count = self._members_on(job, slot) if job.spec.gang else 1
             free = FreeCapacity(self.nodes, self.attempts, slot)
             free.take(self.holds.claim_of(hold.sized_as) for hold in respected_by(job, ordinals[0], holds))
             return free.check(job, count) is None and self._suits(job, slot)
+
+    def _members_on(self, gang: JobRecord, slot: int) -> int:
+        """Return how many members a gang brings to a node, if those without a hold are spread over its nodes."""
+        stored = self.holds.of(gang.number, HoldKind.RESTART)
+        node_count = len(dict.fromkeys(hold.slot for hold in stored))
+        member_slots = [hold.slot for hold in stored if hold.ordinal != SHARED]
+        added = max(0, len(gang.pending) - len(member_slots))
+        return max(1, member_slots.count(slot) + (added + node_count - 1) // node_count)
 
     def shared_requests(self, job: JobRecord, slot: int) -> dict[str, int]:
         """Return what the job's shared hold claims on a node, for the trace."""

@@ -97,3 +97,19 @@ def test_one_starts_if_one_needs_the_others_quota_and_the_other_its_capacity() -
     world.submit(shaped("one", "gang", 900, is_updated=True))
     world.submit(shaped("two", "merged", 780, is_updated=True))
     assert_only_one_starts(world)
+
+
+@pytest.mark.parametrize(("other_counts", "has_quota"), list(product([(2, 2), (2, 4), (4, 2)], [False, True])))
+def test_gang_that_adds_members_on_two_nodes_is_not_deadlocked(other_counts: tuple[int, int], has_quota: bool) -> None:
+    world = Cluster(cpu=1000)
+    world.register("a2", cpu=1000)
+    counts = {"one": (2, 4), "two": other_counts}
+    for name, (count, _) in counts.items():
+        world.submit(spec(name, 900 // count, replicas=count, gang=True, **RECREATE))
+        world.settle()
+    if has_quota:
+        set_quota(world, 1900)
+    world.submit(spec("queued", 400))
+    for name, (_, count) in counts.items():
+        world.submit(spec(name, 1400 // count, replicas=count, gang=True, **RECREATE))
+    assert_only_one_starts(world)
