@@ -935,12 +935,10 @@ async def test_scan_of_virtual_ips_neither_subscribes_to_everything_nor_hides_ot
 
 
 @pytest.mark.slow
-async def test_node_warns_if_the_replica_refuses_the_peers_of_a_rule(world: World) -> None:
+async def test_rule_for_all_namespaces_subscribes_to_the_whole_catalog(world: World) -> None:
     rule = NetworkRule("*", expressions=(Requirement("untrusted", "DoesNotExist"),))
     await world.publish(policies=(Policy("n/db", (rule,)),), is_partial=True)
     network = world.nodes[0].network
     await world.nodes[0].run("n/db.0")
     assert not network.problems
-    network.subscription.confirm(network.subscription.next_request().number)
-    await network._check()
-    assert "namespace n select more peers" in str(network.problems)
+    assert network.subscription.has_everything
