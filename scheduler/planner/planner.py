@@ -37,6 +37,9 @@ Step 4 starts in `_schedule_job`, and has four variants. Read `_place_allocation
 `_place_gang` places all members or none. `_place_pinned` is for allocations that are bound to a node, for example by a
 local volume. `_place_holders` is for allocations whose capacity is held while they restart.
 
+The update of a large job has too many restart holds to read in every cycle. Its replacements get cycles of their own,
+which consist of step 1 and `schedule_replacements` (`large_updates`).
+
 Preemption takes two plans. The first names the victims, and apply stops them and nominates the allocation. Step 2 of a
 later cycle proposes the actual placement.
 
@@ -74,7 +77,7 @@ from scheduler.engine.selection import NodePicker
 from scheduler.engine.usage import total_capacity
 from scheduler.model.commands import Placement
 from scheduler.model.types import ResolvedJob
-from scheduler.planner import gang, new_job
+from scheduler.planner import gang, large_updates, new_job
 from scheduler.planner.addresses import FreeAddresses
 from scheduler.planner.blocked import LONG_QUEUE_JOBS, BlockCause, BlockedEvals, job_key
 from scheduler.planner.drf import NamespaceShares, namespace_turns
@@ -146,6 +149,7 @@ class SchedulingCycle:
         withheld: list[Assumption],
         now_ms: int,
         avoided: Sequence[int] = (),
+        assumes_restarts: bool = True,
     ) -> None:
         self._now_ms = now_ms
         self._avoided = avoided
@@ -170,7 +174,7 @@ class SchedulingCycle:
         self._reserved: list[tuple[Reservation, list[Assumption]]] = []
         """The reservations that the cycle has reached, with the assumptions for their holds."""
         self._booked_slots = planner.state.store.holds.slots((HoldKind.BOOKING,))
-        restart_holds = {} if avoided else planner.restart_holds()
+        restart_holds = planner.restart_holds() if assumes_restarts else {}
         self.restarts = WithheldRestarts(planner.state.store, self._scope, planner.tracker, restart_holds)
         self._nominees: dict[int, dict[JobRecord, list[Placement]]] = {}
         """By priority and job, the nominations that still wait for their victims."""
@@ -510,6 +514,57 @@ class SchedulingCycle:
             self._reach_reservations(in_its_pool, job.spec.priority, is_local=lambda _: False)  # places no other job
             self.restarts.reach(job.spec.priority)
             self._schedule_job(job, limit=job.replicas, share_limit=None, movable=False)
+
+    def schedule_replacements(self, job: JobRecord) -> None:
+        """Place the replacements of a large update that fit beside all holds. See `large_updates`."""
+        with self._state.store.jobs.guard(job, "planning"), self.table.cache.counting_assumed(), self._scope:
+            quota_left = self._shares.quota_left(job, self._quota_held_against(job))
+            has_quota = quota_left is None or quota_left >= self.budget
+            if has_quota and self._planner.blocked_evals.cause_of(job) is None:
+                self._place_replacements(job)
+
+    def _place_replacements(self, job: JobRecord) -> None:
+        store, request, picker = self._state.store, self._request_for(job), None
+        excluded, closed = self._state.excluded_nodes(job), self._closed_nodes(job)
+        if (claimed := self._room_beside_system_jobs(job)) is not None:  # the room there depends on the holds
+            closed += claimed[0].tolist()
+        held: list[int] = []  # the nodes that turned out to have room for their holders at most
+        for key, ordinal in self._unplaced(job, large_updates.replacements(store, job)):
+            if self.budget <= 0:
+                return
+            if picker is None:
+                open_nodes = gang.excluding(self.table, [*closed, *held])
+                picker = NodePicker(self.table, job.id, request, open_nodes, self._withheld)
+            penalties = self._penalties(job, ordinal)
+            slot = picker.least_penalized(key[0], penalties, excluded)
+            self.budget -= picker.cost
+            if slot is not None and not self._fits_beside_holds(job, ordinal, slot):
+                held.append(slot)
+                slot = None
+            if slot is None:
+                picker, slot = None, self._own_node(job, ordinal, [*closed, *penalties])
+                if slot is None:
+                    continue
+            entry = InFlightPlacement(job.id, request, slot, job, ordinal, job.version)
+            (picker or self.table.cache).assume(entry)
+            self._add(key, entry)
+            if self._is_used_up(job, slot):
+                closed.append(slot)
+                picker = None
+
+    def _own_node(self, job: JobRecord, ordinal: int, closed: Collection[int]) -> int | None:
+        """Return the node of an allocation's restart hold, if it passes the filters and fits beside the other holds."""
+        hold = self._state.store.holds.restart_of(job, ordinal)
+        if hold is None or hold.slot in closed or not self._fits_beside_holds(job, ordinal, hold.slot):
+            return None
+        within = [gang.only(self.table, np.arange(len(self.table.view)) == hold.slot)]
+        picker = NodePicker(self.table, job.id, self._request_for(job), within, self._withheld)
+        self.budget -= picker.setup_cost
+        return picker.best(job.allocation(ordinal))
+
+    def _fits_beside_holds(self, job: JobRecord, ordinal: int, slot: int) -> bool:
+        store, tracker = self._state.store, self._planner.tracker
+        return large_updates.fits_beside_holds(store, self.table.cache, tracker, job, ordinal, slot)
 
     def _awaits_turn(self, job: JobRecord) -> bool:
         """Return whether a queued job has allocations that the next cycle would try to place."""
@@ -1236,8 +1291,8 @@ class ProposedPlan(Struct, frozen=True):
 class Planner:
     """Make plans against one state, and cache what does not change between cycles.
 
-    The caches never affect a decision: a new planner makes the same plan, apart from `FAILED_CYCLES_MAX` and
-    `MOVE_SEARCHES_MAX`.
+    The caches never affect a decision: a new planner makes the same plan, apart from `FAILED_CYCLES_MAX`,
+    `MOVE_SEARCHES_MAX` and `large_updates.CYCLES_MAX`.
     """
 
     def __init__(self, state: ClusterState) -> None:
@@ -1251,6 +1306,8 @@ class Planner:
         self._retries = 0
         """Counts the calls of `retry_all`."""
         self._ownership: Hashable = None
+        self._update_cycles = 0
+        """The cycles for large updates since the last ordinary cycle."""
         self._failed_cycles = 0
         self._failed_namespaces: dict[str, None] = {}
         self._table: ScoreTable | None = None
@@ -1315,13 +1372,30 @@ class Planner:
         self._refresh_system_claims(now_ms)
         # Syncing the cache has already used some of this turn of the event loop.
         limit = max(1, limit - (self.tracker.changes - changes) // _RETIRED_PER_DECISION)
+        withheld = self._withheld(nominated, in_flight)
+        if updated := large_updates.next_job(self.state.store, is_local, self._update_cycles):
+            cycle = SchedulingCycle(
+                self,
+                table,
+                skip=skip,
+                limit=limit,
+                stopping={},
+                withheld=withheld,
+                now_ms=now_ms,
+                assumes_restarts=False,
+            )
+            cycle.schedule_replacements(updated)
+            if cycle.placements:
+                self._update_cycles += 1
+                return ProposedPlan(tuple(cycle.placements), (), more=True, ring_epoch=self.state.store.shards.epoch)
+        self._update_cycles = 0
         cycle = SchedulingCycle(
             self,
             table,
             skip=skip,
             limit=limit,
             stopping=self._stopping_rows(in_flight),
-            withheld=self._withheld(nominated, in_flight),
+            withheld=withheld,
             now_ms=now_ms,
         )
         self.blocked_evals.unpark()
@@ -1374,6 +1448,7 @@ class Planner:
             withheld=withheld,
             now_ms=now_ms,
             avoided=avoided,
+            assumes_restarts=not avoided,
         )
         cycle.schedule_new_job(job, reserved, is_local)
         if cycle.placements:

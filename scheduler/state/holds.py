@@ -232,6 +232,8 @@ class Holds:
         """Kind → job number → number of holds."""
         self._shared: dict[int, dict[int, Hold]] = {}
         """Job number → node slot → shared hold."""
+        self._by_allocation: dict[tuple[int, int], tuple[Hold, ...]] = {}
+        """(job number, ordinal) → the allocation's holds. Bookings and shared holds belong to no allocation."""
         self._jobs = jobs
         self._nodes = nodes
         self._attempts = attempts
@@ -252,15 +254,13 @@ class Holds:
 
     def keep_for_restart(self, job: JobRecord, ordinal: int, slot: int, inherited_from: int = NONE) -> None:
         """Keep a node for an allocation's next attempt, whatever the version and the generation are by then."""
-        self.release(job, (*NOMINATED, HoldKind.RESTART), ordinals=(ordinal,))
+        self._release_place(job, ordinal)
         self._add(job, [Hold(HoldKind.RESTART, slot, ordinal, inherited_from=inherited_from)])
 
     def share(self, job: JobRecord, slot: int, amounts: Amounts, now_ms: int) -> None:
         """Replace the job's shared hold on a node. Without amounts, only release it."""
         if (old := self.shared(job).get(slot)) is not None:
-            self._unindex(job.number, old)
-            self._jobs.unblock_events += 1
-            self._put(job, [hold for hold in self._rows[job.number] if hold.ordinal != SHARED or hold.slot != slot])
+            self._remove(job, old)
         if amounts:
             by_name = tuple(sorted(amounts.items()))
             self._add(job, [Hold(HoldKind.RESTART, slot, SHARED, count=0, since_ms=now_ms, amounts=by_name)])
@@ -307,6 +307,19 @@ class Holds:
                 kept.append(hold)
         self._put(job, kept)
 
+    def _release_place(self, job: JobRecord, ordinal: int) -> None:
+        """Release an allocation's nomination and restart hold."""
+        for hold in self._by_allocation.get((job.number, ordinal), ()):
+            if hold.kind is HoldKind.RESTART or hold.kind in NOMINATED:
+                self._remove(job, hold)
+
+    def _remove(self, job: JobRecord, hold: Hold) -> None:
+        holds = list(self._rows[job.number])
+        holds.remove(hold)
+        self._put(job, holds)
+        self._unindex(job.number, hold)
+        self._jobs.unblock_events += 1
+
     def _put(self, job: JobRecord, holds: Sequence[Hold]) -> None:
         if holds:
             self._rows[job.number] = tuple(holds)
@@ -315,7 +328,7 @@ class Holds:
 
     def note_placed(self, job: JobRecord, ordinal: int, slot: int, now_ms: int) -> None:
         """Release what was held for an allocation that has been placed."""
-        self.release(job, (*NOMINATED, HoldKind.RESTART), ordinals=(ordinal,))
+        self._release_place(job, ordinal)
         if reserved := self.of(job.number, HoldKind.RESERVATION):
             if reserved[0].cooldown_ms:
                 self._begin_cooldown(job.spec.pool, now_ms, reserved[0].cooldown_ms)
@@ -338,7 +351,7 @@ class Holds:
 
     def _add(self, job: JobRecord, holds: Sequence[Hold]) -> None:
         if holds:
-            self._rows[job.number] = (*self._rows.get(job.number, ()), *holds)
+            self._rows[job.number] = self._rows.get(job.number, ()) + tuple(holds)
         for hold in holds:
             self._index(job.number, hold)
 
@@ -348,6 +361,9 @@ class Holds:
         counts[number] = counts.get(number, 0) + 1
         if hold.ordinal == SHARED:
             self._shared.setdefault(number, {})[hold.slot] = hold
+        elif hold.ordinal != NONE:
+            key = number, hold.ordinal
+            self._by_allocation[key] = (*self._by_allocation.get(key, ()), hold)
 
     def _unindex(self, number: int, hold: Hold) -> None:
         on_node, counts = self.on[hold.slot], self._counts[hold.kind]
@@ -363,6 +379,11 @@ class Holds:
             del self._shared[number][hold.slot]
             if not self._shared[number]:
                 del self._shared[number]
+        elif hold.ordinal != NONE:
+            others = list(self._by_allocation.pop((number, hold.ordinal)))
+            others.remove(hold)
+            if others:
+                self._by_allocation[number, hold.ordinal] = tuple(others)
 
     # Reading holds
 
@@ -378,6 +399,11 @@ class Holds:
     def of(self, number: int, kind: HoldKind) -> list[Hold]:
         """Return the holds of one kind, valid or not, of the job with this number."""
         return [hold for hold in self._rows[number] if hold.kind is kind] if number in self._counts[kind] else []
+
+    def restart_of(self, job: JobRecord, ordinal: int) -> Hold | None:
+        """Return an allocation's restart hold, valid or not."""
+        holds = self._by_allocation.get((job.number, ordinal), ())
+        return next((hold for hold in holds if hold.kind is HoldKind.RESTART), None)
 
     def count(self, job: JobRecord, kind: HoldKind) -> int:
         """Return how many holds of one kind a job has, valid or not."""

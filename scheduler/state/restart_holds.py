@@ -340,7 +340,11 @@ class RestartHolds(Struct, frozen=True):
 
     def shared_requests(self, job: JobRecord, slot: int) -> dict[str, int]:
         """Return what the job's shared hold claims on a node, for the trace."""
-        shared = (hold for hold in self._claiming(slot) if hold.job is job and hold.ordinal == SHARED)
+        # This runs at every exit. The node's other holds matter only if they could cut the shared one down.
+        held = self.shared.amounts_on(job, slot)
+        places = max((held[name] // amount + 1 for name, amount in job.usage.items() if amount), default=1)
+        holds = self._shared_on(slot, ()) if self.is_capacity_ample(job, slot, places) else self._claiming(slot)
+        shared = (hold for hold in holds if hold.job is job and hold.ordinal == SHARED)
         return next((capacity_fields(hold.sized_as.need) for hold in shared), {})
 
     def _claiming(self, slot: int) -> list[RestartHold]:
@@ -513,12 +517,36 @@ class RestartHolds(Struct, frozen=True):
                 held.add(job.namespace, largest, count)
         return not self.namespaces.shortfalls(job.namespace, job.usage, allocations, held=held.of(job.namespace))
 
+    def is_capacity_ample(self, job: JobRecord, slot: int, count: int) -> bool:
+        """Return True if a node has only the job's restart holds, and room for `count` allocations beside them all."""
+        by_job = self.holds.on.get(slot, {})
+        if len(by_job) != 1 or job.number not in by_job or not needs_only_amounts(job):
+            return False
+        for hold in by_job[job.number]:
+            if hold.kind is not HoldKind.RESTART:
+                return False
+            count += hold.ordinal != SHARED
+        # Where the job can run, none of its holds claims more than one allocation needs.
+        return FreeCapacity(self.nodes, self.attempts, slot).check(job, count) is None and self._suits(job, slot)
+
+    def is_network_ample(self, job: JobRecord, slot: int, count: int) -> bool:
+        """Return True if `leaves_network` would be true even if all holds on the node were in force."""
+        addresses = ports = 0
+        for number, holds in self.holds.on.get(slot, {}).items():
+            holder = self.jobs.by_number[number]
+            addresses += len(holds) * holder.needs_address
+            ports += len(holds) * holder.dynamic_ports
+        return self._has_network(job, slot, count, addresses, ports)
+
     def leaves_network(self, job: JobRecord, slot: int, holds: Sequence[RestartHold], count: int) -> bool:
         """Return whether `count` allocations leave a node enough addresses and dynamic host ports for its holds."""
         addresses = sum(hold.job.needs_address for hold in holds)
+        ports = sum(hold.job.dynamic_ports for hold in holds if hold.job.namespace == job.namespace)
+        return self._has_network(job, slot, count, addresses, ports)
+
+    def _has_network(self, job: JobRecord, slot: int, count: int, addresses: int, ports: int) -> bool:
         if addresses and not self.nodes.has_addresses(slot, count + addresses):
             return False
-        ports = sum(hold.job.dynamic_ports for hold in holds if hold.job.namespace == job.namespace)
         if not (ports and job.dynamic_ports):
             return True
         return self.dynamic_ports.has_room(slot, job.namespace, job.free_ports_needed + ports)
@@ -541,6 +569,11 @@ class RestartHolds(Struct, frozen=True):
                         domain_of = self.nodes.topology().domains(term.topology_key)
                         slots += (np.isin(domain_of, domain_of[held]) & (domain_of >= 0)).nonzero()[0].tolist()
         return slots
+
+
+def needs_only_amounts(job: JobRecord) -> bool:
+    """Return whether a job needs no GPUs, exclusive CPUs or fixed host ports, so that its claims simply add up."""
+    return not (job.spec.gpu_thousandths or job.exclusive_cpus or job.ports)
 
 
 def _changes_shape(job: JobRecord, before: ResolvedJob, usage_before: Amounts) -> bool:

@@ -8,6 +8,7 @@ one restart hold for each node, with the ordinal `SHARED`. Every placement of th
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable
 from copy import copy
 from typing import Final
 
@@ -51,7 +52,7 @@ class SharedPlaces(Struct, frozen=True):
             self.holds.release(job, (HoldKind.RESTART,), ordinals=(SHARED,))
             return
         needed, slots = Counter(job.usage), [slot]
-        own = next((hold for hold in self.holds.of(job.number, HoldKind.RESTART) if hold.ordinal == ordinal), None)
+        own = self.holds.restart_of(job, ordinal)
         if own is not None and (row := before if own.inherited_from == NONE else own.predecessor_row(job)) != NONE:
             inherited = Counter(self.attempts.usage(row)) & needed
             if own.slot == slot:
@@ -59,14 +60,22 @@ class SharedPlaces(Struct, frozen=True):
             else:  # it may take shared capacity on its new node, so the other allocations get its old place
                 self.add(job, own.slot, inherited, now_ms)
                 slots.append(own.slot)
+        needed = self._take(job, slots, needed, now_ms)
         # Capacity from elsewhere counts too. Otherwise the job would use and hold more than it had.
-        for source in (*slots, *sorted(self.holds.shared(job))):
+        if needed:
+            self._take(job, sorted(self.holds.shared(job)), needed, now_ms)
+
+    def _take(self, job: JobRecord, slots: Iterable[int], needed: Counter[str], now_ms: int) -> Counter[str]:
+        """Take amounts from the job's shared holds on these nodes, in order. Return the amounts that they lacked."""
+        for slot in slots:
             if not needed:
-                return
-            held = self.amounts_on(job, source)
-            if held & needed:
-                self.holds.share(job, source, held - needed, now_ms)
-                needed -= held
+                break
+            hold = self.holds.shared(job).get(slot)
+            if hold is not None and any(amount > 0 and needed[name] > 0 for name, amount in hold.amounts):
+                held = self.amounts_on(job, slot)
+                self.holds.share(job, slot, held - needed, now_ms)
+                needed = needed - held
+        return needed
 
     def are_awaited(self, job: JobRecord) -> bool:
         """Return whether an allocation of the job is pending, or will be in the course of its update."""
@@ -77,11 +86,15 @@ class SharedPlaces(Struct, frozen=True):
         is_batch = job.spec.workload.kind == "batch"
         count = job.admitted if is_batch else job.wanted
         rows = job.newest[:count]
+        replaced_below = job.revision_start if job.rollout.is_active else job.current_from
+        # An update works from one end of the job to the other, so one of the ends usually decides.
+        ends = rows[:1].tolist() + rows[-1:].tolist()
+        if any(row == NONE or self.attempts.version[row] < replaced_below for row in ends):
+            return True
         if len(rows) < count or (rows == NONE).any():
             return True
         if job.spec.ordered and not IS_LIVE[self.attempts.states(rows)].all():
             return True
-        replaced_below = job.revision_start if job.rollout.is_active else job.current_from
         return bool((self.attempts.version.gather(rows) < replaced_below).any())
 
     def quota(self, job: JobRecord) -> list[RestartHold]:

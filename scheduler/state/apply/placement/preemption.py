@@ -43,6 +43,8 @@ def check_capacity(
     is_simple = not needs_more and slot not in store.holds.on
     if is_simple and capacities.fits(slot, store.nodes.vector(job.need), capacities.allocated[slot]):
         return None  # the usual case needs no working copy of the node's capacity
+    if placement.victims is None and store.restart_holds.is_capacity_ample(job, slot, others + 1):
+        return None
     return available_for(store, job, ordinal, placement, others + 1).check(job, others + 1)
 
 
