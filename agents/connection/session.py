@@ -91,6 +91,8 @@ BACKOFF_MAX_S = 3.0
 RETRY_AFTER_S_MAX = 100
 RETRY_SPREAD_DIVISOR = 4
 """Retries need less jitter than the first attempt, which has already spread the agents out."""
+URGENT_RETRY_S = 1.0
+"""The longest backoff in the last sixth of a large cluster's lease."""
 OVERDUE_DIVISOR = 4
 """Shortens a large cluster's interval after a missed confirmation. Its agents need half a lease to leave a replica."""
 INTERVALS_PER_USAGE = 3
@@ -191,6 +193,8 @@ class Session:
         """The fastest handshake or confirmation of this session. Both wait for a quorum round."""
         self.lease_ms = 0
         """Lease duration announced by the replica, or 0 if it announced none."""
+        self.lease_end_ns = 0
+        """The end of the lease that this session last renewed, or 0 if it has renewed none."""
         self.required_interval_s = 0.0
         """The heartbeat interval that a large cluster requires, or 0. It overrides the agent's own."""
         self._is_spread = False
@@ -420,6 +424,7 @@ class Session:
         if sent_ns is None:
             return
         self._confirmed_ns = max(self._confirmed_ns, sent_ns)
+        self.lease_end_ns = lease.deadline_ns(sent_ns, message.lease_ms * lease.MS_NS)
         self._latency_ns = min(self._latency_ns, self._handler.now_ns() - sent_ns)
         self._sent_ns = {number: at for number, at in self._sent_ns.items() if number > message.number}
         timing = message.lease_ms, message.heartbeat_ms / 1000
@@ -678,20 +683,36 @@ class ReplicaRotation:
         if address in self._replicas:
             self._index, self._failures = self._replicas.index(address), 0
 
-    def failed(self, *, fatal: bool, retry_after_s: float = 0.0, interval_left: float | None = None) -> float:
+    def failed(
+        self, *, fatal: bool, retry_after_s: float = 0.0, interval_left: float | None = None, lease_left_s: float = 0.0
+    ) -> float:
         """Advance to another replica after a failure, and return the backoff in seconds.
 
         A busy replica's `retry_after_s` adds a random delay of up to that long.
 
         Sparse heartbeats leave less of the lease. So `Session.interval_left` replaces most of the random delay, and the
         nodes whose leases end first dial first. It spreads them too, because their heartbeats are spread.
+        Later attempts keep that order by `lease_left_s`, until the lease has ended.
         """
         is_first = not self._failures
         if self.spread_s and is_first and len(self._replicas) > 2:
             self._index += self._rng.below(len(self._replicas) - 1)
+        backoff_s = self._advance(fatal=fatal)
+        if self.spread_s and not is_first and lease_left_s > 0:
+            return self._retry_within_lease_s(lease_left_s, retry_after_s)
         spread_s = self.spread_s if is_first and interval_left is None else self.spread_s / RETRY_SPREAD_DIVISOR
         turn_s = (interval_left or 0.0) * (self.spread_s - spread_s)
-        return self._advance(fatal=fatal) + turn_s + jitter_s(self._rng, max(spread_s, retry_after_s))
+        return backoff_s + turn_s + jitter_s(self._rng, max(spread_s, retry_after_s))
+
+    def _retry_within_lease_s(self, lease_left_s: float, retry_after_s: float) -> float:
+        """Return a backoff that grows up to `spread_s`, but becomes short for the last `spread_s` of the lease.
+
+        Busy replicas admit whichever agent dials next, so the nodes that have time must leave those turns to the rest.
+        """
+        grown_s = self.spread_s * min(1, (self._failures - 1) / RETRY_SPREAD_DIVISOR)
+        affordable_s = max(lease_left_s - self.spread_s, URGENT_RETRY_S)
+        longest_s = min(max(grown_s, retry_after_s), affordable_s)
+        return longest_s / 2 + jitter_s(self._rng, longest_s / 2)
 
     def _advance(self, *, fatal: bool) -> float:
         """Move on to the next replica. Return 50 to 100% of a backoff that doubles with each failed round."""
@@ -729,6 +750,7 @@ class Dialer:
         self._session: Session | None = None
         self._interrupt: asyncio.Timeout | None = None
         self._hurry_to = ""
+        self._lease_end_ns = 0
         self.online, self.offline = asyncio.Event(), asyncio.Event()
         """Exactly one of them is set: `online` while a session is open."""
         self.offline.set()
@@ -808,6 +830,7 @@ class Dialer:
                 await session.run(heartbeat_s=heartbeat_s, confirm_timeout_s=confirm_timeout_s, rng=self._rng)
             finally:
                 self._rotation.spread_s = session.spread_s
+                self._lease_end_ns = max(self._lease_end_ns, session.lease_end_ns)
         except SessionRejected as error:
             return self._on_rejected(address, error)
         except SessionLost as error:
@@ -822,6 +845,7 @@ class Dialer:
                 fatal=False,
                 retry_after_s=error.details.get("retry_after_s", 0),
                 interval_left=session.interval_left() if session else None,
+                lease_left_s=self._lease_left_s(),
             )
         finally:
             self._session = None
@@ -831,13 +855,16 @@ class Dialer:
                 await session.goodbye("closed by the agent")
         raise AssertionError("a session only ends by an exception")
 
+    def _lease_left_s(self) -> float:
+        return (self._lease_end_ns - self._handler.now_ns()) / 1e9
+
     def _on_rejected(self, address: str, error: SkerryError) -> float:
         code = str(error.details.get("refusal", error.code))
         fatal = code in FATAL_REJECTIONS
         self._tracer.emit("conn", peer=address, what="refused", why=code)
         log_at_level = log.warning if code in TRANSIENT_REJECTIONS else log.error
         log_at_level("replica rejected this agent", address=address, code=code, why=error.message, hint=error.hint)
-        backoff_s = self._rotation.failed(fatal=fatal)
+        backoff_s = self._rotation.failed(fatal=fatal, lease_left_s=self._lease_left_s())
         if self._rotation.should_give_up:
             raise NotAdmitted(
                 f"no replica accepts this agent; {address} returned {code}: {error.message}",

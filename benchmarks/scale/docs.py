@@ -46,6 +46,7 @@ _SUMMARIES: Final = {
     "Mass-loss pauses: {loss_pauses}.",
     "kill": "Leader killed|The next placement took {first_placement_ms:,} ms. "
     "All leases were renewed after {all_renewed_s:g} s.",
+    "rolling": "Rolling restart|All replicas were restarted in {seconds:.0f} s.",
     "overload": "Overload|{offered_per_s:,} placements/s offered, {sustainable_per_s:,} sustainable. Of "
     "{submitted_jobs:,} jobs, {overloaded:,} got `overloaded` and {acknowledged_jobs:,} were acknowledged. "
     "Of those, {missing_jobs:,} were lost and {unplaced_jobs:,} not placed.",
@@ -91,7 +92,7 @@ def write_docs(document: Path, result: Mapping[str, Any]) -> None:
 
 
 def _by_size(phases: Sequence[Phase]) -> list[Phase]:
-    return sorted(phases, key=lambda phase: (phase["nodes"], phase["replicas"], phase.get("filled", False)))
+    return sorted(phases, key=lambda phase: [phase.get(key, 0) for key in ("nodes", "replicas", "filled", "rate")])
 
 
 def _select(phases: Sequence[Phase], states: Mapping[str, str]) -> list[Phase]:

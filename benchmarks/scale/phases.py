@@ -42,6 +42,7 @@ LIMITS: Final[dict[str, dict[str, float]]] = {
     "fill": {"lapsed_leases": 0, "nodes_lost": 0},
     "resume": {"nodes_lost": 0},
     "restart": {"lapsed_leases": 0},
+    "rolling": {"lapsed_leases": 0},
     "overload": {"lapsed_leases": 0, "new_terms": 0, "missing_jobs": 0, "unplaced_jobs": 0},
     "big-job submit": {"new_terms": 0},
     "big-job update": {"new_terms": 0},

@@ -36,6 +36,8 @@ RESERVED_AFTER_S: Final = 16
 """A service counts as starving after 10 s, and the leader looks for such jobs every 5 s."""
 RUN_TIME_S: Final = 5.0
 """How long the jobs of `churn` run, but at most for a third of the load."""
+STOP_TIMEOUT_S: Final = 300
+"""As in the replica's systemd unit."""
 RATE_MAX: Final = 100_000
 SECONDS_MAX: Final = 600
 FILL_CALLERS: Final = 4
@@ -193,6 +195,15 @@ class Runs(Recorder):
             found["caught_up_s"] = await self.wait(f"{name} caught up", timeout_s, self._caught_up(name))
             await self._all_renewed(SystemClock().now_ns())  # until then, a lease may still lapse because of it
             found["all_renewed_s"] = round(time.monotonic() - killed_s, 1)
+
+    async def rolling(self) -> None:
+        """Stop and start each replica gracefully, as soon as the previous one has caught up."""
+        async with self.phase("rolling"):
+            for name in self.cluster.replicas:
+                await self.wait(f"{name} stopped", STOP_TIMEOUT_S, self.cluster.terminate(name))
+                await self.cluster.start_replica(name)
+                await self.wait(f"{name} caught up", _timeout_s(self._filled / 10), self._caught_up(name))
+            await self._all_renewed(SystemClock().now_ns())
 
     async def hold(self) -> None:
         """Kill the leader, then one additional node, and stay up on the remaining replicas."""
@@ -356,6 +367,7 @@ RUNS: Final = (
     "kinds",
     "kill",
     "restart",
+    "rolling",
     "hold",
     "fill",
     "overload",

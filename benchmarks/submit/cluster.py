@@ -171,7 +171,7 @@ class Cluster:
     async def start_replica(self, name: str) -> None:
         """Start a replica, or restart one that was killed."""
         readings, settings = str(self._readings(name)), self._settings(name)
-        if self._restored and name == self.replicas[0] and not self.kills:
+        if self._restored and name == self.replicas[0] and name not in self._killed_cpu_s:
             # One process starts all nodes, which can take longer than a leader waits for real agents.
             settings["SKERRY_LEASE_RECONNECT_ALLOWANCE_MS"] = str(round(1000 * RESTORED_TIMEOUT_S))
         await self._start(name, "benchmarks.submit.replica", readings, *self._flags, env=settings)
@@ -331,6 +331,14 @@ class Cluster:
         process = self._processes.pop(name)
         process.kill()
         await process.wait()
+
+    async def terminate(self, name: str) -> None:
+        """Send SIGTERM, and wait for the exit. The CPU time of the shutdown is not counted."""
+        used_s, process = self.cpu_s()[name], self._processes[name]
+        process.terminate()
+        await process.wait()
+        self._killed_cpu_s[name] = used_s
+        del self._processes[name]
 
     @property
     def pids(self) -> list[int]:

@@ -38,6 +38,8 @@ AWAITED_S = 20.0
 """How long a node may take to reconnect. Its loss alone would be no limit: it may use a replica that is not linked."""
 POLL_GAP_S = 0.2
 """The shortest time between two polls while absent nodes return."""
+POLL_GAP_S_PER_NODE = 0.0002
+"""A poll visits every node. In a large cluster, frequent polls would take the CPU from the nodes that reconnect."""
 
 _decoder = msgspec.msgpack.Decoder(tuple[str, ...])
 
@@ -124,8 +126,9 @@ class NodePresence:
         """Poll until cancelled."""
         while True:
             await self.poll()
-            await asyncio.sleep(POLL_GAP_S * self._scale)
-            await self._woken.wait((POLL_S - POLL_GAP_S) * self._scale)
+            gap_s = min(max(POLL_GAP_S, self._node_count * POLL_GAP_S_PER_NODE), POLL_S)
+            await asyncio.sleep(gap_s * self._scale)
+            await self._woken.wait((POLL_S - gap_s) * self._scale)
 
     async def serve(self, sender: str, body: bytes) -> bytes:
         """Handle a `PRESENCE_RPC` request. Raises BadRpc."""

@@ -149,7 +149,7 @@ async def _serve(new_replica: Callable[[], Replica]) -> None:
 
     def stop(replica: Replica, reason: str) -> None:
         signalled.set()
-        replica.stop(reason)
+        replica.drain_and_stop(reason)
 
     while not signalled.is_set():
         replica = new_replica()

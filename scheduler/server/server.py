@@ -65,6 +65,7 @@ class Replica:
         faults: FaultyClock | None = None,
     ) -> None:
         self._stop = asyncio.Event()
+        self._drain = asyncio.Event()
         self._removed: Removed | None = None
         self._reverted: StoreReverted | None = None
         self.state = FSM(profiles)
@@ -128,6 +129,21 @@ class Replica:
             self.context.log.info("stopping", why=reason)
             self._stop.set()
 
+    def drain_and_stop(self, reason: str) -> None:
+        """Like `stop`, but first move the agents to other replicas if there are many. A second call does not wait."""
+        if self._drain.is_set() or not self.sessions.redirector.needs_drain:
+            self.stop(reason)
+        else:
+            self.context.log.info("draining sessions before stopping; a second signal skips that", why=reason)
+            self._drain.set()
+
+    async def _stop_after_drain(self) -> None:
+        await self._drain.wait()
+        self.sessions.regular_acceptor.stop_admitting()
+        await self.replication.transfer_leadership()  # a service manager may kill this process before the drain ends
+        await self.sessions.redirector.drain()
+        self.stop(f"the drain ended with {len(self.sessions.regular.by_node())} sessions left")
+
     async def run(self) -> None:
         """Serve until `stop` is called. Re-raises the error of any component that fails.
 
@@ -154,6 +170,7 @@ class Replica:
                         ("read-probe", self.replication.read_probe.run()),
                         ("leader-loop", self._leader_loop.run()),
                         ("driver", self.replication.driver.run()),
+                        ("drain", self._stop_after_drain()),
                     )
                 ]
                 if self.context.config.security.audit_bytes_max:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from math import ceil, inf
 
 from msgspec.structs import replace
@@ -20,7 +21,7 @@ from scheduler.model.agent_protocol import FRAME_BYTES_MAX, NODE_HEALTH_PATH, RE
 from scheduler.protocols import Trace
 from scheduler.sessions.connection import CLOSE_S, SessionConnection, SessionLost
 from scheduler.sessions.handshake import Handshake, SessionDenied
-from scheduler.sessions.registry import SessionRegistry
+from scheduler.sessions.registry import GOODBYE_S, SessionRegistry
 
 ADMISSION_BURST = 16
 ADMISSION_WAIT_S = 1.0
@@ -71,10 +72,24 @@ class SessionAcceptor:
         """Return the WebSocket handlers for the peer listener."""
         return {SESSION_PATH: self._handle, NODE_HEALTH_PATH: self._health}
 
-    async def close(self) -> None:
-        """Disconnect all agents because the replica is stopping."""
+    def stop_admitting(self) -> None:
+        """Refuse new agents because the replica is stopping."""
         self._stopping = True
-        await self._registry.end_all("stopping")
+
+    def is_admitting(self) -> bool:
+        """Return whether a new agent would get a session."""
+        try:
+            self._check_admission()
+        except SessionDenied:
+            return False
+        return True
+
+    async def close(self) -> None:
+        """Disconnect all agents because the replica is stopping. Closing the port ends any sessions that remain."""
+        self.stop_admitting()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(GOODBYE_S):
+                await self._registry.end_all("stopping")
 
     async def suspend(self, why: str) -> None:
         """Disconnect all agents and admit none until `resume`."""

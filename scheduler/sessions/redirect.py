@@ -8,14 +8,17 @@ exceed its share. A replica without a shard, such as the leader of many replicas
 
 A replica that makes no progress could still renew its agents' leases, but would tell them of no new work. It ends their
 sessions without naming an owner, because its own view of the owners is out of date.
+
+A replica that is stopping *drains* its sessions first, if it has very many. It renews their leases until each is
+redirected, so a rolling restart does not depend on how fast thousands of agents can reconnect at once.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Mapping, Sequence
-from itertools import islice
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from itertools import cycle, islice
 from typing import Protocol
 
 from cluster.constant_functions import always_zero
@@ -33,6 +36,12 @@ RECONNECT_S = 5.0
 LARGE_SHARE = 100
 SHARE_TOLERANCE = 1.2
 """With more than `LARGE_SHARE` nodes per owner, a replica keeps its sessions unless it has this multiple of that."""
+UNDRAINED_MAX = 500
+"""This many agents reconnect within seconds, so a stopping replica does not wait for them."""
+DRAIN_S_MAX = 270.0
+"""Enough for 10,000 sessions, and shorter than the stop timeout of the systemd unit."""
+DRAIN_REFUSALS_MAX = 3
+"""A drain gives up after this many polls in a row in which no peer admits agents, as when all replicas stop."""
 
 
 class Closable(Protocol):
@@ -104,6 +113,10 @@ class RedirectPolicy:
         self._since = {node: since for node, since in self._since.items() if node in sessions}
 
 
+async def _all_admit(peers: Sequence[str]) -> Sequence[str]:
+    return peers
+
+
 class Redirector:
     """Periodically redirect this replica's sessions to their owners.
 
@@ -117,6 +130,7 @@ class Redirector:
         is_left_behind: Returns whether this replica makes no progress while the cluster does.
         is_stuck: Returns whether it does not advance at all.
         disconnected: Returns the number of nodes that have no session with any replica, but are not lost yet.
+        admitting: Asks peers whether they admit agents, and returns those that do.
     """
 
     def __init__(
@@ -131,7 +145,10 @@ class Redirector:
         is_left_behind: Callable[[], bool] = lambda: False,
         is_stuck: Callable[[], bool] = lambda: False,
         disconnected: Callable[[], int] = always_zero,
+        admitting: Callable[[Sequence[str]], Awaitable[Sequence[str]]] = _all_admit,
     ) -> None:
+        self._admitting = admitting
+        self._is_draining = False
         self._disconnected = disconnected
         self._is_left_behind = is_left_behind
         self._is_stuck = is_stuck
@@ -159,16 +176,44 @@ class Redirector:
                 continue
             share = self._share()
             is_balanced = share > LARGE_SHARE and len(self._sessions()) <= SHARE_TOLERANCE * share
-            # A redirected node would compete for a session with the nodes whose leases are running out.
-            if is_balanced or self._disconnected() > REDIRECTS_MAX:
+            if is_balanced or self._is_draining or self._must_wait():
                 self._policy.drop_closed(self._sessions())
                 continue
-            sessions = dict(self._sessions())
-            async with asyncio.TaskGroup() as group:
-                for node, owner in self._policy.due(sessions, self._owner_of, self._targets(), self._now_s()):
-                    self._reconnect_by_s[node] = self._now_s() + RECONNECT_S
-                    group.create_task(sessions[node].end(f"owner is {owner}", self._address_of(owner), owner))
-                    await asyncio.sleep(REDIRECT_INTERVAL_S)
+            targets = self._targets()
+            if len(self._sessions()) > UNDRAINED_MAX:  # a draining owner must not get its agents back
+                targets = await self._admitting(targets)
+            await self._redirect(self._policy.due(self._sessions(), self._owner_of, targets, self._now_s()))
+
+    @property
+    def needs_drain(self) -> bool:
+        """Whether this replica has too many sessions to end them all at once."""
+        return len(self._sessions()) > UNDRAINED_MAX
+
+    async def drain(self) -> None:
+        """Redirect sessions to the peers while `needs_drain`, for at most `DRAIN_S_MAX`. Admit no agents meanwhile."""
+        self._is_draining = True
+        end_s, refusals = self._now_s() + DRAIN_S_MAX, 0
+        while self.needs_drain and self._now_s() < end_s and refusals < DRAIN_REFUSALS_MAX:
+            targets = await self._admitting(self._targets())
+            refusals = 0 if targets else refusals + 1
+            if targets and not self._must_wait():
+                await self._redirect(list(zip(islice(self._sessions(), REDIRECTS_MAX), cycle(targets))))
+            else:
+                await asyncio.sleep(POLL_S)
+
+    def _must_wait(self) -> bool:
+        """Return whether a redirected node would compete for a session with nodes whose leases are running out."""
+        return self._disconnected() > REDIRECTS_MAX
+
+    async def _redirect(self, redirects: Sequence[tuple[str, str]]) -> None:
+        """Send nodes to other replicas, one (node, replica) pair after another."""
+        sessions = {node: self._sessions()[node] for node, _ in redirects}
+        async with asyncio.TaskGroup() as group:
+            for node, replica in redirects:
+                self._reconnect_by_s[node] = self._now_s() + RECONNECT_S
+                reason = "draining" if self._is_draining else f"owner is {replica}"
+                group.create_task(sessions[node].end(reason, self._address_of(replica), replica))
+                await asyncio.sleep(REDIRECT_INTERVAL_S)
 
     async def _shed_sessions(self) -> None:
         """Make agents connect to another replica.

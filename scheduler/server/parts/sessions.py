@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 
 from cluster.config.settings import Config
+from cluster.errors import SkerryError
 from raft.messages import Lag
 from scheduler.api.routes import problem
 from scheduler.model.agent_protocol import PROVISIONAL_REFUSAL
@@ -93,6 +95,7 @@ class AgentSessions:
             log=context.log,
         )
         replication.driver.on_consistency.append(self.consistency_guard.changed)
+        self._admits = replication.replicas.add_rpc("admits-agents", None, bool, self._serve_admits, is_frequent=True)
         self.redirector = Redirector(
             sessions=self.regular.by_node,
             owner_of=lambda node: context.state.store.shards.owner(node),
@@ -103,9 +106,21 @@ class AgentSessions:
             is_left_behind=self._is_left_behind,
             is_stuck=lambda: replication.driver.core.is_stuck,
             disconnected=lambda: len(absent()) - len(context.state.store.nodes.lost),
+            admitting=self._admitting,
         )
         self.relay = AgentRelay(others=replication.roster.peer_ids, sessions=self.regular, peers=replication.links)
         replication.replicas.add_handler(SESSION_REQUEST, self.relay.serve)
+
+    async def _serve_admits(self, _: None) -> bool:
+        return self.regular_acceptor.is_admitting()
+
+    async def _admitting(self, peers: Sequence[str]) -> list[str]:
+        admitting = []
+        for peer in peers:
+            with suppress(SkerryError):
+                if await self._admits.ask(peer, None):
+                    admitting.append(peer)
+        return admitting
 
     def _create_sessions(
         self,
