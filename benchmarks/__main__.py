@@ -366,6 +366,7 @@ def scale(
       kinds       the load of offered, beside one job of each kind in turn; all must be placed
       kill        kill the leader, and wait until every node has renewed its lease
       restart     kill the leader, start it again, and wait until it has caught up; no lease may lapse
+      rolling     stop and start each replica gracefully; no lease may lapse
       hold        stay up through a leader kill, then kill a node; no other lease may lapse
       fill        place --per-node allocations per node, then idle and offered; no lease may lapse
       overload    submit at three times the sustainable rate; no lapse, election or lost job
