@@ -380,7 +380,7 @@ def scale(
     Phases with a load also count log entries, consensus rounds, socket writes and task switches per placement, and
     split the latency. benchmarks/scale/costs.py defines these figures. Each election is listed with its cause.
     The phase `clear` stops the jobs of the previous run, except before restart. The replicas have default settings,
-    and the default namespace may use the whole cluster.
+    and the default namespace may use the whole cluster. The first phase is `register`, or `resume` with --prepared.
 
     --docs takes docs/benchmarks.md. It also rewrites the charts and the sizing guide, from all phases in --save.
     Phases with the same name, rate and cluster size count as repeats, and are shown as a median with its range.

@@ -91,8 +91,9 @@ BACKOFF_MAX_S = 3.0
 RETRY_AFTER_S_MAX = 100
 RETRY_SPREAD_DIVISOR = 4
 """Retries need less jitter than the first attempt, which has already spread the agents out."""
+URGENT_RETRY_DIVISOR = 4
 URGENT_RETRY_S = 1.0
-"""The longest backoff in the last sixth of a large cluster's lease."""
+"""Near the end of a large cluster's lease, the backoff shrinks to 1/N of what is left, and at last to this time."""
 OVERDUE_DIVISOR = 4
 """Shortens a large cluster's interval after a missed confirmation. Its agents need half a lease to leave a replica."""
 INTERVALS_PER_USAGE = 3
@@ -710,7 +711,7 @@ class ReplicaRotation:
         Busy replicas admit whichever agent dials next, so the nodes that have time must leave those turns to the rest.
         """
         grown_s = self.spread_s * min(1, (self._failures - 1) / RETRY_SPREAD_DIVISOR)
-        affordable_s = max(lease_left_s - self.spread_s, URGENT_RETRY_S)
+        affordable_s = max(lease_left_s - self.spread_s, lease_left_s / URGENT_RETRY_DIVISOR, URGENT_RETRY_S)
         longest_s = min(max(grown_s, retry_after_s), affordable_s)
         return longest_s / 2 + jitter_s(self._rng, longest_s / 2)
 

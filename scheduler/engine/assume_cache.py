@@ -27,7 +27,7 @@ _MASKS_MAX: Final = 64
 _REBUILD_SPEEDUP: Final = 8
 """Building a new cache takes about this many times less per node than updating a changed node."""
 _REBUILD_NODES_MIN: Final = 1024
-"""Fewer nodes are always updated, because a new cache also makes the planner retry its blocked jobs."""
+"""Up to this many changed nodes never cause a rebuild, which would also make the planner retry its blocked jobs."""
 
 
 class AssumedWorkloads:

@@ -10,6 +10,7 @@ preempts nor blocks the job. If it places nothing, an ordinary cycle follows at 
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator
 from operator import add
 from typing import Final
@@ -31,8 +32,11 @@ CYCLES_MAX: Final = 16
 """Other pending jobs wait for at most this many cycles in a row. Each is much shorter than an ordinary one."""
 
 
-def next_job(store: StateStore, is_local: Callable[[str], bool] | None, cycles: int) -> JobRecord | None:
-    """Return the job that gets the next cycle to itself, if any. `cycles` such cycles have just run in a row."""
+def next_job(store: StateStore, is_local: Callable[[str], bool] | None, cycles: int, turn: int) -> JobRecord | None:
+    """Return the job that gets the next cycle to itself, if any.
+
+    `cycles` such cycles have just run in a row. `turn` must vary, so that a stuck update does not hold up another.
+    """
     has_large_holder = any(holder.replicas > SMALL_JOB_MAX for holder, _ in store.holds.restarting())
     if not has_large_holder or len(store.jobs.pending) > LONG_QUEUE_JOBS:
         return None
@@ -44,7 +48,7 @@ def next_job(store: StateStore, is_local: Callable[[str], bool] | None, cycles: 
     ready = [job for job in pending if job.pending.ready_count()]
     highest = max((job.spec.priority for job in ready), default=0)
     eligible = [job for job in ready if job.spec.priority == highest and _is_eligible(store, job)]
-    return eligible[cycles % len(eligible)] if eligible else None
+    return eligible[turn % len(eligible)] if eligible else None
 
 
 def _is_eligible(store: StateStore, job: JobRecord) -> bool:
@@ -83,7 +87,10 @@ def replacements(store: StateStore, job: JobRecord) -> Iterator[int]:
 
 def _is_replacement(store: StateStore, job: JobRecord, ordinal: int) -> bool:
     row = job.newest_row(ordinal)
-    return row != NONE and store.attempts.version[row] < job.revision_start
+    if row == NONE or store.attempts.version[row] >= job.revision_start:
+        return False
+    # Growth is not held, so it must take its turn by fair share if other jobs are pending.
+    return len(store.jobs.pending) == 1 or Counter(job.usage) <= Counter(store.attempts.usage(row))
 
 
 def fits_beside_holds(

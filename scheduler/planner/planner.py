@@ -1373,7 +1373,7 @@ class Planner:
         # Syncing the cache has already used some of this turn of the event loop.
         limit = max(1, limit - (self.tracker.changes - changes) // _RETIRED_PER_DECISION)
         withheld = self._withheld(nominated, in_flight)
-        if updated := large_updates.next_job(self.state.store, is_local, self._update_cycles):
+        if updated := large_updates.next_job(self.state.store, is_local, self._update_cycles, self.state.index):
             cycle = SchedulingCycle(
                 self,
                 table,

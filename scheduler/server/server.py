@@ -139,7 +139,6 @@ class Replica:
 
     async def _stop_after_drain(self) -> None:
         await self._drain.wait()
-        self.sessions.regular_acceptor.stop_admitting()
         await self.replication.transfer_leadership()  # a service manager may kill this process before the drain ends
         await self.sessions.redirector.drain()
         self.stop(f"the drain ended with {len(self.sessions.regular.by_node())} sessions left")

@@ -72,10 +72,6 @@ class SessionAcceptor:
         """Return the WebSocket handlers for the peer listener."""
         return {SESSION_PATH: self._handle, NODE_HEALTH_PATH: self._health}
 
-    def stop_admitting(self) -> None:
-        """Refuse new agents because the replica is stopping."""
-        self._stopping = True
-
     def is_admitting(self) -> bool:
         """Return whether a new agent would get a session."""
         try:
@@ -86,7 +82,7 @@ class SessionAcceptor:
 
     async def close(self) -> None:
         """Disconnect all agents because the replica is stopping. Closing the port ends any sessions that remain."""
-        self.stop_admitting()
+        self._stopping = True
         with suppress(TimeoutError):
             async with asyncio.timeout(GOODBYE_S):
                 await self._registry.end_all("stopping")

@@ -148,7 +148,7 @@ class Redirector:
         admitting: Callable[[Sequence[str]], Awaitable[Sequence[str]]] = _all_admit,
     ) -> None:
         self._admitting = admitting
-        self._is_draining = False
+        self.is_draining = False
         self._disconnected = disconnected
         self._is_left_behind = is_left_behind
         self._is_stuck = is_stuck
@@ -176,7 +176,7 @@ class Redirector:
                 continue
             share = self._share()
             is_balanced = share > LARGE_SHARE and len(self._sessions()) <= SHARE_TOLERANCE * share
-            if is_balanced or self._is_draining or self._must_wait():
+            if is_balanced or self.is_draining or self._must_wait():
                 self._policy.drop_closed(self._sessions())
                 continue
             targets = self._targets()
@@ -190,16 +190,27 @@ class Redirector:
         return len(self._sessions()) > UNDRAINED_MAX
 
     async def drain(self) -> None:
-        """Redirect sessions to the peers while `needs_drain`, for at most `DRAIN_S_MAX`. Admit no agents meanwhile."""
-        self._is_draining = True
+        """Redirect all but `UNDRAINED_MAX` sessions to the peers, within `DRAIN_S_MAX`.
+
+        The replica still admits agents. One that comes back may reach no other replica, so it stays until the end.
+        """
+        self.is_draining = True
         end_s, refusals = self._now_s() + DRAIN_S_MAX, 0
-        while self.needs_drain and self._now_s() < end_s and refusals < DRAIN_REFUSALS_MAX:
+        redirected: dict[str, str] = {}
+        while self._now_s() < end_s and refusals < DRAIN_REFUSALS_MAX:
             targets = await self._admitting(self._targets())
             refusals = 0 if targets else refusals + 1
-            if targets and not self._must_wait():
-                await self._redirect(list(zip(islice(self._sessions(), REDIRECTS_MAX), cycle(targets))))
-            else:
+            remaining = [node for node in self._sessions() if node not in redirected]
+            if len(remaining) <= UNDRAINED_MAX:
+                return
+            # The disconnected nodes may be dead. Waiting for them must leave enough time for the remaining sessions.
+            has_time = end_s - self._now_s() > 2 * len(remaining) * REDIRECT_INTERVAL_S
+            if not targets or (has_time and self._must_wait()):
                 await asyncio.sleep(POLL_S)
+                continue
+            redirects = list(zip(remaining[:REDIRECTS_MAX], cycle(targets)))
+            redirected.update(redirects)
+            await self._redirect(redirects)
 
     def _must_wait(self) -> bool:
         """Return whether a redirected node would compete for a session with nodes whose leases are running out."""
@@ -211,7 +222,7 @@ class Redirector:
         async with asyncio.TaskGroup() as group:
             for node, replica in redirects:
                 self._reconnect_by_s[node] = self._now_s() + RECONNECT_S
-                reason = "draining" if self._is_draining else f"owner is {replica}"
+                reason = "draining" if self.is_draining else f"owner is {replica}"
                 group.create_task(sessions[node].end(reason, self._address_of(replica), replica))
                 await asyncio.sleep(REDIRECT_INTERVAL_S)
 

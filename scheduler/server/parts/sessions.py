@@ -112,7 +112,9 @@ class AgentSessions:
         replication.replicas.add_handler(SESSION_REQUEST, self.relay.serve)
 
     async def _serve_admits(self, _: None) -> bool:
-        return self.regular_acceptor.is_admitting()
+        """Return whether a peer may redirect agents to this replica."""
+        can_renew = self._replication.leader() is not None and not self.fork_service.is_active
+        return can_renew and self.regular_acceptor.is_admitting() and not self.redirector.is_draining
 
     async def _admitting(self, peers: Sequence[str]) -> list[str]:
         admitting = []

@@ -165,6 +165,8 @@ def replica(
 ) -> int:
     """Run one scheduler replica until SIGTERM or Ctrl-C.
 
+    A replica with more than 500 agents moves them to the other replicas before it stops. A second signal skips that.
+
     \b
     Examples:
       skerry replica --id n4 --dir data --tls-dir tls --listen-links 10.0.0.4:7100 \\

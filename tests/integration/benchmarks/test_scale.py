@@ -15,7 +15,9 @@ from benchmarks.submit.nodes import HEARTBEAT_S
 async def test_small_cluster_finishes_a_job_update_a_load_and_a_leader_kill() -> None:
     # Placements need no read round. A phase is sure to have one only if the nodes renew their leases during it.
     options = Options(seconds=2 * HEARTBEAT_S, hold_seconds=1, rate=200, per_node=2, copies=8)
-    phases = await run_bench([4], parse_runs(["big-job,mixed,fill,restart,kill"]), options, None, lambda _: None)
+    phases = await run_bench(
+        [4], parse_runs(["big-job,mixed,fill,restart,rolling,kill"]), options, None, lambda _: None
+    )
     found = {phase["phase"]: phase for phase in phases}
     # A busy machine can cause an election, which fails the verdict of big-job.
     assert all(problem.startswith("new_terms") for phase in phases for problem in phase["problems"])

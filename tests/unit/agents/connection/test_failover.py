@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from agents.connection.session import Dialer
-from cluster.net.interfaces import ChannelClosed
+from cluster.net.interfaces import ChannelClosed, DialRefused
 from cluster.runtime.rng import SeededRng
 from scheduler.model import agent_protocol as protocol
 from scheduler.protocols import NoTrace
@@ -62,6 +62,7 @@ class Node:
 
     def __init__(self, heartbeat_ms: int, seed: int) -> None:
         self._heartbeat_ms = heartbeat_ms
+        self.admits = lambda: True
         self.channels: list[ReplicaChannel] = []
         self.renewals: list[tuple[float, float]] = []
         """When each renewal was sent, and when it was confirmed."""
@@ -82,6 +83,8 @@ class Node:
         self._task = asyncio.create_task(self._dialer.run(heartbeat_s=1.0, confirm_timeout_s=0.0))
 
     async def dial(self, *_: object, **__: object) -> ReplicaChannel:
+        if not self.admits():
+            raise DialRefused(429, {"Retry-After": "10"})
         self.channels.append(ReplicaChannel(self._heartbeat_ms))
         return self.channels[-1]
 
@@ -134,6 +137,25 @@ def test_nodes_of_a_dead_replica_do_not_dial_at_once() -> None:
         return Counter(int(node.channels[1].opened_s) for node in nodes)
 
     assert max(run_virtually(main()).values()) < 45
+
+
+def test_nodes_whose_leases_end_first_get_the_turns_of_busy_replicas() -> None:
+    admitted = Counter[int]()
+
+    def admits() -> bool:
+        admitted[int(now_s())] += 1
+        return admitted[int(now_s())] <= 5
+
+    async def main() -> float:
+        nodes = [Node(SPARSE_MS, seed) for seed in range(220)]  # this takes 44 s, and the first leases last for 40 s
+        await asyncio.sleep(30)
+        for node in nodes:
+            node.admits = admits
+            await node.channels[0].close()
+        await asyncio.sleep(70)
+        return min(node.least_lease_left_s() for node in nodes)
+
+    assert run_virtually(main()) > 0
 
 
 @pytest.mark.parametrize(("heartbeat_ms", "interval_s"), [(0, 1), (NORMAL_MS, 10), (SPARSE_MS, 20), (LEASE_MS, 20)])

@@ -95,3 +95,10 @@ def test_other_jobs_get_their_turn(priority: int, overtaken_max: int, monkeypatc
     world = updated({"web": 120}, spare_millicores=1000)
     world.submit(job("other", priority=priority))
     assert place_all(world).index("other") <= overtaken_max
+
+
+def test_growth_does_not_overtake_a_namespace_with_a_lower_share() -> None:
+    world = updated({"web": 40}, spare_millicores=400)
+    world.submit(job("other", namespace="team", replicas=6))
+    world.submit(job(replicas=40, cpu_millicores=200))
+    assert place_all(world).count("team/other") == 6

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from random import Random
 from unittest.mock import Mock
 
@@ -10,6 +11,7 @@ import pytest
 
 from scheduler.replication.presence import ABSENT_S, AWAITED_S, POLL_S, NodePresence
 from scheduler.replication.proposals import BadRpc
+from tests.support.virtual_loop import run_virtually
 
 
 class Cluster:
@@ -142,3 +144,28 @@ async def test_returning_nodes_cost_no_scan_of_all_nodes_and_can_become_absent_a
         assert presence.absent == presence.awaited == tuple(nodes[count:])
     now_s.return_value = ABSENT_S
     assert presence.absent == tuple(nodes)
+
+
+@pytest.mark.parametrize(("node_count", "polls"), [(100, 20), (10_000, 2)])
+def test_returning_nodes_do_not_make_a_large_cluster_poll_more_often(node_count: int, polls: int) -> None:
+    nodes, connected = [f"a{number}" for number in range(node_count)], Mock(return_value=())
+
+    async def main() -> None:
+        presence = NodePresence(
+            node="n1",
+            peers=Mock(),
+            linked=tuple,
+            connected=connected,
+            registered=lambda: nodes,
+            now_s=asyncio.get_running_loop().time,
+            on_change=Mock(),
+            age_s=lambda node: 100.0,
+        )
+        task = asyncio.create_task(presence.run())
+        for node in nodes[:39]:
+            await asyncio.sleep(0.1)
+            presence.note_renewed(node)
+        task.cancel()
+
+    run_virtually(main())
+    assert connected.call_count == polls

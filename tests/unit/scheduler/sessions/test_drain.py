@@ -1,0 +1,90 @@
+"""A stopping replica redirects its agents gradually, and does not wait if that cannot work."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import AsyncMock
+
+from scheduler.sessions.redirect import DRAIN_S_MAX, REDIRECT_AFTER_S, REDIRECTS_MAX, UNDRAINED_MAX, Redirector
+from tests.support.virtual_loop import run_virtually
+
+
+def now_s() -> float:
+    return asyncio.get_running_loop().time()
+
+
+class Replica:
+    """A redirector whose sessions all belong to n2's shard."""
+
+    def __init__(self, count: int, **overrides: Any) -> None:
+        nodes = [f"a{number}" for number in range(count)]
+        self.sessions = {node: SimpleNamespace(end=partial(self._end, node)) for node in nodes}
+        self.sent_to = Counter[str]()
+        self.redirector = Redirector(
+            sessions=lambda: self.sessions,
+            owner_of=lambda _: "n2",
+            targets=lambda: ["n2", "n3", "n4"],
+            now_s=now_s,
+            **overrides,
+        )
+
+    async def _end(self, node: str, reason: str, address: str, replica: str) -> None:
+        del self.sessions[node]
+        self.sent_to[replica] += 1
+
+    async def drain_s(self) -> float:
+        began_s, task = now_s(), asyncio.create_task(self.redirector.run())
+        await self.redirector.drain()
+        task.cancel()
+        return now_s() - began_s
+
+
+def test_sessions_move_at_a_limited_rate_to_the_peers_that_admit_agents() -> None:
+    replica = Replica(UNDRAINED_MAX + 9000, admitting=AsyncMock(return_value=["n2", "n4"]))
+    assert 9000 / REDIRECTS_MAX - 1 < run_virtually(replica.drain_s()) < DRAIN_S_MAX
+    assert replica.sent_to == {"n2": 4500, "n4": 4500}
+
+
+def test_drain_ends_soon_if_no_peer_admits_agents() -> None:
+    replica = Replica(3000, admitting=AsyncMock(return_value=[]))
+    assert run_virtually(replica.drain_s()) < 5
+    assert not replica.sent_to
+
+
+def test_drain_waits_while_other_nodes_reconnect() -> None:
+    replica = Replica(UNDRAINED_MAX + 100, disconnected=lambda: 1000 if now_s() < 20 else 0)
+    assert 20 < run_virtually(replica.drain_s()) < 25
+    assert len(replica.sessions) == UNDRAINED_MAX
+
+
+def test_nodes_that_stay_disconnected_do_not_prevent_the_drain() -> None:
+    replica = Replica(6000, disconnected=lambda: 1000)
+    assert run_virtually(replica.drain_s()) < DRAIN_S_MAX
+    assert len(replica.sessions) == UNDRAINED_MAX
+
+
+def test_agents_are_not_redirected_to_a_draining_owner() -> None:
+    admitting = AsyncMock(return_value=["n3"])
+    replica = Replica(1000, admitting=admitting)
+
+    async def main() -> None:
+        task = asyncio.create_task(replica.redirector.run())
+        await asyncio.sleep(2 * REDIRECT_AFTER_S)
+        assert not replica.sent_to
+        admitting.return_value = ["n2", "n3"]
+        await asyncio.sleep(3)
+        assert replica.sent_to["n2"]
+        task.cancel()
+
+    run_virtually(main())
+
+
+def test_agents_that_come_back_are_not_redirected_again() -> None:
+    replica, session = Replica(UNDRAINED_MAX + 100), SimpleNamespace(end=AsyncMock())
+    replica.sessions = dict.fromkeys(replica.sessions, session)
+    assert run_virtually(replica.drain_s()) < 5
+    assert session.end.call_count == 100
