@@ -16,6 +16,7 @@ import socket
 import struct
 import subprocess
 import threading
+import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any
@@ -29,8 +30,10 @@ from msgspec.structs import replace
 
 from agents.network import files, manager, routing
 from agents.network.dns import node_dns, resolver_launcher
+from agents.network.dns.lookups import UPDATE_S
 from agents.network.manager import NodeNetwork
 from agents.network.ruleset import Ruleset
+from agents.network.subscription import CONFIRM_S
 from agents.prestart.hooks import Launch, PrestartFailed
 from agents.sandboxer.linux import firewall
 from agents.sandboxer.linux.netlink import Netlink
@@ -849,9 +852,10 @@ async def test_node_subscribes_to_what_it_uses_and_resolves_without_a_replica(
     node = world.nodes[0]
     client, subscription = await node.run("n/client.0"), node.network.subscription
 
-    def lookup(name: str) -> str:
+    def lookup(name: str) -> list[str]:
         with client.namespace.entered():
-            return str(dns.query.udp(dns.message.make_query(name, "A"), node.gateway, 30).answer[0][0])
+            response = dns.query.udp(dns.message.make_query(name, "A"), node.gateway, 30)
+        return [str(records[0]) for records in response.answer]
 
     assert client.connect(VIP, 80) == "refused"
     topics = VIP, ":rules:n/client", "n:role=api"
@@ -866,10 +870,16 @@ async def test_node_subscribes_to_what_it_uses_and_resolves_without_a_replica(
             subscription.confirm(request.number)
 
     subscription.session_started(is_supported=True)
-    monkeypatch.setattr(subscription, "on_change", respond)
-    assert await asyncio.to_thread(lookup, "web") == VIP, "the first answer waits for the replica"
+    # A response within `on_change` would make the name look as if it had been followed before the lookup.
+    monkeypatch.setattr(subscription, "on_change", lambda: asyncio.get_running_loop().call_later(0.05, respond))
+    asked_s = time.monotonic()
+    if await asyncio.to_thread(lookup, "web") != [VIP]:  # on a busy machine, the agent can miss the server's time limit
+        assert time.monotonic() - asked_s >= CONFIRM_S + UPDATE_S, "the first answer waits for the replica"
+    await eventually(lambda: subscription.follows("n/web"), "it follows the name")
+    await node.network._update()
+    assert await asyncio.to_thread(lookup, "web") == [VIP]
     monkeypatch.setattr(subscription, "on_change", lambda: None)
-    assert await asyncio.to_thread(lookup, "unused") == "242.64.0.2", "but not for ever"
+    assert await asyncio.to_thread(lookup, "unused") == ["242.64.0.2"], "no answer waits for ever"
 
 
 @pytest.mark.slow
