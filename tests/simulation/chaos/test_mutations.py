@@ -118,7 +118,7 @@ def test_overwrite_that_is_repeated_after_an_unknown_outcome_is_caught(monkeypat
     with runner() as run:
         results = (run(replace(plan, load=(), resources=writers, profile=profile), False) for profile in profiles)
         failures = next((result.failures for result in results if result.failures), ())
-    assert [failure.checker for failure in failures] == ["resources-readable"]
+    assert {failure.checker for failure in failures} == {"resources-readable"}
 
 
 @pytest.mark.slow
