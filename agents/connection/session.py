@@ -93,7 +93,7 @@ RETRY_SPREAD_DIVISOR = 4
 """Retries need less jitter than the first attempt, which has already spread the agents out."""
 URGENT_RETRY_DIVISOR = 4
 URGENT_RETRY_S = 1.0
-"""Near the end of a large cluster's lease, the backoff shrinks to 1/N of what is left, and at last to this time."""
+"""Near the end of a large cluster's lease, the backoff shrinks to 1/N of what is left, but not below this time."""
 OVERDUE_DIVISOR = 4
 """Shortens a large cluster's interval after a missed confirmation. Its agents need half a lease to leave a replica."""
 INTERVALS_PER_USAGE = 3

@@ -4,7 +4,9 @@ This is only a preference: any replica can serve any node. A session is redirect
 is reachable. An agent that comes back probably cannot reach its owner, so the delay doubles each time.
 
 In a large cluster, moving every session would take minutes of CPU time. A replica there only sheds the sessions that
-exceed its share. A replica without a shard, such as the leader of many replicas, sheds them all.
+exceed its share, and sends them to the peer with the most room. That must be quick after a crash: if sessions pile up
+on one replica and it crashes too, they cannot all reconnect within a lease. A replica without a shard, such as the
+leader of many replicas, sheds all its sessions.
 
 A replica that makes no progress could still renew its agents' leases, but would tell them of no new work. It ends their
 sessions without naming an owner, because its own view of the owners is out of date.
@@ -87,7 +89,7 @@ class RedirectPolicy:
 
         Args:
             sessions: This replica's sessions, by node.
-            owner_of: Returns the owner of a node.
+            owner_of: Returns the replica that should serve a node.
             targets: The peers that are reachable now.
         """
         self.drop_closed(sessions)
@@ -113,8 +115,8 @@ class RedirectPolicy:
         self._since = {node: since for node, since in self._since.items() if node in sessions}
 
 
-async def _all_admit(peers: Sequence[str]) -> Sequence[str]:
-    return peers
+async def _all_admit(peers: Sequence[str]) -> Mapping[str, int]:
+    return dict.fromkeys(peers, REDIRECTS_MAX)
 
 
 class Redirector:
@@ -130,7 +132,8 @@ class Redirector:
         is_left_behind: Returns whether this replica makes no progress while the cluster does.
         is_stuck: Returns whether it does not advance at all.
         disconnected: Returns the number of nodes that have no session with any replica, but are not lost yet.
-        admitting: Asks peers whether they admit agents, and returns those that do.
+        admitting: Asks peers whether they admit agents. Returns those that do, each with its *room*: its share minus
+            its sessions.
     """
 
     def __init__(
@@ -145,7 +148,7 @@ class Redirector:
         is_left_behind: Callable[[], bool] = lambda: False,
         is_stuck: Callable[[], bool] = lambda: False,
         disconnected: Callable[[], int] = always_zero,
-        admitting: Callable[[Sequence[str]], Awaitable[Sequence[str]]] = _all_admit,
+        admitting: Callable[[Sequence[str]], Awaitable[Mapping[str, int]]] = _all_admit,
     ) -> None:
         self._admitting = admitting
         self.is_draining = False
@@ -168,21 +171,33 @@ class Redirector:
 
     async def run(self) -> None:
         """Redirect sessions until cancelled."""
+        redirects: Sequence[tuple[str, str]] = ()
         while True:
-            await asyncio.sleep(POLL_S)
+            if len(redirects) < REDIRECTS_MAX:  # a full batch has taken as long as a poll
+                await asyncio.sleep(POLL_S)
             self._reconnect_by_s = {node: self._reconnect_by_s[node] for node in self.reconnecting()}
             if self._is_left_behind():
+                redirects = ()
                 await self._shed_sessions()
                 continue
-            share = self._share()
-            is_balanced = share > LARGE_SHARE and len(self._sessions()) <= SHARE_TOLERANCE * share
-            if is_balanced or self.is_draining or self._must_wait():
-                self._policy.drop_closed(self._sessions())
-                continue
-            targets = self._targets()
-            if len(self._sessions()) > UNDRAINED_MAX:  # a draining owner must not get its agents back
-                targets = await self._admitting(targets)
-            await self._redirect(self._policy.due(self._sessions(), self._owner_of, targets, self._now_s()))
+            redirects = await self._due_redirects()
+            await self._redirect(redirects)
+
+    async def _due_redirects(self) -> list[tuple[str, str]]:
+        """Return the (node, replica) pairs to redirect now."""
+        share = self._share()
+        is_balanced = share > LARGE_SHARE and len(self._sessions()) <= SHARE_TOLERANCE * share
+        if is_balanced or self.is_draining:
+            self._policy.drop_closed(self._sessions())
+            return []
+        targets = () if self._must_wait() else self._targets()
+        if share > LARGE_SHARE:
+            room = await self._admitting(targets)
+            emptiest = max((peer for peer in room if room[peer] > 0), key=room.__getitem__, default=None)
+            return self._policy.due(self._sessions(), lambda _: emptiest, targets, self._now_s())
+        if len(self._sessions()) > UNDRAINED_MAX:  # a draining owner must not get its agents back
+            targets = list(await self._admitting(targets))
+        return self._policy.due(self._sessions(), self._owner_of, targets, self._now_s())
 
     @property
     def needs_drain(self) -> bool:
@@ -222,9 +237,14 @@ class Redirector:
         async with asyncio.TaskGroup() as group:
             for node, replica in redirects:
                 self._reconnect_by_s[node] = self._now_s() + RECONNECT_S
-                reason = "draining" if self.is_draining else f"owner is {replica}"
+                reason = self._reason(node, replica)
                 group.create_task(sessions[node].end(reason, self._address_of(replica), replica))
                 await asyncio.sleep(REDIRECT_INTERVAL_S)
+
+    def _reason(self, node: str, replica: str) -> str:
+        if self.is_draining:
+            return "draining"
+        return f"owner is {replica}" if replica == self._owner_of(node) else "rebalancing"
 
     async def _shed_sessions(self) -> None:
         """Make agents connect to another replica.

@@ -66,7 +66,7 @@ class SharedPlaces(Struct, frozen=True):
             self._take(job, sorted(self.holds.shared(job)), needed, now_ms)
 
     def _take(self, job: JobRecord, slots: Iterable[int], needed: Counter[str], now_ms: int) -> Counter[str]:
-        """Take amounts from the job's shared holds on these nodes, in order. Return the amounts that they lacked."""
+        """Take amounts from the job's shared holds on these nodes, in order. Return what is still needed."""
         for slot in slots:
             if not needed:
                 break

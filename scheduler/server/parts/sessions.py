@@ -95,7 +95,7 @@ class AgentSessions:
             log=context.log,
         )
         replication.driver.on_consistency.append(self.consistency_guard.changed)
-        self._admits = replication.replicas.add_rpc("admits-agents", None, bool, self._serve_admits, is_frequent=True)
+        self._room = replication.replicas.add_rpc("session-room", None, int, self._serve_room, is_frequent=True)
         self.redirector = Redirector(
             sessions=self.regular.by_node,
             owner_of=lambda node: context.state.store.shards.owner(node),
@@ -111,18 +111,19 @@ class AgentSessions:
         self.relay = AgentRelay(others=replication.roster.peer_ids, sessions=self.regular, peers=replication.links)
         replication.replicas.add_handler(SESSION_REQUEST, self.relay.serve)
 
-    async def _serve_admits(self, _: None) -> bool:
-        """Return whether a peer may redirect agents to this replica."""
+    async def _serve_room(self, _: None) -> int:
+        """Return this replica's share minus its sessions. Raises SessionDenied if peers must not send it agents."""
         can_renew = self._replication.leader() is not None and not self.fork_service.is_active
-        return can_renew and self.regular_acceptor.is_admitting() and not self.redirector.is_draining
+        if not can_renew or not self.regular_acceptor.is_admitting() or self.redirector.is_draining:
+            raise SessionDenied("overloaded", f"replica {self._context.node} takes no agents now", "try another one")
+        return round(self._session_share()) - len(self.regular.by_node())
 
-    async def _admitting(self, peers: Sequence[str]) -> list[str]:
-        admitting = []
+    async def _admitting(self, peers: Sequence[str]) -> dict[str, int]:
+        room = {}
         for peer in peers:
             with suppress(SkerryError):
-                if await self._admits.ask(peer, None):
-                    admitting.append(peer)
-        return admitting
+                room[peer] = await self._room.ask(peer, None)
+        return room
 
     def _create_sessions(
         self,

@@ -1,4 +1,4 @@
-"""A stopping replica redirects its agents gradually, and does not wait if that cannot work."""
+"""A stopping or overloaded replica redirects its agents gradually, and does not wait if that cannot work."""
 
 from __future__ import annotations
 
@@ -42,15 +42,20 @@ class Replica:
         task.cancel()
         return now_s() - began_s
 
+    async def run_for(self, duration_s: float) -> None:
+        task = asyncio.create_task(self.redirector.run())
+        await asyncio.sleep(duration_s)
+        task.cancel()
+
 
 def test_sessions_move_at_a_limited_rate_to_the_peers_that_admit_agents() -> None:
-    replica = Replica(UNDRAINED_MAX + 9000, admitting=AsyncMock(return_value=["n2", "n4"]))
+    replica = Replica(UNDRAINED_MAX + 9000, admitting=AsyncMock(return_value={"n2": 0, "n4": -100}))
     assert 9000 / REDIRECTS_MAX - 1 < run_virtually(replica.drain_s()) < DRAIN_S_MAX
     assert replica.sent_to == {"n2": 4500, "n4": 4500}
 
 
 def test_drain_ends_soon_if_no_peer_admits_agents() -> None:
-    replica = Replica(3000, admitting=AsyncMock(return_value=[]))
+    replica = Replica(3000, admitting=AsyncMock(return_value={}))
     assert run_virtually(replica.drain_s()) < 5
     assert not replica.sent_to
 
@@ -68,14 +73,14 @@ def test_nodes_that_stay_disconnected_do_not_prevent_the_drain() -> None:
 
 
 def test_agents_are_not_redirected_to_a_draining_owner() -> None:
-    admitting = AsyncMock(return_value=["n3"])
+    admitting = AsyncMock(return_value={"n3": 0})
     replica = Replica(1000, admitting=admitting)
 
     async def main() -> None:
         task = asyncio.create_task(replica.redirector.run())
         await asyncio.sleep(2 * REDIRECT_AFTER_S)
         assert not replica.sent_to
-        admitting.return_value = ["n2", "n3"]
+        admitting.return_value = {"n2": 0, "n3": 0}
         await asyncio.sleep(3)
         assert replica.sent_to["n2"]
         task.cancel()
@@ -88,3 +93,20 @@ def test_agents_that_come_back_are_not_redirected_again() -> None:
     replica.sessions = dict.fromkeys(replica.sessions, session)
     assert run_virtually(replica.drain_s()) < 5
     assert session.end.call_count == 100
+
+
+def test_surplus_moves_to_the_emptiest_peer_as_soon_as_a_crash_is_over() -> None:
+    replica = Replica(
+        5000,
+        share=lambda: 3000,
+        admitting=AsyncMock(return_value={"n2": 100, "n3": 3000, "n4": -500}),
+        disconnected=lambda: 1000 if now_s() < 20 else 0,
+    )
+    run_virtually(replica.run_for(22 + 1400 / REDIRECTS_MAX))
+    assert replica.sent_to == {"n3": 1400}
+
+
+def test_surplus_stays_if_no_peer_has_room() -> None:
+    replica = Replica(5000, share=lambda: 3000, admitting=AsyncMock(return_value={"n2": -2000, "n3": 0}))
+    run_virtually(replica.run_for(60))
+    assert not replica.sent_to
