@@ -36,7 +36,7 @@ REDIRECT_INTERVAL_S = POLL_S / REDIRECTS_MAX
 RECONNECT_S = 5.0
 """How long a redirected node still counts as connected. It includes a failed dial of the owner."""
 LARGE_SHARE = 100
-SHARE_TOLERANCE = 1.2
+SHARE_TOLERANCE = 1.1
 """With more than `LARGE_SHARE` nodes per owner, a replica keeps its sessions unless it has this multiple of that."""
 UNDRAINED_MAX = 500
 """This many agents reconnect within seconds, so a stopping replica does not wait for them."""
@@ -84,8 +84,9 @@ class RedirectPolicy:
         owner_of: Callable[[str], str | None],
         targets: Sequence[str],
         now_s: float,
+        limit: int = REDIRECTS_MAX,
     ) -> list[tuple[str, str]]:
-        """Return up to `REDIRECTS_MAX` (node, owner) pairs that are due for a redirect.
+        """Return up to `limit` (node, owner) pairs that are due for a redirect.
 
         Args:
             sessions: This replica's sessions, by node.
@@ -106,7 +107,7 @@ class RedirectPolicy:
             if now_s - known[1] >= min(REDIRECT_AFTER_S * 2.0 ** min(times, 16), REDIRECT_AFTER_S_MAX):
                 self._redirected[node] = (owner, times + 1)
                 redirects.append((node, owner))
-                if len(redirects) >= REDIRECTS_MAX:
+                if len(redirects) >= limit:
                     break
         return redirects
 
@@ -194,7 +195,9 @@ class Redirector:
         if share > LARGE_SHARE:
             room = await self._admitting(targets)
             emptiest = max((peer for peer in room if room[peer] > 0), key=room.__getitem__, default=None)
-            return self._policy.due(self._sessions(), lambda _: emptiest, targets, self._now_s())
+            # Any more would overfill the peer or leave room here, and the sessions would come back.
+            limit = min(REDIRECTS_MAX, max(room.values(), default=0), len(self._sessions()) - round(share))
+            return self._policy.due(self._sessions(), lambda _: emptiest, targets, self._now_s(), limit)
         if len(self._sessions()) > UNDRAINED_MAX:  # a draining owner must not get its agents back
             targets = list(await self._admitting(targets))
         return self._policy.due(self._sessions(), self._owner_of, targets, self._now_s())

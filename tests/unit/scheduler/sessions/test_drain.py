@@ -102,11 +102,18 @@ def test_surplus_moves_to_the_emptiest_peer_as_soon_as_a_crash_is_over() -> None
         admitting=AsyncMock(return_value={"n2": 100, "n3": 3000, "n4": -500}),
         disconnected=lambda: 1000 if now_s() < 20 else 0,
     )
-    run_virtually(replica.run_for(22 + 1400 / REDIRECTS_MAX))
-    assert replica.sent_to == {"n3": 1400}
+    run_virtually(replica.run_for(22 + 1700 / REDIRECTS_MAX))
+    assert replica.sent_to == {"n3": 1700}
 
 
 def test_surplus_stays_if_no_peer_has_room() -> None:
     replica = Replica(5000, share=lambda: 3000, admitting=AsyncMock(return_value={"n2": -2000, "n3": 0}))
     run_virtually(replica.run_for(60))
     assert not replica.sent_to
+
+
+def test_replica_keeps_its_share_and_does_not_overfill_a_peer() -> None:
+    for room, moved in ((100, 30), (25, 25)):
+        replica = Replica(140, share=lambda: 110, admitting=AsyncMock(return_value={"n2": room}))
+        run_virtually(replica.run_for(60))
+        assert replica.sent_to == {"n2": moved}

@@ -139,7 +139,7 @@ def test_agent_with_unknown_owner_address_tries_unidentified_addresses() -> None
     assert rotation.address not in seen
 
 
-@pytest.mark.parametrize(("share", "redirects"), [(200, True), (240, True), (260, False)])
+@pytest.mark.parametrize(("share", "redirects"), [(200, True), (240, True), (280, False)])
 def test_replica_of_a_large_cluster_redirects_only_beyond_its_share(share: int, redirects: bool) -> None:
     held = {f"a{number}": Mock(end=AsyncMock()) for number in range(300)}
 
