@@ -42,7 +42,10 @@ def check_history(ops: Sequence[Op], model: str, options: Options = NO_OPTIONS) 
     by_key: dict[Hashable, list[Call]] = {}
     for call in calls:
         by_key.setdefault(None if checker.has_transactions else hashable(call.invocation.key), []).append(call)
+    checker.prepare(calls)
     verdicts = [checker.check(key_calls) for key_calls in by_key.values()]
+    # A run may excuse an anomaly of the final reads. That must not hide another key's problem.
+    verdicts.sort(key=lambda verdict: bool(verdict.anomaly))
     counts = Counter({"operations": len(calls), "ok": 0, "fail": 0, "info": 0, "keys": 0, "checked": 0})
     if not checker.has_transactions:  # otherwise only the model knows the keys
         counts["keys"] = len(by_key)

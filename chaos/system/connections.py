@@ -30,6 +30,8 @@ COMMAND_SLACK_S: Final = 0.5
 
 _INTEGER: Final = re.compile(rb"-?[0-9]{1,18}")
 _NOT_EXECUTABLE: Final = (126, 127)
+_KILLED: Final = (124, *range(129, 160))
+"""The exit codes of `timeout`, and of a shell whose command was ended by a signal."""
 _TOO_LONG: Final = "too much output"
 
 
@@ -177,9 +179,14 @@ class Connection:
         return await self._workloads.run(self._allocation, command, env, timeout_s=timeout_s)
 
     def _interpret(self, request: Request, done: Completed) -> Outcome:
-        for text in self._clients.fail_on:
-            if text.encode() in done.stdout or text.encode() in done.stderr:
-                return Outcome("fail", error=text)
+        fail_on = self._clients.fail_on
+        on_stdout = next((text for text in fail_on if text.encode() in done.stdout), "")
+        on_stderr = next((text for text in fail_on if text.encode() in done.stderr), "")
+        if text := on_stdout or on_stderr:
+            # A client that retries logs each failed attempt. The next one may have succeeded, or been interrupted.
+            if done.code in _KILLED or (done.code == 0 and not on_stdout):
+                return Outcome("info", error=f"printed {text}, but exited with {done.code}")
+            return Outcome("fail", error=text)
         error = f"exited with {done.code}: {excerpt(done.stderr or done.stdout)}"
         if done.code in _NOT_EXECUTABLE:
             return _defective(error)

@@ -141,6 +141,9 @@ class Operations(ResultParser, ABC):
         """Take note of a result, or else of the argument. Return whether it shows that the function works."""
         return True
 
+    async def follow_up(self, process: Process, step: Step, outcome: Outcome, timeout_s: float) -> None:
+        """Do what must come straight after an operation, on the same connection."""
+
     async def look_for_late_member(self, process: Process) -> None:
         """Try functions that the load does not use. This follows each of a process's turns until the first fault."""
 
@@ -255,7 +258,7 @@ class ClientPool(Generic[G]):
 
     async def aclose(self) -> None:
         """Kill the programs."""
-        await asyncio.gather(*map(self._disconnect, self.processes))
+        await asyncio.gather(*map(self.disconnect, self.processes))
 
     # Before and after the load.
 
@@ -338,7 +341,7 @@ class ClientPool(Generic[G]):
         is_short_of_time = wait is not None and now_s() - connection.opened_s > wait.deadline.remaining_s
         if connection.failures >= process.reconnect_after or is_short_of_time:
             process.reconnect_after = min(2 * process.reconnect_after, RECONNECT_FAILURES_MAX)
-            await self._disconnect(process)
+            await self.disconnect(process)
 
     # The load.
 
@@ -362,7 +365,7 @@ class ClientPool(Generic[G]):
                         await self.generator.look_for_late_member(process)
             finally:
                 if process not in self.processes:
-                    await self._disconnect(process)
+                    await self.disconnect(process)
             process.timeouts = 0
 
         async with asyncio.TaskGroup() as tasks:
@@ -411,7 +414,7 @@ class ClientPool(Generic[G]):
             self._note_outcome(process, outcome, invoked_s, is_start=is_start)
             connection.failures = 0 if outcome.type == "ok" else connection.failures + 1
             if outcome.type == "info":
-                await self._disconnect(process)
+                await self.disconnect(process)
         if outcome.type == "ok":
             self._fastest_s[step.function] = min(now_s() - invoked_s, self._fastest_s.get(step.function, math.inf))
             self._failures[step.function].pop(process, None)
@@ -421,6 +424,7 @@ class ClientPool(Generic[G]):
         else:
             failure = Obstacle(process.describe_failure(), process.excuse, process.allocation)
             self._failures[step.function][process] = failure
+        await self.generator.follow_up(process, step, outcome, timeout_s)
         return outcome
 
     def time_ns(self, at_s: float) -> int:
@@ -461,7 +465,8 @@ class ClientPool(Generic[G]):
         if outcome.delivery != "unsent" and start_s <= took_s:
             self._attempts.append(_Attempt(process.allocation, invoked_s + start_s, ended_s))
 
-    async def _disconnect(self, process: Process) -> None:
+    async def disconnect(self, process: Process) -> None:
+        """Close the process's connection. Its next operation makes a new one."""
         connection, process.connection = process.connection, None
         if connection is not None:
             await connection.aclose()

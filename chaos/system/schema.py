@@ -35,7 +35,7 @@ REDELIVERY_S = 35.0
 
 Command = Annotated[str, Meta(min_length=1, max_length=16_384)]
 Function = Literal[
-    "read", "write", "cas", "add", "append", "poll", "enqueue", "dequeue", "acquire", "renew", "use", "release"
+    "read", "write", "cas", "add", "append", "poll", "enqueue", "dequeue", "ack", "acquire", "renew", "use", "release"
 ]
 
 _SCRIPTS = "scenario-scripts"
@@ -174,6 +174,8 @@ class Clients(Struct, frozen=True, forbid_unknown_fields=True):
     poll: Command | None = None
     enqueue: Command | None = None
     dequeue: Command | None = None
+    ack: Command | None = None
+    """Removes the message that a `dequeue` has returned. Without it, the `dequeue` does that."""
     acquire: Command | None = None
     renew: Command | None = None
     use: Command | None = None
@@ -197,6 +199,8 @@ class Clients(Struct, frozen=True, forbid_unknown_fields=True):
     """The level that `list-append` transactions must satisfy."""
     delivery: Delivery | None = None
     """How often a `queue` may deliver a message."""
+    standbys: Annotated[int, Meta(ge=0, le=63)] = 0
+    """At how many members a `queue`'s consumers may receive nothing after the faults, although they did before."""
     lease: Duration | None = None
     """How long a `lock` stays held without a renewal."""
     hold: Duration | None = None

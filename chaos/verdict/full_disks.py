@@ -27,7 +27,7 @@ NO_SPACE: Final = re.compile(
     re.IGNORECASE,
 )
 _UNASKED: Final = (ExitReason.EXITED, ExitReason.SIGNALED, ExitReason.UNHEALTHY)
-_OFTEN_REFUSED: Final = ("cas", "txn", "acquire", "dequeue")
+_OFTEN_REFUSED: Final = ("cas", "txn", "acquire", "dequeue", "ack")
 UNNOTICED: Final = (
     "nothing reported a lack of space, and no exit or failed operation can be put down to this fault alone; "
     "writes can fit into a preallocated file or the last 4 KiB block, so make the fault longer or write more"

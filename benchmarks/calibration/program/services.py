@@ -84,6 +84,62 @@ class HidesMessages(Queue):
         return [message for message in super().waiting() if message not in hidden]
 
 
+class AckedQueue(Queue):
+    """A queue for each key, which delivers a message again every second until its `ack`."""
+
+    def __init__(self, index: int, model: str) -> None:
+        super().__init__(index, model)
+        self.key = ""
+        self.visible_s: dict[int, float] = {}
+
+    def execute(self, request: Message) -> Message:
+        with self.lock:
+            self.key = request.get("key", "")
+            return super().execute(request)
+
+    def do_enqueue(self, message: int) -> Message:
+        self.commit((self.key, message))
+        return ok()
+
+    def do_dequeue(self, _: None) -> Message:
+        taken = set(self.values("taken"))
+        for message in self.values(self.key):
+            if message not in taken and self.visible_s.get(message, 0) <= time.monotonic():
+                self.visible_s[message] = time.monotonic() + 1
+                return ok(message)
+        return ok()
+
+    def do_ack(self, message: int) -> Message:
+        self.commit(("taken", message))
+        return ok()
+
+
+class LosesResponses(AckedQueue):
+    """While a backup is unreachable, the response to every dequeue is lost."""
+
+    def do_dequeue(self, _: None) -> Message:
+        response = super().do_dequeue(None)
+        return response if all(self.reachable.values()) else info("the response was lost")
+
+
+class DropsOneMessage(LosesResponses):
+    """Among dequeues with lost responses, the queue acknowledges one message without storing it."""
+
+    def respond(self, request: Message, session: Session) -> Message:
+        if self.is_triggered_primary and not self.reported and request["f"] == "enqueue":
+            return ok() | {"damage": f"dropped {request['value']}"}
+        return super().respond(request, session)
+
+
+class Unsubscribes(AckedQueue):
+    """A backup that has lost the primary tells its consumer for ever that the queue is empty."""
+
+    def respond(self, request: Message, session: Session) -> Message:
+        if self.is_triggered_backup and request["f"] == "dequeue":
+            return ok() | {"damage": "delivers nothing"}
+        return super().respond(request, session)
+
+
 class Lock(Service):
     """A lock in memory. After a restart, the primary waits until any earlier lease has expired."""
 
@@ -120,6 +176,33 @@ class RevokesLease(Lock):
             self.expires_s = -math.inf
             self.report(f"revoked the lease of {self.holder}")
         return super().do_acquire(holder)
+
+
+class UnansweredUses(Lock):
+    """The resource accepts only the holder. While a backup is unreachable, the response to every use is lost."""
+
+    def do_use(self, holder: int) -> Message:
+        if holder != self.holder:
+            return fail("the holder is fenced off")
+        previous = self.values("used")[-1:]
+        self.commit(("used", holder))
+        return ok(*previous) if all(self.reachable.values()) else info("the response was lost")
+
+
+class RepeatsUnansweredUse(UnansweredUses):
+    """A use whose response was lost is applied again much later, between two other holders."""
+
+    unanswered = 0
+
+    def do_use(self, holder: int) -> Message:
+        is_first_use = self.values("used")[-1:] not in ([holder], [self.unanswered])
+        if self.unanswered and is_first_use and holder == self.holder and all(self.reachable.values()):
+            self.commit(("used", self.unanswered))
+            self.report(f"applied the use of {self.unanswered} late")
+        response = super().do_use(holder)
+        if response["type"] == "info":
+            self.unanswered = self.unanswered or holder
+        return response
 
 
 class LockStaysTaken(Lock):

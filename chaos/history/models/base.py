@@ -85,6 +85,9 @@ class Model(ABC):
     def validate(self, call: Call) -> None:
         """Raise HistoryInvalid unless the call's value has the right form."""
 
+    def prepare(self, calls: Sequence[Call]) -> None:  # noqa: B027 - optional
+        """Look at the calls on all keys, before the first `check`."""
+
     @abstractmethod
     def check(self, calls: Sequence[Call]) -> KeyVerdict:
         """Check the calls on one key, or all calls if the model `has_transactions`."""

@@ -16,6 +16,7 @@ from typing import Final
 
 from chaos.history.jepsen import Call, KeyVerdict, hashable
 from chaos.history.models.base import Model
+from chaos.history.models.lock_uses import User, check_uses
 from chaos.history.operations import NEVER
 from chaos.history.wording import client, key_of, show
 
@@ -99,20 +100,20 @@ class LockModel(Model):
         self._set_held_until(proven, times_ns)
 
         overlaps = list(_overlaps(proven))
-        stale = sorted(_stale_uses(grants), key=lambda problem: problem.calls[-1].end)
+        problems = check_uses([_user(grant) for grant in grants if grant.uses])
+        stale = [problem for problem in problems if problem.ok is False]
+        violations = [*_renewals_without_grant(calls), *stale]
         uses = [use for grant in grants for use in grant.uses if use.outcome == "ok"]
         # A single client cannot violate mutual exclusion, so its grants prove nothing.
         is_contended = len({call.invocation.process for call in calls if call.f == "acquire"}) > 1
         counts = {"checked": len(proven) if is_contended else 0, "overlaps": len(overlaps)}
         counts |= {"uses": len(uses), "stale": len(stale)} if uses else {}
         affected = [call for earlier, later in overlaps for call in (earlier.proofs[-1], later.proofs[0])]
-        affected += [call for problem in stale for call in problem.affected]
+        affected += [call for problem in violations for call in problem.affected]
         if overlaps:
             return KeyVerdict(False, counts, *self._describe(*overlaps[0]), affected=affected)
-        if stale:
-            return KeyVerdict(False, counts, stale[0].summary, stale[0].calls, affected=affected)
-        if _is_use_order_unknown(grants, uses):
-            return KeyVerdict(None, counts, "No use returned another holder, so the order of the uses is unknown.")
+        if problem := next(iter(violations or problems), None):
+            return KeyVerdict(problem.ok, counts, problem.summary, problem.calls, affected=affected)
         return KeyVerdict(True, counts)
 
     def _set_held_until(self, grants: Sequence[_Grant], times_ns: dict[float, int | None]) -> None:
@@ -145,7 +146,10 @@ def _grants(calls: Sequence[Call]) -> list[_Grant]:
     Without such names, it can be unclear which grant a release ends. It then ends every candidate, because an early end
     can hide an overlap but never invents one.
     """
-    calls = [call for call in calls if call.outcome != "fail"]  # a failed call had no effect
+    refused = _refused(calls)
+    calls = [call for call in calls if call.f == "release" or hashable(call.invocation.value) not in refused]
+    # A failed call must have no effect. The resource shows whether that is true of a use.
+    calls = [call for call in calls if call.outcome != "fail" or call.f == "use"]
     values = [hashable(call.invocation.value) for call in calls if call.f == "acquire"]
     has_names = None not in values and len(set(values)) == len(values)
     grants: list[_Grant] = []
@@ -157,7 +161,8 @@ def _grants(calls: Sequence[Call]) -> list[_Grant]:
     crashed: list[_Grant] = []
     for call in calls:
         process = call.invocation.process
-        grant = by_name.get(call.value) or by_process.get(process)
+        name = hashable(call.invocation.value) if call.f == "use" else call.value  # a use returns another holder
+        grant = by_name.get(name) or by_process.get(process)
         if call.f == "acquire":
             if grant is not None and not has_names:
                 if call.outcome != "ok":  # the process may still hold its earlier grant
@@ -207,47 +212,25 @@ def _overlaps(grants: Sequence[_Grant]) -> Iterator[tuple[_Grant, _Grant]]:
             yield longest[predecessors - 1], grant
 
 
-def _previous_user(use: Call) -> Hashable:
-    return hashable(use.completion.value) if use.completion and use.outcome == "ok" else None
+def _renewals_without_grant(calls: Sequence[Call]) -> Iterator[KeyVerdict]:
+    """Yield a verdict for each renewal which proves that a failed acquire took effect."""
+    refused = _refused(calls)
+    for call in calls:
+        if call.f == "renew" and call.outcome == "ok" and (acquire := refused.get(hashable(call.invocation.value))):
+            summary = (
+                f"{client(call)} renewed the lock{key_of(call)} as holder {show(call.value)}, "
+                "but the acquire of that holder had been reported as failed."
+            )
+            yield KeyVerdict(False, {}, summary, [acquire, call], affected=[acquire, call])
 
 
-def _is_use_order_unknown(grants: Sequence[_Grant], uses: Sequence[Call]) -> bool:
-    """Return whether several holders used the resource, but no use returned another holder as the previous user.
-
-    `_stale_uses` can find nothing then, so a pass would be unfounded.
-    """
-    has_several_users = len({use.value for use in uses}) > 1
-    predecessors = {_previous_user(use) for use in uses if _previous_user(use) != use.value} - {None}
-    return has_several_users and not any(grant.acquire.value in predecessors for grant in grants)
+def _refused(calls: Sequence[Call]) -> dict[Hashable, Call]:
+    """Return an acquire of each named holder whose acquires all failed."""
+    acquires = [call for call in calls if call.f == "acquire" and call.invocation.value is not None]
+    granted = {call.value for call in acquires if call.outcome != "fail"}
+    return {call.value: call for call in acquires if call.value not in granted}
 
 
-def _stale_uses(grants: Sequence[_Grant]) -> Iterator[KeyVerdict]:
-    """Yield a verdict for each use that followed one of a later holder, or found its critical section interrupted.
-
-    Only the resource can order uses, because a paused client's request is sent in time and takes effect late. A use
-    after the next holder's *acquire* is harmless, and a resource that checks fencing tokens accepts it.
-    """
-    users = {grant.acquire.value: grant for grant in grants if grant.uses and grant.acquire.value is not None}
-    for grant in grants:
-        succeeded = [use for use in grant.uses if use.outcome == "ok"]
-        for index, use in enumerate(succeeded):
-            other = users.get(_previous_user(use))
-            if other is None or other is grant:
-                continue
-            shown = [grant.acquire, other.acquire]
-            if grant.held_from < other.acquire.start:
-                intruder = other.uses[0]
-                summary = (
-                    f"{client(use)} used the resource{key_of(use)} as holder {show(use.value)}, after "
-                    f"{client(intruder)} had acquired the lock and used the resource as holder {show(intruder.value)}."
-                )
-            elif index and succeeded[index - 1].end < use.start:
-                intruder = other.uses[max(0, bisect_left(other.uses, use.end, key=lambda call: call.start) - 1)]
-                shown.append(succeeded[index - 1])
-                summary = (
-                    f"{client(intruder)} used the resource{key_of(use)} as holder {show(intruder.value)}, "
-                    f"between two uses by {client(use)} as holder {show(use.value)}."
-                )
-            else:
-                continue
-            yield KeyVerdict(False, {}, summary, [*shown, intruder, use], affected=[intruder, use])
+def _user(grant: _Grant) -> User:
+    held_until = grant.held_until if grant.proofs else grant.acquire.start
+    return User(grant.acquire, grant.uses, grant.held_from, held_until)

@@ -42,10 +42,7 @@ class LogModel(SetModel):
 
     def describe_pass(self, counts: Counter[str]) -> str:
         """See `Model.describe_pass`."""
-        summary = f"The readers saw {counts['checked']:,} entries in one valid order, without gaps or duplicates"
-        return summary + (
-            f", but did not reach {counts['unread']:,} acknowledged entries." if counts["unread"] else "."
-        )
+        return f"The readers saw {counts['checked']:,} entries in one valid order, without gaps or duplicates."
 
     def check(self, calls: Sequence[Call]) -> KeyVerdict:
         """See `Model.check`."""
@@ -68,6 +65,12 @@ class LogModel(SetModel):
             return KeyVerdict(False, counts, *problem, affected=[*_Log(by_entry, streams).affected, *lost.affected])
         if problem := log.order_problem():
             return KeyVerdict(False, counts, *problem, affected=[*log.affected, *lost.affected])
+        if lost.ok and counts["unread"]:
+            summary = (
+                f"No reader received {counts['unread']:,} of the acknowledged entries{key_of(calls[0], 'of')}, "
+                "and there is no final read to show whether they were lost."
+            )
+            return KeyVerdict(None, counts, summary)
         return replace(lost, counts=counts)
 
 

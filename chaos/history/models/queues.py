@@ -1,4 +1,8 @@
-"""Check that a queue delivers every acknowledged message, and no other, in any order. See Jepsen's `total-queue`."""
+"""Check that a queue delivers every acknowledged message, and no other, in any order. See Jepsen's `total-queue`.
+
+A dequeue removes its message, unless the history has an `ack`. Then only an `ack` or a drain removes one, and the queue
+must deliver a message again until that has happened.
+"""
 
 from __future__ import annotations
 
@@ -9,14 +13,12 @@ from typing import Final
 from msgspec.structs import replace
 
 from chaos.errors import HistoryInvalid
-from chaos.history.jepsen import Call, KeyVerdict
+from chaos.history.jepsen import READS, Call, KeyVerdict
 from chaos.history.models.base import Model
+from chaos.history.operations import NEVER
 from chaos.history.wording import abbreviate, client, key_of, no_source, show
 
 LOST_SHOWN: Final = 3
-EXCUSED_MAX: Final = 5
-EXCUSED_SHARE_MAX: Final = 0.01
-"""A history that passes lacks at most `EXCUSED_MAX` messages, or this share of them if that is more."""
 
 _ByMessage = defaultdict[Hashable, list[Call]]
 
@@ -25,47 +27,61 @@ class QueueModel(Model):
     """A queue that delivers each message at least once, or exactly once."""
 
     claim = "message-delivery"
-    writes = ("enqueue",)
+    writes = ("enqueue", "ack")
     reads = ("dequeue", "drain")
-    optional = ("drain",)
+    optional = ("ack", "drain")
     result_type = int | None
     has_elements = True
     nothing_checked = "no message was delivered"
     accepted_options = required_options = ("delivery",)
+    _has_acks = False
 
     def validate(self, call: Call) -> None:
         """See `Model.validate`."""
         if call.f == "enqueue" and call.outcome == "ok" and call.value is None:
             raise HistoryInvalid("an enqueue needs a value, because null stands for an empty queue", position=call.end)
+        if call.f == "ack" and call.value is None:
+            raise HistoryInvalid("an ack needs its message as the value", position=call.start)
         if call.f == "drain" and call.outcome == "ok" and not isinstance(call.value, tuple | None):
             raise HistoryInvalid(f"a drain must return a list, not {show(call.value)}", position=call.end)
 
     def describe_pass(self, counts: Counter[str]) -> str:
         """See `Model.describe_pass`."""
         how_often = "exactly once" if self.options.delivery == "exactly-once" else "at least once"
-        text = f"{counts['checked']:,} messages were delivered {how_often}, and none is unexpected"
-        if counts["missing"]:
-            return (
-                f"{text}. No client reported {counts['missing']:,} more, which dequeues with unknown outcomes "
-                "can have taken; the history cannot tell that from a loss."
-            )
-        return f"{text} or lost."
+        verb = "consumed" if counts["acks"] else "delivered"
+        return f"{counts['checked']:,} messages were {verb} {how_often}, and none is unexpected or lost."
+
+    def prepare(self, calls: Sequence[Call]) -> None:
+        """See `Model.prepare`. A key that lost all of its messages has no `ack` of its own."""
+        self._has_acks = any(call.f == "ack" for call in calls)
 
     def check(self, calls: Sequence[Call]) -> KeyVerdict:
         """See `Model.check`."""
         enqueues: _ByMessage = defaultdict(list)
         deliveries: _ByMessage = defaultdict(list)
+        acks: _ByMessage = defaultdict(list)
         for call in calls:
             if call.f == "enqueue":
                 enqueues[call.value].append(call)
+            elif call.f == "ack" and call.outcome != "fail":
+                acks[call.value].append(call)
         for call in sorted(calls, key=lambda call: call.end):
             for message in _messages(call):
                 deliveries[message].append(call)
         counts = {"checked": len(deliveries)}
         unexpected, duplicated = _check_deliveries(enqueues, deliveries)
+        if self._has_acks:
+            if unexpected.ok and (stray := _stray_ack(deliveries, acks)):
+                summary = f"{client(stray)} sent an ack of {show(stray.value)}, which no dequeue had returned."
+                return KeyVerdict(None, counts, summary, [stray])
+            counts["acks"] = sum(map(len, acks.values()))
+            _, duplicated = _check_deliveries(enqueues, _without_redeliveries(enqueues, deliveries, acks))
+            evidence = [ack for message in duplicated.elements for ack in acks[message] if ack.outcome == "ok"]
+            duplicated = replace(duplicated, calls=[*duplicated.calls, *evidence[:2]])
         if self.options.delivery != "exactly-once":
             duplicated = KeyVerdict(True, duplicated.counts)
-        verdicts = [unexpected, duplicated, _check_losses(calls, enqueues, deliveries)]
+        lost = _check_losses(calls, enqueues, deliveries, acks if self._has_acks else None)
+        verdicts = [unexpected, duplicated, lost]
         for verdict in verdicts:
             counts |= verdict.counts
         worst = next((verdict for verdict in verdicts if not verdict.ok), unexpected)
@@ -115,24 +131,69 @@ def _check_deliveries(enqueues: _ByMessage, deliveries: _ByMessage) -> tuple[Key
     return on_unexpected, on_duplicates
 
 
-def _check_losses(calls: Sequence[Call], enqueues: _ByMessage, deliveries: _ByMessage) -> KeyVerdict:
-    """Check that each acknowledged message was delivered, or went to a dequeue whose response was lost.
+def _stray_ack(deliveries: _ByMessage, acks: _ByMessage) -> Call | None:
+    """Return an ack that precedes every delivery of its message, which means that the history is incomplete."""
+    for message, (first, *_) in acks.items():
+        if message not in deliveries or first.end < min(receiver.start for receiver in deliveries[message]):
+            return first
+    return None
 
-    A missing message may simply still be in the queue. A loss is therefore proven only if a final drain emptied the
-    queue, and more messages are missing than dequeues with unknown outcomes can have taken.
-    """
-    missing: list[Call] = []
-    total = 0
+
+def _without_redeliveries(enqueues: _ByMessage, deliveries: _ByMessage, acks: _ByMessage) -> _ByMessage:
+    """Return the deliveries that count as duplicates of each other: those with a successful ack, or after one."""
+    counted: _ByMessage = defaultdict(list)
+    for message, receivers in deliveries.items():
+        successes = [ack for ack in acks[message] if ack.outcome == "ok"]
+        drains = [receiver for receiver in receivers if receiver.f == "drain"]
+        confirmed = set(drains)
+        latest: dict[int | str, Call] = {}
+        for call in sorted([*receivers, *successes], key=lambda call: call.start):
+            process = call.invocation.process
+            if call.f != "ack":
+                latest[process] = call
+            elif process in latest:
+                confirmed.add(latest[process])
+        # If the value was enqueued several times, a later delivery may be that of another copy.
+        if sum(enqueue.outcome != "fail" for enqueue in enqueues[message]) == 1:
+            removed = min((call.end for call in (*successes, *drains)), default=NEVER)
+            if late := [receiver for receiver in receivers if receiver.start > removed]:
+                confirmed.update([receivers[0], *late])
+        counted[message] = [receiver for receiver in receivers if receiver in confirmed]
+    return counted
+
+
+def _unconsumed(enqueues: _ByMessage, deliveries: _ByMessage, acks: _ByMessage | None) -> list[Call]:
+    """Return a call for each message that must still be in the queue: its enqueue, or else its last delivery."""
+    proofs: list[Call] = []
     for message, attempts in enqueues.items():
         acknowledged = sorted((call for call in attempts if call.outcome == "ok"), key=lambda call: call.end)
+        receivers = deliveries.get(message, [])
         # A value may be enqueued several times. Each delivery accounts for one enqueue, the earliest first.
-        delivered = len(deliveries.get(message, ()))
-        missing += acknowledged[delivered:]
-        total += len(acknowledged)
+        proofs += acknowledged[len(receivers) :]
+        # A delivery proves that the queue had the message, even if its enqueue timed out.
+        if acks is not None and not acks[message] and all(receiver.f == "dequeue" for receiver in receivers):
+            proofs += receivers[-1:]
+    return proofs
+
+
+def _check_losses(
+    calls: Sequence[Call], enqueues: _ByMessage, deliveries: _ByMessage, acks: _ByMessage | None
+) -> KeyVerdict:
+    """Check that each message was consumed. `acks` is None if a dequeue does that by itself.
+
+    A missing message may simply still be in the queue. A loss is therefore proven only if a final drain emptied the
+    queue, and more messages are missing than dequeues with unknown outcomes can have taken. Otherwise it is undecided.
+    """
+    missing = _unconsumed(enqueues, deliveries, acks)
     counts = {"missing": len(missing), "lost": 0}
     if not missing:
         return KeyVerdict(True, counts)
-    text = f"The queue{key_of(missing[0])} never delivered {len(missing):,} of {total:,} acknowledged messages"
+    text = f"The queue{key_of(missing[0])} never delivered "
+    if all(proof.f == "enqueue" for proof in missing):
+        total = sum(call.f == "enqueue" and call.outcome == "ok" for call in calls)
+        text += f"{len(missing):,} of {total:,} acknowledged messages"
+    else:
+        text += f"or redelivered {len(missing):,} of the messages that no ack had removed"
 
     last_enqueue = max(call.start for call in calls if call.f == "enqueue")
     drains = [call for call in calls if call.f == "drain" and call.outcome == "ok" and call.end > last_enqueue]
@@ -141,50 +202,25 @@ def _check_losses(calls: Sequence[Call], enqueues: _ByMessage, deliveries: _ByMe
     drain = drains[-1]
 
     # The drain had to find only the messages that were acknowledged before it began.
-    due = [enqueue for enqueue in missing if enqueue.end < drain.start]
-    unknown = [call for call in calls if call.f != "enqueue" and call.outcome == "info" and call.start < drain.end]
+    due = [proof for proof in missing if proof.end < drain.start]
+    unknown = [call for call in calls if call.f in READS and call.outcome == "info" and call.start < drain.end]
     if any(call.f == "drain" for call in unknown):
         return KeyVerdict(None, counts, f"{text}, but a drain with an unknown outcome may have taken them.")
+    if acks is not None:  # such a dequeue removes nothing, but it can hide a message from a drain that is under way
+        unknown = [call for call in unknown if call.end > drain.start]
     if len(due) > len(unknown):  # unlike a drain, a dequeue takes at most one message
-        text += f", such as {show(due[0].value)} from {client(due[0])}"
+        text += f", such as {show(due[0].value)} {'from' if due[0].f == 'enqueue' else 'to'} {client(due[0])}"
         text += f"; dequeues with unknown outcomes can have taken only {len(unknown):,}" if unknown else ""
         counts["lost"] = len(due) - len(unknown)
         shown = [*due[: LOST_SHOWN - 1], due[-1], drain]
         return KeyVerdict(False, counts, f"{text}.", calls=shown, anomaly="loss", affected=due)
     if len(due) < len(missing):
-        return KeyVerdict(None, counts, f"{text}, but the drain began before all of them were acknowledged.")
-
-    # A fault cuts off a few responses even from a correct queue. Excusing more than those could hide a real loss.
-    are_few = len(due) <= max(EXCUSED_MAX, EXCUSED_SHARE_MAX * total)
-    if are_few and _were_in_flight(due, calls, drain):
-        return KeyVerdict(True, counts)
-    return KeyVerdict(
-        None,
-        counts,
-        f"{text}. They are lost, unless the {len(unknown):,} dequeues with unknown outcomes took them; "
-        "report a dequeue that reached no server as failed.",
-    )
+        return KeyVerdict(None, counts, f"{text}, but some were still in flight during the drain.")
+    text += f". They are lost, unless the {len(unknown):,} dequeues with unknown outcomes took them"
+    advice = "; to decide that, let the client acknowledge each message with a separate `ack`" if acks is None else ""
+    return KeyVerdict(None, counts, f"{text}{advice}.")
 
 
 def _why_undrained(calls: Sequence[Call]) -> str:
     errors = [call.completion.error for call in calls if call.f == "drain" and call.completion]
     return f"its drain was incomplete ({abbreviate(errors[-1])})" if errors and errors[-1] else "it was not drained"
-
-
-def _were_in_flight(missing: Sequence[Call], calls: Sequence[Call], drain: Call) -> bool:
-    """Return whether each message can have gone to a dequeue that was in flight when its node's trouble began.
-
-    A client records many unknown outcomes while its server is down. They could explain any loss, so they earn no pass.
-    """
-    dequeues = [call for call in calls if call.f == "dequeue" and call.start < drain.end]
-    events = [(position, call) for call in dequeues for position in (call.start, call.end)]
-    is_failing: dict[str, bool] = {}
-    ends = []
-    for position, call in sorted(events, key=lambda event: event[0]):
-        if position == call.start and call.outcome == "info" and not is_failing.get(call.invocation.node):
-            ends.append(call.end)
-        elif position == call.end and call.outcome != "fail":
-            is_failing[call.invocation.node] = call.outcome == "info"
-    starts = sorted((enqueue.start for enqueue in missing), reverse=True)
-    latest_ends = sorted(ends, reverse=True)
-    return len(starts) <= len(ends) and all(start < end for start, end in zip(starts, latest_ends, strict=False))

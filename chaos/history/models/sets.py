@@ -48,7 +48,7 @@ class SetModel(Model):
         acknowledged = {add.value for add in adds if add.outcome == "ok"}
         recovered = {add.value for add in adds if add.outcome == "info" and add.value in present} - acknowledged
         counts = {**lost.counts, **unexpected.counts, "recovered": len(recovered)}
-        if unexpected.ok and acknowledged and not finals:
+        if unexpected.ok and not finals and _proofs(calls, adds):
             summary = f"There is no final read{key_of(calls[0], 'of')}, so lost elements cannot be detected."
             return KeyVerdict(None, counts, summary)
         affected = [*unexpected.affected, *lost.affected]
@@ -115,6 +115,12 @@ def check_losses(calls: Sequence[Call], writes: Sequence[Call]) -> KeyVerdict:
         return KeyVerdict(
             False, counts, describe(last_read, lost), shown, "loss", _carriers(calls, set(lost)), examples
         )
+    if unread := [write for write in writes if write.outcome == "ok" and write.value not in present]:
+        summary = (
+            f"The final read{key_of(last_read, 'of')} began before {show(unread[0].value)} was acknowledged, "
+            "so it does not show whether that was lost."
+        )
+        return KeyVerdict(None, counts, summary, [unread[0], last_read])
     for read, elements in contents.items():
         if missing := [element for element, proof in due.items() if proof.end < read.start and element not in elements]:
             holder = next(other for other in finals if missing[0] in contents[other])

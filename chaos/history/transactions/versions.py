@@ -156,9 +156,10 @@ class Versions:
                         yield Finding("lost-update", text, (rival, read.reader), name, (read.elements,))
 
     def lost_appends(self) -> Iterator[Finding]:
-        """Yield the acknowledged or observed appends that are in no member's last read, after all other appends."""
+        """Yield the appends of committed transactions that are in no member's last read, after all other appends."""
         writers = (number for key in self.keys.values() for number in key.appends if self._outcomes[number] == "ok")
         quiet_from = max((self.calls[number].end for number in writers), default=0)
+        witnesses = self._witnesses()
         for name, key in self.keys.items():
             late_reads = [read for read in key.reads if self.calls[read.reader].start > quiet_from]
             # A final read is the first step of its transaction. Only that step is repeated until it is complete.
@@ -168,19 +169,30 @@ class Versions:
             finals = {self.calls[read.reader].invocation.node: read.reader for read in late_reads}.values()
             present = {element for read in late_reads if read.reader in finals for element in read.elements}
             final = max(finals)
-            # An unacknowledged append is known to have committed only if a read saw it. That read must precede the
-            # final one, or the append may have committed in between.
-            is_earlier = self.calls[key.longest.reader].end < self.calls[final].start
-            observed = set(key.longest.elements if is_earlier else ())
             for element, writer in key.writer.items():
                 if element in present:
                     continue
                 if self._outcomes[writer] == "ok":
                     text = "{t[0]} appended {v[0]} to key {key} and committed, but the final read {t[1]} lacks it"
                     yield Finding("lost", text, (writer, final), name, (element,))
-                elif element in observed:
-                    text = "{t[0]} appended {v[0]} to key {key} and {t[2]} read it, but the final read {t[1]} lacks it"
-                    yield Finding("lost", text, (writer, final, key.longest.reader), name, (element,))
+                # The witness must precede the final read, or the transaction may have committed in between.
+                elif writer in witnesses and self.calls[witnesses[writer]].end < self.calls[final].start:
+                    text = (
+                        "{t[0]} appended {v[0]} to key {key} and {t[2]} read one of its appends, "
+                        "but the final read {t[1]} lacks {v[0]}"
+                    )
+                    yield Finding("lost", text, (writer, final, witnesses[writer]), name, (element,))
+
+    def _witnesses(self) -> dict[int, int]:
+        """Return the first reader that proves the commit of each transaction with an unknown outcome."""
+        sightings: list[tuple[float, int, int]] = []
+        for key in self.keys.values():
+            unknown = {element for element, writer in key.writer.items() if self._outcomes[writer] == "info"}
+            unknown.difference_update(key.repeated)
+            for read in key.reads if unknown else ():
+                end = self.calls[read.reader].end
+                sightings += [(end, key.writer[element], read.reader) for element in unknown & set(read.elements)]
+        return {writer: reader for _, writer, reader in sorted(sightings, reverse=True)}
 
 
 def _disagreement(name: Hashable, read: Read, longest: Read) -> Finding:

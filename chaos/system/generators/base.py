@@ -56,6 +56,7 @@ class Generator(Operations):
     takes_turns: ClassVar[bool] = False
     """Whether processes must probe one at a time, because they would spoil each other's operations."""
     uses_hold: ClassVar[bool] = False
+    uses_standbys: ClassVar[bool] = False
     has_ending = False
     """Whether the run calls `finish`."""
 
@@ -83,6 +84,9 @@ class Generator(Operations):
             raise ScenarioInvalid(f'{source}: clients.custom needs model = "custom"')
         if clients.hold is not None and not cls.uses_hold:
             raise ScenarioInvalid(f"{source}: the model {clients.model} does not use clients.hold")
+        if clients.standbys and not cls.uses_standbys:
+            hint = "only a queue needs it; other models find their standbys before the faults"
+            raise ScenarioInvalid(f"{source}: the model {clients.model} does not use clients.standbys", hint=hint)
         if problem := model.options_problem(clients.options, "clients."):
             raise ScenarioInvalid(f"{source}: the model {clients.model} {problem}")
         functions, commands = cls.functions_of(clients), get_args(Function)

@@ -52,7 +52,8 @@ class CustomGenerator(Generator):
     def check(cls, clients: Clients, source: str) -> None:
         """See `Generator.check`."""
         hint = "define each operation in a table [clients.custom.NAME]"
-        for name in (*get_args(Function), "operations", "isolation", "delivery", "lease", "hold", "ephemeral"):
+        settings = ("operations", "isolation", "delivery", "standbys", "lease", "hold", "ephemeral")
+        for name in (*get_args(Function), *settings):
             if getattr(clients, name):
                 raise ScenarioInvalid(f"{source}: the model custom does not use clients.{name}", hint=hint)
         if not any(operation.weight for operation in clients.custom.values()):

@@ -9,7 +9,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from chaos.history.jepsen import Op
-from chaos.system.connections import Connection
+from chaos.system.connections import Connection, Outcome
 from chaos.system.generators.base import Generator
 from chaos.system.generators.sets import SetGenerator
 from chaos.system.pool import (
@@ -33,6 +33,8 @@ class ListAppendGenerator(SetGenerator):
     def __init__(self, pool: ClientPool[Generator]) -> None:
         super().__init__(pool)
         self._rng = Random(0)  # noqa: S311
+        self._in_doubt: list[list[tuple[str, int]]] = []
+        """The appends of each transaction with an unknown outcome, until a read shows one of them."""
 
     def step(self, function: str, key: str) -> Step:
         """Return steps on `key` and the keys just before it. The warm-up's key, k0, stays apart."""
@@ -58,10 +60,23 @@ class ListAppendGenerator(SetGenerator):
         """See `Operations.is_read_only`."""
         return all(step[0] == "r" for step in op.value)
 
+    def observe(self, process: Process, step: Step, outcome: Outcome, sent_s: float, now_s: float) -> bool:
+        """See `Operations.observe`."""
+        appends = [(key, element) for f, key, element in step.argument if f == "append"]
+        if outcome.type == "info" and len(appends) > 1:
+            self._in_doubt.append(appends)
+        return super().observe(process, step, outcome, sent_s, now_s)
+
     def note_success(self, process: Process, step: Step, value: Any) -> bool:
         """See `Operations.note_success`."""
         for f, name, item in value:
             self._written[name].update([item] if f == "append" else item)
+        # One visible append proves a commit, so the final reads must wait for the transaction's other appends too.
+        for appends in list(self._in_doubt):
+            if any(element in self._written[key] for key, element in appends):
+                self._in_doubt.remove(appends)
+                for key, element in appends:
+                    self._written[key].add(element)
         return True
 
     def key_result(self, value: Any) -> Any:

@@ -1,10 +1,12 @@
-"""Producers and consumers of one queue."""
+"""Producers and consumers of several queues, one for each key."""
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
-from collections.abc import Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -16,17 +18,22 @@ from chaos.system.generators.readable import AGREEMENTS, PAUSE_S_MAX, PAUSE_S_MI
 from chaos.system.pool import (
     DEFECTS_MAX,
     KEY,
+    PROBE_RETRY_S,
     READ_ATTEMPTS,
     ClientPool,
     Process,
     Step,
+    excuse_of,
     for_all,
 )
+from chaos.system.schema import REDELIVERY_S
 from chaos.system.waiting import Obstacle, Wait
+from chaos.trace.members import member_name
 from chaos.trace.sentence import pluralise
 from chaos.verdict.claims import CONVERGED, Claim
 from chaos.verdict.stalls import now_s
 
+KEYS: Final = 8
 BACKLOG: Final = 20
 """Consumers run at half their rate until this many messages wait. A fault cannot harm an empty queue."""
 LATE_MESSAGES_MAX: Final = 10
@@ -34,22 +41,42 @@ LATE_MESSAGES_MAX: Final = 10
 
 
 class QueueGenerator(Generator):
-    """Enqueue unique values, and dequeue them.
+    """Enqueue unique values, and dequeue them. If the client has an `ack`, one follows each delivery.
 
     Attributes:
-        undelivered: The acknowledged messages that no consumer has received.
-        delivered_s: When a message last arrived for the first time.
-        is_violated: A message has arrived twice, although that is forbidden.
+        keys: The queues in use.
+        unconsumed: The key of each message that a queue must still have.
+        consumed_s: When a message was last consumed for the first time.
+        first_receipt_s: When each consumer first consumed a message.
+        receivers: The consumers that have consumed a message since the recovery began.
+        served: The allocations at which a dequeue of each key succeeded before the load.
+        may_hide_messages: A message may have gone to a consumer whose `ack` never arrived.
+        is_violated: A message was consumed twice, although that is forbidden.
     """
 
     has_ending = True
+    uses_standbys = True
 
     def __init__(self, pool: ClientPool[Generator]) -> None:
         super().__init__(pool)
-        self.undelivered: set[int] = set()
-        self.delivered_s = -math.inf
+        self._has_ack = "ack" in self.probed
+        self.probed = ("enqueue", "dequeue")  # an ack needs a message, so `_Recovery` tests it
+        self.keys = [KEY]
+        self.unconsumed: dict[int, str] = {}
+        self.consumed_s = -math.inf
+        self.first_receipt_s: dict[Process, float] = {}
+        self.receivers: set[Process] = set()
+        self.served: defaultdict[str, set[str]] = defaultdict(set)
+        self.may_hide_messages = False
         self.is_violated = False
-        self._delivered: set[int] = set()
+        self._key_of: dict[int, str] = {}
+        self._consumed: set[int] = set()
+        self._in_doubt: set[int] = set()
+        """The messages that have an ack with an unknown outcome."""
+        self._delivering_keys: set[str] = set()
+        self._crossed_s = math.inf
+        """When a dequeue first returned a message of another key."""
+        self._first_fault_s = math.inf
         self._has_emptied = False
 
     def place(self, allocations: Sequence[str]) -> list[Process]:
@@ -59,86 +86,297 @@ class QueueGenerator(Generator):
     def next_step(self, process: Process, now_s: float) -> Step | None:
         """See `Operations.next_step`."""
         if "enqueue" in process.functions:
-            return Step("enqueue", next(self._values))
-        return Step("dequeue") if len(self.undelivered) >= BACKLOG or self.pool.rng.getrandbits(1) else None
+            return self._enqueue()
+        return self._dequeue() if len(self.unconsumed) >= BACKLOG or self.pool.rng.getrandbits(1) else None
 
     def probe(self, process: Process) -> Iterator[Step]:
         """See `Generator.probe`. After the first delivery, producers wait until the queue has been seen empty."""
         if "dequeue" in process.functions:
-            yield Step("dequeue")
-        elif self._has_emptied or not self._delivered:
-            yield Step("enqueue", next(self._values))
+            yield self._dequeue()
+        elif self._has_emptied or not self._consumed:
+            yield self._enqueue()
+
+    def _enqueue(self, key: str = "") -> Step:
+        message = next(self._values)
+        self._key_of[message] = key or self.pool.rng.choice(self.keys)
+        return Step("enqueue", message, self._key_of[message])
+
+    def _dequeue(self) -> Step:
+        waiting = set(self.unconsumed.values())
+        return Step("dequeue", key=self.pool.rng.choice([key for key in self.keys if key in waiting] or self.keys))
+
+    async def follow_up(self, process: Process, step: Step, outcome: Outcome, timeout_s: float) -> None:
+        """Acknowledge a delivery."""
+        if self._has_ack and step.function == "dequeue" and outcome.value is not None:
+            await self.pool.perform(process, Step("ack", outcome.value, step.key), timeout_s)
+        elif (step.function, outcome.type) == ("ack", "fail"):
+            # Some brokers redeliver only when the connection closes. In others, the next ack would cover this one.
+            await self.pool.disconnect(process)
+
+    def is_read_only(self, op: Op) -> bool | None:
+        """See `Operations.is_read_only`. Like a dequeue, an ack succeeds on a queue that accepts no messages."""
+        return True if op.f == "ack" else None
 
     def observe(self, process: Process, step: Step, outcome: Outcome, sent_s: float, now_s: float) -> bool:
         """See `Operations.observe`."""
-        if outcome.type != "ok":
-            return False
-        if step.function == "enqueue":
-            self.undelivered |= {step.argument} - self._delivered
-        elif outcome.value is None:
-            self._has_emptied = bool(self._delivered)
-        elif outcome.value not in self._delivered:
-            self._delivered.add(outcome.value)
-            self.undelivered.discard(outcome.value)
-            self.delivered_s = now_s
+        match step.function, outcome.type:
+            case "enqueue", "ok":
+                self._expect(step.argument, step.key)
+            case "dequeue", "ok":
+                self._note_dequeue(process, step.key, outcome.value)
+            case "ack", "ok":
+                self._note_consumed(process, step.argument)
+            case "ack", "info":
+                self._in_doubt.add(step.argument)
+                self.unconsumed.pop(step.argument, None)
+            case ("ack", "fail") | ("dequeue", "info"):
+                self.may_hide_messages = self._has_ack
+        return False
+
+    def _expect(self, message: int, key: str) -> None:
+        if message not in self._consumed and message not in self._in_doubt:
+            self.unconsumed[message] = key
+
+    def _note_dequeue(self, consumer: Process, key: str, message: int | None) -> None:
+        if not self.pool.has_begun:
+            self.served[key].add(consumer.allocation)
+        if message is None:
+            self._has_emptied = bool(self._consumed)
+            return
+        self._delivering_keys.add(key)
+        if self._key_of.get(message, key) != key:
+            self._crossed_s = min(self._crossed_s, now_s())
+        if self._has_ack:
+            self._expect(message, key)
+        else:
+            self._note_consumed(consumer, message)
+
+    def _note_consumed(self, consumer: Process, message: int) -> None:
+        self.first_receipt_s.setdefault(consumer, now_s())
+        self.receivers.add(consumer)
+        if message not in self._consumed:
+            self._consumed.add(message)
+            self.unconsumed.pop(message, None)
+            self.consumed_s = now_s()
         elif self._clients.delivery == "exactly-once":
             self.is_violated = True
-        return False
 
     def why_unfit(self) -> str:
         """See `Generator.why_unfit`. With such a client, the drain would accuse a correct queue."""
-        if not self._delivered:
+        if not self._delivering_keys:
             return "no dequeue returned a message"
+        if not self._consumed and (obstacle := self.pool.why_too_few("ack", set())):
+            return obstacle.text
         if not self._has_emptied:
-            return "no dequeue found the queue empty; it must remove its message, and succeed if there is none"
+            remover = "an ack" if self._has_ack else "it"
+            return f"no dequeue found the queue empty; it must succeed then, and {remover} must remove its message"
         return ""
+
+    async def warm_up(self, wait: Wait) -> bool:
+        """Warm up on one key, and then add the further keys on which the client works."""
+        began_s = now_s()
+        if not await super().warm_up(wait):
+            return False
+        # Dequeues come first. A client that ignores the key gives itself away by returning this message, and one that
+        # subscribes to each key on demand has done so before the key gets a message.
+        await self.produce(KEY, wait)
+        for key in (f"k{number}" for number in range(1, KEYS)):
+            wait.deadline.pause_since(began_s)  # each key gets the whole time limit
+            began_s = now_s()
+            await self._poll(key, wait)
+            if self._crossed_s < math.inf:
+                break
+            if self.served[key] and await self.produce(key, wait):
+                self.keys.append(key)
+        while self._crossed_s == math.inf and (silent := sorted(set(self.keys) - self._delivering_keys)):
+            key = silent[0]
+            wait.report(
+                Obstacle(f"no dequeue of the key {key} returned a message; for one queue, set clients.keys = 1")
+            )
+            await self._poll(key, wait)
+            if key in self._delivering_keys:
+                wait.deadline.pause_since(began_s)
+                began_s = now_s()
+            else:
+                await self._poll(KEY, wait)
+                await self.produce(key, wait)
+                await asyncio.sleep(PROBE_RETRY_S)
+        if self._crossed_s < math.inf:
+            self._merge_keys()
+        return True
+
+    async def _poll(self, key: str, wait: Wait) -> None:
+        """Dequeue once in each consumer, except at standbys."""
+
+        async def poll(consumer: Process) -> None:
+            for _ in range(READ_ATTEMPTS):
+                if (await self.pool.probe_once(consumer, Step("dequeue", key=key), wait)).type != "fail":
+                    return
+
+        serving = self.pool.working["dequeue"]
+        await for_all([process for process in self.pool.performing("dequeue") if process.allocation in serving], poll)
+
+    async def produce(self, key: str, wait: Wait) -> bool:
+        """Enqueue a message outside the load, and return whether any producer succeeded."""
+        producers = self.pool.performing("enqueue")
+        self.pool.rng.shuffle(producers)  # a member may deliver only what it has accepted itself
+        producers.sort(key=lambda producer: producer.allocation not in self.pool.working["enqueue"])
+        for producer in itertools.islice(itertools.cycle(producers), max(READ_ATTEMPTS, len(producers))):
+            if (await self.pool.probe_once(producer, self._enqueue(key), wait)).type == "ok":
+                return True
+        return False
+
+    def _merge_keys(self) -> None:
+        """Go on with one key, because the client ignores it. All operations so far were on that one queue too."""
+        self.keys = [KEY]
+        self.pool.history = [replace(op, key=KEY) for op in self.pool.history]
+
+    def count_serving(self, first_fault_s: float) -> None:
+        """See `Generator.count_serving`."""
+        self._first_fault_s = first_fault_s
+        if self._crossed_s < first_fault_s:  # slow deliveries can hide that from the warm-up
+            self._merge_keys()
+        super().count_serving(first_fault_s)
+
+    async def recover(self, wait: Wait) -> bool:
+        """Also wait until each key accepts messages, and the consumers receive messages again."""
+        self.receivers.clear()
+        return await super().recover(wait) and await _Recovery(self, wait, self._first_fault_s).run()
 
     async def finish(self, wait: Wait) -> Ending:
         """See `Generator.finish`."""
         return await _Drain(self, wait).run()
 
 
+class _Recovery:
+    """Offer messages until each consumer that received one before the faults has received another.
+
+    A consumer that has lost its subscription finds the queue empty for ever, and the others hide that by taking its
+    share. So each consumer stops polling once it has a message, and the last one polls alone.
+    """
+
+    def __init__(self, queue: QueueGenerator, wait: Wait, first_fault_s: float) -> None:
+        self._pool = queue.pool
+        self._queue = queue
+        self._wait = wait
+        self._consumers = queue.pool.performing("dequeue")
+        self._expected = [
+            consumer for consumer in self._consumers if queue.first_receipt_s.get(consumer, math.inf) < first_fault_s
+        ]
+        self._refusing: set[Process] = set()
+        """The consumers whose dequeues have all failed here. A failover may have made their member a standby."""
+        self._answering: set[Process] = set()
+
+    async def run(self) -> bool:
+        """Return False if the history fills up first. The caller sets the time limit."""
+        queue, wait = self._queue, self._wait
+        for key in queue.keys:
+            wait.report(Obstacle(f"no enqueue succeeded on the key {key}", "its first attempts had not ended"))
+            while not await queue.produce(key, wait) and not self._pool.is_full:
+                producers = self._pool.performing("enqueue")
+                text = f"no enqueue succeeded on the key {key}; it failed {producers[0].describe_failure()}"
+                wait.report(Obstacle(text, excuse_of(producers)))
+                await asyncio.sleep(PROBE_RETRY_S)
+        wait.report(Obstacle("a consumer has received no message", "it had not polled every key; raise system.timeout"))
+        rounds = 0
+        while not self._pool.is_full:
+            if self._why_not_receiving():
+                await for_all(self._consumers, self._poll)
+            obstacle = self._why_not_receiving()
+            if obstacle is None:
+                return True
+            wait.report(obstacle)
+            # A broker may deal out each key's messages in turn, even to idle consumers. After a whole turn, slow down.
+            rounds += 1
+            for key in queue.keys if rounds <= len(self._consumers) else [self._pool.rng.choice(queue.keys)]:
+                await queue.produce(key, wait)
+            await asyncio.sleep(PROBE_RETRY_S)
+        wait.report(Obstacle(wait.obstacle.text, "the history grew too large"))
+        return False
+
+    async def _poll(self, consumer: Process) -> None:
+        for key in self._pool.rng.sample(self._queue.keys, len(self._queue.keys)):
+            if consumer in self._queue.receivers or not self._why_not_receiving():
+                return
+            outcome = await self._pool.probe_once(consumer, Step("dequeue", key=key), self._wait)
+            if outcome.type == "ok":
+                self._answering.add(consumer)
+                self._refusing.discard(consumer)
+            elif outcome.delivery == "timeout" or consumer.failures >= READ_ATTEMPTS:
+                if consumer not in self._answering:
+                    self._refusing.add(consumer)
+                return
+
+    def _why_not_receiving(self) -> Obstacle | None:
+        receivers, standbys = self._queue.receivers, self._pool.clients.standbys
+        waiting = [consumer for consumer in self._expected if consumer not in receivers]
+        starved = [consumer for consumer in waiting if consumer not in self._refusing]
+        # Another member may take over from one that refuses dequeues, but only a declared standby may return nothing.
+        needed = min(_count_members(self._expected), self._pool.serving["dequeue"]) - standbys
+        if _count_members(starved) <= standbys and _count_members(receivers) >= max(1, needed):
+            return None
+        consumer = (starved or waiting or self._consumers)[0]
+        text = f"the consumer in {member_name(consumer.allocation)} has consumed no message, although messages waited"
+        if consumer.failures:
+            text += f"; it failed {consumer.describe_failure()}"
+        elif receivers:
+            text += " and the other consumers stopped polling; if it is a standby, set clients.standbys"
+        return Obstacle(text, consumer.excuse, consumer.allocation)
+
+
+def _count_members(consumers: Iterable[Process]) -> int:
+    return len({consumer.allocation for consumer in consumers})
+
+
 class _Drain:
-    """Dequeue until the queue is empty. While a message is missing, wait for its redelivery until the deadline."""
+    """Dequeue until every key is empty. While a message is missing, wait for its redelivery until the deadline."""
 
     def __init__(self, queue: QueueGenerator, wait: Wait) -> None:
         self._pool = queue.pool
         self._consumers = queue.pool.performing("dequeue")
         self._queue = queue
         self._wait = wait
-        self._empty: set[str] = set()
-        """The allocations that have found the queue empty in this round."""
-        self._delivering: set[Process] = set()
-        """The consumers whose last successful dequeue of this round returned a message."""
+        self._empty: set[tuple[Process, str]] = set()
+        """Each consumer with each key that it has found empty in this round."""
+        self._delivering: set[tuple[Process, str]] = set()
+        """Likewise, if its last successful dequeue of this round returned a message."""
+        # The deadline may be shorter than the time for which a broker hides a message. `settle` replaces this guess.
+        is_settled = self._pool.clients.settle is not None or self._pool.clients.settle_s
+        self._redelivered_by_s = now_s() + (REDELIVERY_S if queue.may_hide_messages and not is_settled else 0)
 
     async def run(self) -> Ending:
-        """Drain the queue. The history gets one `drain` around the dequeues, which succeeds if they were enough."""
+        """Drain the queues. Each key gets one `drain` around its dequeues, which succeeds if they were enough."""
         pool, deadline = self._pool, self._wait.deadline
-        drain = Op(next(pool.process_numbers), "invoke", "drain", key=KEY, node=self._consumers[0].allocation)
-        pool.record(drain)
+        node = self._consumers[0].allocation
+        drains = [Op(next(pool.process_numbers), "invoke", "drain", key=key, node=node) for key in self._queue.keys]
+        for drain in drains:
+            pool.record(drain)
         if obstacle := await self._repeat():
             claim = self._wait.claim(CONVERGED, f"after {deadline.elapsed_s:.0f} s, {obstacle.text}", is_met=False)
             ending = Ending(claim, obstacle.text)
-        elif self._queue.undelivered and self._queue.is_violated:
+        elif self._queue.unconsumed and self._queue.is_violated:
             summary = "the queue was empty; after a duplicate, the drain did not wait for the missing messages"
             ending = Ending(Claim(CONVERGED, "liveness", "held", summary), summary)
-        elif self._queue.undelivered:
+        elif self._queue.unconsumed:
             summary = "the queue was empty at the deadline; for the missing messages, see message-delivery"
             excuse = "the queue was still delivering messages" if self._is_progressing() else deadline.excuse
             ending = Ending(Claim(CONVERGED, "liveness", "held", summary), excuse)
         else:
-            summary = f"the queue was empty at {pluralise(len(self._empty), 'member')} after {deadline.elapsed_s:.1f} s"
+            members = pluralise(_count_members(consumer for consumer, _ in self._empty), "member")
+            summary = f"the queue was empty at {members} after {deadline.elapsed_s:.1f} s"
             ending = Ending(self._wait.claim(CONVERGED, summary, is_met=True))
-        pool.record(replace(drain, type="fail" if ending.why_not_final else "ok", value=[], error=ending.why_not_final))
+        error = ending.why_not_final
+        for drain in drains:
+            pool.record(replace(drain, type="fail" if error else "ok", value=[], error=error))
         return ending
 
     async def _repeat(self) -> Obstacle | None:
         deadline, pause_s, empty_rounds = self._wait.deadline, PAUSE_S_MIN, 0
         while True:
             is_last = deadline.has_passed
-            self._empty, self._delivering = set(), set()
-            await for_all(self._consumers, self._consume)
-            obstacle, missing = self._why_not_empty(), len(self._queue.undelivered)
+            began_s = now_s()
+            obstacle = await self._empty_all_keys()
+            missing = len(self._queue.unconsumed)
             empty_rounds = 0 if obstacle or (missing and not self._queue.is_violated) else empty_rounds + 1
             lack = f", but lacks {pluralise(missing, 'message')}" if missing else "; checking that it stays so"
             self._wait.report(obstacle or Obstacle(f"the queue is empty{lack}"))
@@ -149,21 +387,43 @@ class _Drain:
             if not empty_rounds:
                 await asyncio.sleep(min(pause_s, deadline.remaining_s))
                 pause_s = min(1.5 * pause_s, PAUSE_S_MAX)
+            if empty_rounds or (not obstacle and began_s < self._redelivered_by_s):
+                deadline.pause_since(began_s)
+
+    async def _empty_all_keys(self) -> Obstacle | None:
+        """Run one round. It takes so many dequeues that some may fail by chance, so it goes on while it advances."""
+        self._empty, self._delivering = set(), set()
+        futile_attempts = 0
+        while futile_attempts < READ_ATTEMPTS and self._why_not_empty():
+            found_empty = len(self._empty)
+            await for_all(self._consumers, self._consume)
+            futile_attempts = 0 if len(self._empty) > found_empty else futile_attempts + 1
+        return self._why_not_empty()
 
     async def _consume(self, consumer: Process) -> None:
+        # Its member's own keys come first, so that an error on another shard's key cannot keep it from them.
+        for key in sorted(self._queue.keys, key=lambda key: consumer.allocation not in self._queue.served[key]):
+            if (consumer, key) not in self._empty and not await self._consume_key(consumer, key):
+                return
+
+    async def _consume_key(self, consumer: Process, key: str) -> bool:
+        """Dequeue until the key is empty. Return False after an unknown outcome, because each weakens the check."""
         failures = late = 0
         while failures < READ_ATTEMPTS and late < LATE_MESSAGES_MAX and not self._pool.is_full:
-            outcome = await self._pool.probe_once(consumer, Step("dequeue"), self._wait)
-            if outcome.type != "ok":
-                failures += 1 if outcome.type == "fail" else READ_ATTEMPTS  # each unknown outcome weakens the check
+            outcome = await self._pool.probe_once(consumer, Step("dequeue", key=key), self._wait)
+            if outcome.type == "info":
+                return False
+            if outcome.type == "fail":
+                failures += 1
             elif outcome.value is None:
-                self._delivering.discard(consumer)
-                self._empty.add(consumer.allocation)
-                return
+                self._delivering.discard((consumer, key))
+                self._empty.add((consumer, key))
+                break
             else:
-                self._delivering.add(consumer)
+                self._delivering.add((consumer, key))
                 failures = 0
                 late += self._wait.deadline.has_passed
+        return True
 
     def _why_not_empty(self) -> Obstacle | None:
         if self._pool.is_full:
@@ -171,7 +431,15 @@ class _Drain:
         if self._delivering:
             excuse = "new messages were still arriving; raise system.timeout" if self._is_progressing() else ""
             return Obstacle("the queue is not empty", excuse)
-        return self._pool.why_too_few("dequeue", self._empty)
+        everywhere = set().union(*self._queue.served.values())
+        for key in self._queue.keys:
+            empty = {consumer.allocation for consumer in self._consumers if (consumer, key) in self._empty}
+            # In a sharded system, fewer members may serve one key than serve any.
+            served = self._queue.served[key]
+            is_shard_empty = served < everywhere and len(empty) >= len(served)
+            if not is_shard_empty and (obstacle := self._pool.why_too_few("dequeue", empty)):
+                return replace(obstacle, text=f"on the key {key}, {obstacle.text}")
+        return None
 
     def _is_progressing(self) -> bool:
-        return now_s() - self._queue.delivered_s < self._wait.deadline.elapsed_s / 4
+        return now_s() - self._queue.consumed_s < self._wait.deadline.elapsed_s / 4

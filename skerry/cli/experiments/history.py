@@ -36,7 +36,7 @@ def history() -> None:
     required=True,
     type=click.Choice(list(MODELS)),
     help="register: linearizable read, write and cas. set: add and read. log: append, read and poll. "
-    "queue: enqueue, dequeue and drain. lock: acquire, renew, use and release. list-append: txn.",
+    "queue: enqueue, dequeue, ack and drain. lock: acquire, renew, use and release. list-append: txn.",
 )
 @click.option("--initial", metavar="JSON", help="A register's value before its first write.  [default: null]")
 @click.option("--isolation", type=click.Choice(get_args(Isolation)), help="The level that transactions must satisfy.")

@@ -251,7 +251,7 @@ def test_log_agrees_with_brute_force() -> None:
 @pytest.mark.parametrize(
     ("polls", "ok"),
     [
-        ([(None, [2, 3])], True),
+        ([(None, [2, 3])], None),
         ([(0, [2, 3])], False),
         ([(0, []), (0, [1]), (1, [2, 3])], True),
         ([(0, [1, 2]), (0, [1, 2, 3])], True),
@@ -294,7 +294,8 @@ UNKNOWN_APPENDS = [(0, "append", entry, "info") for entry in (1, 2, 3)]
         ("set", [(0, "add", 1, "info"), (1, "read", [1]), (1, "read", [])], False, "which db.1 had received"),
         ("log", [*UNKNOWN_APPENDS, (1, "poll", [1, 2]), (2, "read", [1])], False, "2, which db.1 had received"),
         ("set", [*ADDS, (1, "read", [1, 2, 9])], False, "db.1 received 9, but no client"),
-        ("log", [*APPENDS, (1, "poll", [])], None, "Nothing was checked"),
+        ("log", [*APPENDS, (1, "poll", [1, 2])], None, "No reader received 1 of"),
+        ("log", [*UNKNOWN_APPENDS, (1, "poll", [])], None, "Nothing was checked"),
         ("log", [*APPENDS, (0, "append", 1), (1, "read", [1, 2, 3, 1])], None, "needs unique entries"),
         ("log", [*APPENDS, (1, "poll", [1, 2]), (2, "poll", [2, 3])], True, "valid order"),
         ("log", [*APPENDS, (1, "poll", [1, 2]), (1, "poll", [1])], False, "had already received 1"),
@@ -309,6 +310,17 @@ UNKNOWN_APPENDS = [(0, "append", entry, "info") for entry in (1, 2, 3)]
 def test_verdict_and_sentence(model: Any, steps: list[tuple[Any, ...]], ok: bool | None, words: str) -> None:
     verdict = check_history(serial(*steps), model)
     assert (verdict.ok, words in verdict.summary) == (ok, True), verdict.summary
+
+
+def test_add_that_overlaps_the_final_read_and_is_missing_is_undecided() -> None:
+    invocation, completion = serial((0, "add", 3))
+    assert check_history([*serial(*ADDS), invocation, *serial((1, "read", [1, 2])), completion], "set").ok is None
+
+
+def test_lagging_member_does_not_hide_a_key_without_a_final_read() -> None:
+    ops = serial(*ADDS, (1, "read", [1, 2]), (2, "read", [1]), key="a")
+    ops += serial((0, "add", 1, "info"), (1, "read", [1]), (1, "read", None, "fail"), key="b")
+    assert "no final read" in check_history(ops, "set").summary
 
 
 # --- Affected operations ---

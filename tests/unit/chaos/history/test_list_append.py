@@ -114,7 +114,7 @@ def test_exhausted_search_is_unknown(monkeypatch):
     assert check(parse(UNREAD_CONFLICT), SNAPSHOT).ok is None
 
 
-@pytest.mark.parametrize("text", ["x+1 | x+2 | x=1", "x+1 info | x=1 | y+1 | x="])
+@pytest.mark.parametrize("text", ["x+1 | x+2 | x=1", "x+1 info | x=1 | y+1 | x=", "x+1 y+1 info | x=1 | y="])
 def test_append_is_lost_only_if_the_reads_are_known_to_be_final(text):
     assert check(parse(text), SERIAL).ok
     assert all(check(parse(text), level, has_final_reads=True).counts["lost"] == 1 for level in LEVELS)

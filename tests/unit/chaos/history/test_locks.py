@@ -41,7 +41,7 @@ def test_lock_agrees_with_brute_force(lease_s):
     assert min(verdicts[True], verdicts[False]) > 100
 
 
-FIRST, SECOND = events(1, "acquire", 1), events(2, "acquire", 2)
+FIRST, SECOND, THIRD = (events(holder, "acquire", holder) for holder in (1, 2, 3))
 
 
 def use(holder, previous=0, outcome="ok"):
@@ -59,6 +59,13 @@ def use(holder, previous=0, outcome="ok"):
         ([FIRST, use(1)[:1], SECOND, use(1)[1:], use(2, 1)], 3, True, "in order"),
         ([FIRST, use(1, 1, "info"), SECOND, use(2), use(2, 1)], 3, False, "between two uses"),
         ([FIRST, use(1, 1), SECOND, use(2, 2)], 3, None, "order of the uses is unknown"),
+        ([FIRST, use(1, 1, "info"), SECOND, use(2), THIRD, use(3, 1)], 3, False, "process 3 saw its effect"),
+        ([FIRST, use(1, 1, "info"), SECOND, use(2)[:1], THIRD, use(3, 1), use(2)[1:]], 1, False, "saw its effect"),
+        ([FIRST, use(1, 1, "info"), SECOND, use(2, 1), THIRD, use(3, 2)], 3, True, "in order"),
+        ([FIRST, use(1), SECOND, use(2, 1), use(1, 1, "fail"), THIRD, use(3, 1)], 3, False, "reported as failed"),
+        ([FIRST, use(1, 1, "fail"), SECOND, use(2, 1)], 3, False, "reported as failed"),
+        ([FIRST, use(1), SECOND, use(2, 1), THIRD, use(3, 1)], 3, None, "must keep its value"),
+        ([events(1, "acquire", 1, "fail"), events(1, "renew", 1), SECOND], 1, False, "reported as failed"),
         ([FIRST], 3, None, "Nothing was checked"),
         ([events(1, "acquire"), events(2, "acquire")], None, False, "while process 1 held it"),
         ([events(1, "acquire", "name"), events(2, "acquire", "name")], None, False, "while process 1 held it"),

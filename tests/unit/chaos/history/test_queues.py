@@ -55,12 +55,12 @@ def test_queue_agrees_with_brute_force(delivery):
         (1, 0, "ok", False),
         (1, 0, "fail", None),
         (1, 0, "info", None),
-        (1, 30, "ok", True),
+        (1, 1, "ok", None),
         (2, 30, "ok", None),
         (31, 30, "ok", False),
     ],
 )
-def test_unknown_dequeues_of_one_outage_excuse_one_message(missing, unknown, drain, ok):
+def test_missing_message_never_passes(missing, unknown, drain, ok):
     calls = [events(0, "enqueue", value) for value in range(missing + 1)]
     calls += [events(0, "dequeue", result=0), *(events(process, "dequeue", None, "info") for process in range(unknown))]
     ops = timed(*calls, events(99, "drain", None, drain, []))
@@ -82,3 +82,32 @@ def test_queue_history_of_jepsen_is_read(tmp_path):
         {:process 0 :type :invoke :f :drain} {:process 0 :type :ok :f :drain :value [1]}""")
     verdict = check_history(read_history(tmp_path / "history.edn", "queue"), "queue", Options(delivery="exactly-once"))
     assert verdict.summary == "Process 0 received 1, but the enqueue of that value had been reported as failed."
+
+
+SENT, RECEIVED, AGAIN = events(0, "enqueue", 1), events(1, "dequeue", result=1), events(2, "dequeue", result=1)
+TIMEOUT, DRAIN = events(3, "dequeue", None, "info"), events(9, "drain")
+
+
+def ack(process=1, outcome="ok"):
+    return events(process, "ack", 1, outcome)
+
+
+@pytest.mark.parametrize(
+    ("calls", "at_least_once", "exactly_once"),
+    [
+        ([SENT, TIMEOUT, RECEIVED, ack()], True, True),
+        ([SENT, RECEIVED, ack(1, "info"), DRAIN], True, True),
+        ([SENT, RECEIVED, ack(1, "info"), AGAIN, ack(2)], True, True),
+        ([SENT, RECEIVED, ack(), ack()], True, True),
+        ([SENT, RECEIVED, ack(), AGAIN], True, False),
+        ([SENT, RECEIVED, AGAIN, ack(), ack(2)], True, False),
+        ([SENT, RECEIVED, ack(1, "fail")], None, None),
+        ([events(0, "enqueue", 1, "info"), RECEIVED, ack(1, "fail"), DRAIN], False, False),
+        ([SENT, RECEIVED, ack(), events(0, "enqueue", 2), TIMEOUT, DRAIN], False, False),
+        ([SENT, RECEIVED, ack(), events(0, "enqueue", 2), DRAIN[:1], TIMEOUT, DRAIN[1:]], None, None),
+        ([SENT, TIMEOUT, ack(), DRAIN], None, None),
+    ],
+)
+def test_only_an_ack_removes_a_message(calls, at_least_once, exactly_once):
+    assert check_history(timed(*calls), "queue", Options(delivery="at-least-once")).ok is at_least_once
+    assert check_history(timed(*calls), "queue", Options(delivery="exactly-once")).ok is exactly_once

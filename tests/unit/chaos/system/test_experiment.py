@@ -1494,7 +1494,8 @@ def test_lease_that_ends_early_fails(run):
         (LOCK, "acquire", IDS, REFUSED, ("recovered",)),
         (LOCK, "acquire", IDS[1:], "hang", ("recovered",)),
         (LOCK, "acquire", IDS, Completed(127, b"", b""), ()),
-        (QUEUE, "pop", IDS, EMPTY, ("message-delivery",)),
+        (QUEUE, "pop", IDS, EMPTY, ("message-delivery", "recovered")),
+        (QUEUE, "pop", IDS[1:], EMPTY, ("recovered",)),
         (QUEUE, "pop", IDS, REFUSED, ("recovered", "converged")),
         (CUSTOM, "echo", IDS, REFUSED, ("recovered",)),
         (CUSTOM, "echo", IDS, Completed(0, b"[" * 99 + b"]" * 99, b""), ()),
@@ -1620,6 +1621,104 @@ def test_consumer_error_on_an_empty_queue_is_not_a_violation(run):
     result = run(cluster, QUEUE)
     assert result.verdict == "unknown"
     assert "no dequeue found the queue empty" in result.reasons[0]
+
+
+ACKED = QUEUE.replace("exactly-once", "at-least-once") + '\nack = "ack"'
+UNKNOWN = Completed(1, b"", b"")
+
+
+class Broker(Cluster):
+    """A queue for each key, which redelivers after 30 s. `route` maps a key to a queue, or to None to refuse it."""
+
+    def __init__(self, hook=lambda allocation, operation: None, route=lambda operation, key: key):
+        super().__init__(hook)
+        self.route = route
+        self.queues = defaultdict(dict)
+
+    def perform(self, operation, env):
+        if operation == "ready":
+            return EMPTY
+        if (name := self.route(operation, env["KEY"])) is None:
+            return REFUSED
+        visible_s = self.queues[name]
+        if operation == "append":
+            visible_s[env["VALUE"]] = 0
+        elif operation == "ack":
+            visible_s.pop(env["VALUE"], None)
+        elif message := next((message for message in visible_s if visible_s[message] <= now_s()), None):
+            visible_s[message] = now_s() + 30
+            return UNKNOWN if self.killed else Completed(0, message.encode(), b"")
+        return EMPTY
+
+
+@pytest.mark.parametrize(
+    ("route", "has_several_keys"),
+    [
+        (lambda operation, key: key, True),
+        (lambda operation, key: "jobs", False),
+        (lambda operation, key: "k0" if operation == "append" else key, False),
+        (lambda operation, key: key if operation == "append" else "k0", False),
+        (lambda operation, key: key if key == "k0" or operation == "append" else None, False),
+    ],
+    ids=["keys", "ignored", "ignored-by-enqueue", "ignored-by-dequeue", "only-k0-exists"],
+)
+def test_queue_with_ack_passes_despite_lost_responses(run, tmp_path, route, has_several_keys):
+    result = run(Broker(once("ack", REFUSED, after=15), route), ACKED, KILL)
+    assert result.verdict == "pass", result.reasons
+    assert (len({op["key"] for op in history(tmp_path) if op["f"] == "enqueue"}) > 1) == has_several_keys
+
+
+@pytest.mark.parametrize(
+    ("operation", "queue", "claim"),
+    [
+        ("append", "nowhere", "message-delivery"),
+        ("append", "k1", "message-delivery"),
+        ("append", None, "recovered"),
+        ("pop", None, "converged"),
+    ],
+)
+def test_queue_with_one_broken_key_fails(run, operation, queue, claim):
+    cluster = Broker(route=lambda f, key: queue if cluster.is_healed and (f, key) == (operation, "k2") else key)
+    assert claim in run(cluster, ACKED, KILL).failed
+
+
+@pytest.mark.parametrize(("idle", "is_recovered"), [(IDS[1:], True), (IDS, False)])
+def test_declared_standby_may_receive_nothing_if_another_consumer_does(run, idle, is_recovered):
+    cluster = Services(lambda member, f: EMPTY if cluster.is_healed and f == "pop" and member in idle else None)
+    assert (claim_of(run(cluster, QUEUE + "\nstandbys = 2", KILL), "recovered").status == "held") == is_recovered
+
+
+@pytest.mark.parametrize("refusal", [REFUSED, "hang"])
+def test_queue_may_fail_over_to_a_member_that_refused_before(run, refusal):
+    cluster = Services(lambda member, f: refusal if f == "pop" and member == IDS[cluster.is_healed] else None)
+    result = run(cluster, QUEUE, KILL)
+    assert result.verdict == "pass", result.reasons
+
+
+@pytest.mark.parametrize("refusal", [REFUSED, UNKNOWN])
+def test_queue_that_always_refuses_some_requests_passes(run, refusal):
+    rng = Random(1)
+    result = run(Broker(lambda _, f: refusal if f in ("append", "pop") and rng.random() < 0.25 else None), ACKED, KILL)
+    assert result.verdict == "pass", result.reasons
+
+
+def test_consumer_whose_acks_keep_failing_has_not_recovered(run):
+    cluster = Broker(lambda member, f: REFUSED if cluster.is_healed and (member, f) == (IDS[1], "ack") else None)
+    assert "recovered" in run(cluster, ACKED, KILL).failed
+
+
+@pytest.mark.parametrize(
+    ("done", "outcome"),
+    [
+        (Completed(0, b"1", b"READONLY"), "info"),
+        (Completed(137, b"", b"READONLY"), "info"),
+        (Completed(1, b"", b"READONLY"), "fail"),
+        (Completed(0, b"READONLY", b"READONLY"), "fail"),
+    ],
+)
+def test_fail_on_does_not_overrule_a_command_that_may_have_retried(run, tmp_path, done, outcome):
+    run(Cluster(once("append", done)), SET)
+    assert [op["type"] for op in history(tmp_path) if "READONLY" in op.get("error", "")] == [outcome]
 
 
 def test_custom_operations_record_arguments_and_results(run, tmp_path):
