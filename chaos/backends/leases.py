@@ -13,6 +13,7 @@ from typing import Annotated, Any
 
 from msgspec import Meta, Struct
 
+from chaos.redaction import hide_in
 from cluster.errors import SkerryError
 from cluster.faults.effects import EVERY_NAMESPACE
 from raft.protocols import Observer
@@ -138,7 +139,7 @@ class LeaseHolder:
         elif kind == "heal":
             self._open.pop(fields["id"], None)
             self._node_effects.pop(fields["id"], None)
-        return self._tracer.emit(kind, **fields)
+        return self._tracer.emit(kind, **hide_in(fields))
 
     def lease(self, covers: Callable[[FaultEvent], bool] = lambda _: False) -> Lease:
         """Return a lease for the fault whose open events `covers` selects."""

@@ -15,6 +15,7 @@ from chaos.backends.protocols import NoResponse, NotSent, Program, Workloads
 from chaos.errors import ChaosError
 from chaos.faults.admin import Apply, Command, shorten
 from chaos.faults.resolution import ResolvedFault
+from chaos.redaction import hide_bytes
 from chaos.trace.members import member_name
 
 OUTPUT_BYTES_MAX: Final = 2000
@@ -233,7 +234,7 @@ class _Execution:
         text = f"the {noun} `{shorten(self.command)}` in {member_name(self.allocation)} {how}"
         if self.program is None or self.started_s is None:
             return Outcome(self.part, status, text, self.allocation)
-        output = self.program.stderr[-OUTPUT_BYTES_MAX:]
+        output = hide_bytes(self.program.stderr)[-OUTPUT_BYTES_MAX:]
         lasted_s = (self.ended_s or _now_s()) - self.started_s
         text += f" after {lasted_s:.2f} s"
         text += f": {_last_words(output)}" if output.strip() else ""
@@ -242,7 +243,7 @@ class _Execution:
 
 
 def _last_words(output: bytes) -> str:
-    line = " ".join(output.decode(errors="replace").split())
+    line = " ".join(hide_bytes(output).decode(errors="replace").split())
     shown = line if len(line) <= OUTPUT_SHOWN_MAX else f"...{line[-OUTPUT_SHOWN_MAX:]}"
     return "".join(character if character.isprintable() else "?" for character in shown)
 

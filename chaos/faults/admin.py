@@ -6,6 +6,7 @@ from pathlib import PurePath
 from typing import Final
 
 from chaos.faults.base import Fault, Selectors
+from chaos.redaction import hide
 
 LABEL_LENGTH_MAX: Final = 60
 
@@ -72,5 +73,5 @@ class Apply(AdminFault, frozen=True):
 
 def shorten(command: str) -> str:
     """Return the start of a command as one printable line."""
-    line = "".join(character if character.isprintable() else "?" for character in " ".join(command.split()))
+    line = "".join(character if character.isprintable() else "?" for character in " ".join(hide(command).split()))
     return line if len(line) <= LABEL_LENGTH_MAX else f"{line[: LABEL_LENGTH_MAX - 3]}..."

@@ -24,6 +24,7 @@ from msgspec.structs import asdict
 from chaos.backends.protocols import Allocation, Emitter, Workloads
 from chaos.errors import SelectorUnresolved
 from chaos.faults.selectors import JobSelector, Member, Roles, is_sample, job_selectors, parts_of, resolve, terms_of
+from chaos.redaction import hide_bytes
 from chaos.trace.members import job_of
 from cluster.errors import SkerryError
 
@@ -288,7 +289,7 @@ class MemberWatcher:
         except ConnectionError as error:
             self._failures[role][allocation] = f", where the probe failed: {error}"
             return False
-        stderr = " ".join(completed.stderr.decode(errors="replace").split())[-STDERR_SHOWN_MAX:]
+        stderr = " ".join(hide_bytes(completed.stderr).decode(errors="replace").split())[-STDERR_SHOWN_MAX:]
         detail = f" ({stderr!r})" if stderr else ""
         self._failures[role][allocation] = f", where the probe exited with {completed.code}{detail}"
         return completed.code == 0

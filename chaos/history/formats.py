@@ -23,6 +23,7 @@ from msgspec.structs import replace
 from chaos.errors import HistoryInvalid
 from chaos.history.check import MODELS, valid_calls
 from chaos.history.jepsen import NOT_RECORDED, READS, Op, hashable
+from chaos.redaction import hide_in, private_history_file
 
 JSON_FILE = "history.jsonl"
 CLIENTS_FILE = "history-clients.jsonl"
@@ -62,6 +63,9 @@ def write_histories(ops: Sequence[Op], directory: Path, faults: Sequence[Op] = (
 
     With several keys, the EDN values are `[key value]`, as in `jepsen.independent`.
     """
+    if (private_file := private_history_file()) is not None:
+        private_file.write_bytes(msgspec.json.Encoder().encode_lines(ops))
+    ops, faults = hide_in((list(ops), list(faults)))
     events = list(heapq.merge(ops, sorted(faults, key=_time_ns), key=_time_ns))
     (directory / JSON_FILE).write_bytes(msgspec.json.Encoder().encode_lines(events))
     (directory / CLIENTS_FILE).write_bytes(msgspec.json.Encoder().encode_lines(ops))

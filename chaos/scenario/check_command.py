@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from chaos.history.formats import CLIENTS_FILE
+from chaos.redaction import private_history_file
 from chaos.scenario.results import RunResult
 from chaos.system.connections import excerpt
 from chaos.verdict.claims import COMPLETE_HISTORY, STEPS, UNDISTURBED, Claim
@@ -43,10 +44,11 @@ async def apply_check(result: RunResult, command: str, home: Path, directory: Pa
 
 async def _run(command: str, home: Path, directory: Path) -> tuple[int | None, bytes]:
     """Return the exit code, or None after a timeout, and the end of the output."""
+    history = private_history_file() or directory / CLIENTS_FILE
     process = await asyncio.create_subprocess_shell(
         command,
         cwd=home,
-        env=os.environ | {"HISTORY": str(directory / CLIENTS_FILE), "RUN_DIRECTORY": str(directory)},
+        env=os.environ | {"HISTORY": str(history), "RUN_DIRECTORY": str(directory)},
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.STDOUT,

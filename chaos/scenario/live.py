@@ -15,6 +15,7 @@ from chaos.faults.engine import Engine
 from chaos.faults.members import MemberWatcher
 from chaos.faults.proof import Proof
 from chaos.faults.steps import ScheduledFault, Step
+from chaos.redaction import reveal_in
 from chaos.scenario.results import RunResult
 from chaos.scenario.runner import Progress, Run, evaluate_run, no_progress
 from chaos.scenario.schema import Scenario
@@ -77,6 +78,7 @@ async def run_scenario(
             say(f"cannot write {cluster.checkpoint}, so the next run will read more of the trace: {error.strerror}")
     directory = own_trace or cluster.trace
     trace = await asyncio.to_thread(read_trace, directory)
+    reveal_in(event.raw for event in trace)
     return await asyncio.to_thread(evaluate_run, scenario, trace, run, str(directory))
 
 

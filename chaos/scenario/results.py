@@ -30,6 +30,7 @@ from chaos.checkers import Finding
 from chaos.errors import RunDirectoryError
 from chaos.history.jepsen import Verdict
 from chaos.params import Value
+from chaos.redaction import hide_in
 from chaos.verdict.claims import Claim, decide, objections
 
 RUNS: Final = "runs"
@@ -97,6 +98,12 @@ class RunResult(Struct, frozen=True):
         """Return whether `history` or `invariants` has the claim's evidence in a richer form."""
         is_history = self.history is not None and claim.summary == self.history.summary
         return is_history or any(finding.name == claim.name for finding in self.invariants)
+
+    def without_secrets(self) -> RunResult:
+        """Return the result as it may be printed and stored. See `chaos.redaction`."""
+        params = {name: hide_in(value, is_free=True) for name, value in self.params.items()}
+        settings = {key: hide_in(value, is_free=True) for key, value in self.settings.items()}
+        return replace(hide_in(self), params=params, settings=settings, trace=self.trace, report=self.report)
 
     def with_claims(self, claims: Sequence[Claim]) -> RunResult:
         """Return the result with these claims, and with the verdict that follows from them."""

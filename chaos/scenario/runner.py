@@ -23,6 +23,7 @@ from chaos.faults.engine import Engine
 from chaos.faults.proof import Proof, idle_cuts
 from chaos.faults.selectors import Roles, needs_leader, resolve_groups
 from chaos.history.jepsen import Verdict
+from chaos.params import shown_values
 from chaos.scenario.expectations import budget_claim, invariant_claims, stall_behind_elections
 from chaos.scenario.http_load import HttpLoadGenerator
 from chaos.scenario.load import LoadGenerator
@@ -473,7 +474,7 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
         ended_s=None if ended is None else ended.t,
         sides=sides(trace, run.id),
         budget=expect.budget,
-        params=scenario.params,
+        params=shown_values(scenario.params),
         settings=scenario.settings,
         breaks=scenario.breaks,
         history=history,

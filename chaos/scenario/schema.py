@@ -31,8 +31,10 @@ from chaos.faults.selectors import check_role, check_selector, in_namespace, job
 from chaos.faults.steps import Id, ScheduledFault, Step, check_fault, check_steps_supported
 from chaos.faults.triggers import TRIGGERS
 from chaos.history.check import MODELS
-from chaos.params import Value, apply_params
-from chaos.scenario.settings import check_settings, flatten
+from chaos.params import Parameter, Value, apply_params, read_params, secrets_of, with_secrets
+from chaos.redaction import hiding
+from chaos.scenario import secret_params
+from chaos.scenario.settings import check_only_tuning, check_settings, flatten
 from chaos.system.generators import GENERATORS
 from chaos.system.schema import Clients, Command, System
 from chaos.verdict.claims import EXERCISED, WAIVABLE
@@ -40,8 +42,8 @@ from cluster.errors import SkerryError
 from cluster.runtime.installation import SHARE
 from cluster.serialization.encoding import without_defaults
 from scheduler.errors import RouteInvalid
-from scheduler.jobspec.local_files import FileRefused, check_path
-from scheduler.jobspec.manifest import Bundle
+from scheduler.jobspec.local_files import FileRefused, check_path, recording_reads
+from scheduler.jobspec.manifest import Bundle, value_at
 from scheduler.jobspec.resolve import parse_job, resolve
 from scheduler.jobspec.routes import parse_route
 from scheduler.jobspec.schema import JobSpec
@@ -276,10 +278,10 @@ class Scenario(Struct, frozen=True, forbid_unknown_fields=True):
     """The seed of the run's random choices."""
     duration: Duration = "15s"
     """How long the load runs."""
-    params: dict[str, Value] = field(default_factory=dict)
+    params: dict[str, Value | Parameter] = field(default_factory=dict)
     """The parameters' values in this run."""
     settings: dict[str, Value] = field(default_factory=dict)
-    """Cluster settings by ``[PROCESS:]SECTION.KEY``."""
+    """Cluster settings by ``[PROCESS:]SECTION.KEY``. Those that do more than tune the cluster need ``--set``."""
     breaks: tuple[str, ...] = ()
     """Names of deliberate bugs to enable."""
     keep_majority: bool = False
@@ -351,8 +353,8 @@ def parse_scenario(
         text: The TOML document.
         source: The file's path, for error messages and to find its job files.
         params: Values that replace the defaults of the ``[params]`` table.
-        confined: The text came over the network. Reject files outside the scenario's directory, and a command that
-            would run on this machine.
+        confined: The text came over the network. Reject files outside the scenario's directory, environment
+            variables, and a command that would run on this machine.
 
     Raises:
         ScenarioInvalid: The scenario is invalid.
@@ -361,11 +363,16 @@ def parse_scenario(
         raise ScenarioInvalid(f"{source} is larger than {FILE_BYTES_MAX} bytes")
     try:
         written = tomllib.loads(text)
-        document = apply_params(written, params or {}, source)
+        declared = read_params(written, params or {}, source, may_read_environment=not confined)
+        document = apply_params(written, declared, source)
         document["settings"] = flatten(document.get("settings", {}))
         if isinstance(expect := document.get("expect"), dict):
             expect["budget"] = flatten(expect.get("budget", {}))
-        scenario = msgspec.convert(document, Scenario)
+        with hiding(secrets_of(declared).values()):
+            objects = secret_params.read_objects(_system_files(document, source, confined))
+        declared = with_secrets(declared, secret_params.in_manifests(objects, declared), written, source)
+        with hiding(secrets_of(declared).values()):
+            scenario = replace(msgspec.convert(document, Scenario), params=declared)
     except tomllib.TOMLDecodeError as error:
         raise ScenarioInvalid(f"{source} is not TOML: {error}", hint="for examples, see skerry chaos ls") from None
     except msgspec.ValidationError as error:
@@ -375,12 +382,33 @@ def parse_scenario(
         ) from None
     except (RecursionError, ValueError):  # tomllib has no limits of its own
         raise ScenarioInvalid(f"{source} is nested too deeply, or has a number that is too long") from None
+    with hiding(secrets_of(declared).values()), recording_reads() as reads:
+        scenario = _validated(scenario, written, source, confined)
+    declared = with_secrets(declared, secret_params.in_contents(reads.secret_contents, declared), written, source)
+    secret_params.check_names([written, *objects], declared, source)
+    return replace(scenario, params=declared)
+
+
+def _system_files(document: dict[str, Any], source: str, confined: bool) -> list[str]:
+    """Return the files that may define Secrets. They are read before the validation, whose errors quote values."""
+    files, steps = value_at(document, "system.files"), document.get("at")
+    names = list(files) if isinstance(files, list) else []
+    if isinstance(steps, list):
+        names += [value_at(step, "file") for step in steps]
+    distinct = list(dict.fromkeys(name for name in names if name and isinstance(name, str)))
+    return [_job_file(name, source, confined) for name in distinct[:STEPS_MAX]]
+
+
+def _validated(scenario: Scenario, written: dict[str, Any], source: str, confined: bool) -> Scenario:
+    """Check what the types cannot express, and return the scenario with absolute paths and its implied fields."""
+    check_settings(scenario.settings, _cluster_size(scenario).names, source)
+    check_only_tuning(scenario.settings, source)
     files = tuple(_job_file(file, source, confined) for file in scenario.load.files)
     http = scenario.load.http
     if http is not None and http.file:
         http = replace(http, file=_job_file(http.file, source, confined))
     scenario = replace(scenario, load=replace(scenario.load, files=files, http=http))
-    if scenario.system is not None and "load" not in document:
+    if scenario.system is not None and "load" not in written:
         scenario = replace(scenario, load=Load(rate="0/s"))
     else:
         _check_load(scenario.load, source)
@@ -396,7 +424,6 @@ def parse_scenario(
     _check_http(scenario, source)
     _check_expect(scenario, source)
     _check_side_budgets(scenario, source)
-    check_settings(scenario.settings, scenario.cluster.names, source)
     fault_schedule(scenario, source)
     return scenario
 
@@ -477,8 +504,12 @@ def _with_system(scenario: Scenario, source: str, confined: bool) -> Scenario:
         GENERATORS[clients.model].check(clients, source)
         if not 0 < parse_rate(clients.rate, f"{source}: clients.rate") <= CLIENT_RATE_MAX:
             raise ScenarioInvalid(f"{source}: clients.rate must be above 0/s and at most {CLIENT_RATE_MAX}/s")
-    cluster = scenario.cluster if scenario.cluster.agents else replace(scenario.cluster, agents=SYSTEM_AGENTS)
-    return replace(scenario, cluster=cluster)
+    return replace(scenario, cluster=_cluster_size(scenario))
+
+
+def _cluster_size(scenario: Scenario) -> ClusterSize:
+    needs_agents = scenario.system is not None and not scenario.cluster.agents
+    return replace(scenario.cluster, agents=SYSTEM_AGENTS) if needs_agents else scenario.cluster
 
 
 def _check_disk_targets(scenario: Scenario, source: str) -> None:
@@ -561,15 +592,9 @@ def _job_file(name: str, source: str, confined: bool) -> str:
     return str(home / name)
 
 
-def file_warnings(scenario: Scenario, home: Path) -> list[str]:
-    """Return a warning for each file that a parsed scenario takes from outside its directory."""
-    if home == _BUILTIN_DIRECTORY:
-        return []
-    load, system = scenario.load, scenario.system
-    names = [*load.files, load.http.file if load.http else "", *((*system.files, *system.scripts) if system else ())]
-    names += [step.file for step in scenario.at if step.file]
-    files = (check_path(Path(name), home) for name in names if name)
-    return [file.warning for file in files if file.warning]
+def is_builtin_file(path: Path) -> bool:
+    """Return whether a path belongs to the scenarios and examples that come with Skerry."""
+    return any(path.resolve().is_relative_to(home.resolve()) for home in (_BUILTIN_DIRECTORY, _EXAMPLES))
 
 
 def _check_load(load: Load, source: str) -> None:

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from chaos.backends.protocols import Completed, NoResponse, NotSent, Program, Workloads
 from chaos.history.check import MODELS
+from chaos.redaction import hide_bytes
 from chaos.system.custom import variables_of
 from chaos.system.schema import Clients
 from chaos.verdict.stalls import now_s
@@ -77,7 +78,7 @@ class _Response(Struct, frozen=True):
 
 def excerpt(output: bytes, length_max: int = EXCERPT_LENGTH_MAX) -> str:
     """Return the end of a program's output as one printable line."""
-    text = " ".join(output[-length_max:].decode(errors="replace").split())
+    text = " ".join(hide_bytes(output)[-length_max:].decode(errors="replace").split())
     return "".join(character if character.isprintable() else "?" for character in text) or "no output"
 
 

@@ -33,6 +33,7 @@ from chaos.history.client_operations import numbered_operations
 from chaos.history.formats import nemesis_ops, write_histories
 from chaos.history.jepsen import Op, Verdict
 from chaos.history.wording import operation_rows
+from chaos.redaction import hide, is_hiding
 from chaos.system.capture import TrafficRecorder
 from chaos.system.changes import Changes
 from chaos.system.deployment import READY_POLL_S, Deployment, Incarnations
@@ -126,7 +127,8 @@ class SystemExperiment:
         self._disks = SystemDisks(system, scenario.at, backend.workloads, run)
         self._disk_limit = ""
         self._all_jobs = [job for part in bundles.values() for job in part.jobs]
-        self._traffic = TrafficRecorder(backend.workloads, run, has_payloads=system.capture == "payloads")
+        has_payloads = system.capture == "payloads" and not is_hiding()  # a secret can be split between packets
+        self._traffic = TrafficRecorder(backend.workloads, run, has_payloads=has_payloads)
         self._per_rng = Random(f"per:{scenario.seed}")  # noqa: S311
         self._pool: ClientPool[Generator] | None = None
         if scenario.clients is not None:
@@ -153,6 +155,8 @@ class SystemExperiment:
         """Describes a dead agent. Its members are neither restarted nor reachable for clients and checks."""
         self.notes = [warning for part in bundles.values() for warning in part.warnings]
         self.notes += self._disks.notes
+        if system.capture == "payloads" and not has_payloads:
+            self.notes.append("the capture has no payloads, because they could contain a secret parameter")
         self.differences = tuple(dict.fromkeys(text for part in bundles.values() for text in part.differences))
 
     @property
@@ -517,6 +521,6 @@ class SystemExperiment:
         (directory / OUTPUT_DIRECTORY).mkdir(exist_ok=True)
         texts: dict[str, list[str]] = {}
         for line in self._output:
-            texts.setdefault(line.allocation.rpartition("/")[2], []).append(f"{line.text}\n")
+            texts.setdefault(line.allocation.rpartition("/")[2], []).append(f"{hide(line.text)}\n")
         for name, lines in texts.items():
             (directory / OUTPUT_DIRECTORY / f"{name}.log").write_text("".join(lines), encoding="utf-8")

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from chaos.backends import paths
 from chaos.cluster_status import StatusReader
+from chaos.redaction import hide
 from chaos.system.log_limits import Log, Omission, OutputLine, shorten
 from scheduler.model.responses.allocations import Allocation, Attempt
 from scheduler.model.responses.logs import Line, LogPage
@@ -169,7 +170,7 @@ class LogCollector:
             since_s = min(at, progress.last_line_s.get(stream, progress.placed_s))
             log.entries.append(Omission(progress.number, since_s, at, why_unread=f"the node had trimmed {stream}"))
         if len(text) > LINE_LENGTH_MAX:
-            text = f"{text[:LINE_LENGTH_MAX]} [skerry: {len(text) - LINE_LENGTH_MAX} more characters]"
+            text = f"{hide(text)[:LINE_LENGTH_MAX]} [skerry: {len(text) - LINE_LENGTH_MAX} more characters]"
         log.entries.append(OutputLine(log.allocation, progress.number, stream, log.prefix + text, at, line.earliest))
         progress.last_line_s[stream] = at
         self._lines_added += 1

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any, Literal, get_args
@@ -15,7 +14,7 @@ from chaos.errors import ScenarioInvalid
 from chaos.faults.parameters import Duration, Rate, parse_seconds
 from chaos.history.check import MODELS
 from chaos.history.models.base import Delivery, Isolation, Options
-from chaos.params import Value, as_text, substitute_known
+from chaos.params import Params, as_text, substitute_known, values_of
 from chaos.system.custom import CustomOperation, OperationName
 from cluster.errors import SkerryError
 from scheduler.jobspec.compose.convert import convert_compose
@@ -83,24 +82,25 @@ class System(Struct, frozen=True, forbid_unknown_fields=True):
         """Return the Compose files among `files`. Raises ScenarioInvalid."""
         return [file for file in map(Path, self.files) if is_compose(_read(file, JOB_FILE_BYTES_MAX))]
 
-    def bundle(self, params: Mapping[str, Value], namespace: str = "default", *, is_update: bool = False) -> Bundle:
+    def bundle(self, params: Params, namespace: str = "default", *, is_update: bool = False) -> Bundle:
         """Read the files, substitute the parameters, and move every object to `namespace`. An update needs no job.
 
         Raises:
             ScenarioInvalid: A file is unreadable or invalid.
         """
         documents = []
+        values = {"namespace": namespace, **values_of(params)}
         compose_files = self.compose_files()
         for file in (file for file in map(Path, self.files) if file not in compose_files):
             try:
                 parsed = parse_documents(_read(file, JOB_FILE_BYTES_MAX), name=file.name)
             except SkerryError as error:
                 raise ScenarioInvalid(f"{file}: {error.message}", hint=error.hint or "") from None
-            documents += substitute_known(parsed, {"namespace": namespace, **params}, str(file))
+            documents += substitute_known(parsed, values, str(file))
         try:
             documents = [_in_namespace(document, namespace) for document in documents]
             if compose_files:
-                variables = {name: as_text(value) for name, value in {"namespace": namespace, **params}.items()}
+                variables = {name: as_text(value) for name, value in values.items()}
                 bundle = convert_compose(Compose(compose_files, variables), documents, namespace=namespace)
             else:
                 bundle = convert(documents)

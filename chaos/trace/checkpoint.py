@@ -21,6 +21,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from chaos.errors import TraceUnreadable
+from chaos.redaction import hide_in
 from chaos.trace.compaction import compact
 from chaos.trace.events import Event, Incarnation, Trace
 from chaos.trace.reader import EVENTS_MAX, FILES_MAX, PAST_FIELD, read_appended
@@ -168,4 +169,4 @@ def _line(event: Event) -> bytes:
         "hlc": event.hlc,
         "k": event.k,
     }
-    return msgspec.json.encode(common | event.raw | ({PAST_FIELD: True} if event.is_past else {})) + b"\n"
+    return msgspec.json.encode(common | hide_in(event.raw) | ({PAST_FIELD: True} if event.is_past else {})) + b"\n"

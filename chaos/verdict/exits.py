@@ -13,6 +13,7 @@ from typing import Any, Final, Literal
 
 from agents.sandboxer.protocol import MAIN
 from chaos.backends.link_matrix import is_allocation
+from chaos.redaction import hide
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import FaultInterval, fault_intervals
 from chaos.trace.members import job_of, member_name, member_restarts
@@ -161,7 +162,7 @@ class MemberExits:
         """Return the claim that reports the first crash. It is excused if the experiment itself may be the cause."""
         first, *others = crashes
         lines = (
-            *(f"log: {line[:LOG_LINE_LENGTH_MAX]}" for line in self._last_lines(first)),
+            *(f"log: {hide(line)[:LOG_LINE_LENGTH_MAX]}" for line in self._last_lines(first)),
             *map(self._describe, others[:EXITS_SHOWN]),
             f'Exits by design are allowed by waive = ["{NO_CRASH}"] in [expect].',
         )

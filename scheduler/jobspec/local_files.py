@@ -7,12 +7,15 @@ outside the project, and keep a private file out of config maps, which every rea
 
 from __future__ import annotations
 
+import contextlib
 import os
 import stat
+from collections.abc import Iterator
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Final
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 _KERNEL_PATHS: Final = ("/proc", "/sys")
 _SYSTEM_PATHS: Final = ("/dev", "/run", "/var/run", "/var/log", "/var/lib/docker", "/lib/modules", "/usr/lib/modules")
@@ -55,6 +58,31 @@ class LocalFile(Struct, frozen=True):
             raise FileRefused(f"cannot read {self.path}: {error.strerror}") from None
 
 
+class LocalReads(Struct):
+    """What some documents have taken from this machine."""
+
+    paths: set[Path] = field(default_factory=set)
+    """Files and directories, without symbolic links."""
+    variables: set[str] = field(default_factory=set)
+    """The names of environment variables."""
+    secret_contents: set[str] = field(default_factory=set)
+    """The values of the variables that became secrets."""
+
+
+READS: Final[ContextVar[LocalReads | None]] = ContextVar("reads", default=None)
+
+
+@contextlib.contextmanager
+def recording_reads() -> Iterator[LocalReads]:
+    """Record what the block reads. `check_path` records the paths itself, so that no new field can be forgotten."""
+    reads = LocalReads()
+    token = READS.set(reads)
+    try:
+        yield reads
+    finally:
+        READS.reset(token)
+
+
 def shared_paths() -> list[Path]:
     """Return the paths of the host that ``docker/skerry`` has mounted. The list is empty without that script."""
     return [Path(path) for path in os.environ.get("SKERRY_SHARED_PATHS", "").split(":") if path]
@@ -83,6 +111,8 @@ def check_path(path: Path, project: Path) -> LocalFile:
         raise FileRefused(f"cannot read {real}: {error.strerror}") from None
     if not (stat.S_ISREG(mode) or stat.S_ISDIR(mode)):
         raise FileRefused(f"{real} is not a regular file")
+    if (reads := READS.get()) is not None:
+        reads.paths.add(real)
     is_public = mode & stat.S_IROTH and all(directory & stat.S_IXOTH for directory in directory_modes)
     return LocalFile(real, mode, is_outside, is_private=not is_public)
 

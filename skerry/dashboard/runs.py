@@ -26,7 +26,7 @@ from msgspec.structs import replace
 from chaos.backends.protocols import Backend
 from chaos.errors import ScenarioInvalid
 from chaos.faults.parameters import parse_seconds
-from chaos.params import Value
+from chaos.params import Value, secrets_of, values_of
 from chaos.scenario.results import REPORT_FILE, RESULT_FILE, RunResult, list_runs, new_run_directory, read_result
 from chaos.scenario.schema import FILE_BYTES_MAX, ClusterSize, parse_scenario
 from chaos.search.results import (
@@ -248,6 +248,7 @@ def _describe(file: Path, backend: Backend, *, saved: bool) -> ScenarioSummary:
     if has_real_programs and backend.workloads is None:
         unsupported.append(f"faults on workloads: {backend.workloads_unavailable}")
     real = "real programs" if has_real_programs else "HTTP load" if scenario.load.http else ""
+    secrets = secrets_of(scenario.params)
     return ScenarioSummary(
         name=file.stem,
         saved=saved,
@@ -255,7 +256,7 @@ def _describe(file: Path, backend: Backend, *, saved: bool) -> ScenarioSummary:
         lesson=scenario.lesson,
         duration=scenario.duration,
         seed=scenario.seed,
-        params=scenario.params,
+        params={name: "" if name in secrets else value for name, value in values_of(scenario.params).items()},
         faults=list(dict.fromkeys(step.fault for step in scenario.at if step.fault)),
         cluster=scenario.cluster,
         backends=scenario.backends,

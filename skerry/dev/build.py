@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import tempfile
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from pathlib import Path
 
+from chaos.redaction import hide, is_hiding
 from scheduler.jobspec.local_files import shared_paths
 from scheduler.jobspec.manifest import Build, Json
 from scheduler.model.containers.images import full_name, parse_image
@@ -39,7 +42,7 @@ def build_and_push(builds: Sequence[Build], home: Path | None, say: Callable[[st
         say(f"building {build.image}")
         command = ["docker", "build", f"--tag={build.image}", *build.arguments]
         try:
-            subprocess.run(command, stdin=subprocess.DEVNULL, stdout=sys.stderr, timeout=TIMEOUT_S, check=True)  # noqa: S603
+            _run_build(command)
         except subprocess.SubprocessError as error:
             why = f"did not finish within {TIMEOUT_S} s" if isinstance(error, subprocess.TimeoutExpired) else "failed"
             raise PushFailed(f"the build of {build.image} {why}", hint="see Docker's output above") from None
@@ -49,6 +52,19 @@ def build_and_push(builds: Sequence[Build], home: Path | None, say: Callable[[st
         say(f"pushed {pushed.name} ({pushed.digest})")
         references[build.image] = f"{pushed.name}@{pushed.digest}"
     return references
+
+
+def _run_build(command: list[str]) -> None:
+    run = partial(subprocess.run, command, stdin=subprocess.DEVNULL, timeout=TIMEOUT_S, check=True)
+    if not is_hiding():
+        run(stdout=sys.stderr)
+        return
+    with tempfile.TemporaryFile() as output:  # Docker prints each step with its build arguments filled in
+        try:
+            run(stdout=output, stderr=output)
+        finally:
+            output.seek(0)
+            sys.stderr.writelines(hide(line.decode(errors="replace")) for line in output)
 
 
 def containers_of(jobs: Iterable[Json]) -> list[Json]:

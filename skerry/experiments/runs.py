@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import shutil
 import signal
@@ -18,15 +19,18 @@ from msgspec.structs import replace
 from chaos.backends import live
 from chaos.backends.netns.namespaces import check_requirements
 from chaos.errors import FaultUnsupported, RunDirectoryError, TraceUnreadable
-from chaos.params import as_text
+from chaos.history.formats import CLIENTS_FILE
+from chaos.params import as_text, secrets_of
+from chaos.redaction import hide, hide_bytes, hiding
 from chaos.report.pages.junit import write_run_junit
 from chaos.report.pages.page import write_report
 from chaos.scenario.check_command import apply_check
 from chaos.scenario.live import run_scenario as run_live
 from chaos.scenario.results import JUNIT_FILE, REPORT_FILE, SCENARIO_FILE, TRACE_DIRECTORY, RunResult, write_result
 from chaos.scenario.runner import Progress
-from chaos.scenario.schema import Scenario, file_warnings, parse_scenario, scenario_directory, scenario_text
+from chaos.scenario.schema import Scenario, parse_scenario, scenario_directory, scenario_text
 from chaos.scenario.settings import check_settings
+from chaos.scenario.writer import without_secret_defaults
 from chaos.simulation.mutations import LIVE_ROLES, find_mutations
 from chaos.simulation.scenarios import run_scenario
 from chaos.trace.reader import CAPTURE_FILE, read_trace
@@ -37,6 +41,7 @@ from skerry.dev.detached import start_detached, stop_detached
 from skerry.dev.push import find_registry, push
 from skerry.errors import RunAborted, UsageError
 from skerry.experiments import rootless
+from skerry.experiments.outside import list_outside
 
 Returned = TypeVar("Returned")
 Connect = Callable[[Path], Coroutine[Any, Any, live.Cluster]]
@@ -60,6 +65,8 @@ class Experiment(Struct, frozen=True):
     home: Path
     """The directory of the scenario's file."""
     warnings: tuple[str, ...] = ()
+    outside: tuple[str, ...] = ()
+    """What it executes or reads outside the sandboxes. Show this to the user before the run."""
 
     @property
     def needs_own_cluster(self) -> bool:
@@ -98,7 +105,7 @@ def prepare(name_or_path: str, overrides: Overrides, backend: str, *, without_fa
     """
     text = scenario_text(name_or_path)
     scenario = parse_scenario(text, name_or_path, overrides.params)
-    warnings = tuple(file_warnings(scenario, scenario_directory(name_or_path)))
+    warnings: tuple[str, ...] = ()
     if without_faults:
         if any(step.is_admin and not step.search for step in scenario.at):
             warnings += ("the search leaves out each command and apply that lacks `search = true`",)
@@ -118,7 +125,10 @@ def prepare(name_or_path: str, overrides: Overrides, backend: str, *, without_fa
     for mutation in find_mutations(breaks):
         if backend != "sim" and mutation.role not in LIVE_ROLES:
             raise UsageError(f"the mutation {mutation.name} needs a simulated node", hint="pass --backend sim")
-    return Experiment(scenario, text, scenario_directory(name_or_path), warnings)
+    home = scenario_directory(name_or_path)
+    with hiding(secrets_of(scenario.params).values()):
+        outside = tuple(list_outside(scenario, home, backend))
+    return Experiment(scenario, without_secret_defaults(text, scenario.params), home, warnings, outside)
 
 
 class Runner:
@@ -139,7 +149,7 @@ class Runner:
         self._backend = backend
         self._images = images
         self._connect = connect
-        self._say = say
+        self._say: Progress = lambda line: say(hide(line))
 
     @property
     def reuses_cluster(self) -> bool:
@@ -153,6 +163,16 @@ class Runner:
 
         `no_report_for` names verdicts that need no report. Writing one takes about as long as a simulated run.
         """
+        secrets = secrets_of(experiment.scenario.params).values()
+        with contextlib.ExitStack() as stack:
+            history_file = None
+            if secrets and experiment.scenario.expect.check is not None:
+                private = stack.enter_context(tempfile.TemporaryDirectory(prefix="skerry-history-"))
+                history_file = Path(private, CLIENTS_FILE)
+            stack.enter_context(hiding(secrets, history_file=history_file))
+            return self._run(experiment, seed, directory, no_report_for)
+
+    def _run(self, experiment: Experiment, seed: int, directory: Path, no_report_for: Collection[str]) -> RunResult:
         scenario, traces = experiment.scenario, directory / TRACE_DIRECTORY
         copy = directory / SCENARIO_FILE
         if copy.exists() and copy.read_text(encoding="utf-8", errors="replace") != experiment.text:
@@ -172,6 +192,7 @@ class Runner:
         if scenario.expect.check is not None and result.started_s is not None:
             self._say("running the check command")
             result = run_with_cleanup(apply_check(result, scenario.expect.check, experiment.home, directory), self._say)
+        result = result.without_secrets()
         copy.write_text(experiment.text, encoding="utf-8")
         if (directory / CAPTURE_FILE).exists():  # the kernel may kill this process for the memory of a large one
             write_result(directory, replace(result, report=""))
@@ -261,9 +282,14 @@ def _remove_cluster(home: Path, directory: Path) -> None:
     """Remove what is left of a stopped temporary cluster, and keep its logs in the run directory."""
     try:
         if (home / "logs").exists():
-            shutil.copytree(home / "logs", directory / "logs", dirs_exist_ok=True)
+            shutil.copytree(home / "logs", directory / "logs", dirs_exist_ok=True, copy_function=_copy_log)
     finally:
         shutil.rmtree(home.parent, ignore_errors=True)
+
+
+def _copy_log(source: str, target: str) -> None:
+    Path(target).touch(os.stat(source).st_mode & 0o666)
+    Path(target).write_bytes(hide_bytes(Path(source).read_bytes()))
 
 
 def push_images(sources: Sequence[str], home: Path | None, say: Progress) -> list[str]:

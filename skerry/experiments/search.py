@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from chaos.errors import SearchInvalid
 from chaos.faults.schedules import Schedule
+from chaos.params import secrets_of
 from chaos.scenario.results import REPORT_FILE, RunResult, prepare_run_directory
 from chaos.scenario.runner import Progress
 from chaos.scenario.schema import Scenario, parse_scenario
@@ -121,7 +122,8 @@ class SearchDirectory:
             _replace_file(self._directory / BASE_FILE, base)
         elif saved.digest != self.state.digest:
             raise SearchInvalid(
-                f"{self._directory / BASE_FILE} was edited", hint="pass it as the scenario of a new search"
+                f"{self._directory / BASE_FILE} was edited, or the search began with another --set or --param",
+                hint="pass the options that its first line names, if any, or make it the scenario of a new search",
             )
         elif len(self._recorded) < saved.runs:
             raise SearchInvalid(f"{self._directory / TRIALS_FILE} lacks some runs", hint="start a new search")
@@ -149,7 +151,8 @@ class SearchDirectory:
         shutil.rmtree(directory, ignore_errors=True)  # left by a run that was interrupted
         # Parsing the text ensures that a trial is exactly what `skerry chaos run` would make of the file.
         text = format_scenario(replace(self._base, at=schedule, seed=seed))
-        experiment = Experiment(parse_scenario(text, str(self._directory / BASE_FILE)), text, self._directory)
+        scenario = parse_scenario(text, str(self._directory / BASE_FILE), secrets_of(self._base.params))
+        experiment = Experiment(replace(scenario, settings=self._base.settings), text, self._directory)
         lacks_undecided = self.state.phase == "searching" and self.state.undecided_run is None
         discarded = ("pass",) if lacks_undecided else ("pass", "unknown")
         result = self._runner.run(experiment, seed, prepare_run_directory(directory), no_report_for=discarded)

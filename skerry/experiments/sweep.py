@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from chaos.errors import ScenarioInvalid
 from chaos.faults.parameters import parse_seconds
+from chaos.params import secrets_of
 from chaos.report.pages.page import document
 from chaos.report.pages.plot import Axis, Plot, Series, figure
 from chaos.scenario.results import RunResult, prepare_run_directory, worst_verdict
@@ -54,6 +55,8 @@ class Sweep(Struct, frozen=True):
 def prepare_sweep(name_or_path: str, vary: str, overrides: Overrides, backend: str) -> dict[str, Experiment]:
     """Return the experiment for each value of ``NAME=VALUE,VALUE``. A name with a dot is a cluster setting.
 
+    The keys label the runs, so the values of a secret parameter are numbered instead.
+
     Raises:
         SkerryError: `vary` is malformed, or the scenario is invalid with one of the values.
     """
@@ -61,7 +64,7 @@ def prepare_sweep(name_or_path: str, vary: str, overrides: Overrides, backend: s
     values = [value.strip() for value in listed.split(",")]
     if not name or not all(values) or len(set(values)) != len(values) or len(values) > VALUES_MAX:
         raise UsageError(
-            f"--vary {vary} is not a name with up to {VALUES_MAX} distinct values",
+            f"--vary {name} is not a name with up to {VALUES_MAX} distinct values",
             hint="write it like --vary delay=1ms,10ms,100ms",
         )
     if name in overrides.params or name in overrides.settings:
@@ -72,7 +75,10 @@ def prepare_sweep(name_or_path: str, vary: str, overrides: Overrides, backend: s
             return replace(overrides, settings={**overrides.settings, name: value})
         return replace(overrides, params={**overrides.params, name: value})
 
-    return {value: prepare(name_or_path, with_value(value), backend) for value in values}
+    experiments = [prepare(name_or_path, with_value(value), backend) for value in values]
+    if any(name in secrets_of(experiment.scenario.params) for experiment in experiments):
+        values = [f"hidden-{number + 1}" for number in range(len(values))]
+    return dict(zip(values, experiments, strict=True))
 
 
 def check_metrics(names: Sequence[str], scenario: Scenario) -> None:

@@ -9,7 +9,8 @@ from __future__ import annotations
 import os
 import re
 import stat
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -21,6 +22,7 @@ REFERENCES_MAX: Final = 1024
 FILE_BYTES_MAX: Final = 4 << 20
 _DEPTH_MAX: Final = 32
 _REMOTE: Final = re.compile(r"\w+://|[-\w]+@[-\w.]+:|github\.com/")
+_VARIABLE: Final = re.compile(r"\$\$|\$\{?([A-Za-z_]\w*)")
 _TAG: Final = "tag:yaml.org,2002:"
 
 Paths = tuple[Path, ...]
@@ -35,6 +37,7 @@ class Inputs:
 
     Attributes:
         unparsed: The files that are not valid YAML, whose references are therefore unchecked.
+        variables: The names of the variables that the files interpolate.
     """
 
     def __init__(self, directory: Path, interpolate: Callable[[str, Paths], str]) -> None:
@@ -42,8 +45,10 @@ class Inputs:
         self._interpolate = interpolate
         self._visited: set[tuple[Path, Path, Paths]] = set()
         self._resolved: dict[tuple[str, Paths, Paths], list[Path]] = {}
+        self._scanned: set[Path] = set()
         self.warnings: list[str] = []
         self.unparsed: list[Path] = []
+        self.variables: set[str] = set()
 
     def check(self, files: Sequence[Path]) -> None:
         """Check the project's Compose files and all that they refer to."""
@@ -61,11 +66,18 @@ class Inputs:
             file = check_path(path, self._directory)
             if stat.S_ISREG(file.mode) and file.path.stat().st_size > FILE_BYTES_MAX:
                 raise FileRefused(f"{file.path} has more than {FILE_BYTES_MAX} bytes")
+            if stat.S_ISREG(file.mode) and file.path not in self._scanned:
+                self._scanned.add(file.path)
+                with suppress(FileRefused):  # Compose reports it, if it needs the file
+                    self._add_variables(file.read(FILE_BYTES_MAX).decode(errors="replace"))
         except FileRefused as error:
             raise FileRefused(f"{field}: {error}") from None
         if file.warning:
             self.warnings.append(f"{field}: {file.warning}")
         return stat.S_ISREG(file.mode)
+
+    def _add_variables(self, text: str) -> None:
+        self.variables.update(filter(None, _VARIABLE.findall(text)))
 
     def _visit(self, file: Path, base: Path, env_files: Paths, depth: int) -> None:
         if (file, base, env_files) in self._visited:
@@ -78,6 +90,8 @@ class Inputs:
         except (yaml.YAMLError, RecursionError):
             self.unparsed.append(file)
             return
+        for text in _scalars(roots):  # not the file's text, in which an escape sequence can disguise a dollar sign
+            self._add_variables(text)
         bases = base, file.parent
         for root in roots:
             # The oldest format has its services at the top level.
@@ -148,6 +162,21 @@ def _fields(node: yaml.Node | None) -> dict[str, yaml.Node]:
                 own[_text(key)] = value
         fields = own | fields
     return fields
+
+
+def _scalars(roots: Sequence[yaml.Node]) -> Iterator[str]:
+    stack, seen = list(roots), set[yaml.Node]()
+    while stack:
+        node = stack.pop()
+        if node in seen:
+            continue
+        seen.add(node)
+        if isinstance(node, yaml.ScalarNode):
+            yield _text(node)
+        elif isinstance(node, yaml.MappingNode):
+            stack += (part for entry in node.value for part in entry)
+        else:
+            stack += node.value
 
 
 def _items(node: yaml.Node | None) -> list[yaml.Node]:

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 from scheduler.jobspec.compose.bind_files import File, read_file, read_files
 from scheduler.jobspec.compose.project import Project, Service, refuse, size_bytes
 from scheduler.jobspec.compose.sharing import share_volumes
-from scheduler.jobspec.local_files import FileRefused, check_path
+from scheduler.jobspec.local_files import READS, FileRefused, check_path
 from scheduler.jobspec.manifest import Fields, Json
 
 CHECKSUM: Final = "checksum/files"
@@ -245,6 +245,9 @@ class _Mounts:
             definition.refuse("file", str(error))
         if variable and (content := self._project.compose.look_up(variable)[variable]) is None:
             definition.refuse("environment", f"the variable {variable} is not set")
+        if variable and content and (reads := READS.get()) is not None:
+            reads.variables |= {variable} - self._project.compose.variables.keys()
+            reads.secret_contents.add(content)
         return File("", (content or "").encode(errors="surrogateescape"), 0, is_private=bool(variable))
 
     def _store(self, name: str, values: dict[str, bytes], *, is_secret: bool) -> None:

@@ -26,7 +26,7 @@ import yaml
 from scheduler.errors import JobFileError
 from scheduler.jobspec.compose.inputs import Inputs
 from scheduler.jobspec.compose.messages import summarize
-from scheduler.jobspec.local_files import FileRefused, shared_paths
+from scheduler.jobspec.local_files import READS, FileRefused, shared_paths
 from scheduler.jobspec.manifest import Json, value_at
 
 TIMEOUT_S: Final = 30
@@ -97,7 +97,17 @@ class Compose:
         if inputs.unparsed:  # only now, because Compose explains a syntax error better
             message = f"{inputs.unparsed[0]} is not valid YAML 1.1, so the files that it names cannot be checked"
             raise JobFileError(message, hint="look for tabs, and for anchors that are defined twice", field="")
+        if (reads := READS.get()) is not None:
+            reads.variables |= (inputs.variables | self._passed_through(model)) - self.variables.keys()
         return model
+
+    def _passed_through(self, model: Json) -> set[str]:
+        """Return the variables that services and builds get by naming them, as in ``environment: [TOKEN]``."""
+        services = (model.get("services") or {}).values()
+        tables = [value_at(service, path) or {} for service in services for path in ("environment", "build.args")]
+        given = {(name, str(value)) for table in tables for name, value in table.items() if value}
+        environment = self.look_up(*(name for name, _ in given)) if given and shared_paths() else os.environ
+        return {name for name, value in given if environment.get(name) == value}
 
     def _interpolate(self, text: str, env_files: Sequence[Path]) -> str:
         """Expand variables as Compose does. `env_files` supply those that the project itself does not set."""

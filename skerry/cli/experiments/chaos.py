@@ -38,6 +38,7 @@ from chaos.scenario.results import (
     worst_verdict,
 )
 from chaos.scenario.schema import Scenario, builtin_scenarios
+from chaos.scenario.writer import with_secret_references
 from chaos.search.results import BASE_FILE, MINIMAL_FILE, STATE_FILE, SearchOptions, SearchState, read_state, summarize
 from chaos.search.space import Limits, Space
 from chaos.trace.reader import CAPTURE_FILE
@@ -58,6 +59,7 @@ from skerry.client.discovery import DEV_DIRECTORY, read_cluster_info, token_from
 from skerry.dev.control import DevCluster, RemoteCluster, chaos_token_for, connect_remote
 from skerry.errors import FAILED, OK, UNKNOWN, NoProcessControl, UsageError
 from skerry.experiments import rootless
+from skerry.experiments.outside import printable
 from skerry.experiments.runs import (
     Experiment,
     Overrides,
@@ -80,6 +82,8 @@ EXIT_BY_VERDICT = {"pass": OK, "fail": FAILED, "unknown": UNKNOWN}
 EXIT_BY_OUTCOME = {"nothing-found": OK, "found": FAILED, "fails-without-faults": FAILED, "inconclusive": UNKNOWN}
 RESUME_OPTIONS = ("resume", "trials", "time_limit", "temporary", "address", "token", "chaos_api", "directory", "output")
 """The parameters of `chaos search` that may accompany ``--resume``."""
+UNSAVED_OPTIONS = ("params", "settings")
+"""These may too, because a search saves no secrets, and no settings that a scenario file may not have."""
 
 
 def remote_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -255,6 +259,10 @@ class ExperimentOptions(msgspec.Struct, frozen=True):
         """
         for warning in experiment.warnings:
             progress(f"warning: {escape_controls(warning)}")
+        if experiment.outside:
+            progress(f"outside its sandboxes, {experiment.scenario.name}:")
+        for line in experiment.outside:
+            progress(f"  {line}")
         if self.images and self.backend == "sim":
             raise UsageError("the simulator does not run images", hint="pass --backend proxy, or leave --image out")
         if "-" in self.images:
@@ -337,6 +345,9 @@ def run_scenario(scenario: str, runs: int, verbose: bool, **shared: Any) -> int:
     experiment on workloads starts its temporary cluster in a user namespace, which runs installed programs but no
     images.
 
+    A scenario is code. The run first lists what it executes or reads outside its sandboxes. A setting that widens
+    its access to this machine must be given with --set.
+
     Each run writes report.html, result.json, junit.xml, the scenario and the trace to its own directory.
 
     Exit codes: 0 all claims held; 1 one was violated; 6 one could not be decided. With --runs, the worst verdict
@@ -402,6 +413,8 @@ def sweep_scenario(scenario: str, vary: str, seeds: int, metrics: tuple[str, ...
     experiments = prepare_sweep(scenario, vary, options.overrides(), options.backend)
     first = next(iter(experiments.values()))
     check_metrics(metrics, first.scenario)
+    outside = dict.fromkeys(line for experiment in experiments.values() for line in experiment.outside)
+    first = replace(first, outside=tuple(outside))
     runner = options.runner(first, (lambda _: None) if options.backend == "sim" else progress)
     directory = options.results_directory(f"{first.scenario.name}-sweep")
     sweep = run_sweep(runner, vary.partition("=")[0], experiments, options.seeds(first, seeds), directory, progress)
@@ -490,7 +503,9 @@ def search_scenario(
     if resume is not None:
         search_options = _resumed_options(resume, trials)
         options = replace(options, backend=search_options.backend, images=search_options.images)
-        experiment = prepare(str(resume.absolute() / BASE_FILE), Overrides(), options.backend)
+        experiment = prepare(str(resume.absolute() / BASE_FILE), options.overrides(), options.backend)
+        images = (printable(f"reads the image {image} from this machine") for image in options.images)
+        experiment = replace(experiment, outside=(*experiment.outside, *images))
         base = experiment.scenario
     elif scenario is not None:
         experiment = prepare(scenario, options.overrides(), options.backend, without_faults=True)
@@ -511,6 +526,7 @@ def search_scenario(
             raise UsageError(f"{options.out} is not empty", hint="pass a new directory as --out")
     else:
         raise UsageError("no scenario was given", hint="name one from `skerry chaos ls`, or pass --resume DIRECTORY")
+    base = with_secret_references(base)
     space = Space(base, search_options.limits, options.backend)
     # With the examples, the choice of the cluster checks that it supports every kind of fault.
     runner = options.runner(replace(experiment, scenario=replace(base, at=space.examples)), lambda _: None)
@@ -546,9 +562,8 @@ def _resumed_options(directory: Path, trials: int) -> SearchOptions:
     context = click.get_current_context()
     sources = {parameter: context.get_parameter_source(parameter.name or "") for parameter in context.command.params}
     given = [parameter for parameter, source in sources.items() if source is ParameterSource.COMMANDLINE]
-    if fixed := [
-        parameter.opts[0] for parameter in given if parameter.expose_value and parameter.name not in RESUME_OPTIONS
-    ]:
+    allowed = (*RESUME_OPTIONS, *UNSAVED_OPTIONS)
+    if fixed := [parameter.opts[0] for parameter in given if parameter.expose_value and parameter.name not in allowed]:
         raise UsageError(f"{fixed[0]} cannot be combined with --resume", hint="omit it; the search remembers its own")
     if (saved := read_state(directory)) is None:
         raise SearchInvalid(f"{directory} has no readable {STATE_FILE}", hint="pass the directory of a search")
@@ -681,7 +696,7 @@ def _print_result(result: RunResult, verbose: bool) -> None:
             print_table(COLUMNS, operation_rows(history.operations))
         print(f"  history: {', '.join(f'{name} {count}' for name, count in history.counts.items())}")
     for note in result.notes:
-        print(f"  note: {note}")
+        print(f"  note: {escape_controls(note)}")
     if result.differences:
         print("  differences from Docker:")
     for difference in result.differences:

@@ -26,7 +26,7 @@ from chaos.faults.triggers import TRIGGERS
 from chaos.history.check import MODELS
 from chaos.params import NAME_PATTERN
 from chaos.scenario import schema as scenarios
-from chaos.scenario.settings import RESERVED
+from chaos.scenario.settings import TUNING
 from chaos.system.generators import GENERATORS
 from chaos.verdict.claims import WAIVABLE
 from cluster.config.settings import all_keys
@@ -161,7 +161,7 @@ def _settings() -> Schema:
     value = {"type": ["string", "number", "boolean"]}
     sections: Schema = {}
     patterns: Schema = {}
-    allowed = [key for key in all_keys().values() if not key.name.startswith(RESERVED)]
+    allowed = [key for key in all_keys().values() if key.name in TUNING]
     for section, keys in groupby(allowed, key=lambda key: key.section):
         fields = {key.field: value | {"description": key.description} for key in keys}
         sections[section] = patterns[rf"^\w+:{section}$"] = _table(fields, {})

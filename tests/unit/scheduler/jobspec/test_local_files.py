@@ -7,9 +7,10 @@ from pathlib import Path
 import pytest
 
 from chaos.errors import ScenarioInvalid
-from chaos.scenario.schema import file_warnings, parse_scenario
+from chaos.scenario.schema import parse_scenario
 from scheduler.jobspec.compose.inputs import Inputs
 from scheduler.jobspec.local_files import FileRefused
+from skerry.experiments.outside import list_outside
 
 SCENARIO = """
 name = "files"
@@ -28,7 +29,7 @@ def test_script_of_a_scenario_is_checked_after_its_link_is_resolved(tmp_path: Pa
     source = str(project / "scenario.toml")
     scenario = parse_scenario(SCENARIO, source)
     assert [resource.kind for resource in scenario.system.bundle({}).resources] == ["Secret"]
-    assert "key is read from outside" in file_warnings(scenario, project)[0]
+    assert f"reads the file {tmp_path}/key" in list_outside(scenario, project, "proxy")
     (tmp_path / "key").unlink()
     (tmp_path / "key").symlink_to("/proc/self/environ")
     with pytest.raises(ScenarioInvalid, match="belongs to the node"):

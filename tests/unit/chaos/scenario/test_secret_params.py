@@ -1,0 +1,109 @@
+"""Which parameters are secret, and how their values are hidden."""
+
+from __future__ import annotations
+
+import base64
+import json
+from pathlib import Path
+from urllib.parse import quote
+
+import pytest
+
+from chaos.errors import ScenarioInvalid
+from chaos.faults.admin import shorten
+from chaos.params import secrets_of, shown_values
+from chaos.redaction import hide, hide_in, hiding, reveal_in
+from chaos.scenario.schema import parse_scenario
+from chaos.scenario.writer import format_scenario, with_secret_references, without_secret_defaults
+from chaos.system.connections import excerpt
+from skerry.experiments.runs import Overrides
+from skerry.experiments.sweep import prepare_sweep
+
+SYSTEM = """
+apiVersion: v1
+kind: List
+items:
+- {apiVersion: v1, kind: Secret, metadata: {name: login}, stringData: {url: "${user}:${password}:${pin}"}}
+---
+name: db
+command: [db, "--size=${size}"]
+"""
+SCENARIO = """
+name = "login"
+params = {password = "zq-default", pin = 987654, size = 3, user = {default = "app", secret = false}}
+system = {files = ["system.yaml"], ready = "login ${password} ${pin} $${size}"}
+at = [{t = "1s", fault = "command", target = "job:db", run = "flush ${password}"}]
+"""
+
+
+@pytest.fixture
+def source(tmp_path: Path) -> str:
+    (tmp_path / "system.yaml").write_text(SYSTEM)
+    (tmp_path / "chaos.toml").write_text(SCENARIO)
+    return str(tmp_path / "chaos.toml")
+
+
+def test_parameter_in_a_secret_is_hidden(source: str) -> None:
+    shown = shown_values(parse_scenario(SCENARIO, source).params)
+    assert shown == {"password": "(hidden)", "pin": "(hidden)", "size": 3, "user": "app"}
+
+
+def test_saved_scenarios_need_the_secrets_again(source: str) -> None:
+    scenario = parse_scenario(SCENARIO, source, {"password": "zq-given"})
+    searched = with_secret_references(scenario)
+    assert searched.at[0].run == "flush ${password}"
+    for text in (*map(format_scenario, (scenario, searched)), without_secret_defaults(SCENARIO, scenario.params)):
+        assert "zq-" not in text
+        assert "987654" not in text
+        assert parse_scenario(text, source, secrets_of(scenario.params)) == scenario
+        with pytest.raises(ScenarioInvalid, match="pass --param pin="):
+            parse_scenario(text, source, {"password": "zq-given"})
+
+
+def test_sweep_numbers_secret_values(source: str) -> None:
+    assert list(prepare_sweep(source, "password=zq-a,zq-b", Overrides(), "proxy")) == ["hidden-1", "hidden-2"]
+
+
+@pytest.mark.parametrize("field", ["duration", "verdict", "name", "settings.raft.digest_every"])
+def test_error_does_not_quote_a_secret(source: str, field: str) -> None:
+    text = SCENARIO.replace('name = "login"', "") if field == "name" else SCENARIO
+    with pytest.raises(ScenarioInvalid) as raised:
+        parse_scenario(f'{text}{field} = "${{password}}"', source)
+    assert "zq-" not in str(raised.value)
+
+
+def test_parameter_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    text = 'name = "a"\nparams.key.env = "TEST_KEY"'
+    monkeypatch.setenv("TEST_KEY", "")
+    with pytest.raises(ScenarioInvalid, match="or set TEST_KEY"):
+        parse_scenario(text, "a.toml")
+    monkeypatch.setenv("TEST_KEY", "zq")
+    assert secrets_of(parse_scenario(text, "a.toml").params) == {"key": "zq"}
+    with pytest.raises(ScenarioInvalid, match="may not read the environment"):
+        parse_scenario(text, "a.toml", confined=True)
+
+
+def test_encoded_secrets_are_hidden() -> None:
+    secret = 'zq "é"/x\nsecond line'
+    with hiding([secret, base64.b64encode(b"decoded").decode()]):
+        for text in (secret, "second line", json.dumps(secret)[1:-1], quote(secret), "decoded"):
+            assert hide(text) == "(hidden)"
+        for user in ("a", "ab", "abc"):
+            assert "(hidden)" in hide(base64.b64encode(f"{user}:{secret}!".encode()).decode())
+    assert hide(secret) == secret
+
+
+def test_shortening_leaves_no_part_of_a_secret() -> None:
+    with hiding(["Z" * 20]):
+        for padding in range(250):
+            text = "x" * padding + "Z" * 20 + "x" * padding
+            assert "Z" not in shorten(text) + excerpt(text.encode())
+
+
+def test_ordinary_word_as_a_secret_changes_neither_ids_nor_the_evidence_for_the_verdict() -> None:
+    event = {"allocation": "c1/postgres.0", "text": "postgres: PANIC"}
+    with hiding(["postgres"]):
+        stored = hide_in(event)
+        assert stored == {"allocation": "c1/postgres.0", "text": "(hidden): PANIC"}
+        reveal_in([stored])
+    assert stored == event
