@@ -28,6 +28,8 @@ from scheduler.model.redaction import PLACEHOLDER
 DISTINCTIVE_LENGTH_MIN: Final = 4
 """A shorter text occurs in too many words, so it is hidden only where it stands alone."""
 
+_NUMBER_MIN: Final = 100_000
+"""A smaller number in a history is one that the clients wrote, even if it equals a secret."""
 _FREE_FIELDS: Final = frozenset({"text", "error", "stderr", "output", "label", "value", "evidence", "lesson"})
 """The fields in which even a single word comes from the scenario or its system. Elsewhere, it is an ID or a code."""
 
@@ -152,6 +154,8 @@ def _hide_in(value: Any, redactor: _Redactor, is_free: bool) -> Any:
     if isinstance(value, str) and (is_free or " " in value) and (hidden := hide(value)) != value:
         redactor.originals[hidden] = value
         return hidden
+    if is_free and isinstance(value, int) and value >= _NUMBER_MIN and str(value) in redactor.secrets:
+        return PLACEHOLDER
     return value
 
 

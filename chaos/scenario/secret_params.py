@@ -54,7 +54,8 @@ def in_contents(contents: Collection[str], params: Params) -> set[str]:
 
 def check_names(objects: Iterable[Json], params: Params, source: str) -> None:
     """Raise ScenarioInvalid if a secret is part of a name. Names are in every ID and file name of a run."""
-    names = [[document.get("name"), value_at(document, "metadata.name")] for document in objects]
+    named = (document for document in objects if document.get("kind") not in ("Secret", "ConfigMap"))
+    names = [[document.get("name"), value_at(document, "metadata.name")] for document in named]
     for name in sorted(references(names)):
         if isinstance(params.get(name), Secret):
             message = f"{source}: the secret parameter {name} is part of a name, where it cannot be hidden"

@@ -6,6 +6,7 @@ before it runs. Where versions of Compose resolve a path differently, every cand
 
 from __future__ import annotations
 
+import base64
 import os
 import re
 import stat
@@ -172,7 +173,10 @@ def _scalars(roots: Sequence[yaml.Node]) -> Iterator[str]:
             continue
         seen.add(node)
         if isinstance(node, yaml.ScalarNode):
-            yield _text(node)
+            yield node.value
+            if node.tag == f"{_TAG}binary":
+                with suppress(ValueError):
+                    yield base64.b64decode(node.value).decode(errors="replace")
         elif isinstance(node, yaml.MappingNode):
             stack += (part for entry in node.value for part in entry)
         else:
