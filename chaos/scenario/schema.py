@@ -491,8 +491,9 @@ def _with_system(scenario: Scenario, source: str, confined: bool) -> Scenario:
         files=tuple(_job_file(file, source, confined) for file in system.files),
         scripts=tuple(_job_file(file, source, confined) for file in system.scripts),
     )
-    if not parse_seconds(system.timeout, f"{source}: system.timeout"):
-        raise ScenarioInvalid(f"{source}: system.timeout must be longer than zero")
+    for name, limit in (("timeout", system.timeout), ("converge_timeout", system.converge_timeout)):
+        if limit is not None and not parse_seconds(limit, f"{source}: system.{name}"):
+            raise ScenarioInvalid(f"{source}: system.{name} must be longer than zero")
     if clients is not None:
         _check_judgeable(clients, system, scenario.expect.check, source)
     parse_seconds(system.start_period, f"{source}: system.start_period")

@@ -404,7 +404,8 @@ class Deployment:
         is_unplaced = job.counts.waiting > job.counts.backing_off and allocation.waiting
         # A node that shuts down stops its workloads, and one without a restart policy then stays down.
         is_lost = allocation.state in ("lost", "stopped") or await self._has_missing_volume(allocation.node)
-        return Obstacle(text, _SKERRY_FAILED if is_unplaced or is_lost else "", allocation.id)
+        excuse = _SKERRY_FAILED if is_unplaced or is_lost else ""
+        return Obstacle(text, excuse, allocation.id, allocation.probe_failure or "")
 
     async def _describe_state(self, allocation: Allocation) -> str:
         """Ask the node, because the replicas list an attempt as running while its process exits and restarts."""
@@ -452,7 +453,7 @@ class Deployment:
             )
         output = excerpt(done.stderr or done.stdout)
         text = f"the ready command exited with {done.code} in {allocation}: {output}"
-        return Obstacle(text, member=allocation) if done.code else None
+        return Obstacle(text, member=allocation, response=output) if done.code else None
 
     async def remove(self) -> bool:
         """Stop the jobs, and remove the volumes and all other objects. Return whether everything is gone."""

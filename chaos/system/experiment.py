@@ -2,7 +2,7 @@
 
 1. Start: deploy, set up, wait until the system is ready, and warm up the clients. Only then does the run's clock start.
 2. Load: the clients work while the faults happen.
-3. Recovery: wait until the system is ready again, and each kind of operation has succeeded.
+3. Recovery: wait until the system is ready again, and each kind of operation works as well as before.
 4. Convergence: with no more writes, run the model's ending, such as final reads until the members agree.
 """
 
@@ -13,6 +13,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Final
@@ -43,6 +44,7 @@ from chaos.system.generators.base import Generator
 from chaos.system.log_limits import OutputLine
 from chaos.system.logs import LogCollector
 from chaos.system.pool import PROCESSES_MAX, ClientPool
+from chaos.system.reliability import ReliabilityCheck
 from chaos.system.schema import Clients, System
 from chaos.system.waiting import Obstacle, Wait
 from chaos.trace.events import Trace
@@ -52,6 +54,7 @@ from chaos.trace.sentence import pluralise
 from chaos.verdict.claims import COMPLETE_HISTORY, CONVERGED, RECOVERED, STATUS_OF, Claim
 from chaos.verdict.exits import MemberExits
 from chaos.verdict.full_disks import UNNOTICED, has_other_cause, has_target_reacted, have_operations_failed
+from chaos.verdict.progress import ProgressDeadline, RecoveryDeadline
 from chaos.verdict.stalls import Deadline, StallMeter, now_s
 from chaos.verdict.steps import failed_step
 from cluster.constant_functions import always_empty
@@ -142,6 +145,8 @@ class SystemExperiment:
         self._possible_tasks: set[str] = set()
         """The members that may be one-off tasks even if a network fault aims at them, because a pattern chose them."""
         self._is_ready = False
+        self._is_working = False
+        self._load_began_unix_s = math.inf
         self._proofs: Callable[[], Iterable[Proof]] = always_empty
         self._logs = LogCollector(
             StatusReader(backend.api), self._deployment.jobs, self._fault_times_s, self._deployment.spec_at
@@ -239,6 +244,19 @@ class SystemExperiment:
     def _new_wait(self, extra_s: float = 0) -> Wait:
         return Wait(Deadline(parse_seconds(self._system.timeout, "system.timeout") + extra_s, self._stalls), self._say)
 
+    def _wait_after_faults(self, deadline: ProgressDeadline) -> Wait:
+        """Start the wait that the members' log lines and responses go to from now on."""
+        routine = self._logs.texts_between(self._load_began_unix_s, min(self._fault_times_s(), default=math.inf))
+        wait = Wait(deadline, self._say, routine)
+        self._logs.on_line = wait.look_for_progress
+        if self._pool is not None:
+            self._pool.on_failure = partial(wait.look_for_progress, is_response=True)
+        return wait
+
+    def _new_recovery_wait(self) -> Wait:
+        limit_s = parse_seconds(self._system.timeout, "system.timeout")
+        return self._wait_after_faults(RecoveryDeadline(limit_s, self._stalls))
+
     async def _prepare(self, step: Callable[[Wait], Awaitable[bool]], failure: str) -> bool:
         wait = self._new_wait()
         async with self._deployment.pausing(wait.deadline):
@@ -267,6 +285,7 @@ class SystemExperiment:
         `proofs` returns the record of each fault so far. The resulting claims are kept for `judge`.
         """
         self._proofs = proofs
+        self._load_began_unix_s = time.time()
         pool, done = self._pool, asyncio.Event()
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self.members.run(done))
@@ -281,7 +300,7 @@ class SystemExperiment:
             self._set_recovery_goal()
             self._claims.append(await self._with_changes(await self._recover()))
             if pool is not None and pool.generator.has_ending:
-                self._claims.append(await self._converge(pool))
+                self._claims.append(await self._converge(pool, self._claims[-1]))
             if background is not None:
                 background.cancel()
             done.set()
@@ -335,7 +354,7 @@ class SystemExperiment:
 
     async def _recover(self) -> Claim:
         """Decide whether the system recovers, and whether that lasts."""
-        wait = self._new_wait()
+        wait = self._new_recovery_wait()
         while (claim := await self._wait_until_working(wait)).status == "held":
             current = await self._deployment.incarnations()
             if not (watch_s := self._time_to_stability_s(current)):
@@ -344,11 +363,27 @@ class SystemExperiment:
             if member := await self._first_restart(current, watch_s):
                 wait.report(Obstacle(f"{member_name(member)} has not stayed up for {STABLE_S:.0f} s", member=member))
                 continue
-            confirmation = await self._wait_until_working(self._new_wait())
+            wait = self._new_recovery_wait()
+            confirmation = await self._wait_until_working(wait)
             if confirmation.status == "held":
                 break
             return replace(confirmation, summary=f"the recovery did not last; {confirmation.summary}")
-        return claim
+        return await self._with_success_rates(claim, wait) if claim.status == "held" else claim
+
+    async def _with_success_rates(self, recovered: Claim, wait: Wait) -> Claim:
+        """Return the claim about the recovery in the light of how often the operations succeed."""
+        if self._pool is None:
+            return recovered
+        proofs = [proof for proof in self._proofs() if proof.began_s]
+        first_fault_s = min((proof.injecting_s or proof.began_s for proof in proofs), default=now_s())
+        healed_s = max((proof.healed_s for proof in proofs), default=now_s())
+        async with self._deployment.pausing(wait.deadline):
+            obstacle = await ReliabilityCheck(self._pool, wait, self._stalls, (first_fault_s, healed_s)).run()
+        if obstacle is None:
+            return recovered
+        wait.report(obstacle)
+        summary = f"the system did not work as before within {self._system.timeout} after the faults: {obstacle.text}"
+        return wait.claim(RECOVERED, summary, is_met=False)
 
     async def _wait_until_working(self, wait: Wait) -> Claim:
         async def works() -> bool:
@@ -358,7 +393,7 @@ class SystemExperiment:
             return self._pool is None or await self._pool.recover(wait)
 
         async with self._deployment.pausing(wait.deadline):
-            is_working = bool(await wait.deadline.wait_for(works()))
+            is_working = self._is_working = bool(await wait.deadline.wait_for(works()))
         if is_working:
             operations = ", and each kind of operation worked" if self._pool else ""
             summary = f"the system was ready{operations} {wait.deadline.elapsed_s:.1f} s after the load ended"
@@ -390,16 +425,20 @@ class SystemExperiment:
                 return restarted[0]
         return ""
 
-    async def _converge(self, pool: ClientPool[Generator]) -> Claim:
+    async def _converge(self, pool: ClientPool[Generator], recovered: Claim) -> Claim:
         if not self._is_ready:  # a system that is still recovering may lack data that it has not lost
             return Claim(CONVERGED, "liveness", "undecided", "there were no final reads, as the system was not ready")
         if pool.clients.settle_s:
             self._say(f"waiting for {pool.clients.settle_s:g} s (clients.settle)")
         await asyncio.sleep(pool.clients.settle_s)
         self._say("reading the final state")
-        wait = self._new_wait()
+        wait = self._wait_after_faults(ProgressDeadline(self._system.converge_timeout_s(pool.clients), self._stalls))
         async with self._deployment.pausing(wait.deadline):
             claim, self._why_reads_not_final, self._disputed_writes = await pool.generator.finish(wait)
+        if recovered.status == "undecided" and not self._is_working:
+            excuse = "the system may still have been recovering"
+            self._why_reads_not_final = self._why_reads_not_final or excuse
+            return claim.excused(excuse)
         return claim
 
     def _fault_times_s(self) -> list[float]:

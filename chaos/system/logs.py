@@ -78,6 +78,8 @@ class LogCollector:
         self._following: asyncio.Task[None] | None = None
         self._polling = asyncio.Lock()
         self._lines_added = 0
+        self.on_line: Callable[[str, str], None] | None = None
+        """Is called with the allocation and the text of each new line."""
         self.unlisted_jobs = set(jobs)
         """The jobs that no replica returned at the end. They may have attempts of which nothing is known."""
 
@@ -109,6 +111,15 @@ class LogCollector:
         logs = [log for log in self._logs.values() if log.allocation == allocation]
         omissions = (entry for log in logs for entry in log.entries if isinstance(entry, Omission))
         return bool(logs) and not any(entry.at <= until_s and since_s <= entry.until for entry in omissions)
+
+    def texts_between(self, since_s: float, until_s: float) -> list[str]:
+        """Return what is known to have been logged between two Unix times."""
+        return [
+            line.text.removeprefix(log.prefix)
+            for log in self._logs.values()
+            for line in log.lines()
+            if since_s <= line.at < until_s
+        ]
 
     async def catch_up(self) -> None:
         """Read now. The cluster forgets an allocation and its log as soon as a scale-down has stopped it."""
@@ -174,6 +185,8 @@ class LogCollector:
         log.entries.append(OutputLine(log.allocation, progress.number, stream, log.prefix + text, at, line.earliest))
         progress.last_line_s[stream] = at
         self._lines_added += 1
+        if self.on_line is not None:
+            self.on_line(log.allocation, text)
 
     def _shorten(self) -> None:
         shorten(list(self._logs.values()), self._faults_s(), LINES_MAX)

@@ -39,6 +39,8 @@ TIMEOUT_FACTOR_MAX: Final = 8
 """Outside the load, each timeout doubles the next one. A slow start or a large read is no failure of the system."""
 DEFECTS_MAX: Final = 3
 """After this many defects in a row, there is no point in waiting for a client."""
+SLOW_S: Final = 0.2
+"""Few timeouts are shorter than this."""
 JUST_BEFORE_S: Final = 1.0
 READ_ATTEMPTS: Final = 3
 """A member serves reads if one of this many in a row succeeds."""
@@ -101,6 +103,14 @@ class Step(NamedTuple):
     argument: Any = None
     key: str = KEY
     outlasts_pauses: bool = False
+
+
+class Sample(NamedTuple):
+    """An outcome that counts towards a success rate. It `is_slow` if some timeout may have ended the operation."""
+
+    ended_s: float
+    failure: Obstacle | None = None
+    is_slow: bool = False
 
 
 class _Attempt(NamedTuple):
@@ -193,7 +203,7 @@ class ClientPool(Generic[G]):
         self._run = run
         self.rng = rng
         self._paused_s = paused_s
-        self._period_s = 1 / parse_rate(clients.rate, "clients.rate")
+        self.period_s = 1 / parse_rate(clients.rate, "clients.rate")
         self.timeout_s = parse_seconds(clients.timeout, "clients.timeout")
         self.processes: list[Process] = []
         self.process_numbers = itertools.count()
@@ -205,6 +215,10 @@ class ClientPool(Generic[G]):
         """The allocations at which each operation has succeeded in the current phase."""
         self._failures: defaultdict[str, dict[Process, Obstacle]] = defaultdict(dict)
         """Describes the last failure of each function in each process."""
+        self.samples: defaultdict[str, defaultdict[str, list[Sample]]] = defaultdict(lambda: defaultdict(list))
+        """By function and allocation. Refusals under contention are left out."""
+        self.on_failure: Callable[[str, str], None] | None = None
+        """Is called with the allocation and the error of each operation that did not succeed."""
         self._fastest_s: dict[str, float] = {}
         """The shortest time in which each operation has succeeded."""
         self._first_allocations: set[str] = set()
@@ -356,10 +370,10 @@ class ClientPool(Generic[G]):
         ]
 
         async def work(process: Process) -> None:
-            due_s = now_s() + self.rng.random() * self._period_s
+            due_s = now_s() + self.rng.random() * self.period_s
             try:
                 while not await is_set_within(stop, due_s - now_s()) and not self.is_full and process in self.processes:
-                    due_s = max(due_s, now_s()) + self._period_s
+                    due_s = max(due_s, now_s()) + self.period_s
                     await self._take_turn(process)
                     if not have_faults_begun():
                         await self.generator.look_for_late_member(process)
@@ -415,7 +429,9 @@ class ClientPool(Generic[G]):
             connection.failures = 0 if outcome.type == "ok" else connection.failures + 1
             if outcome.type == "info":
                 await self.disconnect(process)
+        samples = self.samples[step.function][process.allocation]
         if outcome.type == "ok":
+            samples.append(Sample(now_s()))
             self._fastest_s[step.function] = min(now_s() - invoked_s, self._fastest_s.get(step.function, math.inf))
             self._failures[step.function].pop(process, None)
             if self.generator.note_success(process, step, value):
@@ -424,6 +440,11 @@ class ClientPool(Generic[G]):
         else:
             failure = Obstacle(process.describe_failure(), process.excuse, process.allocation)
             self._failures[step.function][process] = failure
+            if not is_contended:
+                is_slow = now_s() - invoked_s > SLOW_S + self._fastest_s.get(step.function, 0)
+                samples.append(Sample(now_s(), failure, is_slow or outcome.delivery == "timeout"))
+            if self.on_failure is not None:
+                self.on_failure(process.allocation, outcome.describe())
         await self.generator.follow_up(process, step, outcome, timeout_s)
         return outcome
 
@@ -498,7 +519,7 @@ class ClientPool(Generic[G]):
 
     def has_exercised(self, fault: Proof) -> bool:
         """Return whether a client worked during a fault, or just before the fault stopped the client itself."""
-        just_before_s = (fault.injecting_s or fault.began_s) - max(JUST_BEFORE_S, 2 * self._period_s)
+        just_before_s = (fault.injecting_s or fault.began_s) - max(JUST_BEFORE_S, 2 * self.period_s)
         if fault.is_admin:  # it may be over in an instant, and what it starts goes on
             return any(
                 attempt.began_s <= fault.healed_s and attempt.ended_s >= just_before_s for attempt in self._attempts

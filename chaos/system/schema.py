@@ -29,6 +29,7 @@ from scheduler.model.units import format_memory, parse_memory_bytes
 
 SCRIPTS_DIRECTORY = "/scripts"
 SCRIPTS_BYTES_MAX = 256 << 10
+CONVERGE_TIMEOUT_S = 30.0
 REDELIVERY_S = 35.0
 """By default, SQS and NATS JetStream deliver an unacknowledged message again after 30 s."""
 
@@ -52,7 +53,9 @@ class System(Struct, frozen=True, forbid_unknown_fields=True):
     ready: Command | dict[str, Command] = field(default_factory=dict)
     """A shell command that must succeed in every allocation, or one for each job."""
     timeout: Duration = "120s"
-    """The limit on each of the waits: for the start, for the recovery, and for the members to converge."""
+    """The limit on the start, and on a recovery that shows no progress."""
+    converge_timeout: Duration | None = None
+    """The limit on the final reads. See `converge_timeout_s` for the default."""
     start_period: Duration = "0s"
     """The longest wait before the run for the members without a readiness check to open a port or complete."""
     roles: Annotated[dict[str, Command], Meta(max_length=8)] = field(default_factory=dict)
@@ -73,6 +76,13 @@ class System(Struct, frozen=True, forbid_unknown_fields=True):
     def disk_bytes(self) -> int:
         """The value of `disk_size`."""
         return parse_memory_bytes(self.disk_size)
+
+    def converge_timeout_s(self, clients: Clients) -> float:
+        """Return the value of `converge_timeout`. By default, a queue also has the time for a redelivery."""
+        if self.converge_timeout is not None:
+            return parse_seconds(self.converge_timeout, "system.converge_timeout")
+        default_s = CONVERGE_TIMEOUT_S + (REDELIVERY_S if clients.delivery else 0)
+        return min(default_s, parse_seconds(self.timeout, "system.timeout"))
 
     def ready_command(self, job: str) -> str | None:
         """Return the `ready` command for the allocations of a job."""

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from chaos.system.connections import excerpt
 from chaos.trace.members import member_name
 from chaos.verdict.claims import Claim
+from chaos.verdict.progress import ProgressReader
 from chaos.verdict.stalls import Deadline, now_s
 
 FIRST_PROGRESS_S: Final = 3.0
@@ -23,21 +25,27 @@ class Obstacle(Struct, frozen=True):
     Attributes:
         excuse: Why that may not be the system's fault.
         member: The name or allocation ID of the member that the wait is for, if any.
+        response: What that member answered to a readiness check.
     """
 
     text: str
     excuse: str = ""
     member: str = ""
+    response: str = ""
 
 
 class Wait:
     """One phase of an experiment.
 
+    Args:
+        routine: See `ProgressReader`.
+
     Attributes:
         obstacle: The latest one.
     """
 
-    def __init__(self, deadline: Deadline, say: Callable[[str], None]) -> None:
+    def __init__(self, deadline: Deadline, say: Callable[[str], None], routine: Iterable[str] = ()) -> None:
+        self._progress = ProgressReader(routine)
         self.deadline = deadline
         self.obstacle = Obstacle("nothing has responded")
         self._say = say
@@ -46,11 +54,16 @@ class Wait:
     def report(self, obstacle: Obstacle) -> None:
         """Record why the wait goes on, and tell the user from time to time."""
         self.obstacle = obstacle
+        self.look_for_progress(obstacle.member, obstacle.response, is_response=True)
         if now_s() >= self._say_at_s:
             self._say_at_s = now_s() + PROGRESS_S
-            self._say(
-                f"waiting for the system, {self.deadline.remaining_s:.0f} s of system.timeout left: {obstacle.text}"
-            )
+            time_left = f"{self.deadline.remaining_s:.0f} s of {self.deadline.setting} left"
+            self._say(f"waiting for the system, {time_left}: {obstacle.text}")
+
+    def look_for_progress(self, member: str, text: str, *, is_response: bool = False) -> None:
+        """Tell the deadline if a member's log line or response shows progress."""
+        if sign := self._progress.read(member, text, is_response=is_response):
+            self.deadline.note_progress(sign, f"{member_name(member)}: {excerpt(text.encode())}")
 
     def claim(self, name: str, summary: str, *, is_met: bool) -> Claim:
         """Return the claim that the wait ended in time."""

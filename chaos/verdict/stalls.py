@@ -18,7 +18,7 @@ import os
 from bisect import bisect_left
 from collections.abc import Awaitable, Iterator
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import ClassVar, Final, Literal, TypeVar
 
 from chaos.verdict.claims import Claim
 
@@ -30,6 +30,8 @@ OVERLOAD_SHARE: Final = 0.7
 """With this share of a period stalled, requests time out and their retries pile up."""
 
 T = TypeVar("T")
+Sign = Literal["busy", "advancing"]
+"""A sign of progress. A `busy` system says that it is working. An `advancing` one also shows that it gets further."""
 
 
 def now_s() -> float:
@@ -134,7 +136,7 @@ def describe_stall(stall_s: float, period_s: float) -> str:
 
 
 class Deadline:
-    """A time limit that starts now. The wait is extended by the stall, up to twice the limit.
+    """A time limit that starts now. The wait is extended by the stall, up to `stretch_max` times the limit.
 
     What still has not happened after the full extension is the system's failure. What happens only during the extension
     is undecided, because starvation never earns a pass.
@@ -143,10 +145,15 @@ class Deadline:
         paused_s: Time that does not count, because Skerry itself kept the system waiting.
     """
 
+    stretch_max: ClassVar[int] = 2
+    setting: ClassVar[str] = "system.timeout"
+    """The key that sets the limit, if the wait is for a system."""
+
     def __init__(self, limit_s: float, stalls: StallMeter) -> None:
         self.paused_s = 0.0
         self._paused_stall_s = 0.0
         self._limit_s = limit_s
+        self._allowed_s = limit_s
         self._stalls = stalls
         self._started_s = now_s()
 
@@ -158,7 +165,7 @@ class Deadline:
     @property
     def remaining_s(self) -> float:
         """The time left, unless the machine stalls again."""
-        return max(0.0, self._limit_s + min(self._stall_s, self._limit_s) - self.elapsed_s)
+        return max(0.0, min(self._allowed_s - self._unstalled_s, self.stretch_max * self._limit_s - self.elapsed_s))
 
     @property
     def has_passed(self) -> bool:
@@ -175,6 +182,13 @@ class Deadline:
     @property
     def _stall_s(self) -> float:
         return self._stalls.since(self._started_s) - self._paused_stall_s
+
+    @property
+    def _unstalled_s(self) -> float:
+        return self.elapsed_s - self._stall_s
+
+    def note_progress(self, sign: Sign, description: str) -> None:
+        """Take note that the system is getting closer. Only the deadlines after the faults care."""
 
     def pause_since(self, start_s: float) -> None:
         """Do not count the time from `start_s` until now, nor its stall."""

@@ -1,8 +1,11 @@
 """Bugs that crash a member, or stop part of the service for good. Every answer that they give is right."""
 
+import itertools
 import os
+import random
 import signal
 import threading
+import time
 
 from .store import DATA, PRIMARY, READY, WRITES, GossipStore, Message, Session, entry_of, fail, info, ok
 from .witness import Witness
@@ -57,6 +60,15 @@ class AcknowledgementsLost(ReadOnlyForever):
     def execute_broken(self, request: Message) -> Message:
         self.commit(entry_of(request))
         return info("replication timed out")
+
+
+class HalfOfWritesFail(ReadOnlyForever):
+    """After a fault, half of the connections in the primary's pool stay dead."""
+
+    def execute_broken(self, request: Message) -> Message:
+        if random.getrandbits(1):
+            return fail("the connection is closed")
+        return Witness.execute(self, request)
 
 
 class PollsStall(Witness):
@@ -120,6 +132,16 @@ class RecoveryHangs(Witness):
     def on_restart(self) -> None:
         self.report("recovery hangs")
         hang()
+
+
+class RecoverySpins(Witness):
+    """A restarted backup retries its recovery in a busy loop, and logs each attempt."""
+
+    def on_restart(self) -> None:
+        self.report("recovery spins")
+        for attempt in itertools.count(1):
+            print(f"{time.time():.3f} replaying the journal, attempt {attempt}", flush=True)
+            sum(range(10_000_000))
 
 
 class ReadyButDeaf(Witness):

@@ -44,6 +44,28 @@ class SlowRecovery(Store):
         time.sleep(DELAY_S)
 
 
+class LongReplay(Store):
+    """A killed member replays its journal for longer than the system's timeout, and logs its progress."""
+
+    def on_restart(self) -> None:
+        for segment in range(30):
+            print(f"replayed {segment} of 30 segments", flush=True)
+            time.sleep(0.5)
+
+
+class ShedsWrites(Store):
+    """Each member refuses every other write, with or without a fault."""
+
+    writes = 0
+
+    def respond(self, request: Message, session: Session) -> Message:
+        if request["f"] in WRITES:
+            self.writes += 1
+            if self.writes % 2:
+                return fail("too many requests")
+        return super().respond(request, session)
+
+
 class WritesResumeLate(Store):
     """A restarted primary is ready at once, but refuses writes for some seconds."""
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import ClassVar, Final, NamedTuple, get_args
 
 from chaos.errors import ScenarioInvalid
@@ -57,6 +57,8 @@ class Generator(Operations):
     """Whether processes must probe one at a time, because they would spoil each other's operations."""
     uses_hold: ClassVar[bool] = False
     uses_standbys: ClassVar[bool] = False
+    fed_by: ClassVar[Mapping[str, str]] = {}
+    """The functions that may time out unless another function, at any member, gives them something to return."""
     has_ending = False
     """Whether the run calls `finish`."""
 
@@ -180,6 +182,19 @@ class Generator(Operations):
         async with self._turn:
             for step in self.probe(process) if is_needed() else ():
                 await self.pool.probe_once(process, step, wait)
+
+    async def sample(self, process: Process, wanted: Sequence[str], wait: Wait) -> list[str]:
+        """Let a process help to measure the success rates of some functions. Return the functions that it performed."""
+        performed = []
+        async with self._turn:
+            for step in self.probe(process):
+                await self.pool.probe_once(process, step, wait)
+                performed.append(step.function)
+        return performed
+
+    def may_refuse_by_design(self, function: str) -> bool:
+        """Return whether a healthy system may refuse a function more and more often, as its data changes."""
+        return False
 
     async def outlast_load(self) -> None:
         """Work from the end of the load until cancelled, which is after `finish`."""

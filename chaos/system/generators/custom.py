@@ -24,6 +24,8 @@ from chaos.system.schema import Clients, Function
 from chaos.system.waiting import Obstacle, Wait
 from chaos.trace.sentence import join_names
 from chaos.verdict.claims import CONVERGED
+from chaos.verdict.stalls import now_s
+from chaos.verdict.success_rates import RUN_MIN
 
 
 class CustomGenerator(Generator):
@@ -80,6 +82,25 @@ class CustomGenerator(Generator):
         for name in self.probed:
             if name in process.functions or not self._operations[name].weight:
                 yield self.step(name)
+
+    async def sample(self, process: Process, wanted: Sequence[str], wait: Wait) -> list[str]:
+        """See `Generator.sample`. It also tries the other functions, as a withdrawal may need a deposit."""
+        steps = list(self.probe(process))
+        self.pool.rng.shuffle(steps)  # or a system that refuses every other request would always refuse the same one
+        if any(self._has_just_failed(name, process) for name in wanted):
+            # Only the load's mix is known to keep the functions in balance.
+            unweighted = [step for step in steps if not self._operations[step.function].weight]
+            steps = [self.next_step(process, now_s()), *unweighted]
+        for step in steps:
+            await self.pool.probe_once(process, step, wait)
+        return [step.function for step in steps]
+
+    def _has_just_failed(self, function: str, process: Process) -> bool:
+        return any(sample.failure for sample in self.pool.samples[function][process.allocation][-RUN_MIN:])
+
+    def may_refuse_by_design(self, function: str) -> bool:
+        """See `Generator.may_refuse_by_design`. For example, seats sell out."""
+        return True
 
     def step(self, function: str) -> Step:
         """Return an operation with a new argument."""

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
+from collections.abc import Mapping
+from typing import Any, ClassVar
 
 from msgspec.structs import replace
 
@@ -29,6 +30,7 @@ class LogGenerator(SetGenerator):
     """Append growing values, and track which of them each poller has received."""
 
     read_under_load = "poll"
+    fed_by: ClassVar[Mapping[str, str]] = {"poll": "append"}
 
     def __init__(self, pool: ClientPool[Generator]) -> None:
         super().__init__(pool)

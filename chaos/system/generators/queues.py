@@ -6,8 +6,8 @@ import asyncio
 import itertools
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
-from typing import Final
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import ClassVar, Final
 
 from msgspec.structs import replace
 
@@ -56,6 +56,7 @@ class QueueGenerator(Generator):
 
     has_ending = True
     uses_standbys = True
+    fed_by: ClassVar[Mapping[str, str]] = {"dequeue": "enqueue", "ack": "enqueue"}
 
     def __init__(self, pool: ClientPool[Generator]) -> None:
         super().__init__(pool)
@@ -237,11 +238,18 @@ class QueueGenerator(Generator):
         if self._crossed_s < first_fault_s:  # slow deliveries can hide that from the warm-up
             self._merge_keys()
         super().count_serving(first_fault_s)
+        if self._has_ack:  # a queue may prefer one consumer, so only one is sure to have enough acks for a success rate
+            self.pool.serving["ack"] = 1
 
     async def recover(self, wait: Wait) -> bool:
         """Also wait until each key accepts messages, and the consumers receive messages again."""
         self.receivers.clear()
         return await super().recover(wait) and await _Recovery(self, wait, self._first_fault_s).run()
+
+    async def sample(self, process: Process, wanted: Sequence[str], wait: Wait) -> list[str]:
+        """See `Generator.sample`. A consumer that has shown enough leaves the messages to the others."""
+        functions = ("enqueue",) if "enqueue" in process.functions else ("dequeue", "ack")
+        return [] if set(wanted).isdisjoint(functions) else await super().sample(process, wanted, wait)
 
     async def finish(self, wait: Wait) -> Ending:
         """See `Generator.finish`."""
@@ -429,7 +437,7 @@ class _Drain:
         if self._pool.is_full:
             return Obstacle("the queue was not drained", "the history grew too large")
         if self._delivering:
-            excuse = "new messages were still arriving; raise system.timeout" if self._is_progressing() else ""
+            excuse = "new messages were still arriving; raise system.converge_timeout" if self._is_progressing() else ""
             return Obstacle("the queue is not empty", excuse)
         everywhere = set().union(*self._queue.served.values())
         for key in self._queue.keys:

@@ -41,6 +41,7 @@ PAUSE_S_MIN: Final = 0.1
 PAUSE_S_MAX: Final = 2.0
 VALUES_PER_S_MAX: Final = 20_000
 """Limits how fast repeated reads of a large set make the history grow."""
+BASELINE_READS: Final = 8
 WRITES_SHOWN: Final = 5
 AGREEMENTS: Final = 3
 AGREEMENTS_IF_UNSTEADY: Final = 20
@@ -141,6 +142,8 @@ class ReadableGenerator(Generator):
         # The member that served first may have lost its role while the others were starting.
         await for_all(self._writers, lambda writer: self._confirm(writer, self._writes[0], wait))
         await for_all(self.readers, lambda reader: self._confirm(reader, "read", wait))
+        if self.read_under_load != "read":
+            await for_all(self.readers, lambda reader: self._measure_reads(reader, wait))
         await for_all(self.pollers, lambda poller: self._confirm(poller, "poll", wait))
         while silent := self.pool.silent_processes():
             wait.report(Obstacle(f"a client has not answered {silent[0].describe_failure()}"))
@@ -162,6 +165,13 @@ class ReadableGenerator(Generator):
             if (await self.try_once(process, function, wait)).type == "ok":
                 return
 
+    async def _measure_reads(self, reader: Process, wait: Wait) -> None:
+        """Find out how often reads succeed, which a load without reads does not show."""
+        until_s = now_s() + wait.deadline.remaining_s / 4
+        for _ in range(BASELINE_READS):
+            if reader.allocation in self.pool.working["read"] and now_s() < until_s:
+                await self.try_once(reader, "read", wait)
+
     def count_serving(self, first_fault_s: float) -> None:
         """See `Generator.count_serving`."""
         self.pool.count_serving((*self.model.reads, self._writes[0]), first_fault_s)
@@ -169,7 +179,7 @@ class ReadableGenerator(Generator):
     async def recover(self, wait: Wait) -> bool:
         """Probe until each operation works again. Returns as `warm_up` does.
 
-        Writes must succeed at as many members as before the faults. The final reads check that for reads.
+        Writes must succeed at as many members as before the faults. `ReliabilityCheck` covers the reads.
         """
         # Reads come first, because a new write would hide the loss of a register's last value.
         if self.read_under_load == "read":
@@ -237,6 +247,26 @@ class ReadableGenerator(Generator):
                 task.cancel()
         return bool(working)
 
+    async def sample(self, process: Process, wanted: Sequence[str], wait: Wait) -> list[str]:
+        """See `Generator.sample`."""
+        functions = [function for function in wanted if function in self._writes and function in process.functions]
+        if "read" in wanted and process in self.readers:
+            functions.append("read")
+        if not functions:
+            return []
+        function = self.pool.rng.choice(functions)
+        await self._sample_once(process, function, wait)
+        return [function]
+
+    async def _sample_once(self, process: Process, function: str, wait: Wait) -> None:
+        if function != "read":
+            load_key = self.next_step(process, now_s()).key  # a member may serve only some of the keys
+            await self.try_once(process, function, wait, load_key)
+            return
+        key = next(key for key in reversed(self.keys) if self.is_written(key))
+        result = (await self.try_once(process, function, wait, key)).value
+        await asyncio.sleep(len(result) * len(self.readers) / VALUES_PER_S_MAX if isinstance(result, list) else 0)
+
     # The final reads.
 
     async def finish(self, wait: Wait) -> Ending:
@@ -292,6 +322,8 @@ class FinalReads:
         self._compared: dict[str, dict[str, Any]] = {}
         """The results that were compared last."""
         self._changed_s = -math.inf
+        self._seen: dict[tuple[str, str], set[Any]] = {}
+        """All values that each member has returned, by key and member."""
         self._agreements = Counter[str]()
         self._agreements_needed = AGREEMENTS if generator.model.result_type == list[int] else 1
         self._answering: set[str] = set()
@@ -330,12 +362,14 @@ class FinalReads:
         `obstacle` is None if the members agree with each other, but all lack some writes.
         """
         deadline = self._wait.deadline
-        is_changing = now_s() - self._changed_s < deadline.elapsed_s / 2
         why_not_final = ""
         if not timed_out or any(key not in self._compared for key in self._open):
             why_not_final = "not every member could be read"
-        elif is_changing or not self._shows_last_write():  # a starved system may only be behind
+        elif self._is_recent(self._changed_s) or not self._shows_last_write():  # the system may only be behind
             why_not_final = deadline.excuse
+        if obstacle is None and why_not_final:
+            summary = f"the members agree with each other, and lack some writes; but {why_not_final}"
+            return Ending(Claim(CONVERGED, "liveness", "undecided", summary), why_not_final)
         if obstacle is None:  # the model judges the missing writes
             summary = f"the members agree with each other; for the missing writes, see {self._generator.model.claim}"
             return Ending(Claim(CONVERGED, "liveness", "held", summary), why_not_final)
@@ -345,6 +379,9 @@ class FinalReads:
         ops = [op for call in shown for op in (call.invocation, call.completion) if op is not None]
         claim = replace(claim, evidence=tuple(" | ".join(row) for row in operation_rows(ops)))
         return Ending(claim.excused("" if timed_out else "a client does not work"), why_not_final, tuple(writes))
+
+    def _is_recent(self, at_s: float) -> bool:
+        return now_s() - at_s < self._wait.deadline.elapsed_s / 2
 
     def _disputed_writes(self) -> dict[int, Call]:
         """Return the writes whose values only some of the members and pollers returned, by their numbers."""
@@ -398,8 +435,8 @@ class FinalReads:
             excuse = next((reader.excuse for reader in unread if reader.excuse), "")
             text = f"the final read of {key} fails {unread[0].describe_failure()}"
             return Obstacle(text, excuse, unread[0].allocation)
-        if self._compared.get(key, results) != results:
-            self._changed_s = now_s()
+        for member, result in results.items():
+            self._note_values(key, member, set(result) if isinstance(result, list) else {result})
         for member, before in self._compared.get(key, {}).items():
             if isinstance(before, list) and len(results.get(member, before)) < len(before):
                 self._agreements_needed = AGREEMENTS_IF_UNSTEADY
@@ -414,6 +451,14 @@ class FinalReads:
         if self._agreements[key] >= self._agreements_needed:
             del self._open[key]
         return disagreement
+
+    def _note_values(self, key: str, member: str, values: set[Any]) -> None:
+        """Only a new value is progress. Results that flip back and forth never converge."""
+        seen = self._seen.setdefault((key, member), values)
+        if not values <= seen:
+            seen.update(values)
+            self._changed_s = now_s()
+            self._wait.deadline.note_progress("advancing", f"{member} returned new values")
 
     def _lagging_poller(self) -> Obstacle | None:
         pollers = self._generator.pollers
@@ -434,5 +479,5 @@ class FinalReads:
             return Obstacle(text, "the history grew too large")
         if not poller.received and not poller.failures:
             return Obstacle(text, "it did not work before the faults either")
-        excuse = "it was still catching up" if now_s() - poller.received_s < CATCHING_UP_S else poller.excuse
+        excuse = "it was still catching up" if self._is_recent(poller.received_s) else poller.excuse
         return Obstacle(text, excuse, poller.allocation)

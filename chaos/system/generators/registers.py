@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Mapping
 from typing import Any
 
@@ -55,6 +56,13 @@ class RegisterGenerator(ReadableGenerator):
         async with self._cas_turn:
             if len(self.pool.working["cas"]) < members and (await self.try_once(process, "write", wait)).type == "ok":
                 await self.try_once(process, function, wait)
+
+    async def _sample_once(self, process: Process, function: str, wait: Wait) -> None:
+        # Even a read would spoil another client's `cas`, by reporting an older value as the latest.
+        async with self._cas_turn if "cas" in self._writes else contextlib.nullcontext():
+            if function == "cas" and process.failures:  # a write with an unknown outcome may have changed the value
+                await self.try_once(process, "write", wait)
+            await super()._sample_once(process, function, wait)
 
     def is_written(self, key: str) -> bool:
         """See `ReadableGenerator.is_written`."""

@@ -18,6 +18,8 @@ pytestmark = [pytest.mark.root, pytest.mark.netns]
 IN_CI = (
     "recovery-replays-twice",
     "crash-on-rejoin",
+    "half-of-writes-fail",
+    "long-replay",
     "slow-gossip",
     "needs-setup",
     "queue-duplicates",

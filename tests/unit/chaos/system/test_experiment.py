@@ -469,7 +469,7 @@ def test_poller_that_misses_the_first_entry_fails(run):
 
 def test_huge_result_does_not_make_the_trace_unreadable(run):
     huge = Completed(0, b"123456789012345678\n" * 60_000, b"")
-    assert run(Cluster(always("all", huge)), SET).history.counts["unexpected"] == 1
+    assert run(Cluster(once("all", huge)), SET).history.counts["unexpected"] == 1
 
 
 def test_crash_of_a_program_is_not_excused_by_a_later_kill(run):
@@ -644,7 +644,6 @@ def claim_of(result, name):
         ("no-crash", SET, lambda: exiting(reason="signaled", signal=6), "db.0 exited with signal 6 (SIGABRT)"),
         ("no-crash", SET, lambda: exiting(reason="exited", code=0), "db.0 exited with code 0"),
         ("converged", SET, lambda: after_heal("all", EMPTY, IDS[1:]), "db.1 lacks"),
-        ("converged", SET, lambda: after_heal("all", REFUSED, IDS[1:]), "the final read of k0 fails in db.1"),
     ],
 )
 def test_each_claim_alone_fails_a_run_unless_it_is_waived(run, name, table, make, words, is_waived):
@@ -710,7 +709,7 @@ def test_standby_may_refuse_everything_and_change_places(run, table, refusal):
 
 @pytest.mark.parametrize(
     ("stall", "until_s", "verdict"),
-    [(0.2, 1000, "fail"), (0.8, 1000, "unknown"), (0.8, 7, "unknown"), (0.8, 3, "pass")],
+    [(0.2, 1000, "fail"), (0.8, 1000, "fail"), (0.97, 1000, "unknown"), (0.8, 7, "unknown"), (0.8, 3, "pass")],
 )
 def test_stall_excuses_only_a_miss_that_it_explains(run, stall, until_s, verdict):
     result = run(after_heal("append", REFUSED, until_s=until_s), SET, KILL, stall=stall)
@@ -1058,7 +1057,7 @@ def test_read_only_replica_that_started_late_is_no_standby(run):
         return REFUSED if id == IDS[1] and is_refused else None
 
     cluster = Cluster(hook)
-    assert run(cluster, SET, KILL.replace("100ms", "2s"), duration="2200ms").failed == ("converged",)
+    assert run(cluster, SET, KILL.replace("100ms", "2s"), duration="2200ms").failed == ("recovered", "converged")
 
 
 def test_final_reads_do_not_repeat_until_they_agree_by_chance(run):
@@ -1474,6 +1473,90 @@ class Services(Cluster):
 def test_correct_lock_or_queue_passes_although_an_allocation_is_killed(run, table):
     result = run(Services(), table, KILL)
     assert result.verdict == "pass", result.reasons
+
+
+LATE_KILL = KILL.replace("100ms", "400ms")
+OPERATIONS = [
+    (SET, "append"),
+    (SET, "all"),
+    (REGISTER, "read"),
+    (REGISTER, "cas"),
+    (LOG, "poll"),
+    (LOCK, "renew"),
+    (QUEUE, "append"),
+    (CUSTOM, "echo"),
+]
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "status"),
+    [(0, 0.9, "violated"), pytest.param(0, 0.55, "violated", marks=pytest.mark.slow), (0.4, 0.4, "held")],
+)
+@pytest.mark.parametrize(("table", "operation"), OPERATIONS, ids=[operation for _, operation in OPERATIONS])
+def test_operation_must_succeed_about_as_often_as_before(run, table, operation, before, after, status):
+    def refuse_some(*call):
+        share = after if cluster.is_healed else before
+        return REFUSED if call == (IDS[1], operation) and rng.random() < share else None
+
+    cluster, rng = Services(refuse_some), Random(1)
+    claim = claim_of(run(cluster, table, LATE_KILL, duration="600ms"), "recovered")
+    assert claim.status == status, claim.summary
+
+
+def test_system_that_works_only_in_bursts_has_not_recovered(run):
+    cluster = Cluster(lambda _, f: REFUSED if f == "append" and cluster.is_healed and now_s() % 0.6 < 0.4 else None)
+    assert run(cluster, SET, KILL, duration="2s").failed == ("recovered",)
+
+
+def test_success_rate_may_stay_low_until_just_before_the_deadline(run):
+    def refuse_most(_, operation):
+        return REFUSED if operation == "append" and cluster.is_healed and now_s() < 5 and rng.random() < 0.7 else None
+
+    cluster, rng = Cluster(refuse_most), Random(1)
+    assert run(cluster, SET, KILL).reasons == ()
+
+
+def test_member_that_serves_no_read_neither_recovers_nor_converges(run):
+    result = run(after_heal("all", REFUSED, IDS[1:]), SET, KILL)
+    assert result.failed == ("recovered", "converged")
+    assert "the final read of k0 fails in db.1" in result.reasons[1]
+
+
+@pytest.mark.parametrize("operation", ["ready", "append"])
+@pytest.mark.parametrize(
+    ("response", "logged", "until_s", "stall", "verdict"),
+    [
+        ("LOADING", "", 15, 0, "pass"),
+        ("LOADING", "", 1000, 0, "fail"),
+        ("LOADING", "", 1000, 0.85, "unknown"),
+        ("no", "replayed {} entries", 15, 0, "pass"),
+        ("no", "replayed {} entries", 1000, 0, "unknown"),
+        ("no", "recovery failed {} times", 15, 0, "fail"),
+        ("no", "recovery failed {} times", 1000, 0.85, "fail"),
+    ],
+)
+def test_only_progress_extends_the_recovery(run, operation, response, logged, until_s, stall, verdict):
+    def refuse(_, called):
+        if called != operation or not cluster.is_healed or now_s() > until_s:
+            return None
+        cluster.log.append({"stream": "stdout", "text": logged.format(len(cluster.log)), "t": 1000 + now_s()})
+        return Completed(111, response.encode(), b"")
+
+    cluster = Cluster(refuse)
+    assert run(cluster, SET, KILL, stall=stall).verdict == verdict
+
+
+@pytest.mark.parametrize("members", [IDS, IDS[1:]])
+@pytest.mark.parametrize(
+    ("limit", "stops_s", "verdict"), [("4s", 1000, "unknown"), ("90s", 1000, "pass"), ("9s", 2, "fail")]
+)
+def test_system_that_is_still_converging_at_its_limit_is_undecided(run, members, limit, stops_s, verdict):
+    def lag(member, operation):
+        visible = cluster.entries[: int(4 * min(now_s(), stops_s))]
+        return Completed(0, " ".join(visible).encode(), b"") if operation == "all" and member in members else None
+
+    cluster = Cluster(lag)
+    assert run(cluster, SET, KILL, system=f', converge_timeout = "{limit}"').verdict == verdict
 
 
 def test_contention_for_a_lock_is_no_outage(run):
