@@ -10,11 +10,14 @@ import signal
 from pathlib import Path
 from typing import Final
 
+from msgspec.structs import replace
+
 from chaos.history.formats import CLIENTS_FILE
 from chaos.redaction import private_history_file
+from chaos.scenario.interruption import Interrupted, Interruption
 from chaos.scenario.results import RunResult
 from chaos.system.connections import excerpt
-from chaos.verdict.claims import COMPLETE_HISTORY, STEPS, UNDISTURBED, Claim
+from chaos.verdict.claims import COMPLETE_HISTORY, INTERRUPTED, STEPS, UNDISTURBED, Claim
 
 TIMEOUT_S: Final = 60.0
 _SCRIPT_ERRORS: Final = ("ImportError:", "ModuleNotFoundError:", "NameError:", "SyntaxError:", "IndentationError:")
@@ -24,9 +27,17 @@ _STACK_TRACE: Final = re.compile(rb'^(?:  File ".*", line \d+|[ \t]+at .*\.(?:[c
 _OUTPUT_BYTES_KEPT: Final = 16 << 10
 
 
-async def apply_check(result: RunResult, command: str, home: Path, directory: Path) -> RunResult:
+async def apply_check(
+    result: RunResult, command: str, home: Path, directory: Path, interruption: Interruption | None = None
+) -> RunResult:
     """Run the command in `home`, and return the result with its judgement. A check can only make a verdict worse."""
-    code, output = await _run(command, home, directory)
+    try:
+        # After an earlier interruption it does not start: it would take a history without final reads for a loss.
+        with (interruption or Interruption()).cancelling():
+            code, output = await _run(command, home, directory)
+    except Interrupted:
+        claim = Claim("check", "safety", "undecided", INTERRUPTED)
+        return replace(result, interrupted=True).with_claims((claim, *result.claims))
     last_line = excerpt(output.rstrip().rpartition(b"\n")[2])
     if code == 0:
         claim = Claim("check", "safety", "held", "the check passed" + (f": {last_line}" if output.strip() else ""))

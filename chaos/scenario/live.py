@@ -11,11 +11,13 @@ from msgspec.structs import replace
 
 from chaos.backends.live import Cluster, open_backend
 from chaos.cluster_status import StatusReader
+from chaos.errors import FaultUnsupported
 from chaos.faults.engine import Engine
 from chaos.faults.members import MemberWatcher
 from chaos.faults.proof import Proof
 from chaos.faults.steps import ScheduledFault, Step
 from chaos.redaction import reveal_in
+from chaos.scenario.interruption import Interruption
 from chaos.scenario.results import RunResult
 from chaos.scenario.runner import Progress, Run, evaluate_run, no_progress
 from chaos.scenario.schema import Scenario
@@ -36,6 +38,7 @@ async def run_scenario(
     out: Path | None = None,
     own_trace: Path | None = None,
     has_past: bool = True,
+    interruption: Interruption | None = None,
 ) -> RunResult:
     """Run a scenario and return its result. All faults are healed on exit, even after cancellation.
 
@@ -47,18 +50,47 @@ async def run_scenario(
         out: A directory for the history and the logs of the scenario's system.
         own_trace: A directory for the run's own part of the trace. Without it, the cluster's whole trace is checked.
         has_past: See `RunTrace`.
+        interruption: Ends the experiment early. The evidence so far is still written and judged.
+
+    Raises:
+        Interrupted: The interruption came before there was any evidence.
     """
     chosen = scenario.seed if seed is None else seed
     # The dashboard hides jobs that are named after a run. The last letter tells them from a user's c20261229-1.
     id = f"c{new_incarnation(SystemRng())[:-1]}f"
-    run_trace = None if own_trace is None else await _begin_trace(cluster, own_trace, has_past)
-    async with open_backend(cluster, scenario=scenario.name, seed=chosen) as backend:
-        run = Run(replace(scenario, seed=chosen), backend, id, Random(f"scenario:{chosen}"), say)  # noqa: S311
-        with run.stalls.measuring():
-            await run.execute()
-    if out is not None and run.system is not None:
-        run.notes += await asyncio.to_thread(run.system.export_traffic, out)
-        run.system.export(out)
+    interruption = interruption or Interruption()
+    with interruption.cancelling():
+        run_trace = None if own_trace is None else await _begin_trace(cluster, own_trace, has_past)
+    run = None
+    try:
+        async with open_backend(cluster, scenario=scenario.name, seed=chosen) as backend:
+            run = Run(replace(scenario, seed=chosen), backend, id, Random(f"scenario:{chosen}"), say)  # noqa: S311
+            with run.stalls.measuring():
+                await run.execute(interruption)
+    except Exception as error:
+        # A live run cannot be repeated exactly. But a refused one has no evidence, and its directory can be reused.
+        if run is not None and not isinstance(error, FaultUnsupported):
+            await _keep_evidence(run, cluster, run_trace, out, say)
+        raise
+    await _keep_evidence(run, cluster, run_trace, out, say)
+    directory = own_trace or cluster.trace
+    trace = await asyncio.to_thread(read_trace, directory)
+    reveal_in(event.raw for event in trace)
+    return await asyncio.to_thread(evaluate_run, scenario, trace, run, str(directory))
+
+
+async def _keep_evidence(
+    run: Run, cluster: Cluster, run_trace: RunTrace | None, out: Path | None, say: Progress
+) -> None:
+    try:
+        if out is not None and run.system is not None:
+            run.system.export(out)
+            run.notes += await asyncio.to_thread(run.system.export_traffic, out)
+    finally:
+        await _end_trace(cluster, run_trace, run.id, say)
+
+
+async def _end_trace(cluster: Cluster, run_trace: RunTrace | None, id: str, say: Progress) -> None:
     await asyncio.sleep(FLUSH_MS / 1000)  # let the running cluster flush its last events
     try:
         await cluster.collect_trace()
@@ -76,10 +108,6 @@ async def run_scenario(
             await asyncio.to_thread(save_checkpoint, cluster.checkpoint, checkpoint)
         except OSError as error:
             say(f"cannot write {cluster.checkpoint}, so the next run will read more of the trace: {error.strerror}")
-    directory = own_trace or cluster.trace
-    trace = await asyncio.to_thread(read_trace, directory)
-    reveal_in(event.raw for event in trace)
-    return await asyncio.to_thread(evaluate_run, scenario, trace, run, str(directory))
 
 
 async def _begin_trace(cluster: Cluster, out: Path, has_past: bool) -> RunTrace:

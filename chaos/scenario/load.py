@@ -115,8 +115,10 @@ class LoadGenerator:
                     contender = LockClient(client, self._api, self._run, lock, self._timeout_s)
                     tasks.create_task(contender.run(stop))
             tasks.create_task(self._retry_unknown(stop))
-            await stop.wait()
-            self._trace.emit("note", code=NoteCode.LOAD_STOPPED, text="load stopped", run=self._run)
+            try:
+                await stop.wait()
+            finally:
+                self._trace.emit("note", code=NoteCode.LOAD_STOPPED, text="load stopped", run=self._run)
 
     async def _send_at_rate(self, number: int, per_second: float, request: Request, stop: asyncio.Event) -> None:
         """Send one client's share of the requests on schedule, without waiting for responses (an open loop)."""

@@ -65,6 +65,7 @@ class RunResult(Struct, frozen=True):
         claims: What the run had to show. `verdict`, `reasons` and `failed` follow from them.
         differences: How a Compose system ran differently from Docker, in ways that could affect the verdict.
         has_system: Whether the run tested a ``[system]``, which Skerry hosted.
+        interrupted: Whether a signal or a closed output cut the run short. Such a run never passes.
     """
 
     scenario: str
@@ -93,6 +94,7 @@ class RunResult(Struct, frozen=True):
     claims: tuple[Claim, ...] = ()
     differences: tuple[str, ...] = ()
     has_system: bool = False
+    interrupted: bool = False
 
     def is_shown_apart(self, claim: Claim) -> bool:
         """Return whether `history` or `invariants` has the claim's evidence in a richer form."""
@@ -117,12 +119,12 @@ class RunResult(Struct, frozen=True):
         )
 
 
-def worst_verdict(results: Iterable[RunResult]) -> str:
-    """Return "fail" if any run failed, "pass" if all passed, and otherwise "unknown"."""
+def worst_verdict(results: Sequence[RunResult], planned: int = 0) -> str:
+    """Return "fail" if any run failed, "pass" if all `planned` runs took place and passed, and otherwise "unknown"."""
     verdicts = {result.verdict for result in results}
     if "fail" in verdicts:
         return "fail"
-    return "pass" if verdicts == {"pass"} else "unknown"
+    return "pass" if verdicts == {"pass"} and len(results) >= planned else "unknown"
 
 
 def new_run_directory(runs: Path, label: str) -> Path:

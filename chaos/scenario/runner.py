@@ -26,6 +26,7 @@ from chaos.history.jepsen import Verdict
 from chaos.params import shown_values
 from chaos.scenario.expectations import budget_claim, invariant_claims, stall_behind_elections
 from chaos.scenario.http_load import HttpLoadGenerator
+from chaos.scenario.interruption import Interrupted, Interruption
 from chaos.scenario.load import LoadGenerator
 from chaos.scenario.metrics import client_recoveries, metrics, recovery, sides, sometimes, system_sometimes
 from chaos.scenario.purge import purge_jobs
@@ -34,7 +35,16 @@ from chaos.scenario.schema import ClusterSize, Scenario, fault_schedule, parse_s
 from chaos.system.experiment import SystemExperiment, SystemScenario
 from chaos.trace.events import Trace
 from chaos.trace.writes import load_note
-from chaos.verdict.claims import EXERCISED, HARNESS, HEALED, UNDISTURBED, Claim, validity_claim
+from chaos.verdict.claims import (
+    EXERCISED,
+    HARNESS,
+    HEALED,
+    INTERRUPTED,
+    UNDISTURBED,
+    Claim,
+    unreached_claims,
+    validity_claim,
+)
 from chaos.verdict.foreign_faults import active_fault, foreign_fault
 from chaos.verdict.moments import with_moment
 from chaos.verdict.stalls import Deadline, StallMeter, now_s
@@ -79,6 +89,7 @@ class Run:
         unknowns: Reasons why the harness could not carry out the scenario as written.
         unproven: Reasons why a fault proves nothing.
         notes: Remarks that do not change the verdict.
+        is_interrupted: Whether an interruption ended the experiment. One during the clean-up does not count.
     """
 
     def __init__(self, scenario: Scenario, backend: Backend, id: str, rng: Random, say: Progress = no_progress) -> None:
@@ -122,6 +133,14 @@ class Run:
         self.unproven: list[str] = []
         self.unknowns: list[str] = []
         self.notes: list[str] = []
+        self.is_interrupted = False
+        self._has_settled = False
+
+    @property
+    def is_load_cut_short(self) -> bool:
+        """Whether an interruption came before the last request of the load had ended."""
+        have_clients_ended = self.system is None or self.system.has_load_ended
+        return self.is_interrupted and not (self._has_settled and have_clients_ended)
 
     @property
     def proofs(self) -> list[Proof]:
@@ -133,9 +152,16 @@ class Run:
         """The description of each fault that began, by its ID."""
         return {id: proof.description for id, proof in self._engine.proofs.items()}
 
-    async def execute(self) -> None:
-        """Execute the scenario. `evaluate_run` computes the verdict afterwards."""
-        await self._note_invalid_response(self._execute())
+    async def execute(self, interruption: Interruption | None = None) -> None:
+        """Execute the scenario, or its part before an interruption. `evaluate_run` computes the verdict afterwards."""
+        try:
+            await self._note_invalid_response(self._execute(interruption or Interruption()))
+        except Interrupted:
+            self.is_interrupted = True
+            self.unknowns.insert(0, INTERRUPTED)
+            decided = {claim.name for claim in self.claims}
+            self.claims += [claim.cut_short() for name, claim in self._eventually.items() if name not in decided]
+            self.claims += unreached_claims(self._scenario.expect.eventually, self.claims)
 
     async def _note_invalid_response(self, step: Awaitable[None]) -> None:
         """Await a step. A response that does not decode ends only that step, and makes the run inconclusive."""
@@ -148,37 +174,43 @@ class Run:
             if str(error) not in self.unknowns:
                 self.unknowns.append(str(error))
 
-    async def _execute(self) -> None:
-        roles = await self._wait_for_cluster()
+    async def _execute(self, interruption: Interruption) -> None:
+        with interruption.cancelling():
+            roles = await self._wait_for_cluster()
         if roles is None:
             return
         try:
-            if self.system is not None and not await self.system.start():
-                return
-            try:
-                await self._engine.check(fault_schedule(self._scenario))
-            except SelectorUnresolved as error:
-                self.unknowns.append(str(error))
-                return
-            if self._http is not None:
-                self._say("starting the service for the HTTP load")
-                if problem := await self._http.deploy():
-                    self.unknowns.append(problem)
-                    return
-            stop, healed = asyncio.Event(), asyncio.Event()
-            async with asyncio.TaskGroup() as tasks:
-                if self.system is not None:
-                    tasks.create_task(self.system.run(stop, healed, lambda: self.proofs))
-                await self._run_load(stop)
-                self._check_sides(roles.leader)
-                healed.set()
-                await self._settle()
+            with interruption.cancelling():
+                await self._run_experiment(roles)
         finally:
             if self._live is not None:
                 self._live.tracer.emit(
                     "note", code=NoteCode.WATCH_ENDED, text="no longer watching for other faults", run=self.id
                 )
             await _uninterrupted(self._clean_up())
+
+    async def _run_experiment(self, roles: Roles) -> None:
+        if self.system is not None and not await self.system.start():
+            return
+        try:
+            await self._engine.check(fault_schedule(self._scenario))
+        except SelectorUnresolved as error:
+            self.unknowns.append(str(error))
+            return
+        if self._http is not None:
+            self._say("starting the service for the HTTP load")
+            if problem := await self._http.deploy():
+                self.unknowns.append(problem)
+                return
+        stop, healed = asyncio.Event(), asyncio.Event()
+        async with asyncio.TaskGroup() as tasks:
+            if self.system is not None:
+                tasks.create_task(self.system.run(stop, healed, lambda: self.proofs))
+            await self._run_load(stop)
+            self._check_sides(roles.leader)
+            healed.set()
+            await self._settle()
+            self._has_settled = True
 
     async def _wait_for_cluster(self) -> Roles | None:
         """Wait for a healthy cluster and resolve the sides. If the run cannot start, note why and return None."""
@@ -276,15 +308,19 @@ class Run:
     async def _heal_shielded(self) -> None:
         """Heal every fault, even if the run is being cancelled, so that the cluster is not left broken."""
         healing = asyncio.ensure_future(self._engine.heal_all())
+        failed = [f"healing took more than {HEAL_TIMEOUT_S:g} s"]
         try:
-            async with asyncio.timeout(HEAL_TIMEOUT_S):
-                failed = await asyncio.shield(healing)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(HEAL_TIMEOUT_S):
+                    failed = await asyncio.shield(healing)
         except asyncio.CancelledError:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(healing, HEAL_TIMEOUT_S)
+                failed = await asyncio.wait_for(healing, HEAL_TIMEOUT_S)
             raise
-        except TimeoutError:
-            failed = [f"healing took more than {HEAL_TIMEOUT_S:g} s"]
+        finally:
+            self._record_healing(failed)
+
+    def _record_healing(self, failed: list[str]) -> None:
         if failed:
             self.claims.append(Claim(HEALED, "validity", "undecided", f"not healed: {failed[0]}", tuple(failed[1:])))
         self.unproven += self._engine.unproven
@@ -355,7 +391,7 @@ class Run:
 
         if not await until(stopped, CLEANUP_TIMEOUT_S + self._load.grace_s):
             self.unknowns.append(f"some jobs named {self.id}-* did not stop; see `skerry job ls`")
-            self._say(self.unknowns[-1])  # an interrupted run prints no verdict
+            self._say(self.unknowns[-1])  # a run that crashes prints no verdict
 
     async def _purge(self) -> None:
         jobs = await self._load.purgeable_jobs()
@@ -439,6 +475,8 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
         defaults.append(_exercised_claim(scenario, trace, run, idle))
     if steps := steps_claim(trace, run.id):
         defaults.append(steps)
+    if run.is_load_cut_short:
+        defaults = [claim.cut_short() if claim.kind == "validity" else claim for claim in defaults]
     claims = [replace(claim, waived=claim.name in expect.waive) for claim in defaults]
 
     # With clients, `linearizable` is about their register, and not about Skerry's own API.
@@ -479,6 +517,7 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
         breaks=scenario.breaks,
         history=history,
         has_system=run.system is not None,
+        interrupted=run.is_interrupted,
         injected=run.injected,
         notes=tuple(dict.fromkeys([*run.notes, *idle_by_design])),
         differences=run.system.differences if run.system else (),
@@ -513,6 +552,12 @@ def _judge_system(
         return None, []
     unstarted = next(filter(None, (failed_starts(proof.down) for proof in run.proofs)), "")
     history, claims = run.system.judge(trace, stall, unhealed or unstarted)
+    if run.is_interrupted:
+        # A finished wait stays decided, but the rest of the run could still have shown a crash or an anomaly.
+        claims = [claim.cut_short() if claim.kind == "safety" else claim for claim in claims]
+        claims += unreached_claims(run.system.awaited_claims, claims)
+        if history is not None and history.ok:
+            history = replace(history, ok=None, summary=claims[0].summary)
     # Another client's fault may be one that the system was never meant to survive.
     if disturbance and history is not None and history.ok is False:
         history = replace(history, ok=None)
@@ -536,5 +581,9 @@ def _budget_claims(
         budget = budget_claim(name, limit, measured.get(name), recoveries.get(name), run.stalls, run.load_s)
         if name == "elections":
             budget = budget.excused(stall_behind_elections(trace, run.id, limit, run.stalls, run.load_s[0]))
+        if run.is_load_cut_short:
+            # A count only grows. Rates, percentiles and outages are distorted by the requests that were cancelled.
+            is_count = budget.kind == "safety" or name == "elections"
+            budget = budget.cut_short().excused("" if is_count else INTERRUPTED)
         claims.append(budget.excused(disturbance or failed_step(trace, run.id)))
     return claims

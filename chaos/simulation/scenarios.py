@@ -6,6 +6,7 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
+from chaos.scenario.interruption import Interruption
 from chaos.scenario.results import RunResult
 from chaos.scenario.runner import Progress, Run, evaluate_run, no_progress
 from chaos.scenario.schema import Scenario
@@ -44,6 +45,7 @@ def run_scenario(
     out: Path,
     transport: Transport = "direct",
     say: Progress = no_progress,
+    interruption: Interruption | None = None,
 ) -> RunResult:
     """Run one scenario in a new simulation and check its trace.
 
@@ -53,6 +55,7 @@ def run_scenario(
         out: The directory for the trace.
         transport: The simulated transport.
         say: Called with each line of progress.
+        interruption: Ends the experiment early.
     """
     chosen = scenario.seed if seed is None else seed
     profile = scenario_profile(scenario, chosen, transport)
@@ -79,7 +82,7 @@ def run_scenario(
                 run = Run(scenario, backend, f"c{tracer.incarnation}", rng, say)
                 runs.append(run)
                 cluster.start()
-                await run.execute()
+                await run.execute(interruption)
 
         process = client_host.spawn("scenario", main)
 

@@ -147,6 +147,8 @@ class SystemExperiment:
         self._is_ready = False
         self._is_working = False
         self._load_began_unix_s = math.inf
+        self._has_begun = False
+        self.has_load_ended = False
         self._proofs: Callable[[], Iterable[Proof]] = always_empty
         self._logs = LogCollector(
             StatusReader(backend.api), self._deployment.jobs, self._fault_times_s, self._deployment.spec_at
@@ -168,6 +170,11 @@ class SystemExperiment:
     def jobs(self) -> list[str]:
         """The IDs of the system's jobs."""
         return list(self._deployment.submitted)
+
+    @property
+    def awaited_claims(self) -> tuple[str, ...]:
+        """The names of the claims that `run` decides after the load."""
+        return (RECOVERED, CONVERGED) if self._pool is not None and self._pool.generator.has_ending else (RECOVERED,)
 
     async def start(self) -> bool:
         """Deploy the system, and wait until it and its clients work. Return whether the experiment can begin.
@@ -286,11 +293,21 @@ class SystemExperiment:
         """
         self._proofs = proofs
         self._load_began_unix_s = time.time()
+        self._has_begun = True
+        try:
+            await self._observe(stop, healed)
+        finally:  # an interrupted run is judged too, and the removal of its system is no part of the evidence
+            if self._pool is not None:
+                self._add_faults_to_history(self._pool)
+            self._tracer.emit("note", code=NoteCode.OBSERVATION_ENDED, text="the observation has ended", run=self._run)
+
+    async def _observe(self, stop: asyncio.Event, healed: asyncio.Event) -> None:
         pool, done = self._pool, asyncio.Event()
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self.members.run(done))
             if pool is not None:
-                await pool.run(stop, lambda: any(proofs()))
+                await pool.run(stop, lambda: any(self._proofs()))
+            self.has_load_ended = True
             background = tasks.create_task(pool.generator.outlast_load()) if pool is not None else None
             await healed.wait()
             if pool is not None and not pool.processes:
@@ -306,10 +323,6 @@ class SystemExperiment:
             done.set()
         if pool is not None:
             self.unknowns += await pool.problems()
-            self._add_faults_to_history(pool)
-        self._tracer.emit("note", code=NoteCode.OBSERVATION_ENDED, text="the observation has ended", run=self._run)
-        if any(claim.status != "held" for claim in self._claims):
-            await self._look_for_lost_agent()  # which would make the failure Skerry's, and not the system's
 
     def _set_recovery_goal(self) -> None:
         """Determine which jobs must run again, and how many members must serve: as many as before the faults."""
@@ -447,6 +460,8 @@ class SystemExperiment:
 
     async def collect_output(self) -> None:
         """End the capture, and then trace the allocations' logs, so that they cover every packet."""
+        if any(claim.status != "held" for claim in self._claims):
+            await self._look_for_lost_agent()  # which would make the failure Skerry's, and not the system's
         await self._traffic.stop()
         self._output = await self._logs.finish()
         if jobs := sorted(self._logs.unlisted_jobs):
@@ -469,7 +484,7 @@ class SystemExperiment:
             self.unknowns.append(str(error))
         if not is_removed:
             self.unknowns.append(f"the system was not removed; see `skerry job ls --namespace {self._run}`")
-            self._say(self.unknowns[-1])  # an interrupted run prints no verdict
+            self._say(self.unknowns[-1])  # a run that crashes prints no verdict
         await self._disks.unregister()
 
     def unexercised(self, proofs: Collection[Proof], trace: Trace) -> list[str]:
@@ -499,7 +514,7 @@ class SystemExperiment:
             stall: Describes a severe stall of the machine, if there was one.
             unhealed: Describes a fault that Skerry did not end, or after which it did not start a member.
         """
-        if not self._claims:  # the run never began
+        if not self._has_begun:
             return None, []
         exits = MemberExits(trace, self._run, self._deployment.jobs, self._deployment.servers)
         # The system is not blamed for what Skerry did to it: such a violation becomes undecided.
@@ -526,7 +541,7 @@ class SystemExperiment:
         """Check the clients' operations against their model. Excuse a violation only by what could have caused it."""
         clients = pool.clients
         model = MODELS[clients.model](clients.options)
-        options = replace(clients.options, has_final_reads=True)
+        options = replace(clients.options, has_final_reads=any(claim.name == CONVERGED for claim in self._claims))
         history = check_history(pool.history, clients.model, options)
         if history.anomaly == "divergence":  # nothing is lost, and `converged` judges the member that lags
             history = Verdict(True, history.model, model.describe_pass(Counter(history.counts)), counts=history.counts)

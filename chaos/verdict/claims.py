@@ -26,6 +26,7 @@ STEPS: Final = "steps"
 """A run has this claim only if it ran a command or applied a file."""
 WAIVABLE: Final = (RECOVERED, NO_CRASH, CONVERGED, EXERCISED)
 """The default claims that ``expect.waive`` can name, besides the model's property."""
+INTERRUPTED: Final = "the run was interrupted"
 STATUS_OF: Final[dict[bool | None, Status]] = {True: "held", False: "violated", None: "undecided"}
 
 
@@ -68,6 +69,18 @@ class Claim(Struct, frozen=True):
         if not excuse or self.status != "violated":
             return self
         return replace(self, status="undecided", summary=f"{self.summary.removesuffix('.')}; but {excuse}")
+
+    def cut_short(self) -> Claim:
+        """Return a claim about the whole run as undecided if it has only held until an interruption."""
+        if self.status != "held":
+            return self
+        return replace(self, status="undecided", summary=f"{self.summary.removesuffix('.')}; but {INTERRUPTED}")
+
+
+def unreached_claims(names: Iterable[str], decided: Iterable[Claim]) -> list[Claim]:
+    """Return an undecided claim for each of these waits that an interrupted run has not finished."""
+    finished = {claim.name for claim in decided}
+    return [Claim(name, "liveness", "undecided", INTERRUPTED) for name in names if name not in finished]
 
 
 def validity_claim(name: str, summary: str, problems: Sequence[str]) -> Claim:

@@ -398,7 +398,8 @@ class ScenarioRunner:
         await process.wait()
         stopping.cancel()
         if (result := read_result(directory)) is not None:
-            self._current = replace(current, outcome=result.verdict, id=directory.name)
+            outcome = "cancelled" if result.interrupted and result.verdict != "fail" else result.verdict
+            self._current = replace(current, outcome=outcome, id=directory.name)
             self._lines.extend(reason[:LINE_LENGTH_MAX] for reason in result.reasons)
         elif self._cancelled.is_set():
             self._current = replace(current, outcome="cancelled")

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from agents.network import host
 from agents.sandboxer.linux import firewall, namespaces, network
+from chaos.scenario.interruption import Interrupted
 from chaos.scenario.results import RunResult
 from chaos.scenario.schema import Scenario
 from cluster.errors import SkerryError
@@ -22,6 +23,7 @@ from cluster.serialization.encoding import without_defaults
 from scheduler.jobspec.resolve import job_from_object
 from skerry.errors import NeedsRoot, RunAborted
 from skerry.experiments import user_namespace
+from skerry.experiments.signals import INTERRUPTION
 
 USE_COMPOSE: Final = (
     "use the Docker Compose cluster: run `docker-compose up -d` in Skerry's checkout, and then "
@@ -46,6 +48,7 @@ class _Response(msgspec.Struct, frozen=True):
     hint: str = ""
     code: str = ""
     outcome: str = ""
+    is_interrupted: bool = False
 
 
 def is_needed(scenario: Scenario) -> bool:
@@ -119,6 +122,7 @@ def run(run_on_cluster: Callable[[], RunResult], clean_up: Callable[[], None]) -
 
     Raises:
         RunAborted: It crashed, or raised a SkerryError, whose code is kept.
+        Interrupted: It was interrupted before it had a result.
     """
 
     def respond() -> bytes:
@@ -126,13 +130,19 @@ def run(run_on_cluster: Callable[[], RunResult], clean_up: Callable[[], None]) -
             response = _Response(run_on_cluster())
         except SkerryError as error:
             response = _Response(None, error.message, error.hint, error.code, error.outcome)
-        return msgspec.msgpack.encode(response)
+        except (Interrupted, KeyboardInterrupt):
+            response = _Response()
+        return msgspec.msgpack.encode(replace(response, is_interrupted=INTERRUPTION.is_requested))
 
     try:
         response = msgspec.msgpack.decode(user_namespace.call(respond, clean_up), type=_Response)
     except msgspec.DecodeError as error:
         hint = "it crashed or was killed; the run's directory has the cluster's logs"
         raise RunAborted(f"the experiment's process returned no result: {error}", hint=hint) from None
+    if response.is_interrupted:  # only the process that prints the progress notices a closed output
+        INTERRUPTION.request()
+    if response.result is None and not response.code:
+        raise Interrupted
     if response.result is None:
         raise RunAborted(response.message, hint=response.hint, code=response.code, outcome=response.outcome)
     return replace(response.result, notes=(*response.result.notes, NOTE))

@@ -6,12 +6,11 @@ import asyncio
 import contextlib
 import os
 import shutil
-import signal
 import statistics
 import tempfile
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -25,6 +24,7 @@ from chaos.redaction import hide, hide_bytes, hiding
 from chaos.report.pages.junit import write_run_junit
 from chaos.report.pages.page import write_report
 from chaos.scenario.check_command import apply_check
+from chaos.scenario.interruption import Interrupted
 from chaos.scenario.live import run_scenario as run_live
 from chaos.scenario.results import JUNIT_FILE, REPORT_FILE, SCENARIO_FILE, TRACE_DIRECTORY, RunResult, write_result
 from chaos.scenario.runner import Progress
@@ -33,17 +33,19 @@ from chaos.scenario.settings import check_settings
 from chaos.scenario.writer import without_secret_defaults
 from chaos.simulation.mutations import LIVE_ROLES, find_mutations
 from chaos.simulation.scenarios import run_scenario
-from chaos.trace.reader import CAPTURE_FILE, read_trace
+from chaos.trace.reader import read_trace
+from chaos.verdict.claims import HARNESS, INTERRUPTED, Claim
 from cluster.faults import loop_disk
+from skerry.dev import temporary
 from skerry.dev.build import build_and_push, push_host_images
 from skerry.dev.control import DevCluster
-from skerry.dev.detached import start_detached, stop_detached
+from skerry.dev.detached import start_detached
 from skerry.dev.push import find_registry, push
-from skerry.errors import RunAborted, UsageError
+from skerry.errors import DevError, RunAborted, UsageError
 from skerry.experiments import rootless
 from skerry.experiments.outside import list_outside
+from skerry.experiments.signals import INTERRUPTION, abortable
 
-Returned = TypeVar("Returned")
 Connect = Callable[[Path], Coroutine[Any, Any, live.Cluster]]
 """Connects to a running cluster, given the directory for a trace that has to be downloaded."""
 
@@ -97,6 +99,7 @@ def check_replica_disks(scenario: Scenario) -> None:
             raise FaultUnsupported(f"{refusal}: `{tool}` is not installed", hint="install the package util-linux")
 
 
+@abortable()
 def prepare(name_or_path: str, overrides: Overrides, backend: str, *, without_faults: bool = False) -> Experiment:
     """Load a scenario, apply the overrides and check that the backend can run the result.
 
@@ -162,6 +165,9 @@ class Runner:
         """Run the experiment once, and write its trace, report and result to `directory`.
 
         `no_report_for` names verdicts that need no report. Writing one takes about as long as a simulated run.
+
+        Under `deferring_signals`, an interrupted run returns a result too. After an error, the evidence so far gets a
+        report before the error is raised.
         """
         secrets = secrets_of(experiment.scenario.params).values()
         with contextlib.ExitStack() as stack:
@@ -177,27 +183,47 @@ class Runner:
         copy = directory / SCENARIO_FILE
         if copy.exists() and copy.read_text(encoding="utf-8", errors="replace") != experiment.text:
             raise RunDirectoryError(f"{copy} would be overwritten", hint="pass another --out")
+        try:
+            result = self._execute(scenario, seed, directory)
+        except (Interrupted, KeyboardInterrupt):
+            if not INTERRUPTION.is_requested:  # signals are not deferred, so the caller expects the exception
+                raise
+            result = replace(_unjudged(scenario, f"{INTERRUPTED} before it began"), interrupted=True)
+        except Exception as error:
+            if any(traces.glob("*.jsonl")):
+                self._finish(experiment, _unjudged(scenario, _describe_failure(error)), seed, directory, ())
+            raise
+        return self._finish(experiment, result, seed, directory, no_report_for)
+
+    def _execute(self, scenario: Scenario, seed: int, directory: Path) -> RunResult:
+        traces = directory / TRACE_DIRECTORY
         if self._backend == "sim":
-            result = run_scenario(scenario, seed=seed, out=traces, say=self._say)
-        elif self._connect is not None:
-            self._build(scenario, self._home)
-            with tempfile.TemporaryDirectory(prefix="skerry-trace-") as downloads:
-                result = self._run_live(scenario, seed, self._connect(Path(downloads)), traces)
-        else:
-            result = self._run_temporary(scenario, seed, directory)
+            return run_scenario(scenario, seed=seed, out=traces, say=self._say, interruption=INTERRUPTION)
+        if self._connect is None:
+            return self._run_temporary(scenario, seed, directory)
+        self._build(scenario, self._home)
+        with tempfile.TemporaryDirectory(prefix="skerry-trace-") as downloads:
+            return self._run_live(scenario, seed, self._connect(Path(downloads)), traces)
+
+    def _finish(
+        self, experiment: Experiment, result: RunResult, seed: int, directory: Path, no_report_for: Collection[str]
+    ) -> RunResult:
+        """Apply the user's check, and write the report and the result."""
+        scenario, traces = experiment.scenario, directory / TRACE_DIRECTORY
         result = replace(
             result, backend=self._backend, seed=seed, trace=str(traces), report=str(directory / REPORT_FILE)
         )
         # A run that never began leaves nothing to judge, and must not be accused of that.
         if scenario.expect.check is not None and result.started_s is not None:
-            self._say("running the check command")
-            result = run_with_cleanup(apply_check(result, scenario.expect.check, experiment.home, directory), self._say)
+            if not INTERRUPTION.is_requested:
+                self._say("running the check command")
+            result = asyncio.run(apply_check(result, scenario.expect.check, experiment.home, directory, INTERRUPTION))
         result = result.without_secrets()
-        copy.write_text(experiment.text, encoding="utf-8")
-        if (directory / CAPTURE_FILE).exists():  # the kernel may kill this process for the memory of a large one
-            write_result(directory, replace(result, report=""))
+        (directory / SCENARIO_FILE).write_text(experiment.text, encoding="utf-8")
+        # The report may fail, and the kernel may kill this process for the memory of a large capture.
+        write_result(directory, replace(result, report=""))
         try:
-            if result.verdict not in no_report_for:
+            if result.interrupted or result.verdict not in no_report_for:
                 write_report(read_trace(traces), result, directory / REPORT_FILE)
             else:
                 result = replace(result, report="")
@@ -210,6 +236,7 @@ class Runner:
         write_result(directory, result)
         return result
 
+    @abortable()
     def _build(self, scenario: Scenario, home: Path | None) -> None:
         """Build the system's images for each run, because they can depend on its parameters."""
         if scenario.system is not None:
@@ -231,24 +258,26 @@ class Runner:
                 out=traces.parent,
                 own_trace=traces,
                 has_past=self.reuses_cluster,
+                interruption=INTERRUPTION,
             )
 
-        return run_with_cleanup(run(), self._say)
+        return asyncio.run(run())
 
     def _run_temporary(self, scenario: Scenario, seed: int, directory: Path) -> RunResult:
         """Run on a new cluster. Its data is removed afterwards, and its logs are kept in the run directory."""
         rootless.check(scenario, self._images)
-        home = Path(tempfile.mkdtemp(prefix="skerry-chaos-")) / "cluster"
-        if not rootless.is_needed(scenario):
-            self._say(f"starting a temporary cluster in {home}")
-            return self._run_on_new_cluster(scenario, seed, directory, home)
-        self._say(f"starting a temporary cluster in {home}, in a user namespace")
+        check_replica_disks(scenario)  # the runs of a sweep or search can have other faults than the first
+        home = temporary.new_home()
+        needs_namespace = rootless.is_needed(scenario)
+        self._say(f"starting a temporary cluster in {home}" + (", in a user namespace" if needs_namespace else ""))
         try:
+            if not needs_namespace:
+                return self._run_on_new_cluster(scenario, seed, directory, home)
             return rootless.run(
                 lambda: self._run_on_new_cluster(scenario, seed, directory, home, rootless.SETTINGS),
                 clean_up=lambda: _remove_cluster(home, directory),
             )
-        except RunAborted as error:
+        except (DevError, RunAborted) as error:
             if str(home) in error.hint:
                 error.hint = f"see the logs in {directory / 'logs'}"
             raise
@@ -261,28 +290,51 @@ class Runner:
         arguments += [f"--break={name}" for name in scenario.breaks]
         arguments += ["--no-ui", "--die-with", str(os.getpid()), *(["--netns"] if self._backend == "netns" else [])]
         if destructive_faults(scenario):
-            check_replica_disks(scenario)  # the runs of a sweep or search can have other faults than the first
             arguments.append(f"--disposable={'loop' if _needs_loop_disks(scenario) else 'plain'}")
-        handler = signal.signal(signal.SIGTERM, signal.default_int_handler)  # stop the cluster on SIGTERM too
-        try:
-            info = start_detached(home, arguments, self._say)
+        with temporary.using(home, self._say):
             try:
+                with abortable():
+                    info = start_detached(home, [*arguments, "--temporary"], self._say)
                 push_images(self._images, home, self._say)
                 self._build(scenario, home)
-                result = self._run_live(scenario, seed, dev_cluster(info)(home), directory / TRACE_DIRECTORY)
+                return self._run_live(scenario, seed, dev_cluster(info)(home), directory / TRACE_DIRECTORY)
             finally:
-                stop_detached(home)
-                _remove_cluster(home, directory)
-        finally:
-            signal.signal(signal.SIGTERM, handler)
-        return result
+                _keep_logs(home, directory)
+
+
+def _unjudged(scenario: Scenario, reason: str) -> RunResult:
+    """Return the result of a run that ended without a verdict."""
+    result = RunResult(
+        scenario=scenario.name,
+        verdict="unknown",
+        reasons=(),
+        invariants=(),
+        sometimes={},
+        metrics={},
+        trace="",
+        params=scenario.params,
+        settings=scenario.settings,
+        breaks=scenario.breaks,
+        has_system=scenario.system is not None,
+    )
+    return result.with_claims([Claim(HARNESS, "validity", "undecided", reason)])
+
+
+def _describe_failure(error: Exception) -> str:
+    while isinstance(error, ExceptionGroup):  # each task group adds a level
+        error = error.exceptions[0]
+    return f"Skerry could not finish the run: {type(error).__name__}: {error}"
+
+
+def _keep_logs(home: Path, directory: Path) -> None:
+    if (home / "logs").exists():
+        shutil.copytree(home / "logs", directory / "logs", dirs_exist_ok=True, copy_function=_copy_log)
 
 
 def _remove_cluster(home: Path, directory: Path) -> None:
     """Remove what is left of a stopped temporary cluster, and keep its logs in the run directory."""
     try:
-        if (home / "logs").exists():
-            shutil.copytree(home / "logs", directory / "logs", dirs_exist_ok=True, copy_function=_copy_log)
+        _keep_logs(home, directory)
     finally:
         shutil.rmtree(home.parent, ignore_errors=True)
 
@@ -292,6 +344,7 @@ def _copy_log(source: str, target: str) -> None:
     Path(target).write_bytes(hide_bytes(Path(source).read_bytes()))
 
 
+@abortable()
 def push_images(sources: Sequence[str], home: Path | None, say: Progress) -> list[str]:
     """Push images and return their names. Without `home`, they go to the cluster that the environment names."""
     names = []
@@ -311,38 +364,11 @@ def dev_cluster(info: dict[str, Any]) -> Connect:
     return connect
 
 
-def run_with_cleanup(run: Coroutine[Any, Any, Returned], say: Progress) -> Returned:
-    """Run a coroutine. The first SIGINT or SIGTERM cancels it; later ones are ignored so that it can heal faults."""
-
-    async def guarded() -> Returned:
-        loop, task = asyncio.get_running_loop(), asyncio.current_task()
-        assert task is not None, "asyncio.run creates a task"
-
-        def interrupt() -> None:
-            for number in numbers:
-                loop.add_signal_handler(number, say, "healing the cluster before exiting")
-            task.cancel()
-
-        numbers = (signal.SIGINT, signal.SIGTERM)
-        for number in numbers:
-            loop.add_signal_handler(number, interrupt)
-        try:
-            return await run
-        finally:
-            for number in numbers:
-                loop.remove_signal_handler(number)
-
-    try:
-        return asyncio.run(guarded())
-    except asyncio.CancelledError:
-        raise KeyboardInterrupt from None
-
-
 def spread(results: Sequence[RunResult]) -> dict[str, dict[str, float]]:
-    """Return the minimum, median and maximum of each metric, over the runs that measured it."""
+    """Return the minimum, median and maximum of each metric, over the complete runs that measured it."""
     spreads: dict[str, dict[str, float]] = {}
     for name in dict.fromkeys(name for result in results for name in result.metrics):
-        measured = (result.metrics.get(name) for result in results)
+        measured = (result.metrics.get(name) for result in results if not result.interrupted)
         values = [value for value in measured if value is not None]
         if values:
             spreads[name] = {"min": min(values), "median": statistics.median(values), "max": max(values)}

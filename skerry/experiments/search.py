@@ -8,7 +8,6 @@ import hashlib
 import os
 import shlex
 import shutil
-import signal
 import time
 from collections import deque
 from collections.abc import Iterator
@@ -40,6 +39,7 @@ from chaos.search.results import (
 from chaos.search.space import Space
 from chaos.verdict.claims import HEALED
 from skerry.experiments.runs import Experiment, Runner
+from skerry.experiments.signals import INTERRUPTION
 
 LOCK_ATTEMPTS: Final = 5
 """The dashboard takes the lock for an instant to see whether the search is running."""
@@ -96,11 +96,10 @@ class SearchDirectory:
         Raises:
             SearchInvalid: Another process is using the directory, or its record does not fit this search.
             SkerryError: A run could not be carried out.
-            KeyboardInterrupt: On SIGINT or SIGTERM, once the current run has healed its faults.
+            KeyboardInterrupt: On an interruption, once the current run has cleaned up and written its report.
         """
         search = Search(self.state, self._space, self._execute, self._progress)
         self._deadline_s = None if time_limit_s is None else time.monotonic() + time_limit_s
-        handler = signal.getsignal(signal.SIGTERM)
         with _locked(self._directory):
             self._load_record()
             try:
@@ -109,7 +108,6 @@ class SearchDirectory:
             except _OutOfTime:
                 self.state.notes.append("The search reached its time limit.")
             finally:
-                signal.signal(signal.SIGTERM, handler)
                 self._publish()
 
     def _load_record(self) -> None:
@@ -146,7 +144,8 @@ class SearchDirectory:
         self._publish()
         if self._deadline_s is not None and time.monotonic() >= self._deadline_s:
             raise _OutOfTime
-        signal.signal(signal.SIGTERM, signal.default_int_handler)  # each live run resets it
+        if INTERRUPTION.is_requested:
+            raise KeyboardInterrupt
         directory = self._run_directory(self.state.runs)
         shutil.rmtree(directory, ignore_errors=True)  # left by a run that was interrupted
         # Parsing the text ensures that a trial is exactly what `skerry chaos run` would make of the file.
@@ -156,6 +155,9 @@ class SearchDirectory:
         lacks_undecided = self.state.phase == "searching" and self.state.undecided_run is None
         discarded = ("pass",) if lacks_undecided else ("pass", "unknown")
         result = self._runner.run(experiment, seed, prepare_run_directory(directory), no_report_for=discarded)
+        if result.interrupted:  # it is not recorded, so a resumed search repeats it
+            self._say(f"the interrupted run ({result.verdict}) is in {directory} until the search is resumed")
+            raise KeyboardInterrupt
         trial = self._trial(result, schedule)
         if trial.is_result:
             with (self._directory / TRIALS_FILE).open("ab") as file:

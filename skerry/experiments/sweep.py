@@ -22,6 +22,7 @@ from chaos.scenario.runner import Progress
 from chaos.scenario.schema import BUDGET, MINIMUMS, PER_ALLOCATION, PER_SIDE, UNBUDGETED, Scenario
 from skerry.errors import UsageError
 from skerry.experiments.runs import Experiment, Overrides, Runner, prepare, spread
+from skerry.experiments.signals import INTERRUPTION
 
 VALUES_MAX: Final = 64
 LOAD_METRICS: Final = ("leader_write_p50_ms", "write_p50_ms", "write_p99_ms", "unavailable_ms", "availability_pct")
@@ -99,7 +100,7 @@ def run_sweep(
     directory: Path,
     say: Progress,
 ) -> Sweep:
-    """Run every experiment with every seed, each in its own run directory under `directory`."""
+    """Run every experiment with every seed, each in its own directory under `directory`, until an interruption."""
     points = []
     for number, (value, experiment) in enumerate(experiments.items()):
         runs = []
@@ -108,8 +109,12 @@ def run_sweep(
             runs.append(runner.run(experiment, seed, prepare_run_directory(directory / name)))
             done = f"{number * len(seeds) + len(runs)}/{len(experiments) * len(seeds)}"
             say(f"[{done}] {parameter}={value}, seed {seed}: {'; '.join((runs[-1].verdict, *runs[-1].reasons[:1]))}")
-        points.append(SweepPoint(value, worst_verdict(runs), spread(runs), tuple(runs)))
-    verdict = worst_verdict(run for point in points for run in point.runs)
+            if INTERRUPTION.is_requested:
+                break
+        points.append(SweepPoint(value, worst_verdict(runs, len(seeds)), spread(runs), tuple(runs)))
+        if INTERRUPTION.is_requested:
+            break
+    verdict = worst_verdict([run for point in points for run in point.runs], len(experiments) * len(seeds))
     scenario = points[0].runs[0].scenario
     return Sweep(scenario, parameter, verdict, tuple(points), str(directory / CSV_FILE), str(directory / PLOT_FILE))
 

@@ -7,7 +7,8 @@ caller            stays outside, and holds a pipe to the monitor
    └─ worker      calls the function
 ```
 
-The monitor has its own session, so it cleans up even if the caller's whole process group gets SIGKILL.
+The monitor has its own session, so it cleans up even if the caller's whole process group gets SIGKILL. Ctrl-C
+does not reach that session, so the caller writes a byte to the pipe, and the monitor sends SIGTERM to the worker.
 """
 
 from __future__ import annotations
@@ -27,9 +28,9 @@ from typing import IO, Final
 from agents.sandboxer.linux import syscalls
 from agents.sandboxer.linux.netlink import Netlink
 from cluster.runtime import linux_fds
+from skerry.experiments.signals import INTERRUPTION, TERMINATING
 
 _NAMESPACES: Final = syscalls.CLONE_NEWNET | syscalls.CLONE_NEWNS | syscalls.CLONE_NEWPID
-_INTERRUPTS: Final = (signal.SIGINT, signal.SIGTERM)
 _STATE_DIRECTORIES: Final = ("/run", "/dev/shm")  # noqa: S108 - a mount point
 """Agents keep files here, which must disappear with the namespace."""
 
@@ -52,14 +53,11 @@ def probe(check: Callable[[], None]) -> str:
 def call(function: Callable[[], bytes], clean_up: Callable[[], None]) -> bytes:
     """Return the result of `function`, or b"" if it crashed. `clean_up` runs once all its processes are gone.
 
-    Raises:
-        KeyboardInterrupt: On SIGINT or SIGTERM, after the clean-up.
+    `function` inherits the handlers of `deferring_signals`, and an interruption of the caller is passed on to it.
     """
     sys.stdout.flush()
     with tempfile.TemporaryFile(buffering=0) as result, contextlib.ExitStack() as stack:
-        for number in _INTERRUPTS:
-            stack.callback(signal.signal, number, signal.signal(number, signal.default_int_handler))
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, _INTERRUPTS)  # the monitor keeps them blocked
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, TERMINATING)  # the monitor keeps them blocked
         stack.callback(signal.pthread_sigmask, signal.SIG_SETMASK, mask)
         caller_gone, caller_alive = os.pipe()
 
@@ -74,7 +72,8 @@ def call(function: Callable[[], bytes], clean_up: Callable[[], None]) -> bytes:
         monitor = _fork(run_monitor)
         try:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-            os.waitid(os.P_PID, monitor, os.WEXITED | os.WNOWAIT)
+            with INTERRUPTION.calling(lambda: os.write(caller_alive, b"!")):
+                os.waitid(os.P_PID, monitor, os.WEXITED | os.WNOWAIT)
         finally:
             os.close(caller_alive)
             os.close(caller_gone)
@@ -101,7 +100,7 @@ def _monitor(function: Callable[[], bytes], result: IO[bytes], caller_gone: int)
         select.select([monitor_gone], [], [])
 
     def run_worker() -> None:
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, _INTERRUPTS)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, TERMINATING)
         _set_up()
         result.write(function())
 
@@ -109,7 +108,12 @@ def _monitor(function: Callable[[], bytes], result: IO[bytes], caller_gone: int)
     _unshare()
     init = _fork(run_init)
     worker = _fork(run_worker)
-    select.select([caller_gone, linux_fds.pidfd_open(worker)], [], [])
+    worker_gone = linux_fds.pidfd_open(worker)
+    while True:
+        readable, _, _ = select.select([caller_gone, worker_gone], [], [])
+        if worker_gone in readable or not os.read(caller_gone, 1):
+            break
+        os.kill(worker, signal.SIGTERM)
     os.kill(init, signal.SIGKILL)
     os.waitpid(worker, 0)
     os.waitpid(init, 0)  # returns only when the namespace is empty

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import sys
 import tempfile
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -69,10 +70,10 @@ from skerry.experiments.runs import (
     dev_cluster,
     prepare,
     push_images,
-    run_with_cleanup,
     spread,
 )
 from skerry.experiments.search import SearchDirectory, base_scenario
+from skerry.experiments.signals import INTERRUPTION, deferring_signals, run_until_interrupted
 from skerry.experiments.sweep import check_metrics, default_metrics, prepare_sweep, run_sweep, table, write_sweep
 
 DASHBOARD_RUNS_VARIABLE = "SKERRY_DASHBOARD_RUNS"
@@ -336,6 +337,7 @@ def _assignments(option: str, texts: Sequence[str]) -> dict[str, str]:
 )
 @experiment_options
 @verbose_option
+@deferring_signals()
 def run_scenario(scenario: str, runs: int, verbose: bool, **shared: Any) -> int:
     """Run SCENARIO: a name from `chaos ls`, or a TOML file.
 
@@ -348,10 +350,11 @@ def run_scenario(scenario: str, runs: int, verbose: bool, **shared: Any) -> int:
     A scenario is code. The run first lists what it executes or reads outside its sandboxes. A setting that widens
     its access to this machine must be given with --set.
 
-    Each run writes report.html, result.json, junit.xml, the scenario and the trace to its own directory.
+    Each run writes report.html, result.json, junit.xml, the scenario and the trace to its own directory. Ctrl-C ends
+    the run early, and still writes them.
 
-    Exit codes: 0 all claims held; 1 one was violated; 6 one could not be decided. With --runs, the worst verdict
-    counts, and each metric is reported as minimum, median and maximum.
+    Exit codes: 0 all claims held; 1 one was violated; 6 one could not be decided; 130 interrupted. With --runs, the
+    worst verdict counts, and each metric is reported as minimum, median and maximum.
 
     \b
     Examples:
@@ -373,10 +376,13 @@ def run_scenario(scenario: str, runs: int, verbose: bool, **shared: Any) -> int:
         options.show_in_dashboard(directory, label)
         if options.output != "json":
             _print_result(results[-1], verbose)
+            sys.stdout.flush()  # to notice a closed pipe before the next run
+        if INTERRUPTION.is_requested:
+            break
     if options.output == "json":
-        print_json(msgspec.to_builtins(results[0]) if runs == 1 else _summary(results))
+        print_json(msgspec.to_builtins(results[0]) if runs == 1 else _summary(results, runs))
     elif runs > 1:
-        _print_summary(_summary(results))
+        _print_summary(_summary(results, runs))
     return EXIT_BY_VERDICT[worst_verdict(results)]
 
 
@@ -398,6 +404,7 @@ def run_scenario(scenario: str, runs: int, verbose: bool, **shared: Any) -> int:
 )
 @backend_option("sim")
 @experiment_options
+@deferring_signals()
 def sweep_scenario(scenario: str, vary: str, seeds: int, metrics: tuple[str, ...], **shared: Any) -> int:
     """Run SCENARIO for each value of a parameter, and plot the metrics.
 
@@ -470,6 +477,7 @@ def sweep_scenario(scenario: str, vary: str, seeds: int, metrics: tuple[str, ...
 )
 @backend_option("proxy")
 @experiment_options
+@deferring_signals()
 def search_scenario(
     scenario: str | None,
     faults: tuple[str, ...],
@@ -598,11 +606,11 @@ class _Summary(msgspec.Struct, frozen=True):
     trace: str
 
 
-def _summary(results: list[RunResult]) -> _Summary:
+def _summary(results: list[RunResult], planned: int) -> _Summary:
     """Summarize several runs: the worst verdict, each run's result, and the range of each metric."""
     return _Summary(
         scenario=results[0].scenario,
-        verdict=worst_verdict(results),
+        verdict=worst_verdict(results, planned),
         runs=results,
         metrics=spread(results),
         trace=results[0].trace,
@@ -861,8 +869,8 @@ def inject(
         )
         return await hold_fault(cluster, step, duration_s, probes, progress)
 
-    with tempfile.TemporaryDirectory(prefix="skerry-inject-") as scratch:
-        proof = run_with_cleanup(hold(Path(scratch)), progress)
+    with deferring_signals(), tempfile.TemporaryDirectory(prefix="skerry-inject-") as scratch:
+        proof = run_until_interrupted(hold(Path(scratch)))
     if output == "json":
         result = {"ok": not proof.problem, "fault": fault, "description": proof.description, "duration_s": duration_s}
         result |= {"touched": proof.counts, "untouched": proof.untouched, "nodes": msgspec.to_builtins(proof.nodes)}

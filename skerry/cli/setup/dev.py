@@ -25,6 +25,7 @@ from skerry.dev.detached import start_detached, stop_detached
 from skerry.dev.layout import AGENTS_MAX, REPLICAS_MAX, ClusterLayout, load_or_make_layout
 from skerry.dev.network import free_subnet
 from skerry.dev.supervisor import Supervisor
+from skerry.dev.temporary import supervising
 from skerry.errors import UsageError
 
 
@@ -106,6 +107,7 @@ from skerry.errors import UsageError
     hidden=True,
     help="Put the replicas on new disks of this kind, which faults may destroy. For `chaos run --temporary`.",
 )
+@click.option("--temporary", is_flag=True, hidden=True, help="Remove the directory on exit. For `chaos run`.")
 @die_with_option
 @output_option
 @click.pass_context
@@ -130,6 +132,7 @@ def dev(
     node_namespaces: bool,
     netns: bool,
     disposable: str | None,
+    temporary: bool,
     parent_pid: int | None,
     output: str,
 ) -> int | None:
@@ -152,6 +155,8 @@ def dev(
     # Faults may destroy a disposable cluster's data, so it must be new and must end with the run that started it.
     if disposable and (detach or parent_pid is None or directory.exists()):
         raise UsageError("only a new, temporary cluster can be disposable", hint="use `skerry chaos run --temporary`")
+    if temporary:
+        ctx.with_resource(supervising(directory.absolute()))
     die_with(parent_pid)
 
     # These options are shorthands for --set.

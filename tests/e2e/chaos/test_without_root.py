@@ -136,7 +136,7 @@ def test_program_in_the_home_directory_is_killed_and_paused_with_its_daemon(home
     assert not leftovers(home)
 
 
-@pytest.mark.parametrize("name", sample(["SIGKILL", "SIGTERM", "SIGINT", "SIGHUP"], ["SIGKILL"]))
+@pytest.mark.parametrize("name", sample(["SIGKILL", "SIGTERM", "SIGINT", "SIGHUP"], ["SIGKILL", "SIGHUP"]))
 def test_signal_during_a_partition_leaves_nothing_behind(home: Path, name: str) -> None:
     number = signal.Signals[name]
     with start(home, "chaos", "run", "store-lost-writes", "--out=out") as process:
@@ -145,7 +145,10 @@ def test_signal_during_a_partition_leaves_nothing_behind(home: Path, name: str) 
         assert len(leftovers(home)) > 1
         os.killpg(process.pid, number)
         process.communicate(timeout=60)  # the pipe stays open until the clean-up has ended
-    assert process.returncode == (130 if name in ("SIGTERM", "SIGINT") else -number)
+    assert process.returncode == (-number if name == "SIGKILL" else 130)
+    if name != "SIGKILL":
+        assert (home / "out/history.jsonl").stat().st_size
+        assert (home / "out/report.html").stat().st_size
     assert not leftovers(home)
     assert (home / "out/logs/a1.log").exists()
 

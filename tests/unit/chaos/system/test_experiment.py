@@ -42,6 +42,7 @@ from chaos.history.jepsen import KeyVerdict
 from chaos.history.models.base import Model
 from chaos.report.pages.junit import write_run_junit
 from chaos.scenario import check_command
+from chaos.scenario.interruption import Interruption
 from chaos.scenario.load import LoadGenerator
 from chaos.scenario.results import RunResult
 from chaos.scenario.runner import Run, evaluate_run
@@ -83,6 +84,7 @@ class Cluster:
 
     def __init__(self, hook=lambda allocation, operation: None):
         self.hook = hook
+        self.interruption = Interruption()
         self.writes = []
         self.removals = ["/v1/jobs/c1/db/stop", "/v1/volumes/c1/data/remove"]  # the writes that must end the run
         self.registers = {}
@@ -270,7 +272,7 @@ def run(tmp_path, monkeypatch):
         execution.stalls.record(0, 0)
         execution.stalls.record(1000, 1000 * stall)
         try:
-            await execution.execute()
+            await execution.execute(cluster.interruption)
         finally:
             tracer.close()
             assert cluster.writes[-len(cluster.removals) :] == ([] if execution.disturbance else cluster.removals)
@@ -581,6 +583,40 @@ def test_cancelled_run_removes_the_system(run, moment):
     cluster.hook = lambda *_: cancel() if moment == "fault" and cluster.killed else None
     with pytest.raises(asyncio.CancelledError):
         run(cluster, PROGRAM, KILL)
+
+
+def interrupted_after(delay_s, cluster):
+    """Interrupt the run this long after its first readiness check."""
+    hook = cluster.hook
+
+    def start_timer(allocation, operation):
+        asyncio.get_running_loop().call_later(delay_s, cluster.interruption.request)
+        cluster.hook = hook
+        return hook(allocation, operation)
+
+    cluster.hook = start_timer
+    return cluster
+
+
+@pytest.mark.parametrize("delay_s", [0, 0.05, 0.2, 0.3])
+@pytest.mark.parametrize("table", [SET, LOG, PROGRAM], ids=["set", "log", "program"])
+def test_interrupted_run_neither_passes_nor_accuses(run, table, delay_s):
+    budget = "[expect]\nbudget = {client_availability_pct = 99}\n"
+    result = run(interrupted_after(delay_s, Cluster()), table, budget + KILL)
+    assert (result.verdict, result.interrupted, result.reasons[0]) == ("unknown", True, "the run was interrupted")
+    assert [claim.name for claim in result.claims if claim.status != "undecided"] == ["skerry-invariants"]
+
+
+@pytest.mark.parametrize(("delay_s", "verdict"), [(2, "unknown"), (1000, "fail")])
+def test_write_is_not_lost_if_the_wait_for_it_is_interrupted(run, delay_s, verdict):
+    result = run(interrupted_after(delay_s, Cluster(once("append", EMPTY))), SET, KILL)
+    assert result.verdict == verdict
+    assert {"recovered", "exercised"} <= {claim.name for claim in result.claims if claim.status == "held"}
+
+
+def test_violation_before_an_interruption_stays(run):
+    result = run(interrupted_after(0.35, Cluster(once("read", Completed(0, b"987654", b"")))))
+    assert (result.failed, result.interrupted) == (("linearizable",), True)
 
 
 @pytest.mark.parametrize("prefix", ["/v1/jobs/", "/v1/logs/"])

@@ -1,0 +1,58 @@
+"""An interruption keeps the finished runs of a sweep or search, and the series does not pass."""
+
+from __future__ import annotations
+
+import json
+import signal
+
+import pytest
+
+from chaos.scenario.results import read_result
+from chaos.scenario.runner import Run
+from chaos.search.results import read_state
+from skerry.cli.main import run
+from skerry.experiments import runs
+
+
+@pytest.fixture
+def chaos(tmp_path, monkeypatch):
+    """Run a command that gets SIGTERM when it first calls a function."""
+    scenario = tmp_path / "quiet.toml"
+    scenario.write_text('name = "quiet"\nduration = "2s"\n')
+
+    def interrupt_at(owner, name, command, *options):
+        original = getattr(owner, name)
+
+        def signal_first(*arguments):
+            signal.raise_signal(signal.SIGTERM)
+            return original(*arguments)
+
+        monkeypatch.setattr(owner, name, signal_first)
+        assert run(["chaos", command, str(scenario), "--backend=sim", f"--out={tmp_path / 'out'}", *options]) == 130
+        return tmp_path / "out"
+
+    return interrupt_at
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "verdict"),
+    [(Run, "_faults", "unknown"), (Run, "_clean_up", "pass"), (runs, "write_report", "pass")],
+)
+def test_sweep_writes_the_runs_so_far(chaos, owner, name, verdict):
+    out = chaos(owner, name, "sweep", "--vary=raft.election_timeout_ms=300,600")
+    sweep = json.loads((out / "sweep.json").read_text())
+    assert sweep["verdict"] == "unknown"
+    (report,) = out.glob("*/report.html")
+    assert read_result(report.parent).verdict == verdict
+
+
+def test_runs_that_were_left_out_prevent_a_pass(chaos, capsys):
+    chaos(runs, "write_report", "run", "--runs=3", "-o", "json")
+    summary = json.loads(capsys.readouterr().out)
+    assert (summary["verdict"], len(summary["runs"])) == ("unknown", 1)
+
+
+def test_search_keeps_an_interrupted_trial_but_does_not_count_it(chaos):
+    out = chaos(Run, "_faults", "search")
+    assert read_state(out).runs == 0
+    assert (out / "runs/0000/report.html").exists()
