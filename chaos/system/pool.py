@@ -24,6 +24,7 @@ from chaos.faults.parameters import parse_rate, parse_seconds
 from chaos.faults.proof import Proof
 from chaos.history.jepsen import Op
 from chaos.history.wording import summarise
+from chaos.redaction import hide_in
 from chaos.system.connections import Connection, Outcome, Request, ResultParser
 from chaos.system.schema import Clients
 from chaos.system.waiting import Obstacle, Wait, is_set_within
@@ -457,7 +458,7 @@ class ClientPool(Generic[G]):
         op = replace(op, time=self.time_ns(now_s()))
         self.history.append(op)
         # A whole set can exceed the limit on a line, which would make the cluster's trace unreadable.
-        fields: dict[str, Any] = {"value": summarise(op.value), "time": op.time if self.has_begun else None}
+        fields: dict[str, Any] = {"value": summarise(hide_in(op).value), "time": op.time if self.has_begun else None}
         if is_contended:
             fields["contended"] = True
         if is_unsent:
