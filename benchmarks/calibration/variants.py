@@ -13,7 +13,7 @@ from typing import Any, Literal
 import msgspec
 import tomli_w
 
-from benchmarks.calibration.program import liveness, quirks, safety, services, transactions
+from benchmarks.calibration.program import liveness, quirks, safety, services, shards, transactions
 from benchmarks.calibration.program.store import DATA, MEMBERS, READY, GossipStore, Store
 
 Table = dict[str, Any]
@@ -51,6 +51,7 @@ POWER_ALL = {"fault": "power", "target": "job:store"}
 RESTART_BACKUP = {"fault": "restart", "target": "job:store/2"}
 PAUSE_PRIMARY = {"fault": "pause", "target": "job:store/0"}
 PAUSE_BACKUP = {"fault": "pause", "target": "job:store/2"}
+PAUSE_WORKER = {"fault": "pause", "target": "job:worker/1", "for": "3s"}
 
 MANY_KEYS = {"operations_per_key": 20}
 SLOW_CLIENT = {"program": "sleep 2; exec bash /scripts/client.sh", "timeout": "4s"}
@@ -62,6 +63,8 @@ SNAPSHOTS = {"isolation": "snapshot-isolation"}
 STRICT = {"isolation": "strict-serializable", "operations_per_key": 30}
 LEASE = {"lease": f"{services.LEASE_S:g}s", "ephemeral": False}
 BRIEF_USES = LEASE | {"operations": ["use"], "hold": "300ms"}
+WORKERS = {"name": "worker", "replicas": 2, "command": ["sleep", "600"], "terminationGracePeriodSeconds": 0}
+USERS = LEASE | {"per": "job:worker", "program": ["bash", "/scripts/client.sh", "store-0.store"], "operations": ["use"]}
 COUNTER = {"custom": {"increment": {"value": {"by": {"between": [1, 3]}}}, "total": {"read_only": True, "final": True}}}
 COUNTER_CHECK = {"check": "python3 check_counter.py"}
 MAY_EXIT = {"waive": ["no-crash"]}
@@ -130,6 +133,12 @@ _TABLE = (
     Variant("uses-unanswered", "pass", services.UnansweredUses, "lock", ISOLATE_BACKUP, clients=BRIEF_USES),
     Variant("lock", "pass", services.Lock, "lock", KILL_PRIMARY, clients=LEASE),
     Variant("lock-paused", "pass", services.Lock, "lock", PAUSE_PRIMARY, clients=LEASE, note="A lease expires."),
+    Variant("lock-unfenced", "fail", services.UnfencedLock, "lock", PAUSE_WORKER, clients=USERS, jobs=(WORKERS,)),
+    Variant("lock-fenced", "pass", services.FencedLock, "lock", PAUSE_WORKER, clients=USERS, jobs=(WORKERS,)),
+    Variant("one-shard-forgets", "fail", shards.OneShardForgets, "set", KILL_BACKUP),
+    Variant("one-shard-read-only", "fail", shards.OneShardStaysReadOnly, "set", KILL_BACKUP),
+    Variant("sharded", "pass", shards.Sharded, "log", KILL_BACKUP),
+    Variant("ignores-keys", "pass", shards.IgnoresKeys, "log", ISOLATE_BACKUP),
     Variant("transactions", "pass", transactions.Transactions, "list-append", KILL_PRIMARY, clients=STRICT),
     Variant("counter", "pass", services.Counter, "custom", KILL_PRIMARY, clients=COUNTER, expect=COUNTER_CHECK),
     Variant("unsynced-journal", "fail", safety.UnsyncedJournal, "set", POWER_ALL),

@@ -141,7 +141,8 @@ class Activity:
             running = tasks.create_task(execution.run(self._workloads, self._name))
             while remaining_s > 0 and not running.done():
                 polled_s = _now_s()
-                await asyncio.wait([running], timeout=min(POLL_S, remaining_s))
+                # A rounding error may remain, which is too short to advance the clock.
+                await asyncio.wait([running], timeout=min(POLL_S, max(remaining_s, 0.001)))
                 # Another fault may hold the allocation, or a peer that the command needs.
                 if all(fault.is_admin for fault in self._others.during(polled_s)):
                     remaining_s -= _now_s() - polled_s

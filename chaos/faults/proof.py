@@ -127,6 +127,16 @@ class Proof:
         self._missed = [node for node in nodes if selects_allocations or node in self._ends]
 
     @property
+    def fault(self) -> ResolvedFault:
+        """The fault, with its targets."""
+        return self._fault
+
+    @property
+    def is_pause(self) -> bool:
+        """Whether the fault pauses its targets."""
+        return self._fault.definition.effect().paused
+
+    @property
     def impaired(self) -> tuple[str, ...]:
         """The target, the senders or the first group of a network fault."""
         return () if self._fault.effect is None else self._fault.nodes

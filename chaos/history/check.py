@@ -59,6 +59,8 @@ def check_history(ops: Sequence[Op], model: str, options: Options = NO_OPTIONS) 
             if verdict.ok is ok:
                 summary = verdict.summary
                 summary = "P" + summary[1:] if summary.startswith("process ") else summary
+                if verdict.anomaly == "loss" and counts["lost"] > verdict.counts.get("lost", 0):
+                    summary += f" On all keys together, {counts['lost']:,} are lost."
                 events = _events(verdict, checker)
                 return Verdict(ok, model, summary, events, dict(counts), verdict.anomaly, numbers, verdict.cycles)
     if not counts["checked"]:

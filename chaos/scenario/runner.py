@@ -472,7 +472,9 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
         defaults.append(Claim(UNDISTURBED, "validity", "undecided", disturbance))
     idle, idle_by_design = idle_cuts(trace, run.proofs)
     if run.proofs or run.unproven:
-        defaults.append(_exercised_claim(scenario, trace, run, idle))
+        exercised = _exercised_claim(scenario, trace, run, idle)
+        has_found_bug = history is not None and history.ok is False
+        defaults.append(replace(exercised, warnings=()) if has_found_bug else exercised)
     if steps := steps_claim(trace, run.id):
         defaults.append(steps)
     if run.is_load_cut_short:
@@ -569,7 +571,8 @@ def _exercised_claim(scenario: Scenario, trace: Trace, run: Run, idle: list[str]
     unexercised = run.system.unexercised(run.proofs, trace) if run.system else []
     problems = [*run.unproven, *ended_early(trace, run.id), *idle, *unexercised]
     summary = "each fault that began took effect" + (", and met client operations" if scenario.clients else "")
-    return validity_claim(EXERCISED, summary, problems)
+    claim = validity_claim(EXERCISED, summary, problems)
+    return run.system.with_exercise(claim, run.proofs, trace) if run.system else claim
 
 
 def _budget_claims(

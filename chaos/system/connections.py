@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
+from collections import Counter
 from typing import Any, Final, Literal
 
 import msgspec
@@ -119,8 +120,8 @@ class Connection:
     """One process's way to its allocation. After an `info`, close the connection and make a new one.
 
     Attributes:
-        polled: The number of entries that the process has received. The caller keeps this and the following.
-        backlog_end: The last value that had been sent for writing when the first entries arrived.
+        polled: The number of entries that the process has received, by key. The caller keeps this and the following.
+        backlog_end: The last value that had been sent for writing when a key's first entries arrived.
         failures: How many operations in a row have not succeeded.
     """
 
@@ -129,8 +130,8 @@ class Connection:
     ) -> None:
         self.process = process
         self.opened_s = now_s()
-        self.polled = 0
-        self.backlog_end = 0
+        self.polled = Counter[str | None]()
+        self.backlog_end: dict[str, int] = {}
         self.failures = 0
         self._clients = clients
         self._workloads = workloads
@@ -174,7 +175,7 @@ class Connection:
 
     async def _run_command(self, request: Request, timeout_s: float) -> Completed:
         old, value = request.value if request.f == "cas" and self._clients.cas else (None, request.value)
-        variables = {"KEY": request.key, "OLD": old, "OFFSET": self.polled, "PROCESS": self.process}
+        variables = {"KEY": request.key, "OLD": old, "OFFSET": self.polled[request.key], "PROCESS": self.process}
         env = {name: str(content) for name, content in variables.items() if content is not None} | variables_of(value)
         command = ("sh", "-c", self._clients.commands[request.f])
         return await self._workloads.run(self._allocation, command, env, timeout_s=timeout_s)

@@ -39,10 +39,12 @@ from chaos.system.capture import TrafficRecorder
 from chaos.system.changes import Changes
 from chaos.system.deployment import READY_POLL_S, Deployment, Incarnations
 from chaos.system.disks import SystemDisks
+from chaos.system.exercise import Exercise
 from chaos.system.generators import GENERATORS
 from chaos.system.generators.base import Generator
 from chaos.system.log_limits import OutputLine
 from chaos.system.logs import LogCollector
+from chaos.system.pauses import Pauses, PlannedPause
 from chaos.system.pool import PROCESSES_MAX, ClientPool
 from chaos.system.reliability import ReliabilityCheck
 from chaos.system.schema import Clients, System
@@ -139,6 +141,11 @@ class SystemExperiment:
             generator, paused_s = GENERATORS[scenario.clients.model], _paused_s(scenario)
             self._pool = ClientPool(scenario.clients, generator, backend.workloads, backend.tracer, run, rng, paused_s)
         self._allocations: list[str] = []
+        self._client_only: set[str] = set()
+        """The members that run clients, and have opened no port."""
+        self._pause_steps = [
+            step for step in scenario.at if step.fault == "pause" and step.workloads_only and not step.on
+        ]
         self._incarnations: Incarnations = {}
         selectors = job_selectors([selector for step in scenario.at for selector in step.selectors])
         self._named_jobs = {selector.job.partition("/")[2] for selector in selectors}
@@ -209,6 +216,9 @@ class SystemExperiment:
             self._pool.place(self._allocations)
             if not await self._prepare(self._pool.warm_up, "the clients did not work before the first fault"):
                 return False
+            await self._pool.generator.choose_keys()
+            portless = {member.id for member in await self._workloads.allocations() if member.is_listening is False}
+            self._client_only = portless.intersection(self._allocations)
         await self._disks.start()
         self._incarnations = await self._deployment.incarnations()
         silent = dict.fromkeys(filter(self._deployment.is_silent_with_image_check, self._incarnations), False)
@@ -306,6 +316,7 @@ class SystemExperiment:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self.members.run(done))
             if pool is not None:
+                pool.pauses = Pauses(self._proofs, self._planned_pauses())
                 await pool.run(stop, lambda: any(self._proofs()))
             self.has_load_ended = True
             background = tasks.create_task(pool.generator.outlast_load()) if pool is not None else None
@@ -323,6 +334,18 @@ class SystemExperiment:
             done.set()
         if pool is not None:
             self.unknowns += await pool.problems()
+
+    def _planned_pauses(self) -> list[PlannedPause]:
+        """Predict the pauses that will stop some of the clients, and no server. A random target is only a guess."""
+        planned = []
+        for step in self._pause_steps:
+            try:
+                targets = frozenset(member.id for member in self.members.select(step.target or "", self._per_rng))
+            except SelectorUnresolved:
+                continue
+            if targets <= self._client_only:
+                planned.append(PlannedPause(now_s() + step.at_ms / 1000, step.for_ms / 1000 or math.inf, targets))
+        return planned
 
     def _set_recovery_goal(self) -> None:
         """Determine which jobs must run again, and how many members must serve: as many as before the faults."""
@@ -497,6 +520,13 @@ class SystemExperiment:
             elif proof.fills_volumes and not self._has_noticed_full_disk(proof, proofs, trace):
                 problems.append(f"{proof.description} may have refused no write: {UNNOTICED}")
         return problems
+
+    def with_exercise(self, claim: Claim, proofs: Collection[Proof], trace: Trace) -> Claim:
+        """Add to the claim `exercised` what each fault met."""
+        if self._pool is None:
+            return claim
+        nodes = {member.id: member.node for member in self.members.members}
+        return Exercise(self._pool.generator, nodes, self._client_only, trace, self._run).add_to(claim, proofs)
 
     def _has_noticed_full_disk(self, proof: Proof, proofs: Iterable[Proof], trace: Trace) -> bool:
         needs_error = has_other_cause(proof, proofs)

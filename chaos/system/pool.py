@@ -26,6 +26,7 @@ from chaos.history.jepsen import Op
 from chaos.history.wording import summarise
 from chaos.redaction import hide_in
 from chaos.system.connections import Connection, Outcome, Request, ResultParser
+from chaos.system.pauses import Pauses
 from chaos.system.schema import Clients
 from chaos.system.waiting import Obstacle, Wait, is_set_within
 from chaos.trace.members import member_name
@@ -205,6 +206,7 @@ class ClientPool(Generic[G]):
         self.rng = rng
         self._paused_s = paused_s
         self.period_s = 1 / parse_rate(clients.rate, "clients.rate")
+        self.pauses = Pauses()
         self.timeout_s = parse_seconds(clients.timeout, "clients.timeout")
         self.processes: list[Process] = []
         self.process_numbers = itertools.count()

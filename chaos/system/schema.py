@@ -203,6 +203,8 @@ class Clients(Struct, frozen=True, forbid_unknown_fields=True):
     """The number of writing processes in each allocation, and of reading ones."""
     timeout: Duration = "2s"
     operations_per_key: Annotated[int, Meta(ge=2, le=10_000)] = 60
+    keys: Annotated[int, Meta(ge=1, le=32)] | None = None
+    """The number of sets, logs or queues. The default is 8, so that a sharded system is tested on several shards."""
     settle: Duration | None = None
     """The least time between the recovery and the final reads. See `settle_s` for the default."""
     isolation: Isolation | None = None

@@ -41,6 +41,7 @@ class Claim(Struct, frozen=True):
         waived: The scenario waives the claim, so its status does not count.
         at_s: For a violated claim, the Unix time at which to start reading the trace.
         member: The member of the system that the violation concerns first, if any.
+        warnings: Why the test was weak, and how to strengthen it. They do not change the status.
     """
 
     name: str
@@ -51,6 +52,7 @@ class Claim(Struct, frozen=True):
     waived: bool = False
     at_s: float | None = None
     member: str = ""
+    warnings: tuple[str, ...] = ()
 
     @property
     def label(self) -> str:
@@ -63,6 +65,11 @@ class Claim(Struct, frozen=True):
         if self.summary.startswith(self.name) or self.kind == "validity":
             return self.summary
         return f"{self.name}{' could not be decided' if self.status == 'undecided' else ''}: {self.summary}"
+
+    @property
+    def warning_lines(self) -> list[str]:
+        """The warnings, for plain text."""
+        return [f"warning: {warning}" for warning in self.warnings]
 
     def excused(self, excuse: str) -> Claim:
         """Return the claim as undecided if it is violated and `excuse` names a cause outside the system."""

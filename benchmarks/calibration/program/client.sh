@@ -1,5 +1,6 @@
 #!/bin/bash
-# Relay requests to the local member. A client restarts after every `info`, and bash starts much faster than Python.
+# Relay requests to the member $1, or to the local one.
+# A client restarts after every `info`, and bash starts much faster than Python.
 
 trap '' PIPE
 connected=false
@@ -10,7 +11,7 @@ report() {
 }
 
 while read -r request; do
-    if ! $connected && exec 3<>/dev/tcp/127.0.0.1/7000; then
+    if ! $connected && exec 3<>/dev/tcp/"${1:-127.0.0.1}"/7000; then
         connected=true
     fi
     if ! $connected; then

@@ -82,9 +82,9 @@ class PollsStall(Witness):
     def batch(self, key: str, offset: int) -> list[int]:
         if not self.is_triggered_backup:
             return super().batch(key, offset)
-        if len(self.values(key)) > self.watermark:
+        if len(self.entries) > self.watermark:
             self.report(f"delivers nothing after entry {self.watermark}")
-        return self.values(key)[offset : self.watermark]
+        return [value for entry_key, value in self.entries[: self.watermark] if entry_key == key][offset:]
 
 
 class PollsWithholdLast(Witness):

@@ -202,15 +202,15 @@ class OneAncientRead(Witness):
 class UncommittedPoll(Witness):
     """A backup that is cut off delivers an append of unknown outcome to its poller, and then discards it."""
 
-    uncommitted: int | None = None
+    uncommitted: Entry | None = None
 
     def respond(self, request: Message, session: Session) -> Message:
         if self.is_cut_off and request["f"] == "append" and self.uncommitted is None:
-            self.uncommitted = request["value"]
+            self.uncommitted = entry_of(request)
             return info("replication timed out")
         response = super().respond(request, session)
-        if request["f"] == "poll" and self.uncommitted and not self.reported:
-            response["value"].append(self.uncommitted)
+        if request["f"] == "poll" and self.uncommitted and self.uncommitted[0] == request["key"] and not self.reported:
+            response["value"].append(self.uncommitted[1])
             response["damage"] = f"delivered the uncommitted {self.uncommitted}"
         return response
 

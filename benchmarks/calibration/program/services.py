@@ -168,6 +168,29 @@ class Lock(Service):
         return ok()
 
 
+class UnfencedLock(Lock):
+    """The resource accepts a holder that was paused, even after its successor."""
+
+    def is_stale(self, holder: int) -> bool:
+        """Return whether a later holder has used the resource."""
+        grants = self.values("granted")
+        return not set(self.values("used")).isdisjoint(grants[grants.index(holder) + 1 :])
+
+    def do_use(self, holder: int) -> Message:
+        if self.is_stale(holder):
+            self.report(f"accepted the old holder {holder}")
+        users = self.values("used")
+        self.commit(("used", holder))
+        return ok(users[-1] if users else None)
+
+
+class FencedLock(UnfencedLock):
+    """As with fencing tokens, the resource accepts an expired holder until a later one has used it."""
+
+    def do_use(self, holder: int) -> Message:
+        return fail("fenced") if self.is_stale(holder) else super().do_use(holder)
+
+
 class RevokesLease(Lock):
     """After the loss of a backup, the primary revokes one lease that has just been renewed."""
 

@@ -47,7 +47,8 @@ def write_run_junit(result: RunResult, path: Path) -> None:
         problem = "skipped" if claim.waived else {"violated": "failure", "undecided": "error"}.get(claim.status)
         numbers[claim.name] += 1
         name = claim.name if numbers[claim.name] == 1 else f"{claim.name}-{numbers[claim.name]}"
-        cases.append(_Case(name, problem, f"{claim.label}: {claim.summary}", (claim.summary, *claim.evidence)))
+        lines = (claim.summary, *claim.evidence, *claim.warning_lines)
+        cases.append(_Case(name, problem, f"{claim.label}: {claim.summary}", lines))
     for finding in () if result.has_system else result.invariants:
         if finding.ok is False:
             continue  # it has a claim, which also knows whether a stall explains it

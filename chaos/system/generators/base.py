@@ -10,6 +10,7 @@ from typing import ClassVar, Final, NamedTuple, get_args
 
 from chaos.errors import ScenarioInvalid
 from chaos.history.check import MODELS
+from chaos.history.jepsen import Op
 from chaos.history.models.base import Options
 from chaos.system.pool import (
     DEFECTS_MAX,
@@ -59,6 +60,9 @@ class Generator(Operations):
     uses_standbys: ClassVar[bool] = False
     fed_by: ClassVar[Mapping[str, str]] = {}
     """The functions that may time out unless another function, at any member, gives them something to return."""
+    uses_keys: ClassVar[bool] = False
+    why_few_keys = ""
+    """Why the clients use fewer keys than the scenario asks for."""
     has_ending = False
     """Whether the run calls `finish`."""
 
@@ -89,6 +93,8 @@ class Generator(Operations):
         if clients.standbys and not cls.uses_standbys:
             hint = "only a queue needs it; other models find their standbys before the faults"
             raise ScenarioInvalid(f"{source}: the model {clients.model} does not use clients.standbys", hint=hint)
+        if clients.keys is not None and not cls.uses_keys:
+            raise ScenarioInvalid(f"{source}: the model {clients.model} does not use clients.keys")
         if problem := model.options_problem(clients.options, "clients."):
             raise ScenarioInvalid(f"{source}: the model {clients.model} {problem}")
         functions, commands = cls.functions_of(clients), get_args(Function)
@@ -112,7 +118,25 @@ class Generator(Operations):
         """Say why the history's violation of the model may not be the system's fault, or return ""."""
         return ""
 
+    def is_write(self, completion: Op) -> bool:
+        """Return whether an operation tried to store data."""
+        if (is_read_only := self.is_read_only(completion)) is not None:
+            return not is_read_only
+        return completion.f in ("write", "cas", "add", "append", "enqueue", "acquire", "renew", "use")
+
+    def has_data(self, completion: Op) -> bool:
+        """Return whether a successful operation certainly stored or returned data."""
+        is_read = completion.f in ("read", "poll", "dequeue")
+        return self.is_write(completion) or (is_read and bool(completion.value))
+
+    def weakness(self) -> str:
+        """Say which bug the run could not have shown and how to change that, or return ""."""
+        return ""
+
     # Before and after the load.
+
+    async def choose_keys(self) -> None:
+        """Decide after the warm-up which keys the load uses."""
 
     def probe(self, process: Process) -> Iterator[Step]:
         """Yield operations that try each of a process's functions. Each one ends before the next is requested."""

@@ -54,7 +54,7 @@ class CustomGenerator(Generator):
     def check(cls, clients: Clients, source: str) -> None:
         """See `Generator.check`."""
         hint = "define each operation in a table [clients.custom.NAME]"
-        settings = ("operations", "isolation", "delivery", "standbys", "lease", "hold", "ephemeral")
+        settings = ("operations", "isolation", "delivery", "standbys", "lease", "hold", "ephemeral", "keys")
         for name in (*get_args(Function), *settings):
             if getattr(clients, name):
                 raise ScenarioInvalid(f"{source}: the model custom does not use clients.{name}", hint=hint)

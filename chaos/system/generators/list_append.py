@@ -28,6 +28,7 @@ class ListAppendGenerator(SetGenerator):
 
     read_under_load = "read"
     has_many_keys = True
+    uses_keys = False
     value_unit_bytes = 1000
 
     def __init__(self, pool: ClientPool[Generator]) -> None:

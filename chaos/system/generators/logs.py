@@ -14,6 +14,7 @@ from chaos.system.generators.base import Generator
 from chaos.system.generators.readable import CATCHING_UP_S
 from chaos.system.generators.sets import SetGenerator
 from chaos.system.pool import (
+    KEY,
     PROBE_RETRY_S,
     ClientPool,
     Process,
@@ -48,25 +49,25 @@ class LogGenerator(SetGenerator):
 
     def as_recorded(self, invocation: Op, connection: Connection) -> Op:
         """See `Operations.as_recorded`. A poll shows its offset."""
-        return replace(invocation, value=connection.polled) if invocation.f == "poll" else invocation
+        return replace(invocation, value=connection.polled[invocation.key]) if invocation.f == "poll" else invocation
 
     def note_success(self, process: Process, step: Step, value: Any) -> bool:
         """See `Operations.note_success`."""
         super().note_success(process, step, value)
-        return step.function != "poll" or self._note_poll(process, value)
+        return step.function != "poll" or self._note_poll(process, step.key, value)
 
-    def _note_poll(self, process: Process, entries: list[int]) -> bool:
+    def _note_poll(self, process: Process, key: str, entries: list[int]) -> bool:
         """Record what a poll returned, and return whether it shows that polling works."""
         connection = process.connection
         assert connection is not None, "a success keeps the connection"
         # A broken watch may still replay the log to each new connection, and then hang.
-        if not connection.polled:
-            connection.backlog_end = self._last_appended
-        is_following = max(entries, default=0) > connection.backlog_end  # the model's values only grow
+        if not connection.polled[key]:
+            connection.backlog_end[key] = self._last_appended
+        is_following = max(entries, default=0) > connection.backlog_end[key]  # the model's values only grow
         if is_following:
             self._has_followed = True
             process.followed_s = min(process.followed_s, now_s())
-        connection.polled += len(entries)
+        connection.polled[key] += len(entries)
         self.pool.size += len(entries)
         if not process.received.issuperset(entries):
             process.received.update(entries)
@@ -110,7 +111,9 @@ class LogGenerator(SetGenerator):
 
         async def poll(process: Process) -> None:
             while not self.pool.is_full:
-                outcome = await self.try_once(process, "poll", None)
+                # A poll may block on a key without new entries. The next one is most likely a probe's, on `KEY`.
+                behind = [key for key in self.keys if not self._written[key] <= process.received]
+                outcome = await self.try_once(process, "poll", None, self._take_key(process, behind or [KEY]))
                 # The harness's own pace must not keep a poller with small batches from reaching the end.
                 await asyncio.sleep(0 if outcome.value else PROBE_RETRY_S)
 

@@ -55,6 +55,7 @@ class QueueGenerator(Generator):
     """
 
     has_ending = True
+    uses_keys = True
     uses_standbys = True
     fed_by: ClassVar[Mapping[str, str]] = {"dequeue": "enqueue", "ack": "enqueue"}
 
@@ -181,7 +182,7 @@ class QueueGenerator(Generator):
         # Dequeues come first. A client that ignores the key gives itself away by returning this message, and one that
         # subscribes to each key on demand has done so before the key gets a message.
         await self.produce(KEY, wait)
-        for key in (f"k{number}" for number in range(1, KEYS)):
+        for key in (f"k{number}" for number in range(1, self._clients.keys or KEYS)):
             wait.deadline.pause_since(began_s)  # each key gets the whole time limit
             began_s = now_s()
             await self._poll(key, wait)

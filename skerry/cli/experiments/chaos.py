@@ -666,6 +666,9 @@ def _print_claims(result: RunResult) -> None:
         print(f"  {claim.label:{width}}  {escape_controls(text)}")
         for line in () if result.is_shown_apart(claim) else claim.evidence:
             print(f"  {'':{width}}    {escape_controls(line)}")
+    for claim in result.claims:
+        for line in claim.warning_lines:
+            print(f"  {escape_controls(line)}")
 
 
 def _print_metrics(result: RunResult) -> None:

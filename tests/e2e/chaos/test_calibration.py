@@ -24,6 +24,8 @@ IN_CI = (
     "needs-setup",
     "queue-duplicates",
     "lease-revoked",
+    "lock-unfenced",
+    "one-shard-forgets",
     "counts-twice",
 )
 

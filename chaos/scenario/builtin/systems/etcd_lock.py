@@ -10,7 +10,6 @@ import contextlib
 import http.client
 import json
 import sys
-import time
 from typing import Any
 
 
@@ -48,8 +47,7 @@ class Holder:
             raise Refused("the lease is gone")
 
     def use(self) -> object:
-        """Work for a while, write the resource, and return its previous writer."""
-        time.sleep(self._options.work)
+        """Write the resource, and return its previous writer."""
         is_holder = {"key": self._lock, "target": "VALUE", "value": encode(self._number)}
         put = {"key": self._resource, "value": encode(self._number), "prev_kv": True}
         conditions = [is_holder] if self._options.fencing == "on" else []
@@ -78,7 +76,6 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--host", default="127.0.0.1")
     parser.add_argument("--ttl", type=int, required=True, help="the lease in seconds")
-    parser.add_argument("--work", type=float, default=0, help="the seconds that a use takes before it writes")
     parser.add_argument("--fencing", choices=["on", "off"], default="on")
     options = parser.parse_args()
     for line in sys.stdin:
