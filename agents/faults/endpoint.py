@@ -11,6 +11,7 @@
 | GET /v1/experiments/NAMESPACE, or POST to sync its disks first | `ExperimentReport` |
 | PUT /v1/captures/ID with a `CaptureRequest` | The next `CaptureBatch` |
 | DELETE /v1/captures/ID | null |
+| POST /v1/crashes/NAMESPACE, which also begins or renews the watch | The next `CrashReport` |
 | POST /v1/probe?allocation=ID | Why a new run of its readiness probes failed, or "" |
 | GET /v1/exec?allocation=ID | A WebSocket; see `Command` |
 
@@ -37,6 +38,7 @@ from agents.capture.protocol import CaptureRequest
 from agents.capture.recorder import Captures
 from agents.errors import NotRunning
 from agents.exec import ExecSession
+from agents.faults.crashes.watch import CrashWatches
 from agents.faults.experiments import Experiments
 from agents.faults.listening import is_listening
 from agents.faults.protocol import (
@@ -80,6 +82,7 @@ COMMANDS_PER_ALLOCATION_MAX: Final = 12
 WAIT_MS: Final = 5_000
 _FAULT_PATH: Final = re.compile(r"/v1/faults/([0-9A-Za-z-]{1,128})")
 _EXPERIMENT_PATH: Final = re.compile(r"/v1/experiments/([0-9a-z-]{1,63})")
+_CRASHES_PATH: Final = re.compile(r"/v1/crashes/([0-9a-z-]{1,63})")
 _CAPTURE_PATH: Final = re.compile(r"/v1/captures/([0-9A-Za-z-]{1,128})")
 
 T = TypeVar("T")
@@ -107,6 +110,7 @@ class ChaosEndpoint:
         self._experiments = experiments
         self._syncs = syncs
         self._volumes = VolumeFaults(experiments, table)
+        self._crashes = CrashWatches(lambda: table.sandboxer().list())
         self._commands: Counter[str] = Counter()
 
     @contextlib.asynccontextmanager
@@ -120,6 +124,7 @@ class ChaosEndpoint:
             listener = await listen(self._handle, bound, key=KEY, limits=LIMITS)
             stack.push_async_callback(listener.close)
             stack.callback(asyncio.create_task(self._table.run()).cancel)
+            stack.callback(asyncio.create_task(self._crashes.run()).cancel)
             yield
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
@@ -137,6 +142,7 @@ class ChaosEndpoint:
     async def _respond(self, request: web.BaseRequest) -> object:
         fault_path = _FAULT_PATH.fullmatch(request.path)
         capture_path = _CAPTURE_PATH.fullmatch(request.path)
+        crashes_path = _CRASHES_PATH.fullmatch(request.path)
         if experiment_path := _EXPERIMENT_PATH.fullmatch(request.path):
             return await self._experiment(request, experiment_path[1])
         match request.method:
@@ -152,6 +158,8 @@ class ChaosEndpoint:
                 return await self._volumes.apply(fault_path[1], await _read_body(request, list[str], "target list"))
             case "DELETE" if fault_path:
                 return await self._heal(fault_path[1], by_hand="by-hand" in request.query)
+            case "POST" if crashes_path:
+                return await self._crashes.read(crashes_path[1])
             case "PUT" if capture_path:
                 return self._captures.read(capture_path[1], await _read_body(request, CaptureRequest, "capture"))
             case "DELETE" if capture_path:

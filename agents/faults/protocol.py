@@ -141,11 +141,33 @@ class DiskProof(Struct, frozen=True):
 
     Attributes:
         is_idle: It had nothing to lose in a power cut, which is normal if another target had.
+        damaged: What a power cut did to each file, as a predicate. It lists only the worst of many.
     """
 
     text: str = ""
     problem: str = ""
     is_idle: bool = False
+    damaged: dict[str, str] = {}
+
+
+class ChildCrash(Struct, frozen=True):
+    """A descendant of a container's main process died of a crash signal, at a Unix time."""
+
+    allocation: str
+    container: str
+    signal: int
+    at: float
+    is_deliberate: bool = False
+    """Whether another process sent the signal to stop it."""
+
+
+class CrashReport(Struct, frozen=True):
+    """The crashes in a namespace since the last report. `gap` says why the node may have missed some."""
+
+    number: int = 0
+    """Counts from 0, so that the harness notices a lost response or a restarted agent."""
+    crashes: tuple[ChildCrash, ...] = ()
+    gap: str = ""
 
 
 class LeasedFault(Struct, frozen=True):

@@ -103,24 +103,25 @@ def checksums(files: Sequence[File]) -> dict[str, Checksum]:
     return sums
 
 
-def describe_losses(before: Sequence[File], sums: Mapping[str, Checksum], after: Sequence[File]) -> list[str]:
-    """Say how each file has changed. `sums` are `checksums` from before. Raises OSError."""
+def describe_losses(before: Sequence[File], sums: Mapping[str, Checksum], after: Sequence[File]) -> dict[str, str]:
+    """Say how each file has changed, by name. `sums` are `checksums` from before. Raises OSError."""
     sizes = {file.name: file.status.st_size for file in after}
     sums_after = checksums([file for file in after if file.name in sums])
-    losses = []
-    for file in sorted(before, key=lambda file: -file.status.st_size):
+    losses = {}
+    # Programs expect a log to lose its end. A small file that is now empty is more likely to stop them.
+    for file in sorted(before, key=lambda file: (sizes.get(file.name) != 0, -file.status.st_size)):
         old_bytes, new_bytes = file.status.st_size, sizes.pop(file.name, None)
         if new_bytes is None:
-            losses.append(f"{file.name} vanished with its {old_bytes:,} bytes")
+            losses[file.name] = f"vanished with its {old_bytes:,} bytes"
             continue
         lost_bytes = old_bytes - new_bytes
         if file.name in sums_after:  # ext4 can keep a file's size and lose its data, which then reads as zeros
             lost_bytes = max(lost_bytes, sums[file.name].nonzero_bytes - sums_after[file.name].nonzero_bytes)
         if lost_bytes > 0:
-            losses.append(f"{file.name} lost at least {lost_bytes:,} of {old_bytes:,} bytes")
+            losses[file.name] = f"lost at least {lost_bytes:,} of {old_bytes:,} bytes"
         elif new_bytes > old_bytes or (file.name in sums_after and sums_after[file.name] != sums[file.name]):
-            losses.append(f"{file.name} went back to older contents")
-    return [*losses, *(f"{name} reappeared" for name in sizes)]
+            losses[file.name] = "went back to older contents"
+    return losses | dict.fromkeys(sizes, "reappeared")
 
 
 def flip_bit(files: Sequence[File], rng: Random) -> str:

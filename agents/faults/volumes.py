@@ -33,6 +33,7 @@ WRITTEN_BACK: Final = (
     "repeat the run, and if the system itself calls sync or syncfs, let it use fsync"
 )
 ITEMS_SHOWN: Final = 4
+DAMAGED_FILES_MAX: Final = 100
 ITEM_LENGTH_MAX: Final = 300
 DISPOSABLE: Final = (
     "*.pid",
@@ -175,7 +176,7 @@ class VolumeFaults:
             if fault.effect.disk_full and not self._written(allocation, "disk"):
                 missed += with_state(discarded)
         except OSError as error:
-            return DiskProof(proof.text, f"its files could not be listed: {error}")
+            return DiskProof(proof.text, f"its files could not be listed: {error}", damaged=proof.damaged)
         problem = proof.problem
         if missed:
             problem = (
@@ -184,7 +185,7 @@ class VolumeFaults:
             )
         others = [file.name for file in (*kept, *discarded) if file.name not in (*missed[:ITEMS_SHOWN], *DISPOSABLE)]
         outside = f"written outside its volumes: {_some(others)}" if others else ""
-        return DiskProof("; ".join(filter(None, (proof.text, outside))), problem, proof.is_idle)
+        return DiskProof("; ".join(filter(None, (proof.text, outside))), problem, proof.is_idle, proof.damaged)
 
     def _places(self, allocation: str, kind: str = "disk") -> list[Place]:
         return self._experiments.state(allocation).members[allocation].writable(kind)
@@ -203,7 +204,7 @@ class VolumeFaults:
 
 
 def _prove_cut(
-    files: Sequence[File], losses: Sequence[str], since_ns: dict[Path, int], writebacks_ns: dict[Path, int]
+    files: Sequence[File], losses: dict[str, str], since_ns: dict[Path, int], writebacks_ns: dict[Path, int]
 ) -> DiskProof:
     """Decide whether a power cut would have exposed a missing sync. A correct program loses nothing either.
 
@@ -218,7 +219,9 @@ def _prove_cut(
     if not written_ns and not losses:
         return DiskProof("it had no recent write to lose", is_idle=True)
     is_hidden = any(last_ns <= writebacks_ns[disk] for disk, last_ns in written_ns.items())
-    return DiskProof(_some(losses) or "no unsynced data was found", WRITTEN_BACK if is_hidden else "")
+    text = _some([f"{name} {change}" for name, change in losses.items()]) or "no unsynced data was found"
+    damaged = {name[:ITEM_LENGTH_MAX]: losses[name] for name in list(losses)[:DAMAGED_FILES_MAX]}
+    return DiskProof(text, WRITTEN_BACK if is_hidden else "", damaged=damaged)
 
 
 def _corrupt(files: Sequence[File], fault: ProcessFault, allocation: str) -> DiskProof:

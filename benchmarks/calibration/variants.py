@@ -68,6 +68,7 @@ USERS = LEASE | {"per": "job:worker", "program": ["bash", "/scripts/client.sh", 
 COUNTER = {"custom": {"increment": {"value": {"by": {"between": [1, 3]}}}, "total": {"read_only": True, "final": True}}}
 COUNTER_CHECK = {"check": "python3 check_counter.py"}
 MAY_EXIT = {"waive": ["no-crash"]}
+INVARIANTS = {"crash_patterns": ["invariant * is broken"]}
 SETUP = {"setup": f"touch {DATA}/initialised"}
 MIGRATION = {"name": "migration", "kind": "batch", "command": ["sleep", "4"], "terminationGracePeriodSeconds": 0}
 
@@ -114,6 +115,8 @@ _TABLE = (
     Variant("recovery-spins", "fail", liveness.RecoverySpins, "set", KILL_BACKUP),
     Variant("watch-only-replays", "fail", liveness.WatchOnlyReplays, "log", ISOLATE_BACKUP),
     Variant("slow-crash-loop", "fail", liveness.SlowCrashLoop, "set", KILL_BACKUP),
+    Variant("worker-crashes", "fail", liveness.WorkerCrashes, "set", ISOLATE_BACKUP),
+    Variant("logs-broken-invariant", "fail", liveness.LogsBrokenInvariant, "set", ISOLATE_BACKUP, system=INVARIANTS),
     Variant("panics-on-shutdown", "fail", liveness.PanicsOnShutdown, "set", RESTART_BACKUP),
     Variant("queue-duplicates", "fail", services.Redelivers, "queue", ISOLATE_BACKUP, clients=EXACTLY_ONCE),
     Variant("queue-drops", "fail", services.DropsMessages, "queue", ISOLATE_BACKUP, clients=AT_LEAST_ONCE),
@@ -162,6 +165,7 @@ _TABLE = (
     Variant("delayed-visibility", "pass", quirks.DelayedVisibility, "set", ISOLATE_BACKUP),
     Variant("read-only-standbys", "pass", quirks.ReadOnlyStandbys, "register", KILL_PRIMARY),
     Variant("exits-without-quorum", "pass", quirks.ExitsWithoutQuorum, "set", ISOLATE_BACKUP, expect=MAY_EXIT),
+    Variant("stops-workers", "pass", quirks.StopsWorkers, "set", ISOLATE_BACKUP, system=INVARIANTS),
     Variant("stops-with-code-one", "pass", quirks.StopsWithCodeOne, "set", RESTART_BACKUP),
     Variant("needs-setup", "pass", quirks.NeedsSetup, "register", KILL_PRIMARY, system=SETUP),
     Variant("lagging-polls", "pass", quirks.LaggingPolls, "log", ISOLATE_BACKUP),

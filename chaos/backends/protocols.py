@@ -12,7 +12,7 @@ from typing import Any, Literal, Protocol, TypeVar
 from msgspec import Struct, ValidationError
 
 from agents.capture.protocol import CaptureBatch, CaptureRequest
-from agents.faults.protocol import DiskProof, Experiment, ExperimentReport, ProcessFault
+from agents.faults.protocol import CrashReport, DiskProof, Experiment, ExperimentReport, ProcessFault
 from chaos.backends.link_matrix import LinkMatrix
 from chaos.backends.simulator import Simulator
 from chaos.errors import ResponseInvalid
@@ -358,6 +358,10 @@ class Workloads(Protocol):
 
     async def read_experiment(self, node: str, namespace: str, *, sync: bool) -> ExperimentReport:
         """Describe an experiment's volumes on a node. With `sync`, make them durable first. Raises ChaosError."""
+        ...
+
+    async def read_crashes(self, node: str, namespace: str) -> CrashReport:
+        """Begin or renew a node's watch for crashes of child processes, and return the new ones. Raises ChaosError."""
         ...
 
     async def end_experiment(self, node: str, namespace: str) -> None:

@@ -47,6 +47,7 @@ SILENT_AFTER_S: Final = 2.0
 """An agent that has not listed its allocations after this long gets no other request until it has."""
 LIST_TIMEOUT_S: Final = 60.0
 REQUEST_TIMEOUT_S: Final = 5.0
+WATCH_WORK_S: Final = 3.0
 DISK_WORK_S: Final = 45.0
 """How much longer a request may take if it works on disks."""
 START_TIMEOUT_S: Final = 30.0
@@ -297,6 +298,12 @@ class AgentWorkloads:
         """See `Workloads.read_experiment`."""
         method, path = "POST" if sync else "GET", f"/v1/experiments/{namespace}"
         return await self._agents[node].request(method, path, wire.ExperimentReport, work_s=DISK_WORK_S)
+
+    async def read_crashes(self, node: str, namespace: str) -> wire.CrashReport:
+        """See `Workloads.read_crashes`."""
+        return await self._agents[node].request(
+            "POST", f"/v1/crashes/{namespace}", wire.CrashReport, work_s=WATCH_WORK_S
+        )
 
     async def end_experiment(self, node: str, namespace: str) -> None:
         """See `Workloads.end_experiment`."""

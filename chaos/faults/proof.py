@@ -101,6 +101,11 @@ class Proof:
         """What the fault did to each allocation's disks, as lines for a terminal."""
         return [f"  {member_name(name)}: {self.describe_disks(name)}" for name in sorted(self._disks)[:LINES_MAX]]
 
+    @property
+    def damaged_files(self) -> dict[str, dict[str, str]]:
+        """The `DiskProof.damaged` of each allocation."""
+        return {allocation: proof.damaged for allocation, proof in sorted(self._disks.items())}
+
     def add_node(self, node: str, evidence: NodeEvidence) -> None:
         """Add the evidence of a live replica or agent."""
         self.nodes[node] = evidence

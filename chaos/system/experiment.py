@@ -37,6 +37,7 @@ from chaos.history.wording import operation_rows
 from chaos.redaction import hide, is_hiding
 from chaos.system.capture import TrafficRecorder
 from chaos.system.changes import Changes
+from chaos.system.crashes import CrashCollector
 from chaos.system.deployment import READY_POLL_S, Deployment, Incarnations
 from chaos.system.disks import SystemDisks
 from chaos.system.exercise import Exercise
@@ -54,8 +55,10 @@ from chaos.trace.members import member_name
 from chaos.trace.reader import CAPTURE_FILE
 from chaos.trace.sentence import pluralise
 from chaos.verdict.claims import COMPLETE_HISTORY, CONVERGED, RECOVERED, STATUS_OF, Claim
+from chaos.verdict.crash_evidence import CrashEvidence
 from chaos.verdict.exits import MemberExits
 from chaos.verdict.full_disks import UNNOTICED, has_other_cause, has_target_reacted, have_operations_failed
+from chaos.verdict.power_cuts import with_damaged_files
 from chaos.verdict.progress import ProgressDeadline, RecoveryDeadline
 from chaos.verdict.stalls import Deadline, StallMeter, now_s
 from chaos.verdict.steps import failed_step
@@ -157,8 +160,14 @@ class SystemExperiment:
         self._has_begun = False
         self.has_load_ended = False
         self._proofs: Callable[[], Iterable[Proof]] = always_empty
+        self._crash_evidence = CrashEvidence(system.crash_patterns)
+        self._crashes = CrashCollector(backend.workloads, run, self._crash_evidence)
         self._logs = LogCollector(
-            StatusReader(backend.api), self._deployment.jobs, self._fault_times_s, self._deployment.spec_at
+            StatusReader(backend.api),
+            self._deployment.jobs,
+            self._fault_times_s,
+            self._deployment.spec_at,
+            self._crash_evidence,
         )
         self._output: list[OutputLine] = []
         self.members = MemberWatcher(backend.workloads, self._deployment.jobs, system.roles, backend.tracer, run)
@@ -193,6 +202,7 @@ class SystemExperiment:
         self._say(f"deploying {', '.join(self._deployment.jobs)}")
         if self._system.capture != "off":
             await self._traffic.start()
+        await self._crashes.start()
         if error := await self._deployment.create():
             self.unknowns.append(f"the system could not be deployed: {error}")
             return False
@@ -491,10 +501,12 @@ class SystemExperiment:
             self.notes.append(f"logs may be missing, because no replica returned {', '.join(jobs)}")
         for line in self._output:
             self._tracer.emit("output", run=self._run, **asdict(line))
+        await self._crashes.finish()
 
     async def remove(self) -> None:
         """Remove the system from the cluster."""
         self._say("removing the system")
+        self._crashes.stop()
         self._disk_limit = await self._disks.exceeded_limit()
         if self._disk_limit:
             self.unknowns.append(self._disk_limit)
@@ -546,12 +558,12 @@ class SystemExperiment:
         """
         if not self._has_begun:
             return None, []
-        exits = MemberExits(trace, self._run, self._deployment.jobs, self._deployment.servers)
+        exits = MemberExits(trace, self._run, self._deployment.jobs, self._deployment.servers, self._crash_evidence)
         # The system is not blamed for what Skerry did to it: such a violation becomes undecided.
         excuse = exits.interference() or unhealed
         claims = [exits.claim(stall, self._logs.is_complete)]
         claims += [claim.excused(excuse or exits.awaited_repair()) for claim in self._claims]
-        claims = [claim.excused(self._disk_limit) for claim in claims]
+        claims = [with_damaged_files(claim, self._proofs()).excused(self._disk_limit) for claim in claims]
         if self._clients is None or self._pool is None:
             return None, claims
         if not self._clients.claims:  # the user's command judges the history, so only report its gaps

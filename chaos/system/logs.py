@@ -18,6 +18,7 @@ from chaos.backends import paths
 from chaos.cluster_status import StatusReader
 from chaos.redaction import hide
 from chaos.system.log_limits import Log, Omission, OutputLine, shorten
+from chaos.verdict.crash_evidence import CrashEvidence, Gap
 from scheduler.model.responses.allocations import Allocation, Attempt
 from scheduler.model.responses.logs import Line, LogPage
 
@@ -58,6 +59,7 @@ class LogCollector:
         jobs: Their specifications, by ID.
         faults_s: Returns the Unix times at which faults have begun or ended so far.
         spec_at: Returns a job's specification at a version, if it can change. An update may add or remove containers.
+        evidence: Gets every line that is read, and the gaps between them.
     """
 
     def __init__(
@@ -66,7 +68,9 @@ class LogCollector:
         jobs: dict[str, Json],
         faults_s: Callable[[], Collection[float]],
         spec_at: Callable[[str, int], Json] | None = None,
+        evidence: CrashEvidence | None = None,
     ) -> None:
+        self._evidence = evidence or CrashEvidence(())
         self._spec_at = spec_at or (lambda job, _: jobs[job])
         self._status = status
         self._jobs = jobs
@@ -102,7 +106,9 @@ class LogCollector:
             async with asyncio.timeout(FINISH_TIMEOUT_S):
                 await self._poll(PAGES_MAX)
         for log, attempts in self._progress.items():
-            log.entries += _unread(attempts.values())
+            for omission in _unread(attempts.values()):
+                self._add_unread(log, omission)
+        self._evidence.unread += [Gap(job, 0, math.inf, "no replica returned it") for job in sorted(self.unlisted_jobs)]
         self._shorten()
         return sorted((line for log in self._logs.values() for line in log.lines()), key=lambda line: line.at)
 
@@ -179,7 +185,8 @@ class LogCollector:
         stream, text, at = line.stream, line.text, line.t
         if line.skipped:
             since_s = min(at, progress.last_line_s.get(stream, progress.placed_s))
-            log.entries.append(Omission(progress.number, since_s, at, why_unread=f"the node had trimmed {stream}"))
+            self._add_unread(log, Omission(progress.number, since_s, at, why_unread=f"the node had trimmed {stream}"))
+        self._evidence.add_line(log.allocation, log.container, at, text)
         if len(text) > LINE_LENGTH_MAX:
             text = f"{hide(text)[:LINE_LENGTH_MAX]} [skerry: {len(text) - LINE_LENGTH_MAX} more characters]"
         log.entries.append(OutputLine(log.allocation, progress.number, stream, log.prefix + text, at, line.earliest))
@@ -187,6 +194,10 @@ class LogCollector:
         self._lines_added += 1
         if self.on_line is not None:
             self.on_line(log.allocation, text)
+
+    def _add_unread(self, log: Log, omission: Omission) -> None:
+        log.entries.append(omission)
+        self._evidence.unread.append(Gap(log.allocation, omission.at, omission.until, omission.why_unread))
 
     def _shorten(self) -> None:
         shorten(list(self._logs.values()), self._faults_s(), LINES_MAX)

@@ -16,6 +16,7 @@ from chaos.history.check import MODELS
 from chaos.history.models.base import Delivery, Isolation, Options
 from chaos.params import Params, as_text, substitute_known, values_of
 from chaos.system.custom import CustomOperation, OperationName
+from chaos.verdict.crash_logs import check_pattern
 from cluster.errors import SkerryError
 from scheduler.jobspec.compose.convert import convert_compose
 from scheduler.jobspec.compose.normalise import Compose, is_compose
@@ -65,8 +66,12 @@ class System(Struct, frozen=True, forbid_unknown_fields=True):
     """The size of each volume in a run with ``power`` or ``full-disk``. Only what is written takes space."""
     disposable: Annotated[tuple[Name, ...], Meta(max_length=32)] = ()
     """Globs for files outside the volumes that hold no state, so that a disk fault need not reach them."""
+    crash_patterns: Annotated[tuple[Annotated[str, Meta(max_length=200)], ...], Meta(max_length=32)] = ()
+    """Texts that violate `no-crash` if a member logs one during the run. ``*`` stands for any text within a line."""
 
     def __post_init__(self) -> None:
+        for pattern in self.crash_patterns:
+            check_pattern(pattern)
         if not LOOP_BYTES_MIN <= self.disk_bytes <= LOOP_BYTES_MAX:
             raise ValueError(
                 f"disk_size must be from {format_memory(LOOP_BYTES_MIN)} to {format_memory(LOOP_BYTES_MAX)}"

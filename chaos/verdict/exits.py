@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import Any, Final, Literal
 
+from agents.faults.crashes.kernel import CRASH_SIGNALS
 from agents.sandboxer.protocol import MAIN
 from chaos.backends.link_matrix import is_allocation
 from chaos.redaction import hide
@@ -19,7 +20,10 @@ from chaos.trace.faults import FaultInterval, fault_intervals
 from chaos.trace.members import job_of, member_name, member_restarts
 from chaos.trace.syncs import FAILURE_REACTION_S, IO_ERROR, SyncErrors
 from chaos.trace.writes import load_note
+from chaos.verdict import crash_logs
+from chaos.verdict.child_crashes import SIGNAL_CODE_BASE, ChildCrashes, signal_of
 from chaos.verdict.claims import NO_CRASH, Claim
+from chaos.verdict.crash_evidence import CrashEvidence
 from chaos.verdict.full_disks import NO_SPACE, REACTION_S
 from chaos.verdict.steps import EXIT_DELAY_S, failed_step, is_announced, is_replacement
 from cluster.runtime.exits import EvictionLimit
@@ -34,17 +38,16 @@ LOG_DELAY_S: Final = 0.3
 EXITS_SHOWN: Final = 5
 SHUTDOWN_S: Final = 10.0
 """How long before an exit a program may have logged its cause."""
+LAST_WORDS_S: Final = 2.5
+"""A program that has run for longer after an ordinary line did not stop because of it."""
 PROMPT_EXIT_S: Final = 5.0
 """An announced exit this soon after its step is put down to that step, whatever its code."""
 PROBE_DELAY_S: Final = 2.0
 DAMAGE_NOTICED_S: Final = 10.0
 """A member that has stayed up for this long has accepted its wiped or corrupted volume."""
 
+_STREAMS: Final = ("stderr", "stdout")
 _UNINTENDED_SIGNALS: Final = (signal.SIGSEGV, signal.SIGILL, signal.SIGFPE)
-_CRASH_SIGNALS: Final = (signal.SIGSEGV, signal.SIGABRT, signal.SIGBUS, signal.SIGILL, signal.SIGFPE)
-"""The signals that count as a crash even during a graceful stop."""
-_SIGNAL_CODE_BASE: Final = 128
-"""A shell exits with this plus the number of the signal that ended its child. A JVM does so for its own signal."""
 _RUST_PANIC_CODE: Final = 101
 _UNCAUGHT_ERROR: Final = re.compile(
     r'^(panic: |fatal error: |Exception in thread "main"|Node\.js v[0-9.]+$'
@@ -54,7 +57,12 @@ _UNCAUGHT_ERROR: Final = re.compile(
 """How Go, Java, Node.js and Python die. Python also logs handled errors in this way, so a traceback must be last."""
 _MAYBE_HANDLED_ERROR: Final = re.compile(r"Traceback \(most recent call last\)|Exception in thread|\bpanic(:|ked at)")
 _CORRUPTION: Final = re.compile(r"corrupt|checksum|\bcrc|damaged|malformed|bad file format", re.IGNORECASE)
-_MISSING_DATA: Final = re.compile(r"corrupt|no such file|ENOENT|\bmissing\b|been bootstrapped", re.IGNORECASE)
+_DATA: Final = r"(\b(file|data|dir|journal|log\b|wal\b|snapshot|segment|state|store|volume|manifest|meta)|\s/\w)"
+_MISSING_DATA: Final = re.compile(
+    rf"corrupt|no such file|ENOENT|been bootstrapped|{_DATA}.{{0,60}}\bmissing\b(?! \d+ required)"
+    rf"|\bmissing\b(?! \d+ required).{{0,30}}{_DATA}",
+    re.IGNORECASE,
+)
 _EINTR_DOUBT: Final = "Skerry's interception of its syncs may have caused EINTR, if a signal handler lacks SA_RESTART"
 _SMALL_DISK_DOUBT: Final = "it logged a lack of space on the disk that Skerry gave it; raise system.disk_size"
 _NODE_LOSS: Final = (ExitReason.STOPPED, ExitReason.LOST, ExitReason.LEASE)
@@ -73,9 +81,17 @@ class MemberExits:
     Args:
         jobs: The specification of each job of the system, by ID.
         servers: The jobs that must keep running, whatever their restart policy.
+        evidence: What is known about the other processes of the members.
     """
 
-    def __init__(self, trace: Trace, run: str, jobs: Mapping[str, dict[str, Any]], servers: Collection[str]) -> None:
+    def __init__(
+        self,
+        trace: Trace,
+        run: str,
+        jobs: Mapping[str, dict[str, Any]],
+        servers: Collection[str],
+        evidence: CrashEvidence,
+    ) -> None:
         self._trace, self._jobs, self._servers = trace, jobs, servers
         self._run = run
         self._start = load_note(trace, run, NoteCode.LOAD_STARTED) or trace.events[0]
@@ -83,6 +99,9 @@ class MemberExits:
         self._faults = [fault for fault in trace.derive(fault_intervals) if fault.fault.hlc > self._start.hlc]
         self._exits = [event for event in trace.kind("run", "note") if event.has("exit") and self._is_observed(event)]
         self._syncs = trace.derive(SyncErrors)
+        self._children = ChildCrashes(evidence, trace, jobs, self._faults, (self._start.t, self._end.t))
+        self._deaths = sorted((*self._exits, *self._children.signs), key=lambda event: event.hlc)
+        """The exits of the main processes, and the crashes of all others."""
 
     def interference(self, until_s: float = math.inf) -> str:
         """Say what Skerry did to a member unasked, or which step failed, until a time on the run's clock."""
@@ -133,36 +152,39 @@ class MemberExits:
             stall: Describes a stall that can make probes time out.
             has_log: Tells whether the trace has all that an allocation logged between two Unix times.
         """
-        suspects = {event: self._doubtful_crash(event) for event in self._exits if self._blame(event) == "system"}
+        suspects = {event: self._doubtful_crash(event) for event in self._deaths if self._blame(event) == "system"}
         crashes = [event for event, doubt in suspects.items() if not doubt]
         if crashes:
             return self._violated_claim(crashes, stall)
         if suspects:
             event, doubt = next(iter(suspects.items()))
-            return Claim(NO_CRASH, "safety", "undecided", f"{self._describe(event)}, but {doubt}")
+            return Claim(
+                NO_CRASH, "safety", "undecided", f"{self._describe(event)}, but {doubt}", self._quote_log(event)
+            )
         # No exit is blamed on the system, but a crash may be missing from the trace, or look like a planned stop.
         if member := self._restarted_without_exit():
             return Claim(NO_CRASH, "safety", "undecided", f"{member} restarted, and the trace lacks its exit")
-        if doubt := self._doubtful_stop(has_log) or self._doubtful_announcement():
+        if doubt := self._doubtful_stop(has_log) or self._doubtful_announcement() or self._children.blind_spot():
             return Claim(NO_CRASH, "safety", "undecided", doubt)
         return self._held_claim()
 
     def _held_claim(self) -> Claim:
         """Return the claim for a run without crashes. It mentions the exits that were excused."""
         interference = self.interference()
-        summary = "no member exited by itself"
-        on_disk = (event for event in self._exits if self._is_disk_error(event) or self._follows_failed_sync(event))
+        children, details = self._children.describe_watched()
+        summary = f"{children}, and no member exited by itself"
+        on_disk = (event for event in self._deaths if self._is_disk_error(event) or self._follows_failed_sync(event))
         if excused := next(on_disk, None):
             summary += f", except after a fault on its disk: {self._describe(excused)}"
         elif any(step.fault.has("exits") or step.fault.has("removes") for step in self._faults):
             summary += ", except as a command announced"
-        return Claim(NO_CRASH, "safety", "held", summary, (interference,) if interference else ())
+        return Claim(NO_CRASH, "safety", "held", summary, tuple(filter(None, (interference, *details))))
 
     def _violated_claim(self, crashes: list[Event], stall: str) -> Claim:
         """Return the claim that reports the first crash. It is excused if the experiment itself may be the cause."""
         first, *others = crashes
         lines = (
-            *(f"log: {hide(line)[:LOG_LINE_LENGTH_MAX]}" for line in self._last_lines(first)),
+            *self._quote_log(first),
             *map(self._describe, others[:EXITS_SHOWN]),
             f'Exits by design are allowed by waive = ["{NO_CRASH}"] in [expect].',
         )
@@ -187,6 +209,8 @@ class MemberExits:
             "nobody" if the exit was planned or is a correct reaction to an injected fault.
         """
         reason = event.mapping("exit").get("reason")
+        if self._is_listed_pattern(event):
+            return "system"
         if self._follows_failed_sync(event):
             return "nobody"  # aborting is the safe reaction to a failed sync, even during a graceful stop
         was_asked_to_stop = reason == ExitReason.KILLED or self._planned_since_s(event) is not None
@@ -204,6 +228,10 @@ class MemberExits:
             is_aimed_at_skerry = any(fault.links or fault.touches(event.n) for fault in earlier)
             return "nobody" if is_part_of_pod or is_aimed_at_skerry else "skerry"
         return self._blame_unprovoked(event)
+
+    def _is_listed_pattern(self, event: Event) -> bool:
+        """No fault excuses a line that the scenario forbids."""
+        return event in self._children.signs and self._children.signs[event].source == "pattern"
 
     def _was_probe_blocked(self, event: Event, earlier: list[FaultInterval]) -> bool:
         """Return whether one of the `earlier` faults can have kept a member from answering its liveness probe."""
@@ -234,12 +262,26 @@ class MemberExits:
         return is_prompt and self._names_cause(event, IO_ERROR, FAILURE_REACTION_S)
 
     def _names_cause(self, event: Event, error: re.Pattern[str], within_s: float) -> bool:
-        """Return whether a program logged an error shortly before its exit, and did not die of another."""
-        is_logged = any(map(error.search, self._lines_before(event, event.t - within_s)))
-        return is_logged and not self._died_of_other_error(event, error, within_s)
+        """Return whether the crash itself reports an error. That some earlier line mentions it is not enough."""
+        streams = [self._lines_before(event, event.t - within_s, stream) for stream in _STREAMS]
+        if uncaught := next(filter(None, map(crash_logs.fatal_error, streams)), None):
+            return any(crash_logs.blames(line, error) for line in uncaught)
+        if self._died_of_other_error(event, error, within_s):
+            return False
+        # A large server logs much more while it shuts down.
+        messages = [line for lines in streams for line in lines if crash_logs.is_fatal(line)]
+        is_hung = event.mapping("exit").get("reason") == ExitReason.UNHEALTHY
+        # The order between the streams is not exact, so standard error counts if it has anything recent.
+        for stream, lines in zip(_STREAMS, streams, strict=True):
+            if lines and (is_hung or self._lines_before(event, event.t - LAST_WORDS_S, stream)):
+                words = crash_logs.last_words(lines)
+                messages += words
+                if not all(map(crash_logs.is_epilogue, words)):
+                    break
+        return any(crash_logs.blames(line, error) for line in messages)
 
     def _died_of_other_error(self, event: Event, error: re.Pattern[str], within_s: float) -> bool:
-        for stream in ("stderr", "stdout"):
+        for stream in _STREAMS:
             log = "\n".join(self._lines_before(event, event.t - within_s, stream))
             uncaught = _UNCAUGHT_ERROR.search(log)
             # Node.js prints its version only after the error.
@@ -250,7 +292,7 @@ class MemberExits:
     def _had_failed_sync(self, event: Event, within_s: float = math.inf) -> bool:
         """Return whether an exit can be deliberate, and one of the program's syncs had got an injected error."""
         status = event.mapping("exit")
-        number = _signal_of(event)
+        number = signal_of(event)
         if status.get("reason") not in (*_OWN, ExitReason.KILLED) or number in (*_UNINTENDED_SIGNALS, signal.SIGKILL):
             return False
         return self._syncs.follows_failure(event, within_s)
@@ -291,7 +333,7 @@ class MemberExits:
         Databases abort on such errors, and a mapped file raises SIGBUS. A segmentation fault is never deliberate.
         """
         status = event.mapping("exit")
-        number = _signal_of(event)
+        number = signal_of(event)
         if status.get("reason") not in _OWN or number in _UNINTENDED_SIGNALS:
             return []
         allocation = event.text("allocation")
@@ -306,7 +348,7 @@ class MemberExits:
         """Return whether an exit's log ties it to a fault on the member's volumes. Its time alone proves nothing."""
         status = event.mapping("exit")
         # Neither a failed probe nor a write to a mapped file gives the program a chance to log the error.
-        is_silent = status.get("reason") == ExitReason.UNHEALTHY or _signal_of(event) == signal.SIGBUS
+        is_silent = status.get("reason") == ExitReason.UNHEALTHY or signal_of(event) == signal.SIGBUS
         for fault in self._volume_faults_before(event):
             is_named = self._names_cause(event, _error_of(fault), self._log_window_s(event))
             if fault.node_effect.disk_full:
@@ -326,7 +368,10 @@ class MemberExits:
 
     def _log_window_s(self, event: Event) -> float:
         """Return how far back to look for the cause of an exit. What an earlier process logged does not count."""
-        earlier_s = [end.t for end in self._exits_until(event)[:-1]]
+        earlier_s = [end.t for end in self._exits_until(event) if end is not event]
+        if event in self._children.signs:  # workers that die together may share a line
+            siblings = (end for end in self._children.signs if end.text("allocation") == event.text("allocation"))
+            earlier_s += [end.t + LOG_DELAY_S for end in siblings if end.t < event.t - 2 * LOG_DELAY_S]
         return min(SHUTDOWN_S, event.t - max(earlier_s, default=0))
 
     def _has_logged(self, event: Event, error: re.Pattern[str]) -> bool:
@@ -349,11 +394,11 @@ class MemberExits:
         """Return whether a member that a fault was stopping died of an error of its own."""
         status = event.mapping("exit")
         code = status.get("code") or 0
-        if _signal_of(event) in _CRASH_SIGNALS:
+        if signal_of(event) in CRASH_SIGNALS:
             return True
         if (since_s := self._unclean_stop_began_s(event)) is None:
             return False
-        streams = ("\n".join(self._lines_before(event, since_s, stream)) for stream in ("stderr", "stdout"))
+        streams = ("\n".join(self._lines_before(event, since_s, stream)) for stream in _STREAMS)
         return code == _RUST_PANIC_CODE or any(map(_UNCAUGHT_ERROR.search, streams))
 
     def _unclean_stop_began_s(self, event: Event) -> float | None:
@@ -363,7 +408,7 @@ class MemberExits:
         """
         status = event.mapping("exit")
         code = status.get("code") or 0
-        if code == 0 or 0 < code - _SIGNAL_CODE_BASE < signal.NSIG:
+        if code == 0 or 0 < code - SIGNAL_CODE_BASE < signal.NSIG:
             return None
         if status.get("reason") != ExitReason.KILLED:
             return self._planned_since_s(event)
@@ -380,6 +425,10 @@ class MemberExits:
 
     def _doubtful_crash(self, event: Event) -> str:
         """Say why an exit that is blamed on the system may not be its fault, or return ""."""
+        if self._is_listed_pattern(event):
+            return ""
+        if doubt := self._children.doubt(event):
+            return doubt
         if self._has_outgrown_loop_disk(event):
             return _SMALL_DISK_DOUBT
         for fault in self._volume_faults_before(event):
@@ -421,7 +470,7 @@ class MemberExits:
             if not steps or any(allocation in step.fault.sequence("removes") for step in steps):
                 continue
             delay_s = event.t - max(step.until_s for step in steps)
-            number = _signal_of(event)
+            number = signal_of(event)
             is_clean = status.get("code") == 0 or number == signal.SIGTERM
             is_first = not any(
                 (other.text("allocation"), other.text("container")) == (allocation, event.text("container"))
@@ -459,6 +508,11 @@ class MemberExits:
         status, subject = event.mapping("exit"), member_name(event.text("allocation"))
         if (container := event.text("container")) not in ("", MAIN):
             subject = f"the container {container} of {subject}"
+        if sign := self._children.signs.get(event):
+            if sign.line:
+                what = f"a line that matches {hide(sign.pattern)!r}" if sign.pattern else "the crash of a process"
+                return f"{subject} logged {what} at {event.t - self._start.t:.1f} s"
+            subject = f"a child process of {subject}"
         how = "an unknown status" if status.get("code") is None else f"code {status['code']}"
         if number := status.get("signal"):
             how = f"signal {number}"
@@ -470,8 +524,10 @@ class MemberExits:
             reason = "a fault was stopping it"
         return ": ".join(filter(None, (text, reason, status.get("detail"))))
 
-    def _last_lines(self, event: Event) -> list[str]:
-        return [line for line in self._lines_before(event) if line.strip()][-LOG_LINES:]
+    def _quote_log(self, event: Event) -> tuple[str, ...]:
+        sign = self._children.signs.get(event)
+        lines = [sign.line] if sign and sign.line else [line for line in self._lines_before(event) if line.strip()]
+        return tuple(f"log: {hide(line)[:LOG_LINE_LENGTH_MAX]}" for line in lines[-LOG_LINES:])
 
     def _lines_before(self, event: Event, since_s: float = 0, stream: str = "") -> list[str]:
         """Return what a container logged until this exit, on one stream or on both."""
@@ -487,12 +543,6 @@ class MemberExits:
             return [text.removeprefix(prefix) for text in texts if text.startswith(prefix)]
         prefixes = tuple(f"[{other['name']}] " for other in _other_containers(self._jobs[job_of(allocation)]))
         return [text for text in texts if not text.startswith(prefixes)]
-
-
-def _signal_of(event: Event) -> int:
-    """Return the signal that ended a process or its shell's child. Without one, the result is no signal's number."""
-    status = event.mapping("exit")
-    return int(status.get("signal") or (status.get("code") or 0) - _SIGNAL_CODE_BASE)
 
 
 def _error_of(fault: FaultInterval) -> re.Pattern[str]:

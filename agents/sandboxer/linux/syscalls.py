@@ -68,6 +68,9 @@ _PIDFD_INFO_BYTES: Final = 64
 _PIDFD_GET_INFO: Final = (3 << 30) | (_PIDFD_INFO_BYTES << 16) | (0xFF << 8) | 11
 _PIDFD_INFO_EXIT_CODE_AT: Final = 60
 
+_SYS_FSOPEN, _SYS_FSCONFIG, _SYS_FSMOUNT = 430, 431, 432
+_FSOPEN_CLOEXEC, _FSMOUNT_CLOEXEC, _FSCONFIG_CMD_CREATE = 1, 1, 6
+_PERF_FLAG_FD_CLOEXEC: Final = 8
 _SYS_SECCOMP: Final = {"x86_64": 317, "aarch64": 277}
 _SECCOMP_SET_MODE_FILTER: Final = 1
 _SYS_SCHED_SETATTR: Final = {"x86_64": 314, "aarch64": 274}
@@ -168,6 +171,15 @@ def bpf(command: int, attributes: bytes) -> int:
     return result
 
 
+def perf_event_open(attributes: bytes, cpu: int) -> int:
+    """perf_event_open(2), for all processes on one CPU; raises OSError."""
+    number = 298 if os.uname().machine == "x86_64" else 241
+    buffer = ctypes.create_string_buffer(attributes)  # the kernel may write to it
+    fd: int = _libc.syscall(number, buffer, -1, cpu, -1, ctypes.c_ulong(_PERF_FLAG_FD_CLOEXEC))
+    _check(fd, "perf_event_open")
+    return fd
+
+
 def set_seccomp_filter(flags: int, program_address: int) -> int:
     """seccomp(2); raises OSError."""
     arguments = (_SYS_SECCOMP[os.uname().machine], _SECCOMP_SET_MODE_FILTER, flags, program_address)
@@ -232,6 +244,19 @@ def clone_writable(path: str) -> int:
         os.close(tree)
         _check(-1, "mount_setattr")
     return tree
+
+
+def mount_detached(kind: str) -> int:
+    """Return a read-only mount of a virtual file system, which only this descriptor reaches; raises OSError."""
+    context = _libc.syscall(_SYS_FSOPEN, kind.encode(), _FSOPEN_CLOEXEC)
+    _check(context, f"mounting {kind}")
+    try:
+        _check(_libc.syscall(_SYS_FSCONFIG, context, _FSCONFIG_CMD_CREATE, None, None, 0), f"mounting {kind}")
+        tree: int = _libc.syscall(_SYS_FSMOUNT, context, _FSMOUNT_CLOEXEC, _MOUNT_ATTR_RDONLY)
+        _check(tree, f"mounting {kind}")
+        return tree
+    finally:
+        os.close(context)
 
 
 def move_mount(tree: int, target: int) -> None:

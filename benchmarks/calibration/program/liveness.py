@@ -4,6 +4,7 @@ import itertools
 import os
 import random
 import signal
+import subprocess
 import threading
 import time
 
@@ -176,6 +177,21 @@ class CrashOnRejoin(Witness):
     def on_peer_back(self, peer: int) -> None:
         if self.is_triggered_backup:
             self.crash("the commit index is out of range")
+
+
+class WorkerCrashes(Witness):
+    """A short-lived worker has a segmentation fault when a peer is lost. Its master does not log the signal."""
+
+    def on_trigger(self) -> None:
+        if subprocess.call(["/bin/sh", "-c", "ulimit -c 0; kill -SEGV $$"]) == -signal.SIGSEGV:
+            self.report("lost a worker")
+
+
+class LogsBrokenInvariant(Witness):
+    """A member logs a line that the scenario forbids, and goes on."""
+
+    def on_trigger(self) -> None:
+        self.report("invariant 7 is broken")
 
 
 class SilentExit(Witness):

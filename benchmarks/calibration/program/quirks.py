@@ -2,6 +2,7 @@
 
 import os
 import signal
+import subprocess
 import threading
 import time
 
@@ -125,6 +126,16 @@ class ExitsWithoutQuorum(Store):
         if peer == PRIMARY:
             print("lost the quorum; exiting", flush=True)
             os._exit(3)
+
+
+class StopsWorkers(Store):
+    """A member that loses a peer stops its workers on purpose, even with SIGABRT, and logs each signal."""
+
+    def on_peer_lost(self, peer: int) -> None:
+        for number in (signal.SIGTERM, signal.SIGKILL, signal.SIGABRT):
+            worker = subprocess.Popen(["/bin/sleep", "60"])
+            worker.send_signal(number)
+            print(f"worker {worker.pid} exited on signal {-worker.wait()}; every invariant holds", flush=True)
 
 
 class StopsWithCodeOne(Store):

@@ -114,7 +114,8 @@ def test_every_kind_of_loss_is_described(tmp_path: Path) -> None:
     (tmp_path / "a").rename(tmp_path / "a.tmp")
     (tmp_path / "b").write_text("n\0")
     (tmp_path / "c").write_text("old")
-    assert describe_losses(before, sums, list_files(tmp_path, "", "/")) == [
+    losses = describe_losses(before, sums, list_files(tmp_path, "", "/"))
+    assert [f"{name} {change}" for name, change in losses.items()] == [
         "/a vanished with its 3 bytes",
         "/b lost at least 2 of 3 bytes",
         "/c went back to older contents",

@@ -17,7 +17,16 @@ from unittest.mock import AsyncMock
 import msgspec
 import pytest
 
-from agents.faults.protocol import DiskProof, ExperimentReport, LeasedFault, MemberVolumes, NetworkFault, ProcessFault
+from agents.faults.protocol import (
+    ChildCrash,
+    CrashReport,
+    DiskProof,
+    ExperimentReport,
+    LeasedFault,
+    MemberVolumes,
+    NetworkFault,
+    ProcessFault,
+)
 from agents.faults.table import FaultTable
 from agents.prestart.hooks import Launch
 from agents.sandboxer.events import ExitStatus, StopRequested
@@ -97,6 +106,7 @@ class Cluster:
         self.probe = None
         self.start_s = 0
         self.log = [{"stream": "stdout", "text": "hello", "t": 1.0}]
+        self.only_logger = ""
         self.on_heal = lambda: None
 
     @property
@@ -117,6 +127,7 @@ class Cluster:
             return document_of(JobDetail, state="running", replicas=2, allocations=allocations)
         if path.startswith("/v1/logs/"):
             lines = self.log[int(path.partition("cursor=")[2] or 0) :]
+            lines = lines if self.only_logger in path else []
             return document_of(LogPage, lines=lines, cursor=str(len(self.log)), current=True)
         if path.startswith("/v1/volumes"):
             return document_of(VolumeList, volumes=[{"name": "data", "node": "a1", "state": "ready"}])
@@ -776,6 +787,13 @@ class ClusterWithDisks(Cluster):
     begin_experiment = end_experiment = end_capture = AsyncMock()
     read_capture = AsyncMock(side_effect=ChaosError("no capture"))
 
+    crashes, crash_gap, crash_reports = (), "", 0
+
+    async def read_crashes(self, node, namespace):
+        report = CrashReport(self.crash_reports, self.crashes, self.crash_gap)
+        self.crashes, self.crash_reports = (), self.crash_reports + 1
+        return report
+
     async def read_experiment(self, node, namespace, *, sync):
         return self.report
 
@@ -788,9 +806,90 @@ class ClusterWithDisks(Cluster):
         return Evidence(disks=dict.fromkeys(self.targets, self.proof))
 
 
+def log_lines(cluster, logged, ago_s=0, **fields):
+    line = {"stream": "stderr", "t": 1000 + now_s() - ago_s, **fields}
+    cluster.log = [*cluster.log, *(line | {"text": text} for text in logged.split("\n"))]
+
+
 def log_and_exit(cluster, logged, signal):
-    cluster.log = [*cluster.log, {"stream": "stderr", "text": logged, "t": 1000 + now_s()}]
+    cluster.only_logger = "db.0"
+    log_lines(cluster, logged)
     cluster.trace_exit(reason="signaled", signal=signal)
+
+
+WORKER_DIED = "[alert] worker process 7 exited on signal 11"
+TRACEBACK = 'Traceback (most recent call last):\n  File "db.py", line 1, in verify_checksum\n'
+CAUSED = "\n\nThe above exception was the direct cause of the following exception:\n\n"
+
+
+@pytest.mark.parametrize(
+    ("kernel", "logged", "status", "text"),
+    [
+        ("crash", "", "violated", "a child process of db.0 exited with signal 11 (SIGSEGV)"),
+        ("deliberate", WORKER_DIED, "held", "no child process died"),
+        ("early", "", "held", "no child process died"),
+        ("nothing", WORKER_DIED, "undecided", "the kernel saw no such crash"),
+        ("nothing", "exited: db (exit status 2; not expected)", "violated", "logged the crash"),
+        ("nothing", "panic: nil map", "undecided", "may have recovered"),
+        ("unavailable", WORKER_DIED, "violated", "logged the crash"),
+        ("unavailable", "worker process 7 exited on signal 9", "held", "Only logs cover"),
+        ("restarted", "", "held", "its agent was interrupted"),
+    ],
+)
+def test_crash_of_a_child_is_judged_by_the_kernel_and_then_by_the_log(run, kernel, logged, status, text):
+    def crash():
+        log_lines(cluster, logged)
+        if kernel in ("crash", "deliberate", "early"):
+            at = 1 if kernel == "early" else 1000 + now_s()
+            cluster.crashes = [ChildCrash(id, "", 11, at, kernel == "deliberate") for id in IDS]
+        if kernel == "restarted":
+            cluster.crash_reports = 0
+
+    cluster = ClusterWithDisks()
+    cluster.crash_gap, cluster.on_heal = "it needs root" * (kernel == "unavailable"), crash
+    claim = claim_of(run(cluster, SET, KILL.replace("kill", "power")), "no-crash")
+    assert claim.status == status
+    assert text in str(claim)
+
+
+@pytest.mark.parametrize(
+    ("signal", "ago_s", "fault", "status"),
+    [(6, 0, "full-disk", "held"), (11, 0, "full-disk", "violated"), (6, 0.1, "power", "held")],
+)
+def test_faults_excuse_a_child_as_they_do_a_main_process(run, signal, ago_s, fault, status):
+    def crash():
+        log_lines(cluster, "PANIC: could not write: No space left on device\nLOG: reinitializing")
+        cluster.crashes = [ChildCrash(IDS[1], "", signal, 1000 + now_s() - ago_s)]
+
+    cluster = ClusterWithDisks()
+    cluster.on_heal = crash
+    assert claim_of(run(cluster, SET, KILL.replace("kill", fault)), "no-crash").status == status
+
+
+@pytest.mark.parametrize(
+    ("logged", "skipped", "status"),
+    [
+        ("noise\n" * 100 + "x" * 2000 + "invariant 7 broken" + "\nnoise" * 100, 0, "violated"),
+        ("broken invariant 7", 0, "held"),
+        ("noise", 100, "undecided"),
+    ],
+    ids=["dropped-line", "no-match", "trimmed-log"],
+)
+def test_crash_patterns_cover_the_whole_log_of_the_run(run, monkeypatch, logged, skipped, status):
+    monkeypatch.setattr("chaos.system.logs.LINES_MAX", 10)
+    cluster = ClusterWithDisks()
+    cluster.log = [{"stream": "stderr", "text": "invariant 1 broken, while starting", "t": 1.0}] * 100
+    cluster.on_heal = partial(log_lines, cluster, logged, skipped=skipped)
+    result = run(cluster, SET, KILL.replace("kill", "power"), system=', crash_patterns = ["invariant * broken"]')
+    assert claim_of(result, "no-crash").status == status
+
+
+def test_failed_recovery_names_the_files_that_the_power_cut_damaged(run):
+    cluster = ClusterWithDisks(lambda allocation, operation: REFUSED if cluster.is_healed else None)
+    cluster.proof = DiskProof(damaged={"/data/meta": "lost at least 2 of 2 bytes", "/data/new": "reappeared"})
+    claim = claim_of(run(cluster, SET, KILL.replace("kill", "power")), "recovered")
+    assert "/data/meta of db.1 lost at least 2 of 2 bytes" in claim.summary
+    assert "/data/new of db.1 reappeared" in claim.evidence[-1]
 
 
 @pytest.mark.parametrize(
@@ -804,6 +903,17 @@ def log_and_exit(cluster, logged, signal):
         ("bit-rot", "db/0", 6, "panic: index out of range", "unknown"),
         ("wipe", "db/0", 6, "open wal: no such file or directory", "pass"),
         ("wipe", "db/0", 6, "", "unknown"),
+        ("wipe", "db/0", 6, "the journal is missing; starting with an empty one", "unknown"),
+        ("wipe", "db/0", 6, "the journal is missing\nlost the primary, exiting", "unknown"),
+        ("wipe", "db/0", 6, "the journal is missing\nPlease restore a backup.\nshutting down", "pass"),
+        ("wipe", "db/0", 6, TRACEBACK + "TypeError: store() missing 1 required argument: 'data'", "unknown"),
+        ("bit-rot", "db/0", 6, TRACEBACK + "IndexError: 7", "unknown"),
+        ("bit-rot", "db/0", 6, f"{TRACEBACK}ValueError: bad CRC{CAUSED}{TRACEBACK}RuntimeError: no start", "pass"),
+        ("bit-rot", "db/0", 6, "bad checksum\ndb: crc.c:12: vote: Assertion `term > 0' failed.", "unknown"),
+        ("bit-rot", "db/0", 6, "panic: nil map\n\ngoroutine 1 [running]:\nmain.checksum()", "unknown"),
+        ("bit-rot", "db/0", 6, "thread 'main' panicked at src/db.rs:1:2:\nbad checksum\nnote: run with", "pass"),
+        ("bit-rot", "db/0", 6, "Error: cannot open\n\nCaused by:\n    bad checksum", "pass"),
+        ("bit-rot", "db/0", 6, "checksums: ok", "unknown"),
         ("bit-rot", "db/0", 11, "bad checksum", "fail"),
         ("bit-rot", "db/1", 6, "bad checksum", "fail"),
         ("power", "db/0", 6, "bad checksum", "fail"),
@@ -878,8 +988,7 @@ def test_failing_disk_excuses_only_an_exit_on_its_own_error(run, note, member, a
     def exit_after_the_note():
         for code in (NoteCode.SYNCS_INTERCEPTED, note):
             cluster.tracer.emit("note", code=code, text="", allocation=IDS[member], at=1000 + now_s() - ago_s)
-        cluster.log = [{"stream": "stderr", "text": logged, "t": 1000 + now_s()}]
-        cluster.trace_exit(reason="signaled", signal=signal)
+        log_and_exit(cluster, logged, signal)
 
     cluster = ClusterWithDisks()
     cluster.on_heal = exit_after_the_note

@@ -1,0 +1,1 @@
+"""Report the crashes of the processes that the members of an experiment start."""
