@@ -9,6 +9,7 @@ from typing import Final, Literal
 from msgspec import Struct
 
 from agents.faults.protocol import ChildCrash
+from chaos.redaction import hide
 from chaos.verdict import crash_logs
 
 SIGNS_MAX: Final = 40
@@ -74,11 +75,11 @@ class CrashEvidence:
         pattern = next((pattern for pattern in self.patterns if crash_logs.matches(pattern, text)), "")
         number = crash_logs.reported_signal(line)
         if pattern:
-            self._add(Sign("pattern", allocation, container, at, line=line, pattern=pattern))
+            self._add(Sign("pattern", allocation, container, at, line=_excerpt(text), pattern=pattern))
         elif number or crash_logs.reports_exit(line):
-            self._add(Sign("log", allocation, container, at, number, line))
+            self._add(Sign("log", allocation, container, at, number, _excerpt(text)))
         elif crash_logs.reports_panic(line):
-            self._add(Sign("panic", allocation, container, at, line=line))
+            self._add(Sign("panic", allocation, container, at, line=_excerpt(text)))
 
     def _add(self, sign: Sign) -> None:
         kind = sign.source, sign.allocation, sign.container, sign.signal
@@ -89,3 +90,7 @@ class CrashEvidence:
             if sign.source != "deliberate":
                 since_s = self.dropped[kind].since_s if kind in self.dropped else dropped.at
                 self.dropped[kind] = Gap(sign.allocation, since_s, dropped.at, "it had too many signs of crashes")
+
+
+def _excerpt(text: str) -> str:
+    return hide(text)[:LINE_LENGTH_MAX]  # a secret that was cut would no longer be recognised
