@@ -225,8 +225,8 @@ class _Pages:
                 return _refuse(403, "requests from other origins are not allowed", "open the printed URL")
             if not matches(request.headers.get("Authorization", ""), f"Bearer {self._token}"):
                 return _refuse(401, "the token is missing or wrong", "open the printed URL")
-            if not self._permits(request):
-                return _refuse(403, "faults and scenarios need the bootstrap token", "start `skerry ui` with it")
+        if not self._permits(request):
+            return _refuse(403, "faults, scenarios and runs need the bootstrap token", "start `skerry ui` with it")
         try:
             return await handler(request)
         except ApiError as error:
@@ -284,6 +284,8 @@ class Dashboard(_Pages):
     ) -> None:
         super().__init__(cluster.token, hosts)
         self._public.append(self._report)
+        self._unprivileged: list[Handler] = [self._asset]
+        """The only handlers that work without the bootstrap token."""
         self._cluster = cluster
         self._backend = backend
         self._monitor = Monitor(backend)
@@ -297,6 +299,7 @@ class Dashboard(_Pages):
         """Return the application. Its cleanup heals all faults and stops the load and the scenario."""
         app = super().application()
         app.router.add_get("/reports/{signature}/{id}", self._report)
+        # These routes describe or change the cluster, so the replicas decide what the API token may do.
         for method, path, handler in (
             ("GET", "/api/state", self._state),
             ("GET", "/api/ring", self._ring),
@@ -324,6 +327,11 @@ class Dashboard(_Pages):
             ("GET", "/api/routes", self._read("/v1/routes")),
             ("POST", "/api/jobs", self._submit_job),
             ("POST", f"{_JOB}/{{action:stop|scale|restart|rollback|promote}}", self._change_job),
+        ):
+            route = app.router.add_route(method, path, _as_json(handler))
+            self._unprivileged.append(route.handler)
+        # These use this machine's files, processes and chaos token, which no replica guards.
+        for method, path, handler in (
             ("GET", "/api/faults", self._registry),
             ("POST", "/api/faults", self._inject),
             ("POST", "/api/heal", self._heal),
@@ -346,7 +354,7 @@ class Dashboard(_Pages):
         return app
 
     def _permits(self, request: web.Request) -> bool:
-        return not self._cluster.token.startswith(ISSUED_PREFIX) or _only_uses_the_api(request)
+        return not self._cluster.token.startswith(ISSUED_PREFIX) or request.match_info.handler in self._unprivileged
 
     async def _close(self, _: web.Application) -> None:
         async with contextlib.AsyncExitStack() as stack:  # in reverse order, and each even if another fails
@@ -583,13 +591,6 @@ def _subject(request: web.Request) -> dict[str, str]:
     """Return the job or node in the path, as the filters of events and usage."""
     namespace, _, job = request.match_info.get("job", "").partition("/")
     return {"namespace": namespace, "job": job, "node": request.match_info.get("node", "")}
-
-
-def _only_uses_the_api(request: web.Request) -> bool:
-    """Return whether the replicas decide on a request. Faults, the load and runs use this machine's own means."""
-    return request.path.startswith(("/api/jobs", "/api/nodes")) or (
-        request.method == "GET" and not request.path.startswith(("/api/runs/", "/api/searches/"))
-    )
 
 
 def _refuse(status: int, detail: str, hint: str) -> web.Response:

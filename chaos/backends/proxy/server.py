@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import hmac
 import json
+import re
 import signal
 import tomllib
 from collections.abc import Awaitable, Callable
@@ -54,7 +55,14 @@ def _guard(token: str | None) -> Any:
         """Reject browsers and requests without the token, and convert exceptions to Toxiproxy's error format."""
         if request.headers.get("User-Agent", "").startswith("Mozilla/"):
             return _error(403, "User agent not allowed")
-        if expected is not None:
+        # A page can choose its User-Agent in some browsers, but not these headers.
+        if "Origin" in request.headers or "Sec-Fetch-Site" in request.headers:
+            return _error(403, "requests from web pages are not allowed")
+        if expected is None:
+            # Any site can point its own name at loopback (DNS rebinding). That gains nothing against a token.
+            if not is_loopback(re.sub(r":[0-9]+$", "", request.headers.get("Host", "")).lower()):
+                return _error(403, "without a token, the host must be localhost or a loopback address")
+        else:
             given = request.headers.get("Authorization", "").encode("utf-8", "surrogateescape")
             if not hmac.compare_digest(given, expected):
                 return _error(401, "a bearer token is needed")

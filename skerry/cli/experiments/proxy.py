@@ -59,7 +59,8 @@ def proxy(
 
     It has a Toxiproxy-compatible API, byte counters and a trace of every fault.
 
-    A token is required unless the API listens on a loopback address.
+    A token is required unless the API listens on a loopback address. Without a token, requests must
+    name localhost or a loopback address as their host. Requests from web pages are always refused.
 
     \b
     Examples:

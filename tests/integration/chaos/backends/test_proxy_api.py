@@ -456,6 +456,30 @@ async def test_bad_requests_get_a_clear_error(
     assert words in answer["error"]
 
 
+@pytest.mark.parametrize(
+    "headers",
+    [
+        {"Host": "evil.example:8474"},
+        {"Host": "127.0.0.1.evil.example"},
+        {"Host": "localhost:1@evil.example"},
+        {"Host": "0.0.0.0:8474"},
+        {"Origin": "http://localhost:3000"},
+        {"Origin": "null"},
+        {"Sec-Fetch-Site": "same-origin"},
+    ],
+)
+async def test_no_route_serves_a_web_page_or_a_foreign_host(world: World, headers: dict[str, str]) -> None:
+    for route in application(world.registry).router.routes():
+        assert route.resource is not None
+        async with world.session.request(route.method, world.url + route.resource.canonical, headers=headers) as answer:
+            assert answer.status == 403, route
+
+
+@pytest.mark.parametrize("host", ["LocalHost", "localhost:1", "127.0.0.2:8474", "[::1]", "[::1]:8474"])
+async def test_loopback_hosts_are_served(world: World, host: str) -> None:
+    assert await world.call("GET", "/proxies", headers={"Host": host}) == (200, {})
+
+
 async def test_garbage_huge_bodies_and_browsers_are_rejected(world: World) -> None:
     async with world.session.post(world.url + "/proxies", data=b"\xff\x00garbage") as answer:
         assert answer.status == 400
@@ -470,7 +494,7 @@ async def test_garbage_huge_bodies_and_browsers_are_rejected(world: World) -> No
     writer.close()
 
     reader, writer = await asyncio.open_connection("127.0.0.1", world.port)
-    writer.write(b"POST /proxies HTTP/1.1\r\nHost: x\r\nContent-Length: 1000000000\r\n\r\n")
+    writer.write(b"POST /proxies HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1000000000\r\n\r\n")
 
     async def flood() -> None:
         with contextlib.suppress(ConnectionError):

@@ -54,6 +54,12 @@ async def state_when(client, condition):
     return state
 
 
+def path_of(route):
+    action = "drain" if "{node}" in route.resource.canonical else "stop"
+    names = {"job": "default/web", "node": "a1", "application": "a/b", "name": "main.js"}
+    return route.resource.canonical.format(id="x", signature=sign(TOKEN, "x"), index=0, action=action, **names)
+
+
 def make_run(directory):
     directory.mkdir(parents=True)
     write_result(directory, RunResult("demo", "pass", (), (), {}, {}, ""))
@@ -78,22 +84,29 @@ async def test_no_route_acts_without_the_token_or_for_another_origin(client, clu
     routes = [route for route in client.app.router.routes() if route.resource.canonical.startswith("/api/")]
     assert len(routes) > 20
     for route in routes:
-        action = "drain" if "{node}" in route.resource.canonical else "stop"
-        path = route.resource.canonical.format(
-            job="default/web", node="a1", id="x", index=0, application="a/b", action=action
-        )
+        path = path_of(route)
         response = await client.request(route.method, path, json=ISOLATE, headers=headers)
         assert response.status == status, path
         assert "Access-Control-Allow-Origin" not in response.headers
     assert (cluster.requests, cluster.link_faults) == ([], {})
 
 
-async def test_a_dashboard_without_the_bootstrap_token_only_forwards_to_the_api(client, cluster):
+async def test_no_route_serves_a_foreign_host(client):
+    for route in client.app.router.routes():
+        assert (await client.request(route.method, path_of(route), headers={"Host": "evil.example"})).status == 403
+
+
+async def test_a_dashboard_without_the_bootstrap_token_only_forwards_to_the_api(client, cluster, tmp_path):
+    make_run(tmp_path / "runs" / "x")
     cluster.token = "skerry_7_issued"
-    for path in ("/api/faults", "/api/heal", "/api/load", "/api/runs", "/api/scenarios", "/api/recording/trace"):
-        assert (await client.post(path, json=ISOLATE)).status == 403, path
-    assert (await client.get("/api/runs/x")).status == 403
+    allowed = {"", "assets", "state", "ring", "nodes", "pools", "sites", "scheduler", "jobs", "applications", "routes"}
+    for route in client.app.router.routes():
+        path = path_of(route)
+        if path.removeprefix("/api").split("/")[1] not in allowed:
+            assert (await client.request(route.method, path, json=ISOLATE)).status == 403, path
     assert (cluster.requests, cluster.link_faults) == ([], {})
+    for path in ("/", "/assets/main.js", "/api/state"):
+        assert (await client.get(path)).status == 200
     for path in ("/api/jobs/default/web/stop", "/api/nodes/a1/drain"):
         assert (await client.post(path, json={})).status == 200
 
