@@ -54,6 +54,8 @@ def check_history(ops: Sequence[Op], model: str, options: Options = NO_OPTIONS) 
         counts.update(verdict.counts)
     affected = {call for verdict in verdicts if verdict.ok is False for call in verdict.affected}
     numbers = tuple(number for number, call in enumerate(calls) if call in affected)
+    lost_calls = {call for verdict in verdicts for call in verdict.lost if call.outcome == "ok"}
+    lost = tuple(number for number, call in enumerate(calls) if call in lost_calls)
     for ok in (False, None):
         for verdict in verdicts:
             if verdict.ok is ok:
@@ -62,7 +64,7 @@ def check_history(ops: Sequence[Op], model: str, options: Options = NO_OPTIONS) 
                 if verdict.anomaly == "loss" and counts["lost"] > verdict.counts.get("lost", 0):
                     summary += f" On all keys together, {counts['lost']:,} are lost."
                 events = _events(verdict, checker)
-                return Verdict(ok, model, summary, events, dict(counts), verdict.anomaly, numbers, verdict.cycles)
+                return Verdict(ok, model, summary, events, dict(counts), verdict.anomaly, numbers, verdict.cycles, lost)
     if not counts["checked"]:
         return Verdict(None, model, f"Nothing was checked: {checker.nothing_checked}.", (), dict(counts))
     return Verdict(True, model, checker.describe_pass(counts), (), dict(counts))

@@ -13,8 +13,9 @@ from itertools import groupby
 from statistics import median_low
 
 from msgspec import Struct
+from msgspec.structs import replace
 
-from chaos.history.jepsen import READS
+from chaos.history.jepsen import READS, Verdict
 from chaos.history.wording import show, show_transaction
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import fault_intervals
@@ -33,6 +34,13 @@ class ClientOperation(Struct, frozen=True):
     sent: Event
     ended: Event
     client: str
+    is_lost: bool = False
+    """It was acknowledged, and the model proved it lost. Only `judged_operations` sets this."""
+
+    @property
+    def has_succeeded(self) -> bool:
+        """Whether it was acknowledged, and is not known to be lost."""
+        return self.outcome == "ok" and not self.is_lost
 
     @property
     def outcome(self) -> str:
@@ -67,12 +75,14 @@ class ClientOutage(Struct, frozen=True):
 
     Attributes:
         refused: If no write had succeeded before, the end of the first write that failed.
+        lost: How many of its writes were acknowledged, and later lost.
     """
 
     began: Event
     ended: Event
     resumed: Event | None
     refused: Event | None = None
+    lost: int = 0
 
     @property
     def duration_ms(self) -> int:
@@ -113,24 +123,29 @@ def by_client(operations: Sequence[ClientOperation]) -> dict[str, list[ClientOpe
     return dict(sorted(groups.items()))
 
 
-def measured_operations(trace: Trace) -> dict[str, dict[str, list[ClientOperation]]]:
-    """Return the operations that began during the load, by run and client. The client "" stands for all."""
-    by_run = {}
-    for run, operations in trace.derive(client_operations).items():
-        started, stopped = load_note(trace, run, NoteCode.LOAD_STARTED), load_note(trace, run, NoteCode.LOAD_STOPPED)
-        first_hlc, last_hlc = started.hlc if started else 0, stopped.hlc if stopped else math.inf
-        measured = [operation for operation in operations if first_hlc <= operation.sent.hlc < last_hlc]
-        by_run[run] = {"": measured, **by_client(measured)}
-    return by_run
+def judged_operations(trace: Trace, run: str, history: Verdict | None) -> list[ClientOperation]:
+    """Return the completed operations of a run, and mark the writes that the verdict on its history found lost."""
+    operations = trace.derive(client_operations).get(run, [])
+    if history is None or not history.lost:
+        return operations
+    lost = set(numbered_operations(trace, run, history.lost))
+    return [replace(operation, is_lost=operation in lost) for operation in operations]
 
 
-def measured_outages(trace: Trace) -> dict[str, dict[str, list[ClientOutage]]]:
+def measured_operations(trace: Trace, run: str, history: Verdict | None = None) -> dict[str, list[ClientOperation]]:
+    """Return the `judged_operations` that began during the load, by client. The client "" stands for all."""
+    operations = judged_operations(trace, run, history)
+    started, stopped = load_note(trace, run, NoteCode.LOAD_STARTED), load_note(trace, run, NoteCode.LOAD_STOPPED)
+    first_hlc, last_hlc = started.hlc if started else 0, stopped.hlc if stopped else math.inf
+    measured = [operation for operation in operations if first_hlc <= operation.sent.hlc < last_hlc]
+    return {"": measured, **by_client(measured)} if operations else {}
+
+
+def measured_outages(trace: Trace, run: str, history: Verdict | None = None) -> dict[str, list[ClientOutage]]:
     """Return the outages among the `measured_operations`. The result, the story and the report all use these."""
-    by_run = {}
-    for run, clients in trace.derive(measured_operations).items():
-        stall_ms = _stall_ms(trace, run, clients[""])
-        by_run[run] = {client: client_outages(operations, stall_ms) for client, operations in clients.items()}
-    return by_run
+    clients = measured_operations(trace, run, history)
+    stall_ms = _stall_ms(trace, run, clients.get("", []))
+    return {client: client_outages(operations, stall_ms) for client, operations in clients.items()}
 
 
 def lasting_failures(trace: Trace, run: str) -> dict[str, ClientOutage]:
@@ -175,7 +190,7 @@ def client_outages(operations: Sequence[ClientOperation], stall_ms: int = STALL_
     """
     counted = [operation for operation in operations if not operation.is_mismatch]
     writes = [operation for operation in counted if operation.is_write]
-    successes = sorted((write for write in writes if write.outcome == "ok"), key=lambda write: write.ended.hlc)
+    successes = sorted((write for write in writes if write.has_succeeded), key=lambda write: write.ended.hlc)
     gap_ends = [write.ended.hlc for write in successes]
     # Reads count here, because a client that waits for a read sends no write meanwhile.
     troubled = _troubled_clients(counted, successes, stall_ms)
@@ -191,8 +206,10 @@ def client_outages(operations: Sequence[ClientOperation], stall_ms: int = STALL_
         is_shared = len(witnesses) >= witnesses_min and (success is None or success.client in witnesses)
         if bad and is_shared:
             ended = max((_wait_end(write, resumed) for write in bad), key=lambda event: event.hlc)
-            refused = next((write.ended for write in bad if write.outcome != "ok"), None) if gap == 0 else None
-            outages.append(ClientOutage(began=bad[0].sent, ended=ended, resumed=resumed, refused=refused))
+            lost = sum(write.is_lost for write in bad)
+            failures = (write.ended for write in bad if write.outcome != "ok")
+            refused = next(failures, None) if gap == 0 and not lost else None
+            outages.append(ClientOutage(began=bad[0].sent, ended=ended, resumed=resumed, refused=refused, lost=lost))
     return [outage for outage in outages if outage.duration_ms >= OUTAGE_MIN_MS]
 
 
@@ -220,4 +237,4 @@ def _wait_end(operation: ClientOperation, limit: Event | None) -> Event:
 def _is_bad(operation: ClientOperation, since_ms: int, limit: Event | None, stall_ms: int) -> bool:
     """Return whether an operation failed before `limit`, or stalled between `since_ms` and `limit`."""
     end = _wait_end(operation, limit)
-    return (end is operation.ended and operation.outcome != "ok") or end.ms - since_ms >= stall_ms
+    return (end is operation.ended and not operation.has_succeeded) or end.ms - since_ms >= stall_ms

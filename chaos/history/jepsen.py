@@ -69,6 +69,7 @@ class Verdict(Struct, frozen=True):
             returned one. An operation is identified by the number of invocations before its own. A run adds the
             writes on which the members did not converge, even if the model holds.
         cycles: The cycles of transactions that show the violation. `T1` is the first of `operations`.
+        lost: The acknowledged writes that are proven to be lost, numbered as in `affected`.
     """
 
     ok: bool | None
@@ -79,6 +80,7 @@ class Verdict(Struct, frozen=True):
     anomaly: Anomaly = ""
     affected: tuple[int, ...] = ()
     cycles: Cycles = ()
+    lost: tuple[int, ...] = ()
 
 
 class Call(Struct, eq=False):
@@ -114,6 +116,8 @@ class KeyVerdict(Struct, frozen=True):
     elements: Sequence[Hashable] = ()
     """The elements in the summary, besides the values that `calls` wrote. Abbreviated reads still show these."""
     cycles: Cycles = ()
+    lost: Sequence[Call] = ()
+    """The writes that are proven to be lost, even if the summary is about another violation."""
 
 
 def pair_calls(ops: Sequence[Op]) -> list[Call]:

@@ -41,7 +41,7 @@ def budget_claim(
     """
     metric, _, scope = name.partition(".")
     kind: Kind = "safety" if metric in SAFETY_BUDGETS else "liveness"
-    if recovery is not None and recovery.missing:
+    if recovery is not None and recovery.missing and (value is None or value > limit):
         value = recovery.observed_ms
         summary = f"{name}: {value} ms after the last heal, {' and '.join(recovery.missing)}"
         if value <= limit:

@@ -10,8 +10,10 @@ from itertools import pairwise
 from chaos.checkers.client_requests import lost_writes
 from chaos.checkers.harness import full_cuts
 from chaos.checkers.scheduler.shards import owner_changes
-from chaos.history.client_operations import measured_operations, measured_outages
-from chaos.scenario.recovery import Recovery, measure_recovery
+from chaos.history.client_operations import measured_operations
+from chaos.history.jepsen import Verdict
+from chaos.scenario.client_metrics import client_metrics
+from chaos.scenario.recovery import Recovery, last_heal_ms, measure_recovery
 from chaos.trace.attempts import Attempt, attempts, gap_ms, overlap_candidates, overlap_ms, placed_attempts, successions
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import ROUNDING_S, fault_intervals
@@ -55,17 +57,11 @@ def _start_ms(trace: Trace, run: str) -> int | None:
     return faults[0].ms if faults else _note_ms(trace, run, NoteCode.LOAD_STARTED)
 
 
-def _healed_ms(trace: Trace, run: str) -> int | None:
-    """The time of the run's last heal."""
-    own = {event.text("id") for event in _faults(trace, run)}
-    return max((event.ms for event in trace.kind("heal") if event.text("id") in own), default=None)
-
-
 def _belongs_to_run(allocation: str, run: str) -> bool:
     return allocation.partition("/")[2].startswith(f"{run}-")
 
 
-def metrics(trace: Trace, run: str) -> dict[str, int | None]:
+def metrics(trace: Trace, run: str, history: Verdict | None = None) -> dict[str, int | None]:
     """The metrics of one scenario run. A metric with nothing to measure is None, never 0."""
     acks = list(_requests(trace, run, "ok").values())
     start = _start_ms(trace, run)
@@ -92,7 +88,7 @@ def metrics(trace: Trace, run: str) -> dict[str, int | None]:
         **_replacement_metrics(trace, run),
         "elections": len(counted_elections(trace, run)) if start is not None and trace.voters else None,
         **_http_metrics(trace, run),
-        **_client_metrics(trace, run),
+        **client_metrics(trace, run, history),
         **{
             f"{name}.{side}": value
             for side in sides(trace, run)
@@ -130,39 +126,6 @@ def _http_metrics(trace: Trace, run: str) -> dict[str, int | None]:
         "http_failed": sum(bool(request.error) for request in requests) if requests else None,
         **_percentiles("http", [request.latency_ms / 1000 for request in requests]),
     }
-
-
-def _of_client(metric: str, client: str) -> str:
-    return f"{metric}.{client}" if client else metric
-
-
-def _client_metrics(trace: Trace, run: str) -> dict[str, int | None]:
-    measured: dict[str, int | None] = {}
-    for client, operations in trace.derive(measured_operations).get(run, {}).items():
-        counted = [operation for operation in operations if not operation.is_mismatch]
-        succeeded = sum(operation.outcome == "ok" for operation in counted)
-        longest_ms = max((outage.duration_ms for outage in trace.derive(measured_outages)[run][client]), default=0)
-        has_writes = any(operation.is_write for operation in counted)
-        measured[_of_client("client_availability_pct", client)] = 100 * succeeded // len(counted) if counted else None
-        measured[_of_client("client_unavailable_ms", client)] = longest_ms if has_writes else None
-    return measured | {name: recovered.elapsed_ms for name, recovered in client_recoveries(trace, run).items()}
-
-
-def client_recoveries(trace: Trace, run: str) -> dict[str, Recovery]:
-    """Measure how soon after the last heal a client's write succeeded, by the name of the metric."""
-    healed_ms = _healed_ms(trace, run)
-    end_ms = _note_ms(trace, run, NoteCode.LOAD_STOPPED)
-    if healed_ms is None or end_ms is None:
-        return {}
-    recoveries = {}
-    for client, operations in trace.derive(measured_operations).get(run, {}).items():
-        acks_ms = [operation.ended.ms for operation in operations if operation.outcome == "ok" and operation.is_write]
-        # How long another client keeps a lock is the scenario's choice.
-        acks_ms += [operation.ended.ms for operation in operations if operation.ended.get("contended")]
-        elapsed_ms = min((at_ms - healed_ms for at_ms in acks_ms if at_ms >= healed_ms), default=None)
-        missing = ("no write had succeeded",) if elapsed_ms is None else ()
-        recoveries[_of_client("client_recovery_ms", client)] = Recovery(elapsed_ms, missing, max(0, end_ms - healed_ms))
-    return recoveries
 
 
 def _completed(trace: Trace, run: str, op: str = "submit") -> list[tuple[Event, Event]]:
@@ -222,7 +185,7 @@ def _start_latencies_s(trace: Trace, run: str) -> list[float]:
 
 def recovery(trace: Trace, run: str) -> Recovery | None:
     """Measure the recovery after the run's last heal. None if the run healed nothing."""
-    healed_ms = _healed_ms(trace, run)
+    healed_ms = last_heal_ms(trace, run)
     start_ms, end_ms = _note_ms(trace, run, NoteCode.LOAD_STARTED), _note_ms(trace, run, NoteCode.LOAD_STOPPED)
     if healed_ms is None or start_ms is None or end_ms is None:
         return None
@@ -358,7 +321,7 @@ def system_sometimes(trace: Trace, run: str) -> dict[str, bool]:
     own = _faults(trace, run)
     faults = [fault for fault in trace.derive(fault_intervals) if fault.fault in own]
     changes = [event for event in trace.kind("member") if event.text("run") == run and own and event.hlc > own[0].hlc]
-    operations = trace.derive(measured_operations).get(run, {}).get("", [])
+    operations = measured_operations(trace, run).get("", [])
     acknowledged = [(write.sent, write.ended) for write in operations if write.is_write and write.outcome == "ok"]
     return {
         "role-changed": any(event.has("gained") for event in changes),

@@ -16,14 +16,22 @@ class Recovery(Struct, frozen=True):
     """How the cluster recovered after the last heal.
 
     Attributes:
-        elapsed_ms: The time to full recovery, or None if something is `missing`.
-        missing: What had not recovered by the end of the trace, as sentences.
+        elapsed_ms: The time to full recovery, or None if it was not seen.
+        missing: What had not recovered within `observed_ms`, as sentences.
         observed_ms: How long the load continued after the heal.
+        member: For a system, the member that `elapsed_ms` was measured at.
     """
 
     elapsed_ms: int | None
     missing: tuple[str, ...]
     observed_ms: int
+    member: str = ""
+
+
+def last_heal_ms(trace: Trace, run: str) -> int | None:
+    """Return the time of the run's last heal."""
+    own = {event.text("id") for event in trace.kind("fault") if event.text("id").startswith(f"{run}-")}
+    return max((event.ms for event in trace.kind("heal") if event.text("id") in own), default=None)
 
 
 def measure_recovery(

@@ -66,6 +66,7 @@ class RunResult(Struct, frozen=True):
         differences: How a Compose system ran differently from Docker, in ways that could affect the verdict.
         has_system: Whether the run tested a ``[system]``, which Skerry hosted.
         interrupted: Whether a signal or a closed output cut the run short. Such a run never passes.
+        slowest_member: The member whose first write after the last heal gave ``client_recovery_ms``.
     """
 
     scenario: str
@@ -95,6 +96,7 @@ class RunResult(Struct, frozen=True):
     differences: tuple[str, ...] = ()
     has_system: bool = False
     interrupted: bool = False
+    slowest_member: str = ""
 
     def is_shown_apart(self, claim: Claim) -> bool:
         """Return whether `history` or `invariants` has the claim's evidence in a richer form."""

@@ -24,12 +24,14 @@ from chaos.faults.proof import Proof, idle_cuts
 from chaos.faults.selectors import Roles, needs_leader, resolve_groups
 from chaos.history.jepsen import Verdict
 from chaos.params import shown_values
+from chaos.scenario.client_metrics import CLIENT_RECOVERY, client_recoveries, with_recovery
 from chaos.scenario.expectations import budget_claim, invariant_claims, stall_behind_elections
 from chaos.scenario.http_load import HttpLoadGenerator
 from chaos.scenario.interruption import Interrupted, Interruption
 from chaos.scenario.load import LoadGenerator
-from chaos.scenario.metrics import client_recoveries, metrics, recovery, sides, sometimes, system_sometimes
+from chaos.scenario.metrics import metrics, recovery, sides, sometimes, system_sometimes
 from chaos.scenario.purge import purge_jobs
+from chaos.scenario.recovery import Recovery
 from chaos.scenario.results import RunResult
 from chaos.scenario.schema import ClusterSize, Scenario, fault_schedule, parse_seconds
 from chaos.system.experiment import SystemExperiment, SystemScenario
@@ -459,7 +461,6 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
     """
     expect = scenario.expect
     checked = check_trace(trace)
-    measured = metrics(trace, run.id)
     reached = _coverage(scenario, trace, run)
 
     # The possible excuses. Each is a description, or "".
@@ -484,7 +485,9 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
     # With clients, `linearizable` is about their register, and not about Skerry's own API.
     required = set(expect.always) - set(scenario.clients.claims if scenario.clients else ())
     claims += [*run.claims, *invariant_claims(checked, required, stall)]
-    claims += _budget_claims(scenario, trace, run, measured, disturbance)
+    measured = metrics(trace, run.id, history)
+    recoveries = {"recovery_ms": recovery(trace, run.id), **client_recoveries(trace, run.id, history)}
+    claims += _budget_claims(scenario, trace, run, measured, recoveries, disturbance)
     for name in expect.sometimes:
         problems = [] if reached.get(name) else [f"the run never reached: {name}"]
         claims.append(validity_claim(name, "the run reached this", problems))
@@ -500,7 +503,7 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
             name: value for name, value in measured.items() if name.startswith("client_") or name in expect.budget
         }
     started, ended = load_note(trace, run.id, NoteCode.LOAD_STARTED), load_note(trace, run.id, NoteCode.LOAD_STOPPED)
-    return RunResult(
+    result = RunResult(
         scenario=scenario.name,
         verdict="unknown",  # `with_claims` sets the verdict and the reasons
         reasons=(),
@@ -524,6 +527,7 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
         notes=tuple(dict.fromkeys([*run.notes, *idle_by_design])),
         differences=run.system.differences if run.system else (),
     ).with_claims(claims)
+    return with_recovery(result, recoveries.get(CLIENT_RECOVERY))
 
 
 def _coverage(scenario: Scenario, trace: Trace, run: Run) -> dict[str, bool]:
@@ -562,7 +566,7 @@ def _judge_system(
             history = replace(history, ok=None, summary=claims[0].summary)
     # Another client's fault may be one that the system was never meant to survive.
     if disturbance and history is not None and history.ok is False:
-        history = replace(history, ok=None)
+        history = replace(history, ok=None, lost=())
     return history, [claim.excused(disturbance) for claim in claims]
 
 
@@ -576,10 +580,9 @@ def _exercised_claim(scenario: Scenario, trace: Trace, run: Run, idle: list[str]
 
 
 def _budget_claims(
-    scenario: Scenario, trace: Trace, run: Run, measured: Mapping[str, int | None], disturbance: str
+    scenario: Scenario, trace: Trace, run: Run, measured: Mapping[str, int | None], recoveries: Mapping[str, Recovery | None], disturbance: str
 ) -> list[Claim]:
     claims = []
-    recoveries = {"recovery_ms": recovery(trace, run.id), **client_recoveries(trace, run.id)}
     for name, limit in scenario.expect.budget.items():
         budget = budget_claim(name, limit, measured.get(name), recoveries.get(name), run.stalls, run.load_s)
         if name == "elections":

@@ -605,6 +605,8 @@ class SystemExperiment:
             claim = claim.excused(self._why_reads_not_final or unhealed)
         if claim.status == "undecided":
             history = replace(history, ok=None, summary=claim.summary, affected=())
+        if claim.status != "violated" or self._why_reads_not_final or unhealed:
+            history = replace(history, lost=())  # an unproven loss must not fail a budget
         return history, claim
 
     def export_traffic(self, directory: Path) -> list[str]:

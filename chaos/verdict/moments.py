@@ -39,7 +39,7 @@ def with_moment(claim: Claim, trace: Trace, run: str, findings: Sequence[Finding
 def _longest_outage(trace: Trace, run: str, metric: str) -> Event | None:
     side = metric.partition(".")[2]
     if metric.startswith("client_"):
-        of_clients = trace.derive(measured_outages).get(run, {}).get(side, [])
+        of_clients = measured_outages(trace, run).get(side, [])
         lengths_ms = {outage.began: outage.duration_ms for outage in of_clients}
     else:
         of_cluster = trace.derive(outages_by_side).get(side, []) if side else trace.derive(outages)

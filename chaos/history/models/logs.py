@@ -51,7 +51,7 @@ class LogModel(SetModel):
         counts = {"checked": 0, **unexpected.counts}
         lost = check_losses(calls, appends)
         if not unexpected.ok:
-            return replace(unexpected, counts=counts, affected=[*unexpected.affected, *lost.affected])
+            return replace(unexpected, counts=counts, affected=[*unexpected.affected, *lost.affected], lost=lost.lost)
         by_entry: dict[Hashable, Call] = {}
         for append in appends:
             if append.outcome != "fail" and by_entry.setdefault(append.value, append) is not append:
@@ -62,9 +62,10 @@ class LogModel(SetModel):
         counts["unread"] = sum(append.outcome == "ok" and append.value not in log.first_reader for append in appends)
         if problem := log.duplicate or log.disagreement:
             streams = _by_credibility(calls, by_entry)
-            return KeyVerdict(False, counts, *problem, affected=[*_Log(by_entry, streams).affected, *lost.affected])
+            affected = [*_Log(by_entry, streams).affected, *lost.affected]
+            return KeyVerdict(False, counts, *problem, affected=affected, lost=lost.lost)
         if problem := log.order_problem():
-            return KeyVerdict(False, counts, *problem, affected=[*log.affected, *lost.affected])
+            return KeyVerdict(False, counts, *problem, affected=[*log.affected, *lost.affected], lost=lost.lost)
         if lost.ok and counts["unread"]:
             summary = (
                 f"No reader received {counts['unread']:,} of the acknowledged entries{key_of(calls[0], 'of')}, "

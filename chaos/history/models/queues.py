@@ -85,7 +85,8 @@ class QueueModel(Model):
         for verdict in verdicts:
             counts |= verdict.counts
         worst = next((verdict for verdict in verdicts if not verdict.ok), unexpected)
-        return replace(worst, counts=counts, affected=[call for verdict in verdicts for call in verdict.affected])
+        affected = [call for verdict in verdicts for call in verdict.affected]
+        return replace(worst, counts=counts, affected=affected, lost=lost.lost)
 
 
 def _messages(call: Call) -> Sequence[Hashable]:
@@ -213,7 +214,10 @@ def _check_losses(
         text += f"; dequeues with unknown outcomes can have taken only {len(unknown):,}" if unknown else ""
         counts["lost"] = len(due) - len(unknown)
         shown = [*due[: LOST_SHOWN - 1], due[-1], drain]
-        return KeyVerdict(False, counts, f"{text}.", calls=shown, anomaly="loss", affected=due)
+        # Which messages the unknown dequeues took is open, so only the number is exact.
+        proofs = due[len(unknown) :]
+        lost = [call for proof in proofs for call in ([proof] if proof.f == "enqueue" else enqueues[proof.value][-1:])]
+        return KeyVerdict(False, counts, f"{text}.", calls=shown, anomaly="loss", affected=due, lost=lost)
     if len(due) < len(missing):
         return KeyVerdict(None, counts, f"{text}, but some were still in flight during the drain.")
     text += f". They are lost, unless the {len(unknown):,} dequeues with unknown outcomes took them"

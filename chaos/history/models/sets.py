@@ -52,7 +52,7 @@ class SetModel(Model):
             summary = f"There is no final read{key_of(calls[0], 'of')}, so lost elements cannot be detected."
             return KeyVerdict(None, counts, summary)
         affected = [*unexpected.affected, *lost.affected]
-        return replace(lost if unexpected.ok else unexpected, counts=counts, affected=affected)
+        return replace(lost if unexpected.ok else unexpected, counts=counts, affected=affected, lost=lost.lost)
 
 
 def final_reads(calls: Sequence[Call]) -> list[Call]:
@@ -112,9 +112,9 @@ def check_losses(calls: Sequence[Call], writes: Sequence[Call]) -> KeyVerdict:
     if lost:
         examples = [*lost[: LOST_SHOWN - 1], lost[-1]]
         shown = [*(due[element] for element in examples), last_read]
-        return KeyVerdict(
-            False, counts, describe(last_read, lost), shown, "loss", _carriers(calls, set(lost)), examples
-        )
+        carriers = _carriers(calls, set(lost))
+        lost_writes = [call for call in carriers if call.f == writes[0].f]
+        return KeyVerdict(False, counts, describe(last_read, lost), shown, "loss", carriers, examples, lost=lost_writes)
     if unread := [write for write in writes if write.outcome == "ok" and write.value not in present]:
         summary = (
             f"The final read{key_of(last_read, 'of')} began before {show(unread[0].value)} was acknowledged, "

@@ -122,4 +122,5 @@ def _violation(
         counts=counts | {name: found[name] for name in (worst, *others)},
         anomaly="loss" if worst == "lost" and not others else "",
         affected=[versions.calls[number] for number in sorted(affected)],
+        lost=[versions.calls[finding.transactions[0]] for finding in findings if finding.name == "lost"],
     )

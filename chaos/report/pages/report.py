@@ -47,7 +47,7 @@ _OUTCOMES = {False: "violated", True: "held", None: "not checked"}
 _TILES = (
     ("client_availability_pct", "Operations that succeeded under load"),
     ("client_unavailable_ms", "Longest full write outage under load"),
-    ("client_recovery_ms", "First write after heal"),
+    ("client_recovery_ms", "Writes resumed after heal"),
     ("http_failed", "HTTP failures"),
     ("http_p99_ms", "HTTP p99"),
     ("unavailable_ms", "Longest full outage"),
@@ -488,6 +488,10 @@ def _tiles(metrics: dict[str, _Metric], result: RunResult, lasting_failures: str
     """Return the main metrics, each with its label and a remark, which may be empty."""
     hidden = ("write_p50_ms", "write_p99_ms") if result.metrics.get("http_requests") else ()  # keep to one row
     remarks = {"recovery_ms": "until everything caught up"}
+    if result.slowest_member:
+        remarks["client_recovery_ms"] = f"slowest member: {result.slowest_member}"
+    if lost := result.metrics.get("client_writes_lost"):
+        remarks["client_availability_pct"] = f"{pluralise(lost, 'lost write')} counted as failed"
     # A short outage of all clients must not hide a long one on one side of the partition.
     for name in ("unavailable_ms", "client_unavailable_ms"):
         by_side = {key: value or 0 for key, value in result.metrics.items() if key.startswith(f"{name}.")}

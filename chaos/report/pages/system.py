@@ -69,7 +69,7 @@ class SystemReport:
         self._timeline = timeline
         self._zero_us = zero_us
         self.operations = trace.derive(client_operations).get(run, [])
-        self._outages = trace.derive(measured_outages).get(run, {}).get("", [])
+        self._outages = measured_outages(trace, run, verdict).get("", [])
         self.members = {
             member_name(allocation): events
             for (own, allocation), events in trace.derive(member_histories).items()

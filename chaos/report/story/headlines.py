@@ -76,7 +76,7 @@ def headlines(
         "Safety": f"{safety} No acknowledged write was lost." if is_durable else safety,
     }
     if system := system_run(trace, run):
-        lines |= {"Allocations": describe_roles(trace, system), "Clients": describe_clients(trace, system)}
+        lines |= {"Allocations": describe_roles(trace, system), "Clients": describe_clients(trace, system, history)}
         lines["Violation"] = describe_violation(trace, system, history)
     if system and not any(write.run for write in sent):
         has_news = any(loss.ended.t >= since_s for loss in trace.derive(leader_losses))

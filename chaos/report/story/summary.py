@@ -81,9 +81,8 @@ NARRATORS: tuple[Callable[[Trace], list[TimedSentence]], ...] = (
     replacements,
     http_outcomes,
     member_changes,
-    client_outcomes,
 )
-SYSTEM_NARRATORS = (faults, exits_by_faults, http_outcomes, member_changes, client_outcomes)
+SYSTEM_NARRATORS = (faults, exits_by_faults, http_outcomes, member_changes)
 """The narrators that are never background."""
 REPEATS_MIN = 3
 """An event that repeats this often during a flap is reported once, with a count."""
@@ -111,6 +110,7 @@ def explain_trace(
     entries = []
     for narrator in NARRATORS:
         entries += narrator(trace) if narrator in SYSTEM_NARRATORS else about_skerry(narrator(trace))
+    entries += client_outcomes(trace, {system_run(trace, run): history})
     entries += about_skerry(write_outcomes(trace, first.hlc))
     if system := system_run(trace, run):
         entries += traffic_story(trace, system) + affected_operations(trace, system, history)

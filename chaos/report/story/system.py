@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import groupby, pairwise
 
 from msgspec.structs import replace
@@ -17,6 +17,7 @@ from chaos.history.client_operations import (
     measured_operations,
     measured_outages,
 )
+from chaos.history.jepsen import Verdict
 from chaos.report.story.workloads import describe_exit, disruption, distinct_exits
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import fault_intervals
@@ -162,11 +163,11 @@ def _shared_ms(trace: Trace, run: str, role: str) -> int:
     return total_ms
 
 
-def client_outcomes(trace: Trace) -> list[TimedSentence]:
+def client_outcomes(trace: Trace, histories: Mapping[str, Verdict | None]) -> list[TimedSentence]:
     """Tell the outages of all clients, those of single clients that lasted longer, and the totals of each run."""
     narration = []
     for run, operations in trace.derive(client_operations).items():
-        outages = trace.derive(measured_outages)[run]
+        outages = measured_outages(trace, run, histories.get(run))
         for client, found in outages.items():
             # Outages under the same faults share a sentence. The client "" stands for all clients together.
             series: dict[tuple[Event, ...] | None, list[ClientOutage]] = {}
@@ -180,7 +181,7 @@ def client_outcomes(trace: Trace) -> list[TimedSentence]:
             text = f"From here on, no {function} of any client succeeded, in {duration(outage.duration_ms)} of trying."
             narration.append(sentence_at(outage.began, text, [outage.began, outage.ended], rank=2))
         last = max((operation.ended for operation in operations), key=lambda event: event.hlc)
-        narration.append(sentence_at(last, _totals(trace, run), [operations[0].sent, last], rank=2))
+        narration.append(sentence_at(last, _totals(trace, run, histories.get(run)), [operations[0].sent, last], rank=2))
     return narration
 
 
@@ -225,6 +226,8 @@ def _outage(trace: Trace, outage: ClientOutage, client: str) -> TimedSentence:
         return sentence_at(outage.began, text, [outage.began, outage.ended], rank=2)
     faults = _faults_during(trace, outage)
     text = f"Client outage: no write {_whose(client)} succeeded for {_length(outage)}."
+    if outage.lost:
+        text += f" The system acknowledged {pluralise(outage.lost, 'write')} that it then lost."
     names = join_some([fault.name for fault in faults], ITEMS_MAX)
     text += f" In effect: {names}." if faults else " No fault was in effect."
     # A write that was in flight when the first fault began is told after that fault.
@@ -236,16 +239,18 @@ def _length(outage: ClientOutage) -> str:
     return f"{'' if outage.resumed else 'at least '}{duration(outage.duration_ms)}"
 
 
-def _totals(trace: Trace, run: str) -> str:
+def _totals(trace: Trace, run: str, history: Verdict | None) -> str:
     operations = trace.derive(client_operations)[run]
     counts = Counter(operation.outcome for operation in operations)
+    lost = len(history.lost) if history else 0
+    losses = f"{lost} {'was' if lost == 1 else 'were'} acknowledged but lost, " if lost else ""
     text = (
-        f"The clients ran {pluralise(len(operations), 'operation')}: {counts['ok']} succeeded, "
+        f"The clients ran {pluralise(len(operations), 'operation')}: {counts['ok'] - lost} succeeded, {losses}"
         f"{counts['fail']} failed, and {counts['info']} had an unknown outcome."
     )
-    measured = [operation for operation in trace.derive(measured_operations)[run][""] if not operation.is_mismatch]
+    measured = [operation for operation in measured_operations(trace, run, history)[""] if not operation.is_mismatch]
     if 0 < len(measured) < len(operations):
-        succeeded = sum(operation.outcome == "ok" for operation in measured)
+        succeeded = sum(operation.has_succeeded for operation in measured)
         mismatches = {operation.sent.text("f") for operation in operations if operation.is_mismatch}
         excluded = "acquire that found the lock taken" if "acquire" in mismatches else "cas that found another value"
         exception = f", not counting any {excluded}" if mismatches else ""
@@ -259,12 +264,12 @@ def describe_lasting_failures(trace: Trace, run: str) -> str:
     return f"Never worked again: {join_some(told, ITEMS_MAX, ', ')}." if told else ""
 
 
-def describe_clients(trace: Trace, run: str) -> str:
+def describe_clients(trace: Trace, run: str, history: Verdict | None) -> str:
     """Sum up the operations and outages of a run's clients. Return "" if it had none."""
     if run not in trace.derive(client_operations):
         return ""
     longest, never, late = {}, [], []
-    for client, found in trace.derive(measured_outages)[run].items():
+    for client, found in measured_outages(trace, run, history).items():
         later = found
         if found and _predates_faults(trace, found[0]):
             first, *later = found
@@ -281,4 +286,4 @@ def describe_clients(trace: Trace, run: str) -> str:
         parts.append(f"Longest {'other ' if parts else ''}write outage under load: {join_some(told, ITEMS_MAX, ', ')}.")
     if lasting := describe_lasting_failures(trace, run):
         parts.append(lasting)
-    return f"{_totals(trace, run)} {' '.join(parts) or 'No client had an outage.'}"
+    return f"{_totals(trace, run, history)} {' '.join(parts) or 'No client had an outage.'}"

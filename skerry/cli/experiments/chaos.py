@@ -678,7 +678,9 @@ def _print_metrics(result: RunResult) -> None:
     """
     measured = {name: value for name, value in result.metrics.items() if value is not None}
     for name, value in measured.items():
-        if "." not in name:
+        if name == "client_recovery_ms":
+            print(f"  {name} = {value} (slowest member: {result.slowest_member})")
+        elif "." not in name:
             print(f"  {name} = {value}")
 
     for side, replicas in result.sides.items():

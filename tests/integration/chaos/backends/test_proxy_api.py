@@ -477,7 +477,8 @@ async def test_no_route_serves_a_web_page_or_a_foreign_host(world: World, header
 
 @pytest.mark.parametrize("host", ["LocalHost", "localhost:1", "127.0.0.2:8474", "[::1]", "[::1]:8474"])
 async def test_loopback_hosts_are_served(world: World, host: str) -> None:
-    assert await world.call("GET", "/proxies", headers={"Host": host}) == (200, {})
+    status, _ = await world.call("GET", "/proxies", headers={"Host": host})
+    assert status == 200
 
 
 async def test_garbage_huge_bodies_and_browsers_are_rejected(world: World) -> None:

@@ -54,6 +54,7 @@ from chaos.scenario import check_command
 from chaos.scenario.interruption import Interruption
 from chaos.scenario.load import LoadGenerator
 from chaos.scenario.results import RunResult
+from chaos.report.pages.page import render
 from chaos.scenario.runner import Run, evaluate_run
 from chaos.scenario.schema import parse_scenario
 from chaos.system import experiment, pool
@@ -560,6 +561,43 @@ def test_system_that_does_not_recover_is_not_accused_of_losing_data(run):
 def test_history_has_a_limit(run, monkeypatch):
     monkeypatch.setattr(pool, "HISTORY_SIZE_MAX", 10)
     assert "the history grew too large" in run(Cluster(), SET).reasons[0]
+
+
+@pytest.mark.parametrize("table", [SET, LOG])
+def test_lost_writes_are_not_availability(run, tmp_path, table):
+    cluster = after_heal("append", EMPTY, until_s=2)
+    result = run(cluster, table, KILL, duration="3s")
+    assert result.metrics["client_availability_pct"] < 80
+    assert result.metrics["client_unavailable_ms"] > 1000
+    lost = result.history.counts["lost"]
+    assert result.metrics["client_writes_lost"] == lost
+    page = render(read_trace(tmp_path / "trace"), result, title="")
+    assert f"{lost} lost writes counted as failed" in page
+    assert f"{lost} were acknowledged but lost" in page
+
+
+@pytest.mark.parametrize(
+    ("duration", "budget_ms", "verdict"), [("3s", 1000, "fail"), ("400ms", 1000, "unknown"), ("400ms", 5000, "pass")]
+)
+def test_recovery_time_is_that_of_the_slowest_member(run, tmp_path, duration, budget_ms, verdict):
+    cluster = after_heal("append", REFUSED, IDS[1:], until_s=2)
+    result = run(cluster, SET, f"{KILL}[expect.budget]\nclient_recovery_ms = {budget_ms}", duration=duration)
+    assert result.metrics["client_recovery_ms"] == result.metrics["client_recovery_ms.db.1"] > 1000
+    assert (result.verdict, result.slowest_member) == (verdict, "db.1")
+    assert "slowest member: db.1" in render(read_trace(tmp_path / "trace"), result, title="")
+
+
+@pytest.mark.parametrize("switch_s", [2, 1000])
+def test_standby_does_not_delay_the_recovery_even_if_it_takes_over(run, switch_s):
+    cluster = Cluster(lambda *call: REFUSED if call == (IDS[now_s() < switch_s], "append") else None)
+    result = run(cluster, SET, KILL + "[expect.budget]\nclient_recovery_ms = 500", duration="3s")
+    assert (result.reasons, result.slowest_member) == ((), "db.0")
+
+
+def test_system_that_did_not_recover_has_no_recovery_time(run):
+    result = run(after_heal("append", REFUSED, IDS[1:]), SET, KILL + "[expect.budget]\nclient_recovery_ms = 5000")
+    assert {value for name, value in result.metrics.items() if "recovery" in name} == {None}
+    assert (result.failed, claim_of(result, "client_recovery_ms").status) == (("recovered",), "undecided")
 
 
 def test_budgets_fail_for_a_client_that_never_recovers(run):
