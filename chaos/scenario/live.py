@@ -100,10 +100,10 @@ async def _end_trace(cluster: Cluster, run_trace: RunTrace | None, id: str, say:
             await cluster.collect_trace()
     except SkerryError:
         if run_trace is not None:  # nobody else has the run's faults and operations, and the download is temporary
-            await asyncio.to_thread(run_trace.finish, id)
+            await asyncio.to_thread(run_trace.finish, id, run.namespaces)
         raise
     if run_trace is not None:
-        checkpoint = await asyncio.to_thread(run_trace.finish, id)
+        checkpoint = await asyncio.to_thread(run_trace.finish, id, run.namespaces)
         try:
             await asyncio.to_thread(save_checkpoint, cluster.checkpoint, checkpoint)
         except OSError as error:

@@ -76,6 +76,11 @@ class LoadGenerator:
         self._late_writes_end_s = 0.0
 
     @property
+    def jobs(self) -> list[str]:
+        """The IDs of the jobs that it writes and reads."""
+        return list(self._keys)
+
+    @property
     def has_allocations(self) -> bool:
         """Whether any job of the load asks for an allocation."""
         return any(job.get("replicas", 1) for job in self._jobs.values())

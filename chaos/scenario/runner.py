@@ -21,7 +21,7 @@ from chaos.cluster_status import StatusReader, until
 from chaos.errors import FaultUnsupported, ResponseInvalid, SelectorUnresolved
 from chaos.faults.engine import Engine
 from chaos.faults.proof import Proof, idle_cuts
-from chaos.faults.selectors import Roles, needs_leader, resolve_groups
+from chaos.faults.selectors import Roles, job_selectors, needs_leader, resolve_groups
 from chaos.history.jepsen import Verdict
 from chaos.params import shown_values
 from chaos.scenario.client_metrics import CLIENT_RECOVERY, client_recoveries, with_recovery
@@ -148,6 +148,17 @@ class Run:
     def proofs(self) -> list[Proof]:
         """What each of the faults touched."""
         return list(self._engine.proofs.values())
+
+    @property
+    def namespaces(self) -> set[str]:
+        """The namespaces that the scenario uses or names."""
+        selectors = [selector for step in self._scenario.at for selector in step.selectors]
+        jobs = [selector.job for selector in job_selectors(selectors)]
+        if self.system is None or self._scenario.load.per_second or self._scenario.load.reads_per_second:
+            jobs += self._load.jobs
+        if self._http is not None:
+            jobs.append(self._http.job)
+        return {self.id, *(job.partition("/")[0] for job in jobs)}
 
     @property
     def injected(self) -> dict[str, str]:

@@ -27,6 +27,7 @@ from chaos.trace.members import job_of
 from chaos.trace.sentence import pluralise
 from chaos.verdict.stalls import Deadline, now_s
 from cluster.serialization.encoding import without_defaults
+from chaos.trace.namespaces import hide_in_message
 from scheduler.explain.reasons import describe_exit
 from scheduler.jobspec.manifest import Bundle, Resource
 from scheduler.jobspec.resolve import job_from_object
@@ -369,7 +370,8 @@ class Deployment:
                 return obstacle
         placed = sum(bool(allocation.node) for allocation in job.allocations)
         if placed < job.replicas:
-            return Obstacle(f"the job {spec['name']} is not placed: {job.reason or job.state}", _SKERRY_FAILED)
+            reason = hide_in_message(job.reason or job.state, id.partition("/")[0])
+            return Obstacle(f"the job {spec['name']} is not placed: {reason}", _SKERRY_FAILED)
         return None
 
     async def _why_member_not_ready(

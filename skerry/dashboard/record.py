@@ -16,6 +16,7 @@ from chaos.scenario.results import REPORT_FILE, SCENARIO_FILE, TRACE_DIRECTORY, 
 from chaos.trace.checkpoint import Checkpoint, advance, write_trace
 from chaos.trace.compaction import compact
 from chaos.trace.events import Trace
+from chaos.trace.namespaces import hide_other_namespaces
 from chaos.trace.reader import read_trace
 from chaos.trace.writes import load_note
 from cluster.errors import SkerryError
@@ -33,7 +34,8 @@ def record(source: Path, directory: Path, run: str, since_s: float, until_s: flo
     cut_hlc = hybrid_floor(int(since_s * 1e9))
     # Processes flush at different moments, so the ends of their files have effects that lack their causes.
     whole = Trace(event for event in advance(Checkpoint(), source, cut_hlc).events if event.ms <= until_s * 1000)
-    write_trace(compact(whole, cut_hlc), copy)
+    own_run = run or "dashboard"  # without an ID, the logs of other runs would be kept
+    write_trace(hide_other_namespaces(compact(whole, cut_hlc, run=own_run), own_run, ["default"]), copy)
     trace = read_trace(copy)
     checked = check_trace(trace)
     started = load_note(trace, run, NoteCode.LOAD_STARTED)

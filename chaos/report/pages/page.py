@@ -27,6 +27,7 @@ from chaos.report.story.summary import explain_trace
 from chaos.scenario.results import RESULT_FILE, TRACE_DIRECTORY, RunResult, read_result
 from chaos.trace.events import Trace
 from chaos.trace.members import system_run
+from chaos.trace.namespaces import is_hidden
 from chaos.trace.packets.reader import traffic_of
 from chaos.trace.reader import read_trace
 
@@ -118,6 +119,10 @@ def render(trace: Trace, result: RunResult | None = None, *, title: str) -> str:
         # The first and the last event stay in any case, so that both timelines have the same axis.
         ends = (trace.first, trace.events[-1])
         trace = Trace(event for event in trace if event.k not in BULK_KINDS or event in ends)
+    # Only the checkers need the anonymous events of other namespaces, unless they may explain a violation.
+    if all(finding.ok is not False for finding in findings) and any(map(is_hidden, trace)):
+        ends = (trace.first, trace.events[-1])
+        trace = Trace(event for event in trace if not is_hidden(event) or event in ends)
     is_cut = len(trace.events) > EVENTS_MAX
     if is_cut:
         trace = Trace(trace.events[:EVENTS_MAX])

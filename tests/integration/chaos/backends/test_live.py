@@ -27,6 +27,7 @@ from chaos.scenario.runner import ended_early
 from chaos.scenario.schema import parse_scenario
 from chaos.trace.checkpoint import Checkpoint, RunTrace, save_checkpoint
 from chaos.trace.faults import fault_intervals
+from chaos.trace.namespaces import is_hidden
 from chaos.trace.reader import damage, read_trace
 from skerry.dev.control import DevCluster, RemoteCluster
 from skerry.errors import Unreachable
@@ -255,6 +256,21 @@ async def test_fault_of_another_client_makes_a_run_unknown(
     assert when == "past" or result.reasons[0].startswith("another client's fault")
     if when == "past":
         assert_only_own_trace(result)
+
+
+@pytest.mark.slow
+async def test_run_keeps_no_name_of_another_namespace(cluster: DevCluster, tmp_path: Path) -> None:
+    job = {"name": "payroll", "namespace": "finance", "command": ["sleep", "600"], "terminationGracePeriodSeconds": 0}
+    async with open_backend(cluster) as backend:
+        await backend.api.request("n1", "POST", "/v1/jobs", {"job": job, "request_id": "bonuses"}, 30)
+        try:
+            result = await run_scenario(parse_scenario(BRIEF, "brief.toml"), cluster, own_trace=tmp_path)
+        finally:
+            await backend.api.request("n1", "POST", "/v1/jobs/finance/payroll/stop", {"request_id": "end"}, 30)
+    assert result.reasons == ()
+    trace = read_trace(tmp_path)
+    assert re.findall("finance|payroll|bonuses", f"{result} {trace.events}") == []
+    assert any(map(is_hidden, trace.kind("job")))
 
 
 async def test_process_without_a_supervisor_is_rejected_before_any_fault(cluster: DevCluster, tmp_path: Path) -> None:

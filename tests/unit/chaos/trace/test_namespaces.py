@@ -1,0 +1,57 @@
+"""What a run's trace keeps of other namespaces."""
+
+from __future__ import annotations
+
+import pytest
+
+from chaos.trace.events import Event
+from chaos.trace.namespaces import hide_in_message, hide_other_namespaces
+
+
+def hidden(kind, fields):
+    job = Event(1, "n1", "a", 1, 0.0, "job", {"job": "private/private-db"})
+    return hide_other_namespaces([job, Event(2, "n1", "a", 2, 0.0, kind, fields)], "c1", ["c1"])[1].raw
+
+
+@pytest.mark.parametrize(
+    ("kind", "fields"),
+    [
+        ("secret", {"allocation": "private/a.0", "name": "private-tls", "keys": [["private-tls", "private.key"]]}),
+        ("run", {"allocation": "private/a.0", "cgroup": "/x/private_a", "exit": {"message": "no /bin/private"}}),
+        ("place", {"job": "private/a", "volumes": {"private/private-data": True}, "why": "needs private=1"}),
+        ("status", {"reports": [["c1/db.0", 1, 1, "running"], ["private2/private.0", 1, 1, "running"]]}),
+        ("namespace", {"namespace": "private3"}),
+        ("note", {"text": "container private-sidecar of private/a.0: start"}),
+        ("place", {"job": "c1/db", "why": "preempted by private/private-db."}),
+        ("fault", {"id": "i1-f1", "target": "a1,private/a.0", "label": "private --flush"}),
+        ("lock", {"lock": "private-leader"}),
+        ("session", {"client": "private-host"}),
+        ("meta", {"scenario": "private"}),
+        ("job", {"job": "private/a", "a_future_field": "private"}),
+    ],
+)
+def test_names_are_hidden(kind, fields):
+    assert "private" not in str(hidden(kind, fields))
+
+
+@pytest.mark.parametrize(
+    ("kind", "fields"),
+    [
+        ("operation", {"run": "c1", "key": "private/k"}),
+        ("place", {"job": "c1/private", "why": "80/tcp is free on 1/3 nodes"}),
+        ("note", {"text": "", "fault": "i1-f1", "namespace": "*"}),
+        ("lock", {"lock": "c1-0"}),
+    ],
+)
+def test_events_of_the_run_and_the_cluster_are_unchanged(kind, fields):
+    assert hidden(kind, fields) == fields
+
+
+def test_preemption_still_names_the_victims_of_the_run():
+    fields = hidden("preempt", {"job": "private/private-db", "victims": ["c1/db.0", "private/web.12"]})
+    assert fields == {"job": "other_1/other_2", "victims": ["c1/db.0", "other_1/other_3.12"]}
+
+
+def test_explanation_names_no_other_namespace():
+    text = "0/3 nodes fit c1/db; 80/tcp is held for {}."
+    assert hide_in_message(text.format("shop/web.0"), "c1") == text.format("(hidden)")
