@@ -87,10 +87,10 @@ async def _keep_evidence(
             run.system.export(out)
             run.notes += await asyncio.to_thread(run.system.export_traffic, out)
     finally:
-        await _end_trace(cluster, run_trace, run.id, say)
+        await _end_trace(cluster, run_trace, run, say)
 
 
-async def _end_trace(cluster: Cluster, run_trace: RunTrace | None, id: str, say: Progress) -> None:
+async def _end_trace(cluster: Cluster, run_trace: RunTrace | None, run: Run, say: Progress) -> None:
     await asyncio.sleep(FLUSH_MS / 1000)  # let the running cluster flush its last events
     try:
         await cluster.collect_trace()
@@ -100,10 +100,10 @@ async def _end_trace(cluster: Cluster, run_trace: RunTrace | None, id: str, say:
             await cluster.collect_trace()
     except SkerryError:
         if run_trace is not None:  # nobody else has the run's faults and operations, and the download is temporary
-            await asyncio.to_thread(run_trace.finish, id, run.namespaces)
+            await asyncio.to_thread(run_trace.finish, run.id, run.namespaces)
         raise
     if run_trace is not None:
-        checkpoint = await asyncio.to_thread(run_trace.finish, id, run.namespaces)
+        checkpoint = await asyncio.to_thread(run_trace.finish, run.id, run.namespaces)
         try:
             await asyncio.to_thread(save_checkpoint, cluster.checkpoint, checkpoint)
         except OSError as error:

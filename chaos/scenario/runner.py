@@ -591,7 +591,12 @@ def _exercised_claim(scenario: Scenario, trace: Trace, run: Run, idle: list[str]
 
 
 def _budget_claims(
-    scenario: Scenario, trace: Trace, run: Run, measured: Mapping[str, int | None], recoveries: Mapping[str, Recovery | None], disturbance: str
+    scenario: Scenario,
+    trace: Trace,
+    run: Run,
+    measured: Mapping[str, int | None],
+    recoveries: Mapping[str, Recovery | None],
+    disturbance: str,
 ) -> list[Claim]:
     claims = []
     for name, limit in scenario.expect.budget.items():

@@ -24,10 +24,10 @@ from chaos.system.rollouts import ALIVE, Rollouts
 from chaos.system.schema import System
 from chaos.system.waiting import Obstacle, Wait
 from chaos.trace.members import job_of
+from chaos.trace.namespaces import hide_in_message
 from chaos.trace.sentence import pluralise
 from chaos.verdict.stalls import Deadline, now_s
 from cluster.serialization.encoding import without_defaults
-from chaos.trace.namespaces import hide_in_message
 from scheduler.explain.reasons import describe_exit
 from scheduler.jobspec.manifest import Bundle, Resource
 from scheduler.jobspec.resolve import job_from_object

@@ -262,11 +262,11 @@ async def test_fault_of_another_client_makes_a_run_unknown(
 async def test_run_keeps_no_name_of_another_namespace(cluster: DevCluster, tmp_path: Path) -> None:
     job = {"name": "payroll", "namespace": "finance", "command": ["sleep", "600"], "terminationGracePeriodSeconds": 0}
     async with open_backend(cluster) as backend:
-        await backend.api.request("n1", "POST", "/v1/jobs", {"job": job, "request_id": "bonuses"}, 30)
+        await backend.api.request("n1", "/v1/jobs", body={"job": job, "request_id": "bonuses"}, timeout_s=30)
         try:
             result = await run_scenario(parse_scenario(BRIEF, "brief.toml"), cluster, own_trace=tmp_path)
         finally:
-            await backend.api.request("n1", "POST", "/v1/jobs/finance/payroll/stop", {"request_id": "end"}, 30)
+            await backend.api.request("n1", "/v1/jobs/finance/payroll/stop", body={"request_id": "end"}, timeout_s=30)
     assert result.reasons == ()
     trace = read_trace(tmp_path)
     assert re.findall("finance|payroll|bonuses", f"{result} {trace.events}") == []

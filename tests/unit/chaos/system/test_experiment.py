@@ -50,11 +50,11 @@ from chaos.history.formats import read_history
 from chaos.history.jepsen import KeyVerdict
 from chaos.history.models.base import Model
 from chaos.report.pages.junit import write_run_junit
+from chaos.report.pages.page import render
 from chaos.scenario import check_command
 from chaos.scenario.interruption import Interruption
 from chaos.scenario.load import LoadGenerator
 from chaos.scenario.results import RunResult
-from chaos.report.pages.page import render
 from chaos.scenario.runner import Run, evaluate_run
 from chaos.scenario.schema import parse_scenario
 from chaos.system import experiment, pool
