@@ -25,7 +25,7 @@ HIDDEN_TEXT: Final = "(hidden)"
 _SUBJECTS: Final = ("job", "allocation", "volume", "object", "owner", "route", "key", "target")
 """The fields that may hold the ``NAMESPACE/NAME`` that an event is about."""
 _ID_LISTS: Final = ("reports", "victims", "evicted", "endpoints", "services", "groups", "workload_links", "touched")
-_MESSAGES: Final = frozenset({"why", "reason", "text", "message", "disks"})
+_MESSAGES: Final = frozenset({"why", "reason", "text", "detail", "disks", "label", "cgroup"})
 _KEPT: Final = frozenset({
     # Skerry's own codes
     "action", "code", "decision", "do", "driver", "ended_as", "exit_reason", "gang", "kind", "method", "metrics",
@@ -55,6 +55,8 @@ def hide_other_namespaces(events: Sequence[Event], run: str, own: Collection[str
 
 def is_hidden(event: Event) -> bool:
     """Return whether `hide_other_namespaces` found that the event is about another namespace."""
+    if event.k == "status":
+        return {report[0].startswith(PLACEHOLDER) for report in event.rows("reports", str, int, int, str)} == {True}
     return event.k not in _WITHOUT_NAMES and _namespace_of(event).startswith(PLACEHOLDER)
 
 
@@ -126,7 +128,7 @@ class _Hider:
             return {self._ids(key): self._value(key, item, is_foreign) for key, item in value.items()}
         if isinstance(value, list | tuple):
             return [self._value(field, item, is_foreign) for item in value]
-        if not isinstance(value, str):
+        if not isinstance(value, str) or not value:
             return value
         # One event can concern both sides, as when another namespace's job preempts the run's.
         if not is_foreign or self._is_public(field, value):

@@ -17,7 +17,7 @@ def hidden(kind, fields):
     ("kind", "fields"),
     [
         ("secret", {"allocation": "private/a.0", "name": "private-tls", "keys": [["private-tls", "private.key"]]}),
-        ("run", {"allocation": "private/a.0", "cgroup": "/x/private_a", "exit": {"message": "no /bin/private"}}),
+        ("run", {"allocation": "private/a.0", "cgroup": "/x/private_a", "exit": {"detail": "no /bin/private"}}),
         ("place", {"job": "private/a", "volumes": {"private/private-data": True}, "why": "needs private=1"}),
         ("status", {"reports": [["c1/db.0", 1, 1, "running"], ["private2/private.0", 1, 1, "running"]]}),
         ("namespace", {"namespace": "private3"}),
