@@ -299,6 +299,7 @@ class Dashboard(_Pages):
         """Return the application. Its cleanup heals all faults and stops the load and the scenario."""
         app = super().application()
         app.router.add_get("/reports/{signature}/{id}", self._report)
+        handler: Callable[[web.Request], Awaitable[Struct]]
         # These routes describe or change the cluster, so the replicas decide what the API token may do.
         for method, path, handler in (
             ("GET", "/api/state", self._state),
