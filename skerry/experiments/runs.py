@@ -19,7 +19,7 @@ from chaos.backends import live
 from chaos.backends.netns.namespaces import check_requirements
 from chaos.errors import FaultUnsupported, RunDirectoryError, TraceUnreadable
 from chaos.history.formats import CLIENTS_FILE
-from chaos.params import as_text, secrets_of
+from chaos.params import as_text, secrets_of, shown_values
 from chaos.redaction import hide, hide_bytes, hiding
 from chaos.report.pages.junit import write_run_junit
 from chaos.report.pages.page import write_report
@@ -312,7 +312,7 @@ def _unjudged(scenario: Scenario, reason: str) -> RunResult:
         sometimes={},
         metrics={},
         trace="",
-        params=scenario.params,
+        params=shown_values(scenario.params),
         settings=scenario.settings,
         breaks=scenario.breaks,
         has_system=scenario.system is not None,

@@ -16,7 +16,7 @@ from chaos.redaction import hide, hide_in, hiding, reveal_in
 from chaos.scenario.schema import parse_scenario
 from chaos.scenario.writer import format_scenario, with_secret_references, without_secret_defaults
 from chaos.system.connections import excerpt
-from skerry.experiments.runs import Overrides
+from skerry.experiments.runs import Overrides, Runner, prepare
 from skerry.experiments.sweep import prepare_sweep
 
 SYSTEM = """
@@ -107,3 +107,14 @@ def test_ordinary_word_as_a_secret_changes_neither_ids_nor_the_evidence_for_the_
         assert stored == {"allocation": "c1/postgres.0", "text": "(hidden): PANIC"}
         reveal_in([stored])
     assert stored == event
+
+
+def test_run_that_ends_with_an_error_hides_its_secrets(source: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    directory = Path(source).parent / "run"
+    (directory / "trace").mkdir(parents=True)
+    (directory / "trace/client.jsonl").touch()
+    monkeypatch.setattr(Runner, "_execute", lambda *_: int("zq-default"))
+    with pytest.raises(ValueError, match="hidden"):
+        Runner("proxy", None, print).run(prepare(source, Overrides(), "proxy"), 0, directory)
+    assert json.loads((directory / "result.json").read_text())["params"]["password"] == "(hidden)"
+    assert not [file for file in directory.glob("*.*") if "zq-" in file.read_text()]
