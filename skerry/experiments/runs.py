@@ -36,6 +36,8 @@ from chaos.simulation.scenarios import run_scenario
 from chaos.trace.reader import read_trace
 from chaos.verdict.claims import HARNESS, INTERRUPTED, Claim
 from cluster.faults import loop_disk
+from cluster.runtime.clock import SystemClock
+from cluster.telemetry.trace import file_tracer
 from skerry.dev import temporary
 from skerry.dev.build import build_and_push, push_host_images
 from skerry.dev.control import DevCluster
@@ -189,6 +191,8 @@ class Runner:
             if not INTERRUPTION.is_requested:  # signals are not deferred, so the caller expects the exception
                 raise
             result = replace(_unjudged(scenario, f"{INTERRUPTED} before it began"), interrupted=True)
+            # A report needs a trace, even one in which nothing happens.
+            file_tracer("client", traces, SystemClock(), incarnation="00000000", meta={}).close()
         except Exception as error:
             if any(traces.glob("*.jsonl")):
                 self._finish(experiment, _unjudged(scenario, _describe_failure(error)), seed, directory, ())

@@ -110,3 +110,4 @@ def test_signal_while_the_cluster_starts_or_stops(home: Path, name: str, moment:
     wait_until(lambda: not any(home.glob("skerry-*")))
     if name == "SIGINT":
         assert read_result(home / "out").verdict == verdict
+        assert (home / "out/report.html").stat().st_size
