@@ -192,7 +192,8 @@ class Runner:
                 raise
             result = replace(_unjudged(scenario, f"{INTERRUPTED} before it began"), interrupted=True)
             # A report needs a trace, even one in which nothing happens.
-            file_tracer("client", traces, SystemClock(), incarnation="00000000", meta={}).close()
+            with contextlib.closing(file_tracer("client", traces, SystemClock(), incarnation="00000000")) as tracer:
+                tracer.emit("note", text=INTERRUPTED)
         except Exception as error:
             if any(traces.glob("*.jsonl")):
                 self._finish(experiment, _unjudged(scenario, _describe_failure(error)), seed, directory, ())

@@ -18,7 +18,8 @@ from skerry.experiments import runs
 def chaos(tmp_path, monkeypatch):
     """Run a command that gets SIGTERM when it first calls a function."""
     scenario = tmp_path / "quiet.toml"
-    scenario.write_text('name = "quiet"\nduration = "2s"\n')
+    scenario.write_text('name = "quiet"\nduration = "2s"\nparams.password = {secret = true, env = "PASSWORD"}\n')
+    monkeypatch.setenv("PASSWORD", "swordfish")
 
     def interrupt_at(owner, name, command, *options):
         original = getattr(owner, name)
@@ -50,6 +51,13 @@ def test_runs_that_were_left_out_prevent_a_pass(chaos, capsys):
     chaos(runs, "write_report", "run", "--runs=3", "-o", "json")
     summary = json.loads(capsys.readouterr().out)
     assert (summary["verdict"], len(summary["runs"])) == ("unknown", 1)
+
+
+def test_run_that_never_began_has_a_report_without_secrets(chaos):
+    out = chaos(runs, "start_detached", "run", "--backend=proxy", "--temporary")
+    assert read_result(out).interrupted
+    for name in ("result.json", "junit.xml", "report.html"):
+        assert "swordfish" not in (out / name).read_text()
 
 
 def test_search_keeps_an_interrupted_trial_but_does_not_count_it(chaos):
