@@ -156,6 +156,8 @@ class Exercise:
         target = sides[0].members
         if self._servers <= target:
             return "it hit every server, and so all of the data", ""
+        if not target:
+            return "its target ran no member", ""
         if not target & self._servers:
             return "the target had no open port", ""
         if _is_split(proof, sides) and any(op.is_ok and op.has_data and op.allocation in target for op in during):

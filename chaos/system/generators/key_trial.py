@@ -43,12 +43,13 @@ class KeyTrial:
         self._polled: set[int] = set()
         self._failure = ""
 
-    async def run(self, candidates: Sequence[str]) -> tuple[list[str], str]:
-        """Return the keys that work, and why the others do not."""
+    async def run(self, count: int) -> tuple[list[str], str]:
+        """Return up to `count` further keys that work, and why there are fewer."""
+        candidates = [f"k{number + 1}" for number in range(max(2, count))]  # the trial of polls needs two
         keys: list[str] = []
         try:
             async with asyncio.timeout(TRIAL_S_MAX):
-                keys = await self._try(candidates)
+                keys = (await self._try(candidates))[:count]
         except _Unfit as unfit:
             self._failure = str(unfit)
         except TimeoutError:
@@ -56,7 +57,7 @@ class KeyTrial:
         finally:
             self._record_writes(keys)
             await asyncio.gather(*map(self._pool.disconnect, self._processes.values()))
-        return keys, self._failure if len(keys) < len(candidates) else ""
+        return keys, self._failure if len(keys) < count else ""
 
     async def _try(self, candidates: Sequence[str]) -> list[str]:
         await self._read(candidates[0])  # most clients that ignore the key show it here, before any write
@@ -68,14 +69,14 @@ class KeyTrial:
         # The client does use the key. So a key that lacks its value stays in the test: the system may have lost it.
         keys = [key for key in written if key in self._readable]
         if self._generator.pollers:
-            await self._try_polls(keys[:2])
+            # The newer entry comes first, so that a poller with one revision for all keys misses the older one.
+            acknowledged = [write.key for write in self._writes if write.type == "ok" and write.key in keys]
+            await self._try_polls(acknowledged[::-1][:2])
         return keys
 
     async def _try_polls(self, keys: list[str]) -> None:
         """Check that a poller keeps a position for each key, also when it returns to one."""
-        if len(keys) == 1:
-            await self._perform("poll", KEY)
-        if await _keys_that_pass(self._poll, keys) == keys:
+        if len(keys) > 1 and all([await _keys_that_pass(self._poll, [key]) for key in keys]):
             await _keys_that_pass(self._write, keys[:1])
             if await _keys_that_pass(self._poll, keys[:1]):
                 return

@@ -47,7 +47,7 @@ class SetGenerator(ReadableGenerator):
         wanted = self._clients.keys or KEYS
         if not self.uses_keys or wanted == 1:
             return
-        keys, problem = await KeyTrial(self).run([f"k{number}" for number in range(1, wanted)])
+        keys, problem = await KeyTrial(self).run(wanted - 1)
         self.keys = [*keys, KEY]  # probes use the last key, which has worked at every member that serves
         for op in self.pool.history:
             if op.type == "ok" and op.key in keys:

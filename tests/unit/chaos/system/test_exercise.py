@@ -3,6 +3,7 @@
 # ruff: noqa: F811  (the imported fixture)
 from __future__ import annotations
 
+import asyncio
 from collections import defaultdict
 from types import SimpleNamespace
 
@@ -109,6 +110,35 @@ def test_poller_with_one_position_is_not_accused(run, restarts):
             return super().perform(operation, env | {"OFFSET": offset})
 
     assert "if the system is sharded" in warnings_of(run(OnePosition(), LOG, KILL))
+
+
+@pytest.mark.parametrize("keys", [2, 8])
+def test_poller_with_one_revision_is_not_accused(run, keys):
+    revisions = defaultdict(int)
+
+    class OneRevision(Keyed):
+        def perform(self, operation, env):
+            if operation != "poll":
+                return super().perform(operation, env)
+            entries = [entry for entry in self.lists[env["KEY"]] if int(entry) > revisions[env["PROCESS"]]]
+            if entries:
+                revisions[env["PROCESS"]] = int(entries[-1])
+            return Completed(0, " ".join(entries).encode(), b"")
+
+    result = run(OneRevision(), f"{LOG}\nkeys = {keys}", per="job:db/0")
+    assert (result.verdict, result.history.counts["keys"]) == ("pass", 1), result.reasons
+
+
+def test_poller_that_blocks_until_an_entry_arrives_passes_on_several_keys(run):
+    class Blocking(Keyed):
+        async def run(self, allocation, command, env=None, stdin=b"", timeout_s=10.0):
+            async with asyncio.timeout(timeout_s):
+                while (done := await super().run(allocation, command, env)) == EMPTY and command[2] == "poll":
+                    pass  # each attempt takes a millisecond
+            return done
+
+    result = run(Blocking(), LOG, KILL)
+    assert (result.verdict, result.history.counts["keys"]) == ("pass", 8), result.reasons
 
 
 @pytest.mark.parametrize(
