@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import ClassVar, Final
 
@@ -80,6 +80,7 @@ class QueueGenerator(Generator):
         """When a dequeue first returned a message of another key."""
         self._first_fault_s = math.inf
         self._has_emptied = False
+        self._turns = Counter[Process]()
 
     def place(self, allocations: Sequence[str]) -> list[Process]:
         """See `Operations.place`."""
@@ -88,7 +89,7 @@ class QueueGenerator(Generator):
     def next_step(self, process: Process, now_s: float) -> Step | None:
         """See `Operations.next_step`."""
         if "enqueue" in process.functions:
-            return self._enqueue()
+            return self._enqueue(self._next_key(process))
         return self._dequeue() if len(self.unconsumed) >= BACKLOG or self.pool.rng.getrandbits(1) else None
 
     def probe(self, process: Process) -> Iterator[Step]:
@@ -96,12 +97,17 @@ class QueueGenerator(Generator):
         if "dequeue" in process.functions:
             yield self._dequeue()
         elif self._has_emptied or not self._consumed:
-            yield self._enqueue()
+            yield self._enqueue(self._next_key(process))
 
-    def _enqueue(self, key: str = "") -> Step:
+    def _next_key(self, producer: Process) -> str:
+        """Let each producer use the keys in turn. Random keys could miss a shard during a short fault."""
+        self._turns[producer] += 1
+        return self.keys[self._turns[producer] % len(self.keys)]
+
+    def _enqueue(self, key: str) -> Step:
         message = next(self._values)
-        self._key_of[message] = key or self.pool.rng.choice(self.keys)
-        return Step("enqueue", message, self._key_of[message])
+        self._key_of[message] = key
+        return Step("enqueue", message, key)
 
     def _dequeue(self) -> Step:
         waiting = set(self.unconsumed.values())
@@ -190,6 +196,8 @@ class QueueGenerator(Generator):
                 break
             if self.served[key] and await self.produce(key, wait):
                 self.keys.append(key)
+            else:
+                self.why_few_keys = f"the clients left out the keys on which they did not work, such as {key}"
         while self._crossed_s == math.inf and (silent := sorted(set(self.keys) - self._delivering_keys)):
             key = silent[0]
             wait.report(
@@ -231,6 +239,7 @@ class QueueGenerator(Generator):
     def _merge_keys(self) -> None:
         """Go on with one key, because the client ignores it. All operations so far were on that one queue too."""
         self.keys = [KEY]
+        self.why_few_keys = "the clients used one key, because they ignore it"
         self.pool.history = [replace(op, key=KEY) for op in self.pool.history]
 
     def count_serving(self, first_fault_s: float) -> None:
