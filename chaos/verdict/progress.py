@@ -108,13 +108,14 @@ class ProgressDeadline(Deadline):
     @property
     def excuse(self) -> str:
         """Why the miss does not show that the system is stuck, or ""."""
-        if self._is_advancing:
+        if self.is_advancing:
             return f"the system was still making progress ({self._advance}); raise {self.setting}"
         is_starved = self.has_passed and self._unstalled_s < self._cpu_needed_s
         return describe_stall(self._stall_s, self.elapsed_s) if is_starved else ""
 
     @property
-    def _is_advancing(self) -> bool:
+    def is_advancing(self) -> bool:
+        """Whether the system got further in the second half of the wait."""
         return self._advanced_s > self.elapsed_s / 2
 
     @property
@@ -143,8 +144,9 @@ class RecoveryDeadline(ProgressDeadline):
         return self._unstalled_s + SAMPLE_S < self._busy_until_s
 
     @property
-    def _is_advancing(self) -> bool:
-        return self._is_busy and super()._is_advancing
+    def is_advancing(self) -> bool:
+        """Whether it also was still busy at the end."""
+        return self._is_busy and super().is_advancing
 
     @property
     def _cpu_needed_s(self) -> float:

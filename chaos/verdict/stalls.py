@@ -187,6 +187,11 @@ class Deadline:
     def _unstalled_s(self) -> float:
         return self.elapsed_s - self._stall_s
 
+    @property
+    def is_advancing(self) -> bool:
+        """Whether recent progress excuses a miss."""
+        return False
+
     def note_progress(self, sign: Sign, description: str) -> None:
         """Take note that the system is getting closer. Only the deadlines after the faults care."""
 

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Final
 
 from msgspec.structs import replace
 
 from chaos.history.jepsen import Op
 from chaos.system.connections import Connection
 from chaos.system.generators.base import Generator
-from chaos.system.generators.readable import CATCHING_UP_S
 from chaos.system.generators.sets import SetGenerator
 from chaos.system.pool import (
     KEY,
@@ -25,6 +24,9 @@ from chaos.system.pool import (
 from chaos.system.waiting import Obstacle, Wait
 from chaos.trace.members import member_name
 from chaos.verdict.stalls import now_s
+
+CATCHING_UP_S: Final = 1.0
+"""A poller that has received a new entry this recently is making progress."""
 
 
 class LogGenerator(SetGenerator):

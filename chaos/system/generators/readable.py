@@ -35,8 +35,6 @@ from chaos.verdict.stalls import now_s
 
 STRAGGLER_S: Final = 1.5
 """How long a probe waits for the other members once a read works at one. A standby may never serve reads."""
-CATCHING_UP_S: Final = 1.0
-"""A poller that has received a new entry this recently is making progress."""
 PAUSE_S_MIN: Final = 0.1
 PAUSE_S_MAX: Final = 2.0
 VALUES_PER_S_MAX: Final = 20_000
@@ -321,7 +319,6 @@ class FinalReads:
         """The keys on which the members have yet to agree, each with the results so far, by member."""
         self._compared: dict[str, dict[str, Any]] = {}
         """The results that were compared last."""
-        self._changed_s = -math.inf
         self._seen: dict[tuple[str, str], set[Any]] = {}
         """All values that each member has returned, by key and member."""
         self._agreements = Counter[str]()
@@ -365,7 +362,7 @@ class FinalReads:
         why_not_final = ""
         if not timed_out or any(key not in self._compared for key in self._open):
             why_not_final = "not every member could be read"
-        elif self._is_recent(self._changed_s) or not self._shows_last_write():  # the system may only be behind
+        elif deadline.is_advancing or not self._shows_last_write():  # the system may only be behind
             why_not_final = deadline.excuse
         if obstacle is None and why_not_final:
             summary = f"the members agree with each other, and lack some writes; but {why_not_final}"
@@ -379,9 +376,6 @@ class FinalReads:
         ops = [op for call in shown for op in (call.invocation, call.completion) if op is not None]
         claim = replace(claim, evidence=tuple(" | ".join(row) for row in operation_rows(ops)))
         return Ending(claim.excused("" if timed_out else "a client does not work"), why_not_final, tuple(writes))
-
-    def _is_recent(self, at_s: float) -> bool:
-        return now_s() - at_s < self._wait.deadline.elapsed_s / 2
 
     def _disputed_writes(self) -> dict[int, Call]:
         """Return the writes whose values only some of the members and pollers returned, by their numbers."""
@@ -457,7 +451,6 @@ class FinalReads:
         seen = self._seen.setdefault((key, member), values)
         if not values <= seen:
             seen.update(values)
-            self._changed_s = now_s()
             self._wait.deadline.note_progress("advancing", f"{member} returned new values")
 
     def _lagging_poller(self) -> Obstacle | None:
@@ -479,5 +472,6 @@ class FinalReads:
             return Obstacle(text, "the history grew too large")
         if not poller.received and not poller.failures:
             return Obstacle(text, "it did not work before the faults either")
-        excuse = "it was still catching up" if self._is_recent(poller.received_s) else poller.excuse
+        is_catching_up = now_s() - poller.received_s < self._wait.deadline.elapsed_s / 2
+        excuse = "it was still catching up" if is_catching_up else poller.excuse
         return Obstacle(text, excuse, poller.allocation)

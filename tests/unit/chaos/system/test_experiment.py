@@ -1673,7 +1673,7 @@ OPERATIONS = [
 
 @pytest.mark.parametrize(
     ("before", "after", "status"),
-    [(0, 0.9, "violated"), pytest.param(0, 0.55, "violated", marks=pytest.mark.slow), (0.4, 0.4, "held")],
+    [(0, 0.8, "violated"), pytest.param(0, 0.55, "violated", marks=pytest.mark.slow), (0.4, 0.4, "held")],
 )
 @pytest.mark.parametrize(("table", "operation"), OPERATIONS, ids=[operation for _, operation in OPERATIONS])
 def test_operation_must_succeed_about_as_often_as_before(run, table, operation, before, after, status):
@@ -1740,6 +1740,19 @@ def test_system_that_is_still_converging_at_its_limit_is_undecided(run, members,
 
     cluster = Cluster(lag)
     assert run(cluster, SET, KILL, system=f', converge_timeout = "{limit}"').verdict == verdict
+
+
+def test_write_is_not_lost_while_the_log_shows_a_restore(run):
+    def restore(member, operation):
+        cluster.log.append({"stream": "stdout", "text": f"restored {len(cluster.log)} pages", "t": 1000 + now_s()})
+
+    def lose_a_write():
+        cluster.entries.pop(0)
+        cluster.hook = restore
+
+    cluster = Cluster()
+    cluster.on_heal = lose_a_write
+    assert "still making progress" in claim_of(run(cluster, SET, KILL), "no-lost-elements").summary
 
 
 def test_contention_for_a_lock_is_no_outage(run):
