@@ -44,7 +44,7 @@ _WITHOUT_NAMES: Final = frozenset(
 _ID: Final = re.compile(r"(?<![\w./-])([a-z0-9-]+)/[\w./-]*\w")
 _WORD: Final = re.compile(r"(?P<ordinal>\.[0-9]+(?![\w-]))|[^./,\s]+")
 _CODE: Final = re.compile(r"[A-Za-z0-9-]*")
-_PORT_OR_FRACTION: Final = re.compile(r"[0-9]+/(tcp|udp|[0-9]+)")
+_PORT_OR_FRACTION: Final = re.compile(r"[0-9]+/(TCP|UDP|[0-9]+)")
 
 
 def hide_other_namespaces(events: Sequence[Event], run: str, own: Collection[str]) -> list[Event]:
@@ -87,7 +87,7 @@ def _named_namespaces(event: Event) -> Iterator[str]:
     # A rotated trace may have lost every event whose subject is the namespace.
     for field in _ID_LISTS:
         if field in event.raw:
-            yield from _ID.findall(str(event.raw[field]))
+            yield from (id[1] for id in _ID.finditer(str(event.raw[field])) if not _PORT_OR_FRACTION.fullmatch(id[0]))
 
 
 class _Hider:

@@ -38,9 +38,10 @@ def test_names_are_hidden(kind, fields):
     ("kind", "fields"),
     [
         ("operation", {"run": "c1", "key": "private/k"}),
-        ("place", {"job": "c1/private", "why": "80/tcp is free on 1/3 nodes"}),
+        ("place", {"job": "c1/private", "why": "80/UDP is free on 1/3 nodes"}),
         ("note", {"text": "", "fault": "i1-f1", "namespace": "*"}),
         ("lock", {"lock": "c1-0"}),
+        ("catalog", {"endpoints": [["c1/db.0", 1, "a1", "10.0.0.1", "53/UDP", "ready"]]}),
     ],
 )
 def test_events_of_the_run_and_the_cluster_are_unchanged(kind, fields):
@@ -53,5 +54,5 @@ def test_preemption_still_names_the_victims_of_the_run():
 
 
 def test_explanation_names_no_other_namespace():
-    text = "0/3 nodes fit c1/db; 80/tcp is held for {}."
+    text = "0/3 nodes fit c1/db; 80/UDP is held for {}."
     assert hide_in_message(text.format("shop/web.0"), "c1") == text.format("(hidden)")
