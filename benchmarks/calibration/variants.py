@@ -58,6 +58,8 @@ SLOW_CLIENT = {"program": "sleep 2; exec bash /scripts/client.sh", "timeout": "4
 AT_LEAST_ONCE = {"delivery": "at-least-once"}
 EXACTLY_ONCE = {"delivery": "exactly-once", "settle": "0s"}
 WITH_ACK = AT_LEAST_ONCE | {"operations": ["ack"], "settle": "0s"}
+LOCAL = {"per": "job:store/0"}
+"""Clients at the primary only. Without an `ack`, a response that the fault cuts off makes a correct queue `unknown`."""
 ONE_STANDBY = WITH_ACK | {"standbys": 1}
 SNAPSHOTS = {"isolation": "snapshot-isolation"}
 STRICT = {"isolation": "strict-serializable", "operations_per_key": 30}
@@ -125,9 +127,9 @@ _TABLE = (
     Variant(
         "counts-twice", "fail", services.CountsTwice, "custom", ISOLATE_BACKUP, clients=COUNTER, expect=COUNTER_CHECK
     ),
-    Variant("queue", "pass", services.Queue, "queue", KILL_PRIMARY, clients=EXACTLY_ONCE),
-    Variant("queue-redelivers", "pass", services.Redelivers, "queue", ISOLATE_BACKUP, clients=AT_LEAST_ONCE),
-    Variant("queue-hides", "pass", services.HidesMessages, "queue", ISOLATE_BACKUP, clients=EXACTLY_ONCE),
+    Variant("queue", "pass", services.AckedQueue, "queue", KILL_PRIMARY, clients=WITH_ACK | EXACTLY_ONCE),
+    Variant("queue-redelivers", "pass", services.Redelivers, "queue", ISOLATE_BACKUP, clients=AT_LEAST_ONCE | LOCAL),
+    Variant("queue-hides", "pass", services.HidesMessages, "queue", ISOLATE_BACKUP, clients=EXACTLY_ONCE | LOCAL),
     Variant("queue-drops-one", "fail", services.DropsOneMessage, "queue", ISOLATE_BACKUP, clients=WITH_ACK),
     Variant("queue-loses-responses", "pass", services.LosesResponses, "queue", ISOLATE_BACKUP, clients=WITH_ACK),
     Variant("consumer-unsubscribed", "fail", services.Unsubscribes, "queue", ISOLATE_BACKUP, clients=WITH_ACK),

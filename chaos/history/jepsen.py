@@ -15,6 +15,8 @@ READS = ("read", "poll", "dequeue", "drain")
 """The functions whose value is a result, and not an argument."""
 Anomaly = Literal["", "loss", "divergence"]
 """A problem that rests only on the final reads: all of them lack an element, or some do. Later reads could end it."""
+NOT_SENT = "not sent"
+"""The code that starts the `error` of an operation that never reached its client."""
 NOT_RECORDED = "not-recorded"
 """The code in the `error` of an invocation that was made up for a history with only completions."""
 _SCALARS = frozenset((int, str, type(None)))

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from chaos.backends.protocols import Completed, NoResponse, NotSent, Program, Workloads
 from chaos.history.check import MODELS
+from chaos.history.jepsen import NOT_SENT
 from chaos.redaction import hide_bytes
 from chaos.system.custom import variables_of
 from chaos.system.schema import Clients
@@ -157,7 +158,7 @@ class Connection:
                 async with asyncio.timeout(timeout_s):
                     outcome = await self._ask_program(self._clients.program, request)
         except NotSent as error:
-            outcome = Outcome("fail", error=f"not sent: {error}", delivery="unsent")
+            outcome = Outcome("fail", error=f"{NOT_SENT}: {error}", delivery="unsent")
         except TimeoutError:
             outcome = Outcome("info", error="timeout", delivery="timeout")
         except NoResponse as error:

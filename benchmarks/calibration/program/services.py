@@ -110,6 +110,8 @@ class AckedQueue(Queue):
         return ok()
 
     def do_ack(self, message: int) -> Message:
+        if message in self.values("taken"):
+            return fail("another consumer has acknowledged the message")
         self.commit(("taken", message))
         return ok()
 

@@ -14,7 +14,7 @@ from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from chaos.history.jepsen import Call, KeyVerdict, hashable
+from chaos.history.jepsen import NOT_SENT, Call, KeyVerdict, hashable
 from chaos.history.models.base import Model
 from chaos.history.models.lock_uses import User, check_uses
 from chaos.history.operations import NEVER
@@ -149,7 +149,7 @@ def _grants(calls: Sequence[Call]) -> list[_Grant]:
     refused = _refused(calls)
     calls = [call for call in calls if call.f == "release" or hashable(call.invocation.value) not in refused]
     # A failed call must have no effect. The resource shows whether that is true of a use.
-    calls = [call for call in calls if call.outcome != "fail" or call.f == "use"]
+    calls = [call for call in calls if call.outcome != "fail" or (call.f == "use" and _was_sent(call))]
     values = [hashable(call.invocation.value) for call in calls if call.f == "acquire"]
     has_names = None not in values and len(set(values)) == len(values)
     grants: list[_Grant] = []
@@ -184,6 +184,10 @@ def _grants(calls: Sequence[Call]) -> list[_Grant]:
                 candidate.release_by(call.start)
             crashed.clear()
     return grants
+
+
+def _was_sent(call: Call) -> bool:
+    return call.completion is None or not call.completion.error.startswith(NOT_SENT)
 
 
 def _connected_until(calls: Sequence[Call]) -> dict[int | str, float]:

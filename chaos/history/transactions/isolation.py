@@ -46,7 +46,7 @@ def check_isolation(calls: Sequence[Call], level: Isolation, *, has_final_reads:
 
     As in Elle, the lists that were read reveal the order of the appends, and so the dependencies between transactions.
     Some anomalies show directly in the reads. The others are cycles of dependencies, and the level decides which cycles
-    are forbidden. Lost appends are reported only with `has_final_reads`, because other reads may just be stale.
+    are forbidden. Without `has_final_reads`, a missing append is undecided, because the last read may just be stale.
     """
     versions = Versions(calls)
     keys = versions.keys.values()
@@ -84,6 +84,10 @@ def check_isolation(calls: Sequence[Call], level: Isolation, *, has_final_reads:
             return _violation(versions, level, counts, findings=[], cycle_groups=[alternatives])
     except SearchExhausted:
         doubt = "The search for an order of the unread appends ran out of steps. Read every key at the end."
+    if not doubt and not has_final_reads and (missing := next(versions.missing_appends(), None)):
+        verdict = explain_finding(versions, missing)
+        summary = f"{verdict.summary}. Either that read is stale or the append is lost."
+        return replace(verdict, ok=None, counts=counts, summary=summary)
     return KeyVerdict(None if doubt else True, counts, doubt)
 
 

@@ -183,6 +183,26 @@ class Versions:
                     )
                     yield Finding("lost", text, (writer, final, witnesses[writer]), name, (element,))
 
+    def missing_appends(self) -> Iterator[Finding]:
+        """Yield the appends that a key's last read lacks, although they had committed before it began.
+
+        Only a read-only transaction can be meant as a final read. The isolation level judges what a writer may miss.
+        """
+        witnesses = self._witnesses()
+        for name, key in self.keys.items():
+            if not key.reads:
+                continue
+            last = key.reads[-1]
+            reader = self.calls[last.reader]
+            if any(step[0] == "append" for step in reader.value):
+                continue
+            present = set(last.elements)
+            for element, writer in key.writer.items():
+                proof = writer if self._outcomes[writer] == "ok" else witnesses.get(writer)
+                if element not in present and proof is not None and self.calls[proof].end < reader.start:
+                    text = "{t[0]} appended {v[0]} to key {key} and committed, but the key's last read {t[1]} lacks it"
+                    yield Finding("lost", text, (writer, last.reader), name, (element,))
+
     def _witnesses(self) -> dict[int, int]:
         """Return the first reader that proves the commit of each transaction with an unknown outcome."""
         sightings: list[tuple[float, int, int]] = []

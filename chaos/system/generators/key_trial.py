@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
@@ -35,8 +36,8 @@ class KeyTrial:
         self._generator = generator
         self._pool = generator.pool
         self._write_function = generator.model.writes[0]
-        self._processes: dict[str, Process] = {}
-        """One for each function, in an allocation where that function has worked."""
+        self._processes: dict[tuple[str, str], Process] = {}
+        """By function and allocation."""
         self._request_numbers = itertools.count(1)
         self._writes: list[Op] = []
         self._readable: set[str] = set()
@@ -68,11 +69,26 @@ class KeyTrial:
             raise _Unfit(f"no read of {written[0]} returned what was written to it")
         # The client does use the key. So a key that lacks its value stays in the test: the system may have lost it.
         keys = [key for key in written if key in self._readable]
+        keys = await self._served_like_first_key(keys)
         if self._generator.pollers:
             # The newer entry comes first, so that a poller with one revision for all keys misses the older one.
             acknowledged = [write.key for write in self._writes if write.type == "ok" and write.key in keys]
             await self._try_polls(acknowledged[::-1][:2])
         return keys
+
+    async def _served_like_first_key(self, keys: list[str]) -> list[str]:
+        """Drop the keys that a member refuses although it serves ``k0``. The final reads would accuse that member."""
+
+        async def is_served(allocation: str, key: str) -> bool:
+            return (await self._perform("read", key, allocation)).type == "ok"
+
+        async def refused_by(allocation: str) -> set[str]:
+            served = await _keys_that_pass(partial(is_served, allocation), [KEY, *keys])
+            return set(keys).difference(served) if KEY in served else set()
+
+        others = sorted(self._pool.working["read"])[1:]
+        refused = set().union(*await asyncio.gather(*map(refused_by, others)))
+        return [key for key in keys if key not in refused]
 
     async def _try_polls(self, keys: list[str]) -> None:
         """Check that a poller keeps a position for each key, also when it returns to one."""
@@ -96,7 +112,7 @@ class KeyTrial:
 
     async def _poll(self, key: str) -> bool:
         outcome = await self._perform("poll", key)
-        connection = self._processes["poll"].connection
+        connection = self._process("poll").connection
         if connection is None:  # a new one would not show how it goes from one key to the next
             raise _Unfit(self._failure)
         entries = outcome.value or []
@@ -111,9 +127,14 @@ class KeyTrial:
         if not {write.value for write in self._writes if write.key == key}.issuperset(values):
             raise _Unfit(f"a {function} of {key} returned the values of another key")
 
-    async def _perform(self, function: str, key: str) -> Outcome:
+    def _process(self, function: str, allocation: str = "") -> Process:
+        """Return the trial's process, by default in the first allocation where the function has worked."""
+        allocation = allocation or min(self._pool.working[function])
+        return self._processes.setdefault((function, allocation), Process(allocation, (function,)))
+
+    async def _perform(self, function: str, key: str, allocation: str = "") -> Outcome:
         pool = self._pool
-        process = self._processes.setdefault(function, Process(min(pool.working[function]), (function,)))
+        process = self._process(function, allocation)
         connection = await pool.connect(process)
         value = self._generator.step(function, key).argument
         timeout_s = pool.timeout_s * (TIMEOUT_FACTOR_MAX if connection.must_start_program else 2)

@@ -47,7 +47,8 @@ class QueueGenerator(Generator):
         keys: The queues in use.
         unconsumed: The key of each message that a queue must still have.
         consumed_s: When a message was last consumed for the first time.
-        first_receipt_s: When each consumer first consumed a message.
+        expected: The consumers that consumed a message before the faults.
+        members_needed: How many members must consume messages after the faults.
         receivers: The consumers that have consumed a message since the recovery began.
         served: The allocations at which a dequeue of each key succeeded before the load.
         may_hide_messages: A message may have gone to a consumer whose `ack` never arrived.
@@ -66,11 +67,13 @@ class QueueGenerator(Generator):
         self.keys = [KEY]
         self.unconsumed: dict[int, str] = {}
         self.consumed_s = -math.inf
-        self.first_receipt_s: dict[Process, float] = {}
+        self.expected: list[Process] = []
+        self.members_needed = 1
         self.receivers: set[Process] = set()
         self.served: defaultdict[str, set[str]] = defaultdict(set)
         self.may_hide_messages = False
         self.is_violated = False
+        self._first_receipt_s: dict[Process, float] = {}
         self._key_of: dict[int, str] = {}
         self._consumed: set[int] = set()
         self._in_doubt: set[int] = set()
@@ -78,7 +81,6 @@ class QueueGenerator(Generator):
         self._delivering_keys: set[str] = set()
         self._crossed_s = math.inf
         """When a dequeue first returned a message of another key."""
-        self._first_fault_s = math.inf
         self._has_emptied = False
         self._turns = Counter[Process]()
 
@@ -160,7 +162,7 @@ class QueueGenerator(Generator):
             self._note_consumed(consumer, message)
 
     def _note_consumed(self, consumer: Process, message: int) -> None:
-        self.first_receipt_s.setdefault(consumer, now_s())
+        self._first_receipt_s.setdefault(consumer, now_s())
         self.receivers.add(consumer)
         if message not in self._consumed:
             self._consumed.add(message)
@@ -198,6 +200,7 @@ class QueueGenerator(Generator):
                 self.keys.append(key)
             else:
                 self.why_few_keys = f"the clients left out the keys on which they did not work, such as {key}"
+                self._discard_samples(began_s)
         while self._crossed_s == math.inf and (silent := sorted(set(self.keys) - self._delivering_keys)):
             key = silent[0]
             wait.report(
@@ -212,8 +215,28 @@ class QueueGenerator(Generator):
                 await self.produce(key, wait)
                 await asyncio.sleep(PROBE_RETRY_S)
         if self._crossed_s < math.inf:
+            self._doubt_undelivered()
             self._merge_keys()
         return True
+
+    def _discard_samples(self, since_s: float) -> None:
+        """Keep the failures on a key that does not exist from lowering the success rate that a recovery needs."""
+        for by_allocation in self.pool.samples.values():
+            for samples in by_allocation.values():
+                samples[:] = [sample for sample in samples if sample.ended_s <= since_s]
+
+    def _doubt_undelivered(self) -> None:
+        """Stop expecting the further keys' messages. If only the consumers ignore the key, they never see those."""
+        history = self.pool.history
+        delivered = {op.value for op in history if (op.f, op.type) == ("dequeue", "ok")}
+        for index, op in enumerate(history):
+            if (op.f, op.type) == ("enqueue", "ok") and op.key != KEY and op.value not in delivered:
+                error = f"sent with the key {op.key}, which the consumers may not read"
+                # A process ends with its `info`. These enqueues ran one at a time, so the invocation is just before.
+                process = next(self.pool.process_numbers)
+                history[index - 1] = replace(history[index - 1], process=process)
+                history[index] = replace(op, process=process, type="info", error=error)
+                self.unconsumed.pop(op.value, None)
 
     async def _poll(self, key: str, wait: Wait) -> None:
         """Dequeue once in each consumer, except at standbys."""
@@ -244,17 +267,23 @@ class QueueGenerator(Generator):
 
     def count_serving(self, first_fault_s: float) -> None:
         """See `Generator.count_serving`."""
-        self._first_fault_s = first_fault_s
         if self._crossed_s < first_fault_s:  # slow deliveries can hide that from the warm-up
             self._merge_keys()
         super().count_serving(first_fault_s)
-        if self._has_ack:  # a queue may prefer one consumer, so only one is sure to have enough acks for a success rate
-            self.pool.serving["ack"] = 1
+        self.expected = [
+            consumer
+            for consumer in self.pool.performing("dequeue")
+            if self._first_receipt_s.get(consumer, math.inf) < first_fault_s
+        ]
+        members = min(_count_members(self.expected), self.pool.serving["dequeue"])
+        self.members_needed = max(1, members - self._clients.standbys)
+        if self._has_ack:
+            self.pool.serving["ack"] = self.members_needed
 
     async def recover(self, wait: Wait) -> bool:
         """Also wait until each key accepts messages, and the consumers receive messages again."""
         self.receivers.clear()
-        return await super().recover(wait) and await _Recovery(self, wait, self._first_fault_s).run()
+        return await super().recover(wait) and await _Recovery(self, wait).run()
 
     async def sample(self, process: Process, wanted: Sequence[str], wait: Wait) -> list[str]:
         """See `Generator.sample`. A consumer that has shown enough leaves the messages to the others."""
@@ -273,14 +302,11 @@ class _Recovery:
     share. So each consumer stops polling once it has a message, and the last one polls alone.
     """
 
-    def __init__(self, queue: QueueGenerator, wait: Wait, first_fault_s: float) -> None:
+    def __init__(self, queue: QueueGenerator, wait: Wait) -> None:
         self._pool = queue.pool
         self._queue = queue
         self._wait = wait
         self._consumers = queue.pool.performing("dequeue")
-        self._expected = [
-            consumer for consumer in self._consumers if queue.first_receipt_s.get(consumer, math.inf) < first_fault_s
-        ]
         self._refusing: set[Process] = set()
         """The consumers whose dequeues have all failed here. A failover may have made their member a standby."""
         self._answering: set[Process] = set()
@@ -327,11 +353,10 @@ class _Recovery:
 
     def _why_not_receiving(self) -> Obstacle | None:
         receivers, standbys = self._queue.receivers, self._pool.clients.standbys
-        waiting = [consumer for consumer in self._expected if consumer not in receivers]
+        waiting = [consumer for consumer in self._queue.expected if consumer not in receivers]
         starved = [consumer for consumer in waiting if consumer not in self._refusing]
         # Another member may take over from one that refuses dequeues, but only a declared standby may return nothing.
-        needed = min(_count_members(self._expected), self._pool.serving["dequeue"]) - standbys
-        if _count_members(starved) <= standbys and _count_members(receivers) >= max(1, needed):
+        if _count_members(starved) <= standbys and _count_members(receivers) >= self._queue.members_needed:
             return None
         consumer = (starved or waiting or self._consumers)[0]
         text = f"the consumer in {member_name(consumer.allocation)} has consumed no message, although messages waited"

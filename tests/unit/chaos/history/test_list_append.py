@@ -64,7 +64,7 @@ def check(transactions: list[Transaction], level: Isolation, **options) -> Verdi
 )
 def test_anomaly_is_named_and_violates_its_level_and_the_stronger_ones(text, weakest, name):
     verdicts = {level: check(parse(text), level) for level in LEVELS}
-    assert [verdict.ok for verdict in verdicts.values()] == [index < LEVELS.index(weakest) for index in range(4)]
+    assert tuple(level for level in LEVELS if verdicts[level].ok is False) == LEVELS[LEVELS.index(weakest) :]
     assert verdicts[weakest].summary.startswith(f"{name} (")
     assert verdicts[weakest].affected
 
@@ -97,7 +97,7 @@ def test_verdicts_agree_with_brute_force(generate, level, cases):
     for seed in range(cases * (50 if SOAK else 1)):
         transactions = generate(Random(seed))
         verdict = check(transactions, level)
-        assert verdict.ok is not None or not verdict.counts["checked"], seed
+        assert verdict.ok is not None or not verdict.counts["checked"] or "stale or" in verdict.summary, seed
         assert (verdict.ok is not False) == brute_force(transactions, level), seed
         outcomes[verdict.ok] += 1
     assert min(outcomes[True], outcomes[False]) > cases / 10
@@ -116,8 +116,22 @@ def test_exhausted_search_is_unknown(monkeypatch):
 
 @pytest.mark.parametrize("text", ["x+1 | x+2 | x=1", "x+1 info | x=1 | y+1 | x=", "x+1 y+1 info | x=1 | y="])
 def test_append_is_lost_only_if_the_reads_are_known_to_be_final(text):
-    assert check(parse(text), SERIAL).ok
+    assert check(parse(text), SERIAL).ok is None
     assert all(check(parse(text), level, has_final_reads=True).counts["lost"] == 1 for level in LEVELS)
+
+
+@pytest.mark.parametrize(
+    ("text", "ok"),
+    [
+        ("x+1 | y+1 | y=1 x=", None),
+        ("x+1 | x= | y+1 | y=1", None),
+        ("x+1 | x= | x=1", True),
+        ("x+1 | x=1 | x+2", True),
+        ("x+1 | x+2 info | x=1", True),
+    ],
+)
+def test_last_read_that_lacks_an_earlier_append_is_undecided(text, ok):
+    assert check(parse(text), COMMITTED).ok is ok
 
 
 def test_long_cycle_is_abbreviated_and_a_short_one_is_preferred():

@@ -6,6 +6,7 @@ from collections import Counter
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from chaos.history.check import check_history
 from chaos.history.jepsen import Op, pair_calls
@@ -78,6 +79,12 @@ def test_lock_examples(calls, lease_s, ok, text):
     verdict = check_history(timed(*calls), "lock", Options(lease_s=lease_s))
     assert verdict.ok is ok
     assert text in verdict.summary
+
+
+def test_use_that_was_never_sent_is_not_blamed_for_a_resource_that_rolled_back():
+    ops = timed(FIRST, use(1), use(1, 1, "fail"), SECOND, use(2, 1), THIRD, use(3, 1))
+    ops = [replace(op, error="not sent: killed") if op.type == "fail" else op for op in ops]
+    assert "must keep its value" in check_history(ops, "lock", Options(lease_s=3)).summary
 
 
 def test_lease_needs_times():

@@ -96,6 +96,15 @@ def test_client_with_only_one_key_is_not_accused(run, ignoring, replacement):
     assert "used 1 of 8 keys" in claim_of(result, "exercised").evidence[-1]
 
 
+@pytest.mark.parametrize("table", [SET, LOG])
+def test_member_that_never_served_a_key_is_not_accused(run, table):
+    cluster = Keyed(lambda _, key: None if (cluster.caller, key) == (IDS[1], "k5") else key)
+    cluster.hook = lambda member, _: setattr(cluster, "caller", member)
+    result = run(cluster, table, KILL)
+    assert result.verdict == "pass", result.reasons
+    assert "used 7 of 8 keys" in claim_of(result, "exercised").evidence[-1]
+
+
 @pytest.mark.parametrize("restarts", [False, True])
 def test_poller_with_one_position_is_not_accused(run, restarts):
     pollers = defaultdict(lambda: SimpleNamespace(key=None, offset=0))

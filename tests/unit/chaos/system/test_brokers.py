@@ -1,0 +1,87 @@
+"""Queues that behave like real brokers: slow deliveries, prefetching consumers, and only one existing queue."""
+
+# ruff: noqa: F811  (the imported fixture)
+from __future__ import annotations
+
+import itertools
+
+import pytest
+
+from chaos.verdict.stalls import now_s
+from tests.unit.chaos.system.test_experiment import (
+    ACKED,
+    IDS,
+    KILL,
+    REFUSED,
+    Broker,
+    claim_of,
+    run,  # noqa: F401
+)
+
+
+class SlowBroker(Broker):
+    """A message becomes visible some time after its enqueue."""
+
+    def __init__(self, delay_s, route):
+        super().__init__(route=route)
+        self.delay_s = delay_s
+
+    def perform(self, operation, env):
+        done = super().perform(operation, env)
+        if operation == "append":
+            self.queues[self.route(operation, env["KEY"])][env["VALUE"]] = now_s() + self.delay_s
+        return done
+
+
+class Assigning(Broker):
+    """Only one member gets each message: `owner(key, message)` returns its index."""
+
+    def __init__(self, owner):
+        super().__init__(hook=lambda member, _: setattr(self, "caller", IDS.index(member)))
+        self.owner = owner
+
+    def perform(self, operation, env):
+        if operation == "ready":
+            return super().perform(operation, env)
+        member = self.owner(env["KEY"], int(env["VALUE"])) if operation == "append" else self.caller
+        return super().perform(operation, env | {"KEY": (env["KEY"], member)})
+
+
+def degraded(cluster, function, members, works_every):
+    turns = itertools.count()
+
+    def hook(member, operation):
+        is_affected = cluster.is_healed and operation == function and member in members
+        return REFUSED if is_affected and next(turns) % works_every else None
+
+    cluster.hook = hook
+    return cluster
+
+
+@pytest.mark.slow
+def test_consumer_whose_acks_mostly_fail_has_not_recovered(run):
+    recovered = claim_of(run(degraded(Broker(), "ack", IDS[1:], 10), ACKED, KILL), "recovered")
+    assert recovered.status == "violated"
+    assert "ack succeeded" in recovered.summary
+
+
+@pytest.mark.parametrize(
+    "owner",
+    [lambda key, message: message % 2, lambda key, message: int(key == "k3"), lambda key, message: 0],
+    ids=["prefetch", "partitions", "single-active"],
+)
+def test_broker_that_assigns_messages_to_consumers_passes(run, owner):
+    result = run(Assigning(owner), ACKED, KILL)
+    assert result.verdict == "pass", result.reasons
+
+
+def test_consumer_that_subscribes_only_to_k0_is_not_accused(run):
+    cluster = SlowBroker(0.1, lambda operation, key: key if operation == "append" else "k0")
+    result = run(cluster, ACKED, KILL)
+    assert result.verdict == "pass", result.reasons
+
+
+@pytest.mark.slow
+def test_keys_that_do_not_exist_do_not_lower_the_required_success_rate(run):
+    cluster = Broker(route=lambda operation, key: key if key == "k0" else None)
+    assert "recovered" in run(degraded(cluster, "pop", IDS, 3), ACKED, KILL).failed
