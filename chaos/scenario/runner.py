@@ -26,6 +26,7 @@ from chaos.history.jepsen import Verdict
 from chaos.params import shown_values
 from chaos.scenario.client_metrics import CLIENT_RECOVERY, client_recoveries, with_recovery
 from chaos.scenario.expectations import budget_claim, invariant_claims, stall_behind_elections
+from chaos.scenario.forced_stop import killing_if_interrupted
 from chaos.scenario.http_load import HttpLoadGenerator
 from chaos.scenario.interruption import Interrupted, Interruption
 from chaos.scenario.load import LoadGenerator
@@ -200,7 +201,7 @@ class Run:
                 self._live.tracer.emit(
                     "note", code=NoteCode.WATCH_ENDED, text="no longer watching for other faults", run=self.id
                 )
-            await _uninterrupted(self._clean_up())
+            await _uninterrupted(self._clean_up(interruption))
 
     async def _run_experiment(self, roles: Roles) -> None:
         if self.system is not None and not await self.system.start():
@@ -383,16 +384,19 @@ class Run:
             return _nothing_placed(f"{len(jobs)} job(s) never started a process")
         return claim
 
-    async def _clean_up(self) -> None:
+    async def _clean_up(self, interruption: Interruption) -> None:
         """Remove the system, stop the load's jobs, wait for their allocations to exit, and purge all jobs."""
+        workloads = self._live.workloads if self._live is not None else None
         if self.system is not None:
             try:
                 await self._note_invalid_response(self.system.collect_output())
             finally:
-                await self.system.remove()
+                async with killing_if_interrupted(workloads, self.id, self.system.jobs, interruption):
+                    await self.system.remove()
             self.unknowns += self.system.unknowns
             self.notes += self.system.notes
-        await self._note_invalid_response(self._stop_load())
+        async with killing_if_interrupted(workloads, self.id, self._load.jobs, interruption):
+            await self._note_invalid_response(self._stop_load())
         await self._note_invalid_response(self._purge())
 
     async def _stop_load(self) -> None:

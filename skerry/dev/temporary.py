@@ -11,6 +11,7 @@ import fcntl
 import os
 import shutil
 import signal
+import subprocess
 import sys
 import tempfile
 import time
@@ -62,6 +63,19 @@ def supervising(home: Path) -> Iterator[None]:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
         with contextlib.suppress(BlockingIOError, FileNotFoundError), _locked(home):
             _remove_if_stopped(home)
+
+
+@contextlib.contextmanager
+def private_directory(prefix: str) -> Iterator[Path]:
+    """Like `tempfile.TemporaryDirectory`, but a small process removes the directory even if this one is killed."""
+    with tempfile.TemporaryDirectory(prefix=prefix) as directory:
+        # Its input ends when this process does. In its own session, it survives a signal to the process group.
+        command = ["/bin/sh", "-c", 'read -r line; command -p rm -rf -- "$0"', directory]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True) as remover:  # noqa: S603
+            try:
+                yield Path(directory)
+            finally:
+                remover.kill()
 
 
 def _remove_if_stopped(home: Path) -> None:

@@ -7,7 +7,6 @@ import contextlib
 import os
 import shutil
 import statistics
-import tempfile
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -175,8 +174,7 @@ class Runner:
         with contextlib.ExitStack() as stack:
             history_file = None
             if secrets and experiment.scenario.expect.check is not None:
-                private = stack.enter_context(tempfile.TemporaryDirectory(prefix="skerry-history-"))
-                history_file = Path(private, CLIENTS_FILE)
+                history_file = stack.enter_context(temporary.private_directory("skerry-history-")) / CLIENTS_FILE
             stack.enter_context(hiding(secrets, history_file=history_file))
             return self._run(experiment, seed, directory, no_report_for)
 
@@ -207,8 +205,8 @@ class Runner:
         if self._connect is None:
             return self._run_temporary(scenario, seed, directory)
         self._build(scenario, self._home)
-        with tempfile.TemporaryDirectory(prefix="skerry-trace-") as downloads:
-            return self._run_live(scenario, seed, self._connect(Path(downloads)), traces)
+        with temporary.private_directory("skerry-trace-") as downloads:
+            return self._run_live(scenario, seed, self._connect(downloads), traces)
 
     def _finish(
         self, experiment: Experiment, result: RunResult, seed: int, directory: Path, no_report_for: Collection[str]

@@ -663,6 +663,19 @@ def test_write_is_not_lost_if_the_wait_for_it_is_interrupted(run, delay_s, verdi
     assert {"recovered", "exercised"} <= {claim.name for claim in result.claims if claim.status == "held"}
 
 
+@pytest.mark.parametrize(("delay_s", "verdict"), [(0.2, "unknown"), (12, "pass")])
+def test_interruption_kills_members_that_do_not_stop(run, delay_s, verdict):
+    class Stubborn(Cluster):
+        def read(self, path):
+            if path == "/v1/jobs" and not self.killed and not self.is_healed:
+                return document_of(JobList, jobs=[{"job": "c1/db", "state": "stopping"}])
+            return super().read(path)
+
+    cluster = interrupted_after(delay_s, Stubborn())
+    assert run(cluster, SET).verdict == verdict
+    assert cluster.is_healed
+
+
 def test_violation_before_an_interruption_stays(run):
     result = run(interrupted_after(0.35, Cluster(once("read", Completed(0, b"987654", b"")))))
     assert (result.failed, result.interrupted) == (("linearizable",), True)
