@@ -44,7 +44,9 @@ def home() -> Iterator[Path]:
         yield Path(directory)
 
 
-def start(home: Path, scenario: str, program: tuple[str, str] = ("-m", "skerry"), job: str = JOB) -> subprocess.Popen[str]:
+def start(
+    home: Path, scenario: str, program: tuple[str, str] = ("-m", "skerry"), job: str = JOB
+) -> subprocess.Popen[str]:
     (home / "chaos.toml").write_text(scenario)
     (home / "db.yaml").write_text(job)
     command = [sys.executable, *program, "chaos", "run", "chaos.toml", "--temporary", "--out=out"]
@@ -91,16 +93,6 @@ def test_member_that_ignores_sigterm_does_not_delay_the_end(home: Path) -> None:
         output, _ = process.communicate(timeout=TIMEOUT_S)
     assert "not removed" not in output
     assert_only_evidence_is_left(home, "interrupted")
-
-
-def test_killed_run_leaves_no_history_with_secrets(home: Path) -> None:
-    check = 'params.key = {default = "swordfish", secret = true}\nexpect.check = "echo >$HISTORY; kill -KILL $PPID"'
-    (home / "chaos.toml").write_text(IDLE + check)
-    command = [sys.executable, "-m", "skerry", "chaos", "run", "chaos.toml", "--backend=sim"]
-    # The pipes stay open until the directory is removed.
-    done = subprocess.run(command, cwd=home, env=os.environ | {"TMPDIR": str(home)}, capture_output=True)
-    assert done.returncode == -signal.SIGKILL, done.stderr
-    assert not list(home.glob("skerry-*"))
 
 
 def test_closed_pipe(home: Path) -> None:

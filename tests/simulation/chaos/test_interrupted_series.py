@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import signal
+import tempfile
 
 import pytest
 
@@ -58,6 +59,13 @@ def test_run_that_never_began_has_a_report_without_secrets(chaos):
     assert read_result(out).interrupted
     for name in ("result.json", "junit.xml", "report.html"):
         assert "swordfish" not in (out / name).read_text()
+
+
+def test_run_that_never_began_has_listed_its_access_and_leaves_no_cluster(chaos, tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    chaos(runs, "start_detached", "run", "--backend=proxy", "--temporary")
+    assert "reads the environment variable PASSWORD" in capsys.readouterr().err
+    assert not list(tmp_path.glob("skerry-*"))
 
 
 def test_search_keeps_an_interrupted_trial_but_does_not_count_it(chaos):

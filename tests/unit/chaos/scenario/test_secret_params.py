@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import base64
 import json
+import os
+import subprocess
+import sys
 from pathlib import Path
 from urllib.parse import quote
 
@@ -11,11 +14,14 @@ import pytest
 
 from chaos.errors import ScenarioInvalid
 from chaos.faults.admin import shorten
+from chaos.history.formats import write_histories
+from chaos.history.jepsen import Op
 from chaos.params import secrets_of, shown_values
 from chaos.redaction import hide, hide_in, hiding, reveal_in
 from chaos.scenario.schema import parse_scenario
 from chaos.scenario.writer import format_scenario, with_secret_references, without_secret_defaults
 from chaos.system.connections import excerpt
+from skerry.dev.build import _run_build
 from skerry.experiments.runs import Overrides, Runner, prepare
 from skerry.experiments.sweep import prepare_sweep
 
@@ -118,3 +124,37 @@ def test_run_that_ends_with_an_error_hides_its_secrets(source: str, monkeypatch:
         Runner("proxy", None, print).run(prepare(source, Overrides(), "proxy"), 0, directory)
     assert json.loads((directory / "result.json").read_text())["params"]["password"] == "(hidden)"
     assert not [file for file in directory.glob("*.*") if "zq-" in file.read_text()]
+
+
+def test_only_the_private_history_has_secrets(tmp_path: Path) -> None:
+    with hiding(["zq-given"], history_file=tmp_path / "private"):
+        write_histories([Op(0, "ok", "login", "zq-given")], tmp_path)
+    assert [file.name for file in tmp_path.iterdir() if "zq-" in file.read_text()] == ["private"]
+
+
+def test_build_output_is_hidden(capfd: pytest.CaptureFixture[str]) -> None:
+    with hiding(["zq-given"]):
+        _run_build(["sh", "-c", "echo zq-given; echo zq-given >&2"])
+    assert capfd.readouterr() == ("", "(hidden)\n(hidden)\n")
+
+
+KILLED_RUN = """
+import os, signal, sys
+from skerry.experiments.runs import Overrides, Path, Runner, prepare
+
+def connect(downloads):
+    print(len(list(downloads.parent.glob("skerry-*"))), flush=True)
+    os.killpg(0, signal.SIGKILL)
+
+Runner("proxy", connect, print).run(prepare(sys.argv[1], Overrides(), "proxy"), 0, Path(os.environ["TMPDIR"], "run"))
+"""
+
+
+@pytest.mark.slow
+def test_killed_run_leaves_neither_its_original_history_nor_its_downloads(source: str, tmp_path: Path) -> None:
+    Path(source).write_text(SCENARIO + 'expect.check = "true"')
+    command, environment = [sys.executable, "-c", KILLED_RUN, source], os.environ | {"TMPDIR": str(tmp_path)}
+    # The pipes stay open until the directories are removed.
+    done = subprocess.run(command, env=environment, capture_output=True, start_new_session=True)
+    assert done.stdout == b"2\n", done.stderr
+    assert not list(tmp_path.glob("skerry-*"))

@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
+
 import pytest
 
+from chaos.redaction import hiding
+from chaos.trace.checkpoint import Checkpoint, RunTrace
 from chaos.trace.events import Event
 from chaos.trace.namespaces import hide_in_message, hide_other_namespaces
+from cluster.runtime.clock import SystemClock
+from cluster.telemetry.trace import file_tracer
 
 
 def hidden(kind, fields):
@@ -56,3 +62,14 @@ def test_preemption_still_names_the_victims_of_the_run():
 def test_explanation_names_no_other_namespace():
     text = "0/3 nodes fit c1/db; 80/UDP is held for {}."
     assert hide_in_message(text.format("shop/web.0"), "c1") == text.format("(hidden)")
+
+
+def test_stored_trace_has_no_other_namespace_and_no_secret(tmp_path):
+    with contextlib.closing(file_tracer("a1", tmp_path, SystemClock(), incarnation="00000001")) as tracer:
+        tracer.emit("note", text="started", namespace="private")
+        tracer.emit("note", text="login private-key", namespace="c1")
+    with hiding(["private-key"]):
+        RunTrace(tmp_path, Checkpoint(), {}, tmp_path / "out", has_past=False).finish("c1", ["c1"])
+    (file,) = (tmp_path / "out").iterdir()
+    assert "login (hidden)" in file.read_text()
+    assert "private" not in file.read_text()
