@@ -205,5 +205,5 @@ class ReliabilityCheck:
         failures = [sample.failure for sample in samples if sample.failure]
         text = f"{function} succeeded {baseline.tally} times before the faults, and now "
         text += f"{Tally(len(samples) - len(failures), len(samples))} times in {member_name(allocation)}"
-        text += f"; the last failure, {failures[-1].text}" if failures else ""
+        text += f"; the last failure, {failures[-1].text}" if failures else ", which is too few to tell"
         return Obstacle(text, excuse, allocation)

@@ -80,6 +80,9 @@ class ChildCrashes:
     def describe_watched(self) -> tuple[str, list[str]]:
         """Return what a run without crashes has shown about the child processes, and lines with details."""
         clause = "no log reported a crash" if self._unwatched else "no child process died of a crash signal"
+        sent = [death for death in self._deaths if death.source == "deliberate" and death.at > self._since_s]
+        if sent:
+            clause += f" (apart from {len(sent)} to which another process sent one)"
         if self._evidence.patterns:
             clause += ", no line matched crash_patterns during the run"
         details = []

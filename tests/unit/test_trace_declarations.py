@@ -51,8 +51,10 @@ def test_every_read_in_the_product_is_declared() -> None:
 
 
 def test_no_reader_takes_a_field_from_the_raw_fields() -> None:
+    # Hiding namespaces rewrites events of every kind, and must not skip a field that is not declared.
+    exempt = "chaos.trace.events", "chaos.trace.namespaces"
     for name, source in product_sources().items():
-        if "from chaos.trace" in source and name != "chaos.trace.events":
+        if "from chaos.trace" in source and name not in exempt:
             assert ".raw[" not in source, name
             assert ".raw.get(" not in source, name
 

@@ -203,9 +203,8 @@ class QueueGenerator(Generator):
                 self._discard_samples(began_s)
         while self._crossed_s == math.inf and (silent := sorted(set(self.keys) - self._delivering_keys)):
             key = silent[0]
-            wait.report(
-                Obstacle(f"no dequeue of the key {key} returned a message; for one queue, set clients.keys = 1")
-            )
+            advice = "if that lasts because there is only one queue, set clients.keys = 1"
+            wait.report(Obstacle(f"no dequeue of the key {key} has returned a message yet; {advice}"))
             await self._poll(key, wait)
             if key in self._delivering_keys:
                 wait.deadline.pause_since(began_s)

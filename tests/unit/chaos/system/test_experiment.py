@@ -877,7 +877,7 @@ CAUSED = "\n\nThe above exception was the direct cause of the following exceptio
     ("kernel", "logged", "status", "text"),
     [
         ("crash", "", "violated", "a child process of db.0 exited with signal 11 (SIGSEGV)"),
-        ("deliberate", WORKER_DIED, "held", "no child process died"),
+        ("deliberate", WORKER_DIED, "held", "to which another process sent one"),
         ("early", "", "held", "no child process died"),
         ("nothing", WORKER_DIED, "undecided", "the kernel saw no such crash"),
         ("nothing", "exited: db (exit status 2; not expected)", "violated", "logged the crash"),

@@ -15,11 +15,11 @@ def _result(verdict: str, gap_ms: int | None) -> RunResult:
     [(["pass", "pass"], "pass"), (["pass", "unknown"], "unknown"), (["unknown", "fail", "pass"], "fail")],
 )
 def test_overall_verdict_is_the_worst_of_all_runs(verdicts, worst):
-    assert _summary([_result(verdict, 1) for verdict in verdicts]).verdict == worst
+    assert _summary([_result(verdict, 1) for verdict in verdicts], len(verdicts)).verdict == worst
 
 
 def test_metrics_are_summarised_as_min_median_and_max(capsys):
-    summary = _summary([_result("pass", 9), _result("pass", None), _result("pass", 5), _result("fail", 6)])
+    summary = _summary([_result("pass", 9), _result("pass", None), _result("pass", 5), _result("fail", 6)], 4)
     assert summary.metrics == {"gap_ms": {"min": 5, "median": 6, "max": 9}}
     assert len(summary.runs) == 4
     _print_summary(summary)
