@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import os
 import termios
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
 from agents.sandboxer import events
@@ -131,7 +131,13 @@ class ExecSession:
     """One command with its pipes or terminal. `never_started` is set if it has failed, and certainly did not run."""
 
     def __init__(
-        self, client: SandboxClient, allocation: str, epoch: int, start: ExecStart, env: Mapping[str, str] = {}
+        self,
+        client: SandboxClient,
+        allocation: str,
+        epoch: int,
+        start: ExecStart,
+        env: Mapping[str, str] = {},
+        on_exit: Callable[[int], Awaitable[None]] | None = None,
     ) -> None:
         self.never_started = False
         self.used_s = asyncio.get_running_loop().time()
@@ -156,7 +162,7 @@ class ExecSession:
         self._input = _Input(writer, self._changed.set)
         self._outputs = [_Output(fd, self._changed.set) for fd in readers]
         name = join_name(allocation, start.container) if start.container else allocation
-        run = client.exec(name, epoch, start.argv, self._stdio, tty=start.size is not None, env=env)
+        run = client.exec(name, epoch, start.argv, self._stdio, tty=start.size is not None, env=env, on_exit=on_exit)
         self._task = asyncio.create_task(run)
         self._task.add_done_callback(self._exited)
 

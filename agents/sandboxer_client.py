@@ -428,6 +428,7 @@ class SandboxClient:
         *,
         tty: bool = False,
         env: Mapping[str, str] = {},
+        on_exit: Callable[[int], Awaitable[None]] | None = None,
     ) -> int:
         """Run a command with a running workload's namespaces, cgroup, user, environment and working directory.
 
@@ -441,6 +442,7 @@ class SandboxClient:
                 only after closing its own write end.
             tty: Make standard input the controlling terminal. Pass the slave from `os.openpty` as all of `stdio`.
             env: Variables to add to the workload's.
+            on_exit: Gets the PID that the command had, if it ran on the node's kernel.
 
         Returns:
             The exit code, or 128 plus the number of the signal that killed the command.
@@ -449,7 +451,10 @@ class SandboxClient:
             SandboxerRefused: not-running, exec-failed (such as a missing program) or too-many-execs.
         """
         request = messages.Exec(allocation, epoch, argv=tuple(argv), tty=tty, env=dict(env))
-        return int((await self._cancellable(request, stdio))["status"])
+        result = await self._cancellable(request, stdio)
+        if on_exit is not None and "pid" in result:
+            await on_exit(int(result["pid"]))
+        return int(result["status"])
 
     async def pause(self, allocation: str, epoch: int, duration_ms: int) -> None:
         """Freeze an attempt until `duration_ms` from now, or until it is stopped. 0 thaws it.

@@ -28,6 +28,7 @@ import re
 import socket
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -43,6 +44,7 @@ from agents.faults.experiments import Experiments
 from agents.faults.listening import is_listening
 from agents.faults.protocol import (
     FAULT_VARIABLE,
+    SETUP_VARIABLE,
     STILL_STOPPING,
     Command,
     Experiment,
@@ -248,8 +250,10 @@ class ChaosEndpoint:
             command = msgspec.msgpack.decode(await channel.receive_bytes(timeout=READ_TIMEOUT_S), type=Command)
             if fault := command.env.get(FAULT_VARIABLE):
                 self._table.trace_command(fault[:200], allocation)
+            may_start_daemon = fault or SETUP_VARIABLE in command.env
+            on_exit = partial(self._crashes.adopt_daemons, allocation) if may_start_daemon else None
             with contextlib.closing(
-                ExecSession(client, allocation, record.epoch, command.start, command.env)
+                ExecSession(client, allocation, record.epoch, command.start, command.env, on_exit)
             ) as session:
                 await _relay(channel, session, command.timeout_s)
         return channel

@@ -17,6 +17,8 @@ DELAY_MS_MAX: Final = 3_600_000
 ALLOCATIONS_MAX: Final = 1024
 LOOP_BYTES_MIN: Final = 16 << 20
 LOOP_BYTES_MAX: Final = 256 << 30
+SETUP_VARIABLE: Final = "SKERRY_SETUP"
+"""Marks the environment of a system's setup command."""
 FAULT_VARIABLE: Final = "SKERRY_FAULT"
 """In the environment of a command that is itself a fault, this holds the fault's name."""
 COMMAND_S_MAX: Final = 86_400.0

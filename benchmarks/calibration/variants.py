@@ -48,6 +48,7 @@ KILL_PRIMARY = {"fault": "kill", "target": "job:store/0"}
 KILL_BACKUP = {"fault": "kill", "target": "job:store/2"}
 KILL_ALL = {"fault": "kill", "target": "job:store"}
 POWER_ALL = {"fault": "power", "target": "job:store"}
+WIPE_BACKUP = {"fault": "wipe", "target": "job:store/2"}
 RESTART_BACKUP = {"fault": "restart", "target": "job:store/2"}
 PAUSE_PRIMARY = {"fault": "pause", "target": "job:store/0"}
 PAUSE_BACKUP = {"fault": "pause", "target": "job:store/2"}
@@ -118,6 +119,10 @@ _TABLE = (
     Variant("watch-only-replays", "fail", liveness.WatchOnlyReplays, "log", ISOLATE_BACKUP),
     Variant("slow-crash-loop", "fail", liveness.SlowCrashLoop, "set", KILL_BACKUP),
     Variant("worker-crashes", "fail", liveness.WorkerCrashes, "set", ISOLATE_BACKUP),
+    Variant("worker-raises", "fail", liveness.WorkerRaises, "set", ISOLATE_BACKUP),
+    Variant("logs-handled-errors", "pass", quirks.LogsHandledErrors, "set", ISOLATE_BACKUP),
+    Variant("crashes-after-wipe", "fail", liveness.CrashesAfterWipe, "set", WIPE_BACKUP),
+    Variant("refuses-wiped-volume", "pass", quirks.RefusesWipedVolume, "set", WIPE_BACKUP),
     Variant("logs-broken-invariant", "fail", liveness.LogsBrokenInvariant, "set", ISOLATE_BACKUP, system=INVARIANTS),
     Variant("panics-on-shutdown", "fail", liveness.PanicsOnShutdown, "set", RESTART_BACKUP),
     Variant("queue-duplicates", "fail", services.Redelivers, "queue", ISOLATE_BACKUP, clients=EXACTLY_ONCE),
@@ -142,6 +147,8 @@ _TABLE = (
     Variant("lock-fenced", "pass", services.FencedLock, "lock", PAUSE_WORKER, clients=USERS, jobs=(WORKERS,)),
     Variant("one-shard-forgets", "fail", shards.OneShardForgets, "set", KILL_BACKUP),
     Variant("one-shard-read-only", "fail", shards.OneShardStaysReadOnly, "set", KILL_BACKUP),
+    Variant("one-key-mostly-fails", "fail", shards.OneKeyMostlyFails, "set", KILL_BACKUP),
+    Variant("one-key-throttled", "pass", shards.OneKeyIsThrottled, "set", KILL_BACKUP),
     Variant("sharded", "pass", shards.Sharded, "log", KILL_BACKUP),
     Variant("ignores-keys", "pass", shards.IgnoresKeys, "log", ISOLATE_BACKUP),
     Variant("transactions", "pass", transactions.Transactions, "list-append", KILL_PRIMARY, clients=STRICT),

@@ -13,6 +13,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from agents.faults.protocol import SETUP_VARIABLE
 from chaos.backends import paths
 from chaos.backends.protocols import ApiResponse, LiveApi, NoResponse, NotSent, Workloads
 from chaos.cluster_status import StatusReader, until
@@ -228,7 +229,9 @@ class Deployment:
             if job_of(member.id) in self.jobs and member.state == "starting":
                 return await self.why_not_ready() or Obstacle(f"{member.id} is starting")
         try:
-            done = await self._workloads.run(allocation, ("sh", "-c", command), timeout_s=DURATION_S_MAX)
+            done = await self._workloads.run(
+                allocation, ("sh", "-c", command), {SETUP_VARIABLE: "1"}, timeout_s=DURATION_S_MAX
+            )
         except NotSent as error:
             return await self.why_not_ready() or Obstacle(f"the setup command could not start: {error}")
         output = excerpt(done.stderr or done.stdout)

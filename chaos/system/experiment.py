@@ -274,6 +274,8 @@ class SystemExperiment:
     def _wait_after_faults(self, deadline: ProgressDeadline) -> Wait:
         """Start the wait that the members' log lines and responses go to from now on."""
         routine = self._logs.texts_between(self._load_began_unix_s, min(self._fault_times_s(), default=math.inf))
+        if self._pool is not None:
+            routine += self._pool.routine_errors.values()
         wait = Wait(deadline, self._say, routine)
         self._logs.on_line = wait.look_for_progress
         if self._pool is not None:
@@ -478,7 +480,7 @@ class SystemExperiment:
             self._say(f"waiting for {pool.clients.settle_s:g} s (clients.settle)")
         await asyncio.sleep(pool.clients.settle_s)
         self._say("reading the final state")
-        wait = self._wait_after_faults(ProgressDeadline(self._system.converge_timeout_s(pool.clients), self._stalls))
+        wait = self._wait_after_faults(ProgressDeadline(self._system.converge_timeout_s, self._stalls))
         async with self._deployment.pausing(wait.deadline):
             claim, self._why_reads_not_final, self._disputed_writes = await pool.generator.finish(wait)
         if recovered.status == "undecided" and not self._is_working:

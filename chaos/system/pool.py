@@ -111,6 +111,7 @@ class Sample(NamedTuple):
     """An outcome that counts towards a success rate. It `is_slow` if some timeout may have ended the operation."""
 
     ended_s: float
+    key: str
     failure: Obstacle | None = None
     is_slow: bool = False
 
@@ -222,6 +223,8 @@ class ClientPool(Generic[G]):
         """By function and allocation. Refusals under contention are left out."""
         self.on_failure: Callable[[str, str], None] | None = None
         """Is called with the allocation and the error of each operation that did not succeed."""
+        self.routine_errors: dict[Process, str] = {}
+        """How each process's last turn before the first fault ended. A standby's refusal is no sign of progress."""
         self._fastest_s: dict[str, float] = {}
         """The shortest time in which each operation has succeeded."""
         self._first_allocations: set[str] = set()
@@ -379,6 +382,7 @@ class ClientPool(Generic[G]):
                     due_s = max(due_s, now_s()) + self.period_s
                     await self._take_turn(process)
                     if not have_faults_begun():
+                        self.routine_errors[process] = process.last.describe() if process.last else ""
                         await self.generator.look_for_late_member(process)
             finally:
                 if process not in self.processes:
@@ -434,7 +438,7 @@ class ClientPool(Generic[G]):
                 await self.disconnect(process)
         samples = self.samples[step.function][process.allocation]
         if outcome.type == "ok":
-            samples.append(Sample(now_s()))
+            samples.append(Sample(now_s(), step.key))
             self._fastest_s[step.function] = min(now_s() - invoked_s, self._fastest_s.get(step.function, math.inf))
             self._failures[step.function].pop(process, None)
             if self.generator.note_success(process, step, value):
@@ -445,7 +449,7 @@ class ClientPool(Generic[G]):
             self._failures[step.function][process] = failure
             if not is_contended:
                 is_slow = now_s() - invoked_s > SLOW_S + self._fastest_s.get(step.function, 0)
-                samples.append(Sample(now_s(), failure, is_slow or outcome.delivery == "timeout"))
+                samples.append(Sample(now_s(), step.key, failure, is_slow or outcome.delivery == "timeout"))
             if self.on_failure is not None:
                 self.on_failure(process.allocation, outcome.describe())
         await self.generator.follow_up(process, step, outcome, timeout_s)

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
 from bisect import bisect_left
 from typing import Final, NamedTuple
 
-from chaos.system.generators.base import Generator
+from chaos.system.generators.base import Generator, KeyProbe
 from chaos.system.pool import DEFECTS_MAX, PROBE_RETRY_S, READ_ATTEMPTS, ClientPool, Process, Sample
 from chaos.system.waiting import Obstacle, Wait, is_set_within
 from chaos.trace.members import member_name
@@ -20,6 +21,9 @@ LAST_SAMPLE_MIN: Final = 20
 CHECK_S: Final = 0.1
 PAUSE_S_MAX: Final = 1.0
 RECENT_FAILURE_S: Final = 3.0
+KEY_RUN_MIN: Final = 4
+"""This many operations clear a key if they are as good as before the faults. After a failure, it takes `RUN_MIN`."""
+_CHANCE: Final = "that may be chance; start the first fault later, or raise clients.rate"
 
 
 class _Shortfall(NamedTuple):
@@ -80,6 +84,8 @@ class ReliabilityCheck:
             await asyncio.wait(probes, timeout=self._pool.timeout_s)
             for probe in probes:
                 probe.cancel()
+        for key_probe in self._pool.generator.key_probes():
+            obstacle = obstacle or await self._check_key(key_probe)
         return obstacle
 
     # The operations.
@@ -180,20 +186,19 @@ class ReliabilityCheck:
         last = Tally.of(self._outcomes(function, allocation, self._overtime_began_s))
         is_dead = last.total >= READ_ATTEMPTS and allocation not in self._pool.working[function]
         if (is_dead or last.total >= LAST_SAMPLE_MIN or self._is_out_of_time) and baseline.is_missed(last):
-            return self._describe(shortfall, self._excuse(shortfall))
+            samples = self._samples(function, allocation, self._overtime_began_s)
+            return self._describe(shortfall, self._excuse(function, baseline, samples, self._overtime_began_s))
         if self._is_out_of_time or last.total >= LARGE_SAMPLE:
-            return self._describe(shortfall, "that may be chance; start the first fault later, or raise clients.rate")
+            return self._describe(shortfall, _CHANCE)
         return None
 
-    def _excuse(self, shortfall: _Shortfall) -> str:
+    def _excuse(self, function: str, baseline: Baseline, samples: list[Sample], since_s: float) -> str:
         """Name a cause outside the system, if the rate is not too low without the failures that it explains."""
-        function, baseline, allocation = shortfall
         if baseline.rate < 1 and self._pool.generator.may_refuse_by_design(function):
             return "it also failed before the faults, and may depend on the data"
-        samples = self._samples(function, allocation, self._overtime_began_s)
         successes = sum(sample.failure is None for sample in samples)
         # Starvation makes some requests time out. It explains neither refusals, nor that nothing succeeds.
-        stall = self._stalls.describe_if_severe(self._overtime_began_s, now_s()) if successes else ""
+        stall = self._stalls.describe_if_severe(since_s, now_s()) if successes else ""
         excuses = [sample.failure.excuse or (stall if sample.is_slow else "") for sample in samples if sample.failure]
         if baseline.is_missed(Tally(successes, successes + excuses.count(""))):
             return ""
@@ -207,3 +212,74 @@ class ReliabilityCheck:
         text += f"{Tally(len(samples) - len(failures), len(samples))} times in {member_name(allocation)}"
         text += f"; the last failure, {failures[-1].text}" if failures else ", which is too few to tell"
         return Obstacle(text, excuse, allocation)
+
+    # The keys. One shard in eight that mostly fails hardly lowers the rate of any member.
+
+    async def _check_key(self, probe: KeyProbe) -> Obstacle | None:
+        """Repeat an operation on one key until it works as well as before. Otherwise, return why it does not."""
+        if not self._baselines.get(probe.function):
+            return None
+        pool, baseline = self._pool, self._key_baseline(probe)
+        if not baseline.tally.successes:
+            return None
+        began_s, overtime_began_s = now_s(), math.inf
+        while not self._has_key_recovered(probe, baseline, began_s):
+            if self._wait.deadline.has_passed:
+                overtime_began_s = min(overtime_began_s, now_s())
+            process = max(probe.processes, key=lambda process: self._rank_for_key(probe, process.allocation))
+            outcome = await pool.probe_once(process, probe.new_step(), self._wait)
+            if outcome.type != "ok":
+                text = f"{probe.function} on {probe.key} often fails; the last time, {process.describe_failure()}"
+                self._wait.report(Obstacle(text, member=process.allocation))
+                await asyncio.sleep(min(pool.period_s, PAUSE_S_MAX))
+            if pool.is_full or process.defects >= DEFECTS_MAX:
+                return Obstacle(f"{probe.key} could not be probed", process.excuse or "the history grew too large")
+            samples = self._key_samples(probe, overtime_began_s)
+            last = Tally.of(_outcomes_of(samples))
+            is_final = last.total >= LARGE_SAMPLE or now_s() >= overtime_began_s + OVERTIME_S
+            if is_final and baseline.is_comparable(last):
+                break
+            is_missed = baseline.is_missed(last)
+            if is_final or (is_missed and last.total >= LAST_SAMPLE_MIN):
+                excuse = self._excuse(probe.function, baseline, samples, overtime_began_s) if is_missed else _CHANCE
+                text = f"{probe.function} succeeded {baseline.tally} times before the faults, and now {last} times"
+                return Obstacle(f"{text} on one key: {self._wait.obstacle.text}", excuse, process.allocation)
+        return None
+
+    def _key_baseline(self, probe: KeyProbe) -> Baseline:
+        """A key has had few operations, so it gets the members' lowest baseline unless it did worse than that."""
+        lowest = self._baselines[probe.function][-1]
+        outcomes = []
+        for samples in self._pool.samples[probe.function].values():
+            before = [sample for sample in samples if sample.ended_s < self._first_fault_s]
+            while_serving = itertools.dropwhile(lambda sample: sample.failure, before)
+            outcomes += [sample.failure is None for sample in while_serving if sample.key == probe.key]
+        own = Tally.of(outcomes)
+        return Baseline(own.cautious_rate, own) if own.cautious_rate < lowest.rate else lowest
+
+    def _has_key_recovered(self, probe: KeyProbe, baseline: Baseline, probed_since_s: float) -> bool:
+        for since_s, needed in ((self._began_s, KEY_RUN_MIN), (probed_since_s, RUN_MIN)):
+            outcomes = _outcomes_of(self._key_samples(probe, since_s))
+            if len(outcomes) >= needed and Tally.of(outcomes).rate >= baseline.rate:
+                return True
+        return baseline.is_reached(outcomes)
+
+    def _key_samples(self, probe: KeyProbe, since_s: float) -> list[Sample]:
+        """Leave out the members that only refused the key while another one served it."""
+        members = []
+        for allocation in self._allocations:
+            samples = self._samples(probe.function, allocation, since_s)
+            members.append([sample for sample in samples if sample.key == probe.key])
+        serving = [samples for samples in members if any(_outcomes_of(samples))] or members
+        return sorted((sample for samples in serving for sample in samples), key=lambda sample: sample.ended_s)
+
+    def _rank_for_key(self, probe: KeyProbe, allocation: str) -> tuple[bool, bool, float]:
+        """Prefer the members that have just served the key, and then those that serve any. Equals take turns."""
+        samples = self._samples(probe.function, allocation, self._began_s)
+        latest = [sample for sample in samples if sample.key == probe.key][-READ_ATTEMPTS:]
+        idle_s = now_s() - latest[-1].ended_s if latest else math.inf
+        return any(_outcomes_of(latest)), self._is_serving(probe.function, allocation), idle_s
+
+
+def _outcomes_of(samples: list[Sample]) -> list[bool]:
+    return [sample.failure is None for sample in samples]

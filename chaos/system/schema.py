@@ -30,7 +30,9 @@ from scheduler.model.units import format_memory, parse_memory_bytes
 
 SCRIPTS_DIRECTORY = "/scripts"
 SCRIPTS_BYTES_MAX = 256 << 10
-CONVERGE_TIMEOUT_S = 30.0
+TIMEOUT_S = 120
+CONVERGE_TIMEOUT_S = 70.0
+"""Many systems repair themselves once a minute, and show no progress in between."""
 REDELIVERY_S = 35.0
 """By default, SQS and NATS JetStream deliver an unacknowledged message again after 30 s."""
 
@@ -53,7 +55,7 @@ class System(Struct, frozen=True, forbid_unknown_fields=True):
     """A shell command that must succeed once, in a job's first allocation, or one for each of several jobs."""
     ready: Command | dict[str, Command] = field(default_factory=dict)
     """A shell command that must succeed in every allocation, or one for each job."""
-    timeout: Duration = "120s"
+    timeout: Duration = f"{TIMEOUT_S}s"
     """The limit on the start, and on a recovery that shows no progress."""
     converge_timeout: Duration | None = None
     """The limit on the final reads. See `converge_timeout_s` for the default."""
@@ -82,12 +84,13 @@ class System(Struct, frozen=True, forbid_unknown_fields=True):
         """The value of `disk_size`."""
         return parse_memory_bytes(self.disk_size)
 
-    def converge_timeout_s(self, clients: Clients) -> float:
-        """Return the value of `converge_timeout`. By default, a queue also has the time for a redelivery."""
+    @property
+    def converge_timeout_s(self) -> float:
+        """The value of `converge_timeout`. A scenario that raises `timeout` says that its system is slow."""
         if self.converge_timeout is not None:
             return parse_seconds(self.converge_timeout, "system.converge_timeout")
-        default_s = CONVERGE_TIMEOUT_S + (REDELIVERY_S if clients.delivery else 0)
-        return min(default_s, parse_seconds(self.timeout, "system.timeout"))
+        timeout_s = parse_seconds(self.timeout, "system.timeout")
+        return timeout_s if timeout_s > TIMEOUT_S else min(CONVERGE_TIMEOUT_S, timeout_s)
 
     def ready_command(self, job: str) -> str | None:
         """Return the `ready` command for the allocations of a job."""

@@ -61,7 +61,7 @@ class ChildCrashes:
             return ""
         advice = "if the line means a crash, add it to system.crash_patterns"
         if sign.source == "panic":
-            return f"the process may have recovered; {advice}"
+            return f"the process may have recovered, or stopped on purpose; {advice}"
         if sign.signal and sign.allocation not in self._unwatched:
             return f"the kernel saw no such crash; {advice}"
         for fault in self._faults:
@@ -112,7 +112,7 @@ class ChildCrashes:
             return False
         if sign.source == "kernel":
             return not self._has_own_kernel(sign.allocation) and not self._was_being_killed(sign)
-        return sign.source == "pattern" or not self._is_known_death(sign)
+        return sign.source == "pattern" or not (self._is_known_death(sign) or self._was_being_killed(sign))
 
     def _was_being_killed(self, sign: Sign) -> bool:
         """A kill ends the processes one by one, and a worker may abort when it finds its master gone."""

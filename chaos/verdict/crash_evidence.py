@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final, Literal
@@ -15,6 +16,8 @@ from chaos.verdict import crash_logs
 SIGNS_MAX: Final = 40
 """Of one kind, for each container. The first and the last are kept, so a noisy start cannot hide a later crash."""
 LINE_LENGTH_MAX: Final = 1000
+EXIT_REPORT_S: Final = 2.0
+"""A worker whose exit is logged this soon after a panic has died of it."""
 
 
 class Sign(Struct, frozen=True):
@@ -43,6 +46,14 @@ class Gap(Struct, frozen=True):
     why: str
 
 
+class _RecentLines(Struct):
+    """What a container's log has shown so far."""
+
+    last: str = ""
+    panic_s: float = -math.inf
+    stack_trace_s: float = -math.inf
+
+
 class CrashEvidence:
     """Collects the signs while a system runs. It sees every line, also those that the run does not keep.
 
@@ -58,6 +69,7 @@ class CrashEvidence:
         self.unread: list[Gap] = []
         self.dropped: dict[object, Gap] = {}
         self._signs: defaultdict[object, list[Sign]] = defaultdict(list)
+        self._recent = defaultdict[tuple[str, str], _RecentLines](_RecentLines)
 
     @property
     def signs(self) -> list[Sign]:
@@ -74,12 +86,20 @@ class CrashEvidence:
         line = text[:LINE_LENGTH_MAX]
         pattern = next((pattern for pattern in self.patterns if crash_logs.matches(pattern, text)), "")
         number = crash_logs.reported_signal(line)
+        # An exit code alone proves nothing: PostgreSQL's workers exit with 1 whenever they are stopped.
+        code, recent = crash_logs.worker_exit_code(line), self._recent[allocation, container]
         if pattern:
             self._add(Sign("pattern", allocation, container, at, line=_excerpt(text), pattern=pattern))
-        elif number or crash_logs.reports_exit(line):
+        elif number or crash_logs.reports_exit(line) or (code and abs(at - recent.panic_s) < EXIT_REPORT_S):
             self._add(Sign("log", allocation, container, at, number, _excerpt(text)))
-        elif crash_logs.reports_panic(line):
+        elif crash_logs.reports_panic(line, recent.last):
+            recent.panic_s = at
             self._add(Sign("panic", allocation, container, at, line=_excerpt(text)))
+        elif code in crash_logs.PANIC_CODES or (code and abs(at - recent.stack_trace_s) < EXIT_REPORT_S):
+            self._add(Sign("panic", allocation, container, at, line=_excerpt(text)))
+        elif crash_logs.begins_stack_trace(line):
+            recent.stack_trace_s = at
+        recent.last = line
 
     def _add(self, sign: Sign) -> None:
         kind = sign.source, sign.allocation, sign.container, sign.signal

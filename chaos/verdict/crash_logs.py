@@ -26,6 +26,18 @@ _SIGNAL_REPORTS: Final = {
 }
 _UNEXPECTED_EXIT: Final = re.compile(r"\(exit status [1-9]\d*; not expected\)|^==\d+==ERROR: AddressSanitizer")
 _PANIC: Final = re.compile(r"^(panic: |fatal error: |Exception in thread \"main\"|thread 'main'.{0,12} panicked at )")
+_PYTHON_DEATH: Final = re.compile(r"^Process [\w:-]+:$|\] Exception in worker process$")
+_TRACEBACK: Final = "Traceback (most recent call last):"
+_WORKER_EXIT: Final = re.compile(
+    r"\b(?i:worker|child|server process)\b.{0,60}?\b(exited|died)\b.{0,20}?"
+    r"\b(code|status|with)[ :=]+(?P<code>\d{1,3})\b"
+)
+PANIC_CODES: Final = (2, 101)
+"""Those of Go and Rust."""
+_PROGRAMMING_ERROR: Final = re.compile(
+    r"panic: runtime error|(Index|Key|Type|Attribute|Name|UnboundLocal|ZeroDivision)Error: "
+    r"|Exception in thread \"main\" java\.lang\.(NullPointer|\w*IndexOutOfBounds)Exception"
+)
 _KEYWORDS: Final = ("signal", "SIG", *_SIGNAL_NAMES.values())
 _REGEX_SYNTAX: Final = re.compile(r"[|\\]|\.[*+]|[])][+?{]|\(\?|\[(\w-\w|\^)|^\^|\$$")
 
@@ -61,9 +73,28 @@ def reports_exit(line: str) -> bool:
     return bool(_UNEXPECTED_EXIT.search(line))
 
 
-def reports_panic(line: str) -> bool:
+def reports_panic(line: str, previous: str) -> bool:
     """Return whether a line is what a runtime prints as it dies. A program that recovers may print it too."""
-    return bool(_PANIC.match(line))
+    # A traceback begins at the frame that caught the error.
+    is_uncaught = previous == _TRACEBACK and line.endswith((", in <module>", ", in _run_module_as_main"))
+    return is_uncaught or bool(_PANIC.match(line) or _PYTHON_DEATH.search(line))
+
+
+def begins_stack_trace(line: str) -> bool:
+    """Return whether a line reports an error of the kind that servers often survive."""
+    return line.endswith(_TRACEBACK) or " panicked at " in line
+
+
+def worker_exit_code(line: str) -> int:
+    """Return the code with which a master says that its worker failed, or 0. Higher codes stand for signals."""
+    report = _WORKER_EXIT.search(line) if "exited" in line or "died" in line else None
+    return int(report["code"]) if report and int(report["code"]) < 128 else 0
+
+
+def ends_with_programming_error(lines: Sequence[str]) -> bool:
+    """Return whether a stream ends with an error that no program raises in order to refuse its files."""
+    messages = [line for line in fatal_error(lines) or last_words(lines) if not is_epilogue(line)]
+    return bool(messages and _PROGRAMMING_ERROR.match(messages[0]))
 
 
 def check_pattern(pattern: str) -> None:
@@ -117,7 +148,7 @@ def last_words(lines: Sequence[str]) -> list[str]:
 
 def is_epilogue(line: str) -> bool:
     """Return whether a line only gives advice or announces an exit, without a cause of its own."""
-    return bool(_EPILOGUE.search(line) or reported_signal(line) or reports_exit(line))
+    return bool(_EPILOGUE.search(line) or reported_signal(line) or reports_exit(line) or worker_exit_code(line))
 
 
 def is_fatal(line: str) -> bool:

@@ -431,7 +431,9 @@ class MemberExits:
             return doubt
         if self._has_outgrown_loop_disk(event):
             return _SMALL_DISK_DOUBT
-        for fault in self._volume_faults_before(event):
+        last_lines = self._lines_before(event, event.t - min(LAST_WORDS_S, self._log_window_s(event)), "stderr")
+        is_unintended = crash_logs.ends_with_programming_error(last_lines)
+        for fault in () if is_unintended else self._volume_faults_before(event):
             if not fault.node_effect.disk_full or self._is_during(event, fault):
                 return f"its log does not show whether {fault.kind} was the cause (if so, waive {NO_CRASH})"
             if self._has_logged(event, NO_SPACE):

@@ -23,8 +23,14 @@ CPU_SHARE_MIN: Final = 0.25
 """A system that had the CPU for this share of its time limit could have shown some progress."""
 
 _RECOVERY: Final = re.compile(
-    r"\b((re)?load(ing|ed)|replay|recover|redo\b|restor|rebuil|catch(ing)?[ -]up|resync|starting up|warming up)"
+    r"\b((re)?load(ing|ed)|replay|recover|redo\b|restor|rebuil|catch(ing)?[ -]up|resync|starting up|warming up"
+    r"|receiving ist|state transfer|(appl|sync)\w* \d+(/| of )\d)"
 )
+_AT_WORK: Final = re.compile(
+    r"(?<!error )(?<!while )(?<!failed )(?<!stuck )"
+    r"\b(loading|replaying|recovering|restoring|rebuilding|(catching|starting|warming) up|in recovery mode)\b(?! fail)"
+)
+"""Redis and PostgreSQL give one such answer until they are done, so nothing tells a slow recovery from a stuck one."""
 _OTHER_WORK: Final = re.compile(r"\b(appl(y|ied)|sync|scan|progress)|\d ?%|\d(/| of )\d")
 _ERROR: Final = re.compile(r"\b(error|fail|fatal|panic|cannot|could not|unable|refused|timed out|timeout)")
 _RETRY: Final = re.compile(r"\b(retry|retries|attempt|try\b|waiting|stuck|stalled)")
@@ -45,7 +51,7 @@ class ProgressReader:
     """Recognise log lines and responses such as ``replayed 300 of 900 entries`` and ``LOADING``.
 
     Args:
-        routine: What the system logged while it was healthy. Such lines say nothing about a recovery.
+        routine: What the system logged or answered while it was healthy. Such lines say nothing about a recovery.
     """
 
     def __init__(self, routine: Iterable[str] = ()) -> None:
@@ -63,7 +69,8 @@ class ProgressReader:
         if not is_response and (shape in self._routine or _ERROR.search(shape)):
             return None
         is_counting = not _RETRY.search(shape) and self._is_counting((member, shape), numbers)
-        if is_recovery and is_counting:
+        is_at_work = is_response and shape not in self._routine and _AT_WORK.search(lowered)
+        if is_at_work or (is_recovery and is_counting):
             return "advancing"
         return "busy" if is_counting or (is_recovery and is_response) else None
 
@@ -109,7 +116,7 @@ class ProgressDeadline(Deadline):
     def excuse(self) -> str:
         """Why the miss does not show that the system is stuck, or ""."""
         if self.is_advancing:
-            return f"the system was still making progress ({self._advance}); raise {self.setting}"
+            return f"the system seemed to be still making progress ({self._advance}); raise {self.setting}"
         is_starved = self.has_passed and self._unstalled_s < self._cpu_needed_s
         return describe_stall(self._stall_s, self.elapsed_s) if is_starved else ""
 

@@ -70,6 +70,12 @@ class ProcessTree:
                     del self._processes[event.pid]
         return deaths
 
+    def adopt(self, ancestor: int, main_pid: int) -> None:
+        """Make the living descendants of a process those of a main process."""
+        for pid, process in self._processes.items():
+            if ancestor in process.lineage[:-1]:
+                process.lineage = (main_pid, pid)
+
     def _lineage(self, pid: int) -> Lineage:
         return self._processes[pid].lineage if pid in self._processes else (pid,)
 

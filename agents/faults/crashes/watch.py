@@ -11,7 +11,7 @@ from agents.faults.crashes.kernel import ProcessEvents
 from agents.faults.crashes.tree import Death, ProcessTree
 from agents.faults.protocol import ChildCrash, CrashReport
 from agents.sandboxer.messages import WorkloadRecord
-from agents.sandboxer.protocol import split_name
+from agents.sandboxer.protocol import MAIN, join_name, split_name
 from cluster.errors import SkerryError, TooManyRequests
 
 POLL_S: Final = 0.1
@@ -66,6 +66,19 @@ class CrashWatches:
             watch.expires_s = time.monotonic() + LEASE_S
             return report
 
+    async def adopt_daemons(self, allocation: str, command_pid: int) -> None:
+        """Watch the processes that a command has left running, as if the member had started them."""
+        await asyncio.shield(self._adopt_daemons(allocation, command_pid))
+
+    async def _adopt_daemons(self, allocation: str, command_pid: int) -> None:
+        async with self._lock:
+            if allocation.partition("/")[0] not in self._watches:
+                return
+            await self._poll()
+            running = {main.allocation: pid for pid, main in (await self._mains()).items() if main.exit is None}
+            if main_pid := running.get(join_name(allocation, MAIN)) or running.get(allocation):
+                self._tree.adopt(command_pid, main_pid)
+
     async def run(self) -> None:
         """Keep the kernel's buffers empty, and free them after the last watch has expired."""
         while await self._is_open.wait():
@@ -87,19 +100,20 @@ class CrashWatches:
         if events.has_overflowed:
             events.has_overflowed = False
             self._record_gap("the kernel dropped events")
-        if not deaths:
-            return
+        mains = await self._mains() if deaths else {}
+        for death in deaths:
+            # The sandboxer reports the death of a main process itself.
+            for pid in mains.keys() & death.lineage[:-1]:
+                self._record(death, mains[pid])
+
+    async def _mains(self) -> dict[int, WorkloadRecord]:
         try:
             async with asyncio.timeout(LIST_TIMEOUT_S):
                 records = await self._records()
         except (SkerryError, OSError):
             self._record_gap("its sandboxer did not respond")
-            return
-        mains = {record.pid: record for record in records if _owns_pid(record)}
-        for death in deaths:
-            # The sandboxer reports the death of a main process itself.
-            for pid in mains.keys() & death.lineage[:-1]:
-                self._record(death, mains[pid])
+            return {}
+        return {record.pid: record for record in records if _owns_pid(record)}
 
     def _record(self, death: Death, main: WorkloadRecord) -> None:
         watch = self._watches.get(main.allocation.partition("/")[0])

@@ -148,7 +148,7 @@ def _monitor(config: ExecConfig, restrict: Callable[[Context], None], sock: sock
     status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
     with contextlib.suppress(BlockingIOError):
         return dict(json.loads(os.read(errors, select.PIPE_BUF)))
-    return {"status": status if status >= 0 else 128 - status}
+    return {"status": status if status >= 0 else 128 - status, "pid": pid}
 
 
 def _has_own_namespace(pid: int, kind: str) -> bool:

@@ -5,6 +5,7 @@ import os
 import random
 import signal
 import subprocess
+import sys
 import threading
 import time
 
@@ -185,6 +186,24 @@ class WorkerCrashes(Witness):
     def on_trigger(self) -> None:
         if subprocess.call(["/bin/sh", "-c", "ulimit -c 0; kill -SEGV $$"]) == -signal.SIGSEGV:
             self.report("lost a worker")
+
+
+class WorkerRaises(Witness):
+    """A worker dies of an uncaught exception when a peer is lost. Its master logs the exit code."""
+
+    def on_trigger(self) -> None:
+        code = subprocess.call([sys.executable, "-Sc", "[].pop()"], stderr=sys.stdout)
+        self.report(f"a worker exited with code {code}")
+
+
+class CrashesAfterWipe(Witness):
+    """A wiped backup mentions its missing journal, and then dies of an unrelated bug."""
+
+    def run(self) -> None:
+        if self.was_wiped():
+            self.report("the journal is missing")
+            self.entries.pop()
+        super().run()
 
 
 class LogsBrokenInvariant(Witness):

@@ -5,6 +5,7 @@ import signal
 import subprocess
 import threading
 import time
+import traceback
 
 from .store import DATA, PRIMARY, READY, WRITES, Entry, GossipStore, Message, Session, Store, fail, info
 
@@ -136,6 +137,26 @@ class StopsWorkers(Store):
             worker = subprocess.Popen(["/bin/sleep", "60"])
             worker.send_signal(number)
             print(f"worker {worker.pid} exited on signal {-worker.wait()}; every invariant holds", flush=True)
+
+
+class LogsHandledErrors(Store):
+    """A member logs a traceback for each failed request to a peer, and goes on."""
+
+    def sync(self, peer: int) -> None:
+        try:
+            super().sync(peer)
+        except OSError:
+            traceback.print_exc()
+            raise
+
+
+class RefusesWipedVolume(Store):
+    """A wiped backup dies once, of an exception that names its missing journal."""
+
+    def run(self) -> None:
+        if self.was_wiped():
+            raise RuntimeError("the journal is missing")
+        super().run()
 
 
 class StopsWithCodeOne(Store):

@@ -47,6 +47,34 @@ class OneShardStaysReadOnly(Sharded):
         return super().execute(request)
 
 
+class OneKeyMostlyFails(Sharded):
+    """A killed shard refuses four of five writes to one of its keys for ever."""
+
+    writes = 0
+
+    @property
+    def is_degraded(self) -> bool:
+        """Whether the refusals have begun."""
+        return self.restarted
+
+    def execute(self, request: Message) -> Message:
+        if self.is_degraded and request["f"] in WRITES and request["key"] == "k2":
+            self.writes += 1
+            if self.writes % 5 != 1:
+                self.report(f"refuses {entry_of(request)}")
+                return fail("busy")
+        return super().execute(request)
+
+
+class OneKeyIsThrottled(OneKeyMostlyFails):
+    """One key refuses four of five writes, with or without a fault."""
+
+    is_degraded = True
+
+    def report(self, damage: str) -> None:
+        """These refusals are by design."""
+
+
 class IgnoresKeys(Store):
     """All keys name the same log."""
 

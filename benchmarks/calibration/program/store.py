@@ -113,6 +113,13 @@ class Store:
             connection, _ = listener.accept()
             threading.Thread(target=self._serve, args=(connection,), daemon=True).start()
 
+    def was_wiped(self) -> bool:
+        """Return whether this backup has started without a journal, although the primary has entries."""
+        try:
+            return not self.restarted and bool(self.call(PRIMARY, {"f": "pull", "offset": 0})["value"])
+        except OSError:
+            return False
+
     def on_restart(self) -> None:
         """React to a restart, after the journal is loaded and before the member listens."""
 

@@ -45,6 +45,15 @@ class Ending(NamedTuple):
     affected: tuple[int, ...] = ()
 
 
+class KeyProbe(NamedTuple):
+    """An operation on one key, and the processes that can perform it."""
+
+    function: str
+    key: str
+    processes: Sequence[Process]
+    new_step: Callable[[], Step]
+
+
 class Generator(Operations):
     """A model's part in a run: what each process does next, as in Jepsen, and how the run ends.
 
@@ -215,6 +224,10 @@ class Generator(Operations):
                 await self.pool.probe_once(process, step, wait)
                 performed.append(step.function)
         return performed
+
+    def key_probes(self) -> list[KeyProbe]:
+        """Return the operations whose success rates are also compared for each key."""
+        return []
 
     def may_refuse_by_design(self, function: str) -> bool:
         """Return whether a healthy system may refuse a function more and more often, as its data changes."""

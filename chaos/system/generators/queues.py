@@ -7,13 +7,14 @@ import itertools
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import ClassVar, Final
 
 from msgspec.structs import replace
 
 from chaos.history.jepsen import Op
 from chaos.system.connections import Outcome
-from chaos.system.generators.base import Ending, Generator
+from chaos.system.generators.base import Ending, Generator, KeyProbe
 from chaos.system.generators.readable import AGREEMENTS, PAUSE_S_MAX, PAUSE_S_MIN
 from chaos.system.pool import (
     DEFECTS_MAX,
@@ -288,6 +289,12 @@ class QueueGenerator(Generator):
         """See `Generator.sample`. A consumer that has shown enough leaves the messages to the others."""
         functions = ("enqueue",) if "enqueue" in process.functions else ("dequeue", "ack")
         return [] if set(wanted).isdisjoint(functions) else await super().sample(process, wanted, wait)
+
+    def key_probes(self) -> list[KeyProbe]:
+        """See `Generator.key_probes`."""
+        producers = self.pool.performing("enqueue")
+        probes = [KeyProbe("enqueue", key, producers, partial(self._enqueue, key)) for key in self.keys]
+        return probes if len(probes) > 1 else []
 
     async def finish(self, wait: Wait) -> Ending:
         """See `Generator.finish`."""

@@ -6,9 +6,10 @@ import asyncio
 import math
 from collections import defaultdict
 from collections.abc import Collection, Mapping
+from functools import partial
 from typing import Any, Final
 
-from chaos.system.generators.base import Generator
+from chaos.system.generators.base import Generator, KeyProbe
 from chaos.system.generators.key_trial import KeyTrial
 from chaos.system.generators.readable import ReadableGenerator
 from chaos.system.pool import (
@@ -91,6 +92,16 @@ class SetGenerator(ReadableGenerator):
             text = f"no {function} to {key} succeeded; the last one, {writer.describe_failure()}"
             wait.report(Obstacle(text, excuse_of(writers), writer.allocation))
         return False
+
+    def key_probes(self) -> list[KeyProbe]:
+        """See `Generator.key_probes`."""
+        if not self.uses_keys or len(self.keys) == 1:
+            return []
+        return [
+            KeyProbe(function, key, processes, partial(self.step, function, key))
+            for function, processes in ((self._writes[0], self._writers), ("read", self.readers))
+            for key in self.keys
+        ]
 
     def note_success(self, process: Process, step: Step, value: Any) -> bool:
         """See `Operations.note_success`."""

@@ -13,6 +13,7 @@ pytestmark = [pytest.mark.root, pytest.mark.netns, pytest.mark.slow]
 
 IN_THREAD = "import ctypes, threading; threading.Thread(target=ctypes.string_at, args=(0,)).start()"
 BROKEN = {
+    "daemon": "sleep 600",
     "thread": f"python3 -SIc '{IN_THREAD}'",
     "orphan": "(sh -c 'sleep 0.2; kill -ABRT $$' &) | cat",
 }
@@ -25,7 +26,12 @@ SCENARIO = """
 name = "children"
 duration = "500ms"
 cluster = {replicas = 1, agents = 1}
-system = {files = ["jobs.yaml"], ready = "sh -c 'kill -SEGV $$'; true", capture = "off"}
+
+[system]
+files = ["jobs.yaml"]
+ready = "sh -c 'kill -SEGV $$'; true"
+capture = "off"
+setup.daemon = "(until [ -e /tmp/go ]; do sleep 0.1; done; sh -c 'kill -FPE $$'; touch /tmp/done) >/dev/null 2>&1 &"
 
 [[at]]
 t = "100ms"
@@ -54,6 +60,7 @@ def test_only_real_crashes_under_a_silent_master_are_reported(tmp_path, tmp_path
         result = cluster.json("chaos", "run", str(tmp_path / "children.toml"), "--out", str(tmp_path / "run"), code=1)
     (claim,) = (claim for claim in result["claims"] if claim["name"] == "no-crash")
     assert sorted(re.findall(r"a child process of (.*?) exited with signal \d+ \((\w+)\)", str(claim))) == [
+        ("daemon.0", "SIGFPE"),
         ("orphan.0", "SIGABRT"),
         ("the container side of pod.0", "SIGBUS"),
         ("thread.0", "SIGSEGV"),

@@ -18,7 +18,7 @@ class Node:
         self.started: list[list[int]] = []
         self.killed = asyncio.Event()
 
-    async def exec(self, allocation: str, epoch: int, argv: Any, stdio: list[int], *, tty: bool, env: Any) -> None:
+    async def exec(self, allocation: str, epoch: int, argv: Any, stdio: list[int], *, tty: bool, **_: Any) -> None:
         self.started.append(stdio)
         try:
             await asyncio.Future()

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
+from random import Random
 from types import SimpleNamespace
 
 import pytest
@@ -14,6 +15,7 @@ from chaos.report.pages.junit import write_run_junit
 from chaos.system import exercise
 from chaos.trace.packets.links import Links
 from chaos.trace.packets.model import Address, CaptureInfo, Gap, Packet, Traffic
+from chaos.verdict.stalls import now_s
 from tests.unit.chaos.system.test_experiment import (
     EMPTY,
     IDS,
@@ -194,6 +196,26 @@ def test_only_a_complete_capture_shows_that_no_data_reached_the_target(run, monk
 
     monkeypatch.setattr(exercise, "links_of", links_of)
     assert ("none of the data" in warnings_of(run(Keyed(), SET, KILL, per="job:db/0"))) == (capture == "empty")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("operation", "before", "until_s", "verdict"),
+    [
+        ("append", 0, 1000, "fail"),
+        ("all", 0, 1000, "fail"),
+        ("append", 0, 4, "pass"),
+        ("append", 0.75, 1000, "pass"),
+    ],
+)
+def test_each_key_must_succeed_about_as_often_as_before(run, operation, before, until_s, verdict):
+    def key_of(called, key):
+        share = 0.75 if cluster.is_healed and now_s() < until_s else before
+        return None if (called, key) == (operation, "k3") and cluster.lists[key] and rng.random() < share else key
+
+    cluster, rng = Keyed(key_of), Random(1)
+    result = run(cluster, SET, KILL.replace("100ms", "400ms"), duration="600ms")
+    assert result.verdict == verdict, result.reasons
 
 
 class Unfenced(Services):

@@ -551,7 +551,7 @@ def test_broken_client_or_system_is_unknown(run, table, hook, reason):
 
 def test_system_that_does_not_recover_is_not_accused_of_losing_data(run):
     cluster = Cluster()
-    answers = {"ready": Completed(1, b"", b"loading"), "all": Completed(0, b"", b"")}
+    answers = {"ready": Completed(1, b"", b"no leader"), "all": Completed(0, b"", b"")}
     cluster.hook = lambda _, operation: answers.get(operation) if len(cluster.entries) > 9 else None
     result = run(cluster, SET)
     assert (result.verdict, "after the faults" in result.reasons[0]) == ("fail", True)
@@ -870,6 +870,7 @@ def log_and_exit(cluster, logged, signal):
 
 WORKER_DIED = "[alert] worker process 7 exited on signal 11"
 TRACEBACK = 'Traceback (most recent call last):\n  File "db.py", line 1, in verify_checksum\n'
+UNCAUGHT = TRACEBACK.replace("verify_checksum", "<module>") + "OSError: 7"
 CAUSED = "\n\nThe above exception was the direct cause of the following exception:\n\n"
 
 
@@ -882,6 +883,14 @@ CAUSED = "\n\nThe above exception was the direct cause of the following exceptio
         ("nothing", WORKER_DIED, "undecided", "the kernel saw no such crash"),
         ("nothing", "exited: db (exit status 2; not expected)", "violated", "logged the crash"),
         ("nothing", "panic: nil map", "undecided", "may have recovered"),
+        ("nothing", "panic: nil map\nworker 7 exited with status 2", "violated", "logged the crash"),
+        ("nothing", UNCAUGHT + "\n[ERROR] Worker (pid:7) exited with code 1", "violated", "logged the crash"),
+        ("nothing", UNCAUGHT, "undecided", "crash_patterns"),
+        ("nothing", "Process ForkProcess-2:\n" + TRACEBACK, "undecided", "crash_patterns"),
+        ("nothing", TRACEBACK + "OSError\nworker 7 exited with code 1", "undecided", "crash_patterns"),
+        ("nothing", "worker process 7 exited with code 101", "undecided", "crash_patterns"),
+        ("nothing", TRACEBACK + "OSError\nworker 7 exited with code 143", "held", "no child process died"),
+        ("nothing", 'background worker "launcher" (PID 7) exited with exit code 1', "held", "no child process died"),
         ("unavailable", WORKER_DIED, "violated", "logged the crash"),
         ("unavailable", "worker process 7 exited on signal 9", "held", "Only logs cover"),
         ("restarted", "", "held", "its agent was interrupted"),
@@ -957,8 +966,10 @@ def test_failed_recovery_names_the_files_that_the_power_cut_damaged(run):
         ("wipe", "db/0", 6, "the journal is missing; starting with an empty one", "unknown"),
         ("wipe", "db/0", 6, "the journal is missing\nlost the primary, exiting", "unknown"),
         ("wipe", "db/0", 6, "the journal is missing\nPlease restore a backup.\nshutting down", "pass"),
-        ("wipe", "db/0", 6, TRACEBACK + "TypeError: store() missing 1 required argument: 'data'", "unknown"),
-        ("bit-rot", "db/0", 6, TRACEBACK + "IndexError: 7", "unknown"),
+        ("wipe", "db/0", 6, TRACEBACK + "TypeError: store() missing 1 required argument: 'data'", "fail"),
+        ("bit-rot", "db/0", 6, TRACEBACK + "IndexError: 7", "fail"),
+        ("bit-rot", "db/0", 6, TRACEBACK + "IndexError: 7\ncannot read the journal", "unknown"),
+        ("bit-rot", "db/0", 6, "bad checksum\npanic: runtime error: nil pointer dereference", "fail"),
         ("bit-rot", "db/0", 6, f"{TRACEBACK}ValueError: bad CRC{CAUSED}{TRACEBACK}RuntimeError: no start", "pass"),
         ("bit-rot", "db/0", 6, "bad checksum\ndb: crc.c:12: vote: Assertion `term > 0' failed.", "unknown"),
         ("bit-rot", "db/0", 6, "panic: nil map\n\ngoroutine 1 [running]:\nmain.checksum()", "unknown"),
@@ -1723,7 +1734,10 @@ def test_member_that_serves_no_read_neither_recovers_nor_converges(run):
     ("response", "logged", "until_s", "stall", "verdict"),
     [
         ("LOADING", "", 15, 0, "pass"),
-        ("LOADING", "", 1000, 0, "fail"),
+        ("LOADING", "", 1000, 0, "unknown"),
+        ("error while loading the index", "", 1000, 0, "fail"),
+        ("cannot write during recovery", "", 1000, 0, "fail"),
+        ("no", "applied {} of 90000 entries", 1000, 0, "unknown"),
         ("LOADING", "", 1000, 0.85, "unknown"),
         ("no", "replayed {} entries", 15, 0, "pass"),
         ("no", "replayed {} entries", 1000, 0, "unknown"),
@@ -1753,6 +1767,16 @@ def test_system_that_is_still_converging_at_its_limit_is_undecided(run, members,
 
     cluster = Cluster(lag)
     assert run(cluster, SET, KILL, system=f', converge_timeout = "{limit}"').verdict == verdict
+
+
+def test_usual_answer_of_a_standby_does_not_excuse_a_stuck_primary(run):
+    def refuse(member, operation):
+        if (member, operation) == (IDS[1], "append"):
+            return Completed(111, b"the standby is replaying", b"")
+        return REFUSED if operation == "append" and cluster.is_healed else None
+
+    cluster = Cluster(refuse)
+    assert run(cluster, SET, KILL).failed == ("recovered",)
 
 
 def test_write_is_not_lost_while_the_log_shows_a_restore(run):
@@ -1972,6 +1996,14 @@ def test_queue_with_ack_passes_despite_lost_responses(run, tmp_path, route, has_
 def test_queue_with_one_broken_key_fails(run, operation, queue, claim):
     cluster = Broker(route=lambda f, key: queue if cluster.is_healed and (f, key) == (operation, "k2") else key)
     assert claim in run(cluster, ACKED, KILL).failed
+
+
+def test_queue_with_one_key_that_mostly_fails_has_not_recovered(run):
+    def route(operation, key):
+        return None if cluster.is_healed and (operation, key) == ("append", "k2") and rng.random() < 0.8 else key
+
+    cluster, rng = Broker(route=route), Random(1)
+    assert run(cluster, ACKED, KILL).failed == ("recovered",)
 
 
 @pytest.mark.parametrize(("idle", "is_recovered"), [(IDS[1:], True), (IDS, False)])

@@ -135,3 +135,12 @@ def test_confined_scenario_cannot_use_a_compose_file(tmp_path):
     (tmp_path / "compose.yaml").write_text("services: {db: {image: a, env_file: /etc/shadow}}")
     with pytest.raises(ScenarioInvalid, match="a Compose file is not allowed"):
         parse(tmp_path, SCENARIO.replace("db.yaml", "compose.yaml"), confined=True)
+
+
+@pytest.mark.parametrize(
+    ("limits", "limit_s"),
+    [("", 70), ('timeout = "10s"', 10), ('timeout = "600s"', 600), ('timeout = "600s"\nconverge_timeout = "5s"', 5)],
+)
+def test_convergence_outlasts_a_repair_every_minute_and_follows_a_raised_timeout(tmp_path, limits, limit_s):
+    scenario = parse(tmp_path, SCENARIO.replace("[clients]", f"{limits}\n[clients]"))
+    assert scenario.system.converge_timeout_s == limit_s
