@@ -4,7 +4,7 @@ A run executes inside `hiding`. Code that stores text calls `hide` or `hide_in`.
 it cuts, because half a password is no longer recognised. Outside `hiding`, these functions change nothing.
 
 A password can be an ordinary word, such as "postgres". So IDs and codes are left alone, and the verdict is decided on
-the original text: see `reveal_in`.
+the original text: see `reveal_in` and `as_evidence`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import base64
 import contextlib
 import json
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, Final, TypeVar, cast
@@ -41,6 +41,8 @@ class _Redactor:
         self.secrets = secrets
         self.history_file = history_file
         self.originals: dict[str, str] = {}
+        self.evidence: dict[str, str] = {}
+        """Unlike `originals`, these texts may have been cut in the middle of a secret."""
         forms = {form for secret in secrets for form in _forms(secret)}
         # The placeholder matches too, so that hiding twice changes nothing.
         longest_first = sorted({PLACEHOLDER, *forms}, key=lambda form: (-len(form), form))
@@ -133,6 +135,35 @@ def hide(text: str) -> str:
 def hide_bytes(data: bytes) -> bytes:
     """Like `hide`, for a program's output."""
     return hide(data.decode(errors="surrogateescape")).encode(errors="surrogateescape") if is_hiding() else data
+
+
+def hide_and_format(formatter: Callable[..., str], *texts: str) -> str:
+    """Hide the secrets in some texts, and then shorten or join them. `as_evidence` can undo the hiding."""
+    shown = formatter(*map(hide, texts))
+    if (redactor := _active.get()) and (original := formatter(*map(as_evidence, texts))) != shown:
+        redactor.evidence[shown] = original
+    return shown
+
+
+def as_evidence(text: str) -> str:
+    """Return a result of `hide_and_format` as it would be without secrets. Search it, but never quote it."""
+    redactor = _active.get()
+    return redactor.evidence.get(text, text) if redactor else text
+
+
+def unhide(text: str) -> str:
+    """Like `as_evidence`, but only if `hide` can restore the text. A check command may quote the result."""
+    original = as_evidence(text)
+    return original if hide(original) == text else text
+
+
+def cut_between_secrets(text: str, length_max: int) -> str:
+    """Return the start of a text, in which each secret is still whole, so that it can be hidden later."""
+    redactor = _active.get()
+    for match in redactor.pattern.finditer(text) if redactor else ():
+        if match.end() > length_max:
+            return text[: min(match.start(), length_max)]
+    return text[:length_max]
 
 
 def hide_in(value: T, *, is_free: bool = False) -> T:

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from chaos.errors import HistoryInvalid
 from chaos.history.check import MODELS, valid_calls
 from chaos.history.jepsen import NOT_RECORDED, READS, Op, hashable
-from chaos.redaction import hide_in, private_history_file
+from chaos.redaction import hide_in, private_history_file, unhide
 
 JSON_FILE = "history.jsonl"
 CLIENTS_FILE = "history-clients.jsonl"
@@ -64,7 +64,8 @@ def write_histories(ops: Sequence[Op], directory: Path, faults: Sequence[Op] = (
     With several keys, the EDN values are `[key value]`, as in `jepsen.independent`.
     """
     if (private_file := private_history_file()) is not None:
-        private_file.write_bytes(msgspec.json.Encoder().encode_lines(ops))
+        originals = [msgspec.structs.replace(op, error=unhide(op.error), stderr=unhide(op.stderr)) for op in ops]
+        private_file.write_bytes(msgspec.json.Encoder().encode_lines(originals))
     ops, faults = hide_in((list(ops), list(faults)))
     events = list(heapq.merge(ops, sorted(faults, key=_time_ns), key=_time_ns))
     (directory / JSON_FILE).write_bytes(msgspec.json.Encoder().encode_lines(events))

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from chaos.backends.protocols import Completed, NoResponse, NotSent, Program, Workloads
 from chaos.history.check import MODELS
 from chaos.history.jepsen import NOT_SENT
-from chaos.redaction import hide_bytes
+from chaos.redaction import hide_and_format
 from chaos.system.custom import variables_of
 from chaos.system.schema import Clients
 from chaos.verdict.stalls import now_s
@@ -66,9 +66,12 @@ class Outcome(Struct, frozen=True):
 
     def describe(self) -> str:
         """Say why the operation did not succeed."""
-        error = self.error or self.type
-        stderr = self.stderr[-EXCERPT_LENGTH_MAX:]
-        return error if stderr in error else f"{error} (stderr: {stderr})"
+        return hide_and_format(_with_stderr, self.error or self.type, self.stderr)
+
+
+def _with_stderr(error: str, stderr: str) -> str:
+    stderr = stderr[-EXCERPT_LENGTH_MAX:]
+    return error if stderr in error else f"{error} (stderr: {stderr})"
 
 
 class _Response(Struct, frozen=True):
@@ -80,7 +83,11 @@ class _Response(Struct, frozen=True):
 
 def excerpt(output: bytes, length_max: int = EXCERPT_LENGTH_MAX) -> str:
     """Return the end of a program's output as one printable line."""
-    text = " ".join(hide_bytes(output)[-length_max:].decode(errors="replace").split())
+    return hide_and_format(lambda text: _printable_end(text, length_max), output.decode(errors="surrogateescape"))
+
+
+def _printable_end(output: str, length_max: int) -> str:
+    text = " ".join(output.encode(errors="surrogateescape")[-length_max:].decode(errors="replace").split())
     return "".join(character if character.isprintable() else "?" for character in text) or "no output"
 
 
@@ -190,7 +197,7 @@ class Connection:
             if done.code in _KILLED or (done.code == 0 and not on_stdout):
                 return Outcome("info", error=f"printed {text}, but exited with {done.code}")
             return Outcome("fail", error=text)
-        error = f"exited with {done.code}: {excerpt(done.stderr or done.stdout)}"
+        error = hide_and_format(lambda text: f"exited with {done.code}: {text}", excerpt(done.stderr or done.stdout))
         if done.code in _NOT_EXECUTABLE:
             return _defective(error)
         if done.code:

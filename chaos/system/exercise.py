@@ -97,6 +97,8 @@ class Exercise:
             lines.append(line)
         if claim.status == "held" and counts:
             claim = replace(claim, summary=f"{claim.summary}; {_summarise(counts)}")
+        if claim.status == "held" and (strength := self._generator.strength()):
+            claim = replace(claim, summary=f"{claim.summary}; {strength}")
         lines += filter(None, [self._generator.why_few_keys])
         warnings += filter(None, [self._generator.weakness()])
         return replace(claim, evidence=(*claim.evidence, *lines), warnings=tuple(warnings))

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from chaos.backends import paths
 from chaos.cluster_status import StatusReader
-from chaos.redaction import hide
+from chaos.redaction import cut_between_secrets
 from chaos.system.log_limits import Log, Omission, OutputLine, shorten
 from chaos.verdict.crash_evidence import CrashEvidence, Gap
 from scheduler.model.responses.allocations import Allocation, Attempt
@@ -188,7 +188,8 @@ class LogCollector:
             self._add_unread(log, Omission(progress.number, since_s, at, why_unread=f"the node had trimmed {stream}"))
         self._evidence.add_line(log.allocation, log.container, at, text)
         if len(text) > LINE_LENGTH_MAX:
-            text = f"{hide(text)[:LINE_LENGTH_MAX]} [skerry: {len(text) - LINE_LENGTH_MAX} more characters]"
+            start = cut_between_secrets(text, LINE_LENGTH_MAX)
+            text = f"{start} [skerry: {len(text) - len(start)} more characters]"
         log.entries.append(OutputLine(log.allocation, progress.number, stream, log.prefix + text, at, line.earliest))
         progress.last_line_s[stream] = at
         self._lines_added += 1

@@ -221,6 +221,8 @@ class ClientPool(Generic[G]):
         """Describes the last failure of each function in each process."""
         self.samples: defaultdict[str, defaultdict[str, list[Sample]]] = defaultdict(lambda: defaultdict(list))
         """By function and allocation. Refusals under contention are left out."""
+        self.latest: defaultdict[tuple[str, str], dict[str, Sample]] = defaultdict(dict)
+        """By function and key, the last sample of each allocation."""
         self.on_failure: Callable[[str, str], None] | None = None
         """Is called with the allocation and the error of each operation that did not succeed."""
         self.routine_errors: dict[Process, str] = {}
@@ -314,6 +316,18 @@ class ClientPool(Generic[G]):
         excuse = next((failure.excuse for failure in failures if failure.excuse), "")
         member = failures[0].member if failures else ""
         return Obstacle(text, "the history grew too large" if self.is_full else excuse, member)
+
+    def failed_s(self, function: str, key: str, allocation: str) -> float:
+        """Return when a member's latest attempt on a key failed, or minus infinity if it did not."""
+        sample = self.latest[function, key].get(allocation)
+        return sample.ended_s if sample and sample.failure else -math.inf
+
+    def is_standby_for(self, function: str, key: str, allocation: str, since_s: float = -math.inf) -> bool:
+        """Return whether a member refuses a key that enough others serve. Each key can have its own primary."""
+        serving = sum(
+            not sample.failure and sample.ended_s >= since_s for sample in self.latest[function, key].values()
+        )
+        return self.failed_s(function, key, allocation) > since_s and serving >= self.serving.get(function, math.inf)
 
     def count_serving(self, functions: Iterable[str], first_fault_s: float) -> list[Op]:
         """Set `serving` for these functions, and return the events before the first fault."""
@@ -439,6 +453,7 @@ class ClientPool(Generic[G]):
         samples = self.samples[step.function][process.allocation]
         if outcome.type == "ok":
             samples.append(Sample(now_s(), step.key))
+            self.latest[step.function, step.key][process.allocation] = samples[-1]
             self._fastest_s[step.function] = min(now_s() - invoked_s, self._fastest_s.get(step.function, math.inf))
             self._failures[step.function].pop(process, None)
             if self.generator.note_success(process, step, value):
@@ -450,6 +465,7 @@ class ClientPool(Generic[G]):
             if not is_contended:
                 is_slow = now_s() - invoked_s > SLOW_S + self._fastest_s.get(step.function, 0)
                 samples.append(Sample(now_s(), step.key, failure, is_slow or outcome.delivery == "timeout"))
+                self.latest[step.function, step.key][process.allocation] = samples[-1]
             if self.on_failure is not None:
                 self.on_failure(process.allocation, outcome.describe())
         await self.generator.follow_up(process, step, outcome, timeout_s)

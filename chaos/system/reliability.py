@@ -69,6 +69,10 @@ class ReliabilityCheck:
 
     def _outcomes(self, function: str, allocation: str, since_s: float, until_s: float = math.inf) -> list[bool]:
         samples = self._samples(function, allocation, since_s)
+        if since_s > -math.inf and self._pool.generator.uses_keys:  # a failover may have split the keys
+            keys = {sample.key for sample in samples}
+            moved = {key for key in keys if self._pool.is_standby_for(function, key, allocation, self._healed_s)}
+            samples = [sample for sample in samples if sample.key not in moved] or samples
         return [sample.failure is None for sample in samples if sample.ended_s < until_s]
 
     def _relapses(self, function: str, allocation: str) -> int:

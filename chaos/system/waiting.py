@@ -9,6 +9,7 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from chaos.redaction import as_evidence
 from chaos.system.connections import excerpt
 from chaos.trace.members import member_name
 from chaos.verdict.claims import Claim
@@ -45,7 +46,7 @@ class Wait:
     """
 
     def __init__(self, deadline: Deadline, say: Callable[[str], None], routine: Iterable[str] = ()) -> None:
-        self._progress = ProgressReader(routine)
+        self._progress = ProgressReader(map(as_evidence, routine))
         self.deadline = deadline
         self.obstacle = Obstacle("nothing has responded")
         self._say = say
@@ -62,7 +63,7 @@ class Wait:
 
     def look_for_progress(self, member: str, text: str, *, is_response: bool = False) -> None:
         """Tell the deadline if a member's log line or response shows progress."""
-        if sign := self._progress.read(member, text, is_response=is_response):
+        if sign := self._progress.read(member, as_evidence(text), is_response=is_response):
             self.deadline.note_progress(sign, f"{member_name(member)}: {excerpt(text.encode())}")
 
     def claim(self, name: str, summary: str, *, is_met: bool) -> Claim:

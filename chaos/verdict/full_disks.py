@@ -13,6 +13,7 @@ from typing import Final
 
 from chaos.faults.proof import Proof
 from chaos.history.jepsen import Op
+from chaos.redaction import as_evidence
 from chaos.trace.events import Trace
 from chaos.trace.faults import fault_intervals
 from scheduler.model.types import ExitReason
@@ -83,6 +84,6 @@ def have_operations_failed(history: Sequence[Op], since_ns: int, until_ns: int, 
             was_failing[kind] = is_error
             continue
         is_new_error = is_error and ok[kind] > failed[kind] and not was_failing[kind]
-        if (is_new_error and not needs_error) or NO_SPACE.search(f"{op.error} {op.stderr}"):
+        if (is_new_error and not needs_error) or NO_SPACE.search(f"{as_evidence(op.error)} {as_evidence(op.stderr)}"):
             return True
     return False

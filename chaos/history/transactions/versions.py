@@ -184,18 +184,13 @@ class Versions:
                     yield Finding("lost", text, (writer, final, witnesses[writer]), name, (element,))
 
     def missing_appends(self) -> Iterator[Finding]:
-        """Yield the appends that a key's last read lacks, although they had committed before it began.
-
-        Only a read-only transaction can be meant as a final read. The isolation level judges what a writer may miss.
-        """
+        """Yield the appends that a key's last read lacks, although they had committed before it began."""
         witnesses = self._witnesses()
         for name, key in self.keys.items():
             if not key.reads:
                 continue
             last = key.reads[-1]
             reader = self.calls[last.reader]
-            if any(step[0] == "append" for step in reader.value):
-                continue
             present = set(last.elements)
             for element, writer in key.writer.items():
                 proof = writer if self._outcomes[writer] == "ok" else witnesses.get(writer)

@@ -138,6 +138,10 @@ class Generator(Operations):
         is_read = completion.f in ("read", "poll", "dequeue")
         return self.is_write(completion) or (is_read and bool(completion.value))
 
+    def strength(self) -> str:
+        """Name a rare situation that the run did test, or return ""."""
+        return ""
+
     def weakness(self) -> str:
         """Say which bug the run could not have shown and how to change that, or return ""."""
         return ""

@@ -192,6 +192,10 @@ class LockGenerator(Generator):
             for other in self._attempts.values():
                 other.is_superseded |= other.acquired_s < attempt.acquired_s
 
+    def strength(self) -> str:
+        """See `Generator.strength`."""
+        return "a late use tested the fencing" if self._has_tested_fencing else ""
+
     def weakness(self) -> str:
         """See `Generator.weakness`."""
         if self._has_tested_fencing:

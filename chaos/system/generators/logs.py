@@ -115,6 +115,7 @@ class LogGenerator(SetGenerator):
             while not self.pool.is_full:
                 # A poll may block on a key without new entries. The next one is most likely a probe's, on `KEY`.
                 behind = [key for key in self.keys if not self._written[key] <= process.received]
+                behind = [key for key in behind if not self.pool.is_standby_for("poll", key, process.allocation)]
                 outcome = await self.try_once(process, "poll", None, self._take_key(process, behind or [KEY]))
                 # The harness's own pace must not keep a poller with small batches from reaching the end.
                 await asyncio.sleep(0 if outcome.value else PROBE_RETRY_S)

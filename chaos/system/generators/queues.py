@@ -39,6 +39,8 @@ BACKLOG: Final = 20
 """Consumers run at half their rate until this many messages wait. A fault cannot harm an empty queue."""
 LATE_MESSAGES_MAX: Final = 10
 """How many messages a consumer takes after the deadline. One late duplicate does not make a queue endless."""
+REDELIVERIES_MAX: Final = 3
+"""How many redelivery times the drain waits if its own acks keep failing."""
 
 
 class QueueGenerator(Generator):
@@ -51,8 +53,11 @@ class QueueGenerator(Generator):
         expected: The consumers that consumed a message before the faults.
         members_needed: How many members must consume messages after the faults.
         receivers: The consumers that have consumed a message since the recovery began.
+        receipts: By key and allocation, when messages were consumed. The recovery starts it afresh.
+        sharing: How many members must consume messages of each key after the faults.
         served: The allocations at which a dequeue of each key succeeded before the load.
         may_hide_messages: A message may have gone to a consumer whose `ack` never arrived.
+        hidden_s: When that last happened to a consumer that works.
         is_violated: A message was consumed twice, although that is forbidden.
     """
 
@@ -72,7 +77,10 @@ class QueueGenerator(Generator):
         self.members_needed = 1
         self.receivers: set[Process] = set()
         self.served: defaultdict[str, set[str]] = defaultdict(set)
+        self.receipts: defaultdict[str, defaultdict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
+        self.sharing: dict[str, int] = {}
         self.may_hide_messages = False
+        self.hidden_s = -math.inf
         self.is_violated = False
         self._first_receipt_s: dict[Process, float] = {}
         self._key_of: dict[int, str] = {}
@@ -136,12 +144,14 @@ class QueueGenerator(Generator):
             case "dequeue", "ok":
                 self._note_dequeue(process, step.key, outcome.value)
             case "ack", "ok":
-                self._note_consumed(process, step.argument)
+                self._note_consumed(process, step.key, step.argument)
             case "ack", "info":
                 self._in_doubt.add(step.argument)
                 self.unconsumed.pop(step.argument, None)
             case ("ack", "fail") | ("dequeue", "info"):
                 self.may_hide_messages = self._has_ack
+                if self._has_ack and (step.function == "ack" or process in self.receivers):
+                    self.hidden_s = now_s
         return False
 
     def _expect(self, message: int, key: str) -> None:
@@ -160,9 +170,10 @@ class QueueGenerator(Generator):
         if self._has_ack:
             self._expect(message, key)
         else:
-            self._note_consumed(consumer, message)
+            self._note_consumed(consumer, key, message)
 
-    def _note_consumed(self, consumer: Process, message: int) -> None:
+    def _note_consumed(self, consumer: Process, key: str, message: int) -> None:
+        self.receipts[key][consumer.allocation].append(now_s())
         self._first_receipt_s.setdefault(consumer, now_s())
         self.receivers.add(consumer)
         if message not in self._consumed:
@@ -279,10 +290,24 @@ class QueueGenerator(Generator):
         self.members_needed = max(1, members - self._clients.standbys)
         if self._has_ack:
             self.pool.serving["ack"] = self.members_needed
+        if len(self.keys) > 1:
+            self._count_sharing(first_fault_s)
+
+    def _count_sharing(self, first_fault_s: float) -> None:
+        """Set `sharing`. A rebalancing also gives a key a second consumer, so some must have overlapped in time."""
+        current = {consumer.allocation for consumer in self.expected}
+        periods: defaultdict[str, list[tuple[float, float]]] = defaultdict(list)
+        for key, member in itertools.product(self.keys, current):
+            if before := [at_s for at_s in self.receipts[key][member] if at_s < first_fault_s]:
+                periods[key].append((before[0], before[-1]))
+        at_once = max(map(_most_overlapping, periods.values()), default=0)
+        for key, of_key in periods.items():
+            self.sharing[key] = min(self.members_needed, min(at_once, len(of_key)) - self._clients.standbys)
 
     async def recover(self, wait: Wait) -> bool:
         """Also wait until each key accepts messages, and the consumers receive messages again."""
         self.receivers.clear()
+        self.receipts.clear()
         return await super().recover(wait) and await _Recovery(self, wait).run()
 
     async def sample(self, process: Process, wanted: Sequence[str], wait: Wait) -> list[str]:
@@ -334,7 +359,8 @@ class _Recovery:
                 await for_all(self._consumers, self._poll)
             obstacle = self._why_not_receiving()
             if obstacle is None:
-                return True
+                # If a key loses its only consumer, the drain shows that.
+                return all([await self._share(key, needed) for key, needed in queue.sharing.items() if needed > 1])
             wait.report(obstacle)
             # A broker may deal out each key's messages in turn, even to idle consumers. After a whole turn, slow down.
             rounds += 1
@@ -343,6 +369,32 @@ class _Recovery:
             await asyncio.sleep(PROBE_RETRY_S)
         wait.report(Obstacle(wait.obstacle.text, "the history grew too large"))
         return False
+
+    async def _share(self, key: str, needed: int) -> bool:
+        """Offer messages until enough members have received one of this key. Returns as `run` does."""
+        pool, wait, receivers = self._pool, self._wait, self._queue.receipts[key]
+        rounds, began_s = 0, now_s()
+        while (count := len(receivers)) < needed:
+            waiting = [consumer for consumer in self._consumers if consumer.allocation not in receivers]
+            suspect = next((consumer for consumer in waiting if consumer in self._queue.expected), waiting[0])
+            text = f"the consumer in {member_name(suspect.allocation)} has consumed no message of the key {key}"
+            advice = "if it is a standby, set clients.standbys"
+            text += f"; it failed {suspect.describe_failure()}" if suspect.failures else f"; {advice}"
+            if pool.is_full:
+                wait.report(Obstacle(text, "the history grew too large"))
+                return False
+            has_had_turn = rounds > len(self._consumers)
+            excuse = excuse_of(waiting) if has_had_turn else "it had too few chances; raise system.timeout"
+            wait.report(Obstacle(text, excuse, suspect.allocation))
+            await self._queue.produce(key, wait)
+            await for_all(waiting, lambda consumer: pool.probe_once(consumer, Step("dequeue", key=key), wait))
+            if len(receivers) > count:  # the number of keys is the harness's choice, so it costs the system no time
+                wait.deadline.pause_since(began_s)
+                rounds, began_s = 0, now_s()
+            else:
+                rounds += 1
+                await asyncio.sleep(PROBE_RETRY_S)
+        return True
 
     async def _poll(self, consumer: Process) -> None:
         for key in self._pool.rng.sample(self._queue.keys, len(self._queue.keys)):
@@ -373,6 +425,10 @@ class _Recovery:
         return Obstacle(text, consumer.excuse, consumer.allocation)
 
 
+def _most_overlapping(periods: Sequence[tuple[float, float]]) -> int:
+    return max(sum(first_s <= at_s <= last_s for first_s, last_s in periods) for at_s, _ in periods)
+
+
 def _count_members(consumers: Iterable[Process]) -> int:
     return len({consumer.allocation for consumer in consumers})
 
@@ -391,7 +447,14 @@ class _Drain:
         """Likewise, if its last successful dequeue of this round returned a message."""
         # The deadline may be shorter than the time for which a broker hides a message. `settle` replaces this guess.
         is_settled = self._pool.clients.settle is not None or self._pool.clients.settle_s
-        self._redelivered_by_s = now_s() + (REDELIVERY_S if queue.may_hide_messages and not is_settled else 0)
+        self._redelivery_s = self._pool.clients.settle_s if is_settled else REDELIVERY_S
+        self._began_s = now_s()
+        self._first_wait_s = REDELIVERY_S if queue.may_hide_messages and not is_settled else 0
+
+    @property
+    def _redelivered_by_s(self) -> float:
+        by_s = max(self._began_s + self._first_wait_s, self._queue.hidden_s + self._redelivery_s)
+        return min(by_s, self._began_s + REDELIVERIES_MAX * self._redelivery_s)
 
     async def run(self) -> Ending:
         """Drain the queues. Each key gets one `drain` around its dequeues, which succeeds if they were enough."""
@@ -451,7 +514,7 @@ class _Drain:
 
     async def _consume(self, consumer: Process) -> None:
         # Its member's own keys come first, so that an error on another shard's key cannot keep it from them.
-        for key in sorted(self._queue.keys, key=lambda key: consumer.allocation not in self._queue.served[key]):
+        for key in sorted(self._queue.keys, key=lambda key: self._pool.failed_s("dequeue", key, consumer.allocation)):
             if (consumer, key) not in self._empty and not await self._consume_key(consumer, key):
                 return
 

@@ -407,7 +407,11 @@ class FinalReads:
 
     async def _read_open_keys(self, reader: Process) -> None:
         member = member_name(reader.allocation)
-        for key, results in self._open.items():
+        keys = list(self._open)
+        if self._generator.uses_keys:  # a member may serve only some, and block on the others
+            keys.sort(key=lambda key: self._pool.failed_s("read", key, reader.allocation))
+        for key in keys:
+            results = self._open[key]
             if member in results:
                 continue
             for _ in range(READ_ATTEMPTS if member in self._answering else 1):
@@ -417,7 +421,7 @@ class FinalReads:
             if outcome.type == "ok":
                 results[member] = outcome.value
                 self._answering.add(member)
-            elif self._generator.is_written(key) or not reader.has_answered:
+            elif not reader.has_answered or (self._generator.is_written(key) and not self._generator.uses_keys):
                 return
 
     def _compare(self, key: str) -> Obstacle | None:
@@ -453,15 +457,22 @@ class FinalReads:
             seen.update(values)
             self._wait.deadline.note_progress("advancing", f"{member} returned new values")
 
+    def _lagging_on(self, key: str) -> list[Process]:
+        """Return the pollers that lack entries of a key, except those on its standbys."""
+        pool, pollers = self._pool, self._generator.pollers
+        entries = {entry for result in self._compared[key].values() for entry in result}
+        lagging = [poller for poller in pollers if not entries <= poller.received]
+        caught_up = {poller.allocation for poller in pollers} - {poller.allocation for poller in lagging}
+        if len(caught_up) < pool.serving["poll"]:
+            return lagging
+        return [one for one in lagging if not one.failures and not pool.is_standby_for("poll", key, one.allocation)]
+
     def _lagging_poller(self) -> Obstacle | None:
         pollers = self._generator.pollers
         if not pollers:
             return None
         entries = {entry for results in self._compared.values() for result in results.values() for entry in result}
-        lagging = [poller for poller in pollers if not entries <= poller.received]
-        caught_up = {poller.allocation for poller in pollers} - {poller.allocation for poller in lagging}
-        if len(caught_up) >= self._pool.serving["poll"]:
-            lagging = [poller for poller in lagging if not poller.failures]  # the others are on standbys
+        lagging = [poller for key in self._compared for poller in self._lagging_on(key)]
         if not lagging:
             return None
         poller = lagging[0]

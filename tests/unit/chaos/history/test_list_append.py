@@ -125,6 +125,8 @@ def test_append_is_lost_only_if_the_reads_are_known_to_be_final(text):
     [
         ("x+1 | y+1 | y=1 x=", None),
         ("x+1 | x= | y+1 | y=1", None),
+        ("x+1 | x= y+1 | y=1", None),
+        ("x+1 | x+2 x=2", None),
         ("x+1 | x= | x=1", True),
         ("x+1 | x=1 | x+2", True),
         ("x+1 | x+2 info | x=1", True),

@@ -17,7 +17,7 @@ from chaos.faults.admin import shorten
 from chaos.history.formats import write_histories
 from chaos.history.jepsen import Op
 from chaos.params import secrets_of, shown_values
-from chaos.redaction import hide, hide_in, hiding, reveal_in
+from chaos.redaction import cut_between_secrets, hide, hide_in, hiding, reveal_in, unhide
 from chaos.scenario.schema import parse_scenario
 from chaos.scenario.writer import format_scenario, with_secret_references, without_secret_defaults
 from chaos.system.connections import excerpt
@@ -158,3 +158,10 @@ def test_killed_run_leaves_neither_its_original_history_nor_its_downloads(source
     done = subprocess.run(command, env=environment, capture_output=True, start_new_session=True)
     assert done.stdout == b"2\n", done.stderr
     assert not list(tmp_path.glob("skerry-*"))
+
+
+def test_shortened_text_keeps_its_words_but_never_half_a_secret():
+    with hiding(["space"]):
+        assert cut_between_secrets("no space, no space", 16) == "no space, no "
+        assert unhide(excerpt(b"no space left")) == "no space left"
+        assert "ace" not in unhide(excerpt(b"no space left", 8))

@@ -1,21 +1,21 @@
 """Queues that behave like real brokers: slow deliveries, prefetching consumers, and only one existing queue."""
 
-# ruff: noqa: F811  (the imported fixture)
 from __future__ import annotations
 
 import itertools
 
 import pytest
 
+from chaos.system.generators.queues import QueueGenerator
 from chaos.verdict.stalls import now_s
-from tests.unit.chaos.system.test_experiment import (
+from tests.support.fakes.system import (
     ACKED,
     IDS,
     KILL,
     REFUSED,
     Broker,
     claim_of,
-    run,  # noqa: F401
+    once,
 )
 
 
@@ -85,3 +85,39 @@ def test_consumer_that_subscribes_only_to_k0_is_not_accused(run):
 def test_keys_that_do_not_exist_do_not_lower_the_required_success_rate(run):
     cluster = Broker(route=lambda operation, key: key if key == "k0" else None)
     assert "recovered" in run(degraded(cluster, "pop", IDS, 3), ACKED, KILL).failed
+
+
+def routed_by_member(route):
+    cluster = Broker(route=lambda operation, key: route(cluster.caller, operation, key))
+    cluster.hook = lambda member, _: setattr(cluster, "caller", IDS.index(member))
+    return cluster
+
+
+def test_consumer_that_loses_one_key_has_not_recovered(run):
+    cluster = routed_by_member(lambda *call: "void" if cluster.is_healed and call == (1, "pop", "k2") else call[2])
+    result = run(cluster, ACKED, KILL.replace("100ms", "800ms"), duration="1s")
+    assert result.failed == ("recovered",)
+    assert "k2" in claim_of(result, "recovered").summary
+
+
+def test_rebalancing_may_move_a_key_to_another_consumer(run):
+    def route(member, operation, key):
+        owner = (int(key[1]) + cluster.is_healed) % 2 if now_s() > 0.5 else 0
+        return "void" if operation == "pop" and member != owner else key
+
+    cluster = routed_by_member(route)
+    result = run(cluster, ACKED, KILL.replace("100ms", "800ms"), duration="1s")
+    assert result.verdict == "pass", result.reasons
+
+
+def test_ack_that_fails_during_the_drain_extends_the_wait(run, monkeypatch):
+    finish, cluster = QueueGenerator.finish, Broker()
+
+    async def finish_with_failing_ack(queue, wait):
+        await queue.produce("k0", wait)
+        cluster.hook = once("ack", REFUSED, after=0)
+        return await finish(queue, wait)
+
+    monkeypatch.setattr(QueueGenerator, "finish", finish_with_failing_ack)
+    result = run(cluster, ACKED)
+    assert result.verdict == "pass", result.reasons

@@ -1,6 +1,5 @@
 """What a run tests, and what it says about that: several keys, late uses of a lock, and the claim `exercised`."""
 
-# ruff: noqa: F811  (the imported fixture)
 from __future__ import annotations
 
 import asyncio
@@ -16,7 +15,8 @@ from chaos.system import exercise
 from chaos.trace.packets.links import Links
 from chaos.trace.packets.model import Address, CaptureInfo, Gap, Packet, Traffic
 from chaos.verdict.stalls import now_s
-from tests.unit.chaos.system.test_experiment import (
+from tests.support.fakes.system import (
+    ACKED,
     EMPTY,
     IDS,
     KILL,
@@ -24,10 +24,11 @@ from tests.unit.chaos.system.test_experiment import (
     LOG,
     REFUSED,
     SET,
+    UNKNOWN,
+    Broker,
     Cluster,
     Services,
     claim_of,
-    run,  # noqa: F401
 )
 
 ISOLATE = KILL.replace("kill", "isolate")
@@ -105,6 +106,20 @@ def test_member_that_never_served_a_key_is_not_accused(run, table):
     result = run(cluster, table, KILL)
     assert result.verdict == "pass", result.reasons
     assert "used 7 of 8 keys" in claim_of(result, "exercised").evidence[-1]
+
+
+@pytest.mark.parametrize("refusal", [REFUSED, UNKNOWN], ids=["fail", "info"])
+@pytest.mark.parametrize(("store", "table"), [(Keyed, SET), (Keyed, LOG), (Broker, ACKED)], ids=["set", "log", "queue"])
+def test_failover_may_split_the_keys_between_members(run, store, table, refusal):
+    class Split(store):
+        async def run(self, allocation, command, env=None, **options):
+            if env and "KEY" in env and allocation != IDS[self.is_healed and int(env["KEY"][1]) % 2]:
+                await asyncio.sleep(0.001)
+                return refusal
+            return await super().run(allocation, command, env, **options)
+
+    result = run(Split(), table, KILL)
+    assert (result.verdict, result.history.counts["keys"]) == ("pass", 8), result.reasons
 
 
 @pytest.mark.parametrize("restarts", [False, True])
@@ -241,7 +256,9 @@ class TestOnePauseOfAnyClient:
         assert run_lock(run, Unfenced(), "pause", member, length).failed == ("mutual-exclusion",)
 
     def test_fenced_lock_passes(self, run, member, length):
-        assert not warnings_of(run_lock(run, Services(), "pause", member, length))
+        result = run_lock(run, Services(), "pause", member, length)
+        assert not warnings_of(result)
+        assert "a late use tested the fencing" in claim_of(result, "exercised").summary
 
 
 @pytest.mark.parametrize("member", [0, 1])

@@ -31,13 +31,9 @@ from agents.faults.table import FaultTable
 from agents.prestart.hooks import Launch
 from agents.sandboxer.events import ExitStatus, StopRequested
 from agents.storage.volume_mounts import Volumes
-from chaos.backends.link_matrix import LinkMatrix
 from chaos.backends.protocols import (
-    Allocation,
-    ApiResponse,
     Completed,
     Evidence,
-    LiveBackend,
     NoResponse,
     NotSent,
     WorkloadFault,
@@ -49,14 +45,12 @@ from chaos.history.client_operations import client_operations
 from chaos.history.formats import read_history
 from chaos.history.jepsen import KeyVerdict
 from chaos.history.models.base import Model
+from chaos.redaction import hiding
 from chaos.report.pages.junit import write_run_junit
 from chaos.report.pages.page import render
 from chaos.scenario import check_command
-from chaos.scenario.interruption import Interruption
 from chaos.scenario.load import LoadGenerator
 from chaos.scenario.results import RunResult
-from chaos.scenario.runner import Run, evaluate_run
-from chaos.scenario.schema import parse_scenario
 from chaos.system import experiment, pool
 from chaos.system.generators import GENERATORS
 from chaos.system.generators.base import Ending, Generator
@@ -65,235 +59,34 @@ from chaos.verdict.claims import Claim, decide
 from chaos.verdict.stalls import now_s
 from cluster.faults.effects import LinkEffect
 from cluster.runtime.exits import EvictionLimit
-from cluster.telemetry.trace import file_tracer
 from cluster.trace_codes import NoteCode
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.agent_protocol import Assignment
-from scheduler.model.responses.jobs import JobDetail, JobList, JobWriteResponse
-from scheduler.model.responses.logs import LogPage
-from scheduler.model.responses.nodes import NodeList
-from scheduler.model.responses.status import ReadinessResponse, StatusResponse
-from scheduler.model.responses.volumes import VolumeList
+from scheduler.model.responses.jobs import JobList
 from tests.support.fakes.responses import document_of
+from tests.support.fakes.system import (
+    ACKED,
+    EMPTY,
+    IDS,
+    KILL,
+    LOCK,
+    LOG,
+    QUEUE,
+    REFUSED,
+    REGISTER,
+    SET,
+    UNKNOWN,
+    Broker,
+    Cluster,
+    Program,
+    Services,
+    always,
+    claim_of,
+    once,
+)
 from tests.support.sandboxer_driver import CALLER, Driver
-from tests.support.virtual_loop import run_virtually
 
-IDS = ("c1/db.0", "c1/db.1")
-REGISTER = 'model = "register"\nread = "read"\nwrite = "write"\ncas = "cas"\noperations_per_key = 10'
-SET = 'model = "set"\nread = "all"\nadd = "append"\nfail_on = ["READONLY"]'
-LOG = 'model = "log"\nread = "all"\nappend = "append"\npoll = "poll"'
 PROGRAM = 'model = "register"\nprogram = "client"'
-EMPTY, REFUSED = Completed(0, b"", b""), Completed(111, b"", b"")
-KILL = '[[at]]\nt = "100ms"\nfor = "150ms"\nfault = "kill"\ntarget = "job:db/1"\n'
-
-
-class Cluster:
-    """The API, links and workloads of a cluster. `hook(allocation, operation)` can replace an operation's result."""
-
-    replicas = ("n1",)
-
-    def __init__(self, hook=lambda allocation, operation: None):
-        self.hook = hook
-        self.interruption = Interruption()
-        self.writes = []
-        self.removals = ["/v1/jobs/c1/db/stop", "/v1/volumes/c1/data/remove"]  # the writes that must end the run
-        self.registers = {}
-        self.entries = []
-        self.killed = set()
-        self.attempts = defaultdict(int)
-        self.programs = 0
-        self.backing_off = lambda id: False
-        self.listens = lambda id: None
-        self.probe = None
-        self.start_s = 0
-        self.log = [{"stream": "stdout", "text": "hello", "t": 1.0}]
-        self.only_logger = ""
-        self.on_heal = lambda: None
-
-    @property
-    def is_healed(self):
-        return any(self.attempts.values())
-
-    def trace_exit(self, **status):
-        self.tracer.emit("run", do="exit", pid=1, allocation=IDS[0], exit=status)
-
-    async def request(self, replica, path, *, body=None, timeout_s, method=""):
-        if method:
-            self.writes.append(path)
-        return ApiResponse(200, self.read(path) if body is None else document_of(JobWriteResponse))
-
-    def read(self, path):
-        if path.startswith("/v1/jobs/"):
-            allocations = [{"id": id, "node": "a1", "ready": True, "epoch": 1, "state": "running"} for id in IDS]
-            return document_of(JobDetail, state="running", replicas=2, allocations=allocations)
-        if path.startswith("/v1/logs/"):
-            lines = self.log[int(path.partition("cursor=")[2] or 0) :]
-            lines = lines if self.only_logger in path else []
-            return document_of(LogPage, lines=lines, cursor=str(len(self.log)), current=True)
-        if path.startswith("/v1/volumes"):
-            return document_of(VolumeList, volumes=[{"name": "data", "node": "a1", "state": "ready"}])
-        returns = {"/v1/jobs": JobList, "/v1/nodes": NodeList, "/readyz": ReadinessResponse}.get(path, StatusResponse)
-        return document_of(returns, available=True, leader="n1", term=1, nodes=[{"id": "a1"}])
-
-    async def faults(self):
-        return []
-
-    async def active(self):
-        return []
-
-    async def matrix(self):
-        return LinkMatrix([("a1", "n1")])
-
-    async def allocations(self):
-        states = {id: "exited" if id in self.killed or self.backing_off(id) else "running" for id in IDS}
-        return [
-            Allocation(
-                id,
-                "a1",
-                self.attempts[id],
-                f"10.0.0.{id[-1]}",
-                state,
-                0,
-                self.backing_off(id),
-                "",
-                self.listens(id),
-                bool(self.probe),
-                bool(self.probe),
-            )
-            for id, state in states.items()
-        ]
-
-    async def wait_for_start(self, allocations):
-        return {}
-
-    @property
-    def nodes(self):
-        return []
-
-    def unreached(self, nodes):
-        return []
-
-    async def hold(self, fault, allocations, effect, scope):
-        self.killed = set(allocations)
-
-    async def heal(self, fault):
-        killed, self.killed = self.killed, set()
-        self.attempts.update(dict.fromkeys(killed, 1))
-        self.on_heal()
-        return Evidence(dict.fromkeys(killed, 1))
-
-    async def run(self, allocation, command, env=None, stdin=b"", timeout_s=10.0):
-        if allocation in self.killed:
-            raise NotSent("not running")
-        operation = command[2]
-        await asyncio.sleep(0.001)
-        if (result := self.hook(allocation, operation)) == "hang":
-            await asyncio.sleep(timeout_s)
-            raise NoResponse("timeout", b"still dialling")
-        if isinstance(result, Exception):
-            raise result
-        return result or self.perform(operation, env or {})
-
-    def perform(self, operation, env):
-        if operation == "cas" and self.registers.get(env["KEY"]) != env["OLD"]:
-            return Completed(111, b"", b"")
-        if operation in ("write", "cas"):
-            self.registers[env["KEY"]] = env["VALUE"]
-        if operation == "append":
-            self.entries.append(env["VALUE"])
-        entries = self.entries[int(env["OFFSET"]) if operation == "poll" else 0 :]
-        output = self.registers.get(env["KEY"], "") if operation == "read" else "\n".join(entries)
-        return Completed(0, output.encode(), b"")
-
-    @contextlib.asynccontextmanager
-    async def open(self, allocation, command, env=None):
-        if allocation in self.killed:
-            raise NotSent("not running")
-        self.programs += 1
-        try:
-            await asyncio.sleep(self.start_s)
-            yield Program(self, allocation)
-        finally:
-            self.programs -= 1
-
-
-class Program:
-    code, stderr = 1, b""
-
-    def __init__(self, cluster, allocation):
-        self.cluster, self.allocation = cluster, allocation
-
-    async def write(self, data):
-        self.op = json.loads(data)
-
-    async def readline(self):
-        op, registers = self.op, self.cluster.registers
-        result = b"" if self.allocation in self.cluster.killed else self.cluster.hook(self.allocation, op["f"])
-        if result == "hang":
-            await asyncio.Event().wait()
-        if result is not None:
-            self.stderr = b"Traceback"
-            return result
-        if op["f"] == "write":
-            registers[op["key"]] = op["value"]
-        return json.dumps(op | {"type": "ok", "value": registers.get(op["key"])}).encode() + b"\n"
-
-
-def once(wanted, result, after=6):
-    """Return a hook that replaces one result of an operation."""
-    seen = []
-
-    def hook(allocation, operation):
-        seen.extend([operation] * (operation == wanted))
-        return result if operation == wanted and len(seen) == after + 1 else None
-
-    return hook
-
-
-def always(wanted, result):
-    return lambda allocation, operation: result if operation == wanted else None
-
-
-@pytest.fixture
-def run(tmp_path, monkeypatch):
-    monkeypatch.setattr(experiment, "STABLE_S", 0)  # so that each deadline starts when the load ends
-    (tmp_path / "db.yaml").write_text("name: db\nreplicas: 2\ncommand: [db]")
-
-    async def run(cluster, table=REGISTER, rest="", *, per="job:db", seed=0, system="", stall=0, duration="400ms"):
-        cluster.task = asyncio.current_task()
-        text = f"""
-            name = "own"
-            seed = {seed}
-            duration = "{duration}"
-            cluster = {{replicas = 1, agents = 1}}
-            system = {{files = ["db.yaml"], ready = "ready", timeout = "5s"{system}}}
-            [clients]
-            per = "{per}"
-            rate = "100/s"
-            timeout = "50ms"
-            {table}
-            {rest}"""
-        if not table:  # neither clients nor a readiness check
-            text = text.partition("[clients]")[0].replace('ready = "ready", ', "") + rest
-        scenario = parse_scenario(text, str(tmp_path / "own.toml"))
-        clock = SimpleNamespace(now_ns=lambda: int(now_s() * 1e9), wall_ns=lambda: int((1000 + now_s()) * 1e9))
-        tracer = cluster.tracer = file_tracer("client", tmp_path / "trace", clock, incarnation="00000001", meta={})
-        execution = Run(
-            scenario, LiveBackend("proxy", cluster, cluster, cluster, tracer, workloads=cluster), "c1", Random(1)
-        )
-        execution.stalls.record(0, 0)
-        execution.stalls.record(1000, 1000 * stall)
-        try:
-            await execution.execute(cluster.interruption)
-        finally:
-            tracer.close()
-            assert cluster.writes[-len(cluster.removals) :] == ([] if execution.disturbance else cluster.removals)
-            assert not cluster.programs
-            assert not cluster.killed
-        execution.system.export(tmp_path)
-        return evaluate_run(scenario, read_trace(tmp_path / "trace"), execution, "")
-
-    return lambda *arguments, **options: run_virtually(run(*arguments, **options))
 
 
 class AdminCluster(Cluster):
@@ -727,10 +520,6 @@ def exiting(cluster=None, **status):
     return cluster
 
 
-def claim_of(result, name):
-    return next(claim for claim in result.claims if claim.name == name)
-
-
 @pytest.mark.parametrize("is_waived", [False, True])
 @pytest.mark.parametrize(
     ("name", "table", "make", "words"),
@@ -1017,6 +806,27 @@ def test_failures_of_another_fault_do_not_prove_a_full_disk(run):
     cluster.impair_disks = fill
     result = run(cluster, SET, KILL.replace("kill", "full-disk") + KILL.replace("100ms", "150ms"))
     assert "may have refused no write" in claim_of(result, "exercised").summary
+
+
+def test_secret_word_does_not_hide_a_full_disk(run, tmp_path):
+    async def fill(fault, disks):
+        cluster.targets = disks.allocations
+
+    cluster = ClusterWithDisks(lambda *_: Completed(111, b"no space left", b"") if cluster.killed else None)
+    cluster.impair_disks = fill
+    with hiding(["space"]):
+        result = run(cluster, SET, KILL.replace("kill", "full-disk") + KILL.replace("100ms", "150ms"))
+    assert "may have refused no write" not in claim_of(result, "exercised").summary
+    assert "space" not in str(history(tmp_path))
+
+
+@pytest.mark.parametrize("operation", ["ready", "append"])
+def test_secret_word_does_not_hide_progress(run, tmp_path, operation):
+    cluster = after_heal(operation, Completed(111, b"", b"still loading"), until_s=15)
+    with hiding(["loading"]):
+        result = run(cluster, SET, KILL)
+    assert result.verdict == "pass", result.reasons
+    assert "loading" not in f"{result} {history(tmp_path)}"
 
 
 def test_run_is_refused_if_a_node_may_discard_an_empty_dir(run, tmp_path):
@@ -1640,8 +1450,6 @@ def test_exports_are_about_the_system_and_its_faults(run, tmp_path):
     assert "skerry/" not in (tmp_path / "junit.xml").read_text()
 
 
-LOCK = 'model = "lock"\nlease = "100ms"\nhold = "150ms"\nacquire = "acquire"\nrenew = "renew"\nrelease = "release"'
-QUEUE = 'model = "queue"\ndelivery = "exactly-once"\nenqueue = "append"\ndequeue = "pop"'
 CUSTOM = """model = "custom"
     custom.cas = {run = "echo", value = {id = {unique = true}, to = {one_of = ["ann"]}, n = [{between = [3, 3]}]}}
     custom.audit = {run = "all", read_only = true}
@@ -1649,31 +1457,6 @@ CUSTOM = """model = "custom"
     [expect]
     check = "true"
 """
-
-
-class Services(Cluster):
-    """Adds a fenced lock and a queue."""
-
-    holder, resource, expires_s, lease_s = "", "", 0, 0.1
-
-    def perform(self, operation, env):
-        output, holder = "", self.holder if now_s() < self.expires_s else ""
-        if operation in ("acquire", "renew", "use") and holder != ("" if operation == "acquire" else env["VALUE"]):
-            return REFUSED
-        match operation:
-            case "acquire" | "renew":
-                self.holder, self.expires_s = env["VALUE"], now_s() + self.lease_s
-            case "release" if holder == env["VALUE"]:
-                self.holder = ""
-            case "use":
-                output, self.resource = self.resource, env["VALUE"]
-            case "pop":
-                output = self.entries.pop(0) if self.entries else ""
-            case "echo":
-                output = f'[{env["VALUE"]}, "{env["VALUE_TO"]}"]'
-            case _:
-                return super().perform(operation, env)
-        return Completed(0, output.encode(), b"")
 
 
 @pytest.mark.parametrize("table", [LOCK, LOCK + '\nuse = "use"', QUEUE])
@@ -1937,34 +1720,6 @@ def test_consumer_error_on_an_empty_queue_is_not_a_violation(run):
     result = run(cluster, QUEUE)
     assert result.verdict == "unknown"
     assert "no dequeue found the queue empty" in result.reasons[0]
-
-
-ACKED = QUEUE.replace("exactly-once", "at-least-once") + '\nack = "ack"'
-UNKNOWN = Completed(1, b"", b"")
-
-
-class Broker(Cluster):
-    """A queue for each key, which redelivers after 30 s. `route` maps a key to a queue, or to None to refuse it."""
-
-    def __init__(self, hook=lambda allocation, operation: None, route=lambda operation, key: key):
-        super().__init__(hook)
-        self.route = route
-        self.queues = defaultdict(dict)
-
-    def perform(self, operation, env):
-        if operation == "ready":
-            return EMPTY
-        if (name := self.route(operation, env["KEY"])) is None:
-            return REFUSED
-        visible_s = self.queues[name]
-        if operation == "append":
-            visible_s[env["VALUE"]] = 0
-        elif operation == "ack":
-            visible_s.pop(env["VALUE"], None)
-        elif message := next((message for message in visible_s if visible_s[message] <= now_s()), None):
-            visible_s[message] = now_s() + 30
-            return UNKNOWN if self.killed else Completed(0, message.encode(), b"")
-        return EMPTY
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,65 @@
+"""Run a whole scenario against a fake cluster, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+
+from chaos.backends.protocols import (
+    LiveBackend,
+)
+from chaos.scenario.runner import Run, evaluate_run
+from chaos.scenario.schema import parse_scenario
+from chaos.system import experiment
+from chaos.trace.reader import read_trace
+from chaos.verdict.stalls import now_s
+from cluster.telemetry.trace import file_tracer
+from tests.support.fakes.system import (
+    REGISTER,
+)
+from tests.support.virtual_loop import run_virtually
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch):
+    monkeypatch.setattr(experiment, "STABLE_S", 0)  # so that each deadline starts when the load ends
+    (tmp_path / "db.yaml").write_text("name: db\nreplicas: 2\ncommand: [db]")
+
+    async def run(cluster, table=REGISTER, rest="", *, per="job:db", seed=0, system="", stall=0, duration="400ms"):
+        cluster.task = asyncio.current_task()
+        text = f"""
+            name = "own"
+            seed = {seed}
+            duration = "{duration}"
+            cluster = {{replicas = 1, agents = 1}}
+            system = {{files = ["db.yaml"], ready = "ready", timeout = "5s"{system}}}
+            [clients]
+            per = "{per}"
+            rate = "100/s"
+            timeout = "50ms"
+            {table}
+            {rest}"""
+        if not table:  # neither clients nor a readiness check
+            text = text.partition("[clients]")[0].replace('ready = "ready", ', "") + rest
+        scenario = parse_scenario(text, str(tmp_path / "own.toml"))
+        clock = SimpleNamespace(now_ns=lambda: int(now_s() * 1e9), wall_ns=lambda: int((1000 + now_s()) * 1e9))
+        tracer = cluster.tracer = file_tracer("client", tmp_path / "trace", clock, incarnation="00000001", meta={})
+        execution = Run(
+            scenario, LiveBackend("proxy", cluster, cluster, cluster, tracer, workloads=cluster), "c1", Random(1)
+        )
+        execution.stalls.record(0, 0)
+        execution.stalls.record(1000, 1000 * stall)
+        try:
+            await execution.execute(cluster.interruption)
+        finally:
+            tracer.close()
+            assert cluster.writes[-len(cluster.removals) :] == ([] if execution.disturbance else cluster.removals)
+            assert not cluster.programs
+            assert not cluster.killed
+        execution.system.export(tmp_path)
+        return evaluate_run(scenario, read_trace(tmp_path / "trace"), execution, "")
+
+    return lambda *arguments, **options: run_virtually(run(*arguments, **options))
