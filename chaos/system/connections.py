@@ -228,4 +228,6 @@ class Connection:
         # Without the ID, one extra line would make every later operation appear to end before it had begun.
         if response.id != request.id:
             return _defective(f"answered request {request.id} with the id {response.id}")
+        if response.error == "timeout":  # the lock checker reads this code, so a secret must not hide it yet
+            return Outcome(response.type, value, response.error)
         return Outcome(response.type, value, excerpt(response.error.encode()) if response.error else "")

@@ -13,7 +13,7 @@ from chaos.system.pool import DEFECTS_MAX, PROBE_RETRY_S, READ_ATTEMPTS, ClientP
 from chaos.system.waiting import Obstacle, Wait, is_set_within
 from chaos.trace.members import member_name
 from chaos.verdict.stalls import StallMeter, now_s
-from chaos.verdict.success_rates import LARGE_SAMPLE, RUN_MIN, Baseline, Tally, baselines, since_first_success
+from chaos.verdict.success_rates import DISTINCT, LARGE_SAMPLE, RUN_MIN, Baseline, Tally, baselines, since_first_success
 
 OVERTIME_S: Final = 60.0
 """The limit on the last sample, which begins at the deadline. Earlier failures may have been part of the recovery."""
@@ -223,7 +223,9 @@ class ReliabilityCheck:
         """Repeat an operation on one key until it works as well as before. Otherwise, return why it does not."""
         if not self._baselines.get(probe.function):
             return None
-        pool, baseline = self._pool, self._key_baseline(probe)
+        pool, own, lowest = self._pool, self._key_tally_before(probe), self._baselines[probe.function][-1]
+        # A key has had few operations, so it gets the members' lowest baseline unless it did worse than that.
+        baseline = Baseline(own.cautious_rate, own) if own.cautious_rate < lowest.rate else lowest
         if not baseline.tally.successes:
             return None
         began_s, overtime_began_s = now_s(), math.inf
@@ -243,23 +245,21 @@ class ReliabilityCheck:
             is_final = last.total >= LARGE_SAMPLE or now_s() >= overtime_began_s + OVERTIME_S
             if is_final and baseline.is_comparable(last):
                 break
-            is_missed = baseline.is_missed(last)
+            # The other keys do not show that this one ever worked better.
+            is_missed = baseline.is_missed(last) and own.chance_of(last) <= DISTINCT
             if is_final or (is_missed and last.total >= LAST_SAMPLE_MIN):
                 excuse = self._excuse(probe.function, baseline, samples, overtime_began_s) if is_missed else _CHANCE
                 text = f"{probe.function} succeeded {baseline.tally} times before the faults, and now {last} times"
                 return Obstacle(f"{text} on one key: {self._wait.obstacle.text}", excuse, process.allocation)
         return None
 
-    def _key_baseline(self, probe: KeyProbe) -> Baseline:
-        """A key has had few operations, so it gets the members' lowest baseline unless it did worse than that."""
-        lowest = self._baselines[probe.function][-1]
+    def _key_tally_before(self, probe: KeyProbe) -> Tally:
         outcomes = []
         for samples in self._pool.samples[probe.function].values():
             before = [sample for sample in samples if sample.ended_s < self._first_fault_s]
             while_serving = itertools.dropwhile(lambda sample: sample.failure, before)
             outcomes += [sample.failure is None for sample in while_serving if sample.key == probe.key]
-        own = Tally.of(outcomes)
-        return Baseline(own.cautious_rate, own) if own.cautious_rate < lowest.rate else lowest
+        return Tally.of(outcomes)
 
     def _has_key_recovered(self, probe: KeyProbe, baseline: Baseline, probed_since_s: float) -> bool:
         for since_s, needed in ((self._began_s, KEY_RUN_MIN), (probed_since_s, RUN_MIN)):
