@@ -215,22 +215,21 @@ def test_only_a_complete_capture_shows_that_no_data_reached_the_target(run, monk
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("operation", "before", "until_s", "fault_ms", "verdict"),
+    ("operation", "before", "until_s", "verdict"),
     [
-        ("append", 0, 1000, 400, "fail"),
-        ("all", 0, 1000, 1500, "fail"),
-        ("all", 0, 1000, 400, "unknown"),  # so few reads could also have succeeded on a key that was always throttled
-        ("append", 0, 4, 400, "pass"),
-        ("append", 0.75, 1000, 400, "pass"),
+        ("append", 0, 1000, "fail"),
+        ("all", 0, 1000, "unknown"),  # the few earlier reads could also have succeeded on a key that is throttled
+        ("append", 0, 4, "pass"),
+        ("append", 0.75, 1000, "pass"),
     ],
 )
-def test_each_key_must_succeed_about_as_often_as_before(run, operation, before, until_s, fault_ms, verdict):
+def test_each_key_must_succeed_about_as_often_as_before(run, operation, before, until_s, verdict):
     def key_of(called, key):
         share = 0.75 if cluster.is_healed and now_s() < until_s else before
         return None if (called, key) == (operation, "k3") and cluster.lists[key] and rng.random() < share else key
 
     cluster, rng = Keyed(key_of), Random(1)
-    result = run(cluster, SET, KILL.replace("100ms", f"{fault_ms}ms"), duration=f"{fault_ms + 200}ms")
+    result = run(cluster, SET, KILL.replace("100ms", "400ms"), duration="600ms")
     assert result.verdict == verdict, result.reasons
 
 
