@@ -59,12 +59,12 @@ def _holders(trace: Trace) -> dict[str, list[Attempt]]:
     """Return the attempts that ran with each address."""
     holders: dict[str, list[Attempt]] = {}
     known: dict[tuple[str, str, int], str] = {}
+    address_at: dict[Event, str] = {}
+    # An attempt that resumes after a migration does not repeat its address. It can get another one after a wipe.
     for event in trace.kind("run"):
-        if address := event.text("address"):
-            known[event.n, event.text("allocation"), event.number("epoch")] = address
+        key = event.n, event.text("allocation"), event.number("epoch")
+        address_at[event] = known[key] = event.text("address") or known.get(key, "")
     for attempt in all_attempts(trace):
-        # An attempt that resumes after a migration does not repeat its address.
-        address = attempt.started.text("address") or known.get((attempt.node, attempt.allocation, attempt.epoch), "")
-        if address:
+        if address := address_at[attempt.started]:
             holders.setdefault(address, []).append(attempt)
     return holders

@@ -16,6 +16,7 @@ from chaos.report.story.summary import explain_trace
 from chaos.trace.events import Event, Trace, trace_of
 from cluster.trace_codes import NoteCode
 from scheduler.model.provisional import PROVISIONAL_BASE
+from scheduler.state.apply.clock_steps import HLC_COUNTER_BITS
 from tests.support.budget import sample
 from tests.support.traces.builder import ALL, Line, TraceBuilder
 from tests.support.traces.forgeries import FORGERIES as OLDER
@@ -1193,6 +1194,24 @@ def test_subnet_and_addresses_of_a_removed_node_may_be_used_again() -> None:
     made.append_and_commit(ALL, [("node", {"do": "register", "node": "a9", "subnet": "10.192.7.0/24"})])
     address_used_on_two_nodes(made)
     assert (finding(made, "unique-subnets").ok, finding(made, "unique-addresses").ok) == (True, True)
+
+
+@pytest.mark.parametrize(("before", "after", "is_unique"), [(".3", ".2", True), (".2", ".3", False)])
+def test_migrated_attempt_is_judged_by_the_address_that_it_had_then(before: str, after: str, is_unique: bool) -> None:
+    """A node that lost its disk starts the same attempt again, with another address."""
+    made = full_run()
+    line = first(made, "run", "a1", do="began")
+    for job, fields in (
+        ("neighbour", {"do": "began", "address": "10.192.99.2"}),
+        ("moved", {"do": "began", "address": f"10.192.99{before}", "migration": "incoming"}),
+        ("moved", {"do": "switched", "migration": "resuming"}),
+        ("neighbour", {"do": "emptied"}),
+        ("moved", {"do": "emptied"}),
+        ("moved", {"do": "began", "address": f"10.192.99{after}"}),
+    ):
+        later = {"hlc": line["hlc"] + (1 << HLC_COUNTER_BITS), "t": line["t"] + 0.001}
+        line = made.insert("a1", "run", later, allocation=f"default/{job}.0", epoch=99, pid=1, **fields)
+    assert finding(made, "unique-addresses").ok is is_unique
 
 
 def test_deadline_counts_from_the_latest_start() -> None:
