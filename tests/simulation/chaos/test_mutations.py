@@ -312,6 +312,7 @@ def test_follower_read_without_a_round_is_caught_in_a_minority_of_five(tmp_path:
 @pytest.mark.slow
 def test_observer_that_confirms_a_read_is_caught(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("chaos.scenario.settings.RESERVED", ())
+    monkeypatch.setattr("chaos.scenario.settings.TUNING", {"replica.observers", "raft.election_timeout_ms"})
     # The old leader has most of the replicas on its side, but no other voter.
     text = """
         duration = "4s"
