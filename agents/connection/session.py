@@ -356,7 +356,7 @@ class Session:
             confirm_timeout_s += self._extra_s
             silent_s = self._silent_s()
             if silent_s > confirm_timeout_s + self._latency_ns / 1e9:
-                raise SessionLost(f"{self._replica} confirmed no heartbeat for {silent_s:.1f} s")
+                raise SessionLost(f"{self._replica} confirmed no heartbeat for {silent_s:.1f} s", is_silent=True)
             self._check_conditions()
             heartbeat = self._handler.next_heartbeat()
             now_ns = self._sent_ns[heartbeat.number] = self._handler.now_ns()
@@ -576,7 +576,7 @@ async def _upgrade(client: Client, address: str, token: str, path: str, timeout_
     except DialRefused as error:
         raise _upgrade_error(address, error) from None
     except TimeoutError:
-        raise SessionLost(f"{address} did not answer within {timeout_s} s") from None
+        raise SessionLost(f"{address} did not answer within {timeout_s} s", is_silent=True) from None
     except ConnectionError as error:
         raise SessionLost(f"{address} cannot be reached: {error}") from None
 
@@ -628,6 +628,7 @@ class ReplicaRotation:
         self._failures = 0
         self._rejections = 0
         self._ever_accepted = False
+        self._silent_address = ""
         self._index_of: dict[str, int] = {}
         """Replica ID -> index of its address in `_replicas`."""
 
@@ -677,7 +678,11 @@ class ReplicaRotation:
 
     def confirmed(self) -> None:
         """Reset the backoff after a confirmed heartbeat."""
-        self._failures = 0
+        self._failures, self._silent_address = 0, ""
+
+    def timed_out(self) -> None:
+        """Record that the current replica did not answer. Call it before `failed`."""
+        self._silent_address = self.address
 
     def restart_at(self, address: str) -> None:
         """Dial `address` next, and reset the backoff."""
@@ -700,6 +705,9 @@ class ReplicaRotation:
             self._index += self._rng.below(len(self._replicas) - 1)
         backoff_s = self._advance(fatal=fatal)
         if self.spread_s and not is_first and lease_left_s > 0:
+            if retry_after_s and self.address == self._silent_address:
+                # The others are only busy. Another timeout here would use up much of the lease.
+                self._index = (self._index + 1) % len(self._replicas)
             return self._retry_within_lease_s(lease_left_s, retry_after_s)
         spread_s = self.spread_s if is_first and interval_left is None else self.spread_s / RETRY_SPREAD_DIVISOR
         turn_s = (interval_left or 0.0) * (self.spread_s - spread_s)
@@ -842,6 +850,8 @@ class Dialer:
                 log.info("reconnecting", replica=owner, address=address, why=error.message)
                 return self._rotation.redirected(owner, str(error.details.get("owner_address", "")))
             log.warning("session lost" if session else "replica unreachable", address=address, why=error.message)
+            if error.details.get("is_silent"):
+                self._rotation.timed_out()
             return self._rotation.failed(
                 fatal=False,
                 retry_after_s=error.details.get("retry_after_s", 0),

@@ -13,16 +13,11 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from http import HTTPStatus
-from typing import ClassVar, Self, cast
+from typing import Self, cast
 
 from cluster.net.interfaces import ChannelClosed, DialFailed, DialRefused
 from cluster.net.tcp import describe_error, split_address
 
-DIALS_MAX = 128
-"""Concurrent dials of one process. A further dial fails at once, and its node backs off as usual.
-
-Thousands of concurrent TLS handshakes would all time out inside this process, and delay the other nodes' heartbeats.
-"""
 _BINARY, _CLOSE, _MASKED = 0x82, 0x88, 0x80
 _LENGTH_BYTES = {126: 2, 127: 8}
 _ZERO_MASK = bytes(4)
@@ -174,12 +169,12 @@ class BareNetwork:
 
     Attributes:
         tls: The context of new connections, or None for clear text.
+        on_dialed: Called when a dial has succeeded or failed.
     """
-
-    _dials: ClassVar[int] = 0
 
     def __init__(self, intercept: Callable[[bytes], bool] = lambda _: False) -> None:
         self.tls: ssl.SSLContext | None = None
+        self.on_dialed: Callable[[], None] = lambda: None
         self._intercept = intercept
 
     @asynccontextmanager
@@ -189,13 +184,10 @@ class BareNetwork:
 
     async def dial(self, address: str, path: str, *, headers: Mapping[str, str], **_: object) -> BareChannel:
         """Open a WebSocket to ``host:port``; raises DialRefused or another ConnectionError."""
-        if BareNetwork._dials >= DIALS_MAX:
-            raise DialFailed("the simulator has too many dials in progress")
-        BareNetwork._dials += 1
         try:
             return await self._open(address, path, headers)
         finally:
-            BareNetwork._dials -= 1
+            self.on_dialed()
 
     async def _open(self, address: str, path: str, headers: Mapping[str, str]) -> BareChannel:
         channel = TlsChannel(self._intercept, self.tls) if self.tls else BareChannel(self._intercept)

@@ -476,7 +476,7 @@ class LinksSection(_Section, frozen=True):
     ] = 2 << 20
     admissions_per_s: Annotated[
         int, Meta(ge=1, le=100_000, description="limit on the agent sessions that one replica opens per second")
-    ] = 100
+    ] = 200
     requests_max: Annotated[int, Meta(ge=1, le=100_000, description="limit on concurrent requests from peers")] = 256
     ping_ms: Annotated[int, Meta(ge=50, le=1_000, description="interval between pings")] = 250
     routes: Annotated[

@@ -11,7 +11,8 @@ from types import SimpleNamespace
 import pytest
 
 from agents.connection.session import Dialer
-from cluster.net.interfaces import ChannelClosed, DialRefused
+from cluster.config.settings import LinksSection
+from cluster.net.interfaces import ChannelClosed, DialFailed, DialRefused
 from cluster.runtime.rng import SeededRng
 from scheduler.model import agent_protocol as protocol
 from scheduler.protocols import NoTrace
@@ -62,7 +63,9 @@ class Node:
 
     def __init__(self, heartbeat_ms: int, seed: int) -> None:
         self._heartbeat_ms = heartbeat_ms
-        self.admits = lambda: True
+        self.admits = lambda address: True
+        self.silent_address = ""
+        self.dialed: list[str] = []
         self.channels: list[ReplicaChannel] = []
         self.renewals: list[tuple[float, float]] = []
         """When each renewal was sent, and when it was confirmed."""
@@ -82,8 +85,11 @@ class Node:
         self._dialer = Dialer(("n1:1", "n2:1", "n3:1"), "", handler, NoTrace(), SeededRng(seed), network)
         self._task = asyncio.create_task(self._dialer.run(heartbeat_s=1.0, confirm_timeout_s=0.0))
 
-    async def dial(self, *_: object, **__: object) -> ReplicaChannel:
-        if not self.admits():
+    async def dial(self, address: str, *_: object, **__: object) -> ReplicaChannel:
+        self.dialed.append(address)
+        if address == self.silent_address:
+            await asyncio.Event().wait()
+        if not self.admits(address):
             raise DialRefused(429, {"Retry-After": "10"})
         self.channels.append(ReplicaChannel(self._heartbeat_ms))
         return self.channels[-1]
@@ -142,7 +148,7 @@ def test_nodes_of_a_dead_replica_do_not_dial_at_once() -> None:
 def test_nodes_whose_leases_end_first_get_the_turns_of_busy_replicas() -> None:
     admitted = Counter[int]()
 
-    def admits() -> bool:
+    def admits(address: str) -> bool:
         admitted[int(now_s())] += 1
         return admitted[int(now_s())] <= 5
 
@@ -156,6 +162,48 @@ def test_nodes_whose_leases_end_first_get_the_turns_of_busy_replicas() -> None:
         return min(node.least_lease_left_s() for node in nodes)
 
     assert run_virtually(main()) > 0
+
+
+@pytest.mark.parametrize("fault", ["dies", "goes silent"])
+def test_default_admission_rate_covers_a_replica_that_had_all_10000_nodes(fault: str) -> None:
+    """Crashes in quick succession, or a partition, can leave every session on one replica."""
+    scale, admitted = 50, Counter[tuple[str, int]]()
+
+    def admits(address: str) -> bool:
+        if address == "n1:1":
+            raise DialFailed("connection refused")
+        admitted[address, int(now_s())] += 1
+        return admitted[address, int(now_s())] <= LinksSection().admissions_per_s // scale
+
+    async def main() -> float:
+        nodes = [Node(SPARSE_MS, seed) for seed in range(10_000 // scale)]
+        for node in nodes:
+            node.admits = lambda address: address == "n1:1"
+        await asyncio.sleep(60)
+        for node in nodes:
+            node.admits = admits
+            if fault == "dies":
+                await node.channels[0].close()
+            else:
+                node.channels[0].is_silent, node.silent_address = True, "n1:1"
+        await asyncio.sleep(70)
+        return min(node.least_lease_left_s() for node in nodes)
+
+    assert run_virtually(main()) > 7, "an election may come first"
+
+
+def test_node_that_busy_replicas_refuse_avoids_a_silent_one_until_its_lease_ends() -> None:
+    async def main() -> None:
+        node = Node(SPARSE_MS, seed=1)
+        await asyncio.sleep(30)
+        node.channels[0].is_silent, node.silent_address = True, node.dialed.pop()
+        node.admits = lambda address: False
+        await asyncio.sleep(node.renewals[-1][0] + LEASE_MS / 1000 - now_s())
+        assert len(node.dialed) > 3 and node.silent_address not in node.dialed
+        await asyncio.sleep(40)
+        assert node.silent_address in node.dialed
+
+    run_virtually(main())
 
 
 @pytest.mark.parametrize(("heartbeat_ms", "interval_s"), [(0, 1), (NORMAL_MS, 10), (SPARSE_MS, 20), (LEASE_MS, 20)])
