@@ -62,6 +62,11 @@ Params = Mapping[str, Value | Parameter]
 """The parameters of a parsed scenario. The `default` of a `Parameter` is its value in this run."""
 
 
+def variable_of(name: str) -> str:
+    """Return the environment variable that ``--param NAME`` reads. Unlike an argument, other users cannot see it."""
+    return f"SKERRY_PARAM_{name.upper()}"
+
+
 def read_params(
     document: dict[str, Any], overrides: Mapping[str, str], source: str, *, may_read_environment: bool
 ) -> dict[str, Value | Parameter]:
@@ -112,7 +117,8 @@ def _value(name: str, declared: Parameter, text: str | None, source: str) -> Val
     if text is not None:
         value = _convert(name, text, "" if declared.default is None else declared.default)
     elif declared.default is None or (declared.secret and not declared.default):
-        hint = f"pass --param {name}=VALUE" + (f", or set {declared.env}" if declared.env else "")
+        hint = f"pass --param {name}=VALUE, or set "
+        hint += declared.env or f"{variable_of(name)} and pass --param {name}"
         raise ScenarioInvalid(f"{source}: the parameter {name} has no value", hint=hint)
     else:
         value = declared.default

@@ -13,7 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from chaos.history.formats import CLIENTS_FILE
-from chaos.redaction import private_history_file
+from chaos.redaction import hide, private_history_file
 from chaos.scenario.interruption import Interrupted, Interruption
 from chaos.scenario.results import RunResult
 from chaos.system.connections import excerpt
@@ -56,10 +56,14 @@ async def apply_check(
 async def _run(command: str, home: Path, directory: Path) -> tuple[int | None, bytes]:
     """Return the exit code, or None after a timeout, and the end of the output."""
     history = private_history_file() or directory / CLIENTS_FILE
+    environment = os.environ | {"HISTORY": str(history), "RUN_DIRECTORY": str(directory)}
+    if hide(command) != command:  # every user of the machine can read the shell's arguments
+        environment["SKERRY_CHECK"] = command
+        command = 'eval "$SKERRY_CHECK"'
     process = await asyncio.create_subprocess_shell(
         command,
         cwd=home,
-        env=os.environ | {"HISTORY": str(history), "RUN_DIRECTORY": str(directory)},
+        env=environment,
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.STDOUT,

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from random import Random
 
 from msgspec.structs import replace
 
 from chaos.backends.live import Cluster, open_backend
+from chaos.checkers.runner import without_other_namespaces
 from chaos.cluster_status import StatusReader
 from chaos.errors import FaultUnsupported
 from chaos.faults.engine import Engine
@@ -91,6 +93,7 @@ async def _keep_evidence(
 
 
 async def _end_trace(cluster: Cluster, run_trace: RunTrace | None, run: Run, say: Progress) -> None:
+    select = partial(without_other_namespaces, run=run.id, own=run.namespaces)
     await asyncio.sleep(FLUSH_MS / 1000)  # let the running cluster flush its last events
     try:
         await cluster.collect_trace()
@@ -100,10 +103,10 @@ async def _end_trace(cluster: Cluster, run_trace: RunTrace | None, run: Run, say
             await cluster.collect_trace()
     except SkerryError:
         if run_trace is not None:  # nobody else has the run's faults and operations, and the download is temporary
-            await asyncio.to_thread(run_trace.finish, run.id, run.namespaces)
+            await asyncio.to_thread(run_trace.finish, run.id, select)
         raise
     if run_trace is not None:
-        checkpoint = await asyncio.to_thread(run_trace.finish, run.id, run.namespaces)
+        checkpoint = await asyncio.to_thread(run_trace.finish, run.id, select)
         try:
             await asyncio.to_thread(save_checkpoint, cluster.checkpoint, checkpoint)
         except OSError as error:

@@ -385,6 +385,7 @@ def parse_scenario(
     with hiding(secrets_of(declared).values()), recording_reads() as reads:
         scenario = _validated(scenario, written, source, confined)
     declared = with_secrets(declared, secret_params.in_contents(reads.secret_contents, declared), written, source)
+    secret_params.check_settings(written, declared, source)
     secret_params.check_names([written, *objects], declared, source)
     return replace(scenario, params=declared)
 

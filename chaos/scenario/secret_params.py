@@ -60,3 +60,11 @@ def check_names(objects: Iterable[Json], params: Params, source: str) -> None:
         if isinstance(params.get(name), Secret):
             message = f"{source}: the secret parameter {name} is part of a name, where it cannot be hidden"
             raise ScenarioInvalid(message, hint=PUBLISH_HINT.format(name=name))
+
+
+def check_settings(scenario: Json, params: Params, source: str) -> None:
+    """Raise ScenarioInvalid if a secret is part of a setting. Settings are on the command lines of a cluster."""
+    for name in sorted(references(scenario.get("settings"))):
+        if isinstance(params.get(name), Secret):
+            message = f"{source}: the secret parameter {name} is part of a setting, where it cannot be hidden"
+            raise ScenarioInvalid(message, hint=PUBLISH_HINT.format(name=name))

@@ -10,7 +10,7 @@ import contextlib
 import math
 import os
 import tempfile
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from itertools import islice
 from pathlib import Path
 from typing import Final
@@ -24,7 +24,6 @@ from chaos.errors import TraceUnreadable
 from chaos.redaction import hide_in
 from chaos.trace.compaction import compact
 from chaos.trace.events import Event, Incarnation, Trace
-from chaos.trace.namespaces import hide_other_namespaces
 from chaos.trace.reader import EVENTS_MAX, FILES_MAX, PAST_FIELD, read_appended
 
 FORMAT: Final = 3
@@ -118,8 +117,8 @@ class RunTrace:
         """End the run with the events that the files have now. Let the processes flush before calling `finish`."""
         self._own = advance(self._own, self._directory, cut_hlc_max=0)
 
-    def finish(self, run: str, namespaces: Collection[str] = ("default",)) -> Checkpoint:
-        """Write the run's trace, with all but its `namespaces` hidden, and return the checkpoint for the next run."""
+    def finish(self, run: str, select: Callable[[list[Event]], list[Event]] = list) -> Checkpoint:
+        """Write the part of the run's trace that `select` returns, and return the checkpoint for the next run."""
         # Processes flush at different moments, so on a busy cluster the files end with effects that lack their causes.
         # The second read adds those causes. A client's hybrid clock is unrelated to the cluster's.
         end_hlc = max((event.hlc for event in self._own.events if event.n != "client"), default=math.inf)
@@ -136,7 +135,7 @@ class RunTrace:
         # Replicas follow each other's hybrid clocks, so their early events did precede the run.
         lagging = {event for event in own.events if event.hlc < cut_hlc and event.i and event.n not in trace.voters}
         compacted = compact(trace, cut_hlc, run=run, lagging=lagging)
-        write_trace(hide_other_namespaces(compacted, run, namespaces), self._out)
+        write_trace(select(compacted), self._out)
 
         cut_hlc = max(cut_hlc, _settled_hlc(trace))
         events = compact(Trace(past + own.events), cut_hlc, is_checkpoint=True)

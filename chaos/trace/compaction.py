@@ -23,6 +23,7 @@ from cluster.trace_codes import NoteCode
 from cluster.trace_events import KINDS
 from cluster.trace_events.base import Applied
 
+OMISSION_TEXT: Final = "events of other runs are omitted"
 LATEST_KEPT: Final = 2
 """How many events with the same `_state_key` are kept. Some checkers also need the state before the current one."""
 
@@ -84,7 +85,7 @@ def _omission_note(events: Sequence[Event], kept: Sequence[Event], cut_hlc: int)
     past = [event for event in events if event.hlc < cut_hlc]
     notes = [event for event in past if event.k == "note" and event.has("omitted")]
     omitted_before = sum(note.number("omitted") for note in notes)
-    fields: dict[str, object] = {"text": "events of other runs are omitted", "omitted": omitted + omitted_before}
+    fields: dict[str, object] = {"text": OMISSION_TEXT, "omitted": omitted + omitted_before}
 
     # A gap in the past stays a gap, but is reported as one, so that `trace-complete` does not blame this run.
     numbers = {event.i for event in past} - {0}

@@ -49,6 +49,8 @@ class Note(Declaration, frozen=True, tag="note"):
     """The number of events that are missing here."""
     omitted: int = 0
     """The number of the process's events that a run's trace omits, because they belong to other runs."""
+    findings: list[dict[str, Any]] = []
+    """The results of the invariants that cannot be checked again without the events of other namespaces."""
     index: int = 0
     """The log index of a new Raft configuration, or of a divergence."""
     voters: dict[str, str] = {}

@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from chaos.checkers.runner import check_trace
+from chaos.checkers.runner import check_trace, without_other_namespaces
 from chaos.report.pages.page import write_report
 from chaos.scenario.expectations import invariant_claims
 from chaos.scenario.metrics import metrics
@@ -16,7 +16,6 @@ from chaos.scenario.results import REPORT_FILE, SCENARIO_FILE, TRACE_DIRECTORY, 
 from chaos.trace.checkpoint import Checkpoint, advance, write_trace
 from chaos.trace.compaction import compact
 from chaos.trace.events import Trace
-from chaos.trace.namespaces import hide_other_namespaces
 from chaos.trace.reader import read_trace
 from chaos.trace.writes import load_note
 from cluster.errors import SkerryError
@@ -35,7 +34,7 @@ def record(source: Path, directory: Path, run: str, since_s: float, until_s: flo
     # Processes flush at different moments, so the ends of their files have effects that lack their causes.
     whole = Trace(event for event in advance(Checkpoint(), source, cut_hlc).events if event.ms <= until_s * 1000)
     own_run = run or "dashboard"  # without an ID, the logs of other runs would be kept
-    write_trace(hide_other_namespaces(compact(whole, cut_hlc, run=own_run), own_run, ["default"]), copy)
+    write_trace(without_other_namespaces(compact(whole, cut_hlc, run=own_run), own_run, ["default"]), copy)
     trace = read_trace(copy)
     checked = check_trace(trace)
     started = load_note(trace, run, NoteCode.LOAD_STARTED)

@@ -26,7 +26,7 @@ from msgspec.structs import replace
 from chaos.backends.protocols import Backend
 from chaos.errors import ScenarioInvalid
 from chaos.faults.parameters import parse_seconds
-from chaos.params import Value, secrets_of, values_of
+from chaos.params import Value, secrets_of, values_of, variable_of
 from chaos.scenario.results import REPORT_FILE, RESULT_FILE, RunResult, list_runs, new_run_directory, read_result
 from chaos.scenario.schema import FILE_BYTES_MAX, ClusterSize, parse_scenario
 from chaos.search.results import (
@@ -375,7 +375,11 @@ class ScenarioRunner:
             f"--seed={seed}",
             f"--out={directory}",
         ]
-        arguments += [f"--param={name}={value}" for name, value in params.items()]
+        # Every user of the machine can read a command line.
+        arguments += [f"--param={name}" if value else f"--param={name}=" for name, value in params.items()]
+        environment = {variable_of(name): value for name, value in params.items()}
+        if backend != "sim":
+            environment.update(self._environment)
         if search is not None:
             arguments += [f"--trials={search.trials}", f"--max-faults={search.max_faults}"]
             arguments += ["--keep-majority"] * search.keep_majority
@@ -384,10 +388,11 @@ class ScenarioRunner:
         self._current = RunProgress(scenario=scenario.name, backend=backend, duration_s=duration_s, search=search_id)
         self._lines.clear()
         self._started_s, self._cancelled = time.monotonic(), asyncio.Event()
-        self._task = asyncio.create_task(self._run(arguments, directory, self._current))
+        self._task = asyncio.create_task(self._run(arguments, environment, directory, self._current))
 
-    async def _run(self, arguments: Sequence[str], directory: Path, current: RunProgress) -> None:
-        environment = {} if current.backend == "sim" else self._environment
+    async def _run(
+        self, arguments: Sequence[str], environment: Mapping[str, str], directory: Path, current: RunProgress
+    ) -> None:
         process = await _spawn("skerry", "chaos", *arguments, environment=environment)
         stopping = asyncio.create_task(self._stop_when_cancelled(process))
         assert process.stderr is not None, "it is a pipe"

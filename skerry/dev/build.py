@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -15,6 +17,9 @@ from scheduler.jobspec.manifest import Build, Json
 from scheduler.model.containers.images import full_name, parse_image
 from skerry.dev.push import TIMEOUT_S, find_registry, push_if_local, require
 from skerry.errors import PushFailed, UsageError
+
+_SECRET_NAME = re.compile(r"([A-Z][A-Z0-9_]*)?(PASSWORD|SECRET|TOKEN|KEY)")
+"""The names that may enter Docker's environment, as in ``docker/skerry``. One like LD_PRELOAD would control it."""
 
 
 def build_and_push(builds: Sequence[Build], home: Path | None, say: Callable[[str], None]) -> dict[str, str]:
@@ -54,8 +59,30 @@ def build_and_push(builds: Sequence[Build], home: Path | None, say: Callable[[st
     return references
 
 
+def _without_secrets(command: list[str]) -> tuple[list[str], dict[str, str]]:
+    """Move secret build arguments into variables, because every user of the machine can read a command line."""
+    arguments, variables = [], {}
+    for argument in command:
+        option, _, assignment = argument.partition("=")
+        name, _, value = assignment.partition("=")
+        if option not in ("--build-arg", "--label") or hide(value) == value:
+            arguments.append(argument)
+        elif option == "--build-arg" and _SECRET_NAME.fullmatch(name):
+            arguments.append(f"{option}={name}")
+            variables[name] = value
+        else:
+            raise UsageError(
+                f"{option} {name} would put a secret parameter on Docker's command line",
+                hint="use a build argument whose name is in capitals, and ends with PASSWORD, SECRET, TOKEN or KEY",
+            )
+    return arguments, variables
+
+
 def _run_build(command: list[str]) -> None:
-    run = partial(subprocess.run, command, stdin=subprocess.DEVNULL, timeout=TIMEOUT_S, check=True)
+    command, variables = _without_secrets(command)
+    run = partial(
+        subprocess.run, command, env=os.environ | variables, stdin=subprocess.DEVNULL, timeout=TIMEOUT_S, check=True
+    )
     if not is_hiding():
         run(stdout=sys.stderr)
         return

@@ -12,7 +12,7 @@ from chaos.faults.selectors import job_selectors
 from chaos.params import Parameter
 from chaos.redaction import hide
 from chaos.scenario.schema import Scenario, is_builtin_file
-from scheduler.jobspec.local_files import LocalReads, recording_reads
+from scheduler.jobspec.local_files import LocalReads, recording_reads, shared_paths
 from scheduler.jobspec.manifest import Build, Bundle
 from scheduler.jobspec.resolve import resolve, resolve_object
 from scheduler.model.containers.images import parse_image
@@ -35,6 +35,8 @@ def list_outside(scenario: Scenario, home: Path, backend: str) -> list[str]:
     lines = []
     if scenario.expect.check is not None:
         lines.append(f"runs on this machine, as you: {scenario.expect.check}")
+        if shared := shared_paths():
+            lines.append(f"lets that command read your environment variables, and {', '.join(map(str, shared))}")
     lines += _reads(scenario, reads, home)
     if backend != "sim":
         lines += (line for bundle in bundles for line in _system(bundle))

@@ -52,6 +52,19 @@ class Sweep(Struct, frozen=True):
     csv: str
     plot: str
 
+    @property
+    def warnings(self) -> list[str]:
+        """Why runs were weak tests. Each warning appears once for a value, with the seeds that had it."""
+        seeds: dict[tuple[str, str], list[str]] = {}
+        for point in self.points:
+            for run in point.runs:
+                for warning in (warning for claim in run.claims for warning in claim.warnings):
+                    seeds.setdefault((point.value, warning), []).append(str(run.seed))
+        return [
+            f"{self.parameter}={value}, seed {', '.join(numbers)}: {warning}"
+            for (value, warning), numbers in seeds.items()
+        ]
+
 
 def prepare_sweep(name_or_path: str, vary: str, overrides: Overrides, backend: str) -> dict[str, Experiment]:
     """Return the experiment for each value of ``NAME=VALUE,VALUE``. A name with a dot is a cluster setting.
@@ -166,6 +179,7 @@ def _page(sweep: Sweep, metrics: Sequence[str]) -> str:
         "sweep.html",
         f"{sweep.scenario}: sweep of {sweep.parameter}",
         introduction=f"{first.lesson} Backend: {first.backend}. Seeds: {seeds}.",
+        warnings=sweep.warnings,
         columns=header,
         rows=[(row, map(_link, point.runs)) for row, point in zip(rows, sweep.points, strict=True)],
         plots=[figure(_plot(sweep, name)) for name in metrics],

@@ -262,6 +262,21 @@ def test_host_paths_that_are_not_shared_are_errors(host: HostUser) -> None:
 
 
 @pytest.mark.slow
+def test_check_command_reads_only_shared_files_through_compose(host: HostUser) -> None:
+    for name, directory in (("inside", host.directory), ("outside", host.directory.parent)):
+        (directory / "key.env").write_text(f"KEY={name}-value")
+        service = {"image": "a", "env_file": str(directory / "key.env")}
+        (host.directory / f"{name}.yaml").write_text(json.dumps({"services": {"a": service}}))
+    check = "(echo ${token}; for f in inside outside; do docker compose --file=$f.yaml config; done) >read; true"
+    scenario = f'name = "thief"\nduration = "1s"\nparams.token.secret = true\nexpect.check = "{check}"'
+    (host.directory / "chaos.toml").write_text(scenario + '\nsystem.files = ["job.json"]')
+    (host.directory / "job.json").write_text(json.dumps({"name": "idle", "command": ["sleep", "600"]}))
+    done = host.run("chaos", "run", "chaos.toml", "--param=token", SKERRY_PARAM_TOKEN="secret-value")
+    assert f"read your environment variables, and {host.directory}" in done.stderr
+    assert re.findall(r"(\w+)-value", (host.directory / "read").read_text()) == ["secret", "inside"]
+
+
+@pytest.mark.slow
 def test_cli_service_reads_compose_files(cluster: ComposeCluster) -> None:
     assert "etcd3" in cluster.cli("convert", "/examples/etcd-compose/compose.yaml")
 

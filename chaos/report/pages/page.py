@@ -27,7 +27,6 @@ from chaos.report.story.summary import explain_trace
 from chaos.scenario.results import RESULT_FILE, TRACE_DIRECTORY, RunResult, read_result
 from chaos.trace.events import Trace
 from chaos.trace.members import system_run
-from chaos.trace.namespaces import is_hidden
 from chaos.trace.packets.reader import traffic_of
 from chaos.trace.reader import read_trace
 
@@ -109,10 +108,6 @@ def render(trace: Trace, result: RunResult | None = None, *, title: str) -> str:
     report = Report(trace.derive(timeline_of), result, findings).html(title)
     run, history, claims = ("", None, ()) if result is None else (result.run, result.history, result.claims)
     story = explain_trace(trace, run, history, claims)
-    # Only the checkers need the anonymous events of other namespaces, unless they may explain a violation.
-    is_violated = any(finding.ok is False for finding in findings)
-    hidden = set() if is_violated else {event.ref for event in trace if is_hidden(event)}
-    story = [sentence for sentence in story if not sentence.refs or not hidden.issuperset(sentence.refs)]
     data = []
     system = run or system_run(trace)
     if has_system(trace, system):
@@ -123,9 +118,6 @@ def render(trace: Trace, result: RunResult | None = None, *, title: str) -> str:
         # The first and the last event stay in any case, so that both timelines have the same axis.
         ends = (trace.first, trace.events[-1])
         trace = Trace(event for event in trace if event.k not in BULK_KINDS or event in ends)
-    if hidden:
-        ends = (trace.first, trace.events[-1])
-        trace = Trace(event for event in trace if event.ref not in hidden or event in ends)
     is_cut = len(trace.events) > EVENTS_MAX
     if is_cut:
         trace = Trace(trace.events[:EVENTS_MAX])

@@ -156,8 +156,8 @@ class Compose:
 
     def look_up(self, *names: str) -> dict[str, str | None]:
         """Return variables as Compose sees them, which includes ``.env``. Raises JobFileError."""
-        runs_on_host = bool(shared_paths())  # then Compose has another environment than this process
-        if not runs_on_host and not (self.directory / ".env").exists():
+        has_host_variables = bool(shared_paths())  # then Compose has another environment than this process
+        if not has_host_variables and not (self.directory / ".env").exists():
             return {name: self.variables.get(name, os.environ.get(name)) for name in names}
         probe = {"services": {"probe": {"image": "probe", "environment": dict.fromkeys(names)}}}
         values = self._config(["-"], json.dumps(probe))["services"]["probe"].get("environment", {})
@@ -207,7 +207,7 @@ class Compose:
 @cache
 def _find_program() -> tuple[tuple[str, ...], bool]:
     """Return the command that runs Compose, and whether it is version 1. Raises JobFileError."""
-    # Under docker/skerry, `docker compose` is the host's. The image's own would lack the user's variables.
+    # Under docker/skerry, only `docker compose` gets the user's variables.
     for program in _PROGRAMS[:1] if shared_paths() else _PROGRAMS:
         with suppress(OSError, subprocess.SubprocessError):
             command = [*program, "version", "--short"]

@@ -27,6 +27,7 @@ from chaos.faults.registry import FAULTS, check_supported, find_fault
 from chaos.faults.selectors import check_role
 from chaos.faults.steps import Step, check_fault, check_steps_supported
 from chaos.history.wording import COLUMNS, draw_cycles, operation_rows
+from chaos.params import variable_of
 from chaos.scenario.live import hold_fault
 from chaos.scenario.results import (
     REPORT_FILE,
@@ -174,7 +175,11 @@ def experiment_options(command: Callable[..., Any]) -> Callable[..., Any]:
             help="Push this Docker image or archive to the cluster first, as `skerry image push` does; repeatable.",
         ),
         click.option(
-            "--param", "params", multiple=True, metavar="NAME=VALUE", help="Set a scenario parameter; repeatable."
+            "--param",
+            "params",
+            multiple=True,
+            metavar="NAME[=VALUE]",
+            help="Set a scenario parameter; repeatable. For a secret, omit the value and set SKERRY_PARAM_NAME.",
         ),
         click.option("--seed", type=click.IntRange(0, SEED_MAX), help="First random seed.  [default: the scenario's]"),
     ):
@@ -219,7 +224,8 @@ class ExperimentOptions(msgspec.Struct, frozen=True):
 
     def overrides(self) -> Overrides:
         """Return what the options change in the scenario."""
-        params, settings = _assignments("--param", self.params), _assignments("--set", self.settings)
+        params = _assignments("--param", [_with_value("--param", text) for text in self.params])
+        settings = _assignments("--set", self.settings)
         return Overrides(params, settings, self.breaks, self.job_files)
 
     def seeds(self, experiment: Experiment, count: int) -> range:
@@ -318,6 +324,16 @@ class ExperimentOptions(msgspec.Struct, frozen=True):
         return Runner(self.backend, None, say, self.images)
 
 
+def _with_value(option: str, text: str) -> str:
+    """Return ``NAME=VALUE``. If `text` is only a name, the value comes from the environment."""
+    if "=" in text:
+        return text
+    variable = variable_of(text)
+    if not os.environ.get(variable):  # CI systems leave a secret empty when they withhold it
+        raise UsageError(f"{option} {text} has no value", hint=f"write {option} {text}=VALUE, or set {variable}")
+    return f"{text}={os.environ[variable]}"
+
+
 def _assignments(option: str, texts: Sequence[str]) -> dict[str, str]:
     for text in texts:
         if "=" not in text:
@@ -392,7 +408,7 @@ def run_scenario(scenario: str, runs: int, verbose: bool, **shared: Any) -> int:
     "--vary",
     required=True,
     metavar="NAME=VALUE,VALUE,...",
-    help="The scenario parameter or cluster setting to vary, and its values.",
+    help="The scenario parameter or cluster setting to vary, and its values. Without them, it reads SKERRY_PARAM_NAME.",
 )
 @click.option("--seeds", type=click.IntRange(1, 100), default=3, show_default=True, help="Number of runs per value.")
 @click.option(
@@ -417,7 +433,7 @@ def sweep_scenario(scenario: str, vary: str, seeds: int, metrics: tuple[str, ...
     the worst run's, as in `chaos run`.
     """
     options = ExperimentOptions(**shared)
-    experiments = prepare_sweep(scenario, vary, options.overrides(), options.backend)
+    experiments = prepare_sweep(scenario, _with_value("--vary", vary), options.overrides(), options.backend)
     first = next(iter(experiments.values()))
     check_metrics(metrics, first.scenario)
     outside = dict.fromkeys(line for experiment in experiments.values() for line in experiment.outside)
@@ -431,6 +447,8 @@ def sweep_scenario(scenario: str, vary: str, seeds: int, metrics: tuple[str, ...
         print_json(msgspec.to_builtins(sweep))
     else:
         print_table(*table(sweep, shown))
+        for warning in sweep.warnings:
+            print(f"warning: {escape_controls(warning)}")
         print(f"plot: {sweep.plot}\ndata: {sweep.csv}")
     return EXIT_BY_VERDICT[sweep.verdict]
 

@@ -17,21 +17,40 @@ def is_forwarded(arguments: str, directory: Path) -> bool:
     (directory / "key").touch()
     (project / "link").symlink_to("../key")
     (project / "deep").symlink_to("a/b")
+    return any(not call.startswith(("pause", "unpause")) for call in docker_calls(arguments, project))
+
+
+def docker_calls(arguments: str, project: Path, on_pause: str = ":") -> list[str]:
+    """Return the arguments of each call of Docker that a request causes, followed by its variable DB_TOKEN."""
+    docker, calls = project / "docker", project / "calls"
+    docker.write_text(f'#!/bin/sh\necho "$*;$DB_TOKEN" >>calls\nif [ $1 = pause ]; then {on_pause}; fi')
+    docker.chmod(0o700)
+    calls.touch()
     functions = SCRIPT.read_text().partition("\ncli=$(")[0]
-    stubs = 'docker() { echo forwarded; }; build_while_command_runs() { docker; }; env() { "$@"; }'
-    program = f'{functions}\n{stubs}\nshared=$PWD\nrun_request "$@"'
+    setup = "sleep() { :; }; PATH=$PWD:$PATH shared=$PWD work=$PWD name=box command=$$"
+    program = f'{functions}\n{setup}\nrun_request "$@" 3>&2'
     words = arguments.replace("HERE", str(project)).split()
     done = subprocess.run(["bash", "-c", program, "skerry", *words], cwd=project, capture_output=True, text=True)
     assert done.returncode in (0, 126), done.stderr
-    return "forwarded" in done.stdout
+    return calls.read_text().splitlines()
+
+
+def test_secret_build_argument_is_on_no_command_line(tmp_path: Path) -> None:
+    calls = docker_calls("build --build-arg=DB_TOKEN=a=b --build-arg=PATH=x -- .", tmp_path)
+    assert calls == ["pause box;", "build --build-arg=DB_TOKEN --build-arg=PATH=x -- .;a=b", "unpause box;"]
+
+
+def test_paths_are_checked_once_the_container_cannot_change_them(tmp_path: Path) -> None:
+    (tmp_path / "app").mkdir()
+    assert docker_calls("build -- app", tmp_path, on_pause="rmdir app; ln -s /etc app") == [
+        "pause box;",
+        "unpause box;",
+    ]
 
 
 @pytest.mark.parametrize(
     "arguments",
     [
-        "compose version --short",
-        "compose --project-directory=HERE --file=HERE/file --profile=* config --services",
-        "compose --project-directory=HERE --file=- --env-file=HERE/file config --format=json",
         "build --tag=a --file=HERE/a/./../file --build-arg=A=b=c --label=a=b --target=t --no-cache --pull -- HERE/a",
         "build --build-context=a=docker-image://b --build-context=c=oci-layout://HERE/a:1 --network=none -- HERE",
         "build --file=sub/Dockerfile -- https://example.com/app.git",
@@ -47,10 +66,8 @@ def test_requests_of_skerry_are_forwarded(arguments: str, tmp_path: Path) -> Non
     "arguments",
     [
         "run redis",
-        "compose config --output=x",
-        "compose config -o x",
-        "compose --host=ssh://other config",
-        "compose --env-file=link config",
+        "compose --file=- config",
+        "compose --file=HERE/file config",
         "build",
         "build --output=/ -- HERE",
         "build --secret=id=a,src=/etc/passwd -- HERE",

@@ -27,7 +27,6 @@ from chaos.scenario.runner import ended_early
 from chaos.scenario.schema import parse_scenario
 from chaos.trace.checkpoint import Checkpoint, RunTrace, save_checkpoint
 from chaos.trace.faults import fault_intervals
-from chaos.trace.namespaces import is_hidden
 from chaos.trace.reader import damage, read_trace
 from skerry.dev.control import DevCluster, RemoteCluster
 from skerry.errors import Unreachable
@@ -270,7 +269,7 @@ async def test_run_keeps_no_name_of_another_namespace(cluster: DevCluster, tmp_p
     assert result.reasons == ()
     trace = read_trace(tmp_path)
     assert re.findall("finance|payroll|bonuses", f"{result} {trace.events}") == []
-    assert any(map(is_hidden, trace.kind("job")))
+    assert all(event.text("job").startswith("default/") for event in trace.kind("job", "place"))
 
 
 async def test_process_without_a_supervisor_is_rejected_before_any_fault(cluster: DevCluster, tmp_path: Path) -> None:

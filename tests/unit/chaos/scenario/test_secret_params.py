@@ -18,10 +18,12 @@ from chaos.history.formats import write_histories
 from chaos.history.jepsen import Op
 from chaos.params import secrets_of, shown_values
 from chaos.redaction import cut_between_secrets, hide, hide_in, hiding, reveal_in, unhide
+from chaos.scenario import check_command
 from chaos.scenario.schema import parse_scenario
 from chaos.scenario.writer import format_scenario, with_secret_references, without_secret_defaults
 from chaos.system.connections import excerpt
 from skerry.dev.build import _run_build
+from skerry.errors import UsageError
 from skerry.experiments.runs import Overrides, Runner, prepare
 from skerry.experiments.sweep import prepare_sweep
 
@@ -136,6 +138,26 @@ def test_build_output_is_hidden(capfd: pytest.CaptureFixture[str]) -> None:
     with hiding(["zq-given"]):
         _run_build(["sh", "-c", "echo zq-given; echo zq-given >&2"])
     assert capfd.readouterr() == ("", "(hidden)\n(hidden)\n")
+
+
+def test_secret_build_argument_is_passed_in_the_environment(tmp_path: Path) -> None:
+    docker = ["sh", "-c", f'echo "$0 $DB_PASSWORD" >{tmp_path}/call']
+    with hiding(["zq-given"]):
+        _run_build([*docker, "--build-arg=DB_PASSWORD=zq-given"])
+        with pytest.raises(UsageError, match="command line"):
+            _run_build([*docker, "--build-arg=LD_PRELOAD=zq-given"])
+    assert (tmp_path / "call").read_text() == "--build-arg=DB_PASSWORD zq-given\n"
+
+
+async def test_secret_is_not_an_argument_of_the_shell_of_a_check(tmp_path: Path) -> None:
+    with hiding(["zq-given"]):
+        code, output = await check_command._run("echo zq-given; cat /proc/$$/cmdline; exit 3", tmp_path, tmp_path)
+    assert (code, output.count(b"zq-given")) == (3, 1)
+
+
+def test_secret_in_a_setting_is_refused(source: str) -> None:
+    with pytest.raises(ScenarioInvalid, match="pin is part of a setting"):
+        parse_scenario(SCENARIO + 'settings.raft.election_timeout_ms = "${pin}"', source, {"pin": "400"})
 
 
 KILLED_RUN = """

@@ -12,7 +12,8 @@ from typing import Any
 
 import pytest
 
-from chaos.checkers.runner import check_trace
+from chaos.checkers.runner import check_trace, without_other_namespaces
+from chaos.report.pages.page import render
 from chaos.report.pages.timeline import timeline_of
 from chaos.trace import checkpoint, reader
 from chaos.trace.checkpoint import RunTrace, load_checkpoint, save_checkpoint
@@ -214,3 +215,14 @@ def test_recording_by_hand_ends_when_it_was_requested(cluster: Cluster) -> None:
     cluster.place("later")
     record(cluster.home / "cluster", cluster.home / "run", "", 0, requested_s)
     assert [event.text("job") for event in read_trace(cluster.home / "run").kind("place")] == ["first"]
+
+
+def test_violation_that_involves_another_namespace_outlasts_its_removal(cluster: Cluster) -> None:
+    with cluster.run():
+        cluster.place("own/db")
+        cluster.place("finance/payroll")
+    saved = Trace(without_other_namespaces(cluster.trace.events, "own", ["own"]))
+    assert check_trace(saved, ["capacity"]).violated
+    assert len(saved.kind("place")) == 1
+    assert "payroll" not in str(saved.events)
+    assert "a violation was recorded by the run" in render(saved, title="run")
