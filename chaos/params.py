@@ -32,7 +32,7 @@ class Parameter(Struct, frozen=True, forbid_unknown_fields=True):
     """A parameter that is declared as a table."""
 
     default: Value | None = None
-    """Its value without ``--param`` or `env`. It also gives the type, which is otherwise a string."""
+    """The value without ``--param`` or `env`. It also gives the type, which is otherwise a string."""
     env: Annotated[str, Meta(pattern=r"^\w{0,128}$(?!\n)")] = ""
     """The environment variable that replaces the default."""
     secret: bool | None = None

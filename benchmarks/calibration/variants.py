@@ -149,6 +149,8 @@ _TABLE = (
     Variant("one-shard-read-only", "fail", shards.OneShardStaysReadOnly, "set", KILL_BACKUP),
     Variant("one-key-mostly-fails", "fail", shards.OneKeyMostlyFails, "set", KILL_BACKUP),
     Variant("one-key-throttled", "pass", shards.OneKeyIsThrottled, "set", KILL_BACKUP),
+    Variant("one-register-mostly-fails", "fail", shards.OneKeyMostlyFails, "register", KILL_BACKUP),
+    Variant("one-register-throttled", "pass", shards.OneKeyIsThrottled, "register", KILL_BACKUP),
     Variant("sharded", "pass", shards.Sharded, "log", KILL_BACKUP),
     Variant("ignores-keys", "pass", shards.IgnoresKeys, "log", ISOLATE_BACKUP),
     Variant("transactions", "pass", transactions.Transactions, "list-append", KILL_PRIMARY, clients=STRICT),

@@ -35,7 +35,7 @@ class ClientOperation(Struct, frozen=True):
     ended: Event
     client: str
     is_lost: bool = False
-    """It was acknowledged, and the model proved it lost. Only `judged_operations` sets this."""
+    """The write was acknowledged, and the model proved it lost. Only `judged_operations` sets this."""
 
     @property
     def has_succeeded(self) -> bool:

@@ -142,7 +142,13 @@ class SystemExperiment:
         if scenario.clients is not None:
             rng = Random(f"clients:{scenario.seed}")  # noqa: S311
             generator, paused_s = GENERATORS[scenario.clients.model], _paused_s(scenario)
-            self._pool = ClientPool(scenario.clients, generator, backend.workloads, backend.tracer, run, rng, paused_s)
+            # A broker would create the other keys on demand, perhaps with too few replicas to survive a fault.
+            has_one_key = generator.uses_keys and scenario.clients.keys is None and system.creates_only_k0()
+            clients = replace(scenario.clients, keys=1) if has_one_key else scenario.clients
+            self._pool = ClientPool(clients, generator, backend.workloads, backend.tracer, run, rng, paused_s)
+            if has_one_key:
+                why = "the clients used one key, because the system's setup names only k0; set clients.keys for more"
+                self._pool.generator.why_few_keys = why
         self._allocations: list[str] = []
         self._client_only: set[str] = set()
         """The members that run clients, and have opened no port."""
@@ -227,6 +233,7 @@ class SystemExperiment:
             if not await self._prepare(self._pool.warm_up, "the clients did not work before the first fault"):
                 return False
             await self._pool.generator.choose_keys()
+            await self._pool.generator.measure_keys()
             portless = {member.id for member in await self._workloads.allocations() if member.is_listening is False}
             self._client_only = portless.intersection(self._allocations)
         await self._disks.start()

@@ -317,6 +317,12 @@ class ClientPool(Generic[G]):
         member = failures[0].member if failures else ""
         return Obstacle(text, "the history grew too large" if self.is_full else excuse, member)
 
+    def discard_samples(self, since_s: float) -> None:
+        """Keep operations that are unlike the load from changing the success rate that a member must reach again."""
+        for by_allocation in self.samples.values():
+            for samples in by_allocation.values():
+                samples[:] = [sample for sample in samples if sample.ended_s <= since_s]
+
     def failed_s(self, function: str, key: str, allocation: str) -> float:
         """Return when a member's latest attempt on a key failed, or minus infinity if it did not."""
         sample = self.latest[function, key].get(allocation)
@@ -348,7 +354,7 @@ class ClientPool(Generic[G]):
             if not process.has_answered and not (process.timeouts > 1 and process.allocation in answering)
         ]
 
-    async def probe_once(self, process: Process, step: Step, wait: Wait) -> Outcome:
+    async def probe_once(self, process: Process, step: Step, wait: Wait | None) -> Outcome:
         """Perform an operation outside the load."""
         return await self.perform(process, step, await self.prepare_probe(process, wait))
 

@@ -22,7 +22,7 @@ CHECK_S: Final = 0.1
 PAUSE_S_MAX: Final = 1.0
 RECENT_FAILURE_S: Final = 3.0
 KEY_RUN_MIN: Final = 4
-"""This many operations clear a key if they are as good as before the faults. After a failure, it takes `RUN_MIN`."""
+"""The number of operations that clear a key if they are as good as before. After a failure, it takes `RUN_MIN`."""
 _CHANCE: Final = "that may be chance; start the first fault later, or raise clients.rate"
 
 
@@ -88,9 +88,7 @@ class ReliabilityCheck:
             await asyncio.wait(probes, timeout=self._pool.timeout_s)
             for probe in probes:
                 probe.cancel()
-        for key_probe in self._pool.generator.key_probes():
-            obstacle = obstacle or await self._check_key(key_probe)
-        return obstacle
+        return obstacle or await self._check_keys()
 
     # The operations.
 
@@ -219,6 +217,17 @@ class ReliabilityCheck:
 
     # The keys. One shard in eight that mostly fails hardly lowers the rate of any member.
 
+    async def _check_keys(self) -> Obstacle | None:
+        probes = self._pool.generator.key_probes()
+        try:
+            for probe in probes:
+                if obstacle := await self._check_key(probe):
+                    return obstacle
+            return None
+        finally:
+            extra = [process for probe in probes for process in probe.processes if process not in self._pool.processes]
+            await asyncio.gather(*map(self._pool.disconnect, extra))
+
     async def _check_key(self, probe: KeyProbe) -> Obstacle | None:
         """Repeat an operation on one key until it works as well as before. Otherwise, return why it does not."""
         if not self._baselines.get(probe.function):
@@ -232,8 +241,11 @@ class ReliabilityCheck:
         while not self._has_key_recovered(probe, baseline, began_s):
             if self._wait.deadline.has_passed:
                 overtime_began_s = min(overtime_began_s, now_s())
+            if probe.prepare:
+                await probe.prepare(self._wait)
             process = max(probe.processes, key=lambda process: self._rank_for_key(probe, process.allocation))
-            outcome = await pool.probe_once(process, probe.new_step(), self._wait)
+            # No deadline shortened the timeouts of `before`, so a slow client needs the same ones now.
+            outcome = await pool.probe_once(process, probe.new_step(), None if probe.before else self._wait)
             if outcome.type != "ok":
                 text = f"{probe.function} on {probe.key} often fails; the last time, {process.describe_failure()}"
                 self._wait.report(Obstacle(text, member=process.allocation))
@@ -248,13 +260,17 @@ class ReliabilityCheck:
             # The other keys do not show that this one ever worked better.
             is_missed = baseline.is_missed(last) and own.chance_of(last) <= DISTINCT
             if is_final or (is_missed and last.total >= LAST_SAMPLE_MIN):
-                excuse = self._excuse(probe.function, baseline, samples, overtime_began_s) if is_missed else _CHANCE
+                # A longer load does not help with an operation that the load does not perform.
+                chance = f"that may be chance, as it succeeded {own} times on this key before; repeat the run"
+                excuse = chance if probe.before else _CHANCE
+                if is_missed:
+                    excuse = self._excuse(probe.function, baseline, samples, overtime_began_s)
                 text = f"{probe.function} succeeded {baseline.tally} times before the faults, and now {last} times"
                 return Obstacle(f"{text} on one key: {self._wait.obstacle.text}", excuse, process.allocation)
         return None
 
     def _key_tally_before(self, probe: KeyProbe) -> Tally:
-        outcomes = []
+        outcomes = list(probe.before)
         for samples in self._pool.samples[probe.function].values():
             before = [sample for sample in samples if sample.ended_s < self._first_fault_s]
             while_serving = itertools.dropwhile(lambda sample: sample.failure, before)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any, Literal, get_args
@@ -42,6 +43,8 @@ Function = Literal[
 ]
 
 _SCRIPTS = "scenario-scripts"
+_KEY_NAME = re.compile(r"(?<![A-Za-z0-9])k(?:[0-9]+(?![A-Za-z0-9])|[\"']?[${%])")
+"""A key such as ``k0``, or the start of a computed one such as ``k$i``."""
 
 
 class System(Struct, frozen=True, forbid_unknown_fields=True):
@@ -95,6 +98,13 @@ class System(Struct, frozen=True, forbid_unknown_fields=True):
     def ready_command(self, job: str) -> str | None:
         """Return the `ready` command for the allocations of a job."""
         return self.ready if isinstance(self.ready, str) else self.ready.get(job)
+
+    def creates_only_k0(self) -> bool:
+        """Return whether `setup`, with the scripts that it calls, names the key ``k0`` and no other."""
+        setup = self.setup if isinstance(self.setup, str) else "\n".join(self.setup.values())
+        scripts = [_read(file, JOB_FILE_BYTES_MAX) for file in map(Path, self.scripts) if file.name in setup]
+        text = b"\n".join([setup.encode(), *scripts]).decode(errors="replace")
+        return set(_KEY_NAME.findall(text)) == {"k0"}
 
     def compose_files(self) -> list[Path]:
         """Return the Compose files among `files`. Raises ScenarioInvalid."""

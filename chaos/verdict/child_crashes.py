@@ -85,7 +85,8 @@ class ChildCrashes:
             clause += f" (apart from {len(sent)} to which another process sent one)"
         if self._evidence.patterns:
             clause += ", no line matched crash_patterns during the run"
-        details = []
+        # To the kernel, a worker that exits with 1 looks like a `grep` that finds nothing.
+        details = ["A child process that exits with an error code counts only if a log line shows a crash."]
         if self._unwatched:
             allocation, why = min(self._unwatched.items())
             others = f" and {len(self._unwatched) - 1} more" if len(self._unwatched) > 1 else ""

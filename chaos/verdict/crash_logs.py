@@ -33,7 +33,7 @@ _WORKER_EXIT: Final = re.compile(
     r"\b(code|status|with)[ :=]+(?P<code>\d{1,3})\b"
 )
 PANIC_CODES: Final = (2, 101)
-"""Those of Go and Rust."""
+"""The exit codes of a panic in Go and Rust."""
 _PROGRAMMING_ERROR: Final = re.compile(
     r"panic: runtime error|(Index|Key|Type|Attribute|Name|UnboundLocal|ZeroDivision)Error: "
     r"|Exception in thread \"main\" java\.lang\.(NullPointer|\w*IndexOutOfBounds)Exception"

@@ -172,7 +172,7 @@ class MemberExits:
         """Return the claim for a run without crashes. It mentions the exits that were excused."""
         interference = self.interference()
         children, details = self._children.describe_watched()
-        summary = f"{children}, and no member exited by itself"
+        summary = f"{children}, and no member's main process exited by itself"
         on_disk = (event for event in self._deaths if self._is_disk_error(event) or self._follows_failed_sync(event))
         if excused := next(on_disk, None):
             summary += f", except after a fault on its disk: {self._describe(excused)}"

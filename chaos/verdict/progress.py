@@ -17,7 +17,7 @@ RISES_MIN: Final = 2
 """A number that has grown this often is a counter."""
 SHAPES_MAX: Final = 10_000
 TEXT_LENGTH_MAX: Final = 300
-PATIENCE_S_MIN: Final = 5.0
+EXTENSION_S_MIN: Final = 5.0
 """Logs are read only every few seconds."""
 CPU_SHARE_MIN: Final = 0.25
 """A system that had the CPU for this share of its time limit could have shown some progress."""
@@ -143,7 +143,7 @@ class RecoveryDeadline(ProgressDeadline):
     def note_progress(self, sign: Sign, description: str) -> None:
         """See `Deadline.note_progress`."""
         super().note_progress(sign, description)
-        self._busy_until_s = self._unstalled_s + max(self._limit_s / 2, PATIENCE_S_MIN)
+        self._busy_until_s = self._unstalled_s + max(self._limit_s / 2, EXTENSION_S_MIN)
         self._allowed_s = max(self._limit_s, self._busy_until_s)
 
     @property

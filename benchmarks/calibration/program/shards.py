@@ -72,7 +72,7 @@ class OneKeyIsThrottled(OneKeyMostlyFails):
     is_degraded = True
 
     def report(self, damage: str) -> None:
-        """These refusals are by design."""
+        """Report nothing, because the refusals are by design."""
 
 
 class IgnoresKeys(Store):

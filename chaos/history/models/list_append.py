@@ -62,7 +62,10 @@ class ListAppendModel(Model):
 
     def describe_pass(self, counts: Counter[str]) -> str:
         """See `Model.describe_pass`."""
-        return f"All {counts['ok']:,} acknowledged transactions satisfy {self.options.isolation}."
+        summary = f"All {counts['ok']:,} acknowledged transactions satisfy {self.options.isolation}."
+        if counts["unread"]:
+            summary += f" Durability was not tested for {counts['unread']:,} of their appends, which no read followed."
+        return summary
 
 
 def _is_read(step: Any) -> bool:

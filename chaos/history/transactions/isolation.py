@@ -88,6 +88,7 @@ def check_isolation(calls: Sequence[Call], level: Isolation, *, has_final_reads:
         verdict = explain_finding(versions, missing)
         summary = f"{verdict.summary}. Either that read is stale or the append is lost."
         return replace(verdict, ok=None, counts=counts, summary=summary)
+    counts["unread"] = versions.count_unread()
     return KeyVerdict(None if doubt else True, counts, doubt)
 
 

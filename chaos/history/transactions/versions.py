@@ -198,6 +198,14 @@ class Versions:
                     text = "{t[0]} appended {v[0]} to key {key} and committed, but the key's last read {t[1]} lacks it"
                     yield Finding("lost", text, (writer, last.reader), name, (element,))
 
+    def count_unread(self) -> int:
+        """Count the acknowledged appends that no read shows."""
+        count = 0
+        for key in self.keys.values():
+            acknowledged = {element for element, writer in key.writer.items() if self._outcomes[writer] == "ok"}
+            count += len(acknowledged.difference(key.longest.elements))
+        return count
+
     def _witnesses(self) -> dict[int, int]:
         """Return the first reader that proves the commit of each transaction with an unknown outcome."""
         sightings: list[tuple[float, int, int]] = []

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import ClassVar, Final, NamedTuple, get_args
 
 from chaos.errors import ScenarioInvalid
@@ -29,6 +29,9 @@ from chaos.verdict.stalls import now_s
 
 CONFIRMATIONS: Final = 2
 """Members that succeed in two rounds serve at the same time, unlike a primary and its successor."""
+KEYS: Final = 8
+KEY_BASELINE_S_MAX: Final = 10.0
+"""The limit on measuring, before the load, how well each key works."""
 
 
 class Ending(NamedTuple):
@@ -46,12 +49,19 @@ class Ending(NamedTuple):
 
 
 class KeyProbe(NamedTuple):
-    """An operation on one key, and the processes that can perform it."""
+    """An operation on one key, and the processes that can perform it.
+
+    Attributes:
+        prepare: Runs before each attempt, for example to give a poll an entry to return.
+        before: The outcomes of the same operation before the load, if the load does not perform it.
+    """
 
     function: str
     key: str
     processes: Sequence[Process]
     new_step: Callable[[], Step]
+    prepare: Callable[[Wait], Awaitable[object]] | None = None
+    before: Sequence[bool] = ()
 
 
 class Generator(Operations):
@@ -150,6 +160,9 @@ class Generator(Operations):
 
     async def choose_keys(self) -> None:
         """Decide after the warm-up which keys the load uses."""
+
+    async def measure_keys(self) -> None:
+        """Find out how well each key works, where a short load before the first fault would not show that."""
 
     def probe(self, process: Process) -> Iterator[Step]:
         """Yield operations that try each of a process's functions. Each one ends before the next is requested."""

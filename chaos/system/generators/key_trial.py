@@ -20,7 +20,7 @@ from chaos.system.generators.readable import ReadableGenerator
 from chaos.system.pool import KEY, PROBE_RETRY_S, TIMEOUT_FACTOR_MAX, Process
 from chaos.verdict.stalls import now_s
 
-PATIENCE_S: Final = 5.0
+KEY_TIMEOUT_S: Final = 5.0
 """How long a key may take to accept a write, and again to show it."""
 TRIAL_S_MAX: Final = 60.0
 
@@ -162,9 +162,9 @@ class KeyTrial:
 
 
 async def _keys_that_pass(attempt: Callable[[str], Awaitable[bool]], keys: Sequence[str]) -> list[str]:
-    """Return the keys on which an attempt succeeds, at once or within `PATIENCE_S`."""
+    """Return the keys on which an attempt succeeds, at once or within `KEY_TIMEOUT_S`."""
     pending = [key for key in keys if not await attempt(key)]
-    until_s, pause_s = now_s() + PATIENCE_S, PROBE_RETRY_S
+    until_s, pause_s = now_s() + KEY_TIMEOUT_S, PROBE_RETRY_S
     while pending and now_s() < until_s:
         await asyncio.sleep(pause_s)
         pause_s *= 1.5

@@ -38,9 +38,9 @@ class ListAppendGenerator(SetGenerator):
         """The appends of each transaction with an unknown outcome, until a read shows one of them."""
 
     def step(self, function: str, key: str) -> Step:
-        """Return steps on `key` and the keys just before it. The warm-up's key, k0, stays apart."""
+        """Return steps on `key` and the keys just before it. The warm-up's key and the probe keys stay apart."""
         newest = int(key.removeprefix("k"))
-        keys = [*self.keys[max(1, newest + 1 - ACTIVE_KEYS) : newest], key]
+        keys = [*self.keys[max(1 + len(self.probe_keys), newest + 1 - ACTIVE_KEYS) : newest], key]
         steps: list[list[Any]] = [["r", self._rng.choice(keys), None] for _ in range(self._rng.randint(2, STEPS_MAX))]
         if function == "read":
             steps[0][1] = key

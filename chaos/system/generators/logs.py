@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from functools import partial
 from typing import Any, ClassVar, Final
 
 from msgspec.structs import replace
 
 from chaos.history.jepsen import Op
 from chaos.system.connections import Connection
-from chaos.system.generators.base import Generator
+from chaos.system.generators.base import Generator, KeyProbe
 from chaos.system.generators.sets import SetGenerator
 from chaos.system.pool import (
     KEY,
     PROBE_RETRY_S,
+    READ_ATTEMPTS,
     ClientPool,
     Process,
     Step,
@@ -107,6 +109,23 @@ class LogGenerator(SetGenerator):
             if connected_s > wait.deadline.elapsed_s / 2 and now_s() - poller.received_s < CATCHING_UP_S:
                 return Obstacle(text, "it was still catching up")
         return Obstacle(text, excuse_of(behind), behind[0].allocation)
+
+    def key_probes(self) -> list[KeyProbe]:
+        """See `Generator.key_probes`. Polls get their own processes, because `outlast_load` keeps the pollers busy."""
+        pollers = [Process(poller.allocation, poller.functions) for poller in self.pollers]
+        polls = [
+            KeyProbe("poll", key, pollers, partial(self.step, "poll", key), partial(self._feed, key))
+            for key in self.compared_keys
+        ]
+        return [*super().key_probes(), *polls]
+
+    async def _feed(self, key: str, wait: Wait) -> None:
+        """Append an entry, because a poll may block without one."""
+        for _ in range(READ_ATTEMPTS):
+            writers = self._working("append", self._writers)
+            writer = min(writers, key=lambda writer: self.pool.failed_s("append", key, writer.allocation))
+            if (await self.try_once(writer, "append", wait, key)).type == "ok":
+                return
 
     async def outlast_load(self) -> None:
         """Let the pollers catch up, because convergence requires that they receive every entry."""

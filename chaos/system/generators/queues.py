@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from chaos.history.jepsen import Op
 from chaos.system.connections import Outcome
-from chaos.system.generators.base import Ending, Generator, KeyProbe
+from chaos.system.generators.base import KEY_BASELINE_S_MAX, KEYS, Ending, Generator, KeyProbe
 from chaos.system.generators.readable import AGREEMENTS, PAUSE_S_MAX, PAUSE_S_MIN
 from chaos.system.pool import (
     DEFECTS_MAX,
@@ -34,7 +34,6 @@ from chaos.trace.sentence import pluralise
 from chaos.verdict.claims import CONVERGED, Claim
 from chaos.verdict.stalls import now_s
 
-KEYS: Final = 8
 BACKLOG: Final = 20
 """Consumers run at half their rate until this many messages wait. A fault cannot harm an empty queue."""
 LATE_MESSAGES_MAX: Final = 10
@@ -212,7 +211,7 @@ class QueueGenerator(Generator):
                 self.keys.append(key)
             else:
                 self.why_few_keys = f"the clients left out the keys on which they did not work, such as {key}"
-                self._discard_samples(began_s)
+                self.pool.discard_samples(began_s)
         while self._crossed_s == math.inf and (silent := sorted(set(self.keys) - self._delivering_keys)):
             key = silent[0]
             advice = "if that lasts because there is only one queue, set clients.keys = 1"
@@ -230,11 +229,34 @@ class QueueGenerator(Generator):
             self._merge_keys()
         return True
 
-    def _discard_samples(self, since_s: float) -> None:
-        """Keep the failures on a key that does not exist from lowering the success rate that a recovery needs."""
-        for by_allocation in self.pool.samples.values():
-            for samples in by_allocation.values():
-                samples[:] = [sample for sample in samples if sample.ended_s <= since_s]
+    async def measure_keys(self) -> None:
+        """Find out which members share each key. In a short load, chance decides which consumer gets which key."""
+        if len(self.keys) == 1:
+            return
+        began_s = now_s()
+        until_s = began_s + KEY_BASELINE_S_MAX
+        # The first key is offered twice, because only receipts that overlap in time rule out a rebalancing.
+        if await self._offer_to_each_member(KEY, until_s) > 1:
+            for key in self.keys:
+                await self._offer_to_each_member(key, until_s)
+        self.pool.discard_samples(began_s)
+
+    async def _offer_to_each_member(self, key: str, until_s: float) -> int:
+        """Let each member poll until it has a message of this key. Return how many got one."""
+        consumers = [one for one in self.pool.performing("dequeue") if one.allocation in self.served[key]]
+        receivers: set[str] = set()
+
+        async def poll(consumer: Process) -> None:
+            if (await self.pool.probe_once(consumer, Step("dequeue", key=key), None)).value is not None:
+                receivers.add(consumer.allocation)
+
+        for _ in range(2 * len(consumers)):  # a broker may deal out messages in turn, even to idle consumers
+            waiting = [consumer for consumer in consumers if consumer.allocation not in receivers]
+            if not waiting or now_s() >= until_s:
+                break
+            await self.produce(key, None)
+            await for_all(waiting, poll)
+        return len(receivers)
 
     def _doubt_undelivered(self) -> None:
         """Stop expecting the further keys' messages. If only the consumers ignore the key, they never see those."""
@@ -260,7 +282,7 @@ class QueueGenerator(Generator):
         serving = self.pool.working["dequeue"]
         await for_all([process for process in self.pool.performing("dequeue") if process.allocation in serving], poll)
 
-    async def produce(self, key: str, wait: Wait) -> bool:
+    async def produce(self, key: str, wait: Wait | None) -> bool:
         """Enqueue a message outside the load, and return whether any producer succeeded."""
         producers = self.pool.performing("enqueue")
         self.pool.rng.shuffle(producers)  # a member may deliver only what it has accepted itself
@@ -319,7 +341,16 @@ class QueueGenerator(Generator):
         """See `Generator.key_probes`."""
         producers = self.pool.performing("enqueue")
         probes = [KeyProbe("enqueue", key, producers, partial(self._enqueue, key)) for key in self.keys]
-        return probes if len(probes) > 1 else []
+        consumers = self.pool.performing("dequeue")
+        for key in self.keys:
+            dequeue = partial(Step, "dequeue", key=key)
+            probes.append(KeyProbe("dequeue", key, consumers, dequeue, partial(self._feed, key)))
+        return probes if len(self.keys) > 1 else []
+
+    async def _feed(self, key: str, wait: Wait) -> None:
+        """Keep a message in a queue, because its dequeues may fail only when they have one to deliver."""
+        if key not in self.unconsumed.values():
+            await self.produce(key, wait)
 
     async def finish(self, wait: Wait) -> Ending:
         """See `Generator.finish`."""

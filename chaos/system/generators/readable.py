@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import math
 from abc import abstractmethod
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any, ClassVar, Final
 
 from msgspec.structs import replace
@@ -15,7 +16,7 @@ from chaos.history.check import MODELS
 from chaos.history.jepsen import Call, Op, pair_calls
 from chaos.history.wording import operation_rows
 from chaos.system.connections import Outcome
-from chaos.system.generators.base import Ending, Generator
+from chaos.system.generators.base import KEY_BASELINE_S_MAX, KEYS, Ending, Generator, KeyProbe
 from chaos.system.pool import (
     DEFECTS_MAX,
     KEY,
@@ -40,6 +41,8 @@ PAUSE_S_MAX: Final = 2.0
 VALUES_PER_S_MAX: Final = 20_000
 """Limits how fast repeated reads of a large set make the history grow."""
 BASELINE_READS: Final = 8
+KEY_BASELINE_ATTEMPTS: Final = 5
+"""Enough to tell a key that always worked from one that fails half of the time."""
 WRITES_SHOWN: Final = 5
 AGREEMENTS: Final = 3
 AGREEMENTS_IF_UNSTEADY: Final = 20
@@ -56,6 +59,7 @@ class ReadableGenerator(Generator):
 
     Attributes:
         keys: The keys that were generated. The last is the current one.
+        probe_keys: The keys that only measure success rates. A load with many keys never returns to an earlier one.
     """
 
     has_ending = True
@@ -70,6 +74,9 @@ class ReadableGenerator(Generator):
         self.keys = [KEY]
         self._writes = tuple(function for function in self.probed if function in self.model.writes)
         self._load_requests = 0
+        self.probe_keys: list[str] = []
+        self._key_baselines: defaultdict[tuple[str, str], list[bool]] = defaultdict(list)
+        """By function and key, the outcomes of `measure_keys`."""
 
     def place(self, allocations: Sequence[str]) -> list[Process]:
         """See `Operations.place`. Writers and readers are separate, so that a blocked write delays no read."""
@@ -169,6 +176,44 @@ class ReadableGenerator(Generator):
         for _ in range(BASELINE_READS):
             if reader.allocation in self.pool.working["read"] and now_s() < until_s:
                 await self.try_once(reader, "read", wait)
+
+    async def measure_keys(self) -> None:
+        """See `Generator.measure_keys`."""
+        began_s = now_s()
+        if self.has_many_keys:
+            self.probe_keys = [f"k{number + 1}" for number in range(KEYS)]
+            self.keys += self.probe_keys
+            await self._measure(self._writes[0], self._writers, began_s + KEY_BASELINE_S_MAX / 2)
+        await self._measure("read", self.readers, began_s + KEY_BASELINE_S_MAX)
+        self.pool.discard_samples(began_s)
+
+    @property
+    def compared_keys(self) -> list[str]:
+        """The keys that each have their own success rate."""
+        return self.probe_keys or (self.keys if len(self.keys) > 1 else [])
+
+    async def _measure(self, function: str, processes: Sequence[Process], until_s: float) -> None:
+        keys = iter(self.compared_keys)  # shared, so that no two processes conflict on a key
+
+        async def measure(process: Process) -> None:
+            for key in keys:
+                outcomes = self._key_baselines[function, key]
+                while len(outcomes) < KEY_BASELINE_ATTEMPTS and now_s() < until_s:
+                    outcomes.append((await self.try_once(process, function, None, key)).type == "ok")
+
+        await for_all(self._working(function, processes), measure)
+
+    def _working(self, function: str, processes: Sequence[Process]) -> list[Process]:
+        return [process for process in processes if process.allocation in self.pool.working[function]]
+
+    def key_probes(self) -> list[KeyProbe]:
+        """See `Generator.key_probes`."""
+        probes = []
+        for function, processes in ((self._writes[0], self._writers), ("read", self.readers)):
+            for key in filter(self.is_written, self.compared_keys):
+                before = self._key_baselines[function, key]
+                probes.append(KeyProbe(function, key, processes, partial(self.step, function, key), before=before))
+        return probes
 
     def count_serving(self, first_fault_s: float) -> None:
         """See `Generator.count_serving`."""

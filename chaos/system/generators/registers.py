@@ -5,15 +5,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 from chaos.history.wording import show
-from chaos.system.generators.base import Generator
+from chaos.system.generators.base import Generator, KeyProbe
 from chaos.system.generators.readable import ReadableGenerator
 from chaos.system.pool import (
     ClientPool,
     Process,
     Step,
+    for_all,
 )
 from chaos.system.waiting import Obstacle, Wait
 
@@ -28,6 +30,7 @@ class RegisterGenerator(ReadableGenerator):
         super().__init__(pool)
         self._latest: dict[str, int] = {}
         self._cas_turn = asyncio.Lock()
+        self._reread_keys: set[str] = set()
 
     def step(self, function: str, key: str) -> Step:
         """See `ReadableGenerator.step`. A `cas` expects the value that was seen last, so that it can succeed."""
@@ -63,6 +66,16 @@ class RegisterGenerator(ReadableGenerator):
             if function == "cas" and process.failures:  # a write with an unknown outcome may have changed the value
                 await self.try_once(process, "write", wait)
             await super()._sample_once(process, function, wait)
+
+    def key_probes(self) -> list[KeyProbe]:
+        """See `Generator.key_probes`."""
+        return [probe._replace(prepare=partial(self._read_once, probe.key)) for probe in super().key_probes()]
+
+    async def _read_once(self, key: str, wait: Wait) -> None:
+        """Read a key at each member before a probe overwrites it, which would hide the loss of its value."""
+        if key not in self._reread_keys:
+            self._reread_keys.add(key)
+            await for_all(self._working("read", self.readers), lambda reader: self.try_once(reader, "read", wait, key))
 
     def is_written(self, key: str) -> bool:
         """See `ReadableGenerator.is_written`."""

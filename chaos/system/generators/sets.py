@@ -6,10 +6,9 @@ import asyncio
 import math
 from collections import defaultdict
 from collections.abc import Collection, Mapping
-from functools import partial
 from typing import Any, Final
 
-from chaos.system.generators.base import Generator, KeyProbe
+from chaos.system.generators.base import KEYS, Generator
 from chaos.system.generators.key_trial import KeyTrial
 from chaos.system.generators.readable import ReadableGenerator
 from chaos.system.pool import (
@@ -24,7 +23,6 @@ from chaos.system.pool import (
 from chaos.system.waiting import Obstacle, Wait
 from chaos.verdict.stalls import now_s
 
-KEYS: Final = 8
 LATE_READ_S: Final = 1.0
 """Until the first fault, a member that has served no read is asked this often. It may still be loading its data."""
 
@@ -92,16 +90,6 @@ class SetGenerator(ReadableGenerator):
             text = f"no {function} to {key} succeeded; the last one, {writer.describe_failure()}"
             wait.report(Obstacle(text, excuse_of(writers), writer.allocation))
         return False
-
-    def key_probes(self) -> list[KeyProbe]:
-        """See `Generator.key_probes`."""
-        if not self.uses_keys or len(self.keys) == 1:
-            return []
-        return [
-            KeyProbe(function, key, processes, partial(self.step, function, key))
-            for function, processes in ((self._writes[0], self._writers), ("read", self.readers))
-            for key in self.keys
-        ]
 
     def note_success(self, process: Process, step: Step, value: Any) -> bool:
         """See `Operations.note_success`."""

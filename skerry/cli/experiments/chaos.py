@@ -85,7 +85,7 @@ EXIT_BY_OUTCOME = {"nothing-found": OK, "found": FAILED, "fails-without-faults":
 RESUME_OPTIONS = ("resume", "trials", "time_limit", "temporary", "address", "token", "chaos_api", "directory", "output")
 """The parameters of `chaos search` that may accompany ``--resume``."""
 UNSAVED_OPTIONS = ("params", "settings")
-"""These may too, because a search saves no secrets, and no settings that a scenario file may not have."""
+"""The parameters to repeat with ``--resume``: a search saves no secrets, and no settings that need ``--set``."""
 
 
 def remote_options(command: Callable[..., Any]) -> Callable[..., Any]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 from collections.abc import Generator, Iterator
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from tests.support.budget import sample
 
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 
+LOAD_NS = 4e9
 IN_CI = (
     "recovery-replays-twice",
     "crash-on-rejoin",
@@ -48,3 +50,15 @@ def clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Iterator[CliC
 def test_verdict_matches_the_ground_truth(name: str, clusters: Iterator[CliCluster], tmp_path: Path) -> None:
     outcome = run_variant(VARIANTS[name], next(clusters), tmp_path)
     assert outcome.score == Score.RIGHT, str(outcome)
+    result = json.loads((tmp_path / "run" / "result.json").read_bytes())
+    metrics = result["metrics"]
+    if name == "one-shard-forgets":
+        assert metrics["client_writes_lost"] > 0
+        history = map(json.loads, (tmp_path / "run" / "history.jsonl").read_text().splitlines())
+        adds = [op for op in history if op["f"] == "add" and op["type"] != "invoke" and 0 <= op["time"] < LOAD_NS]
+        acknowledged_pct = 100 * sum(op["type"] == "ok" for op in adds) // len(adds)
+        assert metrics["client_availability_pct"] < acknowledged_pct
+    if name == "long-replay":
+        assert result["slowest_member"] == "store.2"
+        assert metrics["client_recovery_ms"] == metrics["client_recovery_ms.store.2"]
+        assert metrics["client_recovery_ms"] > metrics["client_recovery_ms.store.0"]

@@ -136,6 +136,13 @@ def test_last_read_that_lacks_an_earlier_append_is_undecided(text, ok):
     assert check(parse(text), COMMITTED).ok is ok
 
 
+@pytest.mark.parametrize(("text", "count"), [("x+1 | x=1", 0), ("x+1 | x=1 | x+2 y+1 | y+2 info", 2)])
+def test_pass_counts_the_appends_that_no_read_followed(text, count):
+    verdict = check(parse(text), STRICT)
+    assert (verdict.ok, verdict.counts["unread"]) == (True, count)
+    assert ("Durability was not tested" in verdict.summary) == bool(count)
+
+
 def test_long_cycle_is_abbreviated_and_a_short_one_is_preferred():
     ring = [Transaction([["append", number, 1], ["r", (number + 1) % 2000, []]]) for number in range(2000)]
     verdict = check(ring, SERIAL)

@@ -93,9 +93,10 @@ def routed_by_member(route):
     return cluster
 
 
-def test_consumer_that_loses_one_key_has_not_recovered(run):
+@pytest.mark.parametrize("fault_at", ["1ms", "100ms"])
+def test_consumer_that_loses_one_key_has_not_recovered(run, fault_at):
     cluster = routed_by_member(lambda *call: "void" if cluster.is_healed and call == (1, "pop", "k2") else call[2])
-    result = run(cluster, ACKED, KILL.replace("100ms", "800ms"), duration="1s")
+    result = run(cluster, ACKED, KILL.replace("100ms", fault_at))
     assert result.failed == ("recovered",)
     assert "k2" in claim_of(result, "recovered").summary
 

@@ -218,7 +218,7 @@ def test_only_a_complete_capture_shows_that_no_data_reached_the_target(run, monk
     ("operation", "before", "until_s", "verdict"),
     [
         ("append", 0, 1000, "fail"),
-        ("all", 0, 1000, "unknown"),  # the few earlier reads could also have succeeded on a key that is throttled
+        ("all", 0, 1000, "fail"),
         ("append", 0, 4, "pass"),
         ("append", 0.75, 1000, "pass"),
     ],

@@ -1029,7 +1029,7 @@ def slow(cluster, delay_s):
 @pytest.mark.parametrize("table", [SET, REGISTER, LOG])
 def test_client_that_is_slower_than_its_timeout_earns_no_pass(run, table):
     result = run(slow(Cluster(), lambda *_: 0.07), table, KILL)
-    assert (result.verdict, "raise clients.timeout" in result.reasons[0]) == ("unknown", True)
+    assert (result.verdict, "raise clients.timeout" in result.reasons[0]) == ("unknown", True), result.reasons
 
 
 def test_watch_that_only_replays_after_the_heal_fails(run):
@@ -1863,7 +1863,7 @@ def test_new_model_needs_only_its_checker_and_generator(run, monkeypatch, behavi
 
 
 def test_violated_claims_have_a_moment_and_a_member(run):
-    cluster = Cluster(once("read", Completed(0, b"99999", b"")))
+    cluster = Cluster(once("read", Completed(0, b"99999", b""), after=60))
     result = run(cluster, REGISTER, KILL + '[expect.budget]\n"client_availability_pct.db.1" = 100')
     history_claim, budget = (claim for claim in result.claims if claim.status == "violated")
     assert history_claim.member in ("db.0", "db.1")
