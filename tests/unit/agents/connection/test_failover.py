@@ -199,7 +199,8 @@ def test_node_that_busy_replicas_refuse_avoids_a_silent_one_until_its_lease_ends
         node.channels[0].is_silent, node.silent_address = True, node.dialed.pop()
         node.admits = lambda address: False
         await asyncio.sleep(node.renewals[-1][0] + LEASE_MS / 1000 - now_s())
-        assert len(node.dialed) > 3 and node.silent_address not in node.dialed
+        assert len(node.dialed) > 3
+        assert node.silent_address not in node.dialed
         await asyncio.sleep(40)
         assert node.silent_address in node.dialed
 
