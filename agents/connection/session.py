@@ -198,6 +198,8 @@ class Session:
         """The end of the lease that this session last renewed, or 0 if it has renewed none."""
         self.required_interval_s = 0.0
         """The heartbeat interval that a large cluster requires, or 0. It overrides the agent's own."""
+        self.fallback: tuple[str, str] | None = None
+        """See `HeartbeatConfirmed.fallback`."""
         self._is_spread = False
         self._heartbeat_due = Wakeup()
         self._heartbeat_timer: asyncio.TimerHandle | None = None
@@ -424,6 +426,7 @@ class Session:
         sent_ns = self._sent_ns.get(message.number)
         if sent_ns is None:
             return
+        self.fallback = message.fallback
         self._confirmed_ns = max(self._confirmed_ns, sent_ns)
         self.lease_end_ns = lease.deadline_ns(sent_ns, message.lease_ms * lease.MS_NS)
         self._latency_ns = min(self._latency_ns, self._handler.now_ns() - sent_ns)
@@ -628,7 +631,7 @@ class ReplicaRotation:
         self._failures = 0
         self._rejections = 0
         self._ever_accepted = False
-        self._silent_address = ""
+        self._silent_addresses: set[str] = set()
         self._index_of: dict[str, int] = {}
         """Replica ID -> index of its address in `_replicas`."""
 
@@ -666,9 +669,7 @@ class ReplicaRotation:
         pick the next address that is not known to belong to another replica.
         """
         backoff_s = self._advance(fatal=False)
-        known = self._index_of.get(replica)
-        if known is None and address in self._replicas:
-            known = self._replicas.index(address)
+        known = self._find(replica, address)
         if known is None:
             others = self._index_of.values()
             rest = [(self._index + step) % len(self._replicas) for step in range(len(self._replicas))]
@@ -676,13 +677,22 @@ class ReplicaRotation:
         self._index = known
         return backoff_s
 
+    def prefer(self, replica: str, address: str) -> None:
+        """Dial `replica` next, if this agent knows an address of it. Call it after `failed`."""
+        if (known := self._find(replica, address)) is not None:
+            self._index = known
+
+    def _find(self, replica: str, address: str) -> int | None:
+        return self._index_of.get(replica, self._replicas.index(address) if address in self._replicas else None)
+
     def confirmed(self) -> None:
         """Reset the backoff after a confirmed heartbeat."""
-        self._failures, self._silent_address = 0, ""
+        self._failures = 0
+        self._silent_addresses.clear()
 
     def timed_out(self) -> None:
         """Record that the current replica did not answer. Call it before `failed`."""
-        self._silent_address = self.address
+        self._silent_addresses.add(self.address)
 
     def restart_at(self, address: str) -> None:
         """Dial `address` next, and reset the backoff."""
@@ -701,11 +711,13 @@ class ReplicaRotation:
         Later attempts keep that order by `lease_left_s`, until the lease has ended.
         """
         is_first = not self._failures
+        if retry_after_s:
+            self._silent_addresses.discard(self.address)
         if self.spread_s and is_first and len(self._replicas) > 2:
             self._index += self._rng.below(len(self._replicas) - 1)
         backoff_s = self._advance(fatal=fatal)
         if self.spread_s and not is_first and lease_left_s > 0:
-            if retry_after_s and self.address == self._silent_address:
+            while retry_after_s and self.address in self._silent_addresses:
                 # The others are only busy. Another timeout here would use up much of the lease.
                 self._index = (self._index + 1) % len(self._replicas)
             return self._retry_within_lease_s(lease_left_s, retry_after_s)
@@ -852,12 +864,15 @@ class Dialer:
             log.warning("session lost" if session else "replica unreachable", address=address, why=error.message)
             if error.details.get("is_silent"):
                 self._rotation.timed_out()
-            return self._rotation.failed(
+            backoff_s = self._rotation.failed(
                 fatal=False,
                 retry_after_s=error.details.get("retry_after_s", 0),
                 interval_left=session.interval_left() if session else None,
                 lease_left_s=self._lease_left_s(),
             )
+            if session is not None and session.fallback is not None:
+                self._rotation.prefer(*session.fallback)
+            return backoff_s
         finally:
             self._session = None
             self.online.clear()

@@ -176,6 +176,8 @@ class HeartbeatConfirmed(Struct, frozen=True, gc=False, array_like=True, tag=5):
     committed_status: int = 0
     """The number of a committed status whose acknowledgement was deferred, or 0. See `Status.may_defer`."""
     position: LogPosition | None = None
+    fallback: tuple[str, str] | None = None
+    """In a large cluster, the ID and link address of the replica to dial first if this session is lost."""
 
 
 class Assignment(Struct, frozen=True, gc=False, array_like=True):

@@ -29,6 +29,7 @@ class HeartbeatConfirmer:
         joined_addresses: Callable[[], tuple[str, ...]],
         take_acknowledgement: Callable[[], int],
         position: Callable[[], LogPosition | None],
+        fallback_of: Callable[[str], tuple[str, str] | None],
     ) -> None:
         self._connection = connection
         self._tasks = tasks
@@ -37,6 +38,7 @@ class HeartbeatConfirmer:
         self._joined_addresses = joined_addresses
         self._take_acknowledgement = take_acknowledgement
         self._position = position
+        self._fallback_of = fallback_of
         self._heartbeat = self._confirmed = 0
         self._addresses_sent: tuple[str, ...] = ()
         self._renewing = self._renewed = 0
@@ -95,6 +97,7 @@ class HeartbeatConfirmer:
             grant.heartbeat_ms,
             self._take_acknowledgement(),
             self._position(),
+            self._fallback_of(self._hello.node),
         )
 
     async def _send_confirmation(self, confirmation: HeartbeatConfirmed) -> None:

@@ -4,9 +4,12 @@ This is only a preference: any replica can serve any node. A session is redirect
 is reachable. An agent that comes back probably cannot reach its owner, so the delay doubles each time.
 
 In a large cluster, moving every session would take minutes of CPU time. A replica there only sheds the sessions that
-exceed its share, and sends them to the peer with the most room. That must be quick after a crash: if sessions pile up
-on one replica and it crashes too, they cannot all reconnect within a lease. A replica without a shard, such as the
-leader of many replicas, sheds all its sessions.
+exceed its share, and sends them to the peer with the most room. A replica without a shard, such as the leader of many
+replicas, sheds all its sessions.
+
+Crashes can follow each other faster than that. If they piled the sessions up on one replica and it crashed too, its
+agents might not all reconnect within a lease. So each agent is told its *fallback* in advance: the peer to dial first.
+The fallbacks are chosen so that a crash leaves the peers with equally many sessions.
 
 A replica that makes no progress could still renew its agents' leases, but would tell them of no new work. It ends their
 sessions without naming an owner, because its own view of the owners is out of date.
@@ -19,11 +22,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import zlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from itertools import cycle, islice
 from typing import Protocol
 
-from cluster.constant_functions import always_zero
+from cluster.constant_functions import always_empty, always_zero
 from scheduler.sessions.connection import CLOSES_PER_ITERATION
 
 POLL_S = 1.0
@@ -128,6 +132,7 @@ class Redirector:
         owner_of: Returns the committed owner of a node.
         targets: Returns the peers with healthy links in both directions.
         now_s: Monotonic seconds.
+        peers: Returns all other replicas.
         share: Returns this replica's number of sessions if they were spread evenly over the owners.
         address_of: Returns the link address of a replica, or "".
         is_left_behind: Returns whether this replica makes no progress while the cluster does.
@@ -144,6 +149,7 @@ class Redirector:
         owner_of: Callable[[str], str | None],
         targets: Callable[[], Sequence[str]],
         now_s: Callable[[], float],
+        peers: Callable[[], Sequence[str]] = always_empty,
         share: Callable[[], float] = always_zero,
         address_of: Callable[[str], str] = lambda _: "",
         is_left_behind: Callable[[], bool] = lambda: False,
@@ -164,6 +170,28 @@ class Redirector:
         self._now_s = now_s
         self._policy = RedirectPolicy()
         self._reconnect_by_s: dict[str, float] = {}
+        self._peers = peers
+        self._fallbacks: list[tuple[str, str]] = []
+        """Each peer's ID and address, once for each percent of this replica's sessions that it should get."""
+
+    def fallback_of(self, node: str) -> tuple[str, str] | None:
+        """Return the ID and address of the peer that a node should dial if this replica fails, or None for any."""
+        return self._fallbacks[zlib.crc32(node.encode()) % len(self._fallbacks)] if self._fallbacks else None
+
+    def _plan_fallbacks(self, room: Mapping[str, int]) -> list[tuple[str, str]]:
+        """Divide this replica's sessions among the peers, so that all would have the same room."""
+        sessions = len(self._sessions())
+        if not room or not sessions:
+            return []
+        if len(self._peers()) == 2:
+            # A quorum without this replica needs both. So one that is down must return first, and is empty then.
+            room = {peer: room.get(peer, round(self._share())) for peer in self._peers()}
+        room_after = (sum(room.values()) - sessions) / len(room)
+        gains = {peer: max(0, room[peer] - room_after) for peer in room}
+        fallbacks = []
+        for peer, gain in gains.items():
+            fallbacks += [(peer, self._address_of(peer))] * round(100 * gain / sum(gains.values()))
+        return fallbacks
 
     def reconnecting(self) -> tuple[str, ...]:
         """Return the nodes that were just redirected, and may not have their next session yet."""
@@ -181,10 +209,12 @@ class Redirector:
                 redirects = ()
                 await self._shed_sessions()
                 continue
-            redirects = await self._due_redirects()
+            room = await self._admitting(self._targets()) if self._share() > LARGE_SHARE else {}
+            self._fallbacks = self._plan_fallbacks(room)
+            redirects = await self._due_redirects(room)
             await self._redirect(redirects)
 
-    async def _due_redirects(self) -> list[tuple[str, str]]:
+    async def _due_redirects(self, room: Mapping[str, int]) -> list[tuple[str, str]]:
         """Return the (node, replica) pairs to redirect now."""
         share = self._share()
         is_balanced = share > LARGE_SHARE and len(self._sessions()) <= SHARE_TOLERANCE * share
@@ -193,7 +223,6 @@ class Redirector:
             return []
         targets = () if self._must_wait() else self._targets()
         if share > LARGE_SHARE:
-            room = await self._admitting(targets)
             emptiest = max((peer for peer in room if room[peer] > 0), key=room.__getitem__, default=None)
             # Any more would overfill the peer or leave room here, and the sessions would come back.
             limit = min(REDIRECTS_MAX, max(room.values(), default=0), len(self._sessions()) - round(share))

@@ -64,6 +64,7 @@ class AgentSession:
         generation: The cluster generation. With the log index, it orders `Desired` messages.
         wall_ms: Unix milliseconds, for display only.
         joined_addresses: Returns the addresses of the replicas that joined after bootstrap.
+        fallback_of: See `Redirector.fallback_of`.
         values: Answers requests for secrets and config maps.
         reports: Commits the status reports of all sessions of this replica.
         mark_dirty: Asks the `Fanout` to call `stream.push` if necessary.
@@ -88,6 +89,7 @@ class AgentSession:
         wait_applied: Callable[..., Awaitable[None]],
         renewals: NodeRenewer,
         joined_addresses: Callable[[], tuple[str, ...]],
+        fallback_of: Callable[[str], tuple[str, str] | None] = lambda _: None,
         values: ValueService,
         reports: ReportBatcher,
         mark_dirty: Callable[[], None],
@@ -151,7 +153,7 @@ class AgentSession:
         )
         self.requests = PendingRequests(connection, hello.node)
         self._confirmer = HeartbeatConfirmer(
-            connection, tasks, hello, renewals, joined_addresses, take_acknowledgement, position
+            connection, tasks, hello, renewals, joined_addresses, take_acknowledgement, position, fallback_of
         )
         self._values = ValueResponder(connection, tasks, hello.node, values, proposer, wait_applied, is_current)
         self._inventory = InventoryTracker(

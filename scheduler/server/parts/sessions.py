@@ -72,6 +72,19 @@ class AgentSessions:
         self._replication = replication
         fork_policy = ForkPolicy(context, replication, has_diverged=lambda: bool(self.consistency_guard.alert))
         self._add_provisional(fork_policy)
+        self.redirector = Redirector(
+            sessions=lambda: self.regular.by_node(),
+            owner_of=lambda node: context.state.store.shards.owner(node),
+            targets=self._redirect_targets,
+            peers=replication.roster.peer_ids,
+            share=self._session_share,
+            address_of=lambda owner: replication.roster.addresses().get(owner, ""),
+            now_s=context.now_s,
+            is_left_behind=self._is_left_behind,
+            is_stuck=lambda: replication.driver.core.is_stuck,
+            disconnected=lambda: len(absent()) - len(context.state.store.nodes.lost),
+            admitting=self._admitting,
+        )
         self.regular, self.regular_acceptor = self._create_sessions(
             state=context.state,
             proposer=replication.proposals,
@@ -83,6 +96,7 @@ class AgentSessions:
                 position=replication.revert_guard.position,
                 is_halted=replication.revert_guard.is_halted,
                 absent=absent,
+                fallback_of=self.redirector.fallback_of,
             ),
             provisional=False,
             catalog=CatalogFeed(context.state, name_all_jobs=context.config.network.name_all_jobs),
@@ -96,18 +110,6 @@ class AgentSessions:
         )
         replication.driver.on_consistency.append(self.consistency_guard.changed)
         self._room = replication.replicas.add_rpc("session-room", None, int, self._serve_room, is_frequent=True)
-        self.redirector = Redirector(
-            sessions=self.regular.by_node,
-            owner_of=lambda node: context.state.store.shards.owner(node),
-            targets=self._redirect_targets,
-            share=self._session_share,
-            address_of=lambda owner: replication.roster.addresses().get(owner, ""),
-            now_s=context.now_s,
-            is_left_behind=self._is_left_behind,
-            is_stuck=lambda: replication.driver.core.is_stuck,
-            disconnected=lambda: len(absent()) - len(context.state.store.nodes.lost),
-            admitting=self._admitting,
-        )
         self.relay = AgentRelay(others=replication.roster.peer_ids, sessions=self.regular, peers=replication.links)
         replication.replicas.add_handler(SESSION_REQUEST, self.relay.serve)
 

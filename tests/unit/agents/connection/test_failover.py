@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from collections.abc import Callable
 from contextlib import nullcontext
 from itertools import count, pairwise
 from types import SimpleNamespace
@@ -16,6 +17,7 @@ from cluster.net.interfaces import ChannelClosed, DialFailed, DialRefused
 from cluster.runtime.rng import SeededRng
 from scheduler.model import agent_protocol as protocol
 from scheduler.protocols import NoTrace
+from scheduler.sessions.redirect import Redirector
 from tests.support.virtual_loop import run_virtually
 
 LEASE_MS, NORMAL_MS, SPARSE_MS = 60_000, 10_000, 20_000
@@ -30,7 +32,8 @@ def now_s() -> float:
 class ReplicaChannel:
     """A replica that responds with its next batch."""
 
-    def __init__(self, heartbeat_ms: int) -> None:
+    def __init__(self, heartbeat_ms: int, fallback: Callable[[], tuple[str, str] | None]) -> None:
+        self._fallback = fallback
         self.heartbeat_ms = heartbeat_ms
         self.is_silent = False
         self.opened_s = now_s()
@@ -43,7 +46,8 @@ class ReplicaChannel:
             self._respond(protocol.SessionAccepted("c", "n", "n", LEASE_MS, self.heartbeat_ms))
         elif isinstance(message, protocol.Heartbeat):
             self.received_s.append(now_s())
-            self._respond(protocol.HeartbeatConfirmed(message.number, 1, LEASE_MS, heartbeat_ms=self.heartbeat_ms))
+            advice = {"heartbeat_ms": self.heartbeat_ms, "fallback": self._fallback()}
+            self._respond(protocol.HeartbeatConfirmed(message.number, 1, LEASE_MS, **advice))
 
     def _respond(self, message: protocol.SessionMessage) -> None:
         asyncio.get_running_loop().call_later(BATCH_S - now_s() % BATCH_S, self._responses.put_nowait, message)
@@ -61,10 +65,11 @@ class ReplicaChannel:
 class Node:
     """A real `Dialer`, which runs until the test ends."""
 
-    def __init__(self, heartbeat_ms: int, seed: int) -> None:
+    def __init__(self, heartbeat_ms: int, seed: int, replicas: int = 3) -> None:
         self._heartbeat_ms = heartbeat_ms
         self.admits = lambda address: True
-        self.silent_address = ""
+        self.silent_addresses: list[str] = []
+        self.fallback = lambda: None
         self.dialed: list[str] = []
         self.channels: list[ReplicaChannel] = []
         self.renewals: list[tuple[float, float]] = []
@@ -82,16 +87,17 @@ class Node:
             status_due_in=lambda _: None,
         )
         network = SimpleNamespace(client=lambda **_: nullcontext(self))
-        self._dialer = Dialer(("n1:1", "n2:1", "n3:1"), "", handler, NoTrace(), SeededRng(seed), network)
+        self.addresses = tuple(f"n{number + 1}:1" for number in range(replicas))
+        self._dialer = Dialer(self.addresses, "", handler, NoTrace(), SeededRng(seed), network)
         self._task = asyncio.create_task(self._dialer.run(heartbeat_s=1.0, confirm_timeout_s=0.0))
 
     async def dial(self, address: str, *_: object, **__: object) -> ReplicaChannel:
         self.dialed.append(address)
-        if address == self.silent_address:
+        if address in self.silent_addresses:
             await asyncio.Event().wait()
         if not self.admits(address):
             raise DialRefused(429, {"Retry-After": "10"})
-        self.channels.append(ReplicaChannel(self._heartbeat_ms))
+        self.channels.append(ReplicaChannel(self._heartbeat_ms, self.fallback))
         return self.channels[-1]
 
     def _confirmed(self, _: object, sent_ns: int) -> None:
@@ -185,7 +191,7 @@ def test_default_admission_rate_covers_a_replica_that_had_all_10000_nodes(fault:
             if fault == "dies":
                 await node.channels[0].close()
             else:
-                node.channels[0].is_silent, node.silent_address = True, "n1:1"
+                node.channels[0].is_silent, node.silent_addresses = True, ["n1:1"]
         await asyncio.sleep(70)
         return min(node.least_lease_left_s() for node in nodes)
 
@@ -196,13 +202,74 @@ def test_node_that_busy_replicas_refuse_avoids_a_silent_one_until_its_lease_ends
     async def main() -> None:
         node = Node(SPARSE_MS, seed=1)
         await asyncio.sleep(30)
-        node.channels[0].is_silent, node.silent_address = True, node.dialed.pop()
+        node.channels[0].is_silent, node.silent_addresses = True, [node.dialed.pop()]
         node.admits = lambda address: False
         await asyncio.sleep(node.renewals[-1][0] + LEASE_MS / 1000 - now_s())
         assert len(node.dialed) > 3
-        assert node.silent_address not in node.dialed
+        assert node.silent_addresses[0] not in node.dialed
         await asyncio.sleep(40)
-        assert node.silent_address in node.dialed
+        assert node.silent_addresses[0] in node.dialed
+
+    run_virtually(main())
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_node_waits_only_once_for_each_of_two_silent_replicas(seed: int) -> None:
+    async def main() -> None:
+        node = Node(SPARSE_MS, seed, replicas=5)
+        await asyncio.sleep(30)
+        first = node.addresses.index(node.dialed[0])
+        node.channels[0].is_silent, node.silent_addresses = True, [node.addresses[first], node.addresses[first - 2]]
+        node.admits = lambda address: False
+        await asyncio.sleep(node.renewals[-1][0] + LEASE_MS / 1000 - now_s())
+        assert [node.dialed.count(address) for address in node.silent_addresses] == [1, 1]
+
+    run_virtually(main())
+
+
+@pytest.mark.parametrize(("replicas", "dead"), [(3, []), (5, []), (5, ["n5:1"])])
+def test_each_crash_leaves_the_other_replicas_with_equally_many_sessions(replicas: int, dead: list[str]) -> None:
+    """The fullest replica crashes each time, and nothing is rebalanced in between."""
+    share, nodes, down = 110, {}, list(dead)
+    addresses = [f"n{number + 1}:1" for number in range(replicas)]
+
+    def sessions(address: str) -> dict[str, Node]:
+        return {name: node for name, node in nodes.items() if node.dialed[-1] == address}
+
+    async def admitting(peers: list[str]) -> dict[str, int]:
+        return {peer: share - len(sessions(peer)) for peer in peers if peer not in down}
+
+    def redirector_of(address: str) -> Redirector:
+        peers = [peer for peer in addresses if peer != address]
+        return Redirector(
+            sessions=lambda: sessions(address),
+            owner_of=lambda _: None,
+            targets=lambda: peers,
+            peers=lambda: peers,
+            now_s=now_s,
+            share=lambda: share,
+            address_of=str,
+            disconnected=lambda: len(nodes),
+            admitting=admitting,
+        )
+
+    async def main() -> None:
+        redirectors = {address: redirector_of(address) for address in addresses}
+        for seed in range(replicas * share):
+            node = nodes[f"a{seed}"] = Node(SPARSE_MS, seed, replicas)
+            node.admits = lambda address: address not in down
+            node.fallback = lambda node=node, seed=seed: redirectors[node.dialed[-1]].fallback_of(f"a{seed}")
+        tasks = [asyncio.create_task(redirector.run()) for redirector in redirectors.values()]
+        await asyncio.sleep(35)
+        for _ in range(3):
+            down[:] = dead
+            await asyncio.sleep(0 if replicas == 3 else 22)  # only three replicas count on one that is still down
+            down.append(max(addresses, key=lambda address: len(sessions(address))))
+            for node in sessions(down[-1]).values():
+                await node.channels[-1].close()
+            await asyncio.sleep(35)
+            assert max(len(sessions(address)) for address in addresses) < 1.15 * len(nodes) / (replicas - len(down))
+        assert not any(task.done() for task in tasks)
 
     run_virtually(main())
 
