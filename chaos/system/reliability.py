@@ -241,15 +241,7 @@ class ReliabilityCheck:
         while not self._has_key_recovered(probe, baseline, began_s):
             if self._wait.deadline.has_passed:
                 overtime_began_s = min(overtime_began_s, now_s())
-            if probe.prepare:
-                await probe.prepare(self._wait)
-            process = max(probe.processes, key=lambda process: self._rank_for_key(probe, process.allocation))
-            # No deadline shortened the timeouts of `before`, so a slow client needs the same ones now.
-            outcome = await pool.probe_once(process, probe.new_step(), None if probe.before else self._wait)
-            if outcome.type != "ok":
-                text = f"{probe.function} on {probe.key} often fails; the last time, {process.describe_failure()}"
-                self._wait.report(Obstacle(text, member=process.allocation))
-                await asyncio.sleep(min(pool.period_s, PAUSE_S_MAX))
+            process = await self._try_key(probe)
             if pool.is_full or process.defects >= DEFECTS_MAX:
                 return Obstacle(f"{probe.key} could not be probed", process.excuse or "the history grew too large")
             samples = self._key_samples(probe, overtime_began_s)
@@ -268,6 +260,24 @@ class ReliabilityCheck:
                 text = f"{probe.function} succeeded {baseline.tally} times before the faults, and now {last} times"
                 return Obstacle(f"{text} on one key: {self._wait.obstacle.text}", excuse, process.allocation)
         return None
+
+    async def _try_key(self, probe: KeyProbe) -> Process:
+        """Make one attempt, and pause unless it succeeds. Return the process whose turn it was."""
+        pool, began_s = self._pool, now_s()
+        if probe.prepare:
+            await probe.prepare(self._wait)
+        process = max(probe.processes, key=lambda process: self._rank_for_key(probe, process.allocation))
+        if probe.new_step:
+            # No deadline shortened the timeouts of `before`, so a slow client needs the same ones now.
+            await pool.probe_once(process, probe.new_step(), None if probe.before else self._wait)
+        samples = (sample for sample in pool.latest[probe.function, probe.key].values() if sample.ended_s >= began_s)
+        last = max(samples, key=lambda sample: sample.ended_s, default=None)
+        if last and last.failure:
+            text = f"{probe.function} on {probe.key} often fails; the last time, {last.failure.text}"
+            self._wait.report(Obstacle(text, member=last.failure.member))
+        if not last or last.failure:
+            await asyncio.sleep(min(pool.period_s, PAUSE_S_MAX))
+        return process
 
     def _key_tally_before(self, probe: KeyProbe) -> Tally:
         outcomes = list(probe.before)

@@ -43,6 +43,7 @@ Function = Literal[
 ]
 
 _SCRIPTS = "scenario-scripts"
+_BASE64_OR_COMMENT = re.compile(r"[A-Za-z0-9+/]{40,}|(?<!\S)#.*")
 _KEY_NAME = re.compile(r"(?<![A-Za-z0-9])k(?:[0-9]+(?![A-Za-z0-9])|[\"']?[${%])")
 """A key such as ``k0``, or the start of a computed one such as ``k$i``."""
 
@@ -100,11 +101,16 @@ class System(Struct, frozen=True, forbid_unknown_fields=True):
         return self.ready if isinstance(self.ready, str) else self.ready.get(job)
 
     def creates_only_k0(self) -> bool:
-        """Return whether `setup`, with the scripts that it calls, names the key ``k0`` and no other."""
+        """Return whether `setup`, or else `files`, name the key ``k0`` and no other."""
         setup = self.setup if isinstance(self.setup, str) else "\n".join(self.setup.values())
-        scripts = [_read(file, JOB_FILE_BYTES_MAX) for file in map(Path, self.scripts) if file.name in setup]
-        text = b"\n".join([setup.encode(), *scripts]).decode(errors="replace")
-        return set(_KEY_NAME.findall(text)) == {"k0"}
+        files = b"\n".join(_read(Path(file), JOB_FILE_BYTES_MAX) for file in self.files)
+        named = self._keys_in(setup) or self._keys_in(_BASE64_OR_COMMENT.sub("", files.decode(errors="replace")))
+        return named == {"k0"}
+
+    def _keys_in(self, text: str) -> set[str]:
+        """Return the keys that a text names, or the scripts that it calls."""
+        scripts = [_read(file, JOB_FILE_BYTES_MAX) for file in map(Path, self.scripts) if file.name in text]
+        return set(_KEY_NAME.findall(b"\n".join([text.encode(), *scripts]).decode(errors="replace")))
 
     def compose_files(self) -> list[Path]:
         """Return the Compose files among `files`. Raises ScenarioInvalid."""

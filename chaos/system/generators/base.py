@@ -52,6 +52,7 @@ class KeyProbe(NamedTuple):
     """An operation on one key, and the processes that can perform it.
 
     Attributes:
+        new_step: Returns the operation. None if it can only follow another one, which `prepare` then performs.
         prepare: Runs before each attempt, for example to give a poll an entry to return.
         before: The outcomes of the same operation before the load, if the load does not perform it.
     """
@@ -59,7 +60,7 @@ class KeyProbe(NamedTuple):
     function: str
     key: str
     processes: Sequence[Process]
-    new_step: Callable[[], Step]
+    new_step: Callable[[], Step] | None
     prepare: Callable[[Wait], Awaitable[object]] | None = None
     before: Sequence[bool] = ()
 

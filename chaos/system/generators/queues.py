@@ -345,7 +345,14 @@ class QueueGenerator(Generator):
         for key in self.keys:
             dequeue = partial(Step, "dequeue", key=key)
             probes.append(KeyProbe("dequeue", key, consumers, dequeue, partial(self._feed, key)))
+        if self._has_ack:
+            probes += [KeyProbe("ack", key, consumers, None, partial(self._deliver, key)) for key in self.keys]
         return probes if len(self.keys) > 1 else []
+
+    async def _deliver(self, key: str, wait: Wait) -> None:
+        """Cause an ack. It takes a new message, because one whose ack has failed may stay hidden for long."""
+        await self.produce(key, wait)
+        await self._poll(key, wait)
 
     async def _feed(self, key: str, wait: Wait) -> None:
         """Keep a message in a queue, because its dequeues may fail only when they have one to deliver."""

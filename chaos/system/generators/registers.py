@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from chaos.history.wording import show
-from chaos.system.generators.base import Generator, KeyProbe
+from chaos.system.generators.base import KEY_BASELINE_S_MAX, Generator, KeyProbe
 from chaos.system.generators.readable import ReadableGenerator
 from chaos.system.pool import (
     ClientPool,
@@ -18,6 +18,7 @@ from chaos.system.pool import (
     for_all,
 )
 from chaos.system.waiting import Obstacle, Wait
+from chaos.verdict.stalls import now_s
 
 
 class RegisterGenerator(ReadableGenerator):
@@ -67,9 +68,28 @@ class RegisterGenerator(ReadableGenerator):
                 await self.try_once(process, "write", wait)
             await super()._sample_once(process, function, wait)
 
+    async def measure_keys(self) -> None:
+        """See `Generator.measure_keys`."""
+        await super().measure_keys()
+        began_s = now_s()
+        await self._measure("cas", self._writers, began_s + KEY_BASELINE_S_MAX / 2)
+        self.pool.discard_samples(began_s)
+
     def key_probes(self) -> list[KeyProbe]:
         """See `Generator.key_probes`."""
-        return [probe._replace(prepare=partial(self._read_once, probe.key)) for probe in super().key_probes()]
+        probes = [probe._replace(prepare=partial(self._read_once, probe.key)) for probe in super().key_probes()]
+        for key in filter(self.is_written, self.compared_keys):
+            if before := self._key_baselines["cas", key]:
+                new_step, prepare = partial(self.step, "cas", key), partial(self._write_if_cas_failed, key)
+                probes.append(KeyProbe("cas", key, self._writers, new_step, prepare, before))
+        return probes
+
+    async def _write_if_cas_failed(self, key: str, wait: Wait) -> None:
+        """Make the value known again. Otherwise, one unknown outcome would make every further `cas` fail."""
+        if any(sample.failure for sample in self.pool.latest["cas", key].values()):
+            for writer in self._working("write", self._writers):
+                if (await self.try_once(writer, "write", wait, key)).type == "ok":
+                    return
 
     async def _read_once(self, key: str, wait: Wait) -> None:
         """Read a key at each member before a probe overwrites it, which would hide the loss of its value."""

@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 
 SCRIPT = Path(__file__).parents[3] / "docker/skerry"
+FUNCTIONS = SCRIPT.read_text().partition("\ncli=$(")[0]
+SETUP = "PATH=$PWD:$PATH shared=$PWD work=$PWD name=box command=$$"
 
 
 def is_forwarded(arguments: str, directory: Path) -> bool:
@@ -26,9 +28,7 @@ def docker_calls(arguments: str, project: Path, on_pause: str = ":") -> list[str
     docker.write_text(f'#!/bin/sh\necho "$*;$DB_TOKEN" >>calls\nif [ $1 = pause ]; then {on_pause}; fi')
     docker.chmod(0o700)
     calls.touch()
-    functions = SCRIPT.read_text().partition("\ncli=$(")[0]
-    setup = "sleep() { :; }; PATH=$PWD:$PATH shared=$PWD work=$PWD name=box command=$$"
-    program = f'{functions}\n{setup}\nrun_request "$@" 3>&2'
+    program = f'{FUNCTIONS}\n{SETUP}\nsleep() {{ :; }}\nrun_request "$@" 3>&2'
     words = arguments.replace("HERE", str(project)).split()
     done = subprocess.run(["bash", "-c", program, "skerry", *words], cwd=project, capture_output=True, text=True)
     assert done.returncode in (0, 126), done.stderr
@@ -46,6 +46,18 @@ def test_paths_are_checked_once_the_container_cannot_change_them(tmp_path: Path)
         "pause box;",
         "unpause box;",
     ]
+
+
+def test_interrupted_container_stays_paused_until_its_build_has_ended(tmp_path: Path) -> None:
+    docker = tmp_path / "docker"
+    build = "trap 'trap : TERM; sleep 0.3; echo ended >>calls; exit' TERM; touch started; while :; do sleep 0.05; done"
+    docker.write_text(f"#!/bin/sh\necho $1 >>calls\nif [ $1 = build ]; then {build}; fi")
+    docker.chmod(0o700)
+    steps = "pkill() { :; }; run_request build -- . 3>&2 & server=$!\n"
+    steps += "until [ -e started ]; do sleep 0.05; done; interrupt"
+    subprocess.run(["bash", "-c", f"{FUNCTIONS}\n{SETUP}\n{steps}"], cwd=tmp_path, capture_output=True, timeout=30)
+    calls = (tmp_path / "calls").read_text().split()
+    assert calls.index("ended") < min(calls.index("kill"), calls.index("unpause"))
 
 
 @pytest.mark.parametrize(

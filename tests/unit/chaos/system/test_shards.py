@@ -45,15 +45,20 @@ def assert_only_a_new_problem_fails(result, is_new):
 
 @pytest.mark.slow
 @DEGRADED_OR_THROTTLED
-@pytest.mark.parametrize("function", ["write", "read", "all", "poll", "pop"])
+@pytest.mark.parametrize("function", ["write", "read", "all", "poll", "pop", "cas", "ack"])
 def test_each_operation_must_recover_on_each_shard(run, function, is_new):
-    table = {"all": SET, "poll": LOG, "pop": ACKED}.get(function, REGISTER)
-    cluster = Broker() if function == "pop" else Lists()
+    tables = {"all": SET, "poll": LOG, "pop": ACKED, "ack": ACKED, "cas": f'{REGISTER}\ncas = "cas"'}
+    table = tables.get(function, REGISTER)
+    cluster = Broker() if table == ACKED else Lists()
     perform, refuses = cluster.perform, bad_shard(cluster, is_new)
     cluster.perform = lambda called, env: (
         REFUSED if called == function and refuses(env["KEY"]) else perform(called, env)
     )
-    assert_only_a_new_problem_fails(run(cluster, table, KILL.replace("100ms", "400ms"), duration="600ms"), is_new)
+    result = run(cluster, table, KILL.replace("100ms", "400ms"), duration="600ms")
+    if function == "ack" and not is_new:  # the drain cannot wait for so many redeliveries
+        assert (result.verdict, claim_of(result, "recovered").status) == ("unknown", "held")
+    else:
+        assert_only_a_new_problem_fails(result, is_new)
 
 
 @pytest.mark.slow
@@ -103,3 +108,20 @@ def test_scenario_that_creates_only_k0_is_tested_on_that_key(run, tmp_path, setu
     result = run(cluster, f"{SET}\n{keys}", KILL, system=f', setup = "{setup}"{scripts}')
     assert result.verdict == verdict, result.reasons
     assert ("names only k0" in claim_of(result, "exercised").evidence[-1]) == (verdict == "pass")
+
+
+@pytest.mark.parametrize(
+    ("field", "verdict"),
+    [
+        ("args: [--topic, k0]", "pass"),
+        ("env: {CREATE_TOPICS: 'k0:1:3'}", "pass"),
+        ("env: {CREATE_TOPICS: 'k0:1:3,k3:1:3'}", "fail"),
+        ("args: [+k0/" + "YmFy" * 10 + "]", "fail"),
+        ("# the first key is k0", "fail"),
+    ],
+)
+def test_job_file_that_creates_only_k0_is_tested_on_that_key(run, tmp_path, field, verdict):
+    (tmp_path / "db.yaml").write_text(f"name: db\nreplicas: 2\ncommand: [db]\n{field}")
+    cluster = Lists()
+    cluster.on_heal = cluster.lists["k3"].clear
+    assert run(cluster, SET, KILL).verdict == verdict
