@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.submit.cluster import Cluster, allow_connections
+from cluster.runtime.clock import SystemClock
 from scheduler.sessions.redirect import UNDRAINED_MAX
 
 NODES = 3 * (UNDRAINED_MAX + 100)
@@ -32,6 +33,32 @@ async def test_replica_drains_its_sessions_unless_all_replicas_stop(tmp_path: Pa
         async with asyncio.timeout(30):
             await asyncio.gather(*map(cluster.terminate, cluster.alive))
         assert not any("Traceback" in cluster.log(name) for name in cluster.replicas)
+
+
+@pytest.mark.slow
+async def test_second_crash_sends_the_agents_to_the_replica_that_the_first_one_emptied(tmp_path: Path) -> None:
+    allow_connections(NODES)
+    async with Cluster(tmp_path, owners=3, nodes=0, timer_s=1.0, tls=False) as cluster:
+        await cluster.start_nodes(NODES)
+        busiest = partial(busiest_replica, cluster, NODES)
+        first = await cluster.until(busiest, timeout_s=120)
+        await cluster.kill(first)
+        second = await cluster.until(busiest, timeout_s=120)
+        moved_ns = SystemClock().now_ns()
+
+        async def all_renewed() -> bool | None:
+            return (await cluster.census(moved_ns)).renewed == NODES or None
+
+        async def has_sessions() -> bool | None:
+            return (await cluster.gauges(first))["sessions"] > 0 or None
+
+        await cluster.until(all_renewed, timeout_s=120)
+        await cluster.start_replica(first)
+        await cluster.until(has_sessions, timeout_s=120)
+        (third,) = set(cluster.alive) - {first, second}
+        await cluster.kill(second)
+        await cluster.until(busiest, timeout_s=120)
+        assert (await cluster.gauges(third))["sessions"] < 0.65 * NODES, "a random choice gives it three quarters"
 
 
 @pytest.mark.slow
