@@ -32,14 +32,14 @@ RUN /opt/build/bin/hatchling build --target wheel && \
 
 FROM ${BASE_IMAGE}
 # These are for images, networking, faults and reading Compose files. A base without apt must bring them along.
-RUN for tool in runc skopeo umoci docker-registry ip nft iptables-nft conntrack mkfs.ext4 docker-compose; do \
+RUN for tool in runc skopeo umoci docker-registry ip nft iptables-nft conntrack mkfs.ext4 docker-compose busybox; do \
       command -v $tool >/dev/null || missing=1; \
     done; \
     if [ -n "$missing" ] && command -v apt-get >/dev/null; then \
       apt-get update -qq && \
       apt-get install -y -qq --no-install-recommends \
         ca-certificates runc skopeo umoci docker-registry iproute2 nftables iptables conntrack e2fsprogs \
-        docker-compose && \
+        docker-compose busybox-static && \
       rm -rf /var/lib/apt/lists/*; \
     fi
 # The official base has no bytecode, so each process of a read-only container would compile the standard library again.

@@ -231,6 +231,7 @@ class ChaosEndpoint:
             newest[name] = msgspec.structs.replace(
                 listed,
                 not_started=not_started,
+                shell_error=self._experiments.toolbox.without_shell.get((name, listed.epoch), ""),
                 is_held=self._table.holds(name),
                 host_ports=tuple((port.protocol.lower(), port.host_port) for port in ports if port.host_port),
             )

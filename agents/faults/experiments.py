@@ -1,7 +1,7 @@
-"""The experiments that may inject disk faults on this node, and the disks that their members use.
+"""The experiments that are registered on this node, and the disks that their members use.
 
-A harness registers its namespace before it deploys anything. From then on, the namespace's containers get an
-`ExperimentDisk` in place of each volume.
+A harness registers its namespace before it deploys anything. From then on, the namespace's containers get the
+`Toolbox`, and for disk faults an `ExperimentDisk` in place of each volume.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from msgspec import Struct, structs
 from agents.errors import FaultFailed
 from agents.faults.protocol import Experiment, ExperimentReport, MemberVolumes
 from agents.faults.syncs import client as sync_gate
+from agents.faults.toolbox import Toolbox
 from agents.prestart.hooks import Launch, NodeFault
 from agents.sandboxer.drivers.bundle import UPPER
 from agents.sandboxer.linux.filesystem import SCRATCH
@@ -122,6 +123,7 @@ class Experiments:
         self.directory = directory.resolve()
         self._root = self.directory / EXPERIMENTS
         self._full = full
+        self.toolbox = Toolbox(self.directory / "toolbox")
         # One thread does all work on disks, in order. A lock would be released when its holder is cancelled.
         self._worker = ThreadPoolExecutor(1, "experiment-disks")
         self._states: dict[str, ExperimentState] = {}
@@ -219,9 +221,13 @@ class Experiments:
         await self.work(mark)
 
     async def prestart(self, launch: Launch) -> None:
-        """Replace the volumes of an experiment's container with disks. Raises NodeFault."""
+        """Give an experiment's container the toolbox, and replace its volumes with disks. Raises NodeFault."""
         settings = self.of(launch.assignment.allocation)
-        if settings is None or not settings.has_disks or not isinstance(launch.container, Task | NamedContainer):
+        if settings is None:
+            return
+        if launch.container.image is not None:
+            await self.work(lambda: self.toolbox.add_to(launch))
+        if not settings.has_disks or not isinstance(launch.container, Task | NamedContainer):
             return
         try:
             await self.work(lambda: self._swap_volumes(launch))
@@ -247,6 +253,7 @@ class Experiments:
         """Release the disks of the experiments that run nothing here. This needs no harness, which may be dead."""
 
         def release() -> None:
+            self.toolbox.collect(live)
             for namespace in list(self._states):
                 self._watch_space(namespace)
                 if not _runs_in(namespace, live):

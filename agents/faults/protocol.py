@@ -242,6 +242,8 @@ class LocalAllocation(Struct, frozen=True):
     """Whether its main container has a readiness probe, which may be the image's."""
     probe_timeout_s: int = 0
     """The sum of the timeouts of its running containers' readiness probes."""
+    shell_error: str = ""
+    """Why the node could not give a shell to an experiment's member whose image has none, or ""."""
 
 
 class NodeReport(Struct, frozen=True):

@@ -19,6 +19,7 @@ from agents.errors import FaultFailed
 from agents.faults.experiments import Experiments, Place
 from agents.faults.protocol import DiskProof, ProcessFault
 from agents.faults.table import FaultTable
+from agents.faults.toolbox import INTERPRETERS
 from agents.faults.volume_files import File, checksums, describe_losses, flip_bit, list_files
 from agents.sandboxer import stop_reasons
 from agents.sandboxer.protocol import directory_name, split_name
@@ -42,6 +43,8 @@ DISPOSABLE: Final = (
     "*.pyc",
     "*/hsperfdata_*",
     "/var/log/*",
+    *INTERPRETERS,  # their mount points
+    "/usr/bin/sh",
     "/etc/hosts",
     "/etc/hostname",
     "/etc/resolv.conf",

@@ -103,6 +103,7 @@ class Allocation(Struct, frozen=True):
         has_probe: Whether its main container has a readiness probe: the job's, or the image's health check.
         has_any_probe: Whether any of its running containers has one.
         is_stale: Whether its agent no longer responds, so that this is only its last known state.
+        shell_error: Why its node could not give it the shell that its image lacks, or "".
     """
 
     id: str
@@ -117,6 +118,7 @@ class Allocation(Struct, frozen=True):
     has_probe: bool = False
     has_any_probe: bool = False
     is_stale: bool = False
+    shell_error: str = ""
 
     @property
     def incarnation(self) -> tuple[int, int]:

@@ -253,6 +253,7 @@ class AgentWorkloads:
                 attempt.has_probe,
                 attempt.probe_timeout_s > 0,
                 is_stale=self._agents[node].has_listing_failed,
+                shell_error=attempt.shell_error,
             )
             for node, attempt in self._newest().values()
             if attempt.state != "stopped"

@@ -287,7 +287,9 @@ class MemberWatcher:
         try:
             completed = await self._workloads.run(allocation, command, timeout_s=PROBE_TIMEOUT_S)
         except ConnectionError as error:
-            self._failures[role][allocation] = f", where the probe failed: {error}"
+            lacks_shell = any(listed.shell_error for listed in self._allocations if listed.id == allocation)
+            hint = " (install busybox-static on its node)" if lacks_shell else ""
+            self._failures[role][allocation] = f", where the probe failed: {error}{hint}"
             return False
         stderr = " ".join(hide_bytes(completed.stderr).decode(errors="replace").split())[-STDERR_SHOWN_MAX:]
         detail = f" ({stderr!r})" if stderr else ""

@@ -36,7 +36,7 @@ from chaos.redaction import hiding
 from chaos.scenario import secret_params
 from chaos.scenario.settings import check_only_tuning, check_settings, flatten
 from chaos.system.generators import GENERATORS
-from chaos.system.schema import Clients, Command, System
+from chaos.system.schema import Clients, Command, System, check_job_keys
 from chaos.verdict.claims import EXERCISED, WAIVABLE
 from cluster.errors import SkerryError
 from cluster.runtime.installation import SHARE
@@ -539,9 +539,8 @@ def _check_system_files(scenario: Scenario, system: System, source: str, confine
     jobs = [job["name"] for job in bundles[""].jobs]
     all_jobs = list(dict.fromkeys(job["name"] for bundle in bundles.values() for job in bundle.jobs))
     for name, commands, known in (("ready", system.ready, all_jobs), ("setup", system.setup, jobs)):
-        if isinstance(commands, dict) and (unknown := sorted(commands.keys() - known)):
-            hint = f"jobs: {', '.join(known)}"
-            raise ScenarioInvalid(f"{source}: system.{name} names no job: {unknown[0]}", hint=hint)
+        if isinstance(commands, dict):
+            check_job_keys(commands, known, f"{source}: system.{name}")
     if isinstance(system.setup, str) and len(jobs) > 1:
         hint = f'name the job in which it runs, as in setup.{jobs[0]} = "..."'
         raise ScenarioInvalid(f"{source}: system.setup is ambiguous, because the system has several jobs", hint=hint)

@@ -209,8 +209,7 @@ class Deployment:
 
     async def set_up(self, wait: Wait) -> bool:
         """Repeat each `setup` command until it succeeds. Return False if one may have run without succeeding."""
-        setup = self._system.setup
-        commands = setup if isinstance(setup, dict) else {job["name"]: setup for job in self.jobs.values()}
+        commands = self._system.setup_commands([job["name"] for job in self.jobs.values()])
         for job, command in commands.items():
             allocation = f"{self._namespace}/{job}.0"
             wait.report(Obstacle(f"the setup command did not finish in {allocation}"))

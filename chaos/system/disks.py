@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from agents.faults.protocol import Experiment, ExperimentReport, MemberVolumes, ProcessFault
@@ -16,7 +16,7 @@ from chaos.system.schema import System
 
 
 class SystemDisks:
-    """The registration of one experiment with the agents, if it has disk faults or ``emptyDir`` volumes."""
+    """The registration of one experiment with the agents, if it has disk faults, images or ``emptyDir`` volumes."""
 
     def __init__(self, system: System, steps: Sequence[Step], workloads: Workloads, namespace: str) -> None:
         self._system = system
@@ -25,6 +25,7 @@ class SystemDisks:
         self._steps = [step for step in steps if step.fault and step.workloads_only and step.definition.on_disks]
         self._nodes: list[str] = []
         self._registration_errors: dict[str, str] = {}
+        self._has_empty_dir = False
 
     @property
     def notes(self) -> list[str]:
@@ -37,7 +38,7 @@ class SystemDisks:
                     return ["failing-disk ends before the power cut, so a sync in between can hide an ignored error"]
         return []
 
-    async def register(self, jobs: Iterable[Mapping[str, Any]]) -> None:
+    async def register(self, jobs: Sequence[Mapping[str, Any]]) -> None:
         """Tell every agent what the system will need. Call this before deploying it.
 
         Raises:
@@ -45,8 +46,9 @@ class SystemDisks:
             AgentUnreachable: An agent does not respond.
         """
         if not self._steps:
-            if any("emptyDir" in volume for job in jobs for volume in job.get("volumes", ())):
-                await self._keep_in_place()
+            self._has_empty_dir = any("emptyDir" in volume for job in jobs for volume in job.get("volumes", ()))
+            if self._has_empty_dir or any(job.get("image") for job in jobs):
+                await self._register_without_disks()
             return
         faults = [_fault_of(step) for step in self._steps]
         on_syncs = [selector for step in self._steps if _fault_of(step).on_syncs for selector in step.selectors]
@@ -63,8 +65,8 @@ class SystemDisks:
                 raise FaultUnsupported(error.message, hint=error.hint) from None
             self._nodes.append(node)
 
-    async def _keep_in_place(self) -> None:
-        """Register without disks, so that nodes restart a member in a crash loop instead of discarding its files."""
+    async def _register_without_disks(self) -> None:
+        """Make nodes provide a shell, and restart a member in a crash loop instead of discarding its files."""
         for node in self._workloads.nodes:
             try:
                 await self._workloads.begin_experiment(node, self._namespace, Experiment(has_disks=False))
@@ -85,7 +87,7 @@ class SystemDisks:
 
         Only now are the volumes known, because an image can declare some.
         """
-        if self._registration_errors:
+        if self._registration_errors and self._has_empty_dir:
             await self._require_registered_nodes()
         if not self._steps:
             return

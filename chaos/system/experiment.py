@@ -49,6 +49,7 @@ from chaos.system.pauses import Pauses, PlannedPause
 from chaos.system.pool import PROCESSES_MAX, ClientPool
 from chaos.system.reliability import ReliabilityCheck
 from chaos.system.schema import Clients, System
+from chaos.system.shells import ShellCheck
 from chaos.system.waiting import Obstacle, Wait
 from chaos.trace.events import Trace
 from chaos.trace.members import member_name
@@ -134,6 +135,7 @@ class SystemExperiment:
         self._deployment = Deployment(system, bundle, backend.api, backend.workloads, run)
         self._disks = SystemDisks(system, scenario.at, backend.workloads, run)
         self._disk_limit = ""
+        self._shells = ShellCheck(system, scenario.clients, scenario.at)
         self._all_jobs = [job for part in bundles.values() for job in part.jobs]
         has_payloads = system.capture == "payloads" and not is_hiding()  # a secret can be split between packets
         self._traffic = TrafficRecorder(backend.workloads, run, has_payloads=has_payloads)
@@ -202,7 +204,7 @@ class SystemExperiment:
         """Deploy the system, and wait until it and its clients work. Return whether the experiment can begin.
 
         Raises:
-            FaultUnsupported: A disk fault cannot act on this system or on these nodes.
+            FaultUnsupported: A disk fault cannot act on this system or on these nodes, or a member lacks a shell.
         """
         await self._disks.register(self._all_jobs)
         self._say(f"deploying {', '.join(self._deployment.jobs)}")
@@ -213,9 +215,7 @@ class SystemExperiment:
             self.unknowns.append(f"the system could not be deployed: {error}")
             return False
         self._logs.start()
-        if not await self._prepare(
-            self._set_up, f"the system was not ready within {self._system.timeout} of its deployment"
-        ):
+        if not await self._become_ready():
             return False
         if parse_seconds(self._system.start_period, "system.start_period") and not await self._wait_for_ports():
             return False
@@ -249,6 +249,20 @@ class SystemExperiment:
             + (f"; clients run in {pluralise(len(self._allocations), 'allocation')}" if self._pool else "")
         )
         return True
+
+    async def _become_ready(self) -> bool:
+        """Set the system up and wait for it. Raises FaultUnsupported as soon as a command turns out to lack a shell."""
+        failure = f"the system was not ready within {self._system.timeout} of its deployment"
+        preparing = asyncio.create_task(self._prepare(self._set_up, failure))
+        try:
+            while True:
+                done, _ = await asyncio.wait([preparing], timeout=READY_POLL_S)
+                self._shells.check(await self._workloads.allocations(), self._deployment.allocations)
+                if done:
+                    return preparing.result()
+        finally:
+            if preparing.cancel():
+                await asyncio.wait([preparing])
 
     async def _wait_for_ports(self) -> bool:
         """Give slow starters and one-off tasks the `start_period`. Return whether the system is still ready."""

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Collection, Sequence
 from dataclasses import replace
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Annotated, Any, Literal, get_args
 
@@ -56,9 +58,9 @@ class System(Struct, frozen=True, forbid_unknown_fields=True):
     scripts: Annotated[tuple[str, ...], Meta(max_length=16)] = ()
     """Files that appear in `SCRIPTS_DIRECTORY` of every allocation."""
     setup: Command | dict[str, Command] = field(default_factory=dict)
-    """A shell command that must succeed once, in a job's first allocation, or one for each of several jobs."""
+    """A shell command that must succeed once, in a job's first allocation, or one for each job name or pattern."""
     ready: Command | dict[str, Command] = field(default_factory=dict)
-    """A shell command that must succeed in every allocation, or one for each job."""
+    """A shell command that must succeed in every allocation, or one for each job name or pattern."""
     timeout: Duration = f"{TIMEOUT_S}s"
     """The limit on the start, and on a recovery that shows no progress."""
     converge_timeout: Duration | None = None
@@ -98,7 +100,14 @@ class System(Struct, frozen=True, forbid_unknown_fields=True):
 
     def ready_command(self, job: str) -> str | None:
         """Return the `ready` command for the allocations of a job."""
-        return self.ready if isinstance(self.ready, str) else self.ready.get(job)
+        if isinstance(self.ready, str):
+            return self.ready
+        return next((self.ready[key] for key in _keys_for(job, self.ready)), None)
+
+    def setup_commands(self, jobs: Sequence[str]) -> dict[str, str]:
+        """Return the `setup` command of each job that has one, in the order in which they run."""
+        setup = {"*": self.setup} if isinstance(self.setup, str) else self.setup
+        return {job: command for key, command in setup.items() for job in jobs if key in _keys_for(job, setup)}
 
     def creates_only_k0(self) -> bool:
         """Return whether `setup`, or else `files`, name the key ``k0`` and no other."""
@@ -168,6 +177,23 @@ class System(Struct, frozen=True, forbid_unknown_fields=True):
         ]
         mounted = convert([stored, *jobs])
         return replace(bundle, jobs=mounted.jobs, resources=[*bundle.resources, *mounted.resources])
+
+
+def _keys_for(job: str, keys: Collection[str]) -> list[str]:
+    """Return the job's own name if it is among `keys`, and otherwise the patterns that match it."""
+    return [job] if job in keys else [key for key in keys if fnmatchcase(job, key)]
+
+
+def check_job_keys(keys: Collection[str], jobs: Sequence[str], where: str) -> None:
+    """Raise ScenarioInvalid unless each name or pattern matches a job, and it is clear which one applies to a job."""
+    for key in keys:
+        if not any(fnmatchcase(job, key) for job in jobs):
+            raise ScenarioInvalid(f"{where} names no job: {key}", hint=f"jobs: {', '.join(jobs)}")
+    for job in jobs:
+        patterns = _keys_for(job, keys)
+        if len(patterns) > 1:
+            hint = f"narrow a pattern, or give {job} a command under its own name"
+            raise ScenarioInvalid(f"{where}: both {patterns[0]} and {patterns[1]} match {job}", hint=hint)
 
 
 def _read(file: Path, bytes_max: int) -> bytes:

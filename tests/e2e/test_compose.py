@@ -156,7 +156,7 @@ def test_etcd_services_survive_isolation_and_kill_started_from_the_host(
     cluster: ComposeCluster, host: HostUser, tmp_path: Path
 ) -> None:
     shutil.copytree(EXAMPLES / "etcd-compose", host.directory, dirs_exist_ok=True)
-    with docker_image(cluster, shutil.copytree(stock("etcd_with_shell"), tmp_path / "etcd")) as image:
+    with docker_image(cluster, shutil.copytree(stock("etcd"), tmp_path / "etcd")) as image:
         result = json.loads(host.run("chaos", "run", "leader.toml", "-o", "json", ETCD_IMAGE=image).stdout)
     assert result["verdict"] == "pass"
     assert result["history"]["counts"]["checked"] > 0

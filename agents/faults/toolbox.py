@@ -1,0 +1,135 @@
+"""Mount the node's static BusyBox into the members of an experiment, so that commands work in any image."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Final
+
+from agents.images.hook import resolve_in
+from agents.prestart.hooks import Launch
+from agents.sandboxer.drivers.microvm.guest import is_static
+from agents.sandboxer.messages import Mount
+from scheduler.model.agent_protocol import Key
+from scheduler.model.containers.drivers import DRIVERS
+from scheduler.model.containers.task import Task
+
+TARGET: Final = "/.skerry"
+INTERPRETERS: Final = {"/bin/sh": "sh", "/usr/bin/env": "busybox"}
+"""The paths that scripts name in their first line, and the files that stand in for them in an image without a shell."""
+LIST_TIMEOUT_S: Final = 10.0
+
+# Debian builds BusyBox's shell to prefer its own tools to anything in PATH. Only aliases and functions come earlier, so
+# `sh` is a script that first defines an alias for each tool that the image has too.
+_ALIASES: Final = f"""\
+_skerry_aliases() {{
+    local IFS=: directory file name
+    for directory in $PATH; do
+        [ "$directory" != {TARGET}/bin ] || continue
+        for file in "$directory"/*; do
+            name=${{file##*/}}
+            case $name in '['* | echo | false | kill | printf | pwd | test | true) continue ;; esac  # builtins
+            if [ -e "{TARGET}/bin/$name" ] && [ -f "$file" ] && [ -x "$file" ]; then
+                alias "$name" >/dev/null 2>&1 || alias "$name='$file'"
+            fi
+        done
+    done
+}}
+alias sh={TARGET}/bin/sh exec='exec '  # the space makes the next word an alias too
+_skerry_aliases
+"""
+_SHELL: Final = f"""\
+#!{TARGET}/bin/ash
+case $1 in
+-c) _skerry_command=$2; shift 2; exec {TARGET}/bin/ash -c ". {TARGET}/aliases
+$_skerry_command" "$@" ;;
+/* | [!-+]*/*) exec {TARGET}/bin/ash -c '. {TARGET}/aliases; . "$0"' "$@" ;;
+*) exec {TARGET}/bin/ash "$@" ;;
+esac
+"""
+
+
+class Toolbox:
+    """A directory with a copy of BusyBox and a link for each of its tools. It is filled when it is first needed.
+
+    Attributes:
+        without_shell: The attempts that have no shell, each with the reason why this node could not provide one.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._is_installed = False
+        self.without_shell: dict[Key, str] = {}
+
+    def add_to(self, launch: Launch) -> None:
+        """Give the tools to a main container that has an image, if the node has them. Blocks."""
+        rootfs = launch.spec.get("rootfs")
+        if not rootfs or not isinstance(launch.container, Task) or "exec" in DRIVERS[launch.driver].refuses:
+            return
+        key = (launch.assignment.allocation, launch.assignment.epoch)
+        search_path = launch.env["PATH"].split(":")
+        has_shell = any(_may_exist(launch, f"{directory}/sh") for directory in search_path)
+        try:
+            self._install()
+        except (OSError, subprocess.SubprocessError) as error:
+            if not has_shell:
+                self.without_shell[key] = str(error)
+            return
+        self.without_shell.pop(key, None)
+        for target, name in INTERPRETERS.items():
+            if not has_shell and not _may_exist(launch, target):
+                launch.mounts.append(Mount(str(self._directory / "bin" / name), target, read_only=True))
+        launch.mounts.append(Mount(str(self._directory), TARGET, read_only=True))
+        launch.env["PATH"] += f":{TARGET}/bin"
+
+    def collect(self, live: frozenset[Key]) -> None:
+        """Forget the attempts other than `live`."""
+        self.without_shell = {key: why for key, why in self.without_shell.items() if key in live}
+
+    def _install(self) -> None:
+        if self._is_installed:
+            return
+        # Alpine's package has the first name.
+        program = shutil.which("busybox.static") or shutil.which("busybox")
+        if program is None:
+            raise OSError("busybox is not installed")
+        if not is_static(program):
+            raise OSError(f"{program} is not linked statically")
+        tools = self._directory / "bin"
+        for directory in (self._directory, tools):
+            directory.mkdir(exist_ok=True)
+            directory.chmod(0o755)
+        _replace(tools / "busybox", Path(program).read_bytes())
+        _replace(tools / "sh", _SHELL.encode())
+        _replace(self._directory / "aliases", _ALIASES.encode())
+        command = [str(tools / "busybox"), "--list"]
+        names = subprocess.check_output(command, text=True, timeout=LIST_TIMEOUT_S).split()  # noqa: S603
+        if "ash" not in names:
+            raise OSError(f"{program} was built without ash")
+        for name in names:
+            with contextlib.suppress(FileExistsError):
+                (tools / name).symlink_to("busybox")
+        self._is_installed = True
+
+
+def _replace(file: Path, data: bytes) -> None:
+    """Write a program atomically, because the members of an earlier agent may be running it."""
+    staged = file.with_name(".staged")
+    staged.write_bytes(data)
+    staged.chmod(0o755)
+    staged.replace(file)
+
+
+def _may_exist(launch: Launch, path: str) -> bool:
+    """Return False only if the image has nothing at `path`, and no volume covers it."""
+    rootfs = Path(launch.spec["rootfs"])
+    try:
+        file = resolve_in(rootfs, path)
+        if not any(file.is_relative_to(resolve_in(rootfs, mount.target)) for mount in launch.mounts):
+            os.lstat(file)
+    except (OSError, ValueError) as error:
+        return not isinstance(error, FileNotFoundError)
+    return True
