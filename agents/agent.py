@@ -626,7 +626,14 @@ async def _run(settings: AgentSettings, stop: asyncio.Event, clock: FaultyClock 
                 )
                 if settings.chaos_listen:
                     endpoint = ChaosEndpoint(
-                        settings.chaos_token, faults, agent.reconciler, network.addresses, captures, experiments, syncs
+                        settings.chaos_token,
+                        faults,
+                        agent.reconciler,
+                        network.addresses,
+                        captures,
+                        experiments,
+                        syncs,
+                        images.store.pull_state,
                     )
                     await stack.enter_async_context(endpoint.serving(settings.chaos_listen))
                 await agent.run(stop, credentials)

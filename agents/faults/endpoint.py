@@ -27,7 +27,7 @@ import os
 import re
 import socket
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
@@ -71,6 +71,7 @@ from cluster.http.problems import problem_of, problem_response, refusal_response
 from cluster.net.interfaces import ListenLimits
 from cluster.net.tcp import listen, web_response
 from scheduler.model.agent_protocol import EXEC_CHUNK_BYTES, ExecStep, Key
+from scheduler.model.containers.images import PullState
 from scheduler.model.containers.task import Probe
 
 KEY: Final = "agent.chaos_listen"
@@ -102,6 +103,7 @@ class ChaosEndpoint:
         captures: Captures,
         experiments: Experiments,
         syncs: SyncFaults,
+        pull_state: Callable[[Key], PullState | None] = lambda _: None,
     ) -> None:
         assert token, "the settings require a token"
         self._authorization = f"Bearer {token}".encode()
@@ -111,6 +113,7 @@ class ChaosEndpoint:
         self._captures = captures
         self._experiments = experiments
         self._syncs = syncs
+        self._pull_state = pull_state
         self._volumes = VolumeFaults(experiments, table)
         self._crashes = CrashWatches(lambda: table.sandboxer().list())
         self._commands: Counter[str] = Counter()
@@ -233,6 +236,7 @@ class ChaosEndpoint:
                 not_started=not_started,
                 shell_error=self._experiments.toolbox.without_shell.get((name, listed.epoch), ""),
                 is_held=self._table.holds(name),
+                pull=self._pull_state((name, listed.epoch)),
                 host_ports=tuple((port.protocol.lower(), port.host_port) for port in ports if port.host_port),
             )
         return NodeReport(str(self._addresses.subnet or ""), tuple(newest.values()), self._addresses.bridge_error)

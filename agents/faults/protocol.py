@@ -9,6 +9,7 @@ from msgspec import Meta, Struct
 
 from cluster.faults.effects import EVERY_NAMESPACE, LinkEffect, NodeAction, NodeEffect, Pair
 from scheduler.model.agent_protocol import ExecStart
+from scheduler.model.containers.images import PullState
 
 TTL_MS_MAX: Final = 600_000
 """The sandboxer accepts no longer pause."""
@@ -244,6 +245,7 @@ class LocalAllocation(Struct, frozen=True):
     """The sum of the timeouts of its running containers' readiness probes."""
     shell_error: str = ""
     """Why the node could not give a shell to an experiment's member whose image has none, or ""."""
+    pull: PullState | None = None
 
 
 class NodeReport(Struct, frozen=True):

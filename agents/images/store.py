@@ -58,7 +58,7 @@ from agents.sandboxer.protocol import directory_name
 from agents.slots import SharedSlots
 from cluster.config.settings import ImagesSection
 from scheduler.model.agent_protocol import Key
-from scheduler.model.containers.images import NODE_IMAGES_MAX, ImageReference
+from scheduler.model.containers.images import NODE_IMAGES_MAX, ImageReference, PullState
 from scheduler.model.shares import namespace_of
 
 log = structlog.get_logger(__name__)
@@ -67,6 +67,12 @@ CONCURRENT_PULLS_MAX = 6
 RESOLVE_TIMEOUT_S = 60.0
 RECHECK_TIMEOUT_S = 5.0
 """How long a start waits for the registry if the image is cached."""
+PULL_S_MAX = 86_400
+"""The limit for a pull that keeps making progress."""
+UNPACK_TIMEOUT_S = 3600
+"""The limit for unpacking an image, and for building its disk."""
+FAILING_DOWNLOADS = 3
+"""A pull is reported as failing after this many broken downloads. Each starts from nothing, so none may ever finish."""
 POLL_S = 0.25
 IDLE_S_MIN = 120.0
 """Unless the disk is full, an image is kept this long after its last use, so that a restart finds it."""
@@ -111,6 +117,15 @@ class _Pull:
     image_id: str = ""
 
 
+@dataclass(slots=True)
+class _Downloads:
+    """One attempt's downloads of an image that it does not have yet."""
+
+    current: _Pull | None = None
+    failures: int = 0
+    last_error: str = ""
+
+
 class ImageStore:
     """Pull images into `directory`, track their users and delete the least recently used ones."""
 
@@ -126,6 +141,7 @@ class ImageStore:
         self._staging: set[Path] = set()
         self.pulls = Operations()
         self._pulls: dict[tuple[str, str, str, int], _Pull] = {}
+        self._downloads: dict[Key, dict[ImageReference, _Downloads]] = {}
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._slots = SharedSlots(CONCURRENT_PULLS_MAX)
 
@@ -142,6 +158,13 @@ class ImageStore:
         by_size = sorted(self._images.values(), key=lambda image: -image.size_bytes)
         names = dict.fromkeys(_PINNED.sub(r"\1", name) for image in by_size for name, _ in image.names)
         return tuple(sorted(list(names)[:NODE_IMAGES_MAX]))
+
+    def pull_state(self, key: Key) -> PullState | None:
+        """Return how an attempt's pulls are going, or None if it has none that a registry has responded to."""
+        images = self._downloads.get(key, {}).values()
+        if any(downloads.failures >= FAILING_DOWNLOADS for downloads in images):
+            return "failing"
+        return "active" if any(downloads.current and downloads.current.status for downloads in images) else None
 
     async def acquire(
         self,
@@ -174,7 +197,9 @@ class ImageStore:
         if image is None and policy == "Never":
             raise PullFailed("it is not on this node, and imagePullPolicy is Never")
         if image is None:
-            image = await self._join(_Pull(key[0], reference, auths, scope, uid_base, local), progress)
+            downloads = self._downloads.setdefault(key, {}).setdefault(reference, _Downloads())
+            image = await self._join(_Pull(key[0], reference, auths, scope, uid_base, local), downloads, progress)
+        self._downloads.get(key, {}).pop(reference, None)
         (self._leases / f"{directory_name(*key)}+{image.id}").touch()
         return image
 
@@ -186,7 +211,7 @@ class ImageStore:
             if not must_build:
                 return
             self._check_size(image.size_bytes)
-            async with asyncio.timeout(self._settings.pull_timeout_s):
+            async with asyncio.timeout(UNPACK_TIMEOUT_S):
                 await run_tool(sys.executable, "-I", "-S", microvm_disk.__file__, rootfs, str(image.uid_base))
             image.size_bytes += (await asyncio.to_thread(path.stat)).st_size
             _save(rootfs.parent, image)
@@ -214,19 +239,25 @@ class ImageStore:
             (image for owner in (scope, "") for image in images if (str(reference), owner) in image.names), None
         )
 
-    async def _join(self, new: _Pull, progress: Callable[[str], None]) -> Image:
+    async def _join(self, new: _Pull, downloads: _Downloads, progress: Callable[[str], None]) -> Image:
         """Wait for an equal pull, or start `new`. The last waiter to leave cancels it."""
         key = (namespace_of(new.allocation), str(new.reference), new.scope, new.uid_base)
         pull = self._pulls.setdefault(key, new)
         if pull is new:
             pull.task = asyncio.create_task(self._pull(pull))
         pull.waiters += 1
+        downloads.current = pull
         try:
             while not pull.task.done():
-                progress(pull.status)
+                progress("; ".join(filter(None, (pull.status, downloads.last_error))))
                 await asyncio.wait([pull.task], timeout=POLL_S)
             return pull.task.result()
+        except PullFailed as error:
+            downloads.failures += bool(pull.status)
+            downloads.last_error = f"retrying after: {''.join(filter(str.isprintable, str(error)))[-100:]}"
+            raise
         finally:
+            downloads.current = None
             pull.waiters -= 1
             if not pull.waiters:
                 del self._pulls[key]
@@ -238,14 +269,14 @@ class ImageStore:
         cached = self._find(pull.reference, pull.scope, pull.uid_base)
         pull.image_id = cached.id if cached else ""
         timeout_s = RECHECK_TIMEOUT_S if cached and pull.local is None else RESOLVE_TIMEOUT_S
+        timeout_s = min(timeout_s, self._settings.pull_timeout_s)
         began_ns = time.monotonic_ns()
         try:
-            async with asyncio.timeout(self._settings.pull_timeout_s):
+            async with asyncio.timeout(PULL_S_MAX):
                 image = await self._fetch(pull, staging, timeout_s)
         except TimeoutError:
             self.pulls.failures += 1
-            why = f"it took longer than images.pull_timeout_s ({self._settings.pull_timeout_s})"
-            raise SourceUnavailable(why) from None
+            raise SourceUnavailable(f"it took longer than {PULL_S_MAX} s") from None
         except PullFailed as error:
             self.pulls.failures += 1
             is_outage = isinstance(error, SourceUnavailable) and pull.local is None  # a pushed tag may have moved
@@ -303,21 +334,35 @@ class ImageStore:
             image.config = await puller.download(digest)
             image.healthcheck = await puller.healthcheck(digest, manifest)
             pull.status = "unpacking"
-            await puller.unpack(pull.uid_base)
+            try:
+                async with asyncio.timeout(UNPACK_TIMEOUT_S):
+                    await puller.unpack(pull.uid_base)
+            except TimeoutError:
+                raise PullFailed(f"unpacking took longer than {UNPACK_TIMEOUT_S} s") from None
 
+        advanced_s, timeout_s = time.monotonic(), self._settings.pull_timeout_s
         task = asyncio.create_task(work())
         try:
             while True:
                 done, _ = await asyncio.wait([task], timeout=POLL_S if pull.status != "unpacking" else 4 * POLL_S)
                 if done:
                     task.result()
+                previous_bytes, measured_s = image.size_bytes, time.monotonic()
+                # File systems allocate blocks in advance, so only the files' lengths show a slow download.
+                unit = "--block-size=1" if pull.status == "unpacking" else "--bytes"
                 with suppress(PullFailed):  # du fails if a file disappears during its walk
-                    image.size_bytes = int((await run_tool("du", "-sx", "--block-size=1", staging)).split()[0])
+                    image.size_bytes = int((await run_tool("du", "-sx", unit, staging)).split()[0])
                 self._check_size(image.size_bytes)
                 if done:
                     return image
-                if pull.status != "unpacking":
-                    pull.status = f"{min(99, 100 * image.size_bytes // max(1, total_bytes))}%"
+                if pull.status == "unpacking":
+                    continue
+                pull.status = f"{min(99, 100 * image.size_bytes // max(1, total_bytes))}%"
+                if image.size_bytes != previous_bytes:
+                    advanced_s = time.monotonic()
+                elif measured_s - advanced_s > timeout_s:
+                    why = f"the download stalled at {pull.status}: no data for {timeout_s} s (images.pull_timeout_s)"
+                    raise SourceUnavailable(why)
         finally:
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
@@ -364,6 +409,7 @@ class ImageStore:
     async def collect(self, live: frozenset[Key]) -> None:
         """End the leases of attempts other than `live`, evict images and delete the remains of failed pulls."""
         attempts, now_s = {directory_name(*key) for key in live}, time.time()
+        self._downloads = {key: images for key, images in self._downloads.items() if key in live}
         in_use = {pull.image_id for pull in self._pulls.values()}
         for lease in self._leases.iterdir():
             attempt, _, image_id = lease.name.partition("+")

@@ -19,6 +19,7 @@ from chaos.errors import ResponseInvalid
 from chaos.trace.events import Event
 from cluster.faults.effects import LinkEffect, LinkTraffic, NodeAction, NodeEffect, NodeEvidence, Pair
 from cluster.serialization.responses import convert_response
+from scheduler.model.containers.images import PullState
 
 FAILURES_SHOWN_MAX = 12
 
@@ -119,11 +120,17 @@ class Allocation(Struct, frozen=True):
     has_any_probe: bool = False
     is_stale: bool = False
     shell_error: str = ""
+    pull: PullState | None = None
 
     @property
     def incarnation(self) -> tuple[int, int]:
         """A value that changes with each restart, whether by the node or as a new attempt."""
         return self.attempt, self.restarts
+
+    @property
+    def is_pulling(self) -> bool:
+        """Whether its node is fetching an image for it. The node ends a pull that makes no progress."""
+        return self.pull == "active" and not self.is_stale
 
 
 class Evidence(Struct, frozen=True):

@@ -254,6 +254,7 @@ class AgentWorkloads:
                 attempt.probe_timeout_s > 0,
                 is_stale=self._agents[node].has_listing_failed,
                 shell_error=attempt.shell_error,
+                pull=attempt.pull,
             )
             for node, attempt in self._newest().values()
             if attempt.state != "stopped"

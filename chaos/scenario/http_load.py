@@ -8,16 +8,17 @@ from functools import partial
 from typing import Any
 
 from chaos.backends import paths
-from chaos.backends.protocols import Api, Emitter, Gateway
+from chaos.backends.protocols import Api, Emitter, Gateway, Workloads
 from chaos.cluster_status import StatusReader, until
 from chaos.faults.steps import ScheduledFault
 from chaos.scenario.schema import CRASH_LEAD_S, HttpLoad, parse_seconds
 from chaos.system.waiting import is_set_within
+from chaos.trace.members import job_of
 from chaos.verdict.claims import Claim, Status
 from scheduler.model.responses.services import ServiceResponse
 
 READY_TIMEOUT_S = 120.0
-"""Includes pulling the service's image."""
+"""It starts again if a node was pulling the service's image meanwhile."""
 WRITE_TIMEOUT_S = 10.0
 REPORT_TIMEOUT_S = 30.0
 """How long the nodes may take to report their restarts, once the load has stopped."""
@@ -49,16 +50,22 @@ class HttpLoadGenerator:
         self.claims: list[Claim] = []
         self._crashes = 0
 
-    async def deploy(self) -> str:
+    async def deploy(self, workloads: Workloads | None = None) -> str:
         """Start the service and wait until the gateway reaches it. Return why that failed, or ""."""
         body = {"job": self._spec, "request_id": f"{self._run}.http"}
         error = await self._write("POST", paths.JOBS, body)
         if error := error or await self._write("PUT", paths.join(paths.ROUTES, self.job), self._route):
             return f"the service of load.http was rejected: {error}"
         status, replicas, last = StatusReader(self._api), self._spec.get("replicas", 1), "its allocations are not ready"
+        first_attempts: dict[str, int] = {}
+        must_wait = True
 
         async def ready() -> bool:
-            nonlocal last
+            nonlocal last, must_wait
+            for server in await workloads.allocations() if workloads else ():
+                if job_of(server.id) == self.job and server.is_pulling:
+                    # Each new attempt downloads a broken image again.
+                    must_wait |= first_attempts.setdefault(server.id, server.attempt) == server.attempt
             service = await status.get(paths.join(paths.SERVICES, self.job), ServiceResponse)
             if service is None or service.ready < replicas:
                 return False
@@ -66,8 +73,12 @@ class HttpLoadGenerator:
             last = f"GET {self._load.path} gave {error}"
             return not error
 
-        if await until(ready, READY_TIMEOUT_S):
-            return ""
+        while must_wait:
+            must_wait = False
+            if await until(ready, READY_TIMEOUT_S):
+                return ""
+        if (job := await status.job(self.job)) and job.progress:
+            last += f"; {job.progress[min(job.progress)]}"
         return f"the service of load.http did not answer within {READY_TIMEOUT_S:g} s before the first fault: {last}"
 
     async def run(self, stop: asyncio.Event) -> None:

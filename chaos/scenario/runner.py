@@ -213,7 +213,7 @@ class Run:
             return
         if self._http is not None:
             self._say("starting the service for the HTTP load")
-            if problem := await self._http.deploy():
+            if problem := await self._http.deploy(self._live.workloads if self._live is not None else None):
                 self.unknowns.append(problem)
                 return
         stop, healed = asyncio.Event(), asyncio.Event()

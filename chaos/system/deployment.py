@@ -42,7 +42,7 @@ READY_COMMAND_TIMEOUT_S: Final = 10.0
 READY_POLL_S: Final = 0.3
 SLOW_PROBE_S: Final = 1.0
 PAUSE_S_MAX: Final = 120.0
-"""How long image pulls and restart backoffs can postpone a deadline."""
+"""How long starts and restart backoffs can postpone a deadline. Image pulls that make progress do not count."""
 RESTARTS_EXCUSED: Final = 3
 """A member that needs more restarts during one wait is in a crash loop, and its backoffs count."""
 REMOVE_TIMEOUT_S: Final = 30.0
@@ -182,13 +182,16 @@ class Deployment:
 
         async def watch() -> None:
             delayed_starts: defaultdict[str, set[object]] = defaultdict(set)
-            while deadline.paused_s < PAUSE_S_MAX:
+            while True:
                 polled_s = now_s()
                 await asyncio.sleep(READY_POLL_S)
-                waiting = await self._waiting_for_skerry()
+                waiting, pulling = await self._waiting_for_skerry()
                 for name, start in waiting.items():
                     delayed_starts[name].add(start)
-                if any(len(delayed_starts[name]) <= RESTARTS_EXCUSED for name in waiting):
+                excused = {name for name in waiting if len(delayed_starts[name]) <= RESTARTS_EXCUSED}
+                if excused & pulling:
+                    deadline.pause_since(polled_s, is_pulling=True)
+                elif excused and deadline.paused_s - deadline.pulling_s < PAUSE_S_MAX:
                     deadline.pause_since(polled_s)
 
         async with asyncio.TaskGroup() as tasks:
@@ -196,13 +199,15 @@ class Deployment:
             yield
             watching.cancel()
 
-    async def _waiting_for_skerry(self) -> dict[str, object]:
-        """Return the members that are due to start, each with a value that tells this start from their others."""
+    async def _waiting_for_skerry(self) -> tuple[dict[str, object], set[str]]:
+        """Return the members that are due to start, each with a value that identifies the start, and those pulling."""
         waiting: dict[str, object] = {}
-        for allocation in await self._workloads.allocations():
-            if self._is_member(allocation.id) and (allocation.state == "starting" or allocation.is_backing_off):
-                waiting[allocation.id] = allocation.incarnation
-        return waiting | self._handed_back
+        members = [member for member in await self._workloads.allocations() if self._is_member(member.id)]
+        for member in members:
+            is_due = member.state == "starting" or member.is_backing_off or member.is_pulling
+            if is_due and member.pull != "failing":
+                waiting[member.id] = member.incarnation
+        return waiting | self._handed_back, {member.id for member in members if member.is_pulling}
 
     def _is_member(self, allocation: str) -> bool:
         return job_of(allocation) in self.jobs and allocation not in self.removed

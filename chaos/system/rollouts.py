@@ -87,6 +87,8 @@ class Rollouts:
             text = f"the rollout of {name} waits for minReadySeconds, or for an allocation to stop"
         else:
             text = f"{ready} of {job.replicas} allocations of {name} are ready with the new version"
+        if job.progress:
+            text += f"; {job.progress[min(job.progress)]}"
         excuse = "Skerry was still replacing them" if id in self.unplaced else ""
         return Obstacle(text, excuse)
 

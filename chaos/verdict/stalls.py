@@ -143,6 +143,7 @@ class Deadline:
 
     Attributes:
         paused_s: Time that does not count, because Skerry itself kept the system waiting.
+        pulling_s: The part of `paused_s` in which images were pulled.
     """
 
     stretch_max: ClassVar[int] = 2
@@ -151,7 +152,8 @@ class Deadline:
 
     def __init__(self, limit_s: float, stalls: StallMeter) -> None:
         self.paused_s = 0.0
-        self._paused_stall_s = 0.0
+        self.pulling_s = 0.0
+        self._pauses: list[tuple[float, float]] = []
         self._limit_s = limit_s
         self._allowed_s = limit_s
         self._stalls = stalls
@@ -181,7 +183,8 @@ class Deadline:
 
     @property
     def _stall_s(self) -> float:
-        return self._stalls.since(self._started_s) - self._paused_stall_s
+        # The stall at the end of a pause is known only with the next sample, so it cannot be summed up earlier.
+        return self._stalls.since(self._started_s) - sum(self._stalls.between(*pause) for pause in self._pauses)
 
     @property
     def _unstalled_s(self) -> float:
@@ -195,10 +198,15 @@ class Deadline:
     def note_progress(self, sign: Sign, description: str) -> None:
         """Take note that the system is getting closer. Only the deadlines after the faults care."""
 
-    def pause_since(self, start_s: float) -> None:
+    def pause_since(self, start_s: float, *, is_pulling: bool = False) -> None:
         """Do not count the time from `start_s` until now, nor its stall."""
-        self.paused_s += now_s() - start_s
-        self._paused_stall_s += self._stalls.since(start_s)
+        end_s = now_s()
+        self.paused_s += end_s - start_s
+        if is_pulling:
+            self.pulling_s += end_s - start_s
+        if self._pauses and start_s - self._pauses[-1][1] < RESOLUTION_S:
+            start_s, _ = self._pauses.pop()
+        self._pauses.append((start_s, end_s))
 
     async def wait_for(self, work: Awaitable[T]) -> T | None:
         """Return the result of `work`, or cancel it at the deadline and return None."""

@@ -277,7 +277,9 @@ class ImagesSection(_Section, frozen=True):
     image_bytes_max: Annotated[
         int, Meta(ge=1 << 20, le=1 << 50, description="limit on one image's layers and unpacked files together")
     ] = 32 << 30
-    pull_timeout_s: Annotated[int, Meta(ge=1, le=86_400, description="time limit for one pull")] = 1800
+    pull_timeout_s: Annotated[
+        int, Meta(ge=1, le=86_400, description="time without data after which a download is started again")
+    ] = 60
 
 
 class RaftSection(_Section, frozen=True):

@@ -8,7 +8,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 from chaos.redaction import hide, is_hiding
@@ -99,16 +99,46 @@ def containers_of(jobs: Iterable[Json]) -> list[Json]:
     return [part for job in jobs for part in (job, *job.get("initContainers", ()), *job.get("containers", ()))]
 
 
+def _pull_policies(jobs: Iterable[Json]) -> dict[str, str | None]:
+    """Return each image that the jobs run or mount, with its pull policy."""
+    policies = {}
+    for part in containers_of(jobs):
+        for volume in part.get("volumes") or ():
+            if mounted := volume.get("image"):
+                policies[mounted["reference"]] = mounted.get("pullPolicy")
+        if part.get("image"):
+            policies[part["image"]] = part.get("imagePullPolicy")
+    return policies
+
+
+@cache  # a sweep asks before each run, and even a failure can take minutes
+def _pull_error(name: str) -> str:
+    """Pull an image with the host's Docker. Return the error, or "". ``docker/skerry`` shows and limits the pull."""
+    command = ["docker", "image", "pull", name]
+    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True)  # noqa: S603
+    if done.returncode == 0:
+        return ""
+    error = "".join(filter(str.isprintable, done.stderr.decode(errors="replace")))
+    return error[-500:] or f"exit status {done.returncode}"
+
+
+def _pull(image: str, say: Callable[[str], None]) -> bool:
+    """Return whether Docker pulled an image. If not, the nodes may still have a mirror, credentials or a copy."""
+    say(f"pulling {image} with Docker")
+    if error := _pull_error(full_name(image)):
+        say(f"Docker could not pull {image}, so the cluster must provide it: {error}")
+    return not error
+
+
 def push_host_images(
     jobs: Iterable[Json], already_pushed: Iterable[str], home: Path | None, say: Callable[[str], None]
 ) -> dict[str, str]:
-    """Under ``docker/skerry``, push the images that Docker has. See `build_and_push` for the result and errors."""
+    """Under ``docker/skerry``, push the images that Docker has or can pull. Returns and raises as `build_and_push`."""
     if not shared_paths():
         return {}
     skipped = set(map(full_name, already_pushed))
-    policies = {part["image"]: part.get("imagePullPolicy") for part in containers_of(jobs) if part.get("image")}
     references = {}
-    for image, policy in policies.items():
+    for image, policy in _pull_policies(jobs).items():
         reference, registry = parse_image(image), find_registry(home)
         if not reference.registry or reference.digest or full_name(image) in skipped:
             continue
@@ -117,10 +147,14 @@ def push_host_images(
         except OSError as error:
             raise PushFailed(f"the cluster's registry does not respond: {error}", hint="see its log") from None
         # An earlier push hides the public image under any policy, so it must at least be as new as Docker's.
-        if policy == "Always" and not was_pushed:
+        if policy == "Always" and not _pull(image, say) and not was_pushed:
             continue
         say(f"looking for {image} in Docker")
-        if pushed := push_if_local(registry, image):
+        pushed = push_if_local(registry, image)
+        # A public image of the same name must not replace one that the user has pushed.
+        if not pushed and not was_pushed and policy != "Never" and _pull(image, say):
+            pushed = push_if_local(registry, image)
+        if pushed:
             say(f"pushed {pushed.name} ({pushed.digest})")
             references[image] = f"{pushed.name}@{pushed.digest}"
         elif was_pushed and policy == "Always":

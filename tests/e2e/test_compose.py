@@ -36,6 +36,7 @@ from tests.support.captures import assert_captured
 from tests.support.experiments import GALLERY
 from tests.support.images import busybox, docker_archive, stock
 from tests.support.loop_devices import LoopDevice, mounted_loop_devices
+from tests.support.slow_registry import slow_image
 
 pytestmark = [pytest.mark.docker, pytest.mark.root, pytest.mark.timeout(1800)]
 
@@ -213,6 +214,20 @@ def test_image_rebuilt_under_the_same_tag_reaches_the_node(
                 host.run("chaos", "run", "chaos.toml")
             finally:
                 cluster.command("docker", "image", "rm", image)
+
+
+@pytest.mark.slow
+def test_missing_image_is_pulled_once_by_the_host(cluster: ComposeCluster, host: HostUser, tmp_path: Path) -> None:
+    """The nodes cannot reach the registry, which is on the host's loopback address."""
+    (host.directory / "chaos.toml").write_text('name = "pulled"\nduration = "1s"\nsystem.files = ["job.json"]')
+    with slow_image(busybox(tmp_path / "image", {"/unique": os.urandom(1 << 20).hex()}), 12) as image:
+        job = {"name": "pulled", "image": image, "command": ["httpd", "-f"], "terminationGracePeriodSeconds": 0}
+        (host.directory / "job.json").write_text(json.dumps(job))
+        try:
+            assert "Downloading" in host.run("chaos", "run", "chaos.toml").stderr
+            assert "with Docker" not in host.run("chaos", "run", "chaos.toml").stderr
+        finally:
+            cluster.command("docker", "image", "rm", image, code=None)
 
 
 @pytest.mark.slow

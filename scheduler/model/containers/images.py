@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from functools import lru_cache
-from typing import Annotated
+from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
@@ -13,6 +13,8 @@ LAYOUT = "oci:"
 NODE_IMAGES_MAX = 50
 """How many cached images a node reports."""
 ImageNames = Annotated[tuple[Annotated[str, Meta(max_length=600)], ...], Meta(max_length=NODE_IMAGES_MAX)]
+PullState = Literal["active", "failing"]
+"""An ``active`` pull is queued, downloading or unpacking. A ``failing`` one has broken off or stalled repeatedly."""
 
 _TAG = r"(?::(?P<tag>\w[\w.-]{0,127}))?"
 _COMPONENT = r"[a-z0-9]+(?:(?:[._]|__|-+)[a-z0-9]+)*"

@@ -15,6 +15,7 @@ from chaos.backends.netns.namespaces import Namespace
 from testbed.clusters.dev_cluster import CliCluster
 from testbed.clusters.isolated_cluster import IsolatedCluster, isolated_cluster, isolated_network
 from tests.support.images import busybox, docker_archive
+from tests.support.slow_registry import slow_image
 
 pytestmark = [
     pytest.mark.root,
@@ -78,3 +79,21 @@ def test_chaos_run_pushes_to_its_temporary_cluster(tmp_path: Path, backend: str)
         ran = cluster.run("chaos", "run", "leader-killed", "--temporary", *options)
     assert "pushed myapp:dev" in ran.stderr
     assert any("image pulled" in log.read_text() for log in (tmp_path / "out/logs").glob("a*.log")), ran.stderr
+
+
+@pytest.mark.slow
+def test_stalled_download_ends_the_run_with_its_reason(tmp_path: Path) -> None:
+    scenario = tmp_path / "db.toml"
+    scenario.write_text("""
+        name = "db"
+        duration = "1s"
+        cluster = {replicas = 1, agents = 1}
+        system = {files = ["db.json"], timeout = "5s"}
+    """)
+    options = ["--temporary", "--set=images.pull_timeout_s=3", f"--out={tmp_path}/out", "-o", "json"]
+    with isolated_network(), slow_image(busybox(tmp_path / "image"), 0, stalls=True) as image:
+        (tmp_path / "db.json").write_text(json.dumps({"name": "db", "image": image}))
+        ran = CliCluster(tmp_path / "unused").run("chaos", "run", str(scenario), *options)
+    result = json.loads(ran.stdout)
+    assert result["verdict"] == "unknown"
+    assert "the download stalled at" in result["reasons"][0]

@@ -25,6 +25,7 @@ from scheduler.model.containers.images import parse_image
 from scheduler.model.containers.task import Container
 from tests.support import images
 from tests.support.images import Entry, Registry, busybox
+from tests.support.slow_registry import slow_image
 
 pytestmark = pytest.mark.root
 
@@ -256,11 +257,24 @@ async def test_hanging_pull_times_out_or_is_cancelled(registry: Registry, tmp_pa
         hook = hook_in(tmp_path)
         cancelled, staying = (asyncio.create_task(start(hook, name, epoch)) for epoch in (1, 2))
         (other := tmp_path / "other").mkdir()
-        await assert_fails_cleanly(other, name, "longer than images.pull_timeout_s", PrestartDelayed, pull_timeout_s=1)
+        await assert_fails_cleanly(other, name, "no response within 1 s", PrestartDelayed, pull_timeout_s=1)
         cancelled.cancel()
     finally:
         os.kill(registry.process.pid, signal.SIGCONT)
     assert (root_of(await staying) / "bin/busybox").exists()
+
+
+@pytest.mark.slow
+async def test_download_that_makes_progress_outlasts_the_timeout(tmp_path: Path) -> None:
+    hook, states = hook_in(tmp_path, pull_timeout_s=3), []
+    with slow_image(busybox(tmp_path / "a"), 6) as name:
+        starting = asyncio.create_task(start(hook, name))
+        while not starting.done():
+            await asyncio.wait([starting], timeout=0.1)
+            states.append(hook.store.pull_state(("default/web.0", 1)))
+    assert root_of(starting.result()).exists()
+    assert "active" in states
+    assert states[-1] is None
 
 
 async def test_only_unused_images_are_evicted_oldest_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

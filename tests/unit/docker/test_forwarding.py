@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
+
+from testbed.polling import until
 
 SCRIPT = Path(__file__).parents[3] / "docker/skerry"
 FUNCTIONS = SCRIPT.read_text().partition("\ncli=$(")[0]
@@ -68,6 +71,7 @@ def test_interrupted_container_stays_paused_until_its_build_has_ended(tmp_path: 
         "build --file=sub/Dockerfile -- https://example.com/app.git",
         "image inspect --format={{.Id}} redis:7",
         "image save redis:7",
+        "image pull registry.example:5000/team/my_app:7.0-RC1",
     ],
 )
 def test_requests_of_skerry_are_forwarded(arguments: str, tmp_path: Path) -> None:
@@ -90,9 +94,41 @@ def test_requests_of_skerry_are_forwarded(arguments: str, tmp_path: Path) -> Non
         "build HERE --push",
         "build -- HERE/..",
         "build -- HERE/deep/../..",
+        "image pull",
+        "image pull --all-tags a.example/b:1",
+        "image pull a.example/b:1 --platform=x",
+        "image pull -a/b:1",
+        "image pull a.example/b:1;id",
+        "image pull a.example/$(id):1",
+        "image pull oci:/etc/b:1",
+        "image push a.example/b:1",
         "image save --output=x",
         "image save redis -o x",
     ],
 )
 def test_other_requests_are_refused(arguments: str, tmp_path: Path) -> None:
     assert not is_forwarded(arguments, tmp_path)
+
+
+@pytest.mark.skipif(not shutil.which("script"), reason="needs script")
+@pytest.mark.parametrize(
+    ("behaviour", "code", "printed"),
+    [
+        ("echo access denied >&2; exit 1", 1, "access denied"),
+        ("touch interrupted; exec sleep 60", 1, "interrupted"),
+        pytest.param("for i in $(seq 25); do show $i; done", 0, "ab: Downloading 1", marks=pytest.mark.slow),
+        pytest.param("show 1; exec sleep 60", 1, "stalled: no progress for 2 s", marks=pytest.mark.slow),
+        pytest.param("while :; do show 1; done", 1, "stalled", marks=pytest.mark.slow),
+    ],
+)
+def test_pull_goes_on_only_while_it_makes_progress(behaviour: str, code: int, printed: str, tmp_path: Path) -> None:
+    show = r"show() { [ -t 1 ] && printf '\033[2K\rab: Downloading %s\r\033[1B' $1; sleep 0.2; }"
+    (tmp_path / "docker").write_text(f"#!/bin/sh\necho $$ >pid\n{show}\n{behaviour}")
+    (tmp_path / "docker").chmod(0o700)
+    request = "PULL_STALL_S=2 PULL_REPORT_S=1; run_request image pull a.example/b:1 </dev/null 3>&2"
+    command = ["bash", "-c", f"{FUNCTIONS}\n{SETUP}\n{request}"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=30)
+    assert done.returncode == code
+    assert printed in done.stderr
+    assert "\033" not in done.stderr
+    until(lambda: not Path("/proc", (tmp_path / "pid").read_text().strip(), "cwd").exists())

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from chaos.backends.protocols import ApiResponse
+from chaos.backends.protocols import Allocation, ApiResponse
 from chaos.errors import ScenarioInvalid
 from chaos.scenario.http_load import HttpLoadGenerator
 from chaos.scenario.schema import fault_schedule
+from chaos.verdict.stalls import now_s
 from scheduler.model.responses.jobs import JobDetail
 from tests.support.fakes.responses import document_of
 from tests.support.scenarios import load_scenario
@@ -49,3 +51,17 @@ def test_server_must_return_before_the_heal_and_be_counted_once(delay_s, restart
 def test_fault_that_would_begin_after_the_crash_is_rejected():
     with pytest.raises(ScenarioInvalid, match="at least 12 s"):
         load_scenario("control-plane-outage", {"outage": "5s"})
+
+
+@pytest.mark.parametrize(("pull", "is_deployed"), [("active", True), ("failing", False)])
+def test_deployment_waits_for_a_pull_that_makes_progress(monkeypatch, pull, is_deployed):
+    status = AsyncMock()
+    status.get.side_effect = lambda *_: Mock(ready=100) if now_s() > 300 else None
+    status.job.return_value.progress = {"default/run-http.0": "the download stalled"}
+    monkeypatch.setattr("chaos.scenario.http_load.StatusReader", lambda _: status)
+    cluster = AsyncMock(replicas=["n1"])
+    cluster.write.return_value.status, cluster.get.return_value = 200, ""
+    cluster.allocations.return_value = [Allocation("default/run-http.0", "a1", 1, "", "starting", pull=pull)]
+    load = HttpLoadGenerator(load_scenario("control-plane-outage", {}).load.http, cluster, cluster, None, "run")
+    problem = run_virtually(load.deploy(cluster))
+    assert not problem if is_deployed else problem.endswith("the download stalled")

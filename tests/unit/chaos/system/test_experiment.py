@@ -983,6 +983,29 @@ def test_restart_backoff_does_not_count_against_the_timeout(run):
     assert claim_of(run(cluster, SET, KILL), "recovered").status == "held"
 
 
+@pytest.mark.parametrize(
+    ("fields", "until_s", "verdict"),
+    [
+        ({"pull": "active"}, 200, "pass"),
+        ({"pull": "active", "is_stale": True}, 200, "unknown"),
+        ({}, 200, "unknown"),
+        ({"pull": "failing"}, 20, "unknown"),
+    ],
+)
+def test_run_waits_only_for_a_pull_that_makes_progress(run, fields, until_s, verdict):
+    cluster = Cluster()
+    running = cluster.allocations
+
+    async def allocations():
+        first, second = await running()
+        if now_s() < until_s + 10:  # the start that follows a long pull is excused too
+            first = msgspec.structs.replace(first, state="starting", **(fields if now_s() < until_s else {}))
+        return [first, second]
+
+    cluster.allocations = allocations
+    assert run(cluster, SET, KILL).verdict == verdict
+
+
 def test_clock_starts_when_slow_clients_work(run):
     cluster = Cluster()
     cluster.start_s = 0.3

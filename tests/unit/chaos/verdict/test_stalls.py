@@ -11,7 +11,7 @@ from chaos.checkers import CHECKERS, Finding
 from chaos.checkers.runner import CheckResult
 from chaos.scenario.expectations import TIMED_INVARIANTS, budget_claim, invariant_claims
 from chaos.verdict import stalls
-from chaos.verdict.stalls import StallMeter, now_s
+from chaos.verdict.stalls import Deadline, StallMeter, now_s
 from tests.support.virtual_loop import run_virtually
 
 
@@ -67,3 +67,16 @@ def test_stall_excuses_only_the_invariants_with_a_time_limit():
     checked = CheckResult(False, 1, tuple(Finding(name, False, 1) for name in CHECKERS), ())
     undecided = {claim.name for claim in invariant_claims(checked, stall="it stalled") if claim.status != "violated"}
     assert undecided == set(TIMED_INVARIANTS)
+
+
+def test_stall_during_a_pause_does_not_extend_the_deadline():
+    async def remaining_s():
+        meter, began_s = StallMeter(), now_s()
+        meter.record(began_s, 0)
+        deadline = Deadline(10, meter)
+        await asyncio.sleep(5)
+        deadline.pause_since(began_s)
+        meter.record(now_s(), 5)
+        return deadline.remaining_s
+
+    assert run_virtually(remaining_s()) == pytest.approx(10)
