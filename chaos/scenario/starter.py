@@ -24,11 +24,12 @@ cluster.replicas = 1
 
 [system]
 files = {files}
+{bind_mounts}\
 start_period = "60s"    # the longest wait for members without a health check to open a port or complete
 # timeout = "300s"      # if the system needs more than two minutes to start or to recover
 # These commands run inside the members.
 # setup.{job} = "my-cli init"    # runs once, if you form the cluster by hand after starting it
-# ready.{job} = "my-cli ping"
+{ready}
 # roles.leader = "my-cli role | grep -q leader"    # then a fault can have target = "role:leader"
 
 # A client runs beside each member. Exit code 0 acknowledges an add, and no such value may be lost.
@@ -37,6 +38,7 @@ start_period = "60s"    # the longest wait for members without a health check to
 # per = "{peers}"
 # add = "my-cli add $KEY $VALUE"
 # read = "my-cli list $KEY"                        # prints the values
+# fail_on = ["read-only"]                          # what a replica prints when it refuses a write
 
 {isolation}
 
@@ -53,6 +55,14 @@ t = "16s"
 fault = "kill"
 target = "{members}"
 for = "2s"
+{later_kill}"""
+_LATER_KILL: Final = """
+# Crash the members that need the others in order to start.
+[[at]]
+t = "24s"
+fault = "kill"
+target = "{target}"
+for = "2s"
 """
 _ISOLATION: Final = """\
 [[at]]
@@ -64,6 +74,11 @@ for = "6s\""""
 _NOT_A_HOST: Final = re.compile(r"(USER(NAME)?|PASS(WORD)?|DB|DATABASE)$")
 """Variables whose values often equal a service's name."""
 _SIBLINGS_MIN: Final = 3
+_REPLICA_NAME: Final = re.compile(r"(replica|slave|standby|secondary|follower)s?(-?\d+|-[a-z])?$")
+_PRIMARY_NAME: Final = re.compile(r"(primary|master|leader|source)-?\d*$")
+_FOLLOWS: Final = re.compile(r"replicaof|slaveof|basebackup|(master|primary)_(host|conninfo)|\b(follow|join)\b", re.I)
+_HELPER_NAME: Final = re.compile(r"\b(init|setup|creator|backup|exporter|client|sentinel|arbiter)\d*\b")
+"""Services that often have the members' image, but do not serve their data."""
 
 
 class Starter(Struct, frozen=True):
@@ -95,6 +110,7 @@ def starter_scenario(name: str, files: Sequence[str], bundle: Bundle) -> Starter
     clusters = [group for group in _group_by_program(services, bundle) if _peers(group, bundle)]
     members = max(clusters, key=lambda group: sum(job.get("replicas", 1) for job in group), default=services)
     peers = _peers(members, bundle) if clusters else members
+    with_data = [job for job in peers if not _HELPER_NAME.search(job["name"])] or peers
     any_peer = _any_of(_selector(peers, bundle))
 
     gaps = ["it checks no data until you fill in [clients]"]
@@ -103,6 +119,10 @@ def starter_scenario(name: str, files: Sequence[str], bundle: Bundle) -> Starter
             "a member without a health check counts as recovered once it opens a port, until you fill in `ready`"
         )
     killed = _startable_together(members)
+    killed_later = _startable_together([job for job in peers if job not in killed]) if clusters else []
+    emptied = [path for path, is_empty in bundle.starts_empty.items() if is_empty]
+    if emptied:
+        gaps.append(f"its `bind_mounts` start {listed(emptied)} empty, and your files are not changed")
     if spared := [job["name"] for job in services if job not in peers and job not in killed]:
         gaps.append(f"no fault aims at {listed(spared)}")
     isolation = _ISOLATION.format(target=any_peer)
@@ -115,8 +135,13 @@ def starter_scenario(name: str, files: Sequence[str], bundle: Bundle) -> Starter
     text = _TEMPLATE.format(
         name=re.sub(r"[^a-z0-9]+", "-", name.lower())[:63].strip("-") or "system",
         files=json.dumps(escape_references(list(files)), ensure_ascii=False),
-        job=peers[0]["name"],
-        peers=_selector(peers, bundle),
+        bind_mounts="".join(
+            f'bind_mounts.{json.dumps(path, ensure_ascii=False)} = "empty"    # or "copy"\n' for path in emptied
+        ),
+        ready="\n".join(f'# ready.{job["name"]} = "my-cli ping"' for job in peers),
+        later_kill=_LATER_KILL.format(target=_selector(killed_later, bundle)) if killed_later else "",
+        job=with_data[0]["name"],
+        peers=_selector(with_data, bundle),
         members=_selector(killed, bundle),
         any_member=any_peer,
         isolation=isolation,
@@ -153,15 +178,31 @@ def _group_by_program(jobs: Sequence[Json], bundle: Bundle) -> list[list[Json]]:
     builds = {build.image: build.arguments for build in bundle.builds}
     groups: defaultdict[object, list[Json]] = defaultdict(list)
     for job in jobs:
-        image = job.get("image", "")
-        groups[builds.get(image) or image or _stem(job)].append(job)
+        # A replica often has its own build, which adds a script to the primary's image.
+        primary = next((other for other in jobs if _is_named_as_replica(job, other)), job)
+        image = primary.get("image", "")
+        groups[builds.get(image) or image or _stem(primary)].append(job)
     return list(groups.values())
+
+
+def _is_named_as_replica(job: Json, primary: Json) -> bool:
+    """Return whether two jobs are named like ``db-replica-1``, and ``db-primary`` or ``db``."""
+    prefix, is_replica = _REPLICA_NAME.subn("", job["name"])
+    return bool(is_replica) and prefix.strip("-") == _PRIMARY_NAME.sub("", primary["name"]).strip("-")
+
+
+def _follows(job: Json, primary: Json, configuration: str) -> bool:
+    """Return whether a job with this configuration is probably a replica of another job with the same program."""
+    if _HELPER_NAME.search(job["name"]) or not _is_named(primary, configuration):
+        return _is_named_as_replica(job, primary)
+    return bool(_REPLICA_NAME.search(job["name"]) or _is_sibling(job, primary) or _FOLLOWS.search(configuration))
 
 
 def _peers(group: Sequence[Json], bundle: Bundle) -> list[Json]:
     """Return the jobs that probably exchange heartbeats. For copies of a web server, a partition would prove nothing.
 
-    They are named in the configuration of another member, or are numbered siblings that name a coordinator.
+    They are named in the configuration of another member, or are numbered siblings that name a coordinator. Their
+    replicas, which no member needs to name, come last.
     """
     configurations = {job["name"]: _configuration(job, bundle) for job in group}
     peers = []
@@ -175,6 +216,9 @@ def _peers(group: Sequence[Json], bundle: Bundle) -> list[Json]:
             is_peer |= any(_is_named(other, configurations[job["name"]]) for other in bundle.jobs if other is not job)
         if is_peer:
             peers.append(job)
+    for job in group:
+        if job not in peers and any(_follows(job, peer, configurations[job["name"]]) for peer in peers):
+            peers.append(job)
     return peers
 
 
@@ -185,8 +229,8 @@ def _is_named(job: Json, configuration: str) -> bool:
     names += [alias for network in docker.get("networks", ()) for alias in network.get("aliases", ())]
     patterns = [rf"{_stem(job)}-?[${{]"]  # minio{1...4} or node$i
     for name in filter(None, names):
-        if name.isalpha():  # a plain word such as "app" needs a port, or must be the whole value of a variable
-            patterns += [rf"{name}(:| |', ')\d{{2}}", rf"(?<=: '){name}'"]
+        if name.isalpha():  # a plain word such as "app" needs a port or an option, or must be a whole value
+            patterns += [rf"{name}(:| |', ')\d{{2}}", rf"(?<=: '){name}'", rf"(-h|-*host)(=| |', '){name}(?![-\w])"]
         else:
             patterns.append(rf"{re.escape(name)}(?![-\w])")
     return bool(re.search(rf"(?<![-\w])({'|'.join(patterns)})", configuration))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Collection, Sequence
 from dataclasses import replace
@@ -76,6 +77,8 @@ class System(Struct, frozen=True, forbid_unknown_fields=True):
     """Globs for files outside the volumes that hold no state, so that a disk fault need not reach them."""
     crash_patterns: Annotated[tuple[Annotated[str, Meta(max_length=200)], ...], Meta(max_length=32)] = ()
     """Texts that violate `no-crash` if a member logs one during the run. ``*`` stands for any text within a line."""
+    bind_mounts: Annotated[dict[str, Literal["empty", "copy"]], Meta(max_length=256)] = field(default_factory=dict)
+    """What directories become, by their path relative to the Compose file. By default, those with data start empty."""
 
     def __post_init__(self) -> None:
         for pattern in self.crash_patterns:
@@ -144,7 +147,8 @@ class System(Struct, frozen=True, forbid_unknown_fields=True):
             documents = [_in_namespace(document, namespace) for document in documents]
             if compose_files:
                 variables = {name: as_text(value) for name, value in values.items()}
-                bundle = convert_compose(Compose(compose_files, variables), documents, namespace=namespace)
+                compose = Compose(compose_files, variables, self.bind_mounts)
+                bundle = convert_compose(compose, documents, namespace=namespace)
             else:
                 bundle = convert(documents)
             as_installation(bundle)
@@ -155,7 +159,17 @@ class System(Struct, frozen=True, forbid_unknown_fields=True):
             raise ScenarioInvalid(f"{where}: {error.message}", hint=error.hint or "") from None
         if not bundle.jobs and not is_update:
             raise ScenarioInvalid("system.files define no job")
+        if not is_update:
+            self._check_bind_mounts(bundle, compose_files[0].parent if compose_files else Path())
         return bundle
+
+    def _check_bind_mounts(self, bundle: Bundle, project: Path) -> None:
+        for path, choice in self.bind_mounts.items():
+            if bundle.starts_empty.get(os.path.relpath(project / path, project)) != (choice == "empty"):
+                raise ScenarioInvalid(
+                    f"system.bind_mounts: {path[:200]} is not a directory that a Compose service mounts",
+                    hint="name the source of a bind mount once, relative to the first Compose file",
+                )
 
     def _with_scripts(self, bundle: Bundle, namespace: str) -> Bundle:
         """Mount the scripts from a config map or a secret, so that they need no image and survive restarts."""

@@ -30,6 +30,10 @@ class FileRefused(Exception):
     """A local file may not or cannot be read. The message says why."""
 
 
+class FileUnreachable(FileRefused):
+    """A path is allowed, but this user may not enter a directory above it."""
+
+
 class LocalFile(Struct, frozen=True):
     """A path that has passed `check_path`: a regular file, a directory or nothing."""
 
@@ -107,6 +111,8 @@ def check_path(path: Path, project: Path) -> LocalFile:
         directory_modes = [parent.stat().st_mode for parent in real.parents if not home.is_relative_to(parent)]
     except (FileNotFoundError, NotADirectoryError):
         return LocalFile(real, 0, is_outside, is_private=False)
+    except PermissionError as error:
+        raise FileUnreachable(f"cannot read {real}: {error.strerror}") from None
     except OSError as error:
         raise FileRefused(f"cannot read {real}: {error.strerror}") from None
     if not (stat.S_ISREG(mode) or stat.S_ISDIR(mode)):

@@ -79,6 +79,7 @@ def convert_compose(
     bundle.differences = list_differences(project)
     bundle.builds = project.bundle.builds
     bundle.global_names = project.bundle.global_names
+    bundle.starts_empty = project.bundle.starts_empty
     inactive = (job_name(key) for key in compose.all_services or () if key not in project.services)
     bundle.inactive_jobs = [f"{project.namespace}/{name}" for name in inactive]
     if compose.all_services is None:

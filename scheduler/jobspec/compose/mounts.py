@@ -2,7 +2,7 @@
 
 The nodes cannot see the machine that runs ``skerry run``, so the files of a bind mount are copied into a config map.
 If a service may write to them, the node copies them on into a local volume. A bind mount of an empty or missing
-directory becomes an empty local volume.
+directory becomes an empty local volume. In an experiment, so does a directory with the data of an earlier run.
 """
 
 from __future__ import annotations
@@ -11,13 +11,15 @@ import hashlib
 import os
 import posixpath
 import re
+import stat
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from scheduler.jobspec.compose.bind_files import File, read_file, read_files
-from scheduler.jobspec.compose.project import Project, Service, refuse, size_bytes
+from scheduler.jobspec.compose.data_directories import holds_data, startup_files
+from scheduler.jobspec.compose.project import Project, Service, listed, refuse, size_bytes
 from scheduler.jobspec.compose.sharing import share_volumes
-from scheduler.jobspec.local_files import READS, FileRefused, check_path
+from scheduler.jobspec.local_files import READS, FileRefused, FileUnreachable, check_path
 from scheduler.jobspec.manifest import Fields, Json
 
 CHECKSUM: Final = "checksum/files"
@@ -38,8 +40,10 @@ class _Bind(NamedTuple):
 def translate_mounts(project: Project) -> None:
     """Add the volumes and mounts of every job, and the secrets and config maps that they need."""
     binds = _binds_by_source(project)
+    emptied = [source for source, uses in binds.items() if _starts_empty(project, source, uses)]
+    project.bundle.starts_empty = {_relative(project, source): source in emptied for source in binds}
     for service in project.services.values():
-        mounts = _Mounts(project, service, binds)
+        mounts = _Mounts(project, service, binds, emptied)
         for mount in service.fields.children("volumes"):
             mounts.add_volume(mount)
         mounts.add_memory()
@@ -65,23 +69,51 @@ def _binds_by_source(project: Project) -> dict[Path, list[_Bind]]:
     return binds
 
 
+def _starts_empty(project: Project, source: Path, uses: list[_Bind]) -> bool:
+    """Return whether an experiment leaves out the content of a directory."""
+    if project.compose.bind_mounts is None:
+        return False
+    choices = {_source_path(project, path): choice for path, choice in project.compose.bind_mounts.items()}
+    try:
+        mode = check_path(source, project.compose.directory).mode
+    except FileUnreachable:
+        mode = stat.S_IFDIR
+    except FileRefused:
+        return False  # the attempt to copy it reports the reason
+    if source in choices:
+        return choices[source] == "empty" and not stat.S_ISREG(mode)
+    targets = [use.target for use in uses if use.is_writable]
+    if not targets or not stat.S_ISDIR(mode):
+        return False
+    return holds_data(source, project.compose.directory, targets, _nested_mounts(source, uses)[0])
+
+
+def _relative(project: Project, source: Path) -> str:
+    return os.path.relpath(source, project.compose.directory)
+
+
 def _source_path(project: Project, source: str) -> Path:
     return Path(os.path.normpath(project.compose.directory / source))
 
 
 def _shown(project: Project, source: Path) -> str:
-    relative = os.path.relpath(source, project.compose.directory)
+    relative = _relative(project, source)
     return str(source) if relative.startswith("..") else f"./{relative}".removesuffix("/.")
+
+
+def _setting(project: Project, source: Path, choice: str) -> str:
+    return f'system.bind_mounts."{_relative(project, source)}" = "{choice}"'
 
 
 class _Mounts:
     """The mounts of one service."""
 
-    def __init__(self, project: Project, service: Service, binds: dict[Path, list[_Bind]]) -> None:
+    def __init__(self, project: Project, service: Service, binds: dict[Path, list[_Bind]], emptied: list[Path]) -> None:
         self._project = project
         self._service = service
         self._job = service.job
         self._binds = binds
+        self._emptied = emptied
         self._checksum = hashlib.sha256()
 
     def add_volume(self, mount: Fields) -> None:
@@ -129,11 +161,18 @@ class _Mounts:
         uses = self._binds[source]
         is_written = any(use.is_writable for use in uses)
         hidden, placeholders = _nested_mounts(source, uses if is_written else [_Bind(self._service, target, False)])
+        hidden += [str(inner.relative_to(source)) for inner in self._emptied if source in inner.parents]
         try:
+            if source in self._emptied:
+                self._add_emptied(mount, source, target, options)
+                return
             checked = check_path(source, self._project.compose.directory)
             files = read_files(checked, self._project.compose.directory, hidden)
         except FileRefused as error:
-            mount.refuse("source", str(error))
+            is_in_experiment = self._project.compose.bind_mounts is not None
+            may_be_data = is_in_experiment and is_written and os.path.isdir(source) and source not in self._emptied
+            advice = f"; if it holds data, set {_setting(self._project, source, 'empty')}" if may_be_data else ""
+            mount.refuse("source", f"{error}{advice}")
             return
         shown = _shown(self._project, source)
         name = _derived_name("bind", shown)
@@ -151,6 +190,27 @@ class _Mounts:
             self._mount({"local": {"name": name}}, target, options)
         else:
             mount.refuse("source", f"{shown} does not exist")
+
+    def _add_emptied(self, mount: Fields, source: Path, target: str, options: Json) -> None:
+        """Mount a volume instead of a data directory. Raises FileRefused."""
+        uses, directory = self._binds[source], self._project.compose.directory
+        commands = [use.service.job.get(key) or () for use in uses for key in ("command", "args")]
+        words = " ".join(word for command in commands for word in command)
+        hidden, placeholders = _nested_mounts(source, uses)
+        kept = startup_files(source, words, hidden)
+        files = [read_file(check_path(source / path, directory))._replace(path=path) for path in kept]
+        shown = _shown(self._project, source)
+        name = _derived_name("bind", shown)
+        if files or placeholders:
+            self._add_writable_copy(source, name, [*files, *placeholders], target, options)
+        else:
+            self._mount({"local": {"name": name}}, target, options)
+        exception = f" except for {listed(kept)}" if kept else ""
+        mount.warn(
+            "source",
+            f"the data directory {shown} starts empty{exception}, and your files are not changed; "
+            f"to copy them, set {_setting(self._project, source, 'copy')}",
+        )
 
     def _add_writable_copy(self, source: Path, name: str, files: list[File], target: str, options: Json) -> None:
         """Mount a copy in the local volume `name`, which all users of `source` share, or in ``name.SERVICE-INDEX``.
@@ -194,8 +254,8 @@ class _Mounts:
         """Translate ``tmpfs`` and ``shm_size``."""
         fields = self._service.fields
         for text in fields.get("tmpfs", list, []):
-            target, _, listed = text.partition(":")
-            options = dict(option.partition("=")[::2] for option in listed.split(",") if option)
+            target, _, flags = text.partition(":")
+            options = dict(option.partition("=")[::2] for option in flags.split(",") if option)
             size = size_bytes(fields, "tmpfs", options.pop("size")) if options.get("size") else 0
             read_only = {"readOnly": True} if options.pop("ro", None) is not None else {}
             if others := [name for name in options if name not in ("rw", "exec", "nosuid", "nodev")]:

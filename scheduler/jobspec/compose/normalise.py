@@ -19,7 +19,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 import yaml
 
@@ -60,12 +60,14 @@ class Compose:
     Attributes:
         files: Later files override earlier ones. Relative paths start at the directory of the first.
         variables: Values for interpolation. They take precedence over the environment.
+        bind_mounts: Set in an experiment, where data directories start empty. It has the scenario's own choices.
         warnings: What Compose has printed.
         all_services: The services of all profiles, once `model` has been called. None if Compose cannot list them.
     """
 
     files: Sequence[Path]
     variables: Mapping[str, str]
+    bind_mounts: Mapping[str, Literal["empty", "copy"]] | None = None
     warnings: list[str] = field(default_factory=list)
     all_services: list[str] | None = field(default_factory=list)
 

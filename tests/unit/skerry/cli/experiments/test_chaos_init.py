@@ -29,7 +29,7 @@ def init(file: Path, out: Path) -> Scenario:
         ([job("m1", "join m2:1"), job("m2", "join m1:1"), job("ui", "show m1", image="ui")], "job:m*/any", "job:m*"),
         ([job("m1", "serve m{1...2}"), job("m2", "serve m{1...2}")], "job:m*/any", "job:m*"),
         ([job("db", "join db-0.db", replicas=3)], "job:db/any", "job:db"),
-        ([job("primary"), job("standby", env={"FOLLOW": "primary"})], "job:primary/any", "job:*"),
+        ([job("primary"), job("standby", env={"FOLLOW": "primary"})], "job:*/any", "job:*"),
         (
             [job("a", "join b:80"), job("b", "join a:80"), job("setup", kind="batch")],
             "(job:a+job:b)/any",
@@ -64,6 +64,26 @@ def test_services_without_faults_are_named(tmp_path: Path, capsys: pytest.Captur
     (tmp_path / "jobs.yaml").write_text(yaml.safe_dump_all(jobs))
     init(tmp_path / "jobs.yaml", tmp_path / "chaos.toml")
     assert "no fault aims at zk\n" in "".join(capsys.readouterr())
+
+
+@pytest.mark.parametrize(
+    "replica",
+    [
+        job("copy", "pg_basebackup --host=db"),
+        job("copy", "serve --replicaof db 6379", replicas=2),
+        job("db2", "serve --upstream db:7000"),
+        job("db-replica-1", "sync -h db", image="own-build"),
+    ],
+)
+def test_replicas_get_faults_clients_and_ready(tmp_path: Path, replica: dict[str, Any]) -> None:
+    jobs = [replica | {"depends_on": ["db"]}, job("db"), job("db-init", "join db:7000", depends_on=["db"])]
+    (tmp_path / "jobs.yaml").write_text(yaml.safe_dump_all(jobs))
+    out, name = tmp_path / "chaos.toml", replica["name"]
+    both = "+".join(sorted(["job:db", f"job:{name}"]))
+    targets = [step.selectors[0] for step in init(tmp_path / "jobs.yaml", out).at]
+    assert targets == [f"({both})/any", f"({both})/any", "job:db", f"job:{name}"]
+    for suggestion in (f'per = "{both}"', "setup.db =", "ready.db =", f"ready.{name} ="):
+        assert suggestion in out.read_text()
 
 
 def test_any_file_name_is_quoted(tmp_path: Path) -> None:
