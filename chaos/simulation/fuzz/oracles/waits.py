@@ -126,6 +126,11 @@ class Places:
             took_other = place.node == node and bool(_exclusive_resources(place.bind) & _exclusive_resources(bind))
             if place.job.priority < job.priority and (took_cpu or took_quota or took_other):
                 self._forfeited.add(place)
+        if own is not None and own in self._forfeited and own.node == node:
+            # A job's places on a node are interchangeable, so the loss falls on the allocation that returns last.
+            siblings = [place for place in self.vacated.values() if place.job is job and place.node == node]
+            if _free_millicores(model, node) - millicores < sum(place.millicores for place in siblings):
+                self._forfeited.update([place for place in siblings if place not in self._forfeited][:1])
         places = [
             place
             for place in self.vacated.values()

@@ -152,6 +152,24 @@ def test_place_is_forfeited_once_a_higher_priority_has_taken_a_part_of_it(resour
     assert ("took its CPU" in run.problems()) == (not resource)
 
 
+@pytest.mark.parametrize("was_taken", [True, False])
+def test_forfeited_place_passes_to_the_allocation_of_the_job_that_returns_last(was_taken):
+    run = Run(replicas=2)
+    run.commit("node", do="register", node="a1", state="ready", capacity={"cpu_millicores": 1200})
+    second = {"allocation": "default/web.1", "epoch": run.index + 1}
+    run.commit("place", do="bind", job="default/web", node="a1", requests={"cpu_millicores": 600}, **second)
+    run.submit("urgent", priority=1)
+    run.submit("queued")
+    run.submit("web", replicas=2, **UPDATE)
+    run.stop(run.web)
+    urgent = run.place("urgent", "a1" if was_taken else "a2")
+    run.stop(second)
+    run.place("web", "a1")
+    run.commit("place", do="release", job="default/urgent", ended_as="complete", **urgent)
+    run.place("queued", "a1")
+    assert ("replacement of default/web.1" in run.problems()) == (not was_taken)
+
+
 @pytest.mark.parametrize("excuse", ["", "selector", "quota", "fault"])
 def test_nominated_job_may_not_wait_beside_a_free_node(excuse):
     run = Run()
