@@ -167,6 +167,7 @@ class Replica:
                         ("guard", self.sessions.consistency_guard.run()),
                         ("reverts", self.replication.revert_guard.run()),
                         ("read-probe", self.replication.read_probe.run()),
+                        ("distant-leader", self.replication.replace_distant_leader()),
                         ("leader-loop", self._leader_loop.run()),
                         ("driver", self.replication.driver.run()),
                         ("drain", self._stop_after_drain()),

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
+from math import inf
 
 from cluster.config.settings import Config
 from cluster.errors import SkerryError
@@ -17,6 +19,7 @@ from raft.transport.transport import LinkIdentity, PeerTransport
 from scheduler.leases.table import MS_NS
 from scheduler.model.commands import VERSION, Command
 from scheduler.replication.blindness import BlindnessDetector
+from scheduler.replication.distant_leader import ASK_TIMEOUT_S, quorum_round_trip_s, replace_distant_leader
 from scheduler.replication.events import EventBroker
 from scheduler.replication.proposals import PROPOSE, Proposals
 from scheduler.replication.read_probe import ReadProbe
@@ -125,6 +128,9 @@ class ReplicationLayer:
         )
         self.replicas.add_handler(PROPOSE, self.proposals.serve)
         self.read_probe = ReadProbe(self._leader_round_trip_s, self.proposals.barrier)
+        self._round_trips = self.replicas.add_rpc(
+            "quorum-round-trip", None, float, self._serve_quorum_round_trip_s, timeout_s=ASK_TIMEOUT_S
+        )
         self.revert_guard = RevertGuard(
             driver=self.driver,
             state=context.state,
@@ -238,6 +244,29 @@ class ReplicationLayer:
             self._context.log.info("leadership transfer failed", why=str(error))
         else:
             self._context.log.info("transferred leadership", leader=leader)
+
+    async def replace_distant_leader(self) -> None:
+        """Until cancelled, transfer leadership whenever another voter is much closer to a quorum."""
+        await replace_distant_leader(
+            is_leader=lambda: self.driver.core.role is Role.LEADER,
+            own_s=self._quorum_round_trip_s,
+            successors_s=self._successor_round_trips_s,
+            transfer=partial(self.driver.transfer_leadership, why="its links were slow"),
+        )
+
+    def _quorum_round_trip_s(self) -> float:
+        configuration, node = self.driver.core.configuration, self._context.node
+        if configuration is None or node not in configuration.voters:
+            return inf
+        round_trips_s = {peer: self.links.round_trip_s(peer) for peer in self.healthy_peers()}
+        return quorum_round_trip_s(configuration.voters, {node: 0.0, **round_trips_s})
+
+    async def _serve_quorum_round_trip_s(self, _: None) -> float:
+        return self._quorum_round_trip_s()
+
+    async def _successor_round_trips_s(self) -> dict[str, float]:
+        responses, _ = await self._round_trips.ask_all(None)
+        return {peer: responses[peer] for peer in self.driver.replicating_followers if peer in responses}
 
     def _member_versions(self) -> dict[str, int | None]:
         """Return the command version of each other replica, or None for a member that is disconnected."""

@@ -147,6 +147,22 @@ def test_follower_behind_a_very_slow_link_owns_no_shard(bench: Bench) -> None:
     assert bench.owners() == ("n1", "n2")
 
 
+def test_leadership_moves_only_if_another_replica_is_closer_to_a_quorum(bench: Bench) -> None:
+    world, core = bench.world, bench.replicas["n2"].replication.driver.core
+    for name in REPLICAS:
+        links = [pair for pair in permutations(REPLICAS, 2) if name not in pair]
+        world.network.impair(f"without-{name}", links, LinkEffect(latency_ms=1000))
+    world.run_for(5 * NOTICED_S)
+    leader, term = core.leader, core.term
+    world.run_for(8 * NOTICED_S)
+    assert (core.leader, core.term) == (leader, term)
+
+    world.network.heal(f"without-{leader}")
+    world.run_for(4 * NOTICED_S)
+    assert core.leader not in (None, leader)
+    assert core.term == term + 1
+
+
 def test_agents_stay_if_every_disk_is_full(bench: Bench) -> None:
     sessions = [dict(replica.sessions.regular.by_node()) for replica in bench.replicas.values()]
     for replica in bench.replicas.values():

@@ -158,7 +158,7 @@ def test_forfeited_place_passes_to_the_allocation_of_the_job_that_returns_last(w
     run.commit("node", do="register", node="a1", state="ready", capacity={"cpu_millicores": 1200})
     second = {"allocation": "default/web.1", "epoch": run.index + 1}
     run.commit("place", do="bind", job="default/web", node="a1", requests={"cpu_millicores": 600}, **second)
-    run.submit("urgent", priority=1)
+    run.submit("urgent", priority=1, parallelism=1)
     run.submit("queued")
     run.submit("web", replicas=2, **UPDATE)
     run.stop(run.web)
