@@ -22,34 +22,9 @@ INTERPRETERS: Final = {"/bin/sh": "sh", "/usr/bin/env": "busybox"}
 """The paths that scripts name in their first line, and the files that stand in for them in an image without a shell."""
 LIST_TIMEOUT_S: Final = 10.0
 
-# Debian builds BusyBox's shell to prefer its own tools to anything in PATH. Only aliases and functions come earlier, so
-# `sh` is a script that first defines an alias for each tool that the image has too.
-_ALIASES: Final = f"""\
-_skerry_aliases() {{
-    local IFS=: directory file name
-    for directory in $PATH; do
-        [ "$directory" != {TARGET}/bin ] || continue
-        for file in "$directory"/*; do
-            name=${{file##*/}}
-            case $name in '['* | echo | false | kill | printf | pwd | test | true) continue ;; esac  # builtins
-            if [ -e "{TARGET}/bin/$name" ] && [ -f "$file" ] && [ -x "$file" ]; then
-                alias "$name" >/dev/null 2>&1 || alias "$name='$file'"
-            fi
-        done
-    done
-}}
-alias sh={TARGET}/bin/sh exec='exec '  # the space makes the next word an alias too
-_skerry_aliases
-"""
-_SHELL: Final = f"""\
-#!{TARGET}/bin/ash
-case $1 in
--c) _skerry_command=$2; shift 2; exec {TARGET}/bin/ash -c ". {TARGET}/aliases
-$_skerry_command" "$@" ;;
-/* | [!-+]*/*) exec {TARGET}/bin/ash -c '. {TARGET}/aliases; . "$0"' "$@" ;;
-*) exec {TARGET}/bin/ash "$@" ;;
-esac
-"""
+_RUN_TOOLS_IN_PROCESS: Final = ("ash", "find", "xargs")
+_SHELL: Final = f'#!{TARGET}/bin/ash\nexec {TARGET}/bin/ash "$@"\n'
+"""The copy that is the shell has only one name. It must be ``ash``, by which it runs scripts without a ``#!`` line."""
 
 
 class Toolbox:
@@ -102,17 +77,39 @@ class Toolbox:
         for directory in (self._directory, tools):
             directory.mkdir(exist_ok=True)
             directory.chmod(0o755)
-        _replace(tools / "busybox", Path(program).read_bytes())
-        _replace(tools / "sh", _SHELL.encode())
-        _replace(self._directory / "aliases", _ALIASES.encode())
-        command = [str(tools / "busybox"), "--list"]
+        command = [program, "--list"]
         names = subprocess.check_output(command, text=True, timeout=LIST_TIMEOUT_S).split()  # noqa: S603
         if "ash" not in names:
             raise OSError(f"{program} was built without ash")
+        for name, content in _programs_that_obey_path(Path(program).read_bytes(), names).items():
+            _replace(tools / name, content)
         for name in names:
             with contextlib.suppress(FileExistsError):
                 (tools / name).symlink_to("busybox")
         self._is_installed = True
+
+
+def _programs_that_obey_path(busybox: bytes, names: list[str]) -> dict[str, bytes]:
+    """Return copies of BusyBox, by file name, that look up every command in PATH.
+
+    Debian builds BusyBox to prefer its own tools, and no option turns that off. ``timeout 1 wget`` would therefore
+    ignore the image's wget, and aliases do not reach that far. Only strings are changed, and they keep their lengths.
+
+    Raises:
+        OSError: The program does not contain the table of its tools' `names`.
+    """
+    table = "\0".join(names).encode()
+    if table not in busybox:
+        raise OSError("busybox is compressed, or has an unknown format")
+    # Most tools start another one by executing this path, and search PATH if that fails.
+    programs = {"busybox": busybox.replace(b"/proc/self/exe\0", b"/proc/self/nil\0"), "sh": _SHELL.encode()}
+    # Each of the others gets a copy that knows no other tool. The fillers keep its place in the sorted table.
+    for position, name in enumerate(names):
+        if name in _RUN_TOOLS_IN_PROCESS:
+            before = ["\x01" * len(other) for other in names[:position]]
+            after = ["\x7f" * len(other) for other in names[position + 1 :]]
+            programs[name] = busybox.replace(table, "\0".join([*before, name, *after]).encode())
+    return programs
 
 
 def _replace(file: Path, data: bytes) -> None:

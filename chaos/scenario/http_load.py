@@ -18,7 +18,7 @@ from chaos.verdict.claims import Claim, Status
 from scheduler.model.responses.services import ServiceResponse
 
 READY_TIMEOUT_S = 120.0
-"""It starts again if a node was pulling the service's image meanwhile."""
+"""How long to wait for the service's first response. The wait is repeated if a node pulled its image during it."""
 WRITE_TIMEOUT_S = 10.0
 REPORT_TIMEOUT_S = 30.0
 """How long the nodes may take to report their restarts, once the load has stopped."""
