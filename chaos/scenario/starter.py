@@ -19,7 +19,7 @@ _TEMPLATE: Final = """\
 # As it is, this checks that the system recovers from each fault, and that nothing crashes.
 # Add [clients] to check its data too. See docs/guides/own-software.md in Skerry's documentation.
 name = "{name}"
-duration = "30s"
+duration = "{duration_s}s"
 cluster.replicas = 1
 
 [system]
@@ -44,14 +44,14 @@ start_period = "60s"    # the longest wait for members without a health check to
 
 # Freeze one member, as a long garbage collection would.
 [[at]]
-t = "12s"
+t = "{pause_s}s"
 fault = "pause"
 target = "{any_member}"
 for = "3s"
 
 # Crash the members, and start them again.
 [[at]]
-t = "16s"
+t = "{kill_s}s"
 fault = "kill"
 target = "{members}"
 for = "2s"
@@ -59,7 +59,7 @@ for = "2s"
 _LATER_KILL: Final = """
 # Crash the members that need the others in order to start.
 [[at]]
-t = "24s"
+t = "{kill_s}s"
 fault = "kill"
 target = "{target}"
 for = "2s"
@@ -69,7 +69,14 @@ _ISOLATION: Final = """\
 t = "4s"
 fault = "isolate"
 target = "{target}"
-for = "6s\""""
+for = "{isolation_s}s\""""
+
+_ISOLATION_S: Final = 6
+_QUIET_ISOLATION_S: Final = {
+    re.compile(r"mysql|mariadb|percona", re.I): 35,
+    re.compile(r"postgres|postgis|timescale|pg_basebackup", re.I): 12,
+}
+"""A partition must drop a packet. An idle replica has a heartbeat every 30 s in MySQL, and every 10 s in PostgreSQL."""
 
 _NOT_A_HOST: Final = re.compile(r"(USER(NAME)?|PASS(WORD)?|DB|DATABASE)$")
 """Variables whose values often equal a service's name."""
@@ -125,7 +132,9 @@ def starter_scenario(name: str, files: Sequence[str], bundle: Bundle) -> Starter
         gaps.append(f"its `bind_mounts` start {listed(emptied)} empty, and your files are not changed")
     if spared := [job["name"] for job in services if job not in peers and job not in killed]:
         gaps.append(f"no fault aims at {listed(spared)}")
-    isolation = _ISOLATION.format(target=any_peer)
+    isolation_s = _isolation_s(peers) if clusters else _ISOLATION_S
+    isolation = _ISOLATION.format(target=any_peer, isolation_s=isolation_s)
+    later_kill = _LATER_KILL.format(target=_selector(killed_later, bundle), kill_s=isolation_s + 18)
     if clusters:
         isolation = f"# Cut one member off. If it exchanges no packets meanwhile, the verdict is unknown.\n{isolation}"
     else:
@@ -139,7 +148,10 @@ def starter_scenario(name: str, files: Sequence[str], bundle: Bundle) -> Starter
             f'bind_mounts.{json.dumps(path, ensure_ascii=False)} = "empty"    # or "copy"\n' for path in emptied
         ),
         ready="\n".join(f'# ready.{job["name"]} = "my-cli ping"' for job in peers),
-        later_kill=_LATER_KILL.format(target=_selector(killed_later, bundle)) if killed_later else "",
+        pause_s=isolation_s + 6,
+        kill_s=isolation_s + 10,
+        duration_s=isolation_s + 24,
+        later_kill=later_kill if killed_later else "",
         job=with_data[0]["name"],
         peers=_selector(with_data, bundle),
         members=_selector(killed, bundle),
@@ -147,6 +159,13 @@ def starter_scenario(name: str, files: Sequence[str], bundle: Bundle) -> Starter
         isolation=isolation,
     )
     return Starter(text, tuple(gaps))
+
+
+def _isolation_s(peers: Sequence[Json]) -> int:
+    """Return how long a partition must last to meet a heartbeat of these jobs."""
+    programs = repr([(job["name"], job.get("image"), job.get("args"), list(job.get("env", ()))) for job in peers])
+    durations_s = [duration_s for pattern, duration_s in _QUIET_ISOLATION_S.items() if pattern.search(programs)]
+    return max(durations_s, default=_ISOLATION_S)
 
 
 def _startable_together(jobs: Sequence[Json]) -> list[Json]:

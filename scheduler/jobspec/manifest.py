@@ -89,7 +89,7 @@ class Bundle:
     global_names: dict[tuple[str, str], str] = field(default_factory=dict)
     """The file, object and field of each Compose network and volume with a ``name``, by its kind and Skerry name."""
     starts_empty: dict[str, bool] = field(default_factory=dict)
-    """Whether an experiment leaves out the data of each bind mount, by its path relative to the Compose project."""
+    """Whether an experiment leaves out all data of each bind mount, by its path relative to the Compose project."""
     hooks: list[Hook] = field(default_factory=list)
     application: str | None = None
     """The application name that the documents imply, such as a Compose project's name."""

@@ -47,6 +47,13 @@ def read_files(checked: LocalFile, project: Path, hidden: Collection[str] = ()) 
         paths = list(islice(_walk(source, hidden), KEYS_MAX + 1))
     except OSError as error:
         raise FileRefused(f"cannot read {error.filename}: {error.strerror}") from None
+    if paths and len(paths) + len(hidden) > KEYS_MAX:
+        raise FileRefused(f"{source} {_TOO_LARGE}")
+    return read_paths(source, paths, project)
+
+
+def read_paths(source: Path, paths: Collection[Path], project: Path) -> list[File]:
+    """Read some of the files below `source`. Raises FileRefused."""
     files, size = [], 0
     for path in paths:
         if path.is_symlink():
@@ -54,7 +61,7 @@ def read_files(checked: LocalFile, project: Path, hidden: Collection[str] = ()) 
         if not path.is_dir() and path.name != ".gitkeep":
             files.append(read_file(check_path(path, project))._replace(path=str(path.relative_to(source))))
             size += len(files[-1].content) + _KEY_BYTES
-        if size > OBJECT_BYTES_MAX or len(paths) + len(hidden) > KEYS_MAX:
+        if size > OBJECT_BYTES_MAX or len(paths) > KEYS_MAX:
             raise FileRefused(f"{source} {_TOO_LARGE}")
     return files
 

@@ -1,7 +1,7 @@
 """Tell a directory that a container has filled from one that the project's author has.
 
-Compose mounts both in the same way, so this is a guess from names and owners. It opens no file. A run reports what
-became of each writable directory, and ``system.bind_mounts`` overrides the guess.
+Compose mounts both in the same way, so this is a guess from names, owners and Git's index. A run reports what became of
+each writable directory, and ``system.bind_mounts`` overrides the guess.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ from collections.abc import Collection, Sequence
 from itertools import islice
 from pathlib import Path, PurePath
 from typing import Final
+
+from scheduler.jobspec.compose.git_index import tracked_files
 
 _ENTRIES_MAX: Final = 2000
 _STATE_TARGET: Final = re.compile(r"/(var/(lib|log|db|opt|spool)/|bitnami|[-\w]*data)")
@@ -29,6 +31,10 @@ _STATE_FILE: Final = re.compile(r"(journal|wal|state)\b.*|(data|log|db)([-.]?\d+
 _CODE: Final = re.compile(r".*\.(sh|bash|py|[cm]?js|ts|rb|php|pl|lua|go|rs|c|java|jar|exs?|sql|sql\.gz|cql|html)")
 _CONFIGURATION: Final = re.compile(r".*\.(conf|config|cnf|cfg|ini|toml|ya?ml|xml|properties|hcl|acl|env|pem|crt|key)")
 _OTHER_INPUT: Final = re.compile(r"myid|[A-Z][a-z]+file|(config|settings)\.json|.*\.(csv|tsv|parquet|template)")
+_SEED_WORD: Final = re.compile(r"(seed|fixture)s?")
+_SEED_SUFFIXES: Final = (".json", ".jsonl", ".ndjson", ".csv", ".tsv", ".txt", ".yaml", ".yml")
+_MEMBER_ID: Final = PurePath("myid")
+"""ZooKeeper needs this file in its data directory, and does not create it."""
 _NEUTRAL: Final = re.compile(r"\.(git\w+|keep|DS_Store)|README.*")
 
 
@@ -71,15 +77,29 @@ def holds_data(source: Path, project: Path, targets: Sequence[str], hidden: Coll
 
 
 def startup_files(source: Path, command: str, hidden: Collection[str]) -> list[str]:
-    """Return the configuration files and scripts in a data directory that a command names, such as ``redis.conf``."""
+    """Return the files in a data directory that a member needs to start, such as the ``redis.conf`` of its command."""
     named = set(re.findall(r"[-\w.]+", command))
-    return sorted(
-        str(file)
-        for file in _list_files(source, hidden)[0]
+    files = _list_files(source, hidden)[0]
+    needed = [
+        file
+        for file in files
         if file.name in named
         and (_CONFIGURATION.fullmatch(file.name) or _CODE.fullmatch(file.name))
         and not _DATABASE_FILE.fullmatch(file.name)
-    )
+    ]
+    if _MEMBER_ID in files and os.access(source / _MEMBER_ID, os.R_OK):  # an entry point wrote an unreadable one
+        needed.append(_MEMBER_ID)
+    return sorted(map(str, needed))
+
+
+def seed_files(source: Path, hidden: Collection[str]) -> list[str]:
+    """Return the files that the author put into a data directory: those in Git, and those named like ``seed.json``."""
+    files = _list_files(source, hidden)[0]
+    tracked = tracked_files(source)
+    if any(_DATABASE_FILE.fullmatch(file.name) for file in tracked):
+        tracked = set()  # an earlier run was committed
+    named = {file for file in files if file.suffix in _SEED_SUFFIXES and _has_word(file.parts[0], _SEED_WORD)}
+    return sorted(str(file) for file in files if file in tracked or file in named)
 
 
 def _has_word(path: str, pattern: re.Pattern[str]) -> bool:

@@ -15,8 +15,8 @@ import stat
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from scheduler.jobspec.compose.bind_files import File, read_file, read_files
-from scheduler.jobspec.compose.data_directories import holds_data, startup_files
+from scheduler.jobspec.compose.bind_files import File, read_file, read_files, read_paths
+from scheduler.jobspec.compose.data_directories import holds_data, seed_files, startup_files
 from scheduler.jobspec.compose.project import Project, Service, listed, refuse, size_bytes
 from scheduler.jobspec.compose.sharing import share_volumes
 from scheduler.jobspec.local_files import READS, FileRefused, FileUnreachable, check_path
@@ -40,8 +40,11 @@ class _Bind(NamedTuple):
 def translate_mounts(project: Project) -> None:
     """Add the volumes and mounts of every job, and the secrets and config maps that they need."""
     binds = _binds_by_source(project)
-    emptied = [source for source, uses in binds.items() if _starts_empty(project, source, uses)]
-    project.bundle.starts_empty = {_relative(project, source): source in emptied for source in binds}
+    emptied = {
+        source: _seeds(project, source, uses) for source, uses in binds.items() if _starts_empty(project, source, uses)
+    }
+    for source in binds:
+        project.bundle.starts_empty[_relative(project, source)] = source in emptied and not emptied[source]
     for service in project.services.values():
         mounts = _Mounts(project, service, binds, emptied)
         for mount in service.fields.children("volumes"):
@@ -88,6 +91,12 @@ def _starts_empty(project: Project, source: Path, uses: list[_Bind]) -> bool:
     return holds_data(source, project.compose.directory, targets, _nested_mounts(source, uses)[0])
 
 
+def _seeds(project: Project, source: Path, uses: list[_Bind]) -> list[str]:
+    """Return the seed files to keep in a data directory, or none if the scenario itself asks for an empty one."""
+    is_chosen = any(_source_path(project, path) == source for path in project.compose.bind_mounts or ())
+    return [] if is_chosen else seed_files(source, _nested_mounts(source, uses)[0])
+
+
 def _relative(project: Project, source: Path) -> str:
     return os.path.relpath(source, project.compose.directory)
 
@@ -106,9 +115,11 @@ def _setting(project: Project, source: Path, choice: str) -> str:
 
 
 class _Mounts:
-    """The mounts of one service."""
+    """The mounts of one service. `emptied` has the seed files of each data directory."""
 
-    def __init__(self, project: Project, service: Service, binds: dict[Path, list[_Bind]], emptied: list[Path]) -> None:
+    def __init__(
+        self, project: Project, service: Service, binds: dict[Path, list[_Bind]], emptied: dict[Path, list[str]]
+    ) -> None:
         self._project = project
         self._service = service
         self._job = service.job
@@ -170,7 +181,8 @@ class _Mounts:
             files = read_files(checked, self._project.compose.directory, hidden)
         except FileRefused as error:
             is_in_experiment = self._project.compose.bind_mounts is not None
-            may_be_data = is_in_experiment and is_written and os.path.isdir(source) and source not in self._emptied
+            is_empty = self._project.bundle.starts_empty[_relative(self._project, source)]
+            may_be_data = is_in_experiment and is_written and os.path.isdir(source) and not is_empty
             advice = f"; if it holds data, set {_setting(self._project, source, 'empty')}" if may_be_data else ""
             mount.refuse("source", f"{error}{advice}")
             return
@@ -197,8 +209,8 @@ class _Mounts:
         commands = [use.service.job.get(key) or () for use in uses for key in ("command", "args")]
         words = " ".join(word for command in commands for word in command)
         hidden, placeholders = _nested_mounts(source, uses)
-        kept = startup_files(source, words, hidden)
-        files = [read_file(check_path(source / path, directory))._replace(path=path) for path in kept]
+        kept = sorted({*startup_files(source, words, hidden), *self._emptied[source]})
+        files = read_paths(source, [source / path for path in kept], directory)
         shown = _shown(self._project, source)
         name = _derived_name("bind", shown)
         if files or placeholders:

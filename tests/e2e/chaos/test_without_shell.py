@@ -15,22 +15,25 @@ from tests.support.clusters.image_mirror import cluster_with_images
 pytestmark = [pytest.mark.root, pytest.mark.netns]
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "etcd-compose"
-JOB = """
-name: db1
-image: bare:1
-command: [sleep, "600"]
-terminationGracePeriodSeconds: 0
-securityContext: {runAsUser: 1000, readOnlyRootFilesystem: true}
+PROJECT = """
+services:
+  db1:
+    image: bare:1
+    command: [sleep, "600"]
+    stop_grace_period: 0s
+    user: "1000"
+    read_only: true
+    volumes: ["./data:/data"]
 """
-USES_OWN_SLEEP = "sleep --version | grep GNU"
+USES_OWN_SLEEP = "timeout 5 sleep --version | grep GNU"
 SCENARIO = f"""
 name = "bare"
 duration = "1s"
 cluster = {{replicas = 1, agents = 1}}
-at = [{{t = "0s", fault = "command", target = "role:leader", run = "{USES_OWN_SLEEP}"}}]
+at = [{{t = "0s", fault = "command", target = "job:db*/leader", run = "{USES_OWN_SLEEP}"}}]
 
 [system]
-files = ["db.yaml"]
+files = ["compose.yaml"]
 scripts = ["direct.sh", "env.sh"]
 timeout = "30s"
 setup."db?" = "/scripts/direct.sh 'a b' && /scripts/env.sh"
@@ -41,11 +44,14 @@ roles.leader = "{USES_OWN_SLEEP}"
 
 def run_bare(directory: Path):
     files = {
-        "db.yaml": JOB,
+        "compose.yaml": PROJECT,
+        "data/myid": "1",
+        "data/journal": "old",
         "bare.toml": SCENARIO,
-        "direct.sh": f'#!/bin/sh\ntest "$1" = "a b" && {USES_OWN_SLEEP}',
-        "env.sh": "#!/usr/bin/env sh\ntrue",
+        "direct.sh": f'#!/bin/sh -e\ntest "$1" = "a b" && {USES_OWN_SLEEP}',
+        "env.sh": "#!/usr/bin/env sh\ngrep 1 /data/myid && test ! -e /data/journal && echo new >/data/journal",
     }
+    (directory / "data").mkdir()
     for name, text in files.items():
         (directory / name).write_text(text)
     layout = directory / "image"
@@ -55,10 +61,11 @@ def run_bare(directory: Path):
         return cluster.run("chaos", "run", str(directory / "bare.toml"), "--out", str(directory / "run"))
 
 
-@pytest.mark.slow
-def test_commands_and_scripts_run_and_prefer_the_programs_of_the_image(tmp_path):
+def test_commands_prefer_the_programs_of_the_image_and_see_no_old_data(tmp_path):
     done = run_bare(tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr
+    assert "./data starts empty except for myid" in done.stdout
+    assert (tmp_path / "data/journal").read_text() == "old"
 
 
 @pytest.mark.slow

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -110,7 +109,6 @@ def test_other_requests_are_refused(arguments: str, tmp_path: Path) -> None:
     assert not is_forwarded(arguments, tmp_path)
 
 
-@pytest.mark.skipif(not shutil.which("script"), reason="needs script")
 @pytest.mark.parametrize(
     ("behaviour", "code", "printed"),
     [

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import subprocess
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -98,6 +99,42 @@ def test_configuration_among_data_is_kept_if_the_command_names_it(tmp_path: Path
     bundle = experiment(tmp_path, bind("r1", "/data"), command=command)
     assert copied(bundle) == {"redis.conf"}
     assert "starts empty except for redis.conf" in bundle.warnings[0]
+
+
+def track(repository: Path, *options: str) -> None:
+    environment = {"PATH": os.environ["PATH"]}  # in a Git hook, variables name the enclosing repository
+    for arguments in (["init", "--quiet", *options], ["add", "."]):
+        subprocess.run(["git", *arguments], cwd=repository, env=environment, check=True)
+
+
+@pytest.mark.parametrize("options", [(), ("--separate-git-dir=../git",)])
+def test_tracked_files_are_kept_unless_the_scenario_chooses_empty(tmp_path: Path, options: tuple[str, ...]) -> None:
+    shop = tmp_path / "repository/shop"
+    fill(shop, "data/products.json data/more/users.json old/shop/data/orders.json")
+    track(shop.parent, *options)
+    fill(shop, "data/orders.json data/dump.rdb")
+    bundle = experiment(shop, bind("data", "/data"))
+    assert copied(bundle) == {"products.json", "more/users.json"}
+    assert bundle.starts_empty == {"data": False}  # or `chaos init` would choose "empty"
+    assert not copied(experiment(shop, bind("data", "/data"), choices={"data": "empty"}))
+
+
+def test_committed_database_starts_empty(tmp_path: Path) -> None:
+    fill(tmp_path, "data/PG_VERSION data/base/1/112")
+    track(tmp_path)
+    assert not copied(experiment(tmp_path, bind("data", "/data")))
+
+
+@pytest.mark.parametrize("name", ["myid", "seed.json", "fixtures/users.csv"])
+def test_member_id_and_seeds_are_kept_without_git(tmp_path: Path, name: str) -> None:
+    fill(tmp_path / "one", f"{name} version-2/snapshot.0")
+    assert copied(experiment(tmp_path, bind("one", "/data"))) == {name}
+
+
+def test_seeds_that_are_too_large_are_refused(tmp_path: Path) -> None:
+    fill(tmp_path, "data/seed1.json data/seed2.json", 400_000)
+    with pytest.raises(ScenarioInvalid, match=r'too large.*bind_mounts\."data" = "empty"'):
+        experiment(tmp_path, bind("data", "/data"))
 
 
 def test_copy_of_the_project_leaves_out_the_data(tmp_path: Path) -> None:

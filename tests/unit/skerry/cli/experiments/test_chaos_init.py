@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -84,6 +85,15 @@ def test_replicas_get_faults_clients_and_ready(tmp_path: Path, replica: dict[str
     assert targets == [f"({both})/any", f"({both})/any", "job:db", f"job:{name}"]
     for suggestion in (f'per = "{both}"', "setup.db =", "ready.db =", f"ready.{name} ="):
         assert suggestion in out.read_text()
+
+
+@pytest.mark.parametrize(("image", "heartbeat_ms"), [("redis:7", 1000), ("postgres:15", 10_000), ("mysql:8", 30_000)])
+def test_partition_outlasts_the_silence_of_an_idle_replica(tmp_path: Path, image: str, heartbeat_ms: int) -> None:
+    jobs = [job("db", image=image), job("db-replica", "sync -h db", image=image, depends_on=["db"])]
+    (tmp_path / "jobs.yaml").write_text(yaml.safe_dump_all(jobs))
+    steps = init(tmp_path / "jobs.yaml", tmp_path / "chaos.toml").at
+    assert heartbeat_ms < steps[0].for_ms <= heartbeat_ms + 5000
+    assert all(step.at_ms + step.for_ms < later.at_ms for step, later in pairwise(steps))
 
 
 def test_any_file_name_is_quoted(tmp_path: Path) -> None:
