@@ -1,4 +1,4 @@
-"""Run the built-in experiments on other software, with Debian's builds in place of the public images. Needs root.
+"""Run the built-in experiments on other software, with packaged builds in place of the public images. Needs root.
 
     python -m tests.support.experiments                            # each experiment and its control
     python -m tests.support.experiments redis-lost-writes --runs 3
@@ -60,6 +60,7 @@ STAND_INS = {
     "nats": "library/nats:2.9.10-alpine",
     "postgres": "library/postgres:15",
     "redis": "library/redis:7",
+    "valkey": "valkey/valkey:9.1.0",
 }
 """The public image that each of `images.STOCK` replaces."""
 _ETCD = ("etcd_with_shell",)
@@ -81,6 +82,7 @@ GALLERY = {
     "redis-lost-writes": Entry(("redis",), "no-lost-elements", "acknowledged", ("isolated=2",)),
     "redis-power-cut": Entry(("redis",), "no-lost-elements", "acknowledged", ("appendfsync=always", "fault=kill")),
     "store-lost-writes": Entry((), "no-lost-elements", "acknowledged", ("copies=2",)),
+    "valkey-empty-config": Entry(("valkey",), "recovered", r"nodes\.conf", ("then=saveconfig", "fault=kill")),
 }
 
 _SHAPES = (

@@ -309,6 +309,14 @@ def _nats(layout: Path) -> None:
     busybox(layout, installed("/usr/sbin/nats-server"), Cmd=["nats-server"])
 
 
+def _valkey(layout: Path) -> None:
+    """conda-forge's programs find their libraries by relative paths, so they keep their directory."""
+    server = Path(shutil.which("valkey-server") or "valkey-server").resolve()
+    programs = (server, server.with_name("valkey-cli"))
+    links = {f"/usr/local/bin/{program.name}": symlink(str(program)) for program in programs}
+    busybox(layout, {**links, **installed(*programs)}, Cmd=["valkey-server"])
+
+
 def _zookeeper(layout: Path) -> None:
     java = Path("/usr/lib/jvm/default-java").resolve()
     runtime = [java / name for name in ("bin/java", "conf", "lib/jvm.cfg", "lib/modules", "lib/tzdb.dat")]
@@ -350,6 +358,7 @@ STOCK: dict[str, Callable[[Path], object]] = {
     "python": _python,
     "etcd": _etcd,
     "etcd_with_shell": functools.partial(_etcd, shell=True),
+    "valkey": _valkey,
     "zookeeper": _zookeeper,
 }
 STOCK_TAGS = {"busybox": "1", "nginx": "1", "redis": "7", "postgres": "15", "python": "3"}
