@@ -12,6 +12,7 @@
 | PUT /v1/captures/ID with a `CaptureRequest` | The next `CaptureBatch` |
 | DELETE /v1/captures/ID | null |
 | POST /v1/crashes/NAMESPACE, which also begins or renews the watch | The next `CrashReport` |
+| POST /v1/assertions/NAMESPACE with the last `reader` and the number of its records so far | `AssertionReport` |
 | POST /v1/probe?allocation=ID | Why a new run of its readiness probes failed, or "" |
 | GET /v1/exec?allocation=ID | A WebSocket; see `Command` |
 
@@ -86,6 +87,7 @@ WAIT_MS: Final = 5_000
 _FAULT_PATH: Final = re.compile(r"/v1/faults/([0-9A-Za-z-]{1,128})")
 _EXPERIMENT_PATH: Final = re.compile(r"/v1/experiments/([0-9a-z-]{1,63})")
 _CRASHES_PATH: Final = re.compile(r"/v1/crashes/([0-9a-z-]{1,63})")
+_ASSERTIONS_PATH: Final = re.compile(r"/v1/assertions/([0-9a-z-]{1,63})")
 _CAPTURE_PATH: Final = re.compile(r"/v1/captures/([0-9A-Za-z-]{1,128})")
 
 T = TypeVar("T")
@@ -148,6 +150,7 @@ class ChaosEndpoint:
         fault_path = _FAULT_PATH.fullmatch(request.path)
         capture_path = _CAPTURE_PATH.fullmatch(request.path)
         crashes_path = _CRASHES_PATH.fullmatch(request.path)
+        assertions_path = _ASSERTIONS_PATH.fullmatch(request.path)
         if experiment_path := _EXPERIMENT_PATH.fullmatch(request.path):
             return await self._experiment(request, experiment_path[1])
         match request.method:
@@ -165,6 +168,9 @@ class ChaosEndpoint:
                 return await self._heal(fault_path[1], by_hand="by-hand" in request.query)
             case "POST" if crashes_path:
                 return await self._crashes.read(crashes_path[1])
+            case "POST" if assertions_path:
+                reader, known = await _read_body(request, tuple[str, int], "cursor")
+                return await asyncio.to_thread(self._experiments.assertions(assertions_path[1]).read, reader, known)
             case "PUT" if capture_path:
                 return self._captures.read(capture_path[1], await _read_body(request, CaptureRequest, "capture"))
             case "DELETE" if capture_path:

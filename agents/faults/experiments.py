@@ -1,13 +1,12 @@
 """The experiments that are registered on this node, and the disks that their members use.
 
 A harness registers its namespace before it deploys anything. From then on, the namespace's containers get the
-`Toolbox`, and for disk faults an `ExperimentDisk` in place of each volume.
+`Toolbox` and `AssertionFiles`, and for disk faults an `ExperimentDisk` in place of each volume.
 """
 
 from __future__ import annotations
 
 import asyncio
-import shutil
 import time
 from collections.abc import Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
@@ -19,6 +18,7 @@ import structlog
 from msgspec import Struct, structs
 
 from agents.errors import FaultFailed
+from agents.faults.assertions.files import AssertionFiles
 from agents.faults.protocol import Experiment, ExperimentReport, MemberVolumes
 from agents.faults.syncs import client as sync_gate
 from agents.faults.toolbox import Toolbox
@@ -28,7 +28,7 @@ from agents.sandboxer.linux.filesystem import SCRATCH
 from agents.sandboxer.linux.mounts import MEMORY_PREFIX
 from agents.sandboxer.output import TEMPORARY, VAR_TEMPORARY, WORK
 from agents.sandboxer.protocol import MAIN, OUTPUT_DIRECTORY, directory_name, join_name
-from agents.storage.experiment_disks import EXPERIMENTS, ExperimentDisk, disks_in, link_of
+from agents.storage.experiment_disks import EXPERIMENTS, ExperimentDisk, delete_tree, disks_in, link_of
 from cluster.faults.loop_disk import STAMP_INTERVAL_S, LoopDiskFailed, why_unavailable
 from cluster.runtime.files import write_private
 from scheduler.model.agent_protocol import Key
@@ -127,6 +127,7 @@ class Experiments:
         # One thread does all work on disks, in order. A lock would be released when its holder is cancelled.
         self._worker = ThreadPoolExecutor(1, "experiment-disks")
         self._states: dict[str, ExperimentState] = {}
+        self._assertions: dict[str, AssertionFiles] = {}
         self._stamping: asyncio.Task[None] | None = None
         for file in self._root.glob(f"*/{_STATE}"):
             try:
@@ -147,6 +148,13 @@ class Experiments:
             hint = "disk faults act only on the [system] of a scenario that has them"
             raise FaultFailed(f"{name} was not created by an experiment with disk faults", hint=hint)
         return state
+
+    def assertions(self, namespace: str) -> AssertionFiles:
+        """Return the files for an experiment's assertions. Raises FaultFailed if it is not registered."""
+        self.state(namespace)
+        if namespace not in self._assertions:
+            self._assertions[namespace] = AssertionFiles(self._root / namespace / "assertions", namespace)
+        return self._assertions[namespace]
 
     async def work(self, function: Callable[[], T]) -> T:
         """Call a function that uses the disks, after all earlier ones. Raises FaultFailed."""
@@ -227,11 +235,15 @@ class Experiments:
             return
         if launch.container.image is not None:
             await self.work(lambda: self.toolbox.add_to(launch))
-        if not settings.has_disks or not isinstance(launch.container, Task | NamedContainer):
+        if not isinstance(launch.container, Task | NamedContainer):
             return
         try:
-            await self.work(lambda: self._swap_volumes(launch))
-            await self.update_ballast()
+            if settings.has_disks:
+                await self.work(lambda: self._swap_volumes(launch))
+                await self.update_ballast()
+            # This comes last, so that the files do not count as state that a disk fault has missed.
+            assertions = self.assertions(launch.assignment.workload.namespace)
+            await self.work(lambda: assertions.add_to(launch))
         except FaultFailed as error:
             raise NodeFault(f"cannot provide a disk for the experiment: {error.message}") from None
 
@@ -279,8 +291,9 @@ class Experiments:
         for disk in disks:
             disk.remove()
         if state.has_ended or time.time() - state.since_ns / 1e9 > ABANDONED_AFTER_S:
-            shutil.rmtree(self._root / namespace)
+            delete_tree(self._root / namespace)
             del self._states[namespace]
+            self._assertions.pop(namespace, None)
 
     def _swap_volumes(self, launch: Launch) -> None:
         assignment, task = launch.assignment, launch.assignment.workload.task

@@ -163,6 +163,8 @@ class Mount(Struct, frozen=True):
     """The part of `source` to mount. A workload may control it, so it must be resolved beneath `source`."""
     optional: bool = False
     """Whether to start without it on a node that has no mount namespaces."""
+    pid_link: Annotated[str, Meta(pattern=r"^\w[\w.]*\Z")] | msgspec.UnsetType = msgspec.UNSET
+    """A name in the directory that leads each process to a file of its own, which is named after its PID."""
 
 
 class User(Struct, frozen=True):

@@ -76,13 +76,13 @@ class ExperimentDisk:
     def remove(self) -> None:
         """Delete the disk."""
         self.close()
-        _delete(self._directory)
+        delete_tree(self._directory)
 
     def reset(self, volume: Path) -> None:
         """Replace the files with what Skerry has put into `volume`, such as the image's files."""
         self._resetting.touch()
         self.set_full(False)
-        _delete(self.data)
+        delete_tree(self.data)
         self.copy_from(volume)
         self._resetting.unlink()
 
@@ -90,7 +90,7 @@ class ExperimentDisk:
         """Durably add the files of `volume`, and take its owner and mode."""
         # A workload could redirect a copy that goes straight into `data`, but not a rename.
         staging = self.data.with_name("copy")
-        _delete(staging)
+        delete_tree(staging)
         _run("cp", "--archive", "--no-target-directory", "--", volume, staging)
         status = staging.stat()
         self.data.mkdir(exist_ok=True)
@@ -178,7 +178,8 @@ def release_disks(agent_directory: Path) -> None:
                 log.warning("cannot release a loop disk", why=str(error))
 
 
-def _delete(path: Path) -> None:
+def delete_tree(path: Path) -> None:
+    """Delete a workload's files, however deeply they are nested. Raises OSError."""
     if path.exists():
         if os.geteuid() != 0:
             _run("chmod", "-R", "u+rwX", "--", path)

@@ -12,6 +12,7 @@ from typing import Any, Literal, Protocol, TypeVar
 from msgspec import Struct, ValidationError
 
 from agents.capture.protocol import CaptureBatch, CaptureRequest
+from agents.faults.assertions.records import AssertionReport
 from agents.faults.protocol import CrashReport, DiskProof, Experiment, ExperimentReport, ProcessFault
 from chaos.backends.link_matrix import LinkMatrix
 from chaos.backends.simulator import Simulator
@@ -371,6 +372,10 @@ class Workloads(Protocol):
 
     async def read_crashes(self, node: str, namespace: str) -> CrashReport:
         """Begin or renew a node's watch for crashes of child processes, and return the new ones. Raises ChaosError."""
+        ...
+
+    async def read_assertions(self, node: str, namespace: str, reader: str, known: int) -> AssertionReport:
+        """Return a node's assertions, without the `known` records that came from `reader`. Raises ChaosError."""
         ...
 
     async def end_experiment(self, node: str, namespace: str) -> None:

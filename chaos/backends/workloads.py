@@ -25,6 +25,7 @@ import msgspec
 from agents.capture.protocol import CaptureBatch, CaptureRequest
 from agents.errors import FaultHealed
 from agents.faults import protocol as wire
+from agents.faults.assertions.records import AssertionReport
 from chaos.backends.leases import LeaseHolder
 from chaos.backends.protocols import (
     AgentEndpoint,
@@ -306,6 +307,11 @@ class AgentWorkloads:
         return await self._agents[node].request(
             "POST", f"/v1/crashes/{namespace}", wire.CrashReport, work_s=WATCH_WORK_S
         )
+
+    async def read_assertions(self, node: str, namespace: str, reader: str, known: int) -> AssertionReport:
+        """See `Workloads.read_assertions`."""
+        path = f"/v1/assertions/{namespace}"
+        return await self._agents[node].request("POST", path, AssertionReport, (reader, known), work_s=WATCH_WORK_S)
 
     async def end_experiment(self, node: str, namespace: str) -> None:
         """See `Workloads.end_experiment`."""

@@ -38,6 +38,7 @@ from chaos.scenario.schema import ClusterSize, Scenario, fault_schedule, parse_s
 from chaos.system.experiment import SystemExperiment, SystemScenario
 from chaos.trace.events import Trace
 from chaos.trace.writes import load_note
+from chaos.verdict.assertions import is_waived
 from chaos.verdict.claims import (
     EXERCISED,
     HARNESS,
@@ -495,7 +496,7 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
         defaults.append(steps)
     if run.is_load_cut_short:
         defaults = [claim.cut_short() if claim.kind == "validity" else claim for claim in defaults]
-    claims = [replace(claim, waived=claim.name in expect.waive) for claim in defaults]
+    claims = [replace(claim, waived=is_waived(claim.name, expect.waive)) for claim in defaults]
 
     # With clients, `linearizable` is about their register, and not about Skerry's own API.
     required = set(expect.always) - set(scenario.clients.claims if scenario.clients else ())

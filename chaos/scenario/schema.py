@@ -37,6 +37,7 @@ from chaos.scenario import secret_params
 from chaos.scenario.settings import check_only_tuning, check_settings, flatten
 from chaos.system.generators import GENERATORS
 from chaos.system.schema import Clients, Command, System, check_job_keys
+from chaos.verdict import assertions
 from chaos.verdict.claims import EXERCISED, WAIVABLE
 from cluster.errors import SkerryError
 from cluster.runtime.installation import SHARE
@@ -670,9 +671,10 @@ def _check_expect(scenario: Scenario, source: str) -> None:
             raise ScenarioInvalid(
                 f"{source}: {name} is a property of the {model} model", hint=f'set model = "{model}" in [clients]'
             )
+    waived = tuple(name for name in expect.waive if not (scenario.system and name.startswith(assertions.PREFIXES)))
     for kind, names, known in (
         ("always", expect.always, (*properties, *CHECKERS)),
-        ("waive", expect.waive, (*properties, *WAIVABLE) if scenario.system else (EXERCISED,)),
+        ("waive", waived, (*properties, *WAIVABLE) if scenario.system else (EXERCISED,)),
         ("eventually", tuple(expect.eventually), EVENTUALLY),
         ("sometimes", expect.sometimes, SOMETIMES),
         ("budget", tuple(name.partition(".")[0] for name in expect.budget), (*BUDGET, *MINIMUMS)),

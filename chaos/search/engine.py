@@ -27,6 +27,7 @@ LIVE_CANDIDATES_MAX: Final = 16
 STARTS_MAX: Final = 3
 """How often a run with faults is started before the cluster is taken to be broken."""
 REASONS_MAX: Final = 20
+REACHED_MAX: Final = 20_000
 
 Execute = Callable[[Schedule, int], Trial]
 """Runs a schedule with a seed. It may raise to stop the search, whose state then stays valid."""
@@ -69,6 +70,9 @@ class Search:
             trial = self._execute(schedule, seed)
             if trial.is_result:
                 self.state.runs += 1
+                for name, is_reached in trial.reached.items():
+                    if name in self.state.reached or len(self.state.reached) < REACHED_MAX:
+                        self.state.reached[name] = is_reached or self.state.reached.get(name, False)
                 self._is_tainted |= trial.taints_cluster
                 return trial
             if trial.unhealed:

@@ -27,12 +27,14 @@ from chaos.faults.schedules import Schedule, in_order
 from chaos.faults.steps import Step
 from chaos.scenario.results import RESULT_BYTES_MAX
 from chaos.search.space import Limits
+from chaos.trace.sentence import pluralise
 
 STATE_FILE: Final = "search.json"
 LOCK_FILE: Final = "search.lock"
 BASE_FILE: Final = "base.toml"
 TRIALS_FILE: Final = "trials.jsonl"
 MINIMAL_FILE: Final = "minimal.toml"
+UNREACHED_SHOWN: Final = 20
 
 Phase = Literal["baseline", "searching", "confirming", "shrinking", "repeating", "done"]
 Outcome = Literal["found", "fails-without-faults", "nothing-found", "inconclusive"]
@@ -64,6 +66,7 @@ class Trial(Struct, frozen=True, kw_only=True):
         injected: The kinds of the faults that began.
         taints_cluster: It violated an invariant on a cluster that later runs share, whose state may be damaged.
         unhealed: Describes a fault that may still be in place.
+        reached: `Claim.is_reached` by name. A claim that was not reached does not count in `verdict`.
     """
 
     number: int
@@ -76,6 +79,7 @@ class Trial(Struct, frozen=True, kw_only=True):
     injected: tuple[str, ...] = ()
     taints_cluster: bool = False
     unhealed: str = ""
+    reached: dict[str, bool] = {}
 
     @property
     def is_result(self) -> bool:
@@ -115,6 +119,7 @@ class SearchState(Struct, kw_only=True):
         omitted: How many faults of their schedules did not begin.
         runs: The number of all runs, including those that confirm and shrink.
         notes: Remarks on the result.
+        reached: For each claim that some run must reach, whether any did.
     """
 
     scenario: str
@@ -130,13 +135,19 @@ class SearchState(Struct, kw_only=True):
     runs: int = 0
     finding: Finding | None = None
     notes: list[str] = []
+    reached: dict[str, bool] = {}
+
+    @property
+    def unreached(self) -> list[str]:
+        """The claims that some run must reach, and none has."""
+        return [name for name, is_reached in self.reached.items() if not is_reached]
 
     @property
     def outcome(self) -> Outcome:
         """The result so far."""
         if self.finding is not None:
             return "found" if self.finding.trial.schedule else "fails-without-faults"
-        return "nothing-found" if 2 * self.passed > self.trials else "inconclusive"
+        return "nothing-found" if 2 * self.passed > self.trials and not self.unreached else "inconclusive"
 
 
 def describe_step(step: Step) -> str:
@@ -177,6 +188,11 @@ def _describe_trials(state: SearchState) -> list[str]:
         lines = ["no trial has finished"]
     elif not state.passed:
         lines = [f"no schedule could be checked in {trials}"]
+    elif state.unreached:
+        lines = [
+            f"no failure in {trials} ({counts}), but no run satisfied {pluralise(len(state.unreached), 'assertion')}"
+        ]
+        lines += [f"Never satisfied: {name}" for name in state.unreached[:UNREACHED_SHOWN]]
     elif state.outcome == "inconclusive":
         lines = [f"too few schedules could be checked in {trials} ({counts})"]
     else:

@@ -32,6 +32,8 @@ COMMAND_SLACK_S: Final = 0.5
 """A command's own timeout must expire first, because only that one returns the command's error output."""
 
 _INTEGER: Final = re.compile(rb"-?[0-9]{1,18}")
+_SDK_BANNER: Final = re.compile(rb'Assertion output will be sent to: "[^"\n]*"\n\n?')
+"""Antithesis' Python SDK prints this line and an empty one when it is imported."""
 _NOT_EXECUTABLE: Final = (126, 127)
 _KILLED: Final = (124, *range(129, 160))
 """The exit codes of `timeout`, and of a shell whose command was ended by a signal."""
@@ -186,7 +188,8 @@ class Connection:
         variables = {"KEY": request.key, "OLD": old, "OFFSET": self.polled[request.key], "PROCESS": self.process}
         env = {name: str(content) for name, content in variables.items() if content is not None} | variables_of(value)
         command = ("sh", "-c", self._clients.commands[request.f])
-        return await self._workloads.run(self._allocation, command, env, timeout_s=timeout_s)
+        done = await self._workloads.run(self._allocation, command, env, timeout_s=timeout_s)
+        return replace(done, stdout=_SDK_BANNER.sub(b"", done.stdout))
 
     def _interpret(self, request: Request, done: Completed) -> Outcome:
         fail_on = self._clients.fail_on
@@ -217,6 +220,10 @@ class Connection:
         with contextlib.suppress(NoResponse):  # reading tells whether the program exited or the connection broke
             await self._program.write(msgspec.json.encode(request) + b"\n")
         line = await self._program.readline()
+        while _SDK_BANNER.fullmatch(line):
+            line = await self._program.readline()
+            if line == b"\n":
+                line = await self._program.readline()
         if not line:
             return _defective(f"exited with {self._program.code}: {excerpt(self._program.stderr)}", crashed=True)
         try:

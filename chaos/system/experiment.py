@@ -35,6 +35,7 @@ from chaos.history.formats import nemesis_ops, write_histories
 from chaos.history.jepsen import Op, Verdict
 from chaos.history.wording import operation_rows
 from chaos.redaction import hide, is_hiding
+from chaos.system.assertions.collector import AssertionCollector
 from chaos.system.capture import TrafficRecorder
 from chaos.system.changes import Changes
 from chaos.system.crashes import CrashCollector
@@ -170,6 +171,7 @@ class SystemExperiment:
         self._proofs: Callable[[], Iterable[Proof]] = always_empty
         self._crash_evidence = CrashEvidence(system.crash_patterns)
         self._crashes = CrashCollector(backend.workloads, run, self._crash_evidence)
+        self.assertions = AssertionCollector(backend.workloads, run)
         self._logs = LogCollector(
             StatusReader(backend.api),
             self._deployment.jobs,
@@ -215,6 +217,7 @@ class SystemExperiment:
             self.unknowns.append(f"the system could not be deployed: {error}")
             return False
         self._logs.start()
+        self.assertions.start()
         if not await self._become_ready():
             return False
         if parse_seconds(self._system.start_period, "system.start_period") and not await self._wait_for_ports():
@@ -518,6 +521,7 @@ class SystemExperiment:
         """End the capture, and then trace the allocations' logs, so that they cover every packet."""
         if any(claim.status != "held" for claim in self._claims):
             await self._look_for_lost_agent()  # which would make the failure Skerry's, and not the system's
+        await self._collect_assertions()
         await self._traffic.stop()
         self._output = await self._logs.finish()
         if jobs := sorted(self._logs.unlisted_jobs):
@@ -526,10 +530,27 @@ class SystemExperiment:
             self._tracer.emit("output", run=self._run, **asdict(line))
         await self._crashes.finish()
 
+    async def _collect_assertions(self) -> None:
+        await self.assertions.finish()
+        evidence = self.assertions.evidence
+        if evidence.uncollected and self._has_begun:
+            self.notes.append(f"SDK assertions cannot be collected from {', '.join(evidence.uncollected)}")
+        for name, record in evidence.records.items():
+            if record.outcome in ("held", "violated"):
+                self._tracer.emit(
+                    "assertion",
+                    run=self._run,
+                    allocation=record.allocation,
+                    text=name,
+                    held=record.outcome == "held",
+                    at=record.at,
+                )
+
     async def remove(self) -> None:
         """Remove the system from the cluster."""
         self._say("removing the system")
         self._crashes.stop()
+        self.assertions.stop()
         self._disk_limit = await self._disks.exceeded_limit()
         if self._disk_limit:
             self.unknowns.append(self._disk_limit)
@@ -579,14 +600,16 @@ class SystemExperiment:
             stall: Describes a severe stall of the machine, if there was one.
             unhealed: Describes a fault that Skerry did not end, or after which it did not start a member.
         """
-        if not self._has_begun:
-            return None, []
+        assertions = [claim.excused(self._disk_limit) for claim in self.assertions.evidence.claims()]
+        if not self._has_begun:  # a violation may be the reason why the system never became ready
+            return None, [claim for claim in assertions if claim.status == "violated"]
         exits = MemberExits(trace, self._run, self._deployment.jobs, self._deployment.servers, self._crash_evidence)
         # The system is not blamed for what Skerry did to it: such a violation becomes undecided.
         excuse = exits.interference() or unhealed
         claims = [exits.claim(stall, self._logs.is_complete)]
         claims += [claim.excused(excuse or exits.awaited_repair()) for claim in self._claims]
         claims = [with_damaged_files(claim, self._proofs()).excused(self._disk_limit) for claim in claims]
+        claims = [*(claim.excused(excuse) for claim in assertions), *claims]
         if self._clients is None or self._pool is None:
             return None, claims
         if not self._clients.claims:  # the user's command judges the history, so only report its gaps

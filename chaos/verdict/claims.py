@@ -24,7 +24,9 @@ COMPLETE_HISTORY: Final = "complete-history"
 """A custom model has this claim, undecided, only if its history may mislead the user's check."""
 STEPS: Final = "steps"
 """A run has this claim only if it ran a command or applied a file."""
-WAIVABLE: Final = (RECOVERED, NO_CRASH, CONVERGED, EXERCISED)
+ASSERTIONS: Final = "assertions"
+"""A run has this claim only if its system uses assertions: all of them could be read."""
+WAIVABLE: Final = (RECOVERED, NO_CRASH, CONVERGED, EXERCISED, ASSERTIONS)
 """The default claims that ``expect.waive`` can name, besides the model's property."""
 INTERRUPTED: Final = "the run was interrupted"
 STATUS_OF: Final[dict[bool | None, Status]] = {True: "held", False: "violated", None: "undecided"}
@@ -42,6 +44,7 @@ class Claim(Struct, frozen=True):
         at_s: For a violated claim, the Unix time at which to start reading the trace.
         member: The member of the system that the violation concerns first, if any.
         warnings: Why the test was weak, and how to strengthen it. They do not change the status.
+        is_reached: For a claim that only one run of a search needs to reach, whether this run did.
     """
 
     name: str
@@ -53,6 +56,7 @@ class Claim(Struct, frozen=True):
     at_s: float | None = None
     member: str = ""
     warnings: tuple[str, ...] = ()
+    is_reached: bool | None = None
 
     @property
     def label(self) -> str:
@@ -101,7 +105,14 @@ def objections(claims: Iterable[Claim]) -> list[Claim]:
     """Return the claims that prevent a pass: violations first, and then the likely causes of undecided claims."""
     unmet = (claim for claim in claims if claim.status != "held" and not claim.waived)
     causes = (UNDISTURBED, HEALED, HARNESS, STEPS, EXERCISED)
-    return sorted(unmet, key=lambda claim: (claim.status != "violated", *(claim.name != name for name in causes)))
+    return sorted(
+        unmet,
+        key=lambda claim: (
+            claim.status != "violated",
+            claim.is_reached is False,
+            *(claim.name != name for name in causes),
+        ),
+    )
 
 
 def decide(claims: Sequence[Claim]) -> Literal["pass", "fail", "unknown"]:

@@ -193,6 +193,18 @@ class Operation(Declaration, frozen=True, tag="operation"):
     """For the model `custom`, whether the scenario declares that the operation changes nothing."""
 
 
+class Assertion(Declaration, frozen=True, tag="assertion"):
+    """An assertion of the system under test was first violated or, if it never was, first held."""
+
+    run: str
+    allocation: str
+    text: str
+    """The name of its claim."""
+    held: bool
+    at: float
+    """Unix seconds. It is late if the process wrote again before the next poll."""
+
+
 class Output(Declaration, frozen=True, tag="output"):
     """An allocation of the system under test wrote a line."""
 

@@ -167,6 +167,10 @@ class SearchDirectory:
         return trial
 
     def _trial(self, result: RunResult, schedule: Schedule) -> Trial:
+        claims = [claim for claim in result.claims if not claim.waived]
+        reached = {claim.name: claim.is_reached for claim in claims if claim.is_reached is not None}
+        if not all(reached.values()):  # these are judged over the whole search
+            result = result.with_claims([claim for claim in claims if claim.is_reached is not False])
         return Trial(
             number=self.state.runs,
             seed=result.seed,
@@ -174,6 +178,7 @@ class SearchDirectory:
             verdict=result.verdict,
             failed=result.failed,
             reasons=result.reasons,
+            reached=reached,
             began=result.started_s is not None,
             injected=tuple(
                 str(step.fault) for number, step in enumerate(schedule, 1) if f"f{number}" in result.injected

@@ -10,7 +10,7 @@ import errno
 import os
 import stat
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Final
 
 from agents.sandboxer.linux import syscalls
@@ -125,9 +125,26 @@ def _clone(mount: Mount, data_dir: str) -> int:
     with naming(mount):
         source = open_source(mount, data_dir)
         try:
+            if isinstance(mount.pid_link, str):
+                _mount_pid_link(source, mount.pid_link)
             return syscalls.clone_tree(source, read_only=mount.read_only)
         finally:
             os.close(source)
+
+
+def _mount_pid_link(directory: int, name: str) -> None:
+    """Mount the symlink ``/proc/self`` itself. Its text is the caller's PID, which then resolves in `directory`."""
+    with suppress(FileExistsError):
+        _create(directory, name, file=True)
+    flags = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
+    with ExitStack() as stack:
+        link = os.open("/proc/self", flags)
+        stack.callback(os.close, link)
+        point = os.open(name, flags, dir_fd=directory)
+        stack.callback(os.close, point)
+        tree = syscalls.clone_tree(link, read_only=True)
+        stack.callback(os.close, tree)
+        syscalls.move_mount(tree, point)
 
 
 @contextmanager

@@ -70,7 +70,8 @@ class MemberTimeline(Timeline):
         for operation in filter(None, (*self.cited, *self.affected)):
             kept |= {operation.sent: None, operation.ended: None}
         self.omitted = len(bulk) - len(kept)
-        events = [*kept, *self._process_events()]
+        assertions = [event for event in host.trace.kind("assertion") if event.text("run") == run]
+        events = [*kept, *assertions, *self._process_events()]
 
         names = sorted({*peers, *map(_member_of, events)}, key=natural_key)
         lanes = [Lane("faults", "faults"), *(Lane(name, "member") for name in names)]
@@ -88,7 +89,7 @@ class MemberTimeline(Timeline):
 
     def _place(self, event: Event) -> int:
         """Return an event's position on the axis. Logs are traced when they are collected, long after the fact."""
-        written_s = event.get("at") if event.k == "output" else None
+        written_s = event.get("at") if event.k in ("output", "assertion") else None
         if isinstance(written_s, int | float) and 0 < written_s < 1e12:
             return self.host.place(written_s)
         return self.host.us(event)

@@ -130,6 +130,7 @@ class SystemTables(Struct, frozen=True):
     restarts: list[int]
     traffic: TrafficTable | None
     caveats: list[str]
+    assertions: list[int]
 
 
 class StoryLine(Struct, frozen=True):
@@ -291,6 +292,7 @@ def system_data(
     caveats = [f"The capture is damaged: {traffic.damage}"] if traffic and traffic.damage else []
     if timeline.omitted:
         caveats.append(f"The last {timeline.omitted:,} operation and log events are left out, except the evidence.")
+    assertions = [timeline.at(event) for event in timeline.trace.kind("assertion")]
     packets = traffic_table(traffic, timeline, moments) if traffic else None
     return PageData(
         v=VERSION,
@@ -310,7 +312,7 @@ def system_data(
         violation=None,
         story=_story(timeline, [sentence for sentence in story if not sentence.is_background], zero_us),
         claims=marks,
-        system=SystemTables(_bars(fault_bars(faults)), restarts, packets, caveats),
+        system=SystemTables(_bars(fault_bars(faults)), restarts, packets, caveats, assertions),
     )
 
 

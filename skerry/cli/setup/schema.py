@@ -28,6 +28,7 @@ from chaos.params import NAME_PATTERN
 from chaos.scenario import schema as scenarios
 from chaos.scenario.settings import TUNING
 from chaos.system.generators import GENERATORS
+from chaos.verdict import assertions
 from chaos.verdict.claims import WAIVABLE
 from cluster.config.settings import all_keys
 from scheduler.jobspec.schema import JobSpec, job_schemas
@@ -144,7 +145,8 @@ def _fault_parameters(fault: Fault) -> Schema:
 def _add_expectations(fields: Schema) -> None:
     properties = [model.claim for model in MODELS.values()]
     fields["always"]["items"] = _one_of([*properties, *CHECKERS])
-    fields["waive"]["items"] = _one_of([*properties, *WAIVABLE])
+    assertion = {"type": "string", "pattern": f"^({'|'.join(assertions.PREFIXES)})"}
+    fields["waive"]["items"] = {"anyOf": [_one_of([*properties, *WAIVABLE]), assertion]}
     fields["sometimes"]["items"] = _one_of(scenarios.SOMETIMES)
     fields["eventually"] = _table({name: dict(DURATION_SCHEMA) for name in scenarios.EVENTUALLY}, {})
     limit = fields["budget"]["additionalProperties"]

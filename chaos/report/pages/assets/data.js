@@ -117,6 +117,7 @@ class Run {
     const { operations } = this;
     this.faults = barsOf(raw.faults);
     this.restarts = new Set(raw.restarts);
+    this.assertions = raw.assertions;
     this.traffic = raw.traffic && new Traffic(raw.traffic, this.lanes);
     this.operationOf = new Map();
     for (let b = 0; b < operations.count; b++) {

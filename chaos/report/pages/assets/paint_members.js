@@ -17,6 +17,16 @@ function paintSystem(p) {
   paintBars(p, run.operations, SYSTEM_OP_COLOURS, SOFT);
   paintEvidence(p);
   for (const e of run.restarts) restartMark(p.g, p.view.x(run.x[e]), p.layout.lanes[run.lane[e]].line);
+  for (const held of [true, false]) { // violations are drawn on top
+    for (const e of run.assertions.filter((event) => Boolean(run.field(event, 'held')) === held)) {
+      assertionMark(p.g, p.view.x(run.x[e]), p.layout.lanes[run.lane[e]].line, held);
+    }
+  }
+}
+
+function assertionMark(g, x, y, held) {
+  g.fillStyle = held ? OP_COLOURS.acked : BAD;
+  g.fill(new Path2D(`M${x} ${y - 6} l6 6 l-6 6 l-6 -6 z`));
 }
 
 /** Draw the fault lane. The name of a short fault extends beyond its bar, up to the next fault. */
@@ -126,6 +136,7 @@ function systemLegend(run) {
   if (outcomes.has('affected')) entries.push(['affected by violation', (g) => affectedMark(g, 9, 3, 9)]);
   entries.push(['log line', (g) => { g.fillStyle = INK; g.fillRect(10, 3, 1, 6); }]);
   if (run.restarts.size) entries.push(['restart', (g) => restartMark(g, 6, 6)]);
+  if (run.assertions.length) entries.push(['assertion', (g) => assertionMark(g, 10, 6, true)]);
   if (!traffic) return entries;
   const seen = new Set(traffic.links.flatMap((link) => link.series.map((series) => series.outcome))).add('open');
   for (const [outcome, { colour, dash, text }] of Object.entries(PACKET_STYLES)) {

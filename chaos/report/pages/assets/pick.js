@@ -42,7 +42,7 @@ class Picker {
       const at = firstNotBelow(output.x, view.us(x));
       return nearest(output.events.slice(Math.max(0, at - 1), at + 1), 3);
     }
-    let e = nearest([...run.restarts], 8);
+    let e = nearest([...run.restarts, ...run.assertions], 8);
     if (e < 0) run.roles.within(view.us(x), view.us(x), (b) => { if (run.roles.lane[b] === lane) e = run.roles.first[b]; });
     return e;
   }

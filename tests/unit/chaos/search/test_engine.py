@@ -139,3 +139,10 @@ def test_violated_invariant_in_a_shared_trace_is_not_shrunk_to_nothing():
     state = search(lambda _: next(outcomes, LOST | {"taints_cluster": True}), "proxy")
     assert (state.outcome, state.runs) == ("found", 2)
     assert "--temporary" in summarize(state)[-1]
+
+
+@pytest.mark.parametrize(("needs", "expected"), [("kill", "nothing-found"), ("wipe", "inconclusive")])
+def test_assertion_must_be_reached_in_some_run(needs, expected):
+    state = search(lambda schedule: PASSED | {"reached": {"reachable: recovery": has(schedule, needs)}})
+    assert (state.outcome, state.trials) == (expected, 100)
+    assert ("Never satisfied: reachable: recovery" in summarize(state)) == (expected == "inconclusive")

@@ -1,0 +1,1 @@
+"""Collect what the members of an experiment report through the Antithesis SDKs."""

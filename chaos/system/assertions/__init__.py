@@ -1,0 +1,1 @@
+"""Collect the assertions that a system makes with the Antithesis SDKs."""

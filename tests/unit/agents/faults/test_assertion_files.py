@@ -1,0 +1,71 @@
+"""Reading the untrusted files of the Antithesis SDKs."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from agents.faults.assertions.files import KEPT_BYTES_MAX, LINE_BYTES_MAX, AssertionFiles
+from agents.faults.assertions.records import RECORDS_MAX
+from tests.support.assertions import line, member_directory
+
+VIOLATION = line(condition=False)
+
+
+@pytest.fixture
+def output(tmp_path):
+    return member_directory(tmp_path) / "7"
+
+
+@pytest.fixture
+def files(tmp_path):
+    return AssertionFiles(tmp_path, "c1")
+
+
+def test_reused_pid_and_restarted_agent_lose_nothing(tmp_path, output, files):
+    output.write_bytes(VIOLATION)
+    reader = files.read("", 0).reader
+    output.write_bytes(line())
+    assert [record.outcome for record in files.read(reader, 1).records] == ["held"]
+    assert len(AssertionFiles(tmp_path, "c1").read(reader, 2).records) == 2
+
+
+def test_line_is_read_once_it_is_complete_and_overwriting_it_is_noticed(output, files):
+    with output.open("wb", buffering=0) as file:
+        file.write(VIOLATION[:50])
+        assert "incomplete" in files.read("", 0).backlog
+        file.write(VIOLATION[50:])
+        report = files.read("", 0)
+        assert (len(report.records), report.backlog, report.gap) == (1, "", "")
+        file.truncate(0)
+    assert "overwrote" in files.read("", 0).gap
+
+
+@pytest.mark.parametrize(
+    "flood",
+    [
+        pytest.param(lambda: b"junk\xff\n" * 100_000 + b"junk", id="junk"),
+        pytest.param(lambda: b"[" * 100_000 + b"\n", id="nesting"),
+        pytest.param(lambda: b"x" * (KEPT_BYTES_MAX + 2 * LINE_BYTES_MAX) + b"\n", id="length"),
+        pytest.param(lambda: b"".join(line(str(number)) for number in range(RECORDS_MAX + 1)), id="messages"),
+    ],
+)
+def test_flood_is_a_gap_and_hides_no_violation(output, files, flood):
+    output.write_bytes(flood() + VIOLATION)
+    report = [files.read("", 0) for _ in range(10)][-1]
+    assert report.gap
+    assert report.records[-1].outcome == "violated"
+
+
+@pytest.mark.parametrize("is_link", [True, False])
+def test_link_or_fifo_is_not_opened(output, files, is_link):
+    secret = output.parents[1] / "secret"
+    secret.write_bytes(VIOLATION)
+    if is_link:
+        output.symlink_to(secret)
+    else:
+        os.mkfifo(output)
+    report = files.read("", 0)
+    assert "special file" in report.gap
+    assert not report.records

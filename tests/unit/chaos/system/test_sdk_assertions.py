@@ -1,0 +1,110 @@
+"""From the lines of the Antithesis SDKs to the verdict of a run."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from antithesis.catalog import scan_source
+from msgspec.structs import replace
+
+from agents.faults.assertions.files import AssertionFiles
+from chaos.errors import AgentUnreachable
+from chaos.system.assertions.catalog import declarations
+from chaos.system.assertions.collector import AssertionCollector
+from tests.support.assertions import line, member_directory
+from tests.support.fakes.system import KILL, REFUSED, SET, Cluster, always
+from tests.support.virtual_loop import run_virtually
+
+NO_CAPTURE = ', capture = "off"'
+BANNER = b'Assertion output will be sent to: "/sdk.jsonl"\n\n'
+
+
+class Asserting(Cluster):
+    nodes = ("a1",)
+
+    def __init__(self, directory, output):
+        super().__init__()
+        (member_directory(directory / "node") / "7").write_bytes(output)
+        self.files = AssertionFiles(directory / "node", "c1")
+
+    async def begin_experiment(self, *arguments):
+        pass
+
+    end_experiment = begin_experiment
+
+    async def read_crashes(self, node, namespace):
+        raise AgentUnreachable("no tracepoints")
+
+    async def read_assertions(self, node, namespace, reader, known):
+        if self.files is None:
+            raise AgentUnreachable("dead")
+        return self.files.read(reader, known)
+
+    def perform(self, operation, env):
+        done = super().perform(operation, env)
+        return replace(done, stdout=BANNER + done.stdout)
+
+
+@pytest.mark.parametrize(
+    ("output", "verdict"),
+    [
+        (b"", "pass"),
+        (line(hit=False, condition=False) + line(), "pass"),
+        (line() + line(condition=False, details={"x": float("nan"), "y": "\ud800"}) + line(), "fail"),
+        (line(hit=False), "unknown"),
+        (line(hit=False, must_hit=False, condition=False), "pass"),
+        (line(must_hit=False, condition=False), "fail"),
+        (line("x", "sometimes", condition=False), "unknown"),
+        (line("x", "sometimes") + line("x", "sometimes", condition=False), "pass"),
+        (line("waived", "sometimes", condition=False), "pass"),
+        (line("x", "reachability"), "pass"),
+        (line("x", "reachability", hit=False), "unknown"),
+        (line("x", "reachability", must_hit=False), "fail"),
+        (line("x", "reachability", must_hit=False, hit=False), "pass"),
+        (line() + line()[:40], "unknown"),
+        (line() + line(condition="no"), "unknown"),
+        (line("a" * 300) + line("a" * 301, hit=False), "unknown"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_verdict_follows_the_meaning_of_each_kind(run, tmp_path, output, verdict):
+    result = run(Asserting(tmp_path, output), SET, '[expect]\nwaive = ["sometimes: w*"]', system=NO_CAPTURE)
+    assert result.verdict == verdict, result.reasons
+
+
+def test_dead_agent_is_no_pass(run, tmp_path):
+    cluster = Asserting(tmp_path, line())
+    cluster.on_heal = lambda: setattr(cluster, "files", None)
+    reasons = run(cluster, SET, KILL, system=NO_CAPTURE).reasons
+    assert reasons == ("assertions may be missing: the agent on a1 did not respond",)
+
+
+def test_violation_fails_a_system_that_never_became_ready_and_is_printable(run, tmp_path):
+    cluster = Asserting(tmp_path, line("\x1b[2J", condition=False))
+    cluster.hook = always("ready", REFUSED)
+    assert run(cluster, SET, system=NO_CAPTURE).failed[0].startswith("always: ?[2J")
+
+
+def test_complete_setup_is_seen_during_the_run(tmp_path):
+    async def wait():
+        collector = AssertionCollector(Asserting(tmp_path, b'{"antithesis_setup": {"status": "complete"}}'), "c1")
+        collector.start()
+        await asyncio.wait_for(collector.setup_complete.wait(), 1)
+        await collector.finish()
+
+    run_virtually(wait())
+
+
+def test_catalog_agrees_with_the_scanner_of_the_sdk():
+    source = """
+from antithesis import assertions
+from antithesis.assertions import always as check, always_less_than, unreachable
+check(x, "a", {})
+always_less_than(x, "z", "b", {})
+unreachable("c", {})
+assertions.sometimes(x, message="d", details={})
+other.always(x, "e", {})
+"""
+    messages = {entry["message"] for entry in declarations(source.encode(), "x.py")}
+    assert messages == {entry.message for entry in scan_source(source, "x.py")} == set("abcd")
