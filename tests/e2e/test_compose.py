@@ -32,6 +32,7 @@ from testbed.clusters.compose_cluster import (
 )
 from testbed.clusters.dev_cluster import COMMAND_S, EXAMPLES
 from testbed.polling import until
+from tests.support.assertions import write_scenario
 from tests.support.captures import assert_captured
 from tests.support.experiments import GALLERY
 from tests.support.images import busybox, docker_archive, stock
@@ -173,6 +174,13 @@ def test_etcd_services_survive_isolation_and_kill_started_from_the_host(
     assert (run["verdict"], run["has_report"]) == ("pass", True)
     assert_captured(report.parent, members=3)
     cluster.command("docker", "exec", cluster.container("ui"), "test", "-r", f"{run['directory']}/traffic.pcapng")
+
+
+@pytest.mark.slow
+def test_violated_assertion_fails_a_run_started_from_the_host(cluster: ComposeCluster, host: HostUser) -> None:
+    write_scenario(host.directory)
+    result = json.loads(host.run("chaos", "run", "asserts.toml", "-o", "json", code=1).stdout)
+    assert result["failed"] == ["always: starts once"], result["reasons"]
 
 
 @pytest.mark.slow

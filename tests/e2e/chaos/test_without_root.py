@@ -15,6 +15,7 @@ import pytest
 
 from agents.sandboxer.linux.syscalls import CLONE_NEWNET, CLONE_NEWUSER
 from chaos.trace.packets.pcapng import read_capture
+from tests.support.assertions import write_scenario
 from tests.support.budget import sample
 from tests.support.captures import assert_captured
 from tests.support.unprivileged import CHECKOUT, UID
@@ -105,6 +106,14 @@ def leftovers(home: Path) -> list[Path]:
             if process.stat().st_uid == UID and bytes(home) in (process / "cmdline").read_bytes():
                 paths.append(process)
     return paths
+
+
+@pytest.mark.slow
+def test_search_passes_over_an_unreached_assertion_and_finds_a_violated_one(home: Path) -> None:
+    write_scenario(home)
+    code, output = run(home, "chaos", "search", "asserts.toml", "--fault=kill", "--max-faults=1", "--repeats=1")
+    assert "without faults: pass" in output, output
+    assert (code, "always: starts once fails with 1 fault" in output) == (1, True), output
 
 
 @pytest.mark.soak

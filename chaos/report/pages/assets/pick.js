@@ -169,6 +169,7 @@ function eventWords(run, e) {
     member: () => describeMember(run, e),
     operation: () => describeOperation(run, e),
     output: () => f('text'),
+    assertion: () => `${run.field(e, 'held') ? 'held' : 'VIOLATED'} ${f('text')}`,
     job: () => `${f('do')} ${f('job')}`,
     node: () => `${f('do')} ${f('node')}: ${f('state')}`,
     admin: () => f('text'),

@@ -17,6 +17,7 @@ from unittest.mock import AsyncMock
 import msgspec
 import pytest
 
+from agents.faults.assertions.records import AssertionReport
 from agents.faults.protocol import (
     ChildCrash,
     CrashReport,
@@ -626,6 +627,7 @@ class ClusterWithDisks(Cluster):
     nodes = ("a1",)
     begin_experiment = end_experiment = end_capture = AsyncMock()
     read_capture = AsyncMock(side_effect=ChaosError("no capture"))
+    read_assertions = AsyncMock(return_value=AssertionReport())
 
     crashes, crash_gap, crash_reports = (), "", 0
 
