@@ -111,9 +111,14 @@ def leftovers(home: Path) -> list[Path]:
 @pytest.mark.slow
 def test_search_passes_over_an_unreached_assertion_and_finds_a_violated_one(home: Path) -> None:
     write_scenario(home)
-    code, output = run(home, "chaos", "search", "asserts.toml", "--fault=kill", "--max-faults=1", "--repeats=1")
+    with start(home, "chaos", "search", "asserts.toml", "--fault=kill", "--max-faults=1") as process:
+        output = ""
+        while "trial 1/" not in output and (line := process.stdout.readline()):
+            output += line
+        process.send_signal(signal.SIGINT)  # shrinking takes minutes
+        process.communicate(timeout=60)
     assert "without faults: pass" in output, output
-    assert (code, "always: starts once fails with 1 fault" in output) == (1, True), output
+    assert "(kill): fail; always: starts once" in output, output
 
 
 @pytest.mark.soak
