@@ -40,7 +40,7 @@ class AssertionReport(Struct):
     """What the members on one node have written.
 
     Attributes:
-        reader: Changes when the agent restarts, and `records` begins anew.
+        reader: Changes when the agent restarts, and `records` starts again.
         members: For each allocation that has started here, whether its output can be collected.
         python_members: The allocations that have loaded the Python SDK.
         gap: Why an assertion may have been lost.
