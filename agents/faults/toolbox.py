@@ -9,6 +9,7 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
+from agents.faults.protocol import COMMAND_PID_VARIABLE, STOP_FAULTS_PROGRAM
 from agents.images.hook import resolve_in
 from agents.prestart.hooks import Launch
 from agents.sandboxer.drivers.microvm.guest import is_static
@@ -25,6 +26,11 @@ LIST_TIMEOUT_S: Final = 10.0
 _RUN_TOOLS_IN_PROCESS: Final = ("ash", "find", "xargs")
 _SHELL: Final = f'#!{TARGET}/bin/ash\nexec {TARGET}/bin/ash "$@"\n'
 """The copy that is the shell has only one name. It must be ``ash``, by which it runs scripts without a ``#!`` line."""
+_STOP_FAULTS: Final = f"""\
+#!{TARGET}/bin/ash
+streams=/proc/${COMMAND_PID_VARIABLE}/fd
+echo "$1" >"$streams/1" && read -r code <"$streams/0" && exit "$code"
+"""
 
 
 class Toolbox:
@@ -86,6 +92,7 @@ class Toolbox:
         for name in names:
             with contextlib.suppress(FileExistsError):
                 (tools / name).symlink_to("busybox")
+        _replace(self._directory / Path(STOP_FAULTS_PROGRAM).name, _STOP_FAULTS.encode())
         self._is_installed = True
 
 

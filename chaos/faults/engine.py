@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -119,6 +120,11 @@ class Engine:
         self.untriggered: list[str] = []
         self.first_leader: str | None = None
         """The leader at the first injection, if that selected replicas by role."""
+        self.injections = 0
+        """How many groups of scheduled faults are being injected."""
+        self._quiet_until_s = -math.inf
+        self._quiet_requests = 0
+        self._silenced: list[str] = []
         self._keep_majority = keep_majority
         self._system = system
         self._report = report
@@ -146,12 +152,14 @@ class Engine:
         """Describe the faults that never began, touched nothing or lapsed. A run with such a fault cannot pass."""
         problems = [problem for proof in self.proofs.values() if (problem := proof.problem)]
         all_skipped = ["every fault was skipped to keep a majority"] if self._skipped and not self.proofs else []
+        if self._silenced and not self.proofs:
+            all_skipped = ["every fault was skipped, because a test command had stopped the faults"]
         return [*problems, *self.untriggered, *all_skipped]
 
     @property
     def notes(self) -> list[str]:
         """Describe what the faults did not reach, where that does not invalidate them."""
-        return [*self._skipped, *(note for proof in self.proofs.values() for note in proof.notes)]
+        return [*self._skipped, *self._silenced, *(note for proof in self.proofs.values() for note in proof.notes)]
 
     def resolved(self, id: str) -> ResolvedFault:
         """Return one of `active_ids`, with the nodes and allocations that its selectors chose."""
@@ -390,6 +398,31 @@ class Engine:
             active.proof.healed = True
             active.proof.healed_s = _now_s()
         return active.fault.description
+
+    async def stop_faults(self, duration_s: float) -> bool:
+        """Heal all faults, and skip those that are due within `duration_s` after that. Return whether all healed."""
+        self._quiet_requests += 1
+        try:
+            while self.injections:  # noqa: ASYNC110  rare and brief
+                await asyncio.sleep(LATE_S)
+            for active in self._active.values():
+                self._silenced.append(f"{active.fault.description} ended early, at the request of a test command")
+            # The command may be killed meanwhile, which must not leave a fault half healed.
+            return not await asyncio.shield(self.heal_all())
+        finally:
+            self._quiet_requests -= 1
+            self._quiet_until_s = max(self._quiet_until_s, _now_s() + duration_s)
+
+    def skip_if_quiet(self, faults: Sequence[ScheduledFault]) -> bool:
+        """Return whether `stop_faults` rules out these faults. Postponing them instead could make a run endless."""
+        if not self._quiet_requests and _now_s() >= self._quiet_until_s:
+            return False
+        for fault in faults:
+            self._silenced.append(
+                f"skipped {fault.step.fault} at {fault.start_s:g} s, at the request of a test command"
+            )
+            self._report(self._silenced[-1])
+        return True
 
     async def heal_all(self) -> list[str]:
         """Heal every active fault, continuing after errors. Return the errors."""
@@ -685,8 +718,14 @@ class _ScheduleRunner:
 
     async def _start(self, faults: list[ScheduledFault], on_begin: Callable[[], None]) -> list[ScheduledFault]:
         """Inject and announce faults. Return the faults that were not skipped."""
-        with _blaming(faults, "injected"):
-            descriptions = await self.engine.inject_together(faults, on_begin)
+        if self.engine.skip_if_quiet(faults):
+            return []
+        self.engine.injections += 1
+        try:
+            with _blaming(faults, "injected"):
+                descriptions = await self.engine.inject_together(faults, on_begin)
+        finally:
+            self.engine.injections -= 1
         started = []
         for fault, description in zip(faults, descriptions, strict=True):
             if fault.id in self.engine.active_ids:

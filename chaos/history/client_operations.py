@@ -43,6 +43,11 @@ class ClientOperation(Struct, frozen=True):
         return self.outcome == "ok" and not self.is_lost
 
     @property
+    def is_test_command(self) -> bool:
+        """Whether it is a command of a test suite. Those tolerate outages, and so do not measure them."""
+        return bool(self.sent.get("test_command"))
+
+    @property
     def outcome(self) -> str:
         """`ok`, `fail` or `info`."""
         return self.ended.text("type")
@@ -57,6 +62,8 @@ class ClientOperation(Struct, frozen=True):
     @property
     def shown_value(self) -> str:
         """The argument of a write, the result of a read, or the steps of a transaction."""
+        if self.is_test_command:
+            return ""
         if self.sent.text("f") == "txn" and self.sent.get("key") is None:
             return f"[{show_transaction(self.ended.get('value'), has_results=self.outcome == 'ok')}]"
         return show((self.sent if self.is_write else self.ended).get("value"))
@@ -134,7 +141,7 @@ def judged_operations(trace: Trace, run: str, history: Verdict | None) -> list[C
 
 def measured_operations(trace: Trace, run: str, history: Verdict | None = None) -> dict[str, list[ClientOperation]]:
     """Return the `judged_operations` that began during the load, by client. The client "" stands for all."""
-    operations = judged_operations(trace, run, history)
+    operations = [operation for operation in judged_operations(trace, run, history) if not operation.is_test_command]
     started, stopped = load_note(trace, run, NoteCode.LOAD_STARTED), load_note(trace, run, NoteCode.LOAD_STOPPED)
     first_hlc, last_hlc = started.hlc if started else 0, stopped.hlc if stopped else math.inf
     measured = [operation for operation in operations if first_hlc <= operation.sent.hlc < last_hlc]
@@ -153,7 +160,7 @@ def lasting_failures(trace: Trace, run: str) -> dict[str, ClientOutage]:
     stopped = load_note(trace, run, NoteCode.LOAD_STOPPED)
     by_function: dict[str, list[ClientOperation]] = {}
     for operation in trace.derive(client_operations).get(run, []):
-        if not operation.is_mismatch:
+        if not operation.is_mismatch and not operation.is_test_command:
             by_function.setdefault(operation.sent.text("f"), []).append(operation)
     lasting = {}
     for function, operations in by_function.items():

@@ -64,6 +64,7 @@ class RunResult(Struct, frozen=True):
         injected: The faults that began, by ID, such as ``{"f1": "isolate n2"}``.
         claims: What the run had to show. `verdict`, `reasons` and `failed` follow from them.
         differences: How a Compose system ran differently from Docker, in ways that could affect the verdict.
+        test_commands: How often each command of the ``[suite]`` ran.
         has_system: Whether the run tested a ``[system]``, which Skerry hosted.
         interrupted: Whether a signal or a closed output cut the run short. Such a run never passes.
         slowest_member: The member whose first write after the last heal gave ``client_recovery_ms``.
@@ -94,6 +95,7 @@ class RunResult(Struct, frozen=True):
     injected: dict[str, str] = field(default_factory=dict)
     claims: tuple[Claim, ...] = ()
     differences: tuple[str, ...] = ()
+    test_commands: dict[str, int] = field(default_factory=dict)
     has_system: bool = False
     interrupted: bool = False
     slowest_member: str = ""

@@ -104,7 +104,7 @@ class Run:
         if (system := scenario.system) is not None:
             scenario = scenario.in_namespace(id)
             parts = SystemScenario(
-                scenario.bundles(id), scenario.clients, scenario.at, scenario.duration, scenario.seed
+                scenario.bundles(id), scenario.clients, scenario.at, scenario.duration, scenario.seed, scenario.suite
             )
             self.system = SystemExperiment(parts, system, backend, id, say, self.stalls)
         self._scenario = scenario
@@ -116,6 +116,8 @@ class Run:
         self._engine = Engine(
             backend, self._status, rng, id, members, keep_majority=scenario.keep_majority, system=changes
         )
+        if self.system is not None and self.system.suite is not None:
+            self.system.suite.runner.stop_faults = self._engine.stop_faults
         self._duration_s = parse_seconds(scenario.duration, "duration")
         self._load = LoadGenerator(scenario.load, backend.api, backend.tracer, id, self._duration_s)
         self._http: HttpLoadGenerator | None = None
@@ -540,6 +542,7 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
         has_system=run.system is not None,
         interrupted=run.is_interrupted,
         injected=run.injected,
+        test_commands=run.system.suite.coverage() if run.system and run.system.suite else {},
         notes=tuple(dict.fromkeys([*run.notes, *idle_by_design])),
         differences=run.system.differences if run.system else (),
     ).with_claims(claims)

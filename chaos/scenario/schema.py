@@ -36,7 +36,7 @@ from chaos.redaction import hiding
 from chaos.scenario import secret_params
 from chaos.scenario.settings import check_only_tuning, check_settings, flatten
 from chaos.system.generators import GENERATORS
-from chaos.system.schema import Clients, Command, System, check_job_keys
+from chaos.system.schema import Clients, Command, Suite, System, check_job_keys
 from chaos.verdict import assertions
 from chaos.verdict.claims import EXERCISED, WAIVABLE
 from cluster.errors import SkerryError
@@ -295,6 +295,8 @@ class Scenario(Struct, frozen=True, forbid_unknown_fields=True):
     """Other software to deploy and test."""
     clients: Clients | None = None
     """The clients of `system`, whose history is checked."""
+    suite: Suite | None = None
+    """Run the test commands that `system` has in the format of Antithesis, instead of `clients`."""
     at: Annotated[tuple[Step, ...], Meta(max_length=STEPS_MAX)] = ()
     """The steps that inject and heal faults."""
     expect: Expect = field(default_factory=Expect)
@@ -482,6 +484,11 @@ def _with_system(scenario: Scenario, source: str, confined: bool) -> Scenario:
     """
     system, clients = scenario.system, scenario.clients
     _check_disk_targets(scenario, source)
+    if scenario.suite is not None:
+        if system is None or clients is not None:
+            raise ScenarioInvalid(f"{source}: [suite] needs a [system] table, and replaces [clients]")
+        if not parse_seconds(scenario.suite.timeout, f"{source}: suite.timeout"):
+            raise ScenarioInvalid(f"{source}: suite.timeout must be longer than zero")
     if system is None:
         if clients is not None or scenario.expect.check is not None:
             raise ScenarioInvalid(f"{source}: [clients] and expect.check need a [system] table")

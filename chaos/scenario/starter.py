@@ -12,6 +12,7 @@ from msgspec import Struct
 
 from chaos.errors import ScenarioInvalid
 from chaos.params import escape_references
+from chaos.system.suites.recognition import services_of, suite_servers
 from scheduler.jobspec.compose.project import listed
 from scheduler.jobspec.manifest import Bundle, Json
 
@@ -56,6 +57,44 @@ fault = "kill"
 target = "{members}"
 for = "2s"
 {later_kill}"""
+_SUITE_TEMPLATE: Final = """\
+# This runs a test suite in the format of Antithesis. See docs/guides/antithesis.md in Skerry's documentation.
+# Runs are not deterministic: a seed repeats the faults and the choice of commands, but not the timing.
+name = "{name}"
+duration = "30s"
+cluster.replicas = 1
+
+[system]
+files = {files}
+{bind_mounts}\
+# timeout = "300s"     # if the system needs more than two minutes to start or to recover
+
+[suite]
+# template = "main"    # by default, the seed chooses one
+# all_checks = true    # run every finally_ and eventually_ command, if none of them changes the system
+
+# Freeze one member, as a long garbage collection would.
+[[at]]
+t = "9s"
+fault = "pause"
+target = "{any_member}"
+for = "3s"
+"""
+_SUITE_CLUSTER_FAULTS: Final = """
+# Cut one member off.
+[[at]]
+t = "1s"
+fault = "isolate"
+target = "{any_member}"
+for = "6s"
+
+# Crash the members, and start them again. Remove this if the suite assumes that no container is killed.
+[[at]]
+t = "16s"
+fault = "kill"
+target = "{members}"
+for = "2s"
+{later_kill}"""
 _LATER_KILL: Final = """
 # Crash the members that need the others in order to start.
 [[at]]
@@ -95,7 +134,7 @@ class Starter(Struct, frozen=True):
     gaps: tuple[str, ...]
 
 
-def starter_scenario(name: str, files: Sequence[str], bundle: Bundle) -> Starter:
+def starter_scenario(name: str, files: Sequence[str], bundle: Bundle, *, is_suite: bool = False) -> Starter:
     """Return a commented scenario without clients.
 
     Its faults aim at the system's largest cluster, or at all services if it has none.
@@ -104,11 +143,12 @@ def starter_scenario(name: str, files: Sequence[str], bundle: Bundle) -> Starter
         name: Any text, from which the scenario's name is derived.
         files: The paths of the system's files, relative to the scenario.
         bundle: The content of those files.
+        is_suite: The members have test commands, which the scenario runs.
 
     Raises:
         ScenarioInvalid: No job keeps running.
     """
-    services = [job for job in bundle.jobs if job.get("kind") != "batch" and job.get("replicas", 1)]
+    services = suite_servers(bundle) if is_suite else services_of(bundle)
     if not services:
         raise ScenarioInvalid(
             "the files define no service, so there is nothing to inject faults into",
@@ -121,7 +161,13 @@ def starter_scenario(name: str, files: Sequence[str], bundle: Bundle) -> Starter
     any_peer = _any_of(_selector(peers, bundle))
 
     gaps = ["it checks no data until you fill in [clients]"]
-    if not all(job.get("readinessProbe") for job in peers):
+    template = _TEMPLATE
+    if is_suite:
+        gaps = ["it runs one test template, which the seed chooses; `chaos search` covers them all"]
+        # A single container has no links, and a kill would end its drivers.
+        is_single = sum(job.get("replicas", 1) for job in services_of(bundle)) == 1
+        template = _SUITE_TEMPLATE if is_single else _SUITE_TEMPLATE + _SUITE_CLUSTER_FAULTS
+    elif not all(job.get("readinessProbe") for job in peers):
         gaps.append(
             "a member without a health check counts as recovered once it opens a port, until you fill in `ready`"
         )
@@ -130,18 +176,18 @@ def starter_scenario(name: str, files: Sequence[str], bundle: Bundle) -> Starter
     emptied = [path for path, is_empty in bundle.starts_empty.items() if is_empty]
     if emptied:
         gaps.append(f"its `bind_mounts` start {listed(emptied)} empty, and your files are not changed")
-    if spared := [job["name"] for job in services if job not in peers and job not in killed]:
+    if spared := [job["name"] for job in services_of(bundle) if job not in peers and job not in killed]:
         gaps.append(f"no fault aims at {listed(spared)}")
-    isolation_s = _isolation_s(peers) if clusters else _ISOLATION_S
+    isolation_s = _isolation_s(peers) if clusters and not is_suite else _ISOLATION_S
     isolation = _ISOLATION.format(target=any_peer, isolation_s=isolation_s)
     later_kill = _LATER_KILL.format(target=_selector(killed_later, bundle), kill_s=isolation_s + 18)
-    if clusters:
+    if clusters or is_suite:
         isolation = f"# Cut one member off. If it exchanges no packets meanwhile, the verdict is unknown.\n{isolation}"
     else:
         gaps.append("its partition is commented out, because the files show no peers that would talk without clients")
         comment = "Cut one member off. Enable this once the members exchange packets, for example because of clients."
         isolation = "\n".join(f"# {line}" for line in (comment, *isolation.splitlines()))
-    text = _TEMPLATE.format(
+    text = template.format(
         name=re.sub(r"[^a-z0-9]+", "-", name.lower())[:63].strip("-") or "system",
         files=json.dumps(escape_references(list(files)), ensure_ascii=False),
         bind_mounts="".join(

@@ -91,7 +91,10 @@ class Search:
         state = self.state
         state.phase = "searching"
         while state.trials < self._options.trials and state.finding is None:
-            trial = self._run(self._space.draw_schedule(self._rng), self._rng.randrange(1 << 31))
+            schedule, seed = self._space.draw_schedule(self._rng), self._rng.randrange(1 << 31)
+            if self._space.has_suite:  # consecutive seeds take turns among its templates and checks
+                seed = self._options.seed % (1 << 31) + state.trials
+            trial = self._run(schedule, seed)
             self._count(trial)
             if trial.failed:
                 state.finding = _finding(trial)
@@ -105,6 +108,8 @@ class Search:
         state.trials += 1
         state.passed += trial.verdict == "pass"
         state.omitted += len(trial.schedule) - len(trial.injected)
+        for command, count in trial.test_commands.items():
+            state.test_commands[command] = state.test_commands.get(command, 0) + count
         for kind in trial.injected:
             state.injected[kind] = state.injected.get(kind, 0) + 1
         if trial.verdict == "unknown":
@@ -149,6 +154,8 @@ class Search:
 
     def _shrink(self, finding: Finding) -> None:
         """Remove faults, then targets, then time. Each can enable the others, so go on until nothing changes."""
+        if self._space.has_suite and self._accept(finding, ()):  # the baseline may have run other commands
+            return
         before = None
         while finding.trial.schedule != before:
             before = finding.trial.schedule

@@ -64,6 +64,7 @@ class Trial(Struct, frozen=True, kw_only=True):
         number: Its position among all runs of the search, from 0.
         began: The cluster was healthy and the load started.
         injected: The kinds of the faults that began.
+        test_commands: As in `RunResult`, but all zero if the suite's checks did not finish.
         taints_cluster: It violated an invariant on a cluster that later runs share, whose state may be damaged.
         unhealed: Describes a fault that may still be in place.
         reached: `Claim.is_reached` by name. A claim that was not reached does not count in `verdict`.
@@ -77,6 +78,7 @@ class Trial(Struct, frozen=True, kw_only=True):
     reasons: tuple[str, ...] = ()
     began: bool = True
     injected: tuple[str, ...] = ()
+    test_commands: dict[str, int] = {}
     taints_cluster: bool = False
     unhealed: str = ""
     reached: dict[str, bool] = {}
@@ -116,6 +118,7 @@ class SearchState(Struct, kw_only=True):
         unchecked: How many trials were inconclusive for each reason.
         undecided_run: The number of the first inconclusive trial's run, whose report is kept.
         injected: How many faults of each kind the trials injected.
+        test_commands: How often the trials ran each command of a suite.
         omitted: How many faults of their schedules did not begin.
         runs: The number of all runs, including those that confirm and shrink.
         notes: Remarks on the result.
@@ -131,6 +134,7 @@ class SearchState(Struct, kw_only=True):
     unchecked: dict[str, int] = {}
     undecided_run: int | None = None
     injected: dict[str, int] = {}
+    test_commands: dict[str, int] = {}
     omitted: int = 0
     runs: int = 0
     finding: Finding | None = None
@@ -147,6 +151,8 @@ class SearchState(Struct, kw_only=True):
         """The result so far."""
         if self.finding is not None:
             return "found" if self.finding.trial.schedule else "fails-without-faults"
+        if not all(self.test_commands.values()):
+            return "inconclusive"
         return "nothing-found" if 2 * self.passed > self.trials and not self.unreached else "inconclusive"
 
 
@@ -200,6 +206,8 @@ def _describe_trials(state: SearchState) -> list[str]:
     if state.injected:
         kinds = ", ".join(f"{kind} {count}" for kind, count in Counter(state.injected).most_common())
         lines.append(f"Faults injected ({sum(state.injected.values())}): {kinds}.")
+    if unused := [command for command, count in state.test_commands.items() if not count]:
+        lines.append(f"Test commands that no complete trial ran: {', '.join(unused)}. Raise --trials.")
     if state.omitted:
         lines.append(f"Faults not injected ({state.omitted}): skipped to keep a majority, or a selector did not match.")
     lines += [f"Inconclusive ({count}): {reason}" for reason, count in Counter(state.unchecked).most_common(3)]

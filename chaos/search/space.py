@@ -23,6 +23,7 @@ from chaos.faults.selectors import check_selector, is_sample, job_selector, part
 from chaos.faults.steps import Step
 from chaos.scenario.schema import Scenario
 from chaos.search.masking import Masking
+from chaos.system.suites.recognition import suite_servers
 
 FIRST_MS: Final = 500
 """No fault starts earlier, so that the load has written something that can be lost."""
@@ -67,6 +68,7 @@ class Space:
         self._faults_max = limits.faults_max
         self._scope = _scope_of(scenario, limits, backend)
         self._has_system = scenario.system is not None
+        self.has_suite = scenario.suite is not None
         self._masking = Masking(scenario)
         self.allows = self._scope.allows
         wanted = _wanted_kinds(limits, self._scope, has_system=self._has_system)
@@ -205,6 +207,10 @@ def _families(scenario: Scenario, selectors: Sequence[str]) -> list[Family]:
     agents = tuple(f"agent:{number + 1}" for number in range(size.agents))
     allocations = {job["name"]: [f"job:{job['name']}/{n}" for n in range(job.get("replicas", 1))] for job in jobs}
     node_targets = _node_targets(replicas, agents)
+
+    if scenario.system and scenario.suite and not selectors:
+        servers = suite_servers(scenario.system.bundle(scenario.params))
+        selectors = [*(f"job:{job['name']}" for job in servers), *(f"role:{role}" for role in roles)]
 
     allowed: list[str] = []
     for selector in selectors or (["job:*"] if jobs else ["replicas", "agent:*"]):

@@ -49,9 +49,10 @@ from chaos.system.logs import LogCollector
 from chaos.system.pauses import Pauses, PlannedPause
 from chaos.system.pool import PROCESSES_MAX, ClientPool
 from chaos.system.reliability import ReliabilityCheck
-from chaos.system.schema import Clients, System
+from chaos.system.schema import Clients, Suite, System
 from chaos.system.shells import ShellCheck
-from chaos.system.waiting import Obstacle, Wait
+from chaos.system.suites.run import SuiteRun
+from chaos.system.waiting import Obstacle, Wait, is_set_within
 from chaos.trace.events import Trace
 from chaos.trace.members import member_name
 from chaos.trace.reader import CAPTURE_FILE
@@ -81,6 +82,7 @@ class SystemScenario(Struct, frozen=True):
     at: tuple[Step, ...]
     duration: str
     seed: int
+    suite: Suite | None = None
 
 
 def _paused_s(scenario: SystemScenario) -> float:
@@ -152,6 +154,9 @@ class SystemExperiment:
             if has_one_key:
                 why = "the clients used one key, because the system's setup names only k0; set clients.keys for more"
                 self._pool.generator.why_few_keys = why
+        self.suite: SuiteRun | None = None
+        if scenario.suite is not None:
+            self.suite = SuiteRun(scenario.suite, scenario.seed, backend.workloads, backend.tracer, run, say)
         self._allocations: list[str] = []
         self._client_only: set[str] = set()
         """The members that run clients, and have opened no port."""
@@ -239,6 +244,8 @@ class SystemExperiment:
             await self._pool.generator.measure_keys()
             portless = {member.id for member in await self._workloads.allocations() if member.is_listening is False}
             self._client_only = portless.intersection(self._allocations)
+        if self.suite is not None and not await self._start_suite(self.suite):
+            return False
         await self._disks.start()
         self._incarnations = await self._deployment.incarnations()
         silent = dict.fromkeys(filter(self._deployment.is_silent_with_image_check, self._incarnations), False)
@@ -252,6 +259,18 @@ class SystemExperiment:
             + (f"; clients run in {pluralise(len(self._allocations), 'allocation')}" if self._pool else "")
         )
         return True
+
+    async def _start_suite(self, suite: SuiteRun) -> bool:
+        async def set_up(wait: Wait) -> bool:
+            obstacle = Obstacle("no member has sent setup_complete; if none does, set suite.setup_complete = false")
+            while not await is_set_within(self.assertions.setup_complete, READY_POLL_S):
+                wait.report(obstacle)
+            return True
+
+        failure = f"the suite was not set up within {self._system.timeout}"
+        if suite.settings.setup_complete and not await self._prepare(set_up, failure):
+            return False
+        return await suite.start(await self._deployment.incarnations())
 
     async def _become_ready(self) -> bool:
         """Set the system up and wait for it. Raises FaultUnsupported as soon as a command turns out to lack a shell."""
@@ -354,6 +373,9 @@ class SystemExperiment:
             if pool is not None:
                 pool.pauses = Pauses(self._proofs, self._planned_pauses())
                 await pool.run(stop, lambda: any(self._proofs()))
+            if self.suite is not None:
+                self.suite.runner.proofs = self._proofs
+                await self.suite.drive(tasks, stop)
             self.has_load_ended = True
             background = tasks.create_task(pool.generator.outlast_load()) if pool is not None else None
             await healed.wait()
@@ -365,6 +387,8 @@ class SystemExperiment:
             self._claims.append(await self._with_changes(await self._recover()))
             if pool is not None and pool.generator.has_ending:
                 self._claims.append(await self._converge(pool, self._claims[-1]))
+            if self.suite is not None:
+                await self.suite.finish(is_ready=self._is_ready)
             if background is not None:
                 background.cancel()
             done.set()
@@ -568,7 +592,7 @@ class SystemExperiment:
 
     def unexercised(self, proofs: Collection[Proof], trace: Trace) -> list[str]:
         """Describe the faults that no client operation met, and the full disks that refused no write."""
-        problems = []
+        problems = self.suite.unexercised() if self.suite else []
         for proof in proofs:
             if self._pool is not None and not self._pool.has_exercised(proof):
                 advice = "make it longer, or raise clients.rate"
@@ -601,13 +625,14 @@ class SystemExperiment:
             unhealed: Describes a fault that Skerry did not end, or after which it did not start a member.
         """
         assertions = [claim.excused(self._disk_limit) for claim in self.assertions.evidence.claims()]
+        of_suite = self.suite.claims() if self.suite else []
         if not self._has_begun:  # a violation may be the reason why the system never became ready
-            return None, [claim for claim in assertions if claim.status == "violated"]
+            return None, [claim for claim in assertions if claim.status == "violated"] + of_suite
         exits = MemberExits(trace, self._run, self._deployment.jobs, self._deployment.servers, self._crash_evidence)
         # The system is not blamed for what Skerry did to it: such a violation becomes undecided.
         excuse = exits.interference() or unhealed
         claims = [exits.claim(stall, self._logs.is_complete)]
-        claims += [claim.excused(excuse or exits.awaited_repair()) for claim in self._claims]
+        claims += [claim.excused(excuse or exits.awaited_repair()) for claim in (*self._claims, *of_suite)]
         claims = [with_damaged_files(claim, self._proofs()).excused(self._disk_limit) for claim in claims]
         claims = [*(claim.excused(excuse) for claim in assertions), *claims]
         if self._clients is None or self._pool is None:

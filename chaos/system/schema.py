@@ -234,6 +234,21 @@ def _in_namespace(document: Any, namespace: str) -> Any:
     return document
 
 
+class Suite(Struct, frozen=True, forbid_unknown_fields=True):
+    """The test commands that the members have in ``/opt/antithesis/test/v1``."""
+
+    template: Annotated[str, Meta(max_length=255)] = ""
+    """The directory of commands to run. By default, the seed chooses one."""
+    concurrency: Annotated[int, Meta(ge=1, le=8)] = 4
+    """How many parallel drivers run at once."""
+    timeout: Duration = "600s"
+    """The limit on the ``first_`` command, on the drivers after the load, and on each check."""
+    all_checks: bool = False
+    """Run every ``finally_`` and ``eventually_`` command, instead of one. They must not disturb each other."""
+    setup_complete: bool = True
+    """Wait until a member has sent the SDK's ``setup_complete`` message."""
+
+
 class Clients(Struct, frozen=True, forbid_unknown_fields=True):
     """The clients of the system: a shell command for each operation, or a program that speaks JSON lines."""
 

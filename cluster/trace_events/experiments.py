@@ -191,6 +191,8 @@ class Operation(Declaration, frozen=True, tag="operation"):
     """The operation failed before it reached the client program."""
     read_only: bool | None = None
     """For the model `custom`, whether the scenario declares that the operation changes nothing."""
+    test_command: bool = False
+    """`f` is a command of a test suite. Its success does not show that the system was available."""
 
 
 class Assertion(Declaration, frozen=True, tag="assertion"):

@@ -15,7 +15,7 @@ from chaos.redaction import hide, is_hiding
 from scheduler.jobspec.local_files import shared_paths
 from scheduler.jobspec.manifest import Build, Json
 from scheduler.model.containers.images import full_name, parse_image
-from skerry.dev.push import TIMEOUT_S, find_registry, push_if_local, require
+from skerry.dev.push import TIMEOUT_S, find_registry, is_local_image, push_if_local, require
 from skerry.errors import PushFailed, UsageError
 
 _SECRET_NAME = re.compile(r"([A-Z][A-Z0-9_]*)?(PASSWORD|SECRET|TOKEN|KEY)")
@@ -163,3 +163,15 @@ def push_host_images(
         elif was_pushed:
             say(f"Docker has no {image}, so the nodes use the copy that was pushed earlier")
     return references
+
+
+def push_suite_images(
+    jobs: Iterable[Json], already_pushed: Iterable[str], home: Path | None, say: Callable[[str], None]
+) -> None:
+    """Push the images that the local Docker has. A suite's are usually built by a script, and are in no registry."""
+    if shared_paths() or home is None:  # `push_host_images` covers the Compose cluster
+        return
+    skipped = set(map(full_name, already_pushed))
+    for image in filter(is_local_image, _pull_policies(jobs)):
+        if full_name(image) not in skipped and (pushed := push_if_local(find_registry(home), image)):
+            say(f"pushed {pushed.name} ({pushed.digest})")

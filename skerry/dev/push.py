@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import json
+import mmap
 import os
 import re
 import shutil
@@ -118,6 +119,25 @@ def push_if_local(registry: LocalRegistry, image: str) -> Pushed | None:
     except OSError as error:
         raise PushFailed(f"cannot push {image}: {error}") from None
     return Pushed(_short_name(reference), digest)
+
+
+def is_local_image(image: str) -> bool:
+    """Return whether Docker runs on this machine, and has an image."""
+    try:
+        return bool(_docker_id(_parse_name(image), Path()))
+    except (OSError, PushFailed, UsageError):
+        return False
+
+
+def local_image_mentions(image: str, text: str) -> bool:
+    """Return whether Docker has an image with this text in its build history, or in an uncompressed layer."""
+    try:
+        with _work_directory() as work:
+            _fetch(str(_parse_name(image)), None, work)
+            with (work / _SOURCE).open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as archive:
+                return archive.find(text.encode()) >= 0
+    except (OSError, ValueError, PushFailed, UsageError):
+        return False
 
 
 def _docker_id(reference: ImageReference, work: Path) -> str:

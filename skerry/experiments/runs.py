@@ -38,7 +38,7 @@ from cluster.faults import loop_disk
 from cluster.runtime.clock import SystemClock
 from cluster.telemetry.trace import file_tracer
 from skerry.dev import temporary
-from skerry.dev.build import build_and_push, push_host_images
+from skerry.dev.build import build_and_push, push_host_images, push_suite_images
 from skerry.dev.control import DevCluster
 from skerry.dev.detached import start_detached
 from skerry.dev.push import find_registry, push
@@ -248,6 +248,8 @@ class Runner:
             built = build_and_push(list(builds), home, self._say)
             jobs = [job for bundle in bundles for job in bundle.jobs]
             push_host_images(jobs, [*built, *self._images], home, self._say)
+            if scenario.suite is not None:
+                push_suite_images(jobs, [*built, *self._images], home, self._say)
 
     def _run_live(
         self, scenario: Scenario, seed: int, connecting: Coroutine[Any, Any, live.Cluster], traces: Path

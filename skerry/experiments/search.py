@@ -37,6 +37,7 @@ from chaos.search.results import (
     read_state,
 )
 from chaos.search.space import Space
+from chaos.system.suites.run import SUITE
 from chaos.verdict.claims import HEALED
 from skerry.experiments.runs import Experiment, Runner
 from skerry.experiments.signals import INTERRUPTION
@@ -171,6 +172,7 @@ class SearchDirectory:
         reached = {claim.name: claim.is_reached for claim in claims if claim.is_reached is not None}
         if not all(reached.values()):  # these are judged over the whole search
             result = result.with_claims([claim for claim in claims if claim.is_reached is not False])
+        is_complete = any(claim.name == SUITE and claim.status == "held" for claim in result.claims)
         return Trial(
             number=self.state.runs,
             seed=result.seed,
@@ -183,6 +185,7 @@ class SearchDirectory:
             injected=tuple(
                 str(step.fault) for number, step in enumerate(schedule, 1) if f"f{number}" in result.injected
             ),
+            test_commands=result.test_commands if is_complete else dict.fromkeys(result.test_commands, 0),
             taints_cluster=self._runner.reuses_cluster
             and any(invariant.ok is False for invariant in result.invariants),
             unhealed=next((claim.summary for claim in result.claims if claim.name == HEALED), ""),

@@ -157,7 +157,7 @@ class SystemReport:
         """
         until_s, affected = axis.high or 0, set(self._affected)
         visible = [operation for operation in self.operations if 0 <= self._s(operation.sent) <= until_s]
-        if not visible:
+        if not visible or visible[0].is_test_command:
             return []
 
         def latencies(operations: Iterable[ClientOperation]) -> list[Point]:

@@ -242,6 +242,9 @@ def _length(outage: ClientOutage) -> str:
 def _totals(trace: Trace, run: str, history: Verdict | None) -> str:
     operations = trace.derive(client_operations)[run]
     counts = Counter(operation.outcome for operation in operations)
+    if operations[0].is_test_command:
+        outcomes = f"{counts['ok']} succeeded, {counts['fail']} failed, and {counts['info']} did not finish"
+        return f"The suite started {pluralise(len(operations), 'command')}: {outcomes}."
     lost = len(history.lost) if history else 0
     losses = f"{lost} {'was' if lost == 1 else 'were'} acknowledged but lost, " if lost else ""
     text = (
@@ -268,6 +271,8 @@ def describe_clients(trace: Trace, run: str, history: Verdict | None) -> str:
     """Sum up the operations and outages of a run's clients. Return "" if it had none."""
     if run not in trace.derive(client_operations):
         return ""
+    if trace.derive(client_operations)[run][0].is_test_command:
+        return _totals(trace, run, history)
     longest, never, late = {}, [], []
     for client, found in measured_outages(trace, run, history).items():
         later = found

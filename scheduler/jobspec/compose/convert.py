@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from scheduler.errors import JobFileError
+from scheduler.jobspec.compose.addresses import replace_fixed_addresses
 from scheduler.jobspec.compose.differences import list_differences
 from scheduler.jobspec.compose.locations import locate
 from scheduler.jobspec.compose.mounts import translate_mounts
@@ -117,6 +118,8 @@ def translate(compose: Compose, model: Json, namespace: str | None = None) -> Pr
     translate_dependencies(project)
     translate_networks(project)
     translate_mounts(project)
+    if compose.is_in_experiment:
+        replace_fixed_addresses(project)
     for fields in (root, *project.objects.values()):
         ignore(fields, {"labels": _NO_LABELS})
         fields.finish()

@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from scheduler.jobspec.compose.project import Project, Service, refuse
+from scheduler.jobspec.compose.project import Project, Service, ignore, refuse
 from scheduler.jobspec.manifest import Fields, Json
 from scheduler.model.networking.catalog import DYNAMIC_PORTS
 
@@ -93,12 +93,16 @@ def _connect(project: Project, service: Service, mode: str) -> None:
     labels, is_internal = {}, True
     for key in networks.value or [mode or "default"]:
         attachment = networks.child(key)
-        refuse(attachment, {"ipv4_address": _ADDRESSES, "ipv6_address": _ADDRESSES})
+        refuse(attachment, {"ipv6_address": _ADDRESSES})
+        if project.compose.is_in_experiment:
+            attachment.take("ipv4_address")  # see `replace_fixed_addresses`
+        else:
+            refuse(attachment, {"ipv4_address": _ADDRESSES})
         name = project.definition("network", key).get("name", str, f"{project.model['name']}_{key}")
         aliases = attachment.get("aliases", list, [])
         joined.append({"name": name, "aliases": aliases} if aliases else {"name": name})
         labels[f"{NETWORK_LABEL}/{key}"] = "true"
-        is_internal &= _is_internal(project.definition("network", key))
+        is_internal &= _is_internal(project, project.definition("network", key))
         if marker := project.global_name("network", key):
             project.add_data(marker, {}, is_secret=False)
     peers = [{"labels": {label: value}} for label, value in labels.items()]
@@ -112,12 +116,15 @@ def _connect(project: Project, service: Service, mode: str) -> None:
     _add_service(project, service)
 
 
-def _is_internal(network: Fields) -> bool:
+def _is_internal(project: Project, network: Fields) -> bool:
     """Check the definition of a network, and return whether it is cut off from the outside."""
     network.take("attachable")
     refuse(network, {"external": "a project's networks are its own"})
     ipam = network.child("ipam")
-    refuse(ipam, {"config": _ADDRESSES})
+    if project.compose.is_in_experiment:
+        ignore(ipam, {"config": _ADDRESSES})
+    else:
+        refuse(ipam, {"config": _ADDRESSES})
     if ipam.get("driver", str, "default") != "default":
         ipam.refuse("driver", f"not supported; {_ADDRESSES}")
     if network.get("driver", str, "bridge") not in ("bridge", "overlay"):

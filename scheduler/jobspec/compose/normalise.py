@@ -77,6 +77,11 @@ class Compose:
         return Path(os.path.abspath(self.files[0])).parent
 
     @property
+    def is_in_experiment(self) -> bool:
+        """Whether the project is the system of a scenario."""
+        return self.bind_mounts is not None
+
+    @property
     def label(self) -> str:
         """The names of the files, for messages."""
         return ", ".join(map(str, self.files))

@@ -11,8 +11,10 @@ import click
 from chaos.scenario.schema import parse_scenario
 from chaos.scenario.starter import starter_scenario
 from chaos.system.schema import System
+from chaos.system.suites.recognition import MARKER, is_suite
 from skerry.cli.common import output_option
 from skerry.cli.output import echo, escape_controls, print_json, progress
+from skerry.dev.push import local_image_mentions
 from skerry.errors import OK, UsageError
 
 
@@ -27,8 +29,13 @@ from skerry.errors import OK, UsageError
     show_default=True,
     help="The scenario file to create.",
 )
+@click.option(
+    "--suite/--no-suite",
+    default=None,
+    help="Whether the containers have test commands in the format of Antithesis. By default, this is detected.",
+)
 @output_option
-def init_scenario(files: tuple[Path, ...], out: Path, output: str) -> int:
+def init_scenario(files: tuple[Path, ...], out: Path, suite: bool | None, output: str) -> int:
     """Write a first scenario for a Compose file, manifest or job.
 
     The scenario runs as it is, and checks that the system recovers from faults and does not crash. Its comments show
@@ -44,7 +51,9 @@ def init_scenario(files: tuple[Path, ...], out: Path, output: str) -> int:
     bundle = System(tuple(os.path.abspath(file) for file in files)).bundle({})
     # After a symbolic link, ".." leads elsewhere than it seems to.
     paths = [os.path.relpath(file.parent.resolve() / file.name, out.parent.resolve()) for file in files]
-    starter = starter_scenario(bundle.application or files[0].stem, paths, bundle)
+    if suite is None:
+        suite = is_suite(bundle, files[0].resolve(), lambda image: local_image_mentions(image, MARKER))
+    starter = starter_scenario(bundle.application or files[0].stem, paths, bundle, is_suite=suite)
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
         parse_scenario(starter.text, str(out))

@@ -181,3 +181,17 @@ def test_every_local_file_is_checked_after_its_links_are_resolved(tmp_path: Path
     bundle = convert_compose(Compose([project / "compose.yaml"], {}))
     assert any("home/key" in warning for warning in bundle.warnings)
     assert "ConfigMap" not in [resource.kind for resource in bundle.resources]
+
+
+def test_experiment_replaces_a_fixed_address_only_in_urls(tmp_path: Path) -> None:
+    file = tmp_path / "compose.yaml"
+    file.write_text("""
+services:
+  db: {image: db, networks: {default: {ipv4_address: 10.0.0.1}}}
+  app: {image: app, environment: {DB: "${DB}"}}
+networks: {default: {ipam: {config: [{subnet: 10.0.0.0/24}]}}}
+""")
+    bundle = convert_compose(Compose([file], {"DB": "sql://me@10.0.0.1:5,sql://10.0.0.12"}, bind_mounts={}))
+    assert {"DB": "sql://me@db:5,sql://10.0.0.12"} in [job.get("env") for job in bundle.jobs]
+    with pytest.raises(JobFileError, match=r"the project uses 10\.0\.0\.1,"):
+        convert_compose(Compose([file], {"DB": "10.0.0.1"}, bind_mounts={}))

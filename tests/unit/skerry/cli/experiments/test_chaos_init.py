@@ -111,3 +111,20 @@ def test_errors_leave_the_files_as_they_were(tmp_path: Path) -> None:
     out.write_text("mine")
     assert run(["chaos", "init", str(EXAMPLES / "service.toml"), f"--out={out}"]) == 2
     assert out.read_text() == "mine"
+
+
+@pytest.mark.parametrize(
+    ("name", "dockerfile", "is_suite"),
+    [
+        ("workload", "COPY tests /opt/antithesis/test/v1/main", True),
+        ("web", "COPY tests /opt/antithesis/test/v1/main", False),
+        ("workload", "COPY tests /tests", False),
+    ],
+)
+def test_suite_is_recognised_and_its_client_spared(tmp_path: Path, name: str, dockerfile: str, is_suite: bool) -> None:
+    (tmp_path / "Dockerfile.tests").write_text(dockerfile)
+    (tmp_path / "config").mkdir()
+    (tmp_path / "config/jobs.yaml").write_text(yaml.safe_dump_all([job("db"), job(name)]))
+    scenario = init(tmp_path / "config/jobs.yaml", tmp_path / "chaos.toml")
+    assert (scenario.suite is not None) == is_suite
+    assert scenario.at[-1].target == ("job:db" if is_suite else "job:*")
