@@ -1,11 +1,10 @@
 # Three etcd members, as many public Compose files have them: a service for each, and no volume or restart policy.
 x-member: &member
-  image: ${ETCD_IMAGE:-quay.io/coreos/etcd:v3.4.23}
+  image: ${ETCD_IMAGE:-quay.io/coreos/etcd:v3.5.16}
   environment:
     ETCD_INITIAL_CLUSTER: etcd1=http://etcd1:2380,etcd2=http://etcd2:2380,etcd3=http://etcd3:2380
     ETCD_LISTEN_PEER_URLS: http://0.0.0.0:2380
     ETCD_LISTEN_CLIENT_URLS: http://0.0.0.0:2379
-    ETCD_UNSUPPORTED_ARCH: arm64   # etcd 3.4 refuses to start there otherwise
   stop_grace_period: 1s
 
 services:

@@ -55,7 +55,8 @@ class Entry(Struct, frozen=True):
 
 
 STAND_INS = {
-    "etcd_with_shell": "coreos/etcd:v3.4.23",
+    "etcd": "coreos/etcd:v3.5.16",
+    "etcd_with_shell": "coreos/etcd:v3.5.1",
     "mariadb": "library/mariadb:10.11",
     "nats": "library/nats:2.9.10-alpine",
     "postgres": "library/postgres:15",
@@ -63,14 +64,15 @@ STAND_INS = {
     "valkey": "valkey/valkey:9.1.0",
 }
 """The public image that each of `images.STOCK` replaces."""
-_ETCD = ("etcd_with_shell",)
+_ETCD = ("etcd",)
+_OLD_ETCD = ("etcd_with_shell",)
 
 GALLERY = {
     "etcd-disruptive-follower": Entry(_ETCD, "check", "lost its leader", ("pre_vote=true",)),
     "etcd-paused-lock": Entry(_ETCD, "mutual-exclusion", "used the resource", ("fencing=on",)),
-    "etcd-revoked-lease": Entry(_ETCD, "mutual-exclusion", "was granted the lock", ("hung=1",)),
+    "etcd-revoked-lease": Entry(_OLD_ETCD, "mutual-exclusion", "was granted the lock", ("hung=1",)),
     "etcd-stale-reads": Entry(_ETCD, "linearizable", "read", ("consistency=l",)),
-    "etcd-watch-repeats": Entry(_ETCD, "ordered-log", "had already received", ("snapshot_count=100000",)),
+    "etcd-watch-repeats": Entry(_OLD_ETCD, "ordered-log", "had already received", ("snapshot_count=100000",)),
     "mariadb-repeatable-read": Entry(
         ("mariadb",), "isolation", "lost-update|G-single", ("snapshot_isolation=on", "level=serializable")
     ),

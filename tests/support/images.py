@@ -276,12 +276,13 @@ def _postgres(layout: Path) -> None:
 
 
 def _etcd(layout: Path, *, shell: bool = False) -> None:
-    """The official image has no shell since 3.4.24. That of 3.4.23 has one, but no tools such as grep or sleep."""
-    names = ("etcd", "etcdctl")
+    """The official image has no shell since 3.5.7. The programs come from PATH, so any version can be tried."""
+    programs = {f"/usr/local/bin/{name}": Path(shutil.which(name) or name) for name in ("etcd", "etcdctl")}
+    libraries = {name: file for name, file in installed(*programs.values()).items() if file not in programs.values()}
     files: Files = {
         **({**installed("/bin/dash"), "/bin/sh": symlink("dash"), "/tmp": directory(0o1777)} if shell else {}),
-        **installed(*(f"/usr/bin/{name}" for name in names)),
-        **{f"/usr/local/bin/{name}": symlink(f"/usr/bin/{name}") for name in names},
+        **libraries,
+        **programs,
     }
     set_tag(layout, add_manifest(layout, [layer(files)], ARCHITECTURE, Cmd=["/usr/local/bin/etcd"]))
 

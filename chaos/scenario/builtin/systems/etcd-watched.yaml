@@ -1,6 +1,6 @@
 # Three etcd members that keep their data. Beside each, a watch writes the events below log/ to a file.
 name: etcd
-image: quay.io/coreos/etcd:v3.4.23
+image: quay.io/coreos/etcd:v${version}
 replicas: 3
 env:
   NAME: {fieldRef: {fieldPath: metadata.name}}

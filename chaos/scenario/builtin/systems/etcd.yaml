@@ -1,6 +1,6 @@
-# Three etcd members. This image has a shell but no other tools, so the scenarios use only built-in commands.
+# Three etcd members. The tags cover amd64 and arm64 since 3.5.0.
 name: etcd
-image: quay.io/coreos/etcd:v3.4.23
+image: quay.io/coreos/etcd:v${version}
 replicas: 3
 env:
   NAME: {fieldRef: {fieldPath: metadata.name}}
