@@ -633,7 +633,7 @@ async def _run(settings: AgentSettings, stop: asyncio.Event, clock: FaultyClock 
                         captures,
                         experiments,
                         syncs,
-                        images.store.pull_state,
+                        images,
                     )
                     await stack.enter_async_context(endpoint.serving(settings.chaos_listen))
                 await agent.run(stop, credentials)

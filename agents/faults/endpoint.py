@@ -13,6 +13,7 @@
 | DELETE /v1/captures/ID | null |
 | POST /v1/crashes/NAMESPACE, which also begins or renews the watch | The next `CrashReport` |
 | POST /v1/assertions/NAMESPACE with the last `reader` and the number of its records so far | `AssertionReport` |
+| POST /v1/images with an `ImageRequest`, repeated until the fetch is done | `PrefetchReport` |
 | POST /v1/probe?allocation=ID | Why a new run of its readiness probes failed, or "" |
 | GET /v1/exec?allocation=ID | A WebSocket; see `Command` |
 
@@ -28,7 +29,7 @@ import os
 import re
 import socket
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
@@ -43,6 +44,7 @@ from agents.exec import ExecSession
 from agents.faults.crashes.watch import CrashWatches
 from agents.faults.experiments import Experiments
 from agents.faults.listening import is_listening
+from agents.faults.prefetch import Prefetcher
 from agents.faults.protocol import (
     FAULT_VARIABLE,
     SETUP_VARIABLE,
@@ -60,6 +62,7 @@ from agents.faults.table import FaultTable
 from agents.faults.volumes import VolumeFaults
 from agents.health.actions import run_action
 from agents.health.monitor import run_check
+from agents.images.hook import ImageHook
 from agents.network.addresses import AddressPool
 from agents.prestart.checks import decode_checks
 from agents.sandboxer import events, stop_reasons
@@ -72,7 +75,7 @@ from cluster.http.problems import problem_of, problem_response, refusal_response
 from cluster.net.interfaces import ListenLimits
 from cluster.net.tcp import listen, web_response
 from scheduler.model.agent_protocol import EXEC_CHUNK_BYTES, ExecStep, Key
-from scheduler.model.containers.images import PullState
+from scheduler.model.containers.images import ImageRequest
 from scheduler.model.containers.task import Probe
 
 KEY: Final = "agent.chaos_listen"
@@ -105,7 +108,7 @@ class ChaosEndpoint:
         captures: Captures,
         experiments: Experiments,
         syncs: SyncFaults,
-        pull_state: Callable[[Key], PullState | None] = lambda _: None,
+        images: ImageHook,
     ) -> None:
         assert token, "the settings require a token"
         self._authorization = f"Bearer {token}".encode()
@@ -115,7 +118,8 @@ class ChaosEndpoint:
         self._captures = captures
         self._experiments = experiments
         self._syncs = syncs
-        self._pull_state = pull_state
+        self._images = images
+        self._prefetcher = Prefetcher(images)
         self._volumes = VolumeFaults(experiments, table)
         self._crashes = CrashWatches(lambda: table.sandboxer().list())
         self._commands: Counter[str] = Counter()
@@ -160,6 +164,9 @@ class ChaosEndpoint:
                 return self._table.faults()
             case "POST" if request.path == "/v1/probe":
                 return await self._probe(request.query.get("allocation", ""))
+            case "POST" if request.path == "/v1/images":
+                image = await _read_body(request, ImageRequest, "image")
+                return await self._prefetcher.poll(image, self._table.sandboxer().hello.uid_base)
             case "PUT" if fault_path:
                 return await self._put(fault_path[1], await _read_body(request, LeasedFault, "fault"))
             case "POST" if fault_path:
@@ -242,10 +249,15 @@ class ChaosEndpoint:
                 not_started=not_started,
                 shell_error=self._experiments.toolbox.without_shell.get((name, listed.epoch), ""),
                 is_held=self._table.holds(name),
-                pull=self._pull_state((name, listed.epoch)),
+                pull=self._images.store.pull_state((name, listed.epoch)),
                 host_ports=tuple((port.protocol.lower(), port.host_port) for port in ports if port.host_port),
             )
-        return NodeReport(str(self._addresses.subnet or ""), tuple(newest.values()), self._addresses.bridge_error)
+        return NodeReport(
+            str(self._addresses.subnet or ""),
+            tuple(newest.values()),
+            self._addresses.bridge_error,
+            tuple(self._images.foreign),
+        )
 
     async def _exec(self, request: web.BaseRequest) -> web.StreamResponse:
         allocation = request.query.get("allocation", "")

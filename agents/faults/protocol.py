@@ -9,7 +9,7 @@ from msgspec import Meta, Struct
 
 from cluster.faults.effects import EVERY_NAMESPACE, LinkEffect, NodeAction, NodeEffect, Pair
 from scheduler.model.agent_protocol import ExecStart
-from scheduler.model.containers.images import PullState
+from scheduler.model.containers.images import ForeignImage, PullState
 
 TTL_MS_MAX: Final = 600_000
 """The sandboxer accepts no longer pause."""
@@ -259,6 +259,17 @@ class NodeReport(Struct, frozen=True):
     allocations: tuple[LocalAllocation, ...] = ()
     bridge_error: str = ""
     """Why the node has no bridge network, or ""."""
+    foreign_images: tuple[tuple[str, ForeignImage], ...] = ()
+    """Each with its job's namespace. A refused attempt ends too soon to be seen in `allocations`."""
+
+
+class PrefetchReport(Struct, frozen=True):
+    """The response to ``POST /v1/images``. `status` is the progress of an unfinished fetch."""
+
+    is_done: bool = True
+    status: str = ""
+    error: str = ""
+    foreign: ForeignImage | None = None
 
 
 class Command(Struct, frozen=True):

@@ -7,33 +7,64 @@ import os
 import re
 import signal
 import stat
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from msgspec.structs import replace
 
+from agents.images.emulation import architecture_of, can_emulate
 from agents.images.healthcheck import image_probe
-from agents.images.local_registry import LocalRegistry
-from agents.images.pull import DiskFault, ImageConfig, PullFailed, SourceUnavailable, credentials, missing_packages
+from agents.images.local_registry import LocalRegistry, RegistryAuth
+from agents.images.pull import (
+    DiskFault,
+    ImageConfig,
+    PullFailed,
+    SourceUnavailable,
+    WrongPlatform,
+    credentials,
+    missing_packages,
+)
 from agents.images.store import Image, ImageStore
 from agents.prestart.hooks import Launch, NodeFault, PrestartDelayed, PrestartFailed, sub_path_of
 from agents.sandboxer.messages import Mount
 from agents.sandboxer.spec import GROUPS_MAX, USER_ID_MAX
 from cluster.config.settings import ImagesSection
 from scheduler.model.agent_protocol import PROGRESS_CHARS_MAX, Key
-from scheduler.model.containers.images import ImageReference, parse_image
+from scheduler.model.containers.images import (
+    ARCHITECTURE_ANNOTATION,
+    ForeignImage,
+    ImageReference,
+    ImageRequest,
+    digest_alias,
+    parse_image,
+)
 from scheduler.model.containers.task import HealthcheckOptions, ImageVolume, SecurityContext, Task, VolumeMount
 
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 ACCOUNTS_BYTES_MAX = 1 << 20
 SYMLINKS_MAX = 40
+PROGRAM_CHARS_MAX = 256
+FOREIGN_IMAGES_MAX = 64
+EMULATING_DRIVER = "oci"
+"""The other drivers for images do not execute programs with the host's kernel."""
+_PREFETCH: Key = ("prefetch/images.0", 0)
+"""No attempt has this key, so a prefetched image stays only as long as any other unused one."""
 
 
 class ImageHook:
-    """Prepare the containers that have an image or mount one. Implements `Hook`."""
+    """Prepare the containers that have an image or mount one. Implements `Hook`.
+
+    Attributes:
+        foreign: The latest images that were emulated, or refused for their platform, each with its job's namespace.
+    """
 
     def __init__(self, directory: Path, settings: ImagesSection) -> None:
-        self.store = ImageStore(directory / "images", settings)
+        self._directory = directory / "images"
+        self.store = ImageStore(self._directory, settings)
+        self.foreign: deque[tuple[str, ForeignImage]] = deque(maxlen=FOREIGN_IMAGES_MAX)
         self._settings = settings
         self._local = LocalRegistry(settings.local_registry, settings.local_registry_password_file)
 
@@ -52,6 +83,8 @@ class ImageHook:
         if why := launch.drivers.get(launch.driver, "agent.drivers does not list it"):
             raise NodeFault(f"this node cannot run images with the {launch.driver} driver: {why}")
         image = await self._pull(launch, name, launch.container.image_pull_policy)
+        if image.is_foreign:
+            self._record(launch, ForeignImage(name, image.architecture))
         if launch.driver == "microvm":
             launch.progress(f"building the disk of {name}")
             try:
@@ -63,6 +96,17 @@ class ImageHook:
         overrides = _healthcheck_options(launch)
         if overrides:
             launch.image_probe = image_probe(image.healthcheck, overrides)
+
+    def _record(self, launch: Launch, foreign: ForeignImage) -> None:
+        entry = launch.assignment.workload.namespace, foreign
+        if entry not in self.foreign:
+            self.foreign.append(entry)
+
+    async def prefetch(self, request: ImageRequest, uid_base: int, progress: Callable[[str], None]) -> Image:
+        """Cache an image that no attempt needs yet. Raises PullFailed, or ValueError for an invalid name."""
+        reference = parse_image(request.image)
+        self._check_allowed(reference)
+        return await self._get(_PREFETCH, reference, request, auths={}, uid_base=uid_base, progress=progress)
 
     async def collect(self, live: frozenset[Key]) -> None:
         """See `Hook.collect`."""
@@ -90,6 +134,8 @@ class ImageHook:
             with launch.span.child("pull image", {"image": name}):
                 image = await self._acquire_pinned(launch, name, reference, policy)
         except PullFailed as error:
+            if isinstance(error, WrongPlatform):
+                self._record(launch, error.describe(name))
             raise _pull_failure(name, reference, error) from None
         launch.image_ids[name] = image.id
         return image
@@ -111,18 +157,59 @@ class ImageHook:
         return await self._acquire(launch, name, pinned, "Never" if policy == "Never" else "IfNotPresent")
 
     async def _acquire(self, launch: Launch, name: str, reference: ImageReference, policy: str) -> Image:
-        is_pushed = await self._is_pushed(reference)
-        if is_pushed:  # a push stands for putting the image on every node, so the job's policy does not matter
-            policy = "IfNotPresent" if reference.digest else "Always"
-        return await self.store.acquire(
+        architecture = launch.assignment.workload.task.annotations.get(ARCHITECTURE_ANNOTATION, "")
+        image = await self._get(
             (launch.assignment.allocation, launch.assignment.epoch),
             reference,
-            policy=policy,
+            ImageRequest(name, policy, architecture),
             auths=credentials(launch.registry_auth, "an image pull secret"),
             uid_base=launch.uid_base,
             progress=lambda status: launch.progress(f"pulling {name}: {status}" if status else f"pulling {name}"),
-            local=self._local if is_pushed else None,
         )
+        if image.is_foreign and launch.driver != EMULATING_DRIVER:
+            raise WrongPlatform(f"the {launch.driver} driver cannot emulate linux/{image.architecture}")
+        return image
+
+    async def _get(
+        self,
+        key: Key,
+        reference: ImageReference,
+        request: ImageRequest,
+        *,
+        auths: dict[str, RegistryAuth],
+        uid_base: int,
+        progress: Callable[[str], None],
+    ) -> Image:
+        """Get an image that this node can run, preferably from the cluster's registry. See `ImageStore.acquire`."""
+        policy = request.policy or "Always"
+        is_pushed = await self._is_pushed(reference)
+        if is_pushed:  # a push stands for putting the image on every node, so the job's policy does not matter
+            policy = "IfNotPresent" if reference.digest else "Always"
+        elif not reference.tag:
+            with suppress(SourceUnavailable):  # any other source has the same content
+                if await self._is_pushed(digest_alias(reference)):
+                    reference, policy, is_pushed = digest_alias(reference), "Always", True
+        image = await self.store.acquire(
+            key,
+            reference,
+            policy=policy,
+            auths=auths,
+            uid_base=uid_base,
+            progress=progress,
+            local=self._local if is_pushed else None,
+            architecture=request.architecture,
+        )
+        await self._check_architecture(image, request.architecture)
+        return image
+
+    async def _check_architecture(self, image: Image, requested: str) -> None:
+        """Raise WrongPlatform unless the image can run. Correct a wrong label, as etcd's for arm64 was until 3.5.8."""
+        if actual := _default_program_architecture(image.config, self.store.rootfs(image)):
+            image.architecture = actual
+        if requested not in ("", image.architecture):
+            raise WrongPlatform.not_as_requested(f"linux/{image.architecture}", requested)
+        if image.is_foreign and not await can_emulate(image.architecture, self._directory):
+            raise WrongPlatform.not_emulated(f"linux/{image.architecture}")
 
     async def _is_pushed(self, reference: ImageReference) -> bool:
         if not self._local.address or not reference.registry:
@@ -140,6 +227,17 @@ class ImageHook:
         path = Path(os.path.realpath(reference.path))
         if not any(path.is_relative_to(os.path.realpath(allowed)) for allowed in self._settings.layout_dirs):
             raise PullFailed(f"the agent's images.layout_dirs does not include {reference.path}")
+
+
+def _default_program_architecture(config: ImageConfig, rootfs: Path) -> str:
+    """Return the architecture of the image's default program, if that is a binary with an absolute path, or ""."""
+    command = config.entrypoint or config.cmd
+    if command and command[0].startswith("/") and len(command[0]) <= PROGRAM_CHARS_MAX:
+        with suppress(OSError, ValueError):
+            program = resolve_in(rootfs, command[0])
+            if program.is_file():  # reading a FIFO would block
+                return architecture_of(program)
+    return ""
 
 
 def _healthcheck_options(launch: Launch) -> HealthcheckOptions | None:

@@ -18,6 +18,7 @@ from typing import Annotated, Any, BinaryIO, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
+from agents.images.emulation import MACHINES, can_emulate
 from agents.images.local_registry import RegistryAuth
 from agents.node.fingerprint import ARCHITECTURE
 from agents.prestart.hooks import PrestartFailed
@@ -26,7 +27,7 @@ from agents.sandboxer.spec import USER_ID_MAX
 from agents.sandboxer.start_errors import names_disk_fault
 from cluster.config.settings import ImagesSection
 from cluster.runtime import linux_fds
-from scheduler.model.containers.images import ImageReference, registry_name
+from scheduler.model.containers.images import ForeignImage, ImageReference, registry_name
 
 TOOLS = {"skopeo": "skopeo", "umoci": "umoci", "prlimit": "util-linux", "setpriv": "util-linux", "tar": "tar"}
 """The programs that a pull needs, and their packages."""
@@ -45,7 +46,7 @@ _LOOPBACK = re.compile(r"(localhost|127(\.\d{1,3}){3}|\[::1\])(:\d+)?")
 _ESCAPES = frozenset((b"..", b".wh...", b".wh.."))
 """The parent directory, and the whiteouts that would delete it or the current one."""
 PLATFORMS = (f"linux/{ARCHITECTURE}", "wasip1/wasm", "wasi/wasm")
-"""The platforms that a node can run, in order of preference."""
+"""The platforms that a node can run without emulation, in order of preference."""
 _REFUSALS = {
     r"unauthorized|authentication required|access.* denied|denied:|invalid username": (
         "access denied; check the name and imagePullSecrets"
@@ -74,6 +75,31 @@ class SourceUnavailable(PullFailed):
 
 class DiskFault(PullFailed):
     """The node's disk is full or failing."""
+
+
+class WrongPlatform(PullFailed):
+    """The image lacks the architecture that the job asks for, or the node cannot run it."""
+
+    def __init__(self, reason: str, hint: str = f"use an image for linux/{ARCHITECTURE}") -> None:
+        self._reason = "".join(filter(str.isprintable, reason[:300]))  # a registry chooses the platforms' names
+        self._hint = hint
+        super().__init__(f"{self._reason}; {hint}")
+
+    @classmethod
+    def not_emulated(cls, platforms: str) -> WrongPlatform:
+        """Return the error for an image that has only these foreign platforms."""
+        reason = f"the image is for {platforms}, which this {ARCHITECTURE} node does not emulate"
+        return cls(reason, f"use an image for linux/{ARCHITECTURE}, or install qemu-user-static on the host")
+
+    @classmethod
+    def not_as_requested(cls, platforms: str, architecture: str) -> WrongPlatform:
+        """Return the error for an image that lacks the job's architecture."""
+        reason = f"the image is for {platforms}, but the job asks for linux/{architecture}"
+        return cls(reason, "change its platform or its image")
+
+    def describe(self, image: str) -> ForeignImage:
+        """Return the refusal for a chaos harness."""
+        return ForeignImage(image, refusal=self._reason, hint=self._hint)
 
 
 class Descriptor(Struct, frozen=True):
@@ -244,11 +270,13 @@ class Puller:
         self._layout = f"oci:{reference.path}:{reference.tag}"
         """skopeo's name for the image, if it is in a layout."""
         self._auths = auths
+        self._platform = ""
+        """The platform that was chosen from an index."""
         self._staging = staging
         self._settings = settings
 
-    async def resolve(self) -> tuple[str, str, Manifest]:
-        """Return the digest that the reference has on all platforms, and the digest and manifest for this one."""
+    async def resolve(self, architecture: str = "") -> tuple[str, str, Manifest]:
+        """Return the digest that the reference has on all platforms, and the digest and manifest for the chosen one."""
         if self._reference.digest and not self._reference.registry:
             await self._select_in_layout(self._reference.digest)
         data = await self._skopeo("inspect", "--raw", self._source(self._reference.digest))
@@ -260,9 +288,8 @@ class Puller:
             platforms = {
                 f"{m.platform.get('os')}/{m.platform.get('architecture')}": m for m in manifest.manifests[::-1]
             }
-            chosen = next((platforms[platform] for platform in PLATFORMS if platform in platforms), None)
-            if chosen is None:
-                raise PullFailed(f"the image is for {', '.join(sorted(platforms))}, not linux/{ARCHITECTURE}")
+            self._platform = await self._choose_platform(sorted(platforms), architecture)
+            chosen = platforms[self._platform]
             if self._reference.registry:
                 data = await self._skopeo("inspect", "--raw", self._source(chosen.digest))
             else:  # skopeo cannot address a layout by digest
@@ -272,16 +299,34 @@ class Puller:
             raise PullFailed("the manifest is neither an OCI nor a Docker schema 2 image")
         return source_digest, _digest(data), manifest
 
-    async def download(self, digest: str) -> ImageConfig:
-        """Copy the blobs that `BLOBS` does not have yet, and return the image's configuration."""
+    async def _choose_platform(self, offered: Sequence[str], architecture: str) -> str:
+        """Return the platform of the job's `architecture`, or else a native one, or else an emulated one."""
+        if architecture:
+            if f"linux/{architecture}" not in offered:
+                raise WrongPlatform.not_as_requested(", ".join(offered), architecture)
+            offered = [f"linux/{architecture}"]
+        for platform in PLATFORMS:
+            if platform in offered:
+                return platform
+        for foreign in MACHINES:
+            if f"linux/{foreign}" in offered and await can_emulate(foreign, self._staging):
+                return f"linux/{foreign}"
+        raise WrongPlatform.not_emulated(", ".join(offered))
+
+    async def download(self, digest: str) -> tuple[ImageConfig, str]:
+        """Copy the blobs that `BLOBS` does not have yet, and return the image's configuration and architecture."""
         options = ("--quiet", "--remove-signatures", "--dest-compress-format", "gzip")  # umoci cannot read zstd
-        await self._skopeo("copy", *options, self._source(digest), f"oci:{LAYOUT}:image")
+        # In a layout, skopeo chooses from the index itself.
+        variant = [f"--override-arch={self._platform.removeprefix('linux/')}"] if "linux/" in self._platform else []
+        await self._skopeo("copy", *options, *variant, self._source(digest), f"oci:{LAYOUT}:image")
         config = self._local_manifest().config
         assert config is not None, "skopeo wrote an image manifest"
         blob = _decode(_read(self._staging / BLOBS / config.file_name), _ConfigBlob, "configuration")
-        if f"{blob.os}/{blob.architecture}" not in PLATFORMS:
-            raise PullFailed(f"the image is for {blob.os}/{blob.architecture}, not linux/{ARCHITECTURE}")
-        return blob.config or ImageConfig()
+        # The configuration of a cross-built image often names the builder's architecture, so the index comes first.
+        platform = self._platform or f"{blob.os}/{blob.architecture}"
+        if platform not in (*PLATFORMS, *(f"linux/{foreign}" for foreign in MACHINES)):
+            raise WrongPlatform(f"the image is for {platform}, not linux/{ARCHITECTURE}")
+        return blob.config or ImageConfig(), platform.partition("/")[2]
 
     async def healthcheck(self, digest: str, manifest: Manifest) -> Healthcheck:
         """Read the health check from the original configuration. skopeo's conversion from Docker's format drops it."""

@@ -27,7 +27,7 @@ import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from weakref import WeakValueDictionary
@@ -51,7 +51,9 @@ from agents.images.pull import (
     credentials_for,
     run_tool,
 )
+from agents.images.sharing import SharedDownload
 from agents.node.disk_space import HEADROOM_PERCENT, is_full
+from agents.node.fingerprint import ARCHITECTURE
 from agents.node.metrics import Operations
 from agents.sandboxer.drivers.microvm import disk as microvm_disk
 from agents.sandboxer.protocol import directory_name
@@ -94,6 +96,18 @@ class Image(Struct):
     names: list[tuple[str, str]] = []
     """(full name, scope) pairs."""
     healthcheck: Healthcheck = Healthcheck()
+    architecture: str = ARCHITECTURE
+    requested_architecture: str = ""
+    """The job's choice, if it made one. A name leads to another image for each choice."""
+
+    @property
+    def is_foreign(self) -> bool:
+        """Whether it needs an emulator."""
+        return self.architecture not in (ARCHITECTURE, "wasm")
+
+    def is_for(self, uid_base: int, architecture: str) -> bool:
+        """Return whether it was pulled for this UID range and this choice of architecture."""
+        return (self.uid_base, self.requested_architecture) == (uid_base, architecture)
 
     def digest_of(self, reference: ImageReference) -> str:
         """Return the digest through which a reference last led to this image, or "" if that is not known."""
@@ -111,6 +125,7 @@ class _Pull:
     scope: str
     uid_base: int
     local: LocalRegistry | None
+    architecture: str
     task: asyncio.Task[Image] = field(init=False)
     waiters: int = 0
     status: str = ""
@@ -140,7 +155,7 @@ class ImageStore:
         self._used_s = {path.name: path.stat().st_mtime for path in paths}
         self._staging: set[Path] = set()
         self.pulls = Operations()
-        self._pulls: dict[tuple[str, str, str, int], _Pull] = {}
+        self._pulls: dict[tuple[str, str, str, int, str], _Pull] = {}
         self._downloads: dict[Key, dict[ImageReference, _Downloads]] = {}
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._slots = SharedSlots(CONCURRENT_PULLS_MAX)
@@ -176,6 +191,7 @@ class ImageStore:
         uid_base: int,
         progress: Callable[[str], None],
         local: LocalRegistry | None = None,
+        architecture: str = "",
     ) -> Image:
         """Return an image, pulling it if necessary, and keep it until `collect` sees that attempt `key` has ended.
 
@@ -187,18 +203,20 @@ class ImageStore:
             uid_base: The host UID of the image's root.
             progress: Called with a percentage or a phase, such as ``unpacking``.
             local: The registry to pull from instead of the one that `reference` names.
+            architecture: The one to choose from an index, or "" for the best that the node can run.
 
         Raises:
             PullFailed: The image is not available.
         """
         auths = credentials_for(auths, reference.registry)
         scope = await asyncio.to_thread(_scope, auths, reference.registry) if auths else ""
-        image = None if policy == "Always" else self._find(reference, scope, uid_base)
+        image = None if policy == "Always" else self._find(reference, scope, uid_base, architecture)
         if image is None and policy == "Never":
             raise PullFailed("it is not on this node, and imagePullPolicy is Never")
         if image is None:
             downloads = self._downloads.setdefault(key, {}).setdefault(reference, _Downloads())
-            image = await self._join(_Pull(key[0], reference, auths, scope, uid_base, local), downloads, progress)
+            pull = _Pull(key[0], reference, auths, scope, uid_base, local, architecture)
+            image = await self._join(pull, downloads, progress)
         self._downloads.get(key, {}).pop(reference, None)
         (self._leases / f"{directory_name(*key)}+{image.id}").touch()
         return image
@@ -233,15 +251,19 @@ class ImageStore:
                 async with self._slots.hold(allocation), image_lock:
                     yield not is_built()
 
-    def _find(self, reference: ImageReference, scope: str, uid_base: int) -> Image | None:
-        images = [image for image in self._images.values() if image.uid_base == uid_base and image.digest_of(reference)]
+    def _find(self, reference: ImageReference, scope: str, uid_base: int, architecture: str) -> Image | None:
+        images = [
+            image
+            for image in self._images.values()
+            if image.is_for(uid_base, architecture) and image.digest_of(reference)
+        ]
         return next(
             (image for owner in (scope, "") for image in images if (str(reference), owner) in image.names), None
         )
 
     async def _join(self, new: _Pull, downloads: _Downloads, progress: Callable[[str], None]) -> Image:
         """Wait for an equal pull, or start `new`. The last waiter to leave cancels it."""
-        key = (namespace_of(new.allocation), str(new.reference), new.scope, new.uid_base)
+        key = (namespace_of(new.allocation), str(new.reference), new.scope, new.uid_base, new.architecture)
         pull = self._pulls.setdefault(key, new)
         if pull is new:
             pull.task = asyncio.create_task(self._pull(pull))
@@ -266,7 +288,7 @@ class ImageStore:
     async def _pull(self, pull: _Pull) -> Image:
         staging = Path(tempfile.mkdtemp(dir=self._tmp))
         self._staging.add(staging)
-        cached = self._find(pull.reference, pull.scope, pull.uid_base)
+        cached = self._find(pull.reference, pull.scope, pull.uid_base, pull.architecture)
         pull.image_id = cached.id if cached else ""
         timeout_s = RECHECK_TIMEOUT_S if cached and pull.local is None else RESOLVE_TIMEOUT_S
         timeout_s = min(timeout_s, self._settings.pull_timeout_s)
@@ -299,12 +321,12 @@ class ImageStore:
             puller = Puller(pull.local.locate(reference), pull.local.auths(), staging, settings)
         try:
             async with asyncio.timeout(resolve_timeout_s):
-                source_digest, digest, manifest = await puller.resolve()
+                source_digest, digest, manifest = await puller.resolve(pull.architecture)
         except TimeoutError:
             raise SourceUnavailable(f"no response within {resolve_timeout_s:g} s") from None
         # The repository is part of the ID. Otherwise a copy of a private manifest, served elsewhere, would unlock it.
         repository = f"{reference.registry}/{reference.path}"
-        pull.image_id = hashlib.sha256(f"{repository}@{digest}+{pull.uid_base}".encode()).hexdigest()[:32]
+        pull.image_id = _id_of(f"{repository}@{digest}+{pull.uid_base}{pull.architecture}")
         pull.status = "waiting for other pulls"
 
         def is_cached() -> bool:
@@ -313,7 +335,10 @@ class ImageStore:
 
         async with self._turn_to_build(pull.image_id, pull.allocation, is_cached) as must_build:
             if must_build:
-                image = await self._build(pull, puller, staging, Image(pull.image_id, repository), digest, manifest)
+                image = Image(pull.image_id, repository, requested_architecture=pull.architecture)
+                with closing(SharedDownload(self._settings.shared_dir, _id_of(f"{repository}@{digest}"))) as shared:
+                    await shared.wait_for_turn(self._settings.pull_timeout_s)
+                    await self._build(pull, puller, staging, image, digest, manifest, shared)
                 self._add(staging, image)
                 log.info("image pulled", image=str(reference), digest=digest, size_bytes=image.size_bytes)
         image = self._images[pull.image_id]
@@ -322,16 +347,25 @@ class ImageStore:
         return image
 
     async def _build(
-        self, pull: _Pull, puller: Puller, staging: Path, image: Image, digest: str, manifest: Manifest
-    ) -> Image:
-        """Download and unpack into `staging`, while watching its size."""
+        self,
+        pull: _Pull,
+        puller: Puller,
+        staging: Path,
+        image: Image,
+        digest: str,
+        manifest: Manifest,
+        shared: SharedDownload,
+    ) -> None:
+        """Download and unpack into `staging`, while watching its size, and fill in `image`."""
         total_bytes = sum(layer.size for layer in manifest.layers)
         self._check_size(total_bytes)
         self._link_blobs(staging, image.repository, manifest)
+        shared.link([layer.file_name for layer in manifest.layers], staging / BLOBS)
         image.uid_base, pull.status = pull.uid_base, "0%"
 
         async def work() -> None:
-            image.config = await puller.download(digest)
+            image.config, image.architecture = await puller.download(digest)
+            shared.finish([staging / BLOBS, self._cache / image.id / BLOBS])
             image.healthcheck = await puller.healthcheck(digest, manifest)
             pull.status = "unpacking"
             try:
@@ -354,12 +388,13 @@ class ImageStore:
                     image.size_bytes = int((await run_tool("du", "-sx", unit, staging)).split()[0])
                 self._check_size(image.size_bytes)
                 if done:
-                    return image
+                    return
                 if pull.status == "unpacking":
                     continue
                 pull.status = f"{min(99, 100 * image.size_bytes // max(1, total_bytes))}%"
                 if image.size_bytes != previous_bytes:
                     advanced_s = time.monotonic()
+                    shared.report_progress()
                 elif measured_s - advanced_s > timeout_s:
                     why = f"the download stalled at {pull.status}: no data for {timeout_s} s (images.pull_timeout_s)"
                     raise SourceUnavailable(why)
@@ -400,7 +435,7 @@ class ImageStore:
         if name in image.names:
             return
         for other in self._images.values():
-            if name in other.names and other.uid_base == image.uid_base:
+            if name in other.names and other.is_for(image.uid_base, image.requested_architecture):
                 other.names.remove(name)
                 _save(self._cache / other.id, other)
         image.names = [*image.names, name][-NAMES_MAX:]
@@ -442,6 +477,10 @@ class ImageStore:
     def _is_short(self) -> bool:
         disk = shutil.disk_usage(self._cache)
         return disk.free * 100 < disk.total * HEADROOM_PERCENT
+
+
+def _id_of(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:32]
 
 
 def _scope(auths: dict[str, RegistryAuth], registry: str) -> str:

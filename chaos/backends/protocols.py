@@ -13,14 +13,14 @@ from msgspec import Struct, ValidationError
 
 from agents.capture.protocol import CaptureBatch, CaptureRequest
 from agents.faults.assertions.records import AssertionReport
-from agents.faults.protocol import CrashReport, DiskProof, Experiment, ExperimentReport, ProcessFault
+from agents.faults.protocol import CrashReport, DiskProof, Experiment, ExperimentReport, PrefetchReport, ProcessFault
 from chaos.backends.link_matrix import LinkMatrix
 from chaos.backends.simulator import Simulator
 from chaos.errors import ResponseInvalid
 from chaos.trace.events import Event
 from cluster.faults.effects import LinkEffect, LinkTraffic, NodeAction, NodeEffect, NodeEvidence, Pair
 from cluster.serialization.responses import convert_response
-from scheduler.model.containers.images import PullState
+from scheduler.model.containers.images import ForeignImage, ImageRequest, PullState
 
 FAILURES_SHOWN_MAX = 12
 
@@ -360,6 +360,14 @@ class Workloads(Protocol):
 
     async def impair_disks(self, fault: str, disks: ProcessFault) -> None:
         """Apply a disk fault to members of an experiment. It does not extend to allocations that appear later."""
+        ...
+
+    async def prefetch(self, node: str, request: ImageRequest) -> PrefetchReport:
+        """Begin or continue to fetch an image on a node, and wait briefly for the end. Raises ChaosError."""
+        ...
+
+    def foreign_images(self, namespace: str) -> list[ForeignImage]:
+        """Return the images that nodes have emulated or refused, as of the last call of `allocations`."""
         ...
 
     async def begin_experiment(self, node: str, namespace: str, experiment: Experiment) -> None:

@@ -43,6 +43,7 @@ from cluster.faults.effects import LinkEffect, NodeEffect, Pair
 from cluster.http.problems import Problem, refusal_of
 from cluster.net.interfaces import DialRefused
 from scheduler.model.agent_protocol import EXEC_CHUNK_BYTES, ExecStart
+from scheduler.model.containers.images import ForeignImage, ImageRequest
 
 SILENT_AFTER_S: Final = 2.0
 """An agent that has not listed its allocations after this long gets no other request until it has."""
@@ -291,6 +292,15 @@ class AgentWorkloads:
         for error in await asyncio.gather(*map(apply, sorted(set(nodes.values()))), return_exceptions=True):
             if error is not None:
                 raise error
+
+    async def prefetch(self, node: str, request: ImageRequest) -> wire.PrefetchReport:
+        """See `Workloads.prefetch`."""
+        return await self._agents[node].request("POST", "/v1/images", wire.PrefetchReport, request, work_s=DISK_WORK_S)
+
+    def foreign_images(self, namespace: str) -> list[ForeignImage]:
+        """See `Workloads.foreign_images`."""
+        reports = (agent.report for agent in self._agents.values())
+        return [image for report in reports for owner, image in report.foreign_images if owner == namespace]
 
     async def begin_experiment(self, node: str, namespace: str, experiment: wire.Experiment) -> None:
         """See `Workloads.begin_experiment`."""

@@ -36,6 +36,7 @@ from chaos.scenario.recovery import Recovery
 from chaos.scenario.results import RunResult
 from chaos.scenario.schema import ClusterSize, Scenario, fault_schedule, parse_seconds
 from chaos.system.experiment import SystemExperiment, SystemScenario
+from chaos.system.images import prefetch
 from chaos.trace.events import Trace
 from chaos.trace.writes import load_note
 from chaos.verdict.assertions import is_waived
@@ -55,6 +56,7 @@ from chaos.verdict.stalls import Deadline, StallMeter, now_s
 from chaos.verdict.steps import failed_step, steps_claim
 from cluster.errors import SkerryError
 from cluster.trace_codes import NoteCode
+from scheduler.jobspec.images import image_requests
 
 STEADY_TIMEOUT_S = 15.0
 REGISTRATION_TIMEOUT_S = 5.0
@@ -101,12 +103,15 @@ class Run:
         self.stalls = StallMeter()
         self.load_s = (0.0, 0.0)
         self.system: SystemExperiment | None = None
+        self._later_images = image_requests(scenario.load.job_documents())
         if (system := scenario.system) is not None:
             scenario = scenario.in_namespace(id)
             parts = SystemScenario(
                 scenario.bundles(id), scenario.clients, scenario.at, scenario.duration, scenario.seed, scenario.suite
             )
             self.system = SystemExperiment(parts, system, backend, id, say, self.stalls)
+            applied_jobs = [job for file, bundle in parts.bundles.items() if file for job in bundle.jobs]
+            self._later_images += image_requests(applied_jobs)
         self._scenario = scenario
         self._say = say
         self._api = backend.api
@@ -207,6 +212,8 @@ class Run:
             await _uninterrupted(self._clean_up(interruption))
 
     async def _run_experiment(self, roles: Roles) -> None:
+        if self._live is not None and self._live.workloads is not None:
+            self.notes += await prefetch(self._live.workloads, self._later_images, self._say)
         if self.system is not None and not await self.system.start():
             return
         try:

@@ -238,6 +238,11 @@ class Load(Struct, frozen=True, forbid_unknown_fields=True):
         """Total reads per second across all clients."""
         return parse_rate(self.reads, "load.reads")
 
+    def job_documents(self) -> list[dict[str, Any]]:
+        """Return the jobs of the files and of the HTTP load. Raises like `read_files`."""
+        jobs = [without_defaults(job) for job in self.read_files()]
+        return [*jobs, self.http.job_spec()] if self.http else jobs
+
     def read_files(self) -> list[JobSpec]:
         """Read and validate the job files. Raise ScenarioInvalid if one is unreadable or invalid."""
         specs = []

@@ -44,6 +44,7 @@ from chaos.system.disks import SystemDisks
 from chaos.system.exercise import Exercise
 from chaos.system.generators import GENERATORS
 from chaos.system.generators.base import Generator
+from chaos.system.images import emulation_note
 from chaos.system.log_limits import OutputLine
 from chaos.system.logs import LogCollector
 from chaos.system.pauses import Pauses, PlannedPause
@@ -273,13 +274,17 @@ class SystemExperiment:
         return await suite.start(await self._deployment.incarnations())
 
     async def _become_ready(self) -> bool:
-        """Set the system up and wait for it. Raises FaultUnsupported as soon as a command turns out to lack a shell."""
+        """Set the system up and wait for it. Raises FaultUnsupported as soon as a shell or an emulator is missing."""
         failure = f"the system was not ready within {self._system.timeout} of its deployment"
         preparing = asyncio.create_task(self._prepare(self._set_up, failure))
         try:
             while True:
                 done, _ = await asyncio.wait([preparing], timeout=READY_POLL_S)
                 self._shells.check(await self._workloads.allocations(), self._deployment.allocations)
+                for note in map(emulation_note, self._workloads.foreign_images(self._run)):
+                    if note not in self.notes:
+                        self.notes.append(note)
+                        self._say(note)
                 if done:
                     return preparing.result()
         finally:
@@ -546,6 +551,8 @@ class SystemExperiment:
         if any(claim.status != "held" for claim in self._claims):
             await self._look_for_lost_agent()  # which would make the failure Skerry's, and not the system's
         await self._collect_assertions()
+        foreign = self._workloads.foreign_images(self._run)  # a step may have added some
+        self.notes += [emulation_note(image) for image in foreign if not image.refusal]
         await self._traffic.stop()
         self._output = await self._logs.finish()
         if jobs := sorted(self._logs.unlisted_jobs):

@@ -268,6 +268,9 @@ class ImagesSection(_Section, frozen=True):
         str, Meta(description="HOST:PORT of the registry for `skerry image push`; `skerry dev` and Compose set it")
     ] = ""
     local_registry_password_file: Annotated[str, Meta(description="file with that registry's password")] = ""
+    shared_dir: Annotated[
+        str, Meta(description="private directory for sharing downloads between agents; `skerry dev` sets it")
+    ] = ""
     layout_dirs: Annotated[
         tuple[str, ...], Meta(description="directories in which jobs may read oci:/PATH images", max_length=64)
     ] = ()

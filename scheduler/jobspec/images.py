@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from typing import Any
+
 from scheduler.errors import JobFileError
-from scheduler.model.containers.images import parse_image
+from scheduler.model.containers.images import ARCHITECTURE_ANNOTATION, ImageRequest, parse_image
 from scheduler.model.containers.task import (
     Container,
     InitContainer,
@@ -15,9 +18,26 @@ from scheduler.model.containers.task import (
 )
 
 
+def image_requests(jobs: Iterable[dict[str, Any]]) -> list[ImageRequest]:
+    """Return the images that the documents of valid jobs run or mount, without duplicates."""
+    requests = []
+    for job in jobs:
+        architecture = job.get("annotations", {}).get(ARCHITECTURE_ANNOTATION, "")
+        for container in (job, *job.get("initContainers", ()), *job.get("containers", ())):
+            if container.get("image"):
+                requests.append(ImageRequest(container["image"], container.get("imagePullPolicy"), architecture))
+        for volume in job.get("volumes") or ():
+            if mounted := volume.get("image"):
+                requests.append(ImageRequest(mounted["reference"], mounted.get("pullPolicy"), architecture))
+    return list(dict.fromkeys(requests))
+
+
 def check_images(task: Task) -> None:
     """Raise JobFileError if an image, a pull setting or a container is invalid."""
     _check_image(task, "")
+    if task.annotations.get(ARCHITECTURE_ANNOTATION) not in (None, "amd64", "arm64"):
+        message = f"the annotation {ARCHITECTURE_ANNOTATION} names an unsupported architecture"
+        raise JobFileError(message, hint="use amd64 or arm64", field="annotations")
     names = {task.container_name} if is_pod(task) else set()
     for prefix, container in containers_of(task).items():
         if not isinstance(container, NamedContainer):

@@ -11,13 +11,17 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial
 from pathlib import Path
 
+from agents.images.local_registry import LocalRegistry
 from chaos.redaction import hide, is_hiding
+from scheduler.jobspec.images import image_requests
 from scheduler.jobspec.local_files import shared_paths
 from scheduler.jobspec.manifest import Build, Json
-from scheduler.model.containers.images import full_name, parse_image
-from skerry.dev.push import TIMEOUT_S, find_registry, is_local_image, push_if_local, require
+from scheduler.model.containers.images import ImageRequest, full_name, parse_image
+from skerry.dev.push import Pushed, docker_architecture, find_registry, is_local_image, push_if_local, require
 from skerry.errors import PushFailed, UsageError
 
+BUILD_S_MAX = 86_400
+"""A build can download for hours without printing anything, so silence does not show that it has stalled."""
 _SECRET_NAME = re.compile(r"([A-Z][A-Z0-9_]*)?(PASSWORD|SECRET|TOKEN|KEY)")
 """The names that may enter Docker's environment, as in ``docker/skerry``. One like LD_PRELOAD would control it."""
 
@@ -49,7 +53,7 @@ def build_and_push(builds: Sequence[Build], home: Path | None, say: Callable[[st
         try:
             _run_build(command)
         except subprocess.SubprocessError as error:
-            why = f"did not finish within {TIMEOUT_S} s" if isinstance(error, subprocess.TimeoutExpired) else "failed"
+            why = f"did not finish within {BUILD_S_MAX} s" if isinstance(error, subprocess.TimeoutExpired) else "failed"
             raise PushFailed(f"the build of {build.image} {why}", hint="see Docker's output above") from None
         if (pushed := push_if_local(registry, build.image)) is None:
             hint = "use a builder that loads its result: docker buildx use default"
@@ -81,7 +85,7 @@ def _without_secrets(command: list[str]) -> tuple[list[str], dict[str, str]]:
 def _run_build(command: list[str]) -> None:
     command, variables = _without_secrets(command)
     run = partial(
-        subprocess.run, command, env=os.environ | variables, stdin=subprocess.DEVNULL, timeout=TIMEOUT_S, check=True
+        subprocess.run, command, env=os.environ | variables, stdin=subprocess.DEVNULL, timeout=BUILD_S_MAX, check=True
     )
     if not is_hiding():
         run(stdout=sys.stderr)
@@ -99,22 +103,11 @@ def containers_of(jobs: Iterable[Json]) -> list[Json]:
     return [part for job in jobs for part in (job, *job.get("initContainers", ()), *job.get("containers", ()))]
 
 
-def _pull_policies(jobs: Iterable[Json]) -> dict[str, str | None]:
-    """Return each image that the jobs run or mount, with its pull policy."""
-    policies = {}
-    for part in containers_of(jobs):
-        for volume in part.get("volumes") or ():
-            if mounted := volume.get("image"):
-                policies[mounted["reference"]] = mounted.get("pullPolicy")
-        if part.get("image"):
-            policies[part["image"]] = part.get("imagePullPolicy")
-    return policies
-
-
 @cache  # a sweep asks before each run, and even a failure can take minutes
-def _pull_error(name: str) -> str:
+def _pull_error(name: str, architecture: str) -> str:
     """Pull an image with the host's Docker. Return the error, or "". ``docker/skerry`` shows and limits the pull."""
-    command = ["docker", "image", "pull", name]
+    options = [f"--platform=linux/{architecture}"] if architecture else []
+    command = ["docker", "image", "pull", *options, name]
     done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True)  # noqa: S603
     if done.returncode == 0:
         return ""
@@ -122,11 +115,11 @@ def _pull_error(name: str) -> str:
     return error[-500:] or f"exit status {done.returncode}"
 
 
-def _pull(image: str, say: Callable[[str], None]) -> bool:
+def _pull(request: ImageRequest, say: Callable[[str], None]) -> bool:
     """Return whether Docker pulled an image. If not, the nodes may still have a mirror, credentials or a copy."""
-    say(f"pulling {image} with Docker")
-    if error := _pull_error(full_name(image)):
-        say(f"Docker could not pull {image}, so the cluster must provide it: {error}")
+    say(f"pulling {request.image} with Docker")
+    if error := _pull_error(full_name(request.image), request.architecture):
+        say(f"Docker could not pull {request.image}, so the cluster must provide it: {error}")
     return not error
 
 
@@ -138,31 +131,44 @@ def push_host_images(
         return {}
     skipped = set(map(full_name, already_pushed))
     references = {}
-    for image, policy in _pull_policies(jobs).items():
-        reference, registry = parse_image(image), find_registry(home)
-        if not reference.registry or reference.digest or full_name(image) in skipped:
+    for request in image_requests(jobs):
+        reference = parse_image(request.image)
+        if not reference.registry or str(reference) in skipped:
             continue
-        try:
-            was_pushed = registry.has(reference)
-        except OSError as error:
-            raise PushFailed(f"the cluster's registry does not respond: {error}", hint="see its log") from None
-        # An earlier push hides the public image under any policy, so it must at least be as new as Docker's.
-        if policy == "Always" and not _pull(image, say) and not was_pushed:
-            continue
-        say(f"looking for {image} in Docker")
-        pushed = push_if_local(registry, image)
-        # A public image of the same name must not replace one that the user has pushed.
-        if not pushed and not was_pushed and policy != "Never" and _pull(image, say):
-            pushed = push_if_local(registry, image)
-        if pushed:
+        if pushed := _push_host_image(find_registry(home), request, say):
             say(f"pushed {pushed.name} ({pushed.digest})")
-            references[image] = f"{pushed.name}@{pushed.digest}"
-        elif was_pushed and policy == "Always":
+            if not reference.digest:  # the nodes find the copy by the job's own digest
+                references[request.image] = f"{pushed.name}@{pushed.digest}"
+    return references
+
+
+def _push_host_image(registry: LocalRegistry, request: ImageRequest, say: Callable[[str], None]) -> Pushed | None:
+    """Push Docker's copy of an image, after pulling it if necessary. Return None if the cluster must provide it."""
+    image, policy, architecture = request.image, request.policy, request.architecture
+    reference = parse_image(image)
+    try:
+        was_pushed = registry.has(reference)
+    except OSError as error:
+        raise PushFailed(f"the cluster's registry does not respond: {error}", hint="see its log") from None
+    if was_pushed and reference.digest:
+        return None
+    # An earlier push hides the public image under any policy, so it must at least be as new as Docker's.
+    if policy == "Always" and not _pull(request, say) and not was_pushed:
+        return None
+    say(f"looking for {image} in Docker")
+    has_other_variant = architecture and docker_architecture(reference) not in ("", architecture)
+    if has_other_variant and (policy == "Never" or not _pull(request, say)):
+        architecture = ""  # the label may be wrong. If it is right, the nodes refuse the image and say why
+    pushed = push_if_local(registry, image, architecture)
+    # A public image of the same name must not replace one that the user has pushed.
+    if not pushed and not was_pushed and policy != "Never" and _pull(request, say):
+        pushed = push_if_local(registry, image, architecture)
+    if was_pushed and not pushed:
+        if policy == "Always":
             message = f"{image} is to be pulled, but the nodes would use the copy that was pushed earlier"
             raise PushFailed(message, hint=f"run `docker pull {image}`, or remove the pull policy")
-        elif was_pushed:
-            say(f"Docker has no {image}, so the nodes use the copy that was pushed earlier")
-    return references
+        say(f"Docker has no {image}, so the nodes use the copy that was pushed earlier")
+    return pushed
 
 
 def push_suite_images(
@@ -172,6 +178,6 @@ def push_suite_images(
     if shared_paths() or home is None:  # `push_host_images` covers the Compose cluster
         return
     skipped = set(map(full_name, already_pushed))
-    for image in filter(is_local_image, _pull_policies(jobs)):
+    for image in filter(is_local_image, (request.image for request in image_requests(jobs))):
         if full_name(image) not in skipped and (pushed := push_if_local(find_registry(home), image)):
             say(f"pushed {pushed.name} ({pushed.digest})")

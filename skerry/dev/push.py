@@ -14,7 +14,7 @@ import tarfile
 import tempfile
 import zlib
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
@@ -22,7 +22,7 @@ import msgspec
 from msgspec import Struct
 
 from agents.images.local_registry import LocalRegistry
-from scheduler.model.containers.images import DOCKER_HUB, ImageReference, parse_image
+from scheduler.model.containers.images import DOCKER_HUB, ImageReference, digest_alias, parse_image
 from skerry.client.discovery import read_cluster_info
 from skerry.dev.registry import PROGRAM, STORAGE
 from skerry.errors import PushFailed, UsageError
@@ -101,21 +101,23 @@ def push(registry: LocalRegistry, source: str, name: str | None = None) -> list[
         raise PushFailed(f"cannot push {source}: {error}") from None
 
 
-def push_if_local(registry: LocalRegistry, image: str) -> Pushed | None:
+def push_if_local(registry: LocalRegistry, image: str, architecture: str = "") -> Pushed | None:
     """Push an image if the local Docker has it. Raises the errors of `push`.
 
     Saving a large image takes minutes. So the registry also keeps it under Docker's ID, and gets each ID only once.
     """
     require("docker", "skopeo")
-    reference = _parse_name(image)
+    reference = parse_image(image) if "@" in image else _parse_name(image)
+    target = digest_alias(reference) if reference.digest else reference
     try:
         with _work_directory() as work:
-            if not (id := _docker_id(reference, work)):
+            if not (id := _inspect(reference, "Id", work).removeprefix("sha256:")):
                 return None
-            by_id = ImageReference(DOCKER_HUB, _BY_ID, id, "")
+            by_id = ImageReference(DOCKER_HUB, _BY_ID, id + architecture)
             if not registry.has(by_id):
-                push(registry, str(reference), str(by_id))
-            digest = _copy(f"docker://{registry.locate(by_id)}", registry, reference, work)
+                _save(reference, work, architecture)
+                push(registry, str(work / _SOURCE), str(by_id))
+            digest = _copy(f"docker://{registry.locate(by_id)}", registry, target, work)
     except OSError as error:
         raise PushFailed(f"cannot push {image}: {error}") from None
     return Pushed(_short_name(reference), digest)
@@ -124,7 +126,7 @@ def push_if_local(registry: LocalRegistry, image: str) -> Pushed | None:
 def is_local_image(image: str) -> bool:
     """Return whether Docker runs on this machine, and has an image."""
     try:
-        return bool(_docker_id(_parse_name(image), Path()))
+        return bool(_inspect(_parse_name(image), "Id", Path()))
     except (OSError, PushFailed, UsageError):
         return False
 
@@ -140,16 +142,38 @@ def local_image_mentions(image: str, text: str) -> bool:
         return False
 
 
-def _docker_id(reference: ImageReference, work: Path) -> str:
-    """Return the hexadecimal ID of an image of the local Docker, or "" if it has none of this name."""
+def docker_architecture(reference: ImageReference) -> str:
+    """Return the architecture of the local Docker's image, or "" if it has none of this name. Raises PushFailed."""
+    return _inspect(reference, "Architecture", Path.cwd())
+
+
+def _save(reference: ImageReference, work: Path, architecture: str = "") -> None:
+    """Export an image. skopeo can read from the daemon, but older versions speak an API that current daemons refuse."""
+
+    def save(*options: str) -> None:
+        command = ["docker", "image", "save", *options, str(reference)]
+        with (work / _SOURCE).open("wb") as archive:
+            _run(command, work, "`docker image ls` lists the images", archive)
+
+    if architecture:
+        # With containerd's store, one name and ID cover several platforms. Docker has this option since version 28.
+        with suppress(PushFailed):
+            save(f"--platform=linux/{architecture}")
+            return
+    save()
+
+
+def _inspect(reference: ImageReference, field: str, work: Path) -> str:
+    """Return a field of an image of the local Docker, or "" if it has none of this name."""
+    command = ["docker", "image", "inspect", "--format={{." + field + "}}", str(reference)]
     try:
-        printed = _run(["docker", "image", "inspect", "--format={{.Id}}", str(reference)], work, "is Docker running?")
+        printed = _run(command, work, "is Docker running?")
     except PushFailed as error:
         # After any other error, the nodes might run an older push, or a public image of the same name.
         if _NO_SUCH_IMAGE.search(error.message):
             return ""
         raise
-    return printed.decode().strip().removeprefix("sha256:")
+    return printed.decode().strip()
 
 
 @contextmanager
@@ -171,11 +195,9 @@ def _fetch(source: str, name: str | None, work: Path) -> str | None:
     elif source.startswith((".", "/")) or source.endswith((".tar", ".tar.gz", ".tgz")):
         raise UsageError(f"{source} is neither a file nor an OCI layout", hint="check the path")
     else:
-        # skopeo can read from the daemon, but older versions speak an API that current daemons refuse.
         reference = _parse_name(source)
         require("docker")
-        with (work / _SOURCE).open("wb") as archive:
-            _run(["docker", "image", "save", str(reference)], work, "`docker image ls` lists the images", archive)
+        _save(reference, work)
         return name or source
     return name
 

@@ -257,13 +257,14 @@ class Supervisor:
                 await asyncio.wait_for(self._stopping.wait(), ROTATE_INTERVAL_S)
 
     async def _start_registry(self, registry: DevRegistry) -> dict[str, str]:
-        """Make the registry reachable from every agent, and return the settings that name it."""
+        """Make the registry reachable from every agent, and return the settings for images."""
         if network := self._network or self._nodes:
             for agent in self._layout.agents:
                 with network.nodes[agent].entered():
                     registry.listen_here()
         await registry.start()
         return {
+            "images.shared_dir": str(self._directory / "downloads"),
             "images.local_registry": registry.access.address,
             "images.local_registry_password_file": registry.access.password_file,
         }

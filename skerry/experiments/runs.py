@@ -242,14 +242,13 @@ class Runner:
     @abortable()
     def _build(self, scenario: Scenario, home: Path | None) -> None:
         """Build the system's images for each run, because they can depend on its parameters."""
-        if scenario.system is not None:
-            bundles = scenario.bundles().values()
-            builds = dict.fromkeys(build for bundle in bundles for build in bundle.builds)
-            built = build_and_push(list(builds), home, self._say)
-            jobs = [job for bundle in bundles for job in bundle.jobs]
-            push_host_images(jobs, [*built, *self._images], home, self._say)
-            if scenario.suite is not None:
-                push_suite_images(jobs, [*built, *self._images], home, self._say)
+        bundles = scenario.bundles().values()
+        builds = dict.fromkeys(build for bundle in bundles for build in bundle.builds)
+        built = build_and_push(list(builds), home, self._say)
+        jobs = [job for bundle in bundles for job in bundle.jobs] + scenario.load.job_documents()
+        push_host_images(jobs, [*built, *self._images], home, self._say)
+        if scenario.suite is not None:
+            push_suite_images(jobs, [*built, *self._images], home, self._say)
 
     def _run_live(
         self, scenario: Scenario, seed: int, connecting: Coroutine[Any, Any, live.Cluster], traces: Path

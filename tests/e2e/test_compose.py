@@ -32,8 +32,10 @@ from testbed.clusters.compose_cluster import (
 )
 from testbed.clusters.dev_cluster import COMMAND_S, EXAMPLES
 from testbed.polling import until
+from tests.support import images
 from tests.support.assertions import write_scenario
 from tests.support.captures import assert_captured
+from tests.support.emulation import FOREIGN
 from tests.support.experiments import GALLERY
 from tests.support.images import busybox, docker_archive, stock
 from tests.support.loop_devices import LoopDevice, mounted_loop_devices
@@ -236,6 +238,41 @@ def test_missing_image_is_pulled_once_by_the_host(cluster: ComposeCluster, host:
             assert "with Docker" not in host.run("chaos", "run", "chaos.toml").stderr
         finally:
             cluster.command("docker", "image", "rm", image, code=None)
+
+
+@pytest.mark.slow
+def test_host_pulls_with_its_login_by_digest_and_by_platform(
+    cluster: ComposeCluster, host: HostUser, tmp_path: Path
+) -> None:
+    layout = busybox(tmp_path / "image", {"/unique": os.urandom(16).hex()}, Cmd=["httpd", "-f"])
+    (native,) = json.loads((layout / "index.json").read_text())["manifests"]
+    manifests = [native, images.add_manifest(layout, [images.layer({"/x": ""})], FOREIGN, Cmd=["/x"])]
+    document = {"schemaVersion": 2, "mediaType": images.MEDIA_TYPE + "index.v1+json", "manifests": manifests}
+    index = images.add_blob(layout, "index.v1+json", json.dumps(document).encode())
+    config = host.directory.parent / "docker-config"
+    scenario = 'name = "private"\nduration = "1s"\nsystem = {files = ["compose.yaml"], timeout = "30s"}'
+    (host.directory / "chaos.toml").write_text(scenario)
+
+    def run(*arguments: str, **service: str) -> str:
+        services = {"private": {"stop_grace_period": "0s", **service}}
+        (host.directory / "compose.yaml").write_text(json.dumps({"services": services}))
+        return host.run(*arguments, DOCKER_CONFIG=str(config)).stderr
+
+    with images.Registry(tmp_path, private=True) as registry:
+        tag = registry.push(images.set_tag(layout, index), "private:1")
+        digest = f"{registry.address}/private@{index['digest']}"
+        try:
+            assert "Docker could not pull" in run("run", "compose.yaml", image=tag)
+            login = ["login", "--username", images.USER, "--password", images.PASSWORD, registry.address]
+            cluster.command("docker", "--config", str(config), *login)
+            cluster.command("chown", "-R", str(HostUser.UID), str(config))
+            run("chaos", "run", "chaos.toml", image=digest)
+            run("run", "compose.yaml", "--wait", image=tag)
+            run("run", "compose.yaml", image=tag, platform=f"linux/{FOREIGN}")
+            assert cluster.command("docker", "inspect", "--format={{.Architecture}}", tag).strip() == FOREIGN
+        finally:
+            cluster.cli("stop", "myproject/private", code=None)
+            cluster.command("docker", "image", "rm", tag, digest, code=None)
 
 
 @pytest.mark.slow

@@ -327,7 +327,7 @@ class _Mounts:
         if not is_secret:  # jobs are stored unencrypted, and the hash of a password can be reversed
             for value in values.values():
                 self._checksum.update(hashlib.sha256(value).digest())
-            self._job["annotations"] = {CHECKSUM: self._checksum.hexdigest()}
+            self._job.setdefault("annotations", {})[CHECKSUM] = self._checksum.hexdigest()
 
     def _declare(self, source: Json) -> str:
         """Return the name of the job's volume with this source, and add it if necessary."""

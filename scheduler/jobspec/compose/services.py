@@ -15,6 +15,7 @@ from scheduler.jobspec.manifest import Build, Fields, Json
 from scheduler.jobspec.resolve import DEFAULT_CPU_MILLICORES, DEFAULT_MEMORY_BYTES
 from scheduler.jobspec.storage import DEFAULT_CAPABILITIES
 from scheduler.model.containers.healthcheck import readiness_probe
+from scheduler.model.containers.images import ARCHITECTURE_ANNOTATION
 from scheduler.model.containers.task import GRACE_S_MAX, HealthcheckOptions, StopSignal, UlimitName, capability_name
 from scheduler.model.secrets import escape_references
 from scheduler.model.types import BACKOFF_LIMIT_MAX
@@ -83,7 +84,17 @@ def _image(project: Project, service: Service) -> Json:
         "image": built[0] if built else image,  # a build is pushed only under its main name
         "imagePullPolicy": _PULL_POLICIES.get(policy),
         "runtimeClassName": _RUNTIMES.get(runtime),
-        "nodeSelector": {"kubernetes.io/arch": wanted.replace("x86_64", "amd64")} if wanted else None,
+        **(_architecture(wanted.replace("x86_64", "amd64")) if wanted else {}),
+    }
+
+
+def _architecture(name: str) -> Json:
+    """As in Docker, ``platform`` chooses the image. A node of that architecture is preferred, and others emulate it."""
+    is_native = {"matchExpressions": [{"key": "kubernetes.io/arch", "operator": "In", "values": [name]}]}
+    preferences = [{"weight": 100, "preference": is_native}]
+    return {
+        "annotations": {ARCHITECTURE_ANNOTATION: name},
+        "affinity": {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": preferences}},
     }
 
 

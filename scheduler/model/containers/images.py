@@ -15,6 +15,8 @@ NODE_IMAGES_MAX = 50
 ImageNames = Annotated[tuple[Annotated[str, Meta(max_length=600)], ...], Meta(max_length=NODE_IMAGES_MAX)]
 PullState = Literal["active", "failing"]
 """An ``active`` pull is queued, downloading or unpacking. A ``failing`` one has broken off or stalled repeatedly."""
+ARCHITECTURE_ANNOTATION = "skerry/architecture"
+"""Chooses the architecture of a job's images, like Docker's ``--platform``."""
 
 _TAG = r"(?::(?P<tag>\w[\w.-]{0,127}))?"
 _COMPONENT = r"[a-z0-9]+(?:(?:[._]|__|-+)[a-z0-9]+)*"
@@ -39,6 +41,28 @@ class ImageReference(Struct, frozen=True):
         """Return the full name, such as ``docker.io/library/redis:7``."""
         prefix = f"{self.registry}/" if self.registry else LAYOUT
         return prefix + self.path + (f":{self.tag}" if self.tag else "") + (f"@{self.digest}" if self.digest else "")
+
+
+class ImageRequest(Struct, frozen=True):
+    """An image as a job asks for it. Without an `architecture`, each node prefers its own."""
+
+    image: Annotated[str, Meta(max_length=4096)]
+    policy: str | None = None
+    architecture: str = ""
+
+
+class ForeignImage(Struct, frozen=True):
+    """An image whose `architecture` a node emulates, or else the node's `refusal` with a `hint`."""
+
+    image: str
+    architecture: str = ""
+    refusal: str = ""
+    hint: str = ""
+
+
+def digest_alias(reference: ImageReference) -> ImageReference:
+    """Return the tag under which a cluster's registry keeps ``NAME@DIGEST``. ``docker save`` changes the digest."""
+    return ImageReference(reference.registry, reference.path, reference.digest.replace(":", "-"))
 
 
 def registry_name(host: str) -> str:

@@ -97,3 +97,23 @@ def test_stalled_download_ends_the_run_with_its_reason(tmp_path: Path) -> None:
     result = json.loads(ran.stdout)
     assert result["verdict"] == "unknown"
     assert "the download stalled at" in result["reasons"][0]
+
+
+@pytest.mark.slow
+def test_slow_image_of_an_apply_step_does_not_count_against_its_rollout(tmp_path: Path) -> None:
+    scenario = tmp_path / "db.toml"
+    scenario.write_text("""
+        name = "db"
+        duration = "1s"
+        cluster = {replicas = 1, agents = 2}
+        system = {files = ["old.json"], ready = "true"}
+        at = [{t = "0s", fault = "apply", file = "new.json"}]
+    """)
+    job = {"name": "db", "command": ["sleep", "600"], "terminationGracePeriodSeconds": 0, "minReadySeconds": 0}
+    job |= {"progressDeadlineSeconds": 12, "strategy": {"auto_rollback": True}}
+    (tmp_path / "old.json").write_text(json.dumps(job))
+    with isolated_network(), slow_image(busybox(tmp_path / "image"), 15) as image:
+        (tmp_path / "new.json").write_text(json.dumps(job | {"image": image}))
+        ran = CliCluster(tmp_path / "unused").run("chaos", "run", str(scenario), "--temporary", f"--out={tmp_path}/out")
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+    assert f"fetching {image}: " in ran.stderr

@@ -10,20 +10,24 @@ import stat
 import subprocess
 import tarfile
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 from agents.images import pull, store
 from agents.images.hook import ImageHook
+from agents.images.sharing import SharedDownload
 from agents.prestart.hooks import Launch, NodeFault, PrestartDelayed, PrestartFailed
 from cluster.config.settings import ImagesSection
 from scheduler.jobspec.resolve import resolve_object
 from scheduler.model.agent_protocol import Assignment
-from scheduler.model.containers.images import parse_image
+from scheduler.model.containers.images import ImageRequest, parse_image
 from scheduler.model.containers.task import Container
 from tests.support import images
+from tests.support.emulation import FOREIGN
 from tests.support.images import Entry, Registry, busybox
 from tests.support.slow_registry import slow_image
 
@@ -297,3 +301,48 @@ async def test_only_unused_images_are_evicted_oldest_first(tmp_path: Path, monke
         await restarted.collect(frozenset({("default/web.0", 0)}))
     assert [root.exists() for root in roots] == [True, False, False]
     assert list((tmp_path / "images/tmp").iterdir()) == []
+
+
+async def test_agents_of_one_machine_download_a_layer_once(registry: Registry, tmp_path: Path) -> None:
+    layer = images.layer({"/data": "shared"})
+    layout = tmp_path / "layout"
+    images.set_tag(layout, images.add_manifest(layout, [layer], images.ARCHITECTURE, Cmd=["x"]))
+    name, hooks = registry.push(layout, "shared:1"), []
+    for node in ("a1", "a2", "a3"):
+        (tmp_path / node).mkdir()
+        hooks.append(hook_in(tmp_path / node, shared_dir=str(tmp_path / "downloads")))
+    await asyncio.gather(start(hooks[0], name), start(hooks[1], name))
+    assert (root_of(await start(hooks[2], name)) / "data").read_text() == "shared"
+    digest = images.add_blob(layout, "layer", layer[0])["digest"]
+    assert registry.log.read_text().count(f'"GET /v2/shared/blobs/{digest}') == 1
+
+
+async def test_paused_agent_does_not_block_the_downloads_of_others(tmp_path: Path) -> None:
+    paused, other = (SharedDownload(str(tmp_path), "image") for _ in range(2))
+    with closing(paused), closing(other):
+        await paused.wait_for_turn(1)
+        await asyncio.wait_for(other.wait_for_turn(0.2), 10)
+
+
+async def test_requested_architecture_is_cached_apart(registry: Registry, tmp_path: Path, monkeypatch) -> None:
+    for module in ("pull", "hook"):
+        monkeypatch.setattr(f"agents.images.{module}.can_emulate", AsyncMock(return_value=True))
+    layout, native = tmp_path / "multi", images.ARCHITECTURE
+    manifests = [images.add_manifest(layout, [images.layer({"/cpu": cpu})], cpu) for cpu in (FOREIGN, native)]
+    document = {"schemaVersion": 2, "mediaType": images.MEDIA_TYPE + "index.v1+json", "manifests": manifests}
+    images.set_tag(layout, images.add_blob(layout, "index.v1+json", json.dumps(document).encode()))
+    hook = hook_in(tmp_path, layout_dirs=(str(tmp_path),))
+    for name in (registry.push(layout, "both:1"), f"oci:{layout}"):
+        for policy, architecture in (("IfNotPresent", FOREIGN), ("IfNotPresent", ""), ("Never", FOREIGN)):
+            image = await hook.prefetch(ImageRequest(name, policy, architecture), UID_BASE, print)
+            assert (hook.store.rootfs(image) / "cpu").read_text() == image.architecture == (architecture or native)
+    with pytest.raises(pull.WrongPlatform, match="but the job asks for"):
+        await hook.prefetch(ImageRequest(f"oci:{busybox(tmp_path / 'native')}", None, FOREIGN), UID_BASE, print)
+
+
+async def test_native_program_with_a_foreign_label_needs_no_emulator(tmp_path: Path) -> None:
+    layout, layer = tmp_path / "layout", images.layer({"/true": Path("/bin/true")})
+    images.set_tag(layout, images.add_manifest(layout, [layer], FOREIGN, Cmd=["/true"]))
+    hook = hook_in(tmp_path, layout_dirs=(str(tmp_path),))
+    await start(hook, f"oci:{layout}")
+    assert not hook.foreign

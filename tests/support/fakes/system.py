@@ -64,6 +64,9 @@ class Cluster:
     def is_healed(self):
         return any(self.attempts.values())
 
+    def foreign_images(self, namespace):
+        return []
+
     def trace_exit(self, **status):
         self.tracer.emit("run", do="exit", pid=1, allocation=IDS[0], exit=status)
 

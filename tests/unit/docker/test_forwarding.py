@@ -70,6 +70,9 @@ def test_interrupted_container_stays_paused_until_its_build_has_ended(tmp_path: 
         "build --file=sub/Dockerfile -- https://example.com/app.git",
         "image inspect --format={{.Id}} redis:7",
         "image save redis:7",
+        "image save --platform=linux/arm64 redis:7",
+        "image inspect --format={{.Architecture}} redis:7",
+        f"image pull --platform=linux/amd64 a.example/b@sha256:{'0' * 64}",
         "image pull registry.example:5000/team/my_app:7.0-RC1",
     ],
 )
@@ -94,6 +97,8 @@ def test_requests_of_skerry_are_forwarded(arguments: str, tmp_path: Path) -> Non
         "build -- HERE/..",
         "build -- HERE/deep/../..",
         "image pull",
+        "image pull --platform=linux/amd64;id a.example/b:1",
+        "image save --output=x redis",
         "image pull --all-tags a.example/b:1",
         "image pull a.example/b:1 --platform=x",
         "image pull -a/b:1",

@@ -25,6 +25,4 @@ async def test_each_container_of_the_allocation_is_probed(monkeypatch, hung, fai
     records = [SimpleNamespace(allocation=name, state=events.RUNNING, checks=checks) for name in NAMES]
     table = Mock()
     table.sandboxer().list = AsyncMock(return_value=records)
-    assert (
-        await endpoint.ChaosEndpoint("token", table, Mock(), Mock(), Mock(), Mock(), Mock())._probe("a/db.0") == failure
-    )
+    assert await endpoint.ChaosEndpoint("token", table, *[Mock()] * 6)._probe("a/db.0") == failure

@@ -71,7 +71,7 @@ def test_defaults_are_those_of_docker() -> None:
         ({"group_add": ["mail", 7]}, {"securityContext": {"supplementalGroups": [7], "group_add": ["mail"]}}),
         ({"deploy": {"replicas": 0}}, {"replicas": 0}),
         ({"stop_grace_period": "1m0.5s"}, {"terminationGracePeriodSeconds": 61}),
-        ({"platform": "linux/arm64/v8"}, {"nodeSelector": {"kubernetes.io/arch": "arm64"}}),
+        ({"platform": "linux/arm64/v8"}, {"annotations": {"skerry/architecture": "arm64"}, "nodeSelector": None}),
         ({"healthcheck": CHECK | {"disable": True}}, {"readinessProbe": None}),
         ({}, {"image_healthcheck": {}}),
         ({"healthcheck": {"interval": "2s"}}, {"image_healthcheck": {"interval_seconds": 2}}),
