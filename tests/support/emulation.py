@@ -6,6 +6,7 @@ The packages are only unpacked, because installing QEMU would register it for th
 from __future__ import annotations
 
 import fcntl
+import os
 import signal
 import subprocess
 import tempfile
@@ -20,7 +21,7 @@ ip link set lo up
 mount -t binfmt_misc none /proc/sys/fs/binfmt_misc
 [ -z "$0" ] || printf %s "$0" >/proc/sys/fs/binfmt_misc/register
 mount -t tmpfs none /proc/sys/fs/binfmt_misc  # a container cannot see it either
-exec "$@"
+"$@" || exit  # the shell stays, to reap orphans
 """
 
 
@@ -49,13 +50,16 @@ def run_with_emulator(*command: str, flags: str | None = "PF") -> subprocess.Com
         rule = f"{pattern}:{qemu}{interpreter}:{flags}"
     # Only a program that starts after the IDs are mapped has capabilities.
     unshare = ["unshare", "--user", "--mount", "--net", "sh", "-ec", 'echo; read mapped; exec "$@"', "sh"]
+    # The sandboxer returns to its own namespaces, so the new user namespace must own them.
+    unshare += ["unshare", "--pid", "--fork", "--mount-proc", "--ipc", "--uts", "sh", "-ec", _SETUP, rule]
     pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
-    with subprocess.Popen([*unshare, "sh", "-ec", _SETUP, rule, *command], text=True, **pipes) as process:
+    with subprocess.Popen([*unshare, *command], text=True, process_group=0, **pipes) as process:
         try:
             process.stdout.readline()
             for name in ("uid_map", "gid_map"):
                 Path(f"/proc/{process.pid}/{name}").write_text(f"0 0 {2**32 - 1}")
             stdout, stderr = process.communicate("\n", timeout=240)
         finally:
-            process.send_signal(signal.SIGINT)
+            if process.poll() is None:
+                os.killpg(process.pid, signal.SIGINT)
     return subprocess.CompletedProcess(command, process.returncode, stdout, stderr)
