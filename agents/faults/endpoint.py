@@ -167,6 +167,9 @@ class ChaosEndpoint:
             case "POST" if request.path == "/v1/images":
                 image = await _read_body(request, ImageRequest, "image")
                 return await self._prefetcher.poll(image, self._table.sandboxer().hello.uid_base)
+            case "GET" if fault_path:
+                sync = await self._syncs.held_sync(fault_path[1])
+                return [sync] if sync else []
             case "PUT" if fault_path:
                 return await self._put(fault_path[1], await _read_body(request, LeasedFault, "fault"))
             case "POST" if fault_path:

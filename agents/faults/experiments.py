@@ -173,7 +173,8 @@ class Experiments:
                 raise FaultFailed(f"the node has {EXPERIMENTS_MAX} experiments", hint="remove their jobs and volumes")
             if settings.sync_jobs and (reason := sync_gate.why_unavailable()):
                 raise FaultFailed(
-                    f"slow-disk, hung-disk and failing-disk are not available: {reason}", hint="use another machine"
+                    f"sync triggers, slow-disk, hung-disk and failing-disk are not available: {reason}",
+                    hint="use another machine",
                 )
             self._root.mkdir(mode=0o700, exist_ok=True)
             if settings.loop_bytes and (reason := why_unavailable(self._root)):

@@ -70,6 +70,7 @@ class ProcessFault(Struct, frozen=True):
         kind: What happens to their processes. Only ``disk`` lets them run and start.
         effect: With `action`, what happens to their disks.
         seed: Chooses the bit to flip.
+        holds_from_sync: See `Rule.holds_from`.
     """
 
     kind: Literal["kill", "restart", "pause", "disk"]
@@ -77,6 +78,7 @@ class ProcessFault(Struct, frozen=True):
     effect: NodeEffect = NodeEffect()
     action: NodeAction = NodeAction()
     seed: int = 0
+    holds_from_sync: int = 0
 
     @classmethod
     def of(cls, allocations: Sequence[str], effect: NodeEffect, action: NodeAction, seed: int = 0) -> ProcessFault:

@@ -46,6 +46,7 @@ ISOLATE_PRIMARY = {"fault": "isolate", "target": "job:store/0"}
 ISOLATE_BACKUP = {"fault": "isolate", "target": "job:store/2"}
 KILL_PRIMARY = {"fault": "kill", "target": "job:store/0"}
 KILL_BACKUP = {"fault": "kill", "target": "job:store/2"}
+KILL_AT_SYNC = KILL_PRIMARY | {"on": "sync", "count": 3, "for": "500ms"}
 KILL_ALL = {"fault": "kill", "target": "job:store"}
 POWER_ALL = {"fault": "power", "target": "job:store"}
 WIPE_BACKUP = {"fault": "wipe", "target": "job:store/2"}
@@ -156,6 +157,8 @@ _TABLE = (
     Variant("transactions", "pass", transactions.Transactions, "list-append", KILL_PRIMARY, clients=STRICT),
     Variant("counter", "pass", services.Counter, "custom", KILL_PRIMARY, clients=COUNTER, expect=COUNTER_CHECK),
     Variant("unsynced-journal", "fail", safety.UnsyncedJournal, "set", POWER_ALL),
+    Variant("between-two-syncs", "fail", safety.ReplaysUncounted, "log", KILL_AT_SYNC),
+    Variant("two-syncs", "pass", safety.CountedJournal, "log", KILL_AT_SYNC),
     Variant("only-primary-syncs", "pass", quirks.OnlyPrimarySyncs, "log", POWER_ALL),
     Variant("lost-update", "fail", transactions.NoConflictCheck, "list-append", KILL_BACKUP, clients=SNAPSHOTS),
     Variant("plain", "pass", Store, "register", ISOLATE_PRIMARY, clients=MANY_KEYS, note="The unchanged store."),

@@ -14,6 +14,7 @@ from msgspec import Struct, ValidationError
 from agents.capture.protocol import CaptureBatch, CaptureRequest
 from agents.faults.assertions.records import AssertionReport
 from agents.faults.protocol import CrashReport, DiskProof, Experiment, ExperimentReport, PrefetchReport, ProcessFault
+from agents.faults.syncs.protocol import HeldSync
 from chaos.backends.link_matrix import LinkMatrix
 from chaos.backends.simulator import Simulator
 from chaos.errors import ResponseInvalid
@@ -368,6 +369,10 @@ class Workloads(Protocol):
 
     def foreign_images(self, namespace: str) -> list[ForeignImage]:
         """Return the images that nodes have emulated or refused, as of the last call of `allocations`."""
+        ...
+
+    async def held_syncs(self, fault: str) -> list[HeldSync]:
+        """Return the syncs that have reached a fault's `holds_from_sync` on the nodes that respond, oldest first."""
         ...
 
     async def begin_experiment(self, node: str, namespace: str, experiment: Experiment) -> None:

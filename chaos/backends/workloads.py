@@ -26,6 +26,7 @@ from agents.capture.protocol import CaptureBatch, CaptureRequest
 from agents.errors import FaultHealed
 from agents.faults import protocol as wire
 from agents.faults.assertions.records import AssertionReport
+from agents.faults.syncs.protocol import HeldSync
 from chaos.backends.leases import LeaseHolder
 from chaos.backends.protocols import (
     AgentEndpoint,
@@ -301,6 +302,18 @@ class AgentWorkloads:
         """See `Workloads.foreign_images`."""
         reports = (agent.report for agent in self._agents.values())
         return [image for report in reports for owner, image in report.foreign_images if owner == namespace]
+
+    async def held_syncs(self, fault: str) -> list[HeldSync]:
+        """See `Workloads.held_syncs`."""
+        held = self._held[fault]
+        syncs: list[HeldSync] = []
+
+        async def read(node: str) -> None:
+            with contextlib.suppress(ChaosError):
+                syncs.extend(await self._agents[node].request("GET", held.path, list[HeldSync]))
+
+        await asyncio.gather(*map(read, sorted(held.involved)))
+        return sorted(syncs, key=lambda sync: sync.at_s)
 
     async def begin_experiment(self, node: str, namespace: str, experiment: wire.Experiment) -> None:
         """See `Workloads.begin_experiment`."""

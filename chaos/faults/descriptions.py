@@ -101,9 +101,17 @@ def _machine_fault(trace: Trace, interval: FaultInterval) -> DescribedFault:
         offset=f"{duration(abs(offset_ms))} {'back' if offset_ms < 0 else 'ahead'}",
         drift=f"{abs(drift_ppm) / 10_000:.3g}% {'slow' if drift_ppm < 0 else 'fast'}",
     )
+    text += _after_trigger(interval.fault)
     if interval.heal is not None and interval.heal.text("disks"):
         text += f": {interval.heal.text('disks')}"
     return DescribedFault(text, _fault_name(trace, interval), (interval,))
+
+
+def _after_trigger(fault: Event) -> str:
+    if not fault.has("trigger"):
+        return ""
+    delay_ms = max(0, round(1000 * (fault.t - fault.typed("trigger_at", float))))
+    return f" {duration(delay_ms)} after {fault.text('trigger')}"
 
 
 def _network_fault(trace: Trace, burst: list[FaultInterval]) -> DescribedFault:
@@ -127,7 +135,9 @@ def _network_fault(trace: Trace, burst: list[FaultInterval]) -> DescribedFault:
         told.append(f"Between workloads: {describe(set(first.workload_links))}")
     agents = {event.text("node") for event in trace.kind("node")}
     on_agents = any(not agents.isdisjoint(pair) for pair in links)
-    return DescribedFault(text=". ".join(told), name=name, intervals=tuple(burst), on_agents=on_agents)
+    return DescribedFault(
+        text=". ".join(told) + _after_trigger(first.fault), name=name, intervals=tuple(burst), on_agents=on_agents
+    )
 
 
 def _describe_links(fault: FaultInterval, links: Collection[Pair], leader: str) -> str:

@@ -13,7 +13,7 @@ import asyncio
 import contextlib
 import math
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial, reduce
 from itertools import count, groupby, product
@@ -40,7 +40,7 @@ from chaos.faults.registry import FAULTS
 from chaos.faults.resolution import ResolvedFault, check_resolvable, resolve_together, uses_leader
 from chaos.faults.selectors import Member, Roles, job_selectors
 from chaos.faults.steps import ScheduledFault, check_fault, check_steps_supported
-from chaos.faults.triggers import TRIGGERS, wait_for_trigger
+from chaos.faults.triggers import LOG, SYNC, TRIGGERS, Firing, wait_for_trigger
 from chaos.trace.members import job_of
 from cluster.errors import SkerryError
 from cluster.faults.effects import LinkTraffic, NodeAction, NodeEffect
@@ -58,6 +58,18 @@ class RoleSource(Protocol):
 
     async def known_roles(self, *, refresh_leader: bool) -> Roles:
         """Return the roles without waiting for nodes that a fault has cut off."""
+
+
+class MemberTriggers(Protocol):
+    """Watches the log lines and syncs of a system."""
+
+    def waiting(
+        self, fault: ScheduledFault, engine: Engine, armed: asyncio.Event
+    ) -> contextlib.AbstractAsyncContextManager[Firing | None]:
+        """Begin to watch, set `armed`, and wait for the trigger. Inject the fault within the context.
+
+        Problems are added to `engine.untriggered`.
+        """
 
 
 @dataclass
@@ -95,12 +107,14 @@ class Engine:
         members: Resolves ``job:`` selectors. The default knows no roles.
         keep_majority: Skip the faults that would leave no majority connected.
         system: The system under test, which an `apply` needs.
+        triggers: Watches that system.
         report: Called with a line about each command that has ended. `run` replaces it.
 
     Attributes:
         proofs: What each fault did to workloads, by the fault's ID.
         delay_s: How long the schedule has stood still while faults waited to begin.
-        untriggered: A description of each fault whose trigger never fired.
+        untriggered: A description of each fault whose trigger never fired, or that missed its sync.
+        firings: The event that started each fault with a trigger, by the fault's ID.
     """
 
     def __init__(
@@ -113,11 +127,14 @@ class Engine:
         *,
         keep_majority: bool = False,
         system: SystemChanges | None = None,
+        triggers: MemberTriggers | None = None,
         report: Callable[[str], None] = lambda _: None,
     ) -> None:
         self.proofs: dict[str, Proof] = {}
         self.delay_s = 0.0
         self.untriggered: list[str] = []
+        self.firings: dict[str, Firing] = {}
+        self._triggers = triggers
         self.first_leader: str | None = None
         """The leader at the first injection, if that selected replicas by role."""
         self.injections = 0
@@ -245,6 +262,7 @@ class Engine:
             engine=self,
             backend=self._backend,
             members=self._members,
+            triggers=self._triggers,
             run_id=self._run,
             keep_majority=self._keep_majority,
             schedule=schedule,
@@ -613,6 +631,8 @@ class Engine:
             "exits": fault.exits,
             "removes": fault.removes,
         }
+        if firing := self.firings.get(fault.id):
+            fields |= {"trigger": firing.clause, "trigger_at": firing.at_s}
         given = {name: value for name, value in msgspec.to_builtins(fields).items() if value}
         for target in _traced_targets(fault):
             self._emit("fault", active, target, given)
@@ -653,6 +673,7 @@ class _ScheduleRunner:
     engine: Engine
     backend: Backend
     members: MemberWatcher | None
+    triggers: MemberTriggers | None
     run_id: str
     keep_majority: bool
     schedule: Sequence[ScheduledFault]
@@ -663,6 +684,7 @@ class _ScheduleRunner:
         self._origin_s = _now_s()
         self._begun = {at_s: asyncio.Event() for at_s in _by_start(self.schedule)}
         """For each start time, an event that is set once its faults have been injected."""
+        self._armed = {fault.id: asyncio.Event() for fault in self.schedule if fault.step.on in (LOG, SYNC)}
 
     async def run(self) -> None:
         timed = [self._run_timed(at_s, faults) for at_s, faults in _by_start(self.schedule).items()]
@@ -678,6 +700,10 @@ class _ScheduleRunner:
         """Inject the faults that start at `at_s`, and heal each at its end."""
         await self._wait_until(at_s)
         await asyncio.sleep(0)  # let the heals that are due at the same time begin first
+        # A step may provoke the log line or sync that another step with the same `t` waits for.
+        for other in self.schedule:
+            if other.id in self._armed and other.start_s == at_s:
+                await self._armed[other.id].wait()
         started = await self._start(faults, on_begin=lambda: self._postpone_if_late(at_s, tolerance_s=LATE_S))
         # The injection itself may have used up much of a short fault's duration.
         shortest_s = min(fault.end_s for fault in faults) - at_s
@@ -687,20 +713,35 @@ class _ScheduleRunner:
 
     async def _run_triggered(self, fault: ScheduledFault, trigger: str) -> None:
         """Inject a fault when its trigger fires, and heal it after its duration."""
-        assert self.backend.events is not None, "every backend that runs scenarios has a trace"
         await asyncio.sleep(self._origin_s + fault.start_s - _now_s())
-        subject = await wait_for_trigger(self.backend.events, TRIGGERS[trigger], self.run_id, fault.wait_s)
-        if subject is None:
-            period = f"between {fault.start_s:g} s and {fault.start_s + fault.wait_s:g} s"
-            self.engine.untriggered.append(f"{fault.step.fault} never began: there was no {trigger} {period}")
-            return
-        self.announce(f"trigger {trigger}: {subject}")
-        at_s = _now_s() - self._origin_s
         duration_s = fault.end_s - fault.start_s
-        aimed = ScheduledFault(fault.id, fault.step.aimed_at(subject), start_s=at_s, end_s=at_s + duration_s)
-        if await self._start([aimed], on_begin=lambda: None):
+        async with self._waiting(fault, trigger) as firing:
+            if firing is None:
+                return
+            self.engine.firings[fault.id] = firing
+            self.announce(f"trigger {trigger}: {firing.clause or firing.subject}")
+            at_s = _now_s() - self._origin_s
+            step = replace(fault.step, target=firing.target or fault.step.target).aimed_at(firing.subject)
+            aimed = ScheduledFault(fault.id, step, start_s=at_s, end_s=at_s + duration_s)
+            started = await self._start([aimed], on_begin=lambda: None)
+        if started:
             await asyncio.sleep(self.engine.proofs[fault.id].began_s + duration_s - _now_s())
             await self._end(aimed)
+
+    @contextlib.asynccontextmanager
+    async def _waiting(self, fault: ScheduledFault, trigger: str) -> AsyncIterator[Firing | None]:
+        """Like `MemberTriggers.waiting`, for any trigger."""
+        if fault.id in self._armed:
+            assert self.triggers is not None, "a scenario with this trigger has a system"
+            async with self.triggers.waiting(fault, self.engine, self._armed[fault.id]) as firing:
+                self._armed[fault.id].set()  # the wait may have timed out first
+                yield firing
+            return
+        assert self.backend.events is not None, "every backend that runs scenarios has a trace"
+        subject = await wait_for_trigger(self.backend.events, TRIGGERS[trigger], self.run_id, fault.wait_s)
+        if subject is None:
+            self.engine.untriggered.append(fault.never_began(f"there was no {trigger}"))
+        yield None if subject is None else Firing(subject)
 
     async def _wait_until(self, at_s: float) -> None:
         """Wait for a time in the schedule, plus the delay that earlier faults have caused."""

@@ -108,7 +108,7 @@ class Scope(Struct, frozen=True, kw_only=True):
         fault = FAULTS[kind]
         if fault.group == "admin":
             return self._draw_declared(rng, kind)
-        families = self._families_for(kind)
+        families = self.families_for(kind)
         if not families:
             return None
         agents = tuple(agent for family in self.families if family.kind == "agent" for agent in family.targets)
@@ -130,7 +130,7 @@ class Scope(Struct, frozen=True, kw_only=True):
                 return step
         return None
 
-    def _families_for(self, kind: str) -> list[Family]:
+    def families_for(self, kind: str) -> list[Family]:
         """Return the families from which a fault's target may be drawn."""
         fault = FAULTS[kind]
         # A fault that chooses its own targets could hit members that the user excluded, or too many of them.

@@ -14,8 +14,11 @@ from chaos.faults.base import Fault
 from chaos.faults.clock import ONLY_SKERRY, ONLY_SKERRY_HINT
 from chaos.faults.parameters import PARAMETERS, Duration, parse_seconds
 from chaos.faults.registry import FAULTS, check_supported, find_fault
-from chaos.faults.selectors import check_selector, job_selectors, map_terms, terms_of
-from chaos.faults.triggers import SUBJECT, TRIGGERS
+from chaos.faults.selectors import check_selector, job_selectors, map_terms, parts_of, terms_of
+from chaos.faults.triggers import COUNT_MAX, LOG, SUBJECT, SYNC, TRIGGERS
+
+SYNC_FAULTS = ("kill", "power")
+"""The faults that can start at a sync."""
 
 Id = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9-]{0,31}$(?!\n)")]
 
@@ -39,6 +42,12 @@ class Step(
     """A trigger. The fault starts at the first such event after `t`."""
     within: Duration | None = None
     """How long after `t` that event may come. By default, as long as the fault still fits into the scenario."""
+    of: str | None = None
+    """The members whose log or syncs are watched, chosen at `t`. By default all, or the `target` of a ``sync``."""
+    pattern: Annotated[str, Meta(max_length=200)] | None = None
+    """A text that the log line must contain. ``*`` stands for any text."""
+    count: Annotated[int, Meta(ge=1, le=COUNT_MAX)] | None = None
+    """The fault starts at a member's Nth sync or matching line after `t`. By default, at the first."""
     groups: tuple[str, ...] = ()
     bridge: str | None = None
     from_: str | None = None
@@ -104,9 +113,17 @@ class Step(
         """Whether the step uses the selector ``trigger``."""
         return self.aimed_at("") != self.aimed_at(SUBJECT)
 
+    @property
+    def watched(self) -> str:
+        """The selector of the members whose log or syncs the trigger watches."""
+        if self.on == SYNC and self.target and not self.names_subject:
+            return self.target
+        return self.of or "job:*"
+
     def map_selectors(self, change: Callable[[str], str]) -> Step:
         """Return the step with `change` applied to each of its selectors."""
-        selectors = {name: getattr(self, name) for name in ("bridge", "from_", "to", "target", "exits", "removes")}
+        names = ("bridge", "from_", "to", "target", "exits", "removes", "of")
+        selectors = {name: getattr(self, name) for name in names}
         changed = {name: change(selector) for name, selector in selectors.items() if selector}
         return replace(self, groups=tuple(map(change, self.groups)), **changed)
 
@@ -116,7 +133,7 @@ class Step(
         def aim(selector: str) -> str:
             return map_terms(selector, lambda term: subject if term == SUBJECT else term)
 
-        return replace(self.map_selectors(aim), on=None, within=None)
+        return replace(self.map_selectors(aim), on=None, within=None, of=None, pattern=None, count=None)
 
     @property
     def workloads_only(self) -> bool:
@@ -157,6 +174,10 @@ class ScheduledFault(Struct, frozen=True):
         """Schedule a step by its own ``t`` and ``for``."""
         return cls(id, step, step.at_ms / 1000, (step.at_ms + step.for_ms) / 1000)
 
+    def never_began(self, why: str) -> str:
+        """Say that the fault's trigger did not fire."""
+        return f"{self.step.fault} never began: {why} between {self.start_s:g} s and {self.start_s + self.wait_s:g} s"
+
 
 def _check_trigger(step: Step, where: str) -> None:
     if step.on is None:
@@ -166,6 +187,31 @@ def _check_trigger(step: Step, where: str) -> None:
         raise ScenarioInvalid(f"{where}: there is no trigger {step.on!r}", hint=f"valid options: {', '.join(TRIGGERS)}")
     elif step.for_ is None and not step.definition.ends_by_itself:
         raise ScenarioInvalid(f"{where}: a fault with a trigger needs a duration", hint='set for = "5s"')
+
+
+def _check_member_trigger(step: Step, where: str) -> None:
+    if step.on != LOG and step.pattern is not None:
+        raise ScenarioInvalid(f"{where}: only the trigger {LOG} takes a pattern", hint=f'set on = "{LOG}"')
+    if step.on not in (LOG, SYNC):
+        if step.of is not None or step.count is not None:
+            hint = f'set on = "{LOG}" or on = "{SYNC}"'
+            raise ScenarioInvalid(f"{where}: `of` and `count` need a trigger on log lines or syncs", hint=hint)
+        return
+    check_selector(step.watched, where)
+    for term in terms_of(step.watched):
+        if not job_selectors([term]):
+            hint = "select members of the [system], as in job:NAME/0 or role:leader"
+            raise ScenarioInvalid(f"{where}: the trigger {step.on} cannot watch {term}", hint=hint)
+    if step.on == LOG:
+        if not step.pattern or "\n" in step.pattern:
+            hint = 'set pattern = "saving * to disk", where * stands for any text'
+            raise ScenarioInvalid(f"{where}: the trigger {LOG} needs a pattern of one line", hint=hint)
+    elif step.fault not in SYNC_FAULTS:
+        hint = f"use {' or '.join(SYNC_FAULTS)}"
+        raise ScenarioInvalid(f"{where}: {step.fault} cannot start at a sync", hint=hint)
+    elif (step.of or step.names_subject) and SUBJECT not in parts_of(step.target or ""):
+        hint = f'set target = "{SUBJECT}"'
+        raise ScenarioInvalid(f"{where}: a fault at a sync must hit the member that called it", hint=hint)
 
 
 def check_fault(step: Step, where: str) -> None:
@@ -186,6 +232,7 @@ def check_fault(step: Step, where: str) -> None:
     if step.files and not step.workloads_only:
         raise ScenarioInvalid(f"{where}: files needs a target of allocations", hint="on a replica, the log is hit")
     _check_trigger(step, where)
+    _check_member_trigger(step, where)
     for selector in step.selectors:
         check_selector(selector, where)
     if step.is_admin:

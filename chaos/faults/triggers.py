@@ -3,6 +3,8 @@
 Triggers read the trace, and not the API. The trace has events that no endpoint reports, such as a vote or a snapshot,
 and every backend writes it. In the simulator a fault starts within a millisecond of its event. Real processes flush
 their trace periodically, so a live fault starts about 0.1 s later.
+
+The log lines and syncs of a system are not in the trace while it runs. `chaos.system.triggers` watches those.
 """
 
 from __future__ import annotations
@@ -21,6 +23,31 @@ from chaos.trace.raft_state import SNAPSHOT_WRITE
 
 SUBJECT: Final = "trigger"
 """The selector for the replica, agent or allocation that the event concerns."""
+LOG: Final = "log"
+SYNC: Final = "sync"
+COUNT_MAX: Final = 1_000_000_000
+
+
+class Firing(Struct, frozen=True):
+    """The event that starts a fault.
+
+    Attributes:
+        subject: The selector that replaces ``trigger``.
+        clause: What a member did, such as ``db.0 logged "compacting"``.
+        at_s: When it did so, in Unix seconds.
+        target: Replaces the step's target, if that was chosen before the wait.
+    """
+
+    subject: str
+    clause: str = ""
+    at_s: float = 0.0
+    target: str = ""
+
+
+def selector_of(allocation: str) -> str:
+    """Return the selector of the allocation with this ID."""
+    job, _, index = allocation.rpartition(".")
+    return f"job:{job.replace('/', ':')}/{index}"
 
 
 class Trigger(Struct, frozen=True):
@@ -29,15 +56,15 @@ class Trigger(Struct, frozen=True):
     Attributes:
         description: When it happens.
         subject: What the selector ``trigger`` selects.
-        kind: The kind of its trace event.
+        kind: The kind of its trace event, if it has one.
         matches: Whether a trace event of that kind is this event.
     """
 
     name: str
     description: str
     subject: MemberKind
-    kind: str
-    matches: Callable[[Event], bool]
+    kind: str = ""
+    matches: Callable[[Event], bool] = bool
 
     @property
     def example_subject(self) -> str:
@@ -47,8 +74,7 @@ class Trigger(Struct, frozen=True):
     def subject_of(self, event: Event) -> str:
         """Return the selector of the member that a matching event concerns."""
         if self.subject == "allocation":
-            job, _, index = event.text("allocation").rpartition(".")
-            return f"job:{job.replace('/', ':')}/{index}"
+            return selector_of(event.text("allocation"))
         return f"replica:{event.n}" if self.subject == "replica" else f"agent:{event.text('node')}"
 
 
@@ -89,6 +115,13 @@ _TRIGGERS: Final = (
         "allocation",
         "member",
         lambda event: bool(event.sequence("gained")),
+    ),
+    Trigger(LOG, "An allocation of the `[system]` logs a line that contains `pattern`.", "allocation"),
+    Trigger(
+        SYNC,
+        "An allocation of the `[system]` calls `fsync`, `fdatasync`, `syncfs` or `sync`, or a synchronous `msync`, "
+        "`sync_file_range` or `pwritev2`. Writes with `O_DSYNC` and asynchronous I/O do not count.",
+        "allocation",
     ),
 )
 TRIGGERS: Final = {trigger.name: trigger for trigger in _TRIGGERS}

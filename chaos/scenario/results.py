@@ -68,6 +68,7 @@ class RunResult(Struct, frozen=True):
         has_system: Whether the run tested a ``[system]``, which Skerry hosted.
         interrupted: Whether a signal or a closed output cut the run short. Such a run never passes.
         slowest_member: The member whose first write after the last heal gave ``client_recovery_ms``.
+        syncs: With ``system.count_syncs``, the number of syncs of each member that made any.
     """
 
     scenario: str
@@ -99,6 +100,7 @@ class RunResult(Struct, frozen=True):
     has_system: bool = False
     interrupted: bool = False
     slowest_member: str = ""
+    syncs: dict[str, int] = field(default_factory=dict)
 
     def is_shown_apart(self, claim: Claim) -> bool:
         """Return whether `history` or `invariants` has the claim's evidence in a richer form."""

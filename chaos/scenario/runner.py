@@ -119,7 +119,14 @@ class Run:
         self._status = StatusReader(backend.api)
         members, changes = (self.system.members, self.system.changes) if self.system else (None, None)
         self._engine = Engine(
-            backend, self._status, rng, id, members, keep_majority=scenario.keep_majority, system=changes
+            backend,
+            self._status,
+            rng,
+            id,
+            members,
+            keep_majority=scenario.keep_majority,
+            system=changes,
+            triggers=self.system.triggers if self.system else None,
         )
         if self.system is not None and self.system.suite is not None:
             self.system.suite.runner.stop_faults = self._engine.stop_faults
@@ -550,6 +557,7 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
         interrupted=run.is_interrupted,
         injected=run.injected,
         test_commands=run.system.suite.coverage() if run.system and run.system.suite else {},
+        syncs=run.system.triggers.syncs if run.system else {},
         notes=tuple(dict.fromkeys([*run.notes, *idle_by_design])),
         differences=run.system.differences if run.system else (),
     ).with_claims(claims)

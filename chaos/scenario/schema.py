@@ -29,7 +29,7 @@ from chaos.faults.parameters import parse_seconds as parse_seconds
 from chaos.faults.registry import FAULTS
 from chaos.faults.selectors import check_role, check_selector, in_namespace, job_selectors, terms_of
 from chaos.faults.steps import Id, ScheduledFault, Step, check_fault, check_steps_supported
-from chaos.faults.triggers import TRIGGERS
+from chaos.faults.triggers import LOG, SYNC, TRIGGERS
 from chaos.history.check import MODELS
 from chaos.params import Parameter, Value, apply_params, read_params, secrets_of, with_secrets
 from chaos.redaction import hiding
@@ -575,6 +575,7 @@ def _check_system_selectors(scenario: Scenario, jobs: list[str], roles: list[str
     for role in roles:
         check_role(role, f"{source}: system.roles")
     selectors = [selector for step in scenario.at for selector in step.selectors]
+    selectors += [step.of for step in scenario.at if step.of]
     if scenario.clients is not None:
         per = scenario.clients.per
         if len(job_selectors([per])) != len(terms_of(per)):
@@ -747,7 +748,7 @@ def fault_schedule(scenario: Scenario, source: str = "scenario") -> list[Schedul
 
 def _apply_heal(step: Step, at_s: float, faults: Mapping[str, _FaultTimes], where: str) -> None:
     """End the fault that a heal step names, or with ``*`` all that have begun. A heal never extends a fault."""
-    if step.on is not None or step.within is not None:
+    if any(value is not None for value in (step.on, step.within, step.of, step.pattern, step.count)):
         raise ScenarioInvalid(f"{where}: a heal step cannot have a trigger", hint="give the fault a `for` instead")
     begun = [id for id, fault in faults.items() if fault.start_s < at_s]
     healed = begun if step.heal == "*" else [step.heal or ""]
@@ -783,7 +784,11 @@ def _wait_s(step: Step, spare_s: float, where: str) -> float:
 
 
 def _check_fits_scenario(step: Step, scenario: Scenario, where: str) -> None:
-    if step.on and TRIGGERS[step.on].subject == "allocation" and not (scenario.system and scenario.system.roles):
+    if step.on in (LOG, SYNC):
+        if scenario.system is None:
+            hint = "it watches your own software on a live cluster, and not Skerry's replicas or agents"
+            raise ScenarioInvalid(f"{where}: the trigger {step.on} needs a [system]", hint=hint)
+    elif step.on and TRIGGERS[step.on].subject == "allocation" and not (scenario.system and scenario.system.roles):
         raise ScenarioInvalid(f"{where}: the trigger {step.on} needs roles", hint="set roles.NAME in [system]")
     if scenario.system is not None and FAULTS[step.fault or ""].group == "clock":
         message = f"{where}: fault {step.fault} cannot test a [system]: {ONLY_SKERRY}"

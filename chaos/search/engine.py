@@ -15,10 +15,11 @@ from typing import Final
 from chaos.errors import SearchStopped
 from chaos.faults.schedules import Schedule
 from chaos.faults.steps import Step
+from chaos.faults.triggers import SYNC
 from chaos.scenario.schema import EVENTUALLY
 from chaos.search.results import Finding, SearchState, Trial, describe_step
 from chaos.search.shrink import shrink
-from chaos.search.simplify import fewer_targets, shorter
+from chaos.search.simplify import earlier_sync, fewer_targets, shorter
 from chaos.search.space import Space
 
 SIMULATED_CANDIDATES_MAX: Final = 80
@@ -84,6 +85,7 @@ class Search:
         trial = self._run((), self._options.seed)
         if trial.failed:
             self.state.finding = _finding(trial)
+        self._space.sync_points.learn(trial.syncs)
         self._say(f"without faults: {_verdict(trial)}")
         return not trial.failed
 
@@ -100,6 +102,11 @@ class Search:
                 state.finding = _finding(trial)
             omitted = len(trial.schedule) - len(trial.injected)
             kinds = ", ".join([*trial.injected, *([f"{omitted} not injected"] if omitted else [])])
+            for step in trial.schedule:
+                if step.on == SYNC:
+                    kinds += f" at sync {step.count} of {step.target}"
+                    if omitted:
+                        self._space.sync_points.missed(step)
             self._say(f"trial {state.trials}/{self._options.trials} ({kinds}): {_verdict(trial)}")
         return state.finding
 
@@ -161,6 +168,7 @@ class Search:
             before = finding.trial.schedule
             shrink(before, lambda schedule: self._accept(finding, schedule))
             self._simplify_steps(finding, fewer_targets)
+            self._simplify_steps(finding, earlier_sync)
             # A live failure needs a margin. The shortest fault that fails once would rarely fail again.
             self._simplify_steps(finding, lambda step: shorter(step, fine=not self._is_live))
 

@@ -68,6 +68,7 @@ class Trial(Struct, frozen=True, kw_only=True):
         taints_cluster: It violated an invariant on a cluster that later runs share, whose state may be damaged.
         unhealed: Describes a fault that may still be in place.
         reached: `Claim.is_reached` by name. A claim that was not reached does not count in `verdict`.
+        syncs: See `RunResult.syncs`. Only the run without faults counts them.
     """
 
     number: int
@@ -82,6 +83,7 @@ class Trial(Struct, frozen=True, kw_only=True):
     taints_cluster: bool = False
     unhealed: str = ""
     reached: dict[str, bool] = {}
+    syncs: dict[str, int] = {}
 
     @property
     def is_result(self) -> bool:
@@ -161,7 +163,8 @@ def describe_step(step: Step) -> str:
     values = {name: " | ".join(value) if isinstance(value, tuple) else value for name, value in step.parameters.items()}
     values |= {name: repr(shorten(str(values[name]))) for name in ("run", "undo") if name in values}
     duration = f" for {step.for_}" if step.for_ else ""
-    return " ".join([f"at {step.t}{duration}: {step.fault}", *(f"{name}={value}" for name, value in values.items())])
+    start = f"{step.on} {step.count or 1} after {step.t}" if step.on else step.t
+    return " ".join([f"at {start}{duration}: {step.fault}", *(f"{name}={value}" for name, value in values.items())])
 
 
 def summarize(state: SearchState) -> list[str]:

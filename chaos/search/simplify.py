@@ -31,6 +31,19 @@ def _without_one_part(selector: str) -> Iterator[str]:
         yield "+".join(parts[:position] + parts[position + 1 :])
 
 
+def earlier_sync(step: Step) -> Iterator[Step]:
+    """Yield versions of a step at a sync: without the trigger, in case any moment will do, and then at earlier syncs.
+
+    Syncs come in cycles, so a failure at one says little about the next. Hence neighbouring counts, and no bisection.
+    """
+    if step.count is None:
+        return
+    yield step.aimed_at("")
+    for count in sorted({1, 2, 3, 4, step.count // 2, step.count // 2 + 1}):
+        if 0 < count < step.count:
+            yield replace(step, count=count)
+
+
 def shorter(step: Step, *, fine: bool) -> Iterator[Step]:
     """Yield versions of a step that last half as long and, if `fine`, three quarters as long."""
     at_ms, for_ms = step.at_ms, step.for_ms

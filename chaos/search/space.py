@@ -1,7 +1,7 @@
 """The fault schedules that a search may try: the user's limits, and random steps within them.
 
-Schedules are independent of each other. Guiding them by the coverage of earlier trials, and timing their faults with
-triggers, found failures no sooner.
+Schedules are independent of each other. Guiding them by the coverage of earlier trials, and timing their faults at
+elections, found failures no sooner.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from chaos.faults.selectors import check_selector, is_sample, job_selector, part
 from chaos.faults.steps import Step
 from chaos.scenario.schema import Scenario
 from chaos.search.masking import Masking
+from chaos.search.sync_points import SyncPoints
 from chaos.system.suites.recognition import suite_servers
 
 FIRST_MS: Final = 500
@@ -59,6 +60,7 @@ class Space:
     Attributes:
         kinds: The faults that can be drawn.
         examples: One step with each of them.
+        sync_points: The syncs at which a fault can be drawn.
 
     Raises:
         SkerryError: A limit is invalid, or the limits leave nothing to draw.
@@ -77,9 +79,12 @@ class Space:
         self.examples = tuple(step for step in examples if step is not None)
         self.kinds = tuple(str(step.fault) for step in self.examples)
         _check_usable(self.kinds, scenario, limits, backend)
+        self.sync_points = SyncPoints(self._scope, self.kinds, 1000 * parse_seconds(scenario.duration, "duration"))
 
     def draw_schedule(self, rng: Random) -> Schedule:
         """Draw a schedule. Most have as many faults as allowed, because shrinking removes the needless ones."""
+        if at_sync := self.sync_points.draw(rng):
+            return (at_sync,)
         count = max(1, self._faults_max - rng.choice((0, 0, 0, 1, 2)))
         steps: list[Step] = []
         for kind in rng.choices(self.kinds, self._weights(), k=count):

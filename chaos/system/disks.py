@@ -7,11 +7,14 @@ import contextlib
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from msgspec.structs import replace
+
 from agents.faults.protocol import Experiment, ExperimentReport, MemberVolumes, ProcessFault
 from chaos.backends.protocols import Workloads
 from chaos.errors import AgentRefused, ChaosError, FaultUnsupported
-from chaos.faults.selectors import job_selectors
+from chaos.faults.selectors import JobSelector, in_namespace, job_selectors
 from chaos.faults.steps import Step
+from chaos.faults.triggers import SYNC
 from chaos.system.schema import System
 
 
@@ -22,7 +25,9 @@ class SystemDisks:
         self._system = system
         self._workloads = workloads
         self._namespace = namespace
-        self._steps = [step for step in steps if step.fault and step.workloads_only and step.definition.on_disks]
+        on_members = [step for step in steps if step.fault and step.workloads_only]
+        self._steps = [step for step in on_members if step.definition.on_disks or step.on == SYNC]
+        self._counted_jobs = (f"{namespace}/*",) if system.count_syncs else ()
         self._nodes: list[str] = []
         self._registration_errors: dict[str, str] = {}
         self._has_empty_dir = False
@@ -47,16 +52,16 @@ class SystemDisks:
         """
         if not self._steps:
             self._has_empty_dir = any("emptyDir" in volume for job in jobs for volume in job.get("volumes", ()))
-            if self._has_empty_dir or any(job.get("image") for job in jobs):
+            if self._has_empty_dir or self._counted_jobs or any(job.get("image") for job in jobs):
                 await self._register_without_disks()
             return
         faults = [_fault_of(step) for step in self._steps]
-        on_syncs = [selector for step in self._steps if _fault_of(step).on_syncs for selector in step.selectors]
+        sync_jobs = {selector.job for step in self._steps for selector in self._intercepted(step)}
         experiment = Experiment(
             has_disks=any(fault.on_volumes for fault in faults),
             loop_bytes=self._system.disk_bytes if any(fault.needs_loop_disk for fault in faults) else 0,
             disposable=self._system.disposable,
-            sync_jobs=tuple(sorted({selector.job for selector in job_selectors(on_syncs)})),
+            sync_jobs=tuple(sorted(sync_jobs.union(self._counted_jobs))),
         )
         for node in self._workloads.nodes:
             try:
@@ -65,15 +70,33 @@ class SystemDisks:
                 raise FaultUnsupported(error.message, hint=error.hint) from None
             self._nodes.append(node)
 
+    def _intercepted(self, step: Step) -> list[JobSelector]:
+        """Return the selectors of the members whose syncs a step needs to intercept."""
+        if step.on == SYNC:
+            return job_selectors([in_namespace(step.watched, self._namespace)])
+        if not _fault_of(step).on_syncs:
+            return []
+        subjects = [in_namespace(step.watched, self._namespace)] if step.names_subject else []
+        return job_selectors([*step.selectors, *subjects])
+
     async def _register_without_disks(self) -> None:
         """Make nodes provide a shell, and restart a member in a crash loop instead of discarding its files."""
         for node in self._workloads.nodes:
             try:
-                await self._workloads.begin_experiment(node, self._namespace, Experiment(has_disks=False))
+                await self._begin_without_disks(node)
             except ChaosError as error:  # without disk faults, only the nodes that get a member matter
                 self._registration_errors[node] = str(error)
             else:
                 self._nodes.append(node)
+
+    async def _begin_without_disks(self, node: str) -> None:
+        experiment = Experiment(has_disks=False)
+        if self._counted_jobs:
+            with contextlib.suppress(AgentRefused):  # a search also runs on nodes that cannot intercept syncs
+                counting = replace(experiment, sync_jobs=self._counted_jobs)
+                await self._workloads.begin_experiment(node, self._namespace, counting)
+                return
+        await self._workloads.begin_experiment(node, self._namespace, experiment)
 
     async def _require_registered_nodes(self) -> None:
         for member in await self._workloads.allocations():
@@ -98,7 +121,7 @@ class SystemDisks:
         unreachable = {name: why for report in reports for name, why in report.unreachable_syncs.items()}
         for step in self._steps:
             for name, why in unreachable.items():
-                if _fault_of(step).on_syncs and any(selector.names(name) for selector in job_selectors(step.selectors)):
+                if any(selector.names(name) for selector in self._intercepted(step)):
                     hint = "remove its runtimeClassName, or choose another target"
                     raise FaultUnsupported(f"cannot apply {step.fault}: {name} {why}", hint=hint)
             if _fault_of(step).on_volumes and (refusal := _refusal(step, members, alive)):

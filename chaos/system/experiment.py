@@ -53,6 +53,7 @@ from chaos.system.reliability import ReliabilityCheck
 from chaos.system.schema import Clients, Suite, System
 from chaos.system.shells import ShellCheck
 from chaos.system.suites.run import SuiteRun
+from chaos.system.triggers import SystemTriggers
 from chaos.system.waiting import Obstacle, Wait, is_set_within
 from chaos.trace.events import Trace
 from chaos.trace.members import member_name
@@ -187,6 +188,7 @@ class SystemExperiment:
         )
         self._output: list[OutputLine] = []
         self.members = MemberWatcher(backend.workloads, self._deployment.jobs, system.roles, backend.tracer, run)
+        self.triggers = SystemTriggers(backend.workloads, self.members, self._logs, run, scenario.seed)
         per = scenario.clients.per if scenario.clients else ""
         self.changes = Changes(bundles, self._deployment, self.members, self._logs, self._pool, per, self._new_wait)
         self.unknowns: list[str] = []
@@ -375,6 +377,8 @@ class SystemExperiment:
         pool, done = self._pool, asyncio.Event()
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self.members.run(done))
+            if self._system.count_syncs:
+                tasks.create_task(self.triggers.count_syncs(stop))
             if pool is not None:
                 pool.pauses = Pauses(self._proofs, self._planned_pauses())
                 await pool.run(stop, lambda: any(self._proofs()))

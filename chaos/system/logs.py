@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Collection
 from dataclasses import dataclass, field
@@ -18,11 +19,13 @@ from chaos.backends import paths
 from chaos.cluster_status import StatusReader
 from chaos.redaction import cut_between_secrets
 from chaos.system.log_limits import Log, Omission, OutputLine, shorten
+from chaos.trace.members import job_of
 from chaos.verdict.crash_evidence import CrashEvidence, Gap
 from scheduler.model.responses.allocations import Allocation, Attempt
 from scheduler.model.responses.logs import Line, LogPage
 
 POLL_S: Final = 2.0
+TRIGGER_POLL_S: Final = 0.05
 FINISH_TIMEOUT_S: Final = 15.0
 PAGES_PER_POLL: Final = 4
 """For each attempt, so that reading a noisy member does not take the CPU from the experiment."""
@@ -82,6 +85,7 @@ class LogCollector:
         self._following: asyncio.Task[None] | None = None
         self._polling = asyncio.Lock()
         self._lines_added = 0
+        self._watchers: list[Callable[[str, Line], None]] = []
         self.on_line: Callable[[str, str], None] | None = None
         """Is called with the allocation and the text of each new line."""
         self.unlisted_jobs = set(jobs)
@@ -132,14 +136,40 @@ class LogCollector:
         async with self._polling:
             await self._poll(PAGES_PER_POLL)
 
+    async def wait_for_line(
+        self, allocations: Collection[str], is_awaited: Callable[[str, Line], bool], armed: asyncio.Event
+    ) -> tuple[str, Line]:
+        """Skip the allocations' old lines, set `armed`, and return the next awaited line with its allocation."""
+        found: list[tuple[str, Line]] = []
+        jobs = {job_of(allocation) for allocation in allocations}
+        since_s = time.time()
+
+        def watch(allocation: str, line: Line) -> None:
+            if not found and allocation in allocations and line.t >= since_s and is_awaited(allocation, line):
+                found.append((allocation, line))
+
+        # The time alone is not enough: an old line that is read together with a new one can have the new one's time.
+        async with self._polling:
+            await self._poll(PAGES_PER_POLL, jobs)
+        self._watchers.append(watch)
+        armed.set()
+        try:
+            while not found:
+                await asyncio.sleep(TRIGGER_POLL_S)
+                async with self._polling:
+                    await self._poll(PAGES_PER_POLL, jobs)
+        finally:
+            self._watchers.remove(watch)
+        return found[0]
+
     async def _follow(self) -> None:
         while True:
             await asyncio.sleep(POLL_S)
             await self.catch_up()
 
-    async def _poll(self, pages_max: int) -> None:
+    async def _poll(self, pages_max: int, jobs: Collection[str] = ()) -> None:
         async with asyncio.TaskGroup() as tasks:
-            for id in list(self._jobs):
+            for id in [id for id in self._jobs if not jobs or id in jobs]:
                 job = await self._status.job(id)
                 if job is None:
                     continue
@@ -193,6 +223,8 @@ class LogCollector:
         log.entries.append(OutputLine(log.allocation, progress.number, stream, log.prefix + text, at, line.earliest))
         progress.last_line_s[stream] = at
         self._lines_added += 1
+        for watch in self._watchers:
+            watch(log.allocation, line)
         if self.on_line is not None:
             self.on_line(log.allocation, text)
 

@@ -77,6 +77,8 @@ class System(Struct, frozen=True, forbid_unknown_fields=True):
     """Globs for files outside the volumes that hold no state, so that a disk fault need not reach them."""
     crash_patterns: Annotated[tuple[Annotated[str, Meta(max_length=200)], ...], Meta(max_length=32)] = ()
     """Texts that violate `no-crash` if a member logs one during the run. ``*`` stands for any text within a line."""
+    count_syncs: bool = False
+    """Record in ``result.json`` how often each member syncs during the load, as the first run of a search does."""
     bind_mounts: Annotated[dict[str, Literal["empty", "copy"]], Meta(max_length=256)] = field(default_factory=dict)
     """What directories become, by their path relative to the Compose file. By default, those with data start empty."""
 

@@ -41,6 +41,10 @@ class Fault(_Fault, frozen=True, tag="fault"):
     """The allocations that a command shuts down on purpose."""
     removes: list[str] = []
     """The allocations that a command takes out of the system for good."""
+    trigger: str = ""
+    """The log line or sync of a member that started the fault."""
+    trigger_at: float = 0.0
+    """When the member wrote that line or called that sync, in Unix seconds."""
 
 
 class Heal(_Fault, frozen=True, tag="heal"):

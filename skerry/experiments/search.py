@@ -149,8 +149,11 @@ class SearchDirectory:
             raise KeyboardInterrupt
         directory = self._run_directory(self.state.runs)
         shutil.rmtree(directory, ignore_errors=True)  # left by a run that was interrupted
+        system = self._base.system
+        if system is not None and self.state.phase == "baseline" and self._space.sync_points.kinds:
+            system = replace(system, count_syncs=True)
         # Parsing the text ensures that a trial is exactly what `skerry chaos run` would make of the file.
-        text = format_scenario(replace(self._base, at=schedule, seed=seed))
+        text = format_scenario(replace(self._base, at=schedule, seed=seed, system=system))
         scenario = parse_scenario(text, str(self._directory / BASE_FILE), secrets_of(self._base.params))
         experiment = Experiment(replace(scenario, settings=self._base.settings), text, self._directory)
         lacks_undecided = self.state.phase == "searching" and self.state.undecided_run is None
@@ -186,6 +189,7 @@ class SearchDirectory:
                 str(step.fault) for number, step in enumerate(schedule, 1) if f"f{number}" in result.injected
             ),
             test_commands=result.test_commands if is_complete else dict.fromkeys(result.test_commands, 0),
+            syncs=result.syncs,
             taints_cluster=self._runner.reuses_cluster
             and any(invariant.ok is False for invariant in result.invariants),
             unhealed=next((claim.summary for claim in result.claims if claim.name == HEALED), ""),

@@ -44,6 +44,14 @@ class Call(Struct, frozen=True):
         """Whether it opens a file with O_DSYNC, and is no sync."""
         return self.name in ("open", "openat")
 
+    def describe(self) -> str:
+        """Return the name of a waiting sync, and the path of its file if it has one."""
+        if self.name not in ("sync", "msync"):
+            with contextlib.suppress(OSError):
+                path = os.readlink(f"/proc/{self.thread}/fd/{self.arguments[0] & 0xFFFF_FFFF}")
+                return f"{self.name} of {path if path.isprintable() else ascii(path)}"
+        return self.name
+
     def reaches_disk(self) -> bool:
         """Return whether a bad disk could affect the call. Loggers, for example, also sync pipes and terminals."""
         if self.name == "io_submit":

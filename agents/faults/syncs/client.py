@@ -17,7 +17,15 @@ from typing import Final
 
 import msgspec
 
-from agents.faults.syncs.protocol import CONTROL_SOCKET, LINE_BYTES_MAX, LISTENER_SOCKET, Request, Response, Rule
+from agents.faults.syncs.protocol import (
+    CONTROL_SOCKET,
+    LINE_BYTES_MAX,
+    LISTENER_SOCKET,
+    HeldSync,
+    Request,
+    Response,
+    Rule,
+)
 from agents.sandboxer.linux import sync_filter
 from agents.sandboxer.protocol import split_name
 from cluster.trace_codes import NoteCode
@@ -82,6 +90,10 @@ class SyncGate:
     async def containers(self) -> frozenset[str]:
         """See `Response.containers`."""
         return (await self._send(Request())).containers
+
+    async def held_sync(self, fault_id: str) -> HeldSync | None:
+        """See `Response.held`."""
+        return (await self._send(Request())).held.get(fault_id)
 
     async def adopt(self) -> None:
         """Watch the gate of an earlier agent, if there is one."""

@@ -13,7 +13,7 @@ from agents.faults.experiments import Experiments
 from agents.faults.protocol import DiskProof, FaultReport, LeasedFault, ProcessFault
 from agents.faults.syncs.calls import find_synchronous_file
 from agents.faults.syncs.client import SyncGate
-from agents.faults.syncs.protocol import Response, Rule
+from agents.faults.syncs.protocol import HeldSync, Response, Rule
 from agents.faults.table import FaultTable, processes_in
 from agents.prestart.hooks import POD, Launch, NodeFault
 from agents.sandboxer import events
@@ -81,13 +81,14 @@ class SyncFaults:
             latency_ms=fault.effect.sync_latency_ms,
             hangs=fault.effect.disk_hung,
             fails=fault.action.fail_write,
+            holds_from=fault.holds_from_sync,
         )
         running = await self._running()  # first, so that the gate has heard of each of them
         async with self._lock:
             await self._table.put(fault_id, leased)
             with _using_gate():
                 response = await self._gate.put(fault_id, rule)
-        bypasses = await asyncio.to_thread(_find_bypasses, fault, running, response)
+        bypasses = {} if rule.holds_from else await asyncio.to_thread(_find_bypasses, fault, running, response)
         return _report(fault, response, bypasses, lapsed=leased.is_renewal and not response.was_in_place)
 
     async def remove(self, fault_id: str, fault: ProcessFault, *, by_hand: bool) -> FaultReport:
@@ -96,6 +97,11 @@ class SyncFaults:
             await self._table.remove(fault_id, by_hand=by_hand)
             response = await self.forget(fault_id)
         return _report(fault, response, {}, lapsed=not response.was_in_place)
+
+    async def held_sync(self, fault_id: str) -> HeldSync | None:
+        """Return the sync that has reached a fault's `holds_from_sync`, if any. Raises FaultFailed."""
+        with _using_gate():
+            return await self._gate.held_sync(fault_id)
 
     async def forget(self, fault_id: str) -> Response:
         """Remove a fault from the gate only. Raises FaultFailed."""

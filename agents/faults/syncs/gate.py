@@ -29,6 +29,7 @@ from agents.faults.syncs.protocol import (
     LINE_BYTES_MAX,
     LISTENER_SOCKET,
     Failure,
+    HeldSync,
     Request,
     Response,
     Rule,
@@ -39,7 +40,10 @@ from agents.sandboxer.protocol import split_name
 from cluster.runtime.compat import patch_asyncio_timeout
 
 HELD_MAX: Final = 1024
-"""The most calls of one filter that wait. Further ones pass, and the fault is then reported as bypassed."""
+"""The most calls of one filter that wait. Further ones pass, and the fault is then reported as bypassed.
+
+While syncs are counted, none may pass, so only the workload's number of threads limits them.
+"""
 CONTAINERS_KEPT: Final = 8192
 FAILURES_KEPT: Final = 4096
 FAILURE_INTERVAL_S: Final = 0.5
@@ -48,11 +52,22 @@ _NAME_BYTES_MAX: Final = 4096
 
 
 @dataclass(slots=True)
+class _Hold:
+    """The call that reached a rule's `holds_from`, and its arrival on the loop's clock."""
+
+    sync: HeldSync
+    source: _Source
+    call: Call
+    arrived_s: float
+
+
+@dataclass(slots=True)
 class _Fault:
     rule: Rule
     deadline_s: float = 0.0
     calls: Counter[str] = field(default_factory=Counter)
     bypasses: dict[str, str] = field(default_factory=dict)
+    hold: _Hold | None = None
 
 
 @dataclass(slots=True)
@@ -123,12 +138,15 @@ class Gate:
         self._failures.clear()
         containers = frozenset(self._containers)
         if fault is None:
-            return Response(containers, failures)
+            held = {fault_id: _held_sync(other.hold) for fault_id, other in self._faults.items() if other.hold}
+            return Response(containers, failures, held=held)
         return Response(containers, failures, earlier is not None, dict(fault.calls), fault.bypasses)
 
     def _begin(self, rule: Rule) -> _Fault:
         """Return a new fault. A delay or hang also affects the calls that another fault is holding."""
         fault = _Fault(rule)
+        if rule.holds_from:
+            return fault
         for source in self._sources.values():
             if source.held and source.allocation in rule.allocations and not rule.fails:
                 fault.calls[source.allocation] += len(source.held)
@@ -147,6 +165,7 @@ class Gate:
     def _remove_source(self, source: _Source) -> None:
         if source.timer is not None:
             source.timer.cancel()
+        source.held.clear()
         self._loop.remove_reader(source.listener.fd)
         del self._sources[source.listener.fd]
         self._loop.run_in_executor(None, source.listener.close)
@@ -172,13 +191,17 @@ class Gate:
             _let_bypass(source, call, faults if how else [], how)
         elif call.opens_file:
             _let_bypass(source, call, faults, "opened a file with O_DSYNC or O_SYNC")
-        elif len(source.held) >= HELD_MAX:
+        elif len(source.held) >= HELD_MAX and not any(fault.rule.holds_from for fault in faults):
             _let_bypass(source, call, faults, f"had more than {HELD_MAX} syncs waiting")
         else:
+            arrived_s = self._loop.time()
             for fault in faults:
                 if not fault.rule.fails:
                     fault.calls[source.allocation] += 1
-            source.held.append((self._loop.time(), call))
+                    if fault.hold is None and fault.calls[source.allocation] == fault.rule.holds_from:
+                        sync = HeldSync(source.allocation, call.describe(), time.time())
+                        fault.hold = _Hold(sync, source, call, arrived_s)
+            source.held.append((arrived_s, call))
             self._answer_due_calls(source)
 
     def _record_interruption(self, source: _Source) -> None:
@@ -200,8 +223,11 @@ class Gate:
         if any(fault.rule.hangs for fault in faults):
             return
         latency_s = sum(fault.rule.latency_ms for fault in faults) / 1000
+        holds = [fault.hold for fault in faults if fault.hold and fault.hold.sync.allocation == source.allocation]
         while source.held:
             arrived_s, call = source.held[0]
+            if any(arrived_s >= hold.arrived_s for hold in holds):
+                return
             if arrived_s + latency_s > self._loop.time():
                 source.timer = self._loop.call_at(arrived_s + latency_s, self._answer_due_calls, source)
                 return
@@ -220,6 +246,11 @@ class Gate:
             if source.role != "command" and abs(now_s - source.last_failure_s) >= FAILURE_INTERVAL_S:
                 source.last_failure_s = now_s
                 self._failures.append(Failure(source.container, now_s))
+
+
+def _held_sync(hold: _Hold) -> HeldSync:
+    is_waiting = any(call is hold.call for _, call in hold.source.held)
+    return msgspec.structs.replace(hold.sync, is_waiting=is_waiting)
 
 
 def _is_from_runtime(source: _Source, call: Call) -> bool:

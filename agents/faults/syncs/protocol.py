@@ -19,6 +19,23 @@ class Rule(Struct, frozen=True, kw_only=True):
     latency_ms: int = 0
     hangs: bool = False
     fails: bool = False
+    holds_from: int = 0
+    """Count each allocation's syncs. In the first to reach this number, hold that sync and all later ones."""
+
+
+class HeldSync(Struct, frozen=True):
+    """The sync that reached a rule's `holds_from`.
+
+    Attributes:
+        call: Such as ``fsync of /data/wal``.
+        at_s: When it was called, in Unix seconds.
+        is_waiting: False once its thread has died.
+    """
+
+    allocation: str
+    call: str
+    at_s: float
+    is_waiting: bool = True
 
 
 class Request(Struct, frozen=True):
@@ -45,6 +62,7 @@ class Response(Struct, frozen=True):
         was_in_place: Whether the fault had a rule before this request.
         calls: For each allocation, the number of calls that the fault has affected.
         bypasses: For each allocation that may have written around the fault, how it did so.
+        held: By the ID of each fault that has reached its `holds_from`.
     """
 
     containers: frozenset[str] = frozenset()
@@ -52,3 +70,4 @@ class Response(Struct, frozen=True):
     was_in_place: bool = False
     calls: dict[str, int] = {}
     bypasses: dict[str, str] = {}
+    held: dict[str, HeldSync] = {}

@@ -1,6 +1,8 @@
 """Bugs that give clients wrong answers."""
 
-from .store import PRIMARY, WRITES, Entry, GossipStore, Message, Session, entry_of, fail, info, ok
+import os
+
+from .store import DATA, PRIMARY, WRITES, Entry, GossipStore, Message, Session, entry_of, fail, info, ok
 from .witness import Witness
 
 
@@ -24,6 +26,31 @@ class UnsyncedJournal(Witness):
         lost = set(self.acknowledged()) - set(self.entries)
         if lost and self.index == PRIMARY:
             self.report(f"lost {len(lost)} acknowledged entries")
+
+
+class CountedJournal(Witness):
+    """Each commit syncs the journal, and then a file with its length. Recovery accepts a longer journal."""
+
+    def __init__(self, index: int, model: str) -> None:
+        super().__init__(index, model)
+        self.length_fd = os.open(DATA / "length", os.O_RDWR | os.O_CREAT)
+
+    def commit(self, entry: Entry) -> None:
+        with self.lock:
+            super().commit(entry)
+            self.journal.sync()
+            os.pwrite(self.length_fd, b"%12d" % len(self.entries), 0)
+            os.fsync(self.length_fd)
+
+
+class ReplaysUncounted(CountedJournal):
+    """After a kill between a commit's two synced writes, recovery applies the entry again."""
+
+    def on_restart(self) -> None:
+        length = int(os.pread(self.length_fd, 12, 0) or 0)
+        for entry in self.entries[length:]:
+            self.commit(entry)
+            self.report(f"duplicated {entry}")
 
 
 class RecoveryDropsOne(Witness):
