@@ -667,7 +667,8 @@ class _ScheduleRunner:
     """Decide when each fault of a schedule begins and ends. See `Engine.run`.
 
     Times in the schedule count from the creation of this object. A late start increases `Engine.delay_s`, which
-    postpones every later start and heal. Faults with a trigger neither cause nor follow that delay.
+    postpones every later start and heal. Faults with a trigger do not follow that delay, except that the watch for a
+    log line or sync begins together with the other steps of its time.
     """
 
     engine: Engine
@@ -713,7 +714,10 @@ class _ScheduleRunner:
 
     async def _run_triggered(self, fault: ScheduledFault, trigger: str) -> None:
         """Inject a fault when its trigger fires, and heal it after its duration."""
-        await asyncio.sleep(self._origin_s + fault.start_s - _now_s())
+        if fault.id in self._armed:
+            await self._wait_until(fault.start_s)
+        else:
+            await asyncio.sleep(self._origin_s + fault.start_s - _now_s())
         duration_s = fault.end_s - fault.start_s
         async with self._waiting(fault, trigger) as firing:
             if firing is None:

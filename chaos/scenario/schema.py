@@ -531,7 +531,8 @@ def _check_disk_targets(scenario: Scenario, source: str) -> None:
     """Reject a disk fault on a job that the scenario has not deployed itself, because it could destroy real data."""
     disk_steps = (step for step in scenario.at if step.fault in FAULTS and FAULTS[step.fault or ""].on_disks)
     for step in disk_steps:
-        for selector in job_selectors(step.selectors):
+        aimed = step.aimed_at("job:*") if step.on in (LOG, SYNC) else step
+        for selector in job_selectors(aimed.selectors):
             names_namespace = selector.text.count(":") > 1
             if scenario.system is None or names_namespace:
                 message = f"{source}: {step.fault} acts only on the jobs of [system], and not on {selector.text}"
@@ -575,7 +576,11 @@ def _check_system_selectors(scenario: Scenario, jobs: list[str], roles: list[str
     for role in roles:
         check_role(role, f"{source}: system.roles")
     selectors = [selector for step in scenario.at for selector in step.selectors]
-    selectors += [step.of for step in scenario.at if step.of]
+    for watched in job_selectors(step.watched for step in scenario.at if step.on in (LOG, SYNC)):
+        if watched.text.count(":") > 1:
+            message = f"{source}: a trigger watches only the jobs of [system], and not {watched.text}"
+            raise ScenarioInvalid(message, hint="list the job's file in system.files")
+        selectors.append(watched.text)
     if scenario.clients is not None:
         per = scenario.clients.per
         if len(job_selectors([per])) != len(terms_of(per)):

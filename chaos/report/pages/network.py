@@ -131,7 +131,8 @@ def bands(timeline: Timeline, member_lanes: Mapping[str, int] | None = None) -> 
                 target_name(timeline.trace, target) for target in interval.fault.text("target").split(",")
             )
             process = interval.node_effect.is_down or interval.suspends
-            label = ": ".join(filter(None, (f"{interval.kind} {targets}".strip(), interval.fault.text("label"))))
+            detail = interval.fault.text("label") or interval.fault.text("trigger")
+            label = ": ".join(filter(None, (f"{interval.kind} {targets}".strip(), detail)))
             found.append(Band(start, end, label, timeline.at(interval.fault), process=process))
     return sorted(found, key=lambda band: band.start)
 

@@ -20,6 +20,7 @@ import os, socket, sys
 mode = sys.argv[1]
 log = os.open("/data/log", os.O_RDWR | os.O_CREAT | os.O_APPEND | (os.O_DSYNC if mode == "dsync" else 0))
 server = socket.create_server(("127.0.0.1", 7000))
+print("opened the log", flush=True)
 while True:
     with server.accept()[0] as connection:
         if line := connection.recv(100):
@@ -69,11 +70,11 @@ def home() -> Iterator[Path]:
         yield Path(directory)
 
 
-def run(home: Path, mode: str, *, cuts_power: bool = False) -> tuple[int, str]:
+def run(home: Path, mode: str, *, cuts_power: bool = False, scenario: str = SCENARIO) -> tuple[int, str]:
     """Run the scenario, and return its exit code and output. Only a power cut gets root."""
     (home / "store.py").write_text(STORE)
     (home / "db.yaml").write_text(JOB)
-    (home / "syncs.toml").write_text(SCENARIO.replace("# more", POWER if cuts_power else ""))
+    (home / "syncs.toml").write_text(scenario.replace("# more", POWER if cuts_power else ""))
     command = [sys.executable, "-m", "tests.support.unprivileged", "0"]
     if cuts_power:
         command = ["unshare", "--net", "sh", "-c", 'ip link set lo up; exec "$@"', "sh", sys.executable, "-m", "skerry"]
@@ -104,3 +105,21 @@ def test_store_that_the_faults_do_not_cover_is_unknown(home: Path, mode: str, wh
     code, output = run(home, mode)
     assert code == 6, output
     assert why in output
+
+
+AT_SYNC = """
+at = [
+    { t = "500ms", on = "sync", count = 3, fault = "FAULT", target = "trigger", for = "300ms" },
+    { t = "500ms", on = "log", pattern = "opened * log", fault = "pause", target = "trigger", for = "300ms" },
+]
+"""
+
+
+@pytest.mark.parametrize("fault", ["kill", pytest.param("power", marks=pytest.mark.slow)])
+def test_faults_start_at_a_sync_and_at_the_log_line_of_the_restart(home: Path, fault: str) -> None:
+    steps = SCENARIO[SCENARIO.index("at = [") : SCENARIO.index("[clients]")]
+    scenario = SCENARIO.replace(steps, AT_SYNC.replace("FAULT", fault)).replace('"4s"', '"6s"')
+    code, output = run(home, "correct", cuts_power=fault == "power", scenario=scenario)
+    assert code == 0, output
+    assert output.index("db.0 was held at sync 3 (fsync of /data/log)") < output.index('db.0 logged "opened the log"')
+    assert ("/data/log lost" in output) == (fault == "power")

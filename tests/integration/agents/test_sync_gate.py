@@ -231,3 +231,32 @@ async def test_synchronous_files_and_too_many_calls_are_reported_as_bypasses(nod
     await call(member, f"[threading.Thread(target=os.fsync, args=[fd]).start() for _ in range({HELD_MAX + 1})]")
     response = await node.renew_until("hung", HUNG, lambda response: response.bypasses)
     assert response.calls == {MEMBER: HELD_MAX}
+
+
+async def test_nth_sync_of_any_thread_or_process_is_held_with_all_later_ones(node: Node) -> None:
+    main, sibling, other = await node.start(), await node.start(), await node.start("ns/db.1")
+    rule = Rule(ttl_ms=600_000, allocations=(MEMBER, "ns/db.1"), holds_from=3)
+    assert await call(main) == 0  # before the count begins
+    await node.gate.put("slow", SLOW)
+    await node.gate.put("third", rule)
+    assert await call(main, "(t := threading.Thread(target=os.fsync, args=[fd])).start() or t.join()") == 0
+    assert await call(main, "os.wait() if os.fork() else os._exit(libc.fsync(fd))") == 0
+    assert await call(main, "os.fsync(1)") == errno.EINVAL
+    assert await node.gate.held_sync("third") is None
+
+    third = asyncio.create_task(call(main, "libc.fdatasync(fd)"))
+    await node.renew_until("third", rule, lambda response: response.calls[MEMBER] == 3)
+    fourth = asyncio.create_task(call(sibling))
+    await node.renew_until("third", rule, lambda response: response.calls[MEMBER] == 4)
+    await node.gate.remove("slow")
+    assert [await call(other) for _ in range(4)] == [0] * 4
+    held = await node.gate.held_sync("third")
+    assert held is not None
+    assert (held.allocation, held.call, held.is_waiting) == (MEMBER, f"fdatasync of {node.directory}/data", True)
+
+    main.kill()
+    assert await third == -1
+    assert await node.gate.held_sync("third") == replace(held, is_waiting=False)
+    assert not fourth.done()
+    await node.gate.put("third", replace(rule, ttl_ms=1))  # as if the agent or the harness had died
+    assert await fourth == 0

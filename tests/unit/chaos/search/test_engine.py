@@ -6,6 +6,7 @@ from collections.abc import Callable
 from itertools import count, cycle
 
 import pytest
+from msgspec.structs import replace
 
 from chaos.errors import SearchStopped
 from chaos.faults.schedules import Schedule
@@ -13,6 +14,7 @@ from chaos.scenario.schema import parse_scenario
 from chaos.search.engine import LIVE_CANDIDATES_MAX, Search
 from chaos.search.results import SearchOptions, SearchState, Trial, summarize
 from chaos.search.space import Limits, Space
+from tests.support.scenarios import load_scenario
 
 SCENARIO = parse_scenario('name = "nodes"\nduration = "10s"\ncluster = {replicas = 5, agents = 3}', "nodes.toml")
 LOST = {"verdict": "fail", "failed": ("acked_lost",), "reasons": ("acked_lost is 1, over its budget of 0",)}
@@ -146,3 +148,28 @@ def test_assertion_must_be_reached_in_some_run(needs, expected):
     state = search(lambda schedule: PASSED | {"reached": {"reachable: recovery": has(schedule, needs)}})
     assert (state.outcome, state.trials) == (expected, 100)
     assert ("Never satisfied: reachable: recovery" in summarize(state)) == (expected == "inconclusive")
+
+
+def search_syncs(syncs: dict[str, int], outcome: Callable[[int], dict]) -> SearchState:
+    """Search a single Redis. `outcome` gets the count of a kill at a sync, and all other trials pass."""
+
+    def execute(schedule: Schedule, seed: int) -> Trial:
+        fields = {"injected": tuple(str(step.fault) for step in schedule), "syncs": syncs}
+        fields |= outcome(schedule[0].count) if schedule and schedule[0].count else PASSED
+        return Trial(number=0, seed=seed, schedule=schedule, **fields)
+
+    state = SearchState(scenario="redis", options=SearchOptions(backend="proxy", trials=40))
+    scenario = replace(load_scenario("redis-power-cut"), duration="10s")
+    Search(state, Space(scenario, Limits(), "proxy"), execute, lambda _: None).run()
+    return state
+
+
+def test_failure_at_a_sync_is_found_and_shrunk_to_the_first_such_sync() -> None:
+    state = search_syncs({"redis.0": 1000}, lambda number: PASSED if number % 3 else LOST)
+    assert [(step.fault, step.on, step.count) for step in state.finding.trial.schedule] == [("kill", "sync", 3)]
+
+
+@pytest.mark.parametrize(("syncs", "wasted_max"), [({}, 0), ({"redis.0": 1}, 0), ({"redis.0": 30}, 2)])
+def test_search_wastes_few_trials_on_syncs_that_do_not_come(syncs: dict[str, int], wasted_max: int) -> None:
+    state = search_syncs(syncs, lambda _: {"verdict": "unknown", "reasons": ("never began",), "injected": ()})
+    assert state.trials - state.passed <= wasted_max
