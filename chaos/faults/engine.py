@@ -632,7 +632,7 @@ class Engine:
             "removes": fault.removes,
         }
         if firing := self.firings.get(fault.id):
-            fields |= {"trigger": firing.clause, "trigger_at": firing.at_s}
+            fields |= {"trigger": firing.clause, "trigger_at": firing.at_s, "sync": firing.sync}
         given = {name: value for name, value in msgspec.to_builtins(fields).items() if value}
         for target in _traced_targets(fault):
             self._emit("fault", active, target, given)

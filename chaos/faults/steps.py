@@ -120,6 +120,11 @@ class Step(
             return self.target
         return self.of or "job:*"
 
+    @property
+    def reach(self) -> list[str]:
+        """Like `selectors`, but the whole system stands in for a subject that can only be one of its members."""
+        return (self.aimed_at("job:*") if self.on in (LOG, SYNC) else self).selectors
+
     def map_selectors(self, change: Callable[[str], str]) -> Step:
         """Return the step with `change` applied to each of its selectors."""
         names = ("bridge", "from_", "to", "target", "exits", "removes", "of")

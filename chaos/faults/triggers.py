@@ -36,12 +36,14 @@ class Firing(Struct, frozen=True):
         clause: What a member did, such as ``db.0 logged "compacting"``.
         at_s: When it did so, in Unix seconds.
         target: Replaces the step's target, if that was chosen before the wait.
+        sync: The number of the sync, if the event is one.
     """
 
     subject: str
     clause: str = ""
     at_s: float = 0.0
     target: str = ""
+    sync: int = 0
 
 
 def selector_of(allocation: str) -> str:

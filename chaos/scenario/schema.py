@@ -531,8 +531,7 @@ def _check_disk_targets(scenario: Scenario, source: str) -> None:
     """Reject a disk fault on a job that the scenario has not deployed itself, because it could destroy real data."""
     disk_steps = (step for step in scenario.at if step.fault in FAULTS and FAULTS[step.fault or ""].on_disks)
     for step in disk_steps:
-        aimed = step.aimed_at("job:*") if step.on in (LOG, SYNC) else step
-        for selector in job_selectors(aimed.selectors):
+        for selector in job_selectors(step.reach):
             names_namespace = selector.text.count(":") > 1
             if scenario.system is None or names_namespace:
                 message = f"{source}: {step.fault} acts only on the jobs of [system], and not on {selector.text}"

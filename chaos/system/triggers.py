@@ -137,4 +137,4 @@ def _at_sync(step: Step, sync: HeldSync, watched: Sequence[str]) -> Firing:
     # Resolving a role or a sample again could choose another member, and a probe could wait for the held sync.
     may_change = any(map(is_sample, parts_of(step.watched))) or any(term.role for term in job_selectors([step.watched]))
     target = "+".join(map(selector_of, watched)) if may_change and not step.names_subject else ""
-    return Firing(selector_of(sync.allocation), clause, sync.at_s, target)
+    return Firing(selector_of(sync.allocation), clause, sync.at_s, target, step.count or 1)

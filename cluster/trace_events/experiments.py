@@ -45,6 +45,8 @@ class Fault(_Fault, frozen=True, tag="fault"):
     """The log line or sync of a member that started the fault."""
     trigger_at: float = 0.0
     """When the member wrote that line or called that sync, in Unix seconds."""
+    sync: int = 0
+    """The number of that sync."""
 
 
 class Heal(_Fault, frozen=True, tag="heal"):

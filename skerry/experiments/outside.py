@@ -122,7 +122,7 @@ def _load_command(command: tuple[str, ...]) -> str:
 
 def _other_jobs(scenario: Scenario) -> Iterator[str]:
     """Describe what the scenario does to jobs of a running cluster that it has not deployed."""
-    uses = [(step.selectors, f"injects {step.fault} into", [step.run, step.undo]) for step in scenario.at]
+    uses = [(step.reach, f"injects {step.fault} into", [step.run, step.undo]) for step in scenario.at]
     if (clients := scenario.clients) is not None:
         program = " ".join(clients.program) if isinstance(clients.program, tuple) else clients.program
         uses.append(([clients.per], "places clients in", [program, *clients.commands.values()]))

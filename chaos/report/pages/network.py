@@ -131,7 +131,8 @@ def bands(timeline: Timeline, member_lanes: Mapping[str, int] | None = None) -> 
                 target_name(timeline.trace, target) for target in interval.fault.text("target").split(",")
             )
             process = interval.node_effect.is_down or interval.suspends
-            detail = interval.fault.text("label") or interval.fault.text("trigger")
+            sync = interval.fault.number("sync")
+            detail = f"at sync {sync}" if sync else interval.fault.text("label")
             label = ": ".join(filter(None, (f"{interval.kind} {targets}".strip(), detail)))
             found.append(Band(start, end, label, timeline.at(interval.fault), process=process))
     return sorted(found, key=lambda band: band.start)

@@ -121,5 +121,6 @@ def test_faults_start_at_a_sync_and_at_the_log_line_of_the_restart(home: Path, f
     scenario = SCENARIO.replace(steps, AT_SYNC.replace("FAULT", fault)).replace('"4s"', '"6s"')
     code, output = run(home, "correct", cuts_power=fault == "power", scenario=scenario)
     assert code == 0, output
+    assert "has not deployed" not in output
     assert output.index("db.0 was held at sync 3 (fsync of /data/log)") < output.index('db.0 logged "opened the log"')
     assert ("/data/log lost" in output) == (fault == "power")

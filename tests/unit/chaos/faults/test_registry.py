@@ -23,7 +23,7 @@ def checked(fault, **fields):
 
 
 def test_every_parameter_is_a_step_field_and_some_fault_takes_it():
-    timing = {"t", "for", "on", "within"}
+    timing = {"t", "for", "on", "within", "of", "pattern", "count"}
     fields = {field.encode_name for field in msgspec.structs.fields(Step)} - {"id", "fault", "heal", "search", *timing}
     assert fields == set(parameters.PARAMETERS) == {name for spec in FAULTS.values() for name in spec.parameters}
     assert len(syscalls.CRASH_POINTS) == parameters.CRASH_POINTS
