@@ -132,7 +132,7 @@ def bands(timeline: Timeline, member_lanes: Mapping[str, int] | None = None) -> 
             )
             process = interval.node_effect.is_down or interval.suspends
             sync = interval.fault.number("sync")
-            detail = f"at sync {sync}" if sync else interval.fault.text("label")
+            detail = f"at sync {sync}" if sync > 0 else interval.fault.text("label")
             label = ": ".join(filter(None, (f"{interval.kind} {targets}".strip(), detail)))
             found.append(Band(start, end, label, timeline.at(interval.fault), process=process))
     return sorted(found, key=lambda band: band.start)
