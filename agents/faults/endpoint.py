@@ -16,6 +16,7 @@
 | POST /v1/images with an `ImageRequest`, repeated until the fetch is done | `PrefetchReport` |
 | POST /v1/probe?allocation=ID | Why a new run of its readiness probes failed, or "" |
 | GET /v1/exec?allocation=ID | A WebSocket; see `Command` |
+| GET /v1/dial?allocation=ID&port=PORT | A WebSocket; see `Dial` |
 
 Every request needs the node's chaos token as its bearer token.
 """
@@ -50,6 +51,7 @@ from agents.faults.protocol import (
     SETUP_VARIABLE,
     STILL_STOPPING,
     Command,
+    Dial,
     Experiment,
     FaultReport,
     LeasedFault,
@@ -59,8 +61,9 @@ from agents.faults.protocol import (
 )
 from agents.faults.syncs.faults import SyncFaults
 from agents.faults.table import FaultTable
+from agents.faults.tunnels import carry, socket_in
 from agents.faults.volumes import VolumeFaults
-from agents.health.actions import run_action
+from agents.health.actions import HOST_NETWORK_ADDRESS, run_action
 from agents.health.monitor import run_check
 from agents.images.hook import ImageHook
 from agents.network.addresses import AddressPool
@@ -79,13 +82,14 @@ from scheduler.model.containers.images import ImageRequest
 from scheduler.model.containers.task import Probe
 
 KEY: Final = "agent.chaos_listen"
-LIMITS: Final = ListenLimits(connections_max=256, head_bytes_max=16 << 10)
+LIMITS: Final = ListenLimits(connections_max=512, head_bytes_max=16 << 10)
 BODY_BYTES_MAX: Final = 4 << 20
 MESSAGE_BYTES_MAX: Final = 256 << 10
 READ_TIMEOUT_S: Final = 10.0
 COMMANDS_MAX: Final = 128
 COMMANDS_PER_ALLOCATION_MAX: Final = 12
 """Below the sandboxer's limit, which leaves room for probes."""
+TUNNELS_MAX: Final = 256
 WAIT_MS: Final = 5_000
 _FAULT_PATH: Final = re.compile(r"/v1/faults/([0-9A-Za-z-]{1,128})")
 _EXPERIMENT_PATH: Final = re.compile(r"/v1/experiments/([0-9a-z-]{1,63})")
@@ -123,6 +127,7 @@ class ChaosEndpoint:
         self._volumes = VolumeFaults(experiments, table)
         self._crashes = CrashWatches(lambda: table.sandboxer().list())
         self._commands: Counter[str] = Counter()
+        self._tunnels = 0
 
     @contextlib.asynccontextmanager
     async def serving(self, address: str) -> AsyncIterator[None]:
@@ -145,6 +150,8 @@ class ChaosEndpoint:
                 raise Unauthorized("the chaos token is missing or wrong", hint="use this cluster's chaos token")
             if (request.method, request.path) == ("GET", "/v1/exec"):
                 return await self._exec(request)
+            if (request.method, request.path) == ("GET", "/v1/dial"):
+                return await self._dial(request)
             return web.Response(body=msgspec.json.encode(await self._respond(request)), content_type="application/json")
         except SkerryError as error:
             is_upgrade = "Upgrade" in request.headers
@@ -262,12 +269,40 @@ class ChaosEndpoint:
             tuple(self._images.foreign),
         )
 
-    async def _exec(self, request: web.BaseRequest) -> web.StreamResponse:
-        allocation = request.query.get("allocation", "")
+    def _running(self, allocation: str) -> WorkloadRecord:
         records = (self._reconciler.record((allocation, epoch)) for epoch in self._reconciler.live_epochs(allocation))
         record = next((record for record in records if record is not None and record.state == RUNNING), None)
         if record is None:
             raise NotRunning(f"{allocation[:200]} is not running", hint="wait until it runs")
+        return record
+
+    async def _dial(self, request: web.BaseRequest) -> web.StreamResponse:
+        try:
+            dial = msgspec.convert(dict(request.query), Dial, strict=False)
+        except msgspec.ValidationError as error:
+            raise BadRequest(f"invalid query: {error}", hint="use the same version as the agent") from None
+        record = self._running(dial.allocation)
+        if self._tunnels >= TUNNELS_MAX:
+            raise TooManyRequests(f"its node already relays {TUNNELS_MAX} connections", hint="use fewer connections")
+        try:
+            sock = socket_in(record.pid, record.address) if dial.to else socket.socket()
+        except (FileNotFoundError, ProcessLookupError):
+            raise NotRunning(f"{dial.allocation} has exited", hint="wait until it runs") from None
+        except OSError as error:
+            raise BadRequest(f"no socket for {dial.allocation}: {error.strerror}", hint="use another member") from None
+        channel = web.WebSocketResponse(max_msg_size=MESSAGE_BYTES_MAX, compress=False, timeout=1.0)
+        self._tunnels += 1
+        try:
+            with sock, contextlib.suppress(OSError):
+                await channel.prepare(request)
+                await carry(channel, sock, dial.to or record.address or HOST_NETWORK_ADDRESS, dial.port)
+        finally:
+            self._tunnels -= 1
+        return channel
+
+    async def _exec(self, request: web.BaseRequest) -> web.StreamResponse:
+        allocation = request.query.get("allocation", "")
+        record = self._running(allocation)
         client = self._table.sandboxer()
         channel = web.WebSocketResponse(max_msg_size=MESSAGE_BYTES_MAX, compress=False, timeout=1.0)
         # The harness notices that the WebSocket closes without a result. TypeError: the first message is not binary.

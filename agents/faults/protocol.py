@@ -26,6 +26,7 @@ STOP_FAULTS_PROGRAM: Final = "/.skerry/stop-faults"
 """Lets a test command ask the harness for a time without faults."""
 COMMAND_PID_VARIABLE: Final = "SKERRY_COMMAND_PID"
 """Names the process whose standard output carries that request, and whose standard input the exit code."""
+TUNNEL_CHUNK_BYTES: Final = 64 << 10
 COMMAND_S_MAX: Final = 86_400.0
 STILL_STOPPING: Final = "it is still stopping"
 """A value of `LocalAllocation.not_started`."""
@@ -283,6 +284,17 @@ class Command(Struct, frozen=True):
     start: ExecStart
     env: dict[str, str]
     timeout_s: Annotated[float, Meta(gt=0, le=COMMAND_S_MAX)]
+
+
+class Dial(Struct, frozen=True):
+    """The query of the WebSocket ``/v1/dial``. See `agents.faults.tunnels`.
+
+    The connection goes from the node to the allocation or, with an IP address in `to`, from the allocation to there.
+    """
+
+    allocation: str
+    port: Annotated[int, Meta(ge=1, le=65_535)]
+    to: Annotated[str, Meta(pattern=r"^([0-9]{1,3}(\.[0-9]{1,3}){3})?$")] = ""
 
 
 class Output(Struct, frozen=True, array_like=True):

@@ -315,6 +315,22 @@ class Program(Protocol):
         ...
 
 
+class Tunnel(Protocol):
+    """A TCP connection to an allocation, through an agent. Empty data ends a direction."""
+
+    async def send(self, data: bytes) -> None:
+        """Send at most `TUNNEL_CHUNK_BYTES`. Raises ConnectionError."""
+        ...
+
+    async def receive(self) -> bytes:
+        """Return the next bytes. Raises ConnectionError if the connection was refused or reset."""
+        ...
+
+    async def close(self) -> None:
+        """Release the connection."""
+        ...
+
+
 class FaultScope(Protocol):
     """The allocations that a fault covers if they appear while it lasts."""
 
@@ -417,6 +433,15 @@ class Workloads(Protocol):
 
     async def end_capture(self, node: str, namespace: str) -> None:
         """End a capture before its lease does. Raises ChaosError."""
+        ...
+
+    async def dial(self, allocation: str, port: int, via: str = "") -> Tunnel:
+        """Connect to an allocation: from the allocation `via`, or else from its node, past all network faults.
+
+        Raises:
+            ConnectionError: One of the two is down.
+            ChaosError: Skerry cannot relay the connection.
+        """
         ...
 
     async def probe(self, allocation: str) -> str:

@@ -23,7 +23,7 @@ import aiohttp
 import msgspec
 
 from agents.capture.protocol import CaptureBatch, CaptureRequest
-from agents.errors import FaultHealed
+from agents.errors import FaultHealed, NotRunning
 from agents.faults import protocol as wire
 from agents.faults.assertions.records import AssertionReport
 from agents.faults.syncs.protocol import HeldSync
@@ -541,6 +541,33 @@ class AgentWorkloads:
         """See `Workloads.end_capture`."""
         await self._agents[node].request("DELETE", f"/v1/captures/{self._holder.id}-{namespace}", type(None))
 
+    async def dial(self, allocation: str, port: int, via: str = "") -> _Tunnel:
+        """See `Workloads.dial`."""
+        ends = (via or allocation, allocation)
+        if not all(map(self._is_up, ends)):
+            await self._locate_again()
+        if not all(map(self._is_up, ends)):
+            raise ConnectionRefusedError
+        source, target = (self._known()[end] for end in ends)
+        failure = f"cannot relay a connection to {allocation}"
+        if via and not (source.address and target.address):
+            raise ChaosError(f"{failure} from {via}: one of them uses the host's network", hint="omit via")
+        query = msgspec.to_builtins(wire.Dial(source.id, port, target.address if via else ""))
+        try:
+            async with asyncio.timeout(LIST_TIMEOUT_S):
+                return _Tunnel(await self._agents[source.node].session.ws_connect("/v1/dial", params=query))
+        except aiohttp.WSServerHandshakeError as error:
+            code, why = refusal_of(DialRefused(error.status, error.headers or {}))[:2]
+            if code == NotRunning.code:
+                raise ConnectionRefusedError from None
+        except (aiohttp.ClientError, OSError):
+            why = "the agent does not respond"
+        raise ChaosError(f"{failure}: {why}", hint=f"see the log of {source.node}")
+
+    def _is_up(self, allocation: str) -> bool:
+        known = self._known().get(allocation)
+        return known is not None and known.state in ("running", "paused")
+
     async def probe(self, allocation: str) -> str:
         """See `Workloads.probe`."""
         node, attempt = self._newest().get(allocation, ("", None))
@@ -623,6 +650,29 @@ def _decode(fault: wire.LeasedFault) -> WorkloadFault:
         return WorkloadFault(fault.name, fault.processes.kind, allocations=fault.processes.allocations)
     assert fault.network is not None, "a fault is of one kind"
     return WorkloadFault(fault.name, "network", fault.network.links, fault.network.effect)
+
+
+class _Tunnel:
+    """Implements `Tunnel`."""
+
+    def __init__(self, channel: aiohttp.ClientWebSocketResponse[Any]) -> None:
+        self._channel = channel
+
+    async def send(self, data: bytes) -> None:
+        try:
+            await self._channel.send_bytes(data)
+        except (aiohttp.ClientError, OSError):
+            raise ConnectionResetError from None
+
+    async def receive(self) -> bytes:
+        message = await self._channel.receive()
+        if message.type is not aiohttp.WSMsgType.BINARY:
+            raise ConnectionResetError
+        return bytes(message.data)
+
+    async def close(self) -> None:
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self._channel.close(), REQUEST_TIMEOUT_S)
 
 
 class _Program:

@@ -19,6 +19,7 @@ from chaos.faults.members import MemberWatcher
 from chaos.faults.proof import Proof
 from chaos.faults.steps import ScheduledFault, Step
 from chaos.redaction import reveal_in
+from chaos.scenario.driver_protocol import Driver
 from chaos.scenario.interruption import Interruption
 from chaos.scenario.results import RunResult
 from chaos.scenario.runner import Progress, Run, evaluate_run, no_progress
@@ -41,6 +42,7 @@ async def run_scenario(
     own_trace: Path | None = None,
     has_past: bool = True,
     interruption: Interruption | None = None,
+    driver: Driver | None = None,
 ) -> RunResult:
     """Run a scenario and return its result. All faults are healed on exit, even after cancellation.
 
@@ -53,6 +55,7 @@ async def run_scenario(
         own_trace: A directory for the run's own part of the trace. Without it, the cluster's whole trace is checked.
         has_past: See `RunTrace`.
         interruption: Ends the experiment early. The evidence so far is still written and judged.
+        driver: See `Run`.
 
     Raises:
         Interrupted: The interruption came before there was any evidence.
@@ -66,7 +69,7 @@ async def run_scenario(
     run = None
     try:
         async with open_backend(cluster, scenario=scenario.name, seed=chosen) as backend:
-            run = Run(replace(scenario, seed=chosen), backend, id, Random(f"scenario:{chosen}"), say)  # noqa: S311
+            run = Run(replace(scenario, seed=chosen), backend, id, Random(f"scenario:{chosen}"), say, driver)  # noqa: S311
             with run.stalls.measuring():
                 await run.execute(interruption)
     except Exception as error:

@@ -25,6 +25,8 @@ from chaos.faults.selectors import Roles, job_selectors, needs_leader, resolve_g
 from chaos.history.jepsen import Verdict
 from chaos.params import shown_values
 from chaos.scenario.client_metrics import CLIENT_RECOVERY, client_recoveries, with_recovery
+from chaos.scenario.driven import DrivenTest
+from chaos.scenario.driver_protocol import Driver
 from chaos.scenario.expectations import budget_claim, invariant_claims, stall_behind_elections
 from chaos.scenario.forced_stop import killing_if_interrupted
 from chaos.scenario.http_load import HttpLoadGenerator
@@ -85,8 +87,10 @@ class Run:
         id: Identifies the run in the trace.
         rng: Source of all random choices.
         say: Called with each line of progress output.
+        driver: A test that takes the place of the schedule and the duration.
 
     Attributes:
+        test: Serves the `driver`.
         system: The deployment and clients of the scenario's ``[system]``, if it has one.
         stalls: The stalls of the machine. The caller of a live run has them measured.
         load_s: When the load began and ended, on the event loop's clock.
@@ -98,7 +102,15 @@ class Run:
         is_interrupted: Whether an interruption ended the experiment. One during the clean-up does not count.
     """
 
-    def __init__(self, scenario: Scenario, backend: Backend, id: str, rng: Random, say: Progress = no_progress) -> None:
+    def __init__(
+        self,
+        scenario: Scenario,
+        backend: Backend,
+        id: str,
+        rng: Random,
+        say: Progress = no_progress,
+        driver: Driver | None = None,
+    ) -> None:
         scenario.check_backend(backend.name)
         self.stalls = StallMeter()
         self.load_s = (0.0, 0.0)
@@ -130,6 +142,9 @@ class Run:
         )
         if self.system is not None and self.system.suite is not None:
             self.system.suite.runner.stop_faults = self._engine.stop_faults
+        self.test: DrivenTest | None = None
+        if driver is not None and self.system is not None:
+            self.test = DrivenTest(driver, scenario, self.system, self._engine, backend, id, say)
         self._duration_s = parse_seconds(scenario.duration, "duration")
         self._load = LoadGenerator(scenario.load, backend.api, backend.tracer, id, self._duration_s)
         self._http: HttpLoadGenerator | None = None
@@ -286,7 +301,7 @@ class Run:
         """Run the load and the faults. The `eventually` timers start at the last heal, while the load continues."""
         loop = asyncio.get_running_loop()
         began_s = loop.time()
-        end = began_s + self._duration_s
+        end = began_s if self.test else began_s + self._duration_s
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._load.run(stop, self._sides))
@@ -324,6 +339,9 @@ class Run:
 
     async def _faults(self) -> bool:
         """Inject and heal on schedule. Returns True after the last heal, or False as soon as a step fails."""
+        if self.test is not None:
+            await self.test.run()
+            return True
         # If a later fault may never begin, any heal can turn out to be the last one.
         may_omit = self._scenario.keep_majority or any(step.on for step in self._scenario.at)
         # The timers must not wait until the engine has seen killed allocations start.
@@ -517,6 +535,8 @@ def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunR
     # With clients, `linearizable` is about their register, and not about Skerry's own API.
     required = set(expect.always) - set(scenario.clients.claims if scenario.clients else ())
     claims += [*run.claims, *invariant_claims(checked, required, stall)]
+    if run.test is not None:
+        claims.insert(0, run.test.claim(trace).excused(disturbance))
     measured = metrics(trace, run.id, history)
     recoveries = {"recovery_ms": recovery(trace, run.id), **client_recoveries(trace, run.id, history)}
     claims += _budget_claims(scenario, trace, run, measured, recoveries, disturbance)

@@ -787,6 +787,15 @@ def _wait_s(step: Step, spare_s: float, where: str) -> float:
     return wait_s
 
 
+def check_added_step(scenario: Scenario, step: Step, jobs: list[str], where: str) -> None:
+    """Raise ScenarioInvalid unless a running scenario, whose system has these jobs, could have had the step."""
+    check_fault(step, where)
+    _check_fits_scenario(step, scenario, where)
+    alone = replace(scenario, at=(step,), clients=None)
+    _check_disk_targets(alone, where)
+    _check_system_selectors(alone, jobs, list(scenario.system.roles) if scenario.system else [], where)
+
+
 def _check_fits_scenario(step: Step, scenario: Scenario, where: str) -> None:
     if step.on in (LOG, SYNC):
         if scenario.system is None:

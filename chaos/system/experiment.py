@@ -318,6 +318,18 @@ class SystemExperiment:
             self.notes.append(f"{', '.join(silent)} opened no port within {period}, so running counted as ready")
         return True
 
+    async def wait_until_ready(self) -> str:
+        """Wait for the system between two faults. Return "", or why it was not ready in time."""
+        wait = self._new_wait()
+
+        async def becomes_ready() -> bool:
+            await self._deployment.wait_until_ready(wait, after_faults=True)
+            return True
+
+        async with self._deployment.pausing(wait.deadline):
+            is_ready = await wait.deadline.wait_for(becomes_ready())
+        return "" if is_ready else f"the system was not ready within {self._system.timeout}: {wait.obstacle.text}"
+
     def _new_wait(self, extra_s: float = 0) -> Wait:
         return Wait(Deadline(parse_seconds(self._system.timeout, "system.timeout") + extra_s, self._stalls), self._say)
 

@@ -28,7 +28,7 @@ LATEST_KEPT: Final = 2
 """How many events with the same `_state_key` are kept. Some checkers also need the state before the current one."""
 
 _APPLIED: Final = frozenset(kind for kind, declaration in KINDS.items() if issubclass(declaration, Applied))
-_OF_ONE_RUN: Final = frozenset({"output", "assertion", "operation", "member", "http", "admin"})
+_OF_ONE_RUN: Final = frozenset({"output", "assertion", "operation", "member", "http", "admin", "test-step"})
 _OF_JOB: Final = frozenset({"run", "secret", "mount", "provisional", "version", "autoscale-input"})
 _TRANSIENT: Final = _OF_ONE_RUN | {"drop", "conn", "inv", *(kind for kind in KINDS if kind.startswith("gateway."))}
 _SUPERSEDED: Final = frozenset({"meta", "note", "store", "role", "vote", "digest", "lease", "path", "clock"})

@@ -103,6 +103,17 @@ class Admin(Declaration, frozen=True, tag="admin"):
     """The allocations that the file added."""
 
 
+class StepOfTest(Declaration, frozen=True, tag="test-step"):
+    """A test that drives the run, or one of its own steps, began or ended."""
+
+    run: str
+    step: int
+    """The step's number, or 0 for the whole test."""
+    status: str
+    """`began`, `ok` or `failed`."""
+    text: str
+
+
 class Window(Declaration, frozen=True, tag="window"):
     """A simulated fault hit a narrow window: a file operation, or a request that was not answered yet."""
 

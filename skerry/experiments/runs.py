@@ -23,6 +23,7 @@ from chaos.redaction import hide, hide_bytes, hiding
 from chaos.report.pages.junit import write_run_junit
 from chaos.report.pages.page import write_report
 from chaos.scenario.check_command import apply_check
+from chaos.scenario.driver_protocol import Driver
 from chaos.scenario.interruption import Interrupted
 from chaos.scenario.live import run_scenario as run_live
 from chaos.scenario.results import JUNIT_FILE, REPORT_FILE, SCENARIO_FILE, TRACE_DIRECTORY, RunResult, write_result
@@ -101,13 +102,17 @@ def check_replica_disks(scenario: Scenario) -> None:
 
 
 @abortable()
-def prepare(name_or_path: str, overrides: Overrides, backend: str, *, without_faults: bool = False) -> Experiment:
+def prepare(
+    name_or_path: str, overrides: Overrides, backend: str, *, without_faults: bool = False, text: str = ""
+) -> Experiment:
     """Load a scenario, apply the overrides and check that the backend can run the result.
+
+    A `text` replaces that of the file.
 
     Raises:
         SkerryError: The scenario or an override is invalid, or the backend does not support it.
     """
-    text = scenario_text(name_or_path)
+    text = text or scenario_text(name_or_path)
     scenario = parse_scenario(text, name_or_path, overrides.params)
     warnings: tuple[str, ...] = ()
     if without_faults:
@@ -144,11 +149,15 @@ class Runner:
         say: Called with each line of progress.
         images: What to push to each temporary cluster, or the names that were pushed to the running one.
         home: The directory of the running cluster, if it is a `skerry dev` cluster. Built images are pushed there.
+
+    Attributes:
+        driver: The test that drives the next run, if any.
     """
 
     def __init__(
         self, backend: str, connect: Connect | None, say: Progress, images: Sequence[str] = (), home: Path | None = None
     ) -> None:
+        self.driver: Driver | None = None
         self._home = home
         self._backend = backend
         self._images = images
@@ -263,6 +272,7 @@ class Runner:
                 own_trace=traces,
                 has_past=self.reuses_cluster,
                 interruption=INTERRUPTION,
+                driver=self.driver,
             )
 
         return asyncio.run(run())

@@ -39,6 +39,7 @@ from tests.support.emulation import FOREIGN
 from tests.support.experiments import GALLERY
 from tests.support.images import busybox, docker_archive, stock
 from tests.support.loop_devices import LoopDevice, mounted_loop_devices
+from tests.support.pytest_plugin import PLUGIN, run_pytest, write_echo_project
 from tests.support.slow_registry import slow_image
 
 pytestmark = [pytest.mark.docker, pytest.mark.root, pytest.mark.timeout(1800)]
@@ -86,6 +87,13 @@ def test_up_returns_with_three_replicas_and_four_ready_nodes(cluster: ComposeClu
 
 def test_ready_message_is_printed(cluster: ComposeCluster) -> None:
     until(lambda: "Skerry is ready" in cluster.command("docker", "logs", cluster.container("cli")))
+
+
+@pytest.mark.slow
+def test_pytest_plugin_needs_only_docker(cluster: ComposeCluster, tmp_path: Path) -> None:
+    write_echo_project(tmp_path)
+    output = run_pytest(tmp_path, str(PLUGIN.parent / "docker/skerry"), SKERRY_COMPOSE_PROJECT=cluster.project)
+    assert "1 passed" in output, output
 
 
 def test_an_init_is_process_1_and_reaps(cluster: ComposeCluster) -> None:

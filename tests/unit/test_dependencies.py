@@ -63,6 +63,11 @@ def test_imports_are_declared(folder: str) -> None:
     assert not {file: packages for file, packages in missing.items() if packages}
 
 
+def test_pytest_plugin_imports_only_pytest() -> None:
+    imported = set().union(*map(imported_packages, (ROOT / "pytest-skerry/pytest_skerry").glob("*.py")))
+    assert imported - sys.stdlib_module_names == {"pytest", "pytest_skerry"}
+
+
 def test_transitive_and_development_packages_do_not_count(tmp_path: Path) -> None:
     file = tmp_path / "module.py"
     file.write_text("import os, yaml, pytest\ndef later():\n    from frozenlist import FrozenList\n")

@@ -29,6 +29,7 @@ from chaos.trace.members import (
 )
 
 FAULT_LANE = 0
+FAULT_LANE_KINDS = ("fault", "heal", "admin", "test-step")
 BULK_KINDS = ("operation", "output")
 """The kinds of a system's events whose number grows with its load."""
 LABEL_CHARACTERS_MAX = 300
@@ -75,7 +76,7 @@ class MemberTimeline(Timeline):
 
         names = sorted({*peers, *map(_member_of, events)}, key=natural_key)
         lanes = [Lane("faults", "faults"), *(Lane(name, "member") for name in names)]
-        trace = Trace([*events, *host.trace.kind("fault", "heal", "admin")])
+        trace = Trace([*events, *host.trace.kind(*FAULT_LANE_KINDS)])
         super().__init__(trace, lanes, [self._place(event) for event in trace.events])
         self.end = host.end
         self.origin_us = host.origin_us
@@ -96,7 +97,7 @@ class MemberTimeline(Timeline):
 
     def lane(self, event: Event) -> int:
         """Return the lane of the member that the event is about."""
-        return FAULT_LANE if event.k in ("fault", "heal", "admin") else self.number[_member_of(event)]
+        return FAULT_LANE if event.k in FAULT_LANE_KINDS else self.number[_member_of(event)]
 
     def states(self) -> list[Bar]:
         """Build bars for the members' states. `label` has the roles, and `number` identifies that set of roles."""
@@ -153,6 +154,19 @@ class MemberTimeline(Timeline):
             replace(band, first=self.position.get(id(events[band.first]), -1)) for band in bands(self.host, self.number)
         ]
 
+    def test_steps(self) -> list[Bar]:
+        """Build a bar in the fault lane for the test that drove the run, and for each of its steps."""
+        bars: dict[int, Bar] = {}
+        for event in (event for event in self.trace.kind("test-step") if event.text("run") == self._run):
+            step, status = event.number("step"), event.text("status")
+            if status == "began":
+                label = event.text("text")[:LABEL_CHARACTERS_MAX]
+                bars[step] = Bar(FAULT_LANE, self.us(event), self.end, "step", self.at(event), -1, label)
+            elif step in bars:
+                what = "failed step" if status == "failed" else "step"
+                bars[step] = replace(bars[step], end=self.us(event), last=self.at(event), what=what)
+        return list(bars.values())
+
     def operations(self) -> list[Bar]:
         """Build a bar for each client operation. `number` is its number in the verdict's table, or 0."""
         numbers = {operation: number for number, operation in enumerate(self.cited, 1)}
@@ -174,9 +188,10 @@ class MemberTimeline(Timeline):
         return assign_rows(bars)
 
 
-def fault_bars(faults: Sequence[Band]) -> list[Bar]:
+def fault_bars(faults: Sequence[Band], steps: Sequence[Bar]) -> list[Bar]:
     """Build the bars of the fault lane. Concurrent faults get a row each, so that all their names can be read."""
-    return assign_rows([Bar(FAULT_LANE, band.start, band.end, "fault", band.first, -1, band.label) for band in faults])
+    bars = [Bar(FAULT_LANE, band.start, band.end, "fault", band.first, -1, band.label) for band in faults]
+    return assign_rows([*bars, *steps])
 
 
 def _member_of(event: Event) -> str:

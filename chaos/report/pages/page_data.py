@@ -312,7 +312,7 @@ def system_data(
         violation=None,
         story=_story(timeline, [sentence for sentence in story if not sentence.is_background], zero_us),
         claims=marks,
-        system=SystemTables(_bars(fault_bars(faults)), restarts, packets, caveats, assertions),
+        system=SystemTables(_bars(fault_bars(faults, timeline.test_steps())), restarts, packets, caveats, assertions),
     )
 
 

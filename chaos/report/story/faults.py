@@ -25,6 +25,10 @@ def faults(trace: Trace) -> list[TimedSentence]:
     for event in trace.kind("admin"):  # these tell the end of a command or an update
         text = event.text("text")
         narration.append(sentence_at(event, f"{text[:1].upper()}{text[1:].removesuffix('.')}.", [event]))
+    for event in trace.kind("test-step"):
+        if event.text("status") == "failed":
+            subject = "The step" if event.number("step") else "The test"
+            narration.append(sentence_at(event, f'{subject} "{event.text("text")}" failed.', [event]))
     for heal, fault in sorted(healed, key=lambda pair: pair[0].hlc):
         last, group = groups[-1] if groups else (heal, [])
         if group and heal.ms - last.ms <= TOGETHER_MS and abs(fault.began.ms - group[0].began.ms) <= TOGETHER_MS:

@@ -61,6 +61,7 @@ from skerry.client.discovery import DEV_DIRECTORY, read_cluster_info, token_from
 from skerry.dev.control import DevCluster, RemoteCluster, chaos_token_for, connect_remote
 from skerry.errors import FAILED, OK, UNKNOWN, NoProcessControl, UsageError
 from skerry.experiments import rootless
+from skerry.experiments.driven import accept_driver
 from skerry.experiments.outside import printable
 from skerry.experiments.runs import (
     Experiment,
@@ -351,10 +352,11 @@ def _assignments(option: str, texts: Sequence[str]) -> dict[str, str]:
     show_default=True,
     help="Number of runs, with consecutive seeds.",
 )
+@click.option("--driven", is_flag=True, help="Take the faults from the pytest plugin, over standard input and output.")
 @experiment_options
 @verbose_option
 @deferring_signals()
-def run_scenario(scenario: str, runs: int, verbose: bool, **shared: Any) -> int:
+def run_scenario(scenario: str, runs: int, driven: bool, verbose: bool, **shared: Any) -> int:
     """Run SCENARIO: a name from `chaos ls`, or a TOML file.
 
     By default it runs against the `skerry dev` cluster, or a temporary one if none is running. Use --address and
@@ -378,8 +380,12 @@ def run_scenario(scenario: str, runs: int, verbose: bool, **shared: Any) -> int:
       skerry chaos run leader-killed --backend sim --runs 10
     """
     options = ExperimentOptions(**shared)
-    experiment = prepare(scenario, options.overrides(), options.backend)
+    if driven and runs > 1:
+        raise UsageError("a test drives only one run", hint="leave out --runs, and parametrize the test")
+    driver, text = accept_driver(scenario) if driven else (None, "")
+    experiment = prepare(scenario, options.overrides(), options.backend, text=text)
     runner = options.runner(experiment, progress)
+    runner.driver = driver
     parent = prepare_run_directory(options.out) if options.out is not None and runs > 1 else None
     results = []
     for seed in options.seeds(experiment, runs):

@@ -3,6 +3,7 @@
 const STATE_HEIGHT = 14;
 const ROLE_COLOURS = ['#0067a3', '#6656a6', '#6f6f00', '#0b7373', '#a84f84'];
 const STATE_COLOURS = { running: '#cfd7df', starting: '#f3dfb0', exited: '#f0c4cd', killed: '#f0c4cd', stopped: '#f0c4cd' };
+const FAULT_LANE_COLOURS = { fault: '#e9c98a', step: '#c5def2', 'failed step': '#f0c4cd' };
 const SYSTEM_OP_COLOURS = { ...OP_COLOURS, refused: '#9aa6b2', affected: BAD };
 
 const roleColour = (number) => ROLE_COLOURS[(number - 1) % ROLE_COLOURS.length];
@@ -39,7 +40,7 @@ function paintFaults(p) {
     if (!extent) continue;
     const [left, row] = [Math.max(extent[0], GUTTER), faults.row[b]];
     const y = box.base + row * box.row;
-    g.fillStyle = '#e9c98a';
+    g.fillStyle = FAULT_LANE_COLOURS[faults.what(b)];
     g.fillRect(left, y, extent[1] - left, box.row - 1);
     const text = p.fitted(faults.label(b), (nextOfRow[row] ?? view.width) - left - 12, 11, 600);
     p.words(text, left + 9, y + box.row / 2, { colour: '#573a05', weight: 600 });
@@ -134,6 +135,10 @@ function systemLegend(run) {
   const entries = [['acked', 'operation ok'], ['refused', 'failed'], ['unknown', 'outcome unknown']]
     .filter(([outcome]) => outcomes.has(outcome)).map(([outcome, text]) => [text, box(SYSTEM_OP_COLOURS[outcome])]);
   if (outcomes.has('affected')) entries.push(['affected by violation', (g) => affectedMark(g, 9, 3, 9)]);
+  const inFaultLane = new Set(Array.from({ length: run.faults.count }, (_, b) => run.faults.what(b)));
+  for (const what of ['step', 'failed step']) {
+    if (inFaultLane.has(what)) entries.push([`${what} of the test`, box(FAULT_LANE_COLOURS[what])]);
+  }
   entries.push(['log line', (g) => { g.fillStyle = INK; g.fillRect(10, 3, 1, 6); }]);
   if (run.restarts.size) entries.push(['restart', (g) => restartMark(g, 6, 6)]);
   if (run.assertions.length) entries.push(['assertion', (g) => assertionMark(g, 10, 6, true)]);

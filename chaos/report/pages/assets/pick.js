@@ -166,6 +166,7 @@ function eventWords(run, e) {
     op: () => `${f('op')} ${f('key')}: ${{ invoke: 'sent', ok: 'acknowledged', fail: `rejected ${f('code')}`, info: `unknown ${f('code')}` }[f('ph')] || f('ph')}`,
     place: () => `${f('do')} ${f('allocation')} on ${f('node')}${f('by') && `, decided by ${f('by')}`}`,
     run: () => (run.system ? describeProcess(run, e) : `${f('do')} ${f('allocation')} (attempt ${f('attempt')})`),
+    'test-step': () => `${f('text')}: ${f('status')}`,
     member: () => describeMember(run, e),
     operation: () => describeOperation(run, e),
     output: () => f('text'),

@@ -28,7 +28,9 @@ def run(tmp_path, monkeypatch):
     monkeypatch.setattr(experiment, "STABLE_S", 0)  # so that each deadline starts when the load ends
     (tmp_path / "db.yaml").write_text("name: db\nreplicas: 2\ncommand: [db]")
 
-    async def run(cluster, table=REGISTER, rest="", *, per="job:db", seed=0, system="", stall=0, duration="400ms"):
+    async def run(
+        cluster, table=REGISTER, rest="", *, per="job:db", seed=0, system="", stall=0, duration="400ms", driver=None
+    ):
         cluster.task = asyncio.current_task()
         text = f"""
             name = "own"
@@ -48,7 +50,11 @@ def run(tmp_path, monkeypatch):
         clock = SimpleNamespace(now_ns=lambda: int(now_s() * 1e9), wall_ns=lambda: int((1000 + now_s()) * 1e9))
         tracer = cluster.tracer = file_tracer("client", tmp_path / "trace", clock, incarnation="00000001", meta={})
         execution = Run(
-            scenario, LiveBackend("proxy", cluster, cluster, cluster, tracer, workloads=cluster), "c1", Random(1)
+            scenario,
+            LiveBackend("proxy", cluster, cluster, cluster, tracer, workloads=cluster),
+            "c1",
+            Random(1),
+            driver=driver,
         )
         execution.stalls.record(0, 0)
         execution.stalls.record(1000, 1000 * stall)

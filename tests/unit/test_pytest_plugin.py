@@ -1,0 +1,92 @@
+"""How the pytest plugin turns verdicts into outcomes, with a stand-in for the command."""
+
+from __future__ import annotations
+
+import json
+import sys
+
+import pytest
+
+from tests.support.pytest_plugin import run_pytest
+
+COMMAND = """
+import json, pathlib, sys
+verdict, out = pathlib.Path(sys.argv[4]).name, pathlib.Path(sys.argv[-1])
+if verdict == "invalid":
+    sys.exit("error: no such file")
+requests = []
+for request in map(json.loads, sys.stdin):
+    requests.append(request.get("failure", request.get("do")))
+    if request.get("do") == "finish":
+        break
+    print(json.dumps({"id": request.get("id", 0), "value": "f1", "error": ""}), flush=True)
+if verdict != "none":
+    (out / "report.html").write_text(json.dumps(requests[1:]))
+    (out / "result.json").write_text(json.dumps({"verdict": "fail" if requests[-1] else verdict, "reasons": []}))
+"""
+TESTS = """
+import asyncio, contextlib, pytest
+
+@pytest.mark.parametrize("verdict", ["pass", "fail", "unknown", "none", "invalid"])
+def test_verdict(skerry, verdict):
+    with contextlib.suppress(Exception):
+        skerry.deploy(verdict)
+
+@pytest.mark.parametrize("name", ["a/b", "a b"])
+def test_similar(skerry, name):
+    skerry.deploy("pass")
+
+def test_raises(skerry):
+    with skerry.deploy("pass").fault("kill"):
+        raise ValueError("lost")
+
+def test_forgets_with(skerry):
+    skerry.deploy("pass").fault("kill")
+
+def test_subtests(skerry, subtests):
+    system = skerry.deploy("pass")
+    with subtests.test():
+        raise ValueError("first")
+    system.members()
+
+def test_cancelled(skerry):
+    async def cancel(system):
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(0), system.fault("kill"):
+                pass
+    asyncio.run(cancel(skerry.deploy("pass")))
+"""
+
+
+@pytest.fixture(scope="module")
+def project(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("project")
+    (directory / "command.py").write_text(COMMAND)
+    (directory / "test_it.py").write_text(TESTS)
+    (directory / "output").write_text(run_pytest(directory, f"{sys.executable} -S command.py", "-rA", "--tb=no"))
+    return directory
+
+
+def test_only_a_pass_lets_the_test_itself_pass(project):
+    output = (project / "output").read_text()
+    assert "PASSED test_it.py::test_verdict[pass]" in output
+    for name in ("verdict[fail]", "verdict[unknown]", "verdict[none]", "verdict[invalid]", "forgets_with"):
+        assert f"FAILED test_it.py::test_{name}" in output
+    assert "ERROR" not in output
+    assert str(next(project.glob("runs/*unknown*/report.html"))) in output
+
+
+def test_similar_names_get_directories_of_their_own(project):
+    assert len(list(project.glob("runs/*similar*/report.html"))) == 2
+
+
+@pytest.mark.parametrize(
+    ("name", "requests"),
+    [
+        ("raises", ["inject", "heal", "ValueError: lost"]),
+        ("cancelled", ["inject", "heal", ""]),
+        ("subtests", ["select", "ValueError: first"]),
+    ],
+)
+def test_faults_are_healed_and_the_run_learns_the_outcome(project, name, requests):
+    assert json.loads(next(project.glob(f"runs/*{name}*/report.html")).read_text()) == requests
