@@ -78,6 +78,7 @@ from cluster.http.problems import problem_of, problem_response, refusal_response
 from cluster.net.interfaces import ListenLimits
 from cluster.net.tcp import listen, web_response
 from scheduler.model.agent_protocol import EXEC_CHUNK_BYTES, ExecStep, Key
+from scheduler.model.commands import AllocationStatus
 from scheduler.model.containers.images import ImageRequest
 from scheduler.model.containers.task import Probe
 
@@ -269,12 +270,20 @@ class ChaosEndpoint:
             tuple(self._images.foreign),
         )
 
-    def _running(self, allocation: str) -> WorkloadRecord:
+    def _running(self, allocation: str) -> AllocationStatus:
         records = (self._reconciler.record((allocation, epoch)) for epoch in self._reconciler.live_epochs(allocation))
         record = next((record for record in records if record is not None and record.state == RUNNING), None)
         if record is None:
             raise NotRunning(f"{allocation[:200]} is not running", hint="wait until it runs")
         return record
+
+    async def _current_pid(self, allocation: str, epoch: int) -> int:
+        """Return a live process of an attempt. The PID in its status may predate a restart. Raises NotRunning."""
+        for record in await self._table.sandboxer().list():
+            is_of_attempt = (split_name(record.allocation)[0], record.epoch) == (allocation, epoch)
+            if is_of_attempt and record.pid and record.exit is None:
+                return record.pid
+        raise NotRunning(f"{allocation} has exited", hint="wait until it runs")
 
     async def _dial(self, request: web.BaseRequest) -> web.StreamResponse:
         try:
@@ -282,10 +291,11 @@ class ChaosEndpoint:
         except msgspec.ValidationError as error:
             raise BadRequest(f"invalid query: {error}", hint="use the same version as the agent") from None
         record = self._running(dial.allocation)
+        pid = await self._current_pid(dial.allocation, record.epoch) if dial.to else 0
         if self._tunnels >= TUNNELS_MAX:
             raise TooManyRequests(f"its node already relays {TUNNELS_MAX} connections", hint="use fewer connections")
         try:
-            sock = socket_in(record.pid, record.address) if dial.to else socket.socket()
+            sock = socket_in(pid, record.address) if dial.to else socket.socket()
         except (FileNotFoundError, ProcessLookupError):
             raise NotRunning(f"{dial.allocation} has exited", hint="wait until it runs") from None
         except OSError as error:

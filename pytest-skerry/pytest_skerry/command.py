@@ -50,6 +50,7 @@ class Command:
 
     def begin(self, **fields: object) -> None:
         """Wait until the system is ready. Raises SkerryError."""
+        __tracebackhide__ = True
         self._write({"version": 1, **fields})
         self._value_of(self._ready)
 

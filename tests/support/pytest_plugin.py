@@ -60,6 +60,7 @@ async def exercise(system):
         assert await is_reset(direct)
     system.wait_until_ready()
     await echo(direct)
+    await echo(system.address("job:echo/1", 7000, via="job:echo/0"))
 
 def test_echo(skerry):
     asyncio.run(exercise(skerry.deploy("echo.yaml")))
