@@ -28,6 +28,8 @@ from chaos.system.suites.recognition import suite_servers
 
 FIRST_MS: Final = 500
 """No fault starts earlier, so that the load has written something that can be lost."""
+SUITE_FIRST_MS: Final = 3000
+"""The same for a suite, if the run is long enough. Unlike clients, its drivers start only with the load."""
 TAIL_PERCENT: Final = 20
 """The last part of a run has no fault, so that recovery is measured under load."""
 GRAIN_MS: Final = 50
@@ -114,6 +116,9 @@ def _scope_of(scenario: Scenario, limits: Limits, backend: str) -> Scope:
     last_ms = rounded_ms(1000 * parse_seconds(scenario.duration, "duration") * (100 - TAIL_PERCENT) / 100)
     if last_ms < FIRST_MS + SHORT_MS[1]:
         raise SearchInvalid(f"{scenario.duration} is too short to search", hint='set duration = "10s" or more')
+    first_ms = FIRST_MS
+    if scenario.suite is not None:
+        first_ms = min(SUITE_FIRST_MS, max(FIRST_MS, rounded_ms((last_ms - SHORT_MS[1]) * 3 / 4)))
     names, count = scenario.cluster.names, scenario.cluster.replicas
     return Scope(
         backend=backend,
@@ -123,7 +128,7 @@ def _scope_of(scenario: Scenario, limits: Limits, backend: str) -> Scope:
         with_disks=_with_disks(scenario, limits),
         # The system's own timeouts are unknown. So many faults are long, and overlap until any timeout expires.
         timing=Timing(
-            first_ms=FIRST_MS,
+            first_ms=first_ms,
             last_ms=last_ms,
             election_ms=SHORT_MS[1] // 2,
             lease_ms=last_ms,
