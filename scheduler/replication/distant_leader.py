@@ -14,6 +14,8 @@ from math import inf
 from cluster.errors import SkerryError
 from scheduler.replication.read_probe import SLOW_ROUND_TRIP_S
 
+LEASE_SHARE_MAX = 0.15
+"""A renewal takes two round trips, and a node gets no allocations unless two thirds of its lease are then left."""
 POLL_S = 1.0
 SLOW_POLLS = 3
 """A stall also gives a long round trip, but only once."""
@@ -32,6 +34,7 @@ def quorum_round_trip_s(voters: Collection[str], round_trips_s: Mapping[str, flo
 
 async def replace_distant_leader(
     *,
+    lease_s: float,
     is_leader: Callable[[], bool],
     own_s: Callable[[], float],
     successors_s: Callable[[], Awaitable[Mapping[str, float]]],
@@ -40,13 +43,15 @@ async def replace_distant_leader(
     """Run until cancelled. A fast network carries no messages for this.
 
     Args:
+        lease_s: The configured duration of node leases.
         own_s: Returns this replica's `quorum_round_trip_s`.
         successors_s: Asks the replicas that could take over for theirs.
         transfer: Transfers leadership to a replica, or raises SkerryError.
     """
+    slow_s = min(SLOW_ROUND_TRIP_S, LEASE_SHARE_MAX * lease_s)
 
     def is_distant() -> bool:
-        return is_leader() and SLOW_ROUND_TRIP_S <= own_s() < inf
+        return is_leader() and slow_s <= own_s() < inf
 
     slow_polls = 0
     while True:

@@ -248,6 +248,7 @@ class ReplicationLayer:
     async def replace_distant_leader(self) -> None:
         """Until cancelled, transfer leadership whenever another voter is much closer to a quorum."""
         await replace_distant_leader(
+            lease_s=self._context.config.lease.duration_ms / 1000,
             is_leader=lambda: self.driver.core.role is Role.LEADER,
             own_s=self._quorum_round_trip_s,
             successors_s=self._successor_round_trips_s,

@@ -28,8 +28,9 @@ NOTICED_S = 5
 class Bench:
     """Three replicas and three nodes. n1 leads."""
 
-    def __init__(self, world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    def __init__(self, world: World, monkeypatch: pytest.MonkeyPatch, lease_ms: int = 0) -> None:
         self.world = world
+        self.lease_ms = lease_ms
         self.replicas: dict[str, Replica] = {}
         monkeypatch.setattr("tests.support.sim.cluster._replica", self.run_replica)
         self.cluster = SimCluster(world, nodes=3)
@@ -41,7 +42,8 @@ class Bench:
     async def run_replica(self, host: Any) -> None:
         config = config_of(host.machine.name)
         raft = replace(config.raft, snapshot_entries=64, snapshot_catchup_entries=0, segment_bytes=64 << 10)
-        replica = Replica(replace(config, raft=raft), structlog.get_logger(), host=host)
+        lease = replace(config.lease, duration_ms=self.lease_ms or config.lease.duration_ms)
+        replica = Replica(replace(config, raft=raft, lease=lease), structlog.get_logger(), host=host)
         self.replicas[host.machine.name] = replica
         await replica.run()
 
@@ -161,6 +163,23 @@ def test_leadership_moves_only_if_another_replica_is_closer_to_a_quorum(bench: B
     world.run_for(4 * NOTICED_S)
     assert core.leader not in (None, leader)
     assert core.term == term + 1
+
+
+@pytest.mark.parametrize(("lease_ms", "latency_ms"), [(3500, 250), (3500, 550), (10_000, 730)])
+def test_nodes_can_get_work_although_the_links_of_the_leader_became_slow(
+    monkeypatch: pytest.MonkeyPatch, lease_ms: int, latency_ms: int
+) -> None:
+    with quiet(), World(1) as world:
+        bench = Bench(world, monkeypatch, lease_ms)
+        links = [pair for pair in permutations(REPLICAS, 2) if "n1" in pair]
+        for step_ms in (*range(25, latency_ms, 25), latency_ms):  # a sudden delay would cause an election
+            world.network.heal("slow")
+            world.network.impair("slow", links, LinkEffect(latency_ms=step_ms))
+            world.run_for(1)
+        world.run_for(3 * NOTICED_S)
+        for _ in range(20):
+            world.run_for(1)
+            assert bench.replicas["n2"].scheduling._presence.absent == ()
 
 
 def test_agents_stay_if_every_disk_is_full(bench: Bench) -> None:
