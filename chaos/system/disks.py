@@ -19,7 +19,7 @@ from chaos.system.schema import System
 
 
 class SystemDisks:
-    """The registration of one experiment with the agents, if it has disk faults, images or ``emptyDir`` volumes."""
+    """The registration of one experiment with the agents, which provide its disks, shells and assertion files."""
 
     def __init__(self, system: System, steps: Sequence[Step], workloads: Workloads, namespace: str) -> None:
         self._system = system
@@ -52,8 +52,7 @@ class SystemDisks:
         """
         if not self._steps:
             self._has_empty_dir = any("emptyDir" in volume for job in jobs for volume in job.get("volumes", ()))
-            if self._has_empty_dir or self._counted_jobs or any(job.get("image") for job in jobs):
-                await self._register_without_disks()
+            await self._register_without_disks()
             return
         faults = [_fault_of(step) for step in self._steps]
         sync_jobs = {selector.job for step in self._steps for selector in self._intercepted(step)}

@@ -9,7 +9,7 @@ from antithesis.catalog import scan_source
 from msgspec.structs import replace
 
 from agents.faults.assertions.files import AssertionFiles
-from chaos.errors import AgentUnreachable
+from chaos.errors import AgentRefused, AgentUnreachable
 from chaos.system.assertions.catalog import declarations
 from chaos.system.assertions.collector import AssertionCollector
 from tests.support.assertions import line, member_directory
@@ -22,16 +22,18 @@ BANNER = b'Assertion output will be sent to: "/sdk.jsonl"\n\n'
 
 class Asserting(Cluster):
     nodes = ("a1",)
+    is_registered = False
 
     def __init__(self, directory, output):
         super().__init__()
         (member_directory(directory / "node") / "7").write_bytes(output)
         self.files = AssertionFiles(directory / "node", "c1")
 
-    async def begin_experiment(self, *arguments):
-        pass
+    async def begin_experiment(self, node, namespace, experiment):
+        self.is_registered = True
 
-    end_experiment = begin_experiment
+    async def end_experiment(self, node, namespace):
+        self.is_registered = False
 
     async def read_crashes(self, node, namespace):
         raise AgentUnreachable("no tracepoints")
@@ -39,6 +41,8 @@ class Asserting(Cluster):
     async def read_assertions(self, node, namespace, reader, known):
         if self.files is None:
             raise AgentUnreachable("dead")
+        if not self.is_registered:
+            raise AgentRefused("no such experiment")
         return self.files.read(reader, known)
 
     def perform(self, operation, env):
@@ -88,7 +92,9 @@ def test_violation_fails_a_system_that_never_became_ready_and_is_printable(run, 
 
 def test_complete_setup_is_seen_during_the_run(tmp_path):
     async def wait():
-        collector = AssertionCollector(Asserting(tmp_path, b'{"antithesis_setup": {"status": "complete"}}'), "c1")
+        cluster = Asserting(tmp_path, b'{"antithesis_setup": {"status": "complete"}}')
+        cluster.is_registered = True
+        collector = AssertionCollector(cluster, "c1")
         collector.start()
         await asyncio.wait_for(collector.setup_complete.wait(), 1)
         await collector.finish()
