@@ -61,7 +61,7 @@ from agents.faults.protocol import (
 )
 from agents.faults.syncs.faults import SyncFaults
 from agents.faults.table import FaultTable
-from agents.faults.tunnels import carry, socket_in
+from agents.faults.tunnels import Tunnels, socket_in
 from agents.faults.volumes import VolumeFaults
 from agents.health.actions import HOST_NETWORK_ADDRESS, run_action
 from agents.health.monitor import run_check
@@ -90,7 +90,6 @@ READ_TIMEOUT_S: Final = 10.0
 COMMANDS_MAX: Final = 128
 COMMANDS_PER_ALLOCATION_MAX: Final = 12
 """Below the sandboxer's limit, which leaves room for probes."""
-TUNNELS_MAX: Final = 256
 WAIT_MS: Final = 5_000
 _FAULT_PATH: Final = re.compile(r"/v1/faults/([0-9A-Za-z-]{1,128})")
 _EXPERIMENT_PATH: Final = re.compile(r"/v1/experiments/([0-9a-z-]{1,63})")
@@ -128,7 +127,7 @@ class ChaosEndpoint:
         self._volumes = VolumeFaults(experiments, table)
         self._crashes = CrashWatches(lambda: table.sandboxer().list())
         self._commands: Counter[str] = Counter()
-        self._tunnels = 0
+        self._tunnels = Tunnels()
 
     @contextlib.asynccontextmanager
     async def serving(self, address: str) -> AsyncIterator[None]:
@@ -292,8 +291,6 @@ class ChaosEndpoint:
             raise BadRequest(f"invalid query: {error}", hint="use the same version as the agent") from None
         record = self._running(dial.allocation)
         pid = await self._current_pid(dial.allocation, record.epoch) if dial.to else 0
-        if self._tunnels >= TUNNELS_MAX:
-            raise TooManyRequests(f"its node already relays {TUNNELS_MAX} connections", hint="use fewer connections")
         try:
             sock = socket_in(pid, record.address) if dial.to else socket.socket()
         except (FileNotFoundError, ProcessLookupError):
@@ -301,13 +298,9 @@ class ChaosEndpoint:
         except OSError as error:
             raise BadRequest(f"no socket for {dial.allocation}: {error.strerror}", hint="use another member") from None
         channel = web.WebSocketResponse(max_msg_size=MESSAGE_BYTES_MAX, compress=False, timeout=1.0)
-        self._tunnels += 1
-        try:
-            with sock, contextlib.suppress(OSError):
-                await channel.prepare(request)
-                await carry(channel, sock, dial.to or record.address or HOST_NETWORK_ADDRESS, dial.port)
-        finally:
-            self._tunnels -= 1
+        with sock, self._tunnels.slot() as tunnel, contextlib.suppress(OSError):
+            await channel.prepare(request)
+            await tunnel.carry(channel, sock, dial.to or record.address or HOST_NETWORK_ADDRESS, dial.port)
         return channel
 
     async def _exec(self, request: web.BaseRequest) -> web.StreamResponse:
