@@ -19,6 +19,7 @@ class _Test:
     failure: str = ""
     has_returned: bool = False
     """Until then, a report of the call phase is that of a subtest."""
+    may_have_passed: bool = False
 
 
 _TEST = pytest.StashKey[_Test]()
@@ -39,20 +40,28 @@ def skerry(request: pytest.FixtureRequest) -> Iterator[Skerry]:
     """Deploy systems with `skerry.deploy(FILE)`, and inject faults into them."""
     config = request.config
     fixture = Skerry(config.getoption("skerry"), config.rootpath, request.path.parent, request.node.name)
-    request.node.stash[_TEST] = _Test(fixture)
+    test = request.node.stash[_TEST] = _Test(fixture)
     yield fixture
     del request.node.stash[_TEST]
-    fixture.close()
+    try:
+        # pytest-retry makes its reports without the hook below, and another fixture can deploy in its teardown.
+        if test.may_have_passed and (objections := fixture.finish_rest()):
+            pytest.fail("\n".join([*objections, *map(str, fixture.reports())]), pytrace=False)
+    finally:
+        fixture.close()
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
     """Note the end of the test function."""
+    has_raised = True
     try:
-        return (yield)
+        yield
+        has_raised = False
     finally:
-        if _TEST in item.stash:
-            item.stash[_TEST].has_returned = True
+        if test := item.stash.get(_TEST, None):
+            test.has_returned = True
+            test.may_have_passed = not has_raised
 
 
 @pytest.hookimpl(wrapper=True, trylast=True)  # innermost, so that xfail and other plugins see the final outcome
@@ -62,7 +71,10 @@ def pytest_runtest_makereport(
     """End the runs with the test function. In the fixture's teardown, pytest would already have counted a pass."""
     report = yield
     test = item.stash.get(_TEST, None)
-    if test is None or call.when == "teardown" or report.skipped:
+    if test is None or call.when == "teardown":
+        return report
+    if report.skipped:
+        test.may_have_passed = False  # unittest skips without an exception
         return report
     if report.failed and not test.failure:
         test.failure = call.excinfo.exconly() if call.excinfo else "the test failed"
@@ -74,7 +86,9 @@ def pytest_runtest_makereport(
         if objections := test.skerry.finish(test.failure):
             pytest.fail("\n".join(objections), pytrace=False)
 
+    test.may_have_passed = False  # after Ctrl-C, the teardown must not wait for the remaining verdicts
     verdict = pytest.CallInfo.from_call(require_pass, call.when, reraise=KeyboardInterrupt)
+    test.may_have_passed = report.passed and not verdict.excinfo
     if report.passed and verdict.excinfo:
         call.excinfo = verdict.excinfo
         report = pytest.TestReport.from_item_and_call(item, call)

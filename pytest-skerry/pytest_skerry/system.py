@@ -62,6 +62,8 @@ class System:
         self._home = home
         self._relays: dict[tuple[str, int, str], Relay] = {}
         self._faults: list[Block] = []
+        self._unhealed: dict[str, bool] = {}
+        self._has_finished = False
         self._step_numbers = itertools.count(1)
 
     def members(self, selector: str = "job:*") -> list[str]:
@@ -116,15 +118,19 @@ class System:
     def _holding(self, step: Mapping[str, object]) -> Iterator[None]:
         __tracebackhide__ = True
         fault = self._command.request("inject", step=step)
-        is_interrupted = False
+        self._unhealed[fault] = True
         try:
             yield
         except KeyboardInterrupt:
-            is_interrupted = True  # the run heals it, without waiting for a rollout or a restart
+            self._unhealed.pop(fault, None)  # the run heals it, without waiting for a rollout or a restart
             raise
         finally:
-            if not is_interrupted:
-                self._command.request("heal", fault=fault)
+            self._heal(fault)
+
+    def _heal(self, fault: str) -> None:
+        __tracebackhide__ = True
+        if self._unhealed.pop(fault, False):  # one step, because another thread may be ending the test
+            self._command.request("heal", fault=fault)
 
     @contextlib.contextmanager
     def _marking(self, text: str) -> Iterator[None]:
@@ -139,6 +145,10 @@ class System:
 
     def _finish(self, failure: str) -> str:
         """Wait for the verdict. Return why it is not a pass, or ""."""
+        self._has_finished = True
+        for fault in reversed(list(self._unhealed)):  # a fixture's block outlasts the test function
+            with contextlib.suppress(SkerryError):  # the verdict reports it
+                self._heal(fault)
         if not failure and not all(fault.was_entered for fault in self._faults):
             failure = "a fault was never injected: write `with system.fault(...):`"
         code = self._command.finish(failure[:TEXT_LENGTH_MAX])
@@ -225,6 +235,10 @@ class Skerry:
     def finish(self, failure: str) -> list[str]:
         """Tell each run why the test failed, or "". Return a message for each verdict that is not a pass."""
         return list(filter(None, (system._finish(failure) for system in self._systems)))
+
+    def finish_rest(self) -> list[str]:
+        """Like `finish` after a test that passed, but only for the runs that `finish` has missed."""
+        return list(filter(None, (system._finish("") for system in self._systems if not system._has_finished)))
 
     def outputs(self) -> list[str]:
         """Return what each run has printed, which ends with the path of its report."""

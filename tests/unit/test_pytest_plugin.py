@@ -55,6 +55,47 @@ def test_cancelled(skerry):
             async with asyncio.timeout(0), system.fault("kill"):
                 pass
     asyncio.run(cancel(skerry.deploy("pass")))
+
+@pytest.fixture
+def with_fault(skerry):
+    with skerry.deploy("pass").fault("kill"):
+        yield
+
+def test_held_by_fixture(with_fault):
+    pass
+
+def test_skipped(skerry):
+    skerry.deploy("fail")
+    pytest.skip()
+"""
+UNREPORTED_TESTS = """
+import pytest
+
+@pytest.fixture
+def deploys_late(skerry):
+    yield
+    skerry.deploy("fail")
+
+def test_late(deploys_late):
+    pass
+
+@pytest.mark.parametrize("verdict", ["pass", "fail"])
+def test_retried(skerry, verdict):
+    skerry.deploy(verdict)
+"""
+RETRYING_PLUGIN = """
+import pytest
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_makereport(item, call):
+    report = yield
+    if call.when != "call" or "retried" not in item.name:
+        return report
+    item.ihook.pytest_runtest_teardown(item=item, nextitem=item.parent)
+    item._initrequest()
+    item.ihook.pytest_runtest_setup(item=item)
+    retry = pytest.CallInfo.from_call(lambda: item.ihook.pytest_runtest_call(item=item), "call")
+    return pytest.TestReport.from_item_and_call(item, retry)
 """
 
 
@@ -76,6 +117,16 @@ def test_only_a_pass_lets_the_test_itself_pass(project):
     assert str(next(project.glob("runs/*unknown*/report.html"))) in output
 
 
+def test_verdict_counts_even_if_no_report_was_made_for_it(tmp_path):
+    """The plugin here retries as pytest-retry does."""
+    (tmp_path / "command.py").write_text(COMMAND)
+    (tmp_path / "conftest.py").write_text(RETRYING_PLUGIN)
+    (tmp_path / "test_it.py").write_text(UNREPORTED_TESTS)
+    output = run_pytest(tmp_path, f"{sys.executable} -S command.py", "-rA", "--tb=no")
+    errors = [line.split()[1] for line in output.splitlines() if line.startswith("ERROR")]
+    assert errors == ["test_it.py::test_late", "test_it.py::test_retried[fail]"], output
+
+
 def test_similar_names_get_directories_of_their_own(project):
     assert len(list(project.glob("runs/*similar*/report.html"))) == 2
 
@@ -85,6 +136,7 @@ def test_similar_names_get_directories_of_their_own(project):
     [
         ("raises", ["inject", "heal", "ValueError: lost"]),
         ("cancelled", ["inject", "heal", ""]),
+        ("held_by_fixture", ["inject", "heal", ""]),
         ("subtests", ["select", "ValueError: first"]),
     ],
 )
