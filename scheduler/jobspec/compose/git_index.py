@@ -7,10 +7,13 @@ from __future__ import annotations
 
 import os
 import re
+from itertools import islice
 from pathlib import Path, PurePath
 from typing import Final
 
 _BYTES_MAX: Final = 64 << 20
+_PATHS_MAX: Final = 50_000
+"""Far more than a bind mount can copy. A forged index can list millions, which would take gigabytes."""
 _HEADERS: Final = (b"DIRC\0\0\0\2", b"DIRC\0\0\0\3")
 """Version 4, which is not the default, abbreviates its paths."""
 _LENGTH_MASK: Final = 0xFFF
@@ -28,7 +31,7 @@ def tracked_files(directory: Path) -> set[PurePath]:
         return set()
     prefix = re.escape(os.fsencode(directory.relative_to(root)))
     tracked = set()
-    for match in re.finditer(prefix + rb"/([^\0]+)", index):
+    for match in islice(re.finditer(prefix + rb"/([^\0]+)", index), _PATHS_MAX):
         # A path follows its length, which tells it from the end of a longer path.
         flags = int.from_bytes(index[match.start() - 2 : match.start()])
         if flags & _LENGTH_MASK == len(match[0]):

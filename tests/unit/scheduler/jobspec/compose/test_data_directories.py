@@ -12,6 +12,7 @@ import pytest
 
 from chaos.errors import ScenarioInvalid
 from chaos.system.schema import System
+from scheduler.jobspec.compose.git_index import tracked_files
 from scheduler.jobspec.compose.normalise import Compose
 from scheduler.jobspec.manifest import Bundle
 from tests.support.jobspec.compose_projects import Json, bind, project
@@ -157,3 +158,10 @@ def test_invalid_choice_is_refused(tmp_path: Path, source: str, chosen: str, mes
     fill(tmp_path, "file")
     with pytest.raises(ScenarioInvalid, match=message):
         experiment(tmp_path, bind(source), choices={chosen: "empty"})
+
+
+def test_forged_index_yields_a_limited_number_of_paths(tmp_path):
+    entries = b"".join(b"\0\x0bdata/%06x\0" % number for number in range(60_000))
+    (tmp_path / ".git").mkdir()
+    (tmp_path / ".git/index").write_bytes(b"DIRC\0\0\0\2" + entries)
+    assert len(tracked_files(tmp_path / "data")) == 50_000
