@@ -194,6 +194,23 @@ def test_violated_assertion_fails_a_run_started_from_the_host(cluster: ComposeCl
 
 
 @pytest.mark.slow
+def test_suite_runs_the_commands_that_its_compose_file_mounts(
+    cluster: ComposeCluster, host: HostUser, tmp_path: Path
+) -> None:
+    command = host.directory / "test/main/parallel_driver_works"
+    command.parent.mkdir(parents=True)
+    command.write_text("#!/bin/sh\n")
+    command.chmod(0o755)
+    scenario = 'name = "suite"\nduration = "1s"\nsystem.files = ["compose.yaml"]\nsuite.setup_complete = false'
+    (host.directory / "chaos.toml").write_text(scenario)
+    with docker_image(cluster, busybox(tmp_path / "suite", Cmd=["sleep", "600"])) as image:
+        client = {"image": image, "stop_grace_period": "0s", "volumes": ["./test:/opt/antithesis/test/v1:ro"]}
+        (host.directory / "compose.yaml").write_text(json.dumps({"services": {"client": client}}))
+        result = json.loads(host.run("chaos", "run", "chaos.toml", "-o", "json").stdout)
+    assert result["test_commands"]["main/parallel_driver_works"] > 0
+
+
+@pytest.mark.slow
 def test_generated_scenario_builds_on_the_host_and_finds_a_crash(
     cluster: ComposeCluster, host: HostUser, tmp_path: Path
 ) -> None:

@@ -127,9 +127,14 @@ def _clone(mount: Mount, data_dir: str) -> int:
         try:
             if isinstance(mount.pid_link, str):
                 _mount_pid_link(source, mount.pid_link)
-            return syscalls.clone_tree(source, read_only=mount.read_only)
+            tree = syscalls.clone_tree(source, read_only=mount.read_only)
         finally:
             os.close(source)
+    if os.path.realpath(mount.source).startswith(MEMORY_PREFIX):
+        # Docker and hardened hosts mount /dev/shm with noexec, but a config map may hold scripts.
+        with suppress(PermissionError):  # an agent without root cannot change that
+            syscalls.allow_programs(tree)
+    return tree
 
 
 def _mount_pid_link(directory: int, name: str) -> None:

@@ -57,6 +57,7 @@ _SYS_PIDFD_GETFD: Final = 438
 _AT_FDCWD: Final = -100
 _AT_RECURSIVE: Final = 0x8000
 _MOUNT_ATTR_RDONLY: Final = 0x1
+_MOUNT_ATTR_NOEXEC: Final = 0x8
 _CAPABILITY_VERSION_3: Final = 0x2008_0522
 CHILD_ERROR_BYTES_MAX: Final = 4096
 FALLOC_FL_KEEP_SIZE: Final = 0x1
@@ -234,6 +235,11 @@ def clone_tree(fd: int, *, read_only: bool) -> int:
         os.close(tree)
         _check(-1, "mount_setattr")
     return tree
+
+
+def allow_programs(tree: int) -> None:
+    """Clear ``noexec`` on a detached mount. Raises OSError, also if a user namespace has inherited that option."""
+    _check(_mount_setattr(tree, "", _AT_EMPTY_PATH, 0, _MOUNT_ATTR_NOEXEC), "mount_setattr")
 
 
 def clone_writable(path: str) -> int:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import subprocess
 import tempfile
+from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -85,3 +88,28 @@ async def test_host_path_does_not_reach_the_files_of_other_workloads(rig: Rig) -
         for epoch, (source, below) in enumerate(inside, 2):
             said = await run(rig, "cat /v/row", Mount(source, "/v", sub_path=below), epoch=epoch)
             assert "belongs to the agent" in said
+
+
+@pytest.fixture
+def noexec_directories(tmp_path: Path) -> Iterator[tuple[str, str]]:
+    """An agent's directory in memory and a host path, each with a script. Request it before `rig`."""
+    with ExitStack() as stack:
+        memory = stack.enter_context(tempfile.TemporaryDirectory(prefix="skerry-secrets-", dir="/dev/shm"))
+        host = stack.enter_context(tempfile.TemporaryDirectory(dir=tmp_path))
+        for directory in (memory, host):
+            subprocess.run(["mount", "-t", "tmpfs", "-o", "noexec,mode=0755", "test", directory], check=True)
+            stack.callback(subprocess.run, ["umount", "--lazy", directory], check=True)
+            script = Path(directory, "script")
+            script.write_text("#!/bin/sh\necho ran\n")
+            script.chmod(0o755)
+        yield memory, host
+
+
+@both_drivers
+async def test_config_map_can_hold_a_script_although_shared_memory_is_noexec(
+    noexec_directories: tuple[str, str], rig: Rig
+) -> None:
+    memory, host = noexec_directories
+    mounts = Mount(memory, "/v", read_only=True), Mount(memory, "/file", read_only=True, sub_path="script")
+    assert await run(rig, "/v/script; /file", *mounts) == "ran\nran\n"
+    assert "Permission denied" in await run(rig, "/v/script", Mount(host, "/v"), epoch=2)
