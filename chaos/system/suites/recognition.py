@@ -7,6 +7,7 @@ import os
 import re
 from collections.abc import Callable
 from pathlib import Path
+from string import digits
 from typing import Final
 
 from chaos.system.suites.templates import DRIVERS
@@ -14,6 +15,7 @@ from scheduler.jobspec.local_files import FileRefused, check_path
 from scheduler.jobspec.manifest import Bundle, Json
 
 MARKER: Final = "opt/antithesis/test"
+CLUSTER_SIZE_MIN: Final = 3
 DIRECTORIES_MAX: Final = 5000
 DOCKERFILE_BYTES_MAX: Final = 256 << 10
 
@@ -36,7 +38,7 @@ def suite_servers(bundle: Bundle) -> list[Json]:
         lambda job: _CLIENT_NAME.search(job["name"]),
         lambda job: _has_commands(job, bundle),
         _is_idle,
-        lambda job: _dependencies(job) and job["name"] not in needed,
+        lambda job: _dependencies(job) and job["name"] not in needed and not _is_in_cluster(job, services),
     ]
     for is_client in signs_of_a_client:
         servers = [job for job in services if not is_client(job)]
@@ -58,6 +60,13 @@ def is_suite(bundle: Bundle, file: Path, image_has_commands: Callable[[str], boo
         return False
     images = dict.fromkeys(job["image"] for job in clients or services if job.get("image"))
     return _has_suite_nearby(file) or any(map(image_has_commands, images))
+
+
+def _is_in_cluster(job: Json, services: list[Json]) -> bool:
+    """Return whether a job and its numbered siblings, such as ``p1`` and ``p2``, have as many members as a cluster."""
+    stem = job["name"].rstrip(digits)
+    siblings = [other for other in services if other["name"].rstrip(digits) == stem]
+    return bool(sum(sibling.get("replicas", 1) for sibling in siblings) >= CLUSTER_SIZE_MIN)
 
 
 def _is_idle(job: Json) -> bool:

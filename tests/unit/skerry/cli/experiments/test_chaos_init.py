@@ -128,3 +128,12 @@ def test_suite_is_recognised_and_its_client_spared(tmp_path: Path, name: str, do
     scenario = init(tmp_path / "config/jobs.yaml", tmp_path / "chaos.toml")
     assert (scenario.suite is not None) == is_suite
     assert scenario.at[-1].target == ("job:db" if is_suite else "job:*")
+
+
+def test_suite_cluster_is_not_taken_for_clients_because_it_waits_for_a_helper(tmp_path: Path) -> None:
+    waiting = [job(name, depends_on=["tracer"]) for name in ("p1", "p2", "p3", "sidecar")]
+    (tmp_path / "antithesis.yaml").write_text(yaml.safe_dump_all([job("tracer"), *waiting]))
+    (tmp_path / "Dockerfile").write_text("COPY tests /opt/antithesis/test/v1/main")
+    scenario = init(tmp_path / "antithesis.yaml", tmp_path / "chaos.toml")
+    assert scenario.suite is not None
+    assert scenario.at[0].target == "(job:p1+job:p2+job:p3+job:tracer)/any"
