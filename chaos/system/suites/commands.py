@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import re
 import signal
@@ -25,14 +26,35 @@ from chaos.verdict.stalls import now_s
 from cluster.constant_functions import always_empty
 
 LAST_LINES: Final = 15
+KILLS_MAX: Final = 4
+"""How many commands are killed at once. Each kill is a command too, and an agent limits those of one member."""
 
 # All output goes to standard error, of which only the end is kept. That leaves the shell's own input and output for
 # the requests of STOP_FAULTS_PROGRAM. The `exit` keeps the shell from replacing itself with the command.
 _WRAPPER: Final = f"""\
 [ ! -x {STOP_FAULTS_PROGRAM} ] || export ANTITHESIS_STOP_FAULTS={STOP_FAULTS_PROGRAM} {COMMAND_PID_VARIABLE}=$$
-echo started
+echo $$
 (exec "$0" </dev/null >&2)
 exit $?"""
+# Closing a command kills only its process group, which `timeout` and `setsid` leave. This kills the descendants of
+# the process $1, and the rest of their sessions. It stops them all first, so that none reports another one's death.
+KILL_SCRIPT: Final = """\
+found=" $1 " before=
+kill -STOP "$1"
+while [ "$found" != "$before" ]; do
+    before=$found
+    for file in /proc/[0-9]*/stat; do
+        read -r status <"$file" || continue
+        pid=${status%% *}
+        set -- ${status##*) }
+        parent=$2 session=$4
+        case $found in
+            *" $pid "*) ;;
+            *" $parent "* | *" $session "*) kill -STOP "$pid"; found="$found$pid " ;;
+        esac
+    done
+done
+kill -KILL $found"""
 _SECONDS: Final = re.compile(rb"[0-9]{1,9}(\.[0-9]*)?\n")
 _STOPPED_CODES: Final = (None, 128 + signal.SIGKILL, 128 + signal.SIGTERM)
 
@@ -54,6 +76,7 @@ class CommandRunner:
         self._workloads = workloads
         self._trace = partial(tracer.emit, "operation", run=run, key=None, value=None, time=None, test_command=True)
         self._numbers = itertools.count()
+        self._kill_slots = asyncio.Semaphore(KILLS_MAX)
         self.proofs: Callable[[], Iterable[Proof]] = always_empty
         self.stop_faults: Callable[[float], Awaitable[bool]] | None = None
         self.started = Counter[str]()
@@ -69,15 +92,24 @@ class CommandRunner:
         try:
             arguments = ("sh", "-c", _WRAPPER, f"{TEST_DIRECTORY}/{command}")
             async with self._workloads.open(allocation, arguments) as program:
-                if not await program.readline():
+                if not (pid := await program.readline()):
                     return False
-                await self._follow(program, command, allocation, began_s)
+                try:
+                    await self._follow(program, command, allocation, began_s)
+                except asyncio.CancelledError:
+                    await self._kill(allocation, pid.decode(errors="replace").strip())
+                    raise
         except NotSent:
             return False
         except NoResponse as error:
             if not self._was_killed(command, allocation, began_s, None):
                 self.lost[command] = f"the outcome of {command} in {member_name(allocation)} is unknown: {error}"
         return True
+
+    async def _kill(self, allocation: str, pid: str) -> None:
+        with contextlib.suppress(NotSent, NoResponse):
+            async with self._kill_slots:
+                await self._workloads.run(allocation, ("sh", "-c", KILL_SCRIPT, "sh", pid))
 
     async def _follow(self, program: Program, command: str, allocation: str, began_s: float) -> None:
         trace = partial(self._trace, process=next(self._numbers), f=command, node=allocation)

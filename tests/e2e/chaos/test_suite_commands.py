@@ -43,6 +43,7 @@ COMMANDS = {
         while timeout 1 nc db 7000; do :; done
         "$ANTITHESIS_STOP_FAULTS" 10
         timeout 1 nc db 7000
+        setsid sleep 777 &
         sleep 777
     """,
     "eventually_fails": "if ps | grep -q 'sleep 77[7]'; then exit 1; fi; echo planted; exit 3",
