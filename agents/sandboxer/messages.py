@@ -165,6 +165,8 @@ class Mount(Struct, frozen=True):
     """Whether to start without it on a node that has no mount namespaces."""
     pid_link: Annotated[str, Meta(pattern=r"^\w[\w.]*\Z")] | msgspec.UnsetType = msgspec.UNSET
     """A name in the directory that leads each process to a file of its own, which is named after its PID."""
+    moved_from: AbsolutePath | msgspec.UnsetType = msgspec.UNSET
+    """A file of the image that the workload must not find at that path any more."""
 
 
 class User(Struct, frozen=True):

@@ -23,6 +23,7 @@ from typing import Final
 import msgspec
 
 from agents.faults.assertions.records import AssertionReport, Parser
+from agents.images.hook import resolve_in
 from agents.prestart.hooks import Launch
 from agents.sandboxer.linux.syscalls import punch_hole
 from agents.sandboxer.messages import Mount
@@ -32,6 +33,7 @@ TARGET: Final = "/.skerry-assertions"
 FILE: Final = "sdk.jsonl"
 CHANNELS: Final = ("local", "fallback")
 """The directories of the two variables. One process may use both."""
+NATIVE_LIBRARY: Final = "/usr/lib/libvoidstar.so"
 FILES_MAX: Final = 100_000
 LINE_BYTES_MAX: Final = 4 << 20
 KEPT_BYTES_MAX: Final = 16 << 20
@@ -88,6 +90,7 @@ class AssertionFiles:
             launch.mounts.append(Mount(str(source), f"{TARGET}/{channel}", optional=True, pid_link=link))
         launch.env["ANTITHESIS_SDK_LOCAL_OUTPUT"] = f"{TARGET}/local/{FILE}"
         launch.env["ANTITHESIS_OUTPUT_DIR"] = f"{TARGET}/fallback"
+        _move_native_library(launch)
 
     def read(self, reader: str, known: int) -> AssertionReport:
         """Read new lines for about `READ_S`. Omit the first `known` records, if the caller got them from `reader`."""
@@ -186,3 +189,22 @@ class AssertionFiles:
         if length and cursor.offset > KEPT_BYTES_MAX + TAIL_BYTES:
             with contextlib.suppress(OSError):
                 punch_hole(fd, KEPT_BYTES_MAX, cursor.offset - KEPT_BYTES_MAX - TAIL_BYTES)
+
+
+def _move_native_library(launch: Launch) -> None:
+    """Hide the stub that instrumented images have. An SDK that finds it sends everything there, and writes no file.
+
+    Programs that are linked to the stub still need it, so it moves to a directory that only the loader searches.
+    """
+    rootfs = launch.spec.get("rootfs")
+    if not rootfs:
+        return
+    try:
+        library = resolve_in(Path(rootfs), NATIVE_LIBRARY)
+    except OSError:
+        return  # an SDK cannot open it either
+    if os.path.isfile(library):
+        directory = f"{TARGET}/lib"
+        target = f"{directory}/{os.path.basename(NATIVE_LIBRARY)}"
+        launch.mounts.append(Mount(str(library), target, read_only=True, moved_from=NATIVE_LIBRARY))
+        launch.env["LD_LIBRARY_PATH"] = ":".join(filter(None, (launch.env.get("LD_LIBRARY_PATH"), directory)))

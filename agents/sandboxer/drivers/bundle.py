@@ -107,6 +107,8 @@ def prepare(config: SpawnConfig, *, bind_all: bool = False, keep_sources: bool =
     binds = []
     for number, (mount, tree) in enumerate(sources):
         with mounts.naming(mount):
+            if isinstance(mount.moved_from, str):
+                _remove_file(root, mount.moved_from)
             kept = os.dup(tree) if keep_sources else -1
             if bind_all or os.path.normpath(mount.target).lstrip("/").partition("/")[0] in _RUNTIME_OWNED:
                 binds.append((f"{DIRECTORY}/mount{number}", mount.target))
@@ -147,6 +149,16 @@ def _open_layers(config: SpawnConfig) -> dict[str, int]:
         os.mkdir(work)
     paths = {"lowerdir": config.rootfs, "upperdir": upper, "workdir": work}
     return {name: os.open(path, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC) for name, path in paths.items()}
+
+
+def _remove_file(root: int, path: str) -> None:
+    """Remove a file from the workload's own layer, unless an earlier run has done so."""
+    with contextlib.suppress(FileNotFoundError):
+        directory = syscalls.open_path(root, os.path.dirname(path), syscalls.RESOLVE_IN_ROOT)
+        try:
+            os.unlink(os.path.basename(path), dir_fd=directory)
+        finally:
+            os.close(directory)
 
 
 def _write_etc(config: SpawnConfig, root: int) -> None:

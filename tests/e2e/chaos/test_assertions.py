@@ -126,6 +126,22 @@ def test_writers_that_truncate_lose_nothing_in_an_image_without_a_shell(tmp_path
 
 
 @pytest.mark.slow
+def test_native_library_is_hidden_from_the_sdks_but_not_from_the_loader(tmp_path):
+    script = """
+        [ -e /usr/lib/libvoidstar.so ] || echo "$1" > $ANTITHESIS_SDK_LOCAL_OUTPUT
+        grep -q stub "${LD_LIBRARY_PATH#/own:}/libvoidstar.so" && echo "$2" > $ANTITHESIS_OUTPUT_DIR/sdk.jsonl
+        touch /data/ready
+        exec sleep 600"""
+    command = ["sh", "-c", script, "sh", line("hidden").decode(), line("loadable").decode()]
+    job = {"image": "stub:1", "command": command, "env": {"LD_LIBRARY_PATH": "/own"}}
+    files = {"/opt/stub.so": "stub", "/usr/lib/libvoidstar.so": images.symlink("/opt/stub.so")}
+    with cluster_with_images(tmp_path, {"library/stub:1": images.busybox(tmp_path / "image", files)}) as cluster:
+        verdict, claims = run(cluster, tmp_path, job)
+    assert verdict == "pass"
+    assert {"always: hidden", "always: loadable"} <= claims.keys()
+
+
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_rust_sdk(tmp_path):
     crate = tmp_path / "bank"
