@@ -582,6 +582,8 @@ class SystemExperiment:
         evidence = self.assertions.evidence
         if evidence.uncollected and self._has_begun:
             self.notes.append(f"SDK assertions cannot be collected from {', '.join(evidence.uncollected)}")
+        if self.suite is not None and self._has_begun and not evidence.records:
+            self.notes.append("the suite reported no assertions, so only the exit codes of its commands were checked")
         for name, record in evidence.records.items():
             if record.outcome in ("held", "violated"):
                 self._tracer.emit(

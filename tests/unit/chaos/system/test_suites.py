@@ -91,6 +91,7 @@ def test_commands_overlap_only_as_their_prefixes_allow(run_suite):
         f"commands that did not run: {EVENTUALLY}, {SINGLETON}",
     )
     assert "client_availability_pct" not in result.metrics
+    assert any("reported no assertions" in note for note in result.notes)
 
 
 @pytest.mark.parametrize("name", [FIRST, PARALLEL, SERIAL, ANYTIME, EVENTUALLY, FINALLY])
