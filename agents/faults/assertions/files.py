@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import os
+import re
 import shutil
 import stat
 import threading
@@ -43,6 +44,8 @@ TAIL_BYTES: Final = 1024
 READ_S: Final = 0.3
 _TAKEN: Final = "taken"
 _SHARED: Final = "shared-"
+_INNER_NEWLINE: Final = re.compile(rb'\n(?=\}| ++(?!\{ *"))')
+"""A newline inside indented JSON, which `jq` and older releases of Python's SDK write."""
 
 
 @dataclass(slots=True)
@@ -163,7 +166,8 @@ class AssertionFiles:
             if report.records:
                 report.gap = f"a process of {cursor.member} overwrote its own output"
             cursor.offset, cursor.tail = 0, b""
-        chunk = os.pread(fd, LINE_BYTES_MAX, cursor.offset)
+        raw = os.pread(fd, LINE_BYTES_MAX, cursor.offset)
+        chunk = _INNER_NEWLINE.sub(b" ", raw)
         is_last = len(chunk) < LINE_BYTES_MAX
         length = chunk.rfind(b"\n") + 1
         if not is_last and not length:
@@ -182,7 +186,7 @@ class AssertionFiles:
                 # An assertion may follow junk that had no newline.
                 self._parser.add(line[line.rfind(b'{"antithesis_assert"') :], allocation, at_s)
         cursor.offset += length
-        cursor.tail = (cursor.tail + chunk[:length])[-TAIL_BYTES:]
+        cursor.tail = (cursor.tail + raw[:length])[-TAIL_BYTES:]
         if is_last:
             cursor.has_fragment = not self._parser.add(chunk[length:], allocation, at_s)
             cursor.version = status.st_size, status.st_ctime_ns

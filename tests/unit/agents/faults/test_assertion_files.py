@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 
 import pytest
@@ -40,6 +41,16 @@ def test_line_is_read_once_it_is_complete_and_overwriting_it_is_noticed(output, 
         assert (len(report.records), report.backlog, report.gap) == (1, "", "")
         file.truncate(0)
     assert "overwrote" in files.read("", 0).gap
+
+
+def test_indented_json_is_read(output, files):
+    text = json.dumps(json.loads(line(condition=False, details={"rows": [{"a": 1}, {}]})), indent=2).encode() + b"\n"
+    with output.open("wb", buffering=0) as file:
+        file.write(text[:50])
+        files.read("", 0)
+        file.write(text[50:] + b" " + line("next"))
+    report = files.read("", 0)
+    assert ([record.outcome for record in report.records], report.gap) == (["violated", "held"], "")
 
 
 @pytest.mark.parametrize(
