@@ -24,11 +24,13 @@ from typing import Final
 import msgspec
 
 from agents.faults.assertions.records import AssertionReport, Parser
+from agents.faults.assertions.writers import WriterCounter
 from agents.images.hook import resolve_in
 from agents.prestart.hooks import Launch
 from agents.sandboxer.linux.syscalls import punch_hole
 from agents.sandboxer.messages import Mount
 from scheduler.model.containers.drivers import CRIU, DRIVERS, OCI, PROCESS
+from scheduler.model.containers.task import NamedContainer
 
 TARGET: Final = "/.skerry-assertions"
 FILE: Final = "sdk.jsonl"
@@ -58,6 +60,8 @@ class _Cursor:
     tail: bytes = b""
     version: tuple[int, int] = (0, 0)
     has_fragment: bool = False
+    lines: int = 0
+    writers: int = 0
 
 
 class AssertionFiles:
@@ -69,6 +73,7 @@ class AssertionFiles:
         self._report = AssertionReport(reader=uuid.uuid4().hex)
         self._parser = Parser(self._report)
         self._cursors: dict[str, _Cursor] = {}
+        self._writers = WriterCounter()
         self._lock = threading.Lock()
 
     def add_to(self, launch: Launch) -> None:
@@ -79,8 +84,10 @@ class AssertionFiles:
             return
         # gVisor's processes have no PIDs on the node, and CRIU cannot checkpoint the link's mount.
         has_link = launch.driver == PROCESS or (launch.driver == OCI and launch.drivers.get(CRIU) != "")
+        # The containers of a pod have the same PIDs.
+        suffix = f".{launch.container.name}" if isinstance(launch.container, NamedContainer) else ""
         for channel in CHANNELS:
-            source = home / channel
+            source = home / f"{channel}{suffix}"
             source.mkdir(exist_ok=True)
             source.chmod(0o777)  # with the sticky bit, fs.protected_symlinks could forbid following the link
             if not has_link:
@@ -91,6 +98,8 @@ class AssertionFiles:
                     os.link(shared, source / FILE)
             link = FILE if has_link else msgspec.UNSET
             launch.mounts.append(Mount(str(source), f"{TARGET}/{channel}", optional=True, pid_link=link))
+        with self._lock:
+            self._take_files(home)  # a container that restarts uses its PIDs again
         launch.env["ANTITHESIS_SDK_LOCAL_OUTPUT"] = f"{TARGET}/local/{FILE}"
         launch.env["ANTITHESIS_OUTPUT_DIR"] = f"{TARGET}/fallback"
         _move_native_library(launch)
@@ -122,12 +131,15 @@ class AssertionFiles:
             shared = str(home / _TAKEN / f"{_SHARED}{channel}")
             if os.path.exists(shared):
                 self._cursors.setdefault(shared, _Cursor(shared, home.name))
-            elif (home / channel).exists():
-                self._take_channel(home, channel)
+            else:
+                for directory in home.glob(f"{channel}*"):
+                    self._take_directory(directory, channel)
 
-    def _take_channel(self, home: Path, channel: str) -> None:
+    def _take_directory(self, directory: Path, channel: str) -> None:
+        home, taken = directory.parent, {}
+        self._writers.watch(directory)
         room = max(0, FILES_MAX - len(self._cursors))
-        with os.scandir(home / channel) as listing:
+        with os.scandir(directory) as listing:
             entries = list(islice(listing, room))
         if len(entries) == room:
             self._report.gap = f"the members of one node created more than {FILES_MAX} files"
@@ -137,7 +149,10 @@ class AssertionFiles:
             if is_output and not entry.is_dir(follow_symlinks=False):
                 path = str(home / _TAKEN / uuid.uuid4().hex)
                 os.rename(entry.path, path)
-                self._cursors[path] = _Cursor(path, home.name)
+                self._cursors[path] = taken[Path(entry.path)] = _Cursor(path, home.name)
+        writers = self._writers.moved_files()
+        for old_path, cursor in taken.items():
+            cursor.writers = writers[old_path]
 
     def _read_files(self) -> str:
         changed = []
@@ -187,7 +202,10 @@ class AssertionFiles:
                 self._parser.add(line[line.rfind(b'{"antithesis_assert"') :], allocation, at_s)
         cursor.offset += length
         cursor.tail = (cursor.tail + raw[:length])[-TAIL_BYTES:]
+        cursor.lines += chunk.count(b"\n")
         if is_last:
+            if cursor.writers > max(1, cursor.lines + bool(chunk[length:])):
+                report.gap = f"a process of {cursor.member} overwrote its own output; append to it, with >>"
             cursor.has_fragment = not self._parser.add(chunk[length:], allocation, at_s)
             cursor.version = status.st_size, status.st_ctime_ns
         if length and cursor.offset > KEPT_BYTES_MAX + TAIL_BYTES:

@@ -314,6 +314,20 @@ def punch_hole(fd: int, offset: int, length: int) -> None:
     _check(_libc.fallocate(fd, flags, ctypes.c_int64(offset), ctypes.c_int64(length)), "fallocate")
 
 
+def inotify_init() -> int:
+    """Return a non-blocking inotify(7) descriptor; raises OSError."""
+    fd: int = _libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)
+    _check(fd, "inotify_init1")
+    return fd
+
+
+def inotify_add_watch(fd: int, path: os.PathLike[str], mask: int) -> int:
+    """Return the number of the path's watch, which may already exist; raises OSError."""
+    watch: int = _libc.inotify_add_watch(fd, os.fsencode(path), mask)
+    _check(watch, "inotify_add_watch")
+    return watch
+
+
 def write_kernel_file(path: str, text: str) -> None:
     """Write a file in /proc or a cgroup with a single write call. Raises OSError."""
     fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)

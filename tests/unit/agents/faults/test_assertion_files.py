@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import json
 import os
+from pathlib import Path
 
 import pytest
 
 from agents.faults.assertions.files import KEPT_BYTES_MAX, LINE_BYTES_MAX, AssertionFiles
 from agents.faults.assertions.records import RECORDS_MAX
+from agents.prestart.hooks import Launch
+from scheduler.model.containers.task import NamedContainer
+from testbed.sandboxer.rig import assignment
 from tests.support.assertions import line, member_directory
 
 VIOLATION = line(condition=False)
@@ -41,6 +45,37 @@ def test_line_is_read_once_it_is_complete_and_overwriting_it_is_noticed(output, 
         assert (len(report.records), report.backlog, report.gap) == (1, "", "")
         file.truncate(0)
     assert "overwrote" in files.read("", 0).gap
+
+
+def start_container(files, container=None) -> Path:
+    """Return the file of the container's process 7."""
+    launch = Launch.of(assignment("c1/db.0", "true"), container)
+    files.add_to(launch)
+    return Path(launch.mounts[0].source, "7")
+
+
+@pytest.mark.parametrize("container", [None, NamedContainer(name="sidecar")], ids=["restart", "sidecar"])
+def test_container_does_not_overwrite_the_file_of_another_with_the_same_pid(files, container):
+    first = start_container(files)
+    if container is None:
+        first.write_bytes(VIOLATION)
+    second = start_container(files, container)
+    if container is not None:
+        first.write_bytes(VIOLATION)
+    second.write_bytes(line())
+    report = files.read("", 0)
+    assert ({record.outcome for record in report.records}, report.gap) == ({"violated", "held"}, "")
+
+
+@pytest.mark.parametrize("mode", ["wb", "ab"])
+def test_line_that_a_script_overwrites_before_it_is_read_is_a_gap(files, mode):
+    output = start_container(files)
+    output.write_bytes(b"")
+    for text in (VIOLATION, line(), line("last").rstrip()):
+        with output.open(mode, buffering=0) as file:
+            file.write(text[:50])
+            file.write(text[50:])
+    assert ("overwrote" in files.read("", 0).gap) == (mode == "wb")
 
 
 def test_indented_json_is_read(output, files):

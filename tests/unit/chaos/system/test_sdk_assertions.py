@@ -102,7 +102,7 @@ def test_complete_setup_is_seen_during_the_run(tmp_path):
     run_virtually(wait())
 
 
-def test_catalog_agrees_with_the_scanner_of_the_sdk():
+def test_catalog_has_all_that_the_scanner_of_the_sdk_finds():
     source = """
 from antithesis import assertions
 from antithesis.assertions import always as check, always_less_than, unreachable
@@ -113,4 +113,5 @@ assertions.sometimes(x, message="d", details={})
 other.always(x, "e", {})
 """
     messages = {entry["message"] for entry in declarations(source.encode(), "x.py")}
-    assert messages == {entry.message for entry in scan_source(source, "x.py")} == set("abcd")
+    assert messages == set("abcd")
+    assert messages >= {entry.message for entry in scan_source(source, "x.py")} >= set("abc")

@@ -1,0 +1,74 @@
+"""Count how often a file was opened and written, from the events of inotify(7).
+
+A script that writes two lines with ``>`` leaves only the second. Such a file has had more writers than it has lines.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import struct
+import weakref
+from collections import Counter
+from pathlib import Path
+from typing import Final
+
+from agents.sandboxer.linux import syscalls
+
+_MODIFY: Final = 0x2
+_CLOSE_WRITE: Final = 0x8
+_MOVED_FROM: Final = 0x40
+_DELETE: Final = 0x200
+_OVERFLOW: Final = 0x4000
+_EVENT: Final = struct.Struct("=iIII")
+"""The watch, the mask, a cookie, and the length of the name that follows."""
+_READ_BYTES: Final = 1 << 20
+
+
+class WriterCounter:
+    """Follows the files that are named after a PID. It counts too few writers if the kernel drops events."""
+
+    def __init__(self) -> None:
+        self._fd: int | None = None
+        self._directories: dict[int, Path] = {}
+        self._writers = Counter[Path]()
+        self._being_written: set[Path] = set()
+
+    def watch(self, directory: Path) -> None:
+        """Follow a directory, unless the user has run out of inotify instances or watches."""
+        with contextlib.suppress(OSError):
+            if self._fd is None:
+                self._fd = syscalls.inotify_init()
+                weakref.finalize(self, os.close, self._fd)
+            watch = syscalls.inotify_add_watch(self._fd, directory, _MODIFY | _CLOSE_WRITE | _MOVED_FROM | _DELETE)
+            self._directories[watch] = directory
+
+    def moved_files(self) -> Counter[Path]:
+        """Return the number of writers of each file that was moved since the last call, by its old path."""
+        moved = Counter[Path]()
+        for path, mask in self._read_events():
+            if mask & _MODIFY:
+                self._writers[path] += path not in self._being_written
+                self._being_written.add(path)
+                continue
+            self._being_written.discard(path)
+            if mask & (_MOVED_FROM | _DELETE):
+                moved[path] = self._writers.pop(path, 0)
+        return moved
+
+    def _read_events(self) -> list[tuple[Path, int]]:
+        data, offset, events = b"", 0, []
+        if self._fd is not None:
+            with contextlib.suppress(BlockingIOError):
+                data = os.read(self._fd, _READ_BYTES)
+        while offset < len(data):
+            watch, mask, _, length = _EVENT.unpack_from(data, offset)
+            offset += _EVENT.size + length
+            name = data[offset - length : offset].rstrip(b"\0")
+            if mask & _OVERFLOW:  # a lost move would add one file's writers to those of the next with its name
+                self._writers.clear()
+                self._being_written.clear()
+                events.clear()
+            elif name.isdigit():
+                events.append((self._directories[watch] / name.decode(), mask))
+        return events
