@@ -489,12 +489,16 @@ class AgentWorkloads:
 
     async def _remove(self, node: str, path: str) -> wire.FaultReport | None:
         """Heal a fault on one node, or else leave that to `renew` and return None."""
-        self._unhealed.setdefault((node, path), time.monotonic() + self._holder.lease().ttl_ms / 1000)
+        report = None
         try:
-            report = await self._agents[node].request("DELETE", path, wire.FaultReport)
-        except ChaosError:
-            return None
-        self._unhealed.pop((node, path), None)
+            with contextlib.suppress(ChaosError):
+                report = await self._agents[node].request("DELETE", path, wire.FaultReport)
+        finally:
+            # Not before the request has ended: if `renew` repeated it meanwhile, this one could find the fault gone.
+            if report is None:
+                self._unhealed.setdefault((node, path), time.monotonic() + self._holder.lease().ttl_ms / 1000)
+            else:
+                self._unhealed.pop((node, path), None)
         return report
 
     async def active(self) -> list[WorkloadFault]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections import defaultdict
 from unittest import mock
@@ -72,6 +73,27 @@ async def test_only_the_nodes_that_a_fault_concerns_may_trace_its_end(cluster):
     cluster.holder.emit("fault", id=f"f:{WEB}", kind="pause", target=WEB)
     await cluster.workloads.hold("f", [WEB], NodeEffect(paused=True))
     assert {node: len(faults[0].events) for node, faults in cluster.faults.items()} == {"a1": 1, "a3": 0}
+
+
+async def test_renewal_repeats_a_heal_only_after_it_has_failed(cluster, monkeypatch):
+    await cluster.workloads.hold("f", [WEB], NodeEffect(paused=True))
+    send, heals, was_sent, may_respond = module._Agent._send, [], asyncio.Event(), asyncio.Event()
+
+    async def delay_first_heal(agent, method, *arguments):
+        if method == "DELETE":
+            heals.append(agent.name)
+            if agent.name == "a1" and not was_sent.is_set():
+                was_sent.set()
+                await may_respond.wait()
+        return await send(agent, method, *arguments)
+
+    monkeypatch.setattr(module._Agent, "_send", delay_first_heal)
+    healing = asyncio.create_task(cluster.workloads.heal("f"))
+    await was_sent.wait()
+    await cluster.workloads.renew()
+    may_respond.set()
+    await healing
+    assert (heals.count("a1"), heals.count("a2")) == (1, 2)
 
 
 async def test_list_from_before_a_kill_does_not_prove_a_start(cluster, monkeypatch):
