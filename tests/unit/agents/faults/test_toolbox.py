@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from agents.faults.assertions.files import AssertionFiles
 from agents.faults.experiments import Experiments
 from agents.faults.protocol import Experiment
 from agents.faults.toolbox import Toolbox
@@ -15,13 +16,18 @@ from agents.sandboxer.messages import Mount
 from scheduler.model.containers.task import Task
 
 
+@pytest.fixture(autouse=True)
+def without_assertion_files(monkeypatch):
+    monkeypatch.setattr(AssertionFiles, "add_to", lambda self, launch: None)
+
+
 def prepare(directory, *, namespace="run", driver="oci", program="db", volume="/data"):
     """Return the added mounts, PATH and the attempts without a shell, for an image with one program."""
     rootfs = directory / "rootfs"
     (rootfs / "usr/bin").mkdir(parents=True)
     (rootfs / "usr/bin" / program).touch()
     (rootfs / "bin").symlink_to("/usr/bin")
-    assignment = SimpleNamespace(allocation=f"{namespace}/db.0", epoch=1)
+    assignment = SimpleNamespace(allocation=f"{namespace}/db.0", epoch=1, workload=SimpleNamespace(namespace=namespace))
     launch = Launch(assignment, Task(image="db"), driver=driver, env={"PATH": "/bin"}, spec={"rootfs": str(rootfs)})
     launch.mounts.append(Mount("/source", volume))
     experiments = Experiments(directory, list)
