@@ -57,7 +57,8 @@ class WriterCounter:
         return moved
 
     def _read_events(self) -> list[tuple[Path, int]]:
-        data, offset, events = b"", 0, []
+        events: list[tuple[Path, int]] = []
+        data, offset = b"", 0
         if self._fd is not None:
             with contextlib.suppress(BlockingIOError):
                 data = os.read(self._fd, _READ_BYTES)
