@@ -164,6 +164,15 @@ def lock(fd: int, path: str) -> None:
         raise JournalError(f"{path} is still being written by another process")
 
 
+def _receive(sock: socket.socket) -> bytes:
+    """Return the next message, or b"" after the last one of a peer that has exited. Raises BlockingIOError."""
+    try:
+        return sock.recv(MESSAGE_BYTES_MAX, socket.MSG_DONTWAIT)
+    except ConnectionResetError:
+        # The peer left a message unread. Linux reports that once, ahead of the messages that the peer had sent.
+        return sock.recv(MESSAGE_BYTES_MAX, socket.MSG_DONTWAIT)
+
+
 class JournalWriter:
     """The child process that appends to, syncs and compacts the journal, and writes the trace."""
 
@@ -238,12 +247,9 @@ class JournalWriter:
         last = 0
         for _ in range(BATCH_MAX):
             try:
-                message = self._sock.recv(MESSAGE_BYTES_MAX, socket.MSG_DONTWAIT)
+                message = _receive(self._sock)
             except BlockingIOError:
                 return lines, traced, last, False
-            except ConnectionResetError:
-                # The sandboxer left a message unread. Linux reports that once, ahead of the records still queued.
-                continue
             if not message:
                 return lines, traced, last, True
             if message[:1] == RECORD:
@@ -363,7 +369,7 @@ class Journal:
     def _readable(self) -> None:
         try:
             while self._sock is not None:  # a callback may close the socket
-                message = self._sock.recv(MESSAGE_BYTES_MAX)
+                message = _receive(self._sock)
                 if not message:
                     break
                 self._on_message(message)

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import os
+import select
 import socket
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 from agents.sandboxer import adoption
 from agents.sandboxer import journal as journal_file
@@ -66,3 +69,27 @@ def test_writer_gets_the_last_records_of_a_sandboxer_that_died_with_an_unread_ac
         sandboxer.close()
         lines, _, last, ended = JournalWriter(writer, str(tmp_path / "journal"), None)._receive_batch()
     assert (lines, last, ended) == ([line], 2, True)
+
+
+def test_reason_of_a_writer_that_exits_with_unread_records_is_reported(tmp_path: Path) -> None:
+    loop, reasons = Loop(), []
+
+    def failed(reason: str) -> None:
+        reasons.append(reason)
+        loop.stop()
+
+    path = str(tmp_path / "missing" / "journal")
+    journal = Journal(loop, path, None, durable=lambda sequence: None, failed=failed, recovered=loop.stop)
+    open_file = JournalWriter._open
+
+    def open_once_a_record_is_queued(writer: JournalWriter) -> int:
+        select.select([writer._sock], [], [])
+        return open_file(writer)
+
+    with mock.patch.object(JournalWriter, "_open", open_once_a_record_is_queued):
+        journal.open()
+    journal.append(1, {"k": "boot", "b": "boot-1"})
+    os.waitid(os.P_PID, journal.pid, os.WEXITED | os.WNOWAIT)
+    loop.run()
+    journal.close()
+    assert "No such file" in reasons[0]
