@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import os
 import socket
 import struct
 import threading
 from typing import NamedTuple
 
 from pytest_skerry.command import Command, SkerryError
+from pytest_skerry.peers import owner_of
 
 CHUNK_BYTES = 64 << 10
 _RESET_ON_CLOSE = struct.pack("ii", 1, 0)
@@ -26,7 +28,11 @@ class Address(NamedTuple):
 
 
 class Relay:
-    """A listening socket, whose connections go through the command to one port of a member."""
+    """A listening socket, whose connections go through the command to one port of a member.
+
+    Attributes:
+        refusals: Why connections were reset instead of relayed.
+    """
 
     def __init__(self, command: Command, member: str, port: int, via: str) -> None:
         self._command = command
@@ -35,6 +41,8 @@ class Relay:
         self._clients: set[socket.socket] = set()
         self._is_closed = False
         self.address = Address(*self._listener.getsockname())
+        self.refusals: set[str] = set()
+        self._can_identify_users = owner_of(self.address) is not None
         threading.Thread(target=self._accept, daemon=True).start()
 
     def close(self) -> None:
@@ -50,9 +58,28 @@ class Relay:
         with self._listener:
             while not self._is_closed:
                 with contextlib.suppress(ConnectionError):
-                    client, _ = self._listener.accept()
+                    client, peer = self._listener.accept()
+                    if not self._admits(client, peer):
+                        _reset(client)
+                        client.close()
+                        continue
                     self._clients.add(client)
                     threading.Thread(target=self._serve, args=(client,), daemon=True).start()
+
+    def _admits(self, client: socket.socket, peer: tuple[str, int]) -> bool:
+        """Any local user can connect to loopback, but must not reach a member with the test's credentials."""
+        if not self._can_identify_users:
+            return True
+        uid = owner_of(peer, self.address)
+        if uid in (0, os.getuid(), os.geteuid()):
+            return True
+        if uid is not None:
+            self.refusals.add(f"a connection from another user (UID {uid})")
+            return False
+        with contextlib.suppress(OSError):
+            if client.recv(1, socket.MSG_DONTWAIT):
+                self.refusals.add("data from a client that closed before its user was known; let it await a response")
+        return False
 
     def _serve(self, client: socket.socket) -> None:
         with client:

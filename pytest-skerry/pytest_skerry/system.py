@@ -11,6 +11,7 @@ import secrets
 import shlex
 import shutil
 import time
+import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -162,8 +163,12 @@ class System:
 
     def _close(self) -> None:
         self._command.close()
-        while self._relays:
-            self._relays.popitem()[1].close()
+        relays, self._relays = self._relays, {}
+        for relay in relays.values():
+            relay.close()
+        for (member, port, _), relay in relays.items():
+            for refusal in sorted(relay.refusals):
+                warnings.warn(f"the address of {member}, port {port}, refused {refusal}", stacklevel=1)
 
 
 class Skerry:
