@@ -52,7 +52,10 @@ _INNER_NEWLINE: Final = re.compile(rb'\n(?=\}| ++(?!\{ *"))')
 
 @dataclass(slots=True)
 class _Cursor:
-    """How far a file has been read. `tail` precedes `offset`, and `version` is the (size, ctime) that was read."""
+    """How far a file has been read. `tail` precedes `offset`, and `version` is the (size, ctime) that was read.
+
+    `writers` is how often the file was opened and written, or None if they could not be counted.
+    """
 
     path: str
     member: str
@@ -61,7 +64,7 @@ class _Cursor:
     version: tuple[int, int] = (0, 0)
     has_fragment: bool = False
     lines: int = 0
-    writers: int = 0
+    writers: int | None = 0
 
 
 class AssertionFiles:
@@ -152,7 +155,7 @@ class AssertionFiles:
                 self._cursors[path] = taken[Path(entry.path)] = _Cursor(path, home.name)
         writers = self._writers.moved_files()
         for old_path, cursor in taken.items():
-            cursor.writers = writers[old_path]
+            cursor.writers = writers.get(old_path) if old_path.name.isdigit() else 0
 
     def _read_files(self) -> str:
         changed = []
@@ -204,7 +207,11 @@ class AssertionFiles:
         cursor.tail = (cursor.tail + raw[:length])[-TAIL_BYTES:]
         cursor.lines += chunk.count(b"\n")
         if is_last:
-            if cursor.writers > max(1, cursor.lines + bool(chunk[length:])):
+            if cursor.writers is None:
+                if b"antithesis_assert" in chunk:
+                    cause = "its agent was down, or reached a limit in /proc/sys/fs/inotify"
+                    report.gap = report.gap or f"{cursor.member} could have overwritten its output unnoticed: {cause}"
+            elif cursor.writers > max(1, cursor.lines + bool(chunk[length:])):
                 report.gap = f"a process of {cursor.member} overwrote its own output; append to it, with >>"
             cursor.has_fragment = not self._parser.add(chunk[length:], allocation, at_s)
             cursor.version = status.st_size, status.st_ctime_ns

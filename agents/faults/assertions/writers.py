@@ -9,7 +9,6 @@ import contextlib
 import os
 import struct
 import weakref
-from collections import Counter
 from pathlib import Path
 from typing import Final
 
@@ -18,7 +17,10 @@ from agents.sandboxer.linux import syscalls
 _MODIFY: Final = 0x2
 _CLOSE_WRITE: Final = 0x8
 _MOVED_FROM: Final = 0x40
+_MOVED_TO: Final = 0x80
+_CREATE: Final = 0x100
 _DELETE: Final = 0x200
+_WATCHED: Final = _MODIFY | _CLOSE_WRITE | _MOVED_FROM | _MOVED_TO | _CREATE | _DELETE
 _OVERFLOW: Final = 0x4000
 _EVENT: Final = struct.Struct("=iIII")
 """The watch, the mask, a cookie, and the length of the name that follows."""
@@ -26,12 +28,13 @@ _READ_BYTES: Final = 1 << 20
 
 
 class WriterCounter:
-    """Follows the files that are named after a PID. It counts too few writers if the kernel drops events."""
+    """Follows the files that are named after a PID."""
 
     def __init__(self) -> None:
         self._fd: int | None = None
         self._directories: dict[int, Path] = {}
-        self._writers = Counter[Path]()
+        self._writers: dict[Path, int] = {}
+        """Only the files whose creation was seen. The counts of the others would be too low."""
         self._being_written: set[Path] = set()
 
     def watch(self, directory: Path) -> None:
@@ -40,20 +43,27 @@ class WriterCounter:
             if self._fd is None:
                 self._fd = syscalls.inotify_init()
                 weakref.finalize(self, os.close, self._fd)
-            watch = syscalls.inotify_add_watch(self._fd, directory, _MODIFY | _CLOSE_WRITE | _MOVED_FROM | _DELETE)
+            watch = syscalls.inotify_add_watch(self._fd, directory, _WATCHED)
             self._directories[watch] = directory
 
-    def moved_files(self) -> Counter[Path]:
-        """Return the number of writers of each file that was moved since the last call, by its old path."""
-        moved = Counter[Path]()
+    def moved_files(self) -> dict[Path, int]:
+        """Return the number of writers of each file that was moved since the last call, by its old path.
+
+        A file is missing if its directory was not followed from the start, or if the kernel dropped events.
+        """
+        moved: dict[Path, int] = {}
         for path, mask in self._read_events():
-            if mask & _MODIFY:
+            if mask & (_CREATE | _MOVED_TO):
+                self._writers[path] = 0
+            elif path not in self._writers:
+                continue
+            elif mask & _MODIFY:
                 self._writers[path] += path not in self._being_written
                 self._being_written.add(path)
-                continue
-            self._being_written.discard(path)
-            if mask & (_MOVED_FROM | _DELETE):
-                moved[path] = self._writers.pop(path, 0)
+            else:
+                self._being_written.discard(path)
+                if mask & (_MOVED_FROM | _DELETE):
+                    moved[path] = self._writers.pop(path)
         return moved
 
     def _read_events(self) -> list[tuple[Path, int]]:

@@ -5,12 +5,14 @@ from __future__ import annotations
 import json
 import os
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from agents.faults.assertions.files import KEPT_BYTES_MAX, LINE_BYTES_MAX, AssertionFiles
 from agents.faults.assertions.records import RECORDS_MAX
 from agents.prestart.hooks import Launch
+from agents.sandboxer.linux import syscalls
 from scheduler.model.containers.task import NamedContainer
 from testbed.sandboxer.rig import assignment
 from tests.support.assertions import line, member_directory
@@ -19,8 +21,10 @@ VIOLATION = line(condition=False)
 
 
 @pytest.fixture
-def output(tmp_path):
-    return member_directory(tmp_path) / "7"
+def output(tmp_path, files):
+    directory = member_directory(tmp_path)
+    files.read("", 0)
+    return directory / "7"
 
 
 @pytest.fixture
@@ -76,6 +80,21 @@ def test_line_that_a_script_overwrites_before_it_is_read_is_a_gap(files, mode):
             file.write(text[:50])
             file.write(text[50:])
     assert ("overwrote" in files.read("", 0).gap) == (mode == "wb")
+
+
+@pytest.mark.parametrize("cause", ["no inotify", "overflow"])
+def test_output_whose_writers_were_not_counted_is_a_gap(files, monkeypatch, cause):
+    if cause == "no inotify":
+        monkeypatch.setattr(syscalls, "inotify_init", mock.Mock(side_effect=OSError))
+    output = start_container(files)
+    if cause == "overflow":
+        with output.with_name("8").open("wb", buffering=0) as a, output.with_name("9").open("wb", buffering=0) as b:
+            for _ in range(int(Path("/proc/sys/fs/inotify/max_queued_events").read_text()) // 2):
+                a.write(b"\n")
+                b.write(b"\n")
+    output.write_bytes(VIOLATION)
+    output.write_bytes(line())
+    assert "overwritten" in files.read("", 0).gap
 
 
 def test_indented_json_is_read(output, files):

@@ -26,8 +26,10 @@ class Asserting(Cluster):
 
     def __init__(self, directory, output):
         super().__init__()
-        (member_directory(directory / "node") / "7").write_bytes(output)
+        member = member_directory(directory / "node")
         self.files = AssertionFiles(directory / "node", "c1")
+        self.files.read("", 0)  # an agent follows the directory before the member starts
+        (member / "7").write_bytes(output)
 
     async def begin_experiment(self, node, namespace, experiment):
         self.is_registered = True
