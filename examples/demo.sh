@@ -47,7 +47,7 @@ sys.exit(any("no cgroups" in node["isolation"]["why"] for node in json.load(sys.
 experiment() { # experiment SCENARIO SEED
   local name
   local -A metric
-  run skerry chaos run "$1" --seed "$2" --out "$out/$1"
+  run skerry chaos run "$1" --seed "$2" --out "$out/$1" --verbose
   for name in elect_ms unavailable_ms acked acked_lost placed_during_fault; do
     find_output "^  $name = ([0-9]+)$"
     metric[$name]=${BASH_REMATCH[1]}

@@ -24,6 +24,7 @@ from chaos.scenario.interruption import Interruption
 from chaos.scenario.results import RunResult
 from chaos.scenario.runner import Progress, Run, evaluate_run, no_progress
 from chaos.scenario.schema import Scenario
+from chaos.system.waiting import announcing_wait
 from chaos.trace.checkpoint import RunTrace, load_checkpoint, save_checkpoint
 from chaos.trace.events import FLUSH_MS
 from chaos.trace.reader import read_trace
@@ -64,7 +65,7 @@ async def run_scenario(
     # The dashboard hides jobs that are named after a run. The last letter tells them from a user's c20261229-1.
     id = f"c{new_incarnation(SystemRng())[:-1]}f"
     interruption = interruption or Interruption()
-    with interruption.cancelling():
+    with interruption.cancelling(), announcing_wait(say, "the cluster's earlier trace to be read"):
         run_trace = None if own_trace is None else await _begin_trace(cluster, own_trace, has_past)
     run = None
     try:
@@ -77,11 +78,12 @@ async def run_scenario(
         if run is not None and not isinstance(error, FaultUnsupported):
             await _keep_evidence(run, cluster, run_trace, out, say)
         raise
-    await _keep_evidence(run, cluster, run_trace, out, say)
-    directory = own_trace or cluster.trace
-    trace = await asyncio.to_thread(read_trace, directory)
-    reveal_in(event.raw for event in trace)
-    return await asyncio.to_thread(evaluate_run, scenario, trace, run, str(directory))
+    with announcing_wait(say, "the trace to be collected and checked"):
+        await _keep_evidence(run, cluster, run_trace, out, say)
+        directory = own_trace or cluster.trace
+        trace = await asyncio.to_thread(read_trace, directory)
+        reveal_in(event.raw for event in trace)
+        return await asyncio.to_thread(evaluate_run, scenario, trace, run, str(directory))
 
 
 async def _keep_evidence(

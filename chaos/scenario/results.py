@@ -69,6 +69,7 @@ class RunResult(Struct, frozen=True):
         interrupted: Whether a signal or a closed output cut the run short. Such a run never passes.
         slowest_member: The member whose first write after the last heal gave ``client_recovery_ms``.
         syncs: With ``system.count_syncs``, the number of syncs of each member that made any.
+        summary: What happened, as sentences by topic, such as "Faults". It is empty if no report was written.
     """
 
     scenario: str
@@ -101,6 +102,18 @@ class RunResult(Struct, frozen=True):
     interrupted: bool = False
     slowest_member: str = ""
     syncs: dict[str, int] = field(default_factory=dict)
+    summary: dict[str, str] = field(default_factory=dict)
+
+    @property
+    def unmet_claims(self) -> list[Claim]:
+        """The claims that did not hold. The one that best explains the verdict is first, and waived ones are last."""
+        waived = [claim for claim in self.claims if claim.waived and claim.status != "held"]
+        return [*objections(self.claims), *waived]
+
+    @property
+    def conclusion(self) -> str:
+        """What a pass shows about the clients' data, or ""."""
+        return self.history.summary if self.verdict == "pass" and self.history and self.history.ok else ""
 
     def is_shown_apart(self, claim: Claim) -> bool:
         """Return whether `history` or `invariants` has the claim's evidence in a richer form."""

@@ -39,6 +39,7 @@ from chaos.scenario.results import RunResult
 from chaos.scenario.schema import ClusterSize, Scenario, fault_schedule, parse_seconds
 from chaos.system.experiment import SystemExperiment, SystemScenario
 from chaos.system.images import prefetch
+from chaos.system.waiting import announcing_wait
 from chaos.trace.events import Trace
 from chaos.trace.writes import load_note
 from chaos.verdict.assertions import is_waived
@@ -218,8 +219,12 @@ class Run:
             if str(error) not in self.unknowns:
                 self.unknowns.append(str(error))
 
+    def _waiting_for(self, what: str) -> contextlib.AbstractContextManager[None]:
+        """Announce a long wait. In virtual time, no wait is long."""
+        return contextlib.nullcontext() if self._live is None else announcing_wait(self._say, what)
+
     async def _execute(self, interruption: Interruption) -> None:
-        with interruption.cancelling():
+        with interruption.cancelling(), self._waiting_for("a healthy cluster with all of its nodes"):
             roles = await self._wait_for_cluster()
         if roles is None:
             return
@@ -314,7 +319,8 @@ class Run:
                         self._time_recovery(is_faulty=False)
                     for name, waiting in self._recoveries.items():
                         tasks.create_task(self._expect_eventually(name, waiting))
-                    await asyncio.sleep(max(0.0, end + self._engine.delay_s - loop.time()))
+                    with self._waiting_for(f"the end of the load, at {self._duration_s + self._engine.delay_s:.0f} s"):
+                        await asyncio.sleep(max(0.0, end + self._engine.delay_s - loop.time()))
                 stop.set()
         finally:
             self.load_s = began_s, now_s()
@@ -391,13 +397,14 @@ class Run:
         if name == "all-placed" and not self._load.has_allocations:
             self._eventually[name] = _nothing_placed("load.replicas is 0")
             return
-        claim = self._eventually[name] = await waiting
-        if claim.status == "held":
-            self._say(claim.summary)
+        with self._waiting_for(f"{name} to hold, for up to {self._scenario.expect.eventually[name]} after the heal"):
+            self._eventually[name] = await waiting
 
     async def _settle(self) -> None:
         """Resolve open requests, then check that the recovery lasted and covers the rest of the load."""
-        if unknown := await self._load.resolve_unknown():
+        with self._waiting_for("the outcome of the requests that got no response"):
+            unknown = await self._load.resolve_unknown()
+        if unknown:
             self.unknowns.append(f"{unknown} requests of unknown outcome could not be resolved")
         if self._scenario.load.per_second and not self._load.acknowledged:
             self.unknowns.append("no write was acknowledged")
@@ -413,7 +420,9 @@ class Run:
         name = claim.name
         limit_s = max(RECHECK_TIMEOUT_S, parse_seconds(self._scenario.expect.eventually[name], name))
         deadline = Deadline(limit_s, self.stalls)
-        if not await deadline.wait_for(self._status.until_any(condition)):
+        with self._waiting_for(f"{name} to hold at the end of the run"):
+            still_holds = await deadline.wait_for(self._status.until_any(condition))
+        if not still_holds:
             return deadline.claim(name, f"{name} held after the last heal, but not at the end of the run", is_met=False)
         if name == "all-placed" and (jobs := await self._status.never_started(self._load.accepted, limit_s)):
             return _nothing_placed(f"{len(jobs)} job(s) never started a process")
@@ -431,8 +440,10 @@ class Run:
             self.unknowns += self.system.unknowns
             self.notes += self.system.notes
         async with killing_if_interrupted(workloads, self.id, self._load.jobs, interruption):
-            await self._note_invalid_response(self._stop_load())
-        await self._note_invalid_response(self._purge())
+            with self._waiting_for("the run's jobs to stop"):
+                await self._note_invalid_response(self._stop_load())
+        with self._waiting_for("the run's jobs to be purged"):
+            await self._note_invalid_response(self._purge())
 
     async def _stop_load(self) -> None:
         async def stopped() -> bool:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+import contextlib
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from msgspec import Struct
@@ -18,6 +19,16 @@ from chaos.verdict.stalls import Deadline, now_s
 
 FIRST_PROGRESS_S: Final = 3.0
 PROGRESS_S: Final = 10.0
+
+
+@contextlib.contextmanager
+def announcing_wait(say: Callable[[str], None], what: str) -> Iterator[None]:
+    """Tell the user what the block waits for, if it takes longer than `PROGRESS_S`."""
+    timer = asyncio.get_running_loop().call_later(PROGRESS_S, say, f"waiting for {what}")
+    try:
+        yield
+    finally:
+        timer.cancel()
 
 
 class Obstacle(Struct, frozen=True):

@@ -22,6 +22,7 @@ from chaos.params import as_text, secrets_of, shown_values
 from chaos.redaction import hide, hide_bytes, hiding
 from chaos.report.pages.junit import write_run_junit
 from chaos.report.pages.page import write_report
+from chaos.report.pages.report import run_headlines
 from chaos.scenario.check_command import apply_check
 from chaos.scenario.driver_protocol import Driver
 from chaos.scenario.interruption import Interrupted
@@ -47,6 +48,8 @@ from skerry.errors import DevError, RunAborted, UsageError
 from skerry.experiments import rootless
 from skerry.experiments.outside import list_outside
 from skerry.experiments.signals import INTERRUPTION, abortable
+
+SLOW_REPORT_EVENTS = 100_000
 
 Connect = Callable[[Path], Coroutine[Any, Any, live.Cluster]]
 """Connects to a running cluster, given the directory for a trace that has to be downloaded."""
@@ -236,7 +239,12 @@ class Runner:
         write_result(directory, replace(result, report=""))
         try:
             if result.interrupted or result.verdict not in no_report_for:
-                write_report(read_trace(traces), result, directory / REPORT_FILE)
+                trace = read_trace(traces)
+                if len(trace.events) > SLOW_REPORT_EVENTS:
+                    self._say(f"writing the report on {len(trace.events):,} events")
+                lines = run_headlines(trace, result, result.invariants)
+                result = replace(result, summary={line.label: hide(line.text) for line in lines})
+                write_report(trace, result, directory / REPORT_FILE)
             else:
                 result = replace(result, report="")
         except (TraceUnreadable, OSError, MemoryError) as error:  # a large capture must not cost the verdict

@@ -27,6 +27,7 @@ from chaos.trace.members import (
     members_at,
     state_changes,
 )
+from chaos.verdict.claims import Claim, objections
 
 FAULT_LANE = 0
 FAULT_LANE_KINDS = ("fault", "heal", "admin", "test-step")
@@ -40,6 +41,19 @@ def has_system(trace: Trace, run: str) -> bool:
     return any(event.text("run") == run for event in trace.kind("member", "output"))
 
 
+def involved_members(trace: Trace, run: str, verdict: Verdict | None, claims: Sequence[Claim]) -> list[str]:
+    """Return the members that the violated claims name, and then those that ran the affected operations."""
+    named = [claim.member for claim in objections(claims) if claim.status == "violated" and claim.member]
+    affected = numbered_operations(trace, run, verdict.affected if verdict else ())
+    return list(dict.fromkeys([*named, *(operation.client for operation in affected)]))
+
+
+def in_lane_order(names: Collection[str], involved: Sequence[str]) -> list[str]:
+    """Sort the names of members. Those in `involved` come first, in its order."""
+    others = sorted((name for name in names if name not in involved), key=natural_key)
+    return [*(name for name in involved if name in names), *others]
+
+
 class MemberTimeline(Timeline):
     """The events of one run's system.
 
@@ -48,6 +62,7 @@ class MemberTimeline(Timeline):
         verdict: The verdict on the clients' history.
         peers: The members that appear in the packet capture.
         events_max: The most operation and log events to keep. The evidence of a violation is kept in any case.
+        claims: The run's claims. The members that their violations involve get the first lanes.
 
     Attributes:
         cited: See `cited_operations`.
@@ -56,7 +71,13 @@ class MemberTimeline(Timeline):
     """
 
     def __init__(
-        self, host: Timeline, run: str, verdict: Verdict | None, peers: Collection[str], events_max: int
+        self,
+        host: Timeline,
+        run: str,
+        verdict: Verdict | None,
+        peers: Collection[str],
+        events_max: int,
+        claims: Sequence[Claim] = (),
     ) -> None:
         self.host = host
         self._run = run
@@ -74,7 +95,7 @@ class MemberTimeline(Timeline):
         assertions = [event for event in host.trace.kind("assertion") if event.text("run") == run]
         events = [*kept, *assertions, *self._process_events()]
 
-        names = sorted({*peers, *map(_member_of, events)}, key=natural_key)
+        names = in_lane_order({*peers, *map(_member_of, events)}, involved_members(host.trace, run, verdict, claims))
         lanes = [Lane("faults", "faults"), *(Lane(name, "member") for name in names)]
         trace = Trace([*events, *host.trace.kind(*FAULT_LANE_KINDS)])
         super().__init__(trace, lanes, [self._place(event) for event in trace.events])

@@ -113,7 +113,7 @@ def render(trace: Trace, result: RunResult | None = None, *, title: str) -> str:
     if has_system(trace, system):
         traffic = trace.derive(traffic_of)
         peers = peers_of(traffic) if traffic else ()
-        members = MemberTimeline(trace.derive(timeline_of), system, history, peers, EVENTS_MAX)
+        members = MemberTimeline(trace.derive(timeline_of), system, history, peers, EVENTS_MAX, claims)
         data.append(system_data(members, traffic, story, claims, run))
         # The first and the last event stay in any case, so that both timelines have the same axis.
         ends = (trace.first, trace.events[-1])

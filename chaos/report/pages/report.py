@@ -18,16 +18,17 @@ from msgspec.structs import replace
 from chaos.checkers import CHECKERS, Finding
 from chaos.history.wording import COLUMNS, operation_rows
 from chaos.report.pages.markup import NOTHING, render_template
+from chaos.report.pages.members import involved_members
 from chaos.report.pages.network import Period, bands, describe, describe_members, drawing, periods
 from chaos.report.pages.plot import COLOURS, Axis, Buckets, Plot, Point, Series, Span, figure, strips
 from chaos.report.pages.system import SystemReport
 from chaos.report.pages.timeline import Timeline, roles
-from chaos.report.story.headlines import headlines
+from chaos.report.story.headlines import Headline, headlines
 from chaos.report.story.system import describe_lasting_failures
 from chaos.scenario.results import RunResult
 from chaos.scenario.schema import MINIMUMS
 from chaos.trace.clock import run_clock, run_since_s
-from chaos.trace.events import Event
+from chaos.trace.events import Event, Trace
 from chaos.trace.http_requests import http_requests
 from chaos.trace.members import member_roles, system_run
 from chaos.trace.outages import Outage, outages, outages_by_side
@@ -115,6 +116,14 @@ def violations(timeline: Timeline, findings: Iterable[Finding]) -> list[tuple[Fi
     return sorted(found, key=lambda pair: math.inf if pair[1] is None else pair[1].hlc)
 
 
+def run_headlines(trace: Trace, result: RunResult | None, findings: Sequence[Finding]) -> list[Headline]:
+    """Summarise the run of `result`, or else the whole trace."""
+    if result is None:
+        return headlines(trace, findings, since_s=run_since_s(trace, "", None))
+    since_s = run_since_s(trace, result.run, result.started_s)
+    return headlines(trace, findings, since_s=since_s, run=result.run, history=result.history)
+
+
 class Report:
     """The report of one run. Times are seconds on the run's clock, as in the timeline and the story.
 
@@ -156,11 +165,14 @@ class Report:
     def html(self, title: str) -> Markup:
         """Return the report."""
         result = self._result
-        since_s = run_since_s(self._trace, self._run, result.started_s if result else None)
         states, metrics = self._link_states(), self._metrics()
         network_remark = "Green: works. Amber: degraded, or works only along the arrow. Dotted: cut."
         if len(states) > DRAWINGS_MAX:
             network_remark += f" The timeline shows {pluralise(len(states) - DRAWINGS_MAX, 'more state')}."
+        involved = involved_members(self._trace, self._run, result.history, result.claims) if result else []
+        lanes, http_plot = self._system.lanes(self._axis, self._faults, involved), self._users()
+        plots = [] if self._system_only else self._plots()
+        picture = next(filter(None, (lanes, http_plot, *plots)), NOTHING)
         return render_template(
             "report.html",
             title=title,
@@ -170,16 +182,14 @@ class Report:
             history_rows=operation_rows(result.history.operations) if result and result.history else (),
             violations=[self._violation(finding, event) for finding, event in self._violations],
             tiles=_tiles(metrics, result, describe_lasting_failures(self._trace, self._run)) if result else (),
-            headlines=headlines(
-                self._trace, self._findings, since_s=since_s, run=self._run, history=result.history if result else None
-            ),
+            headlines=run_headlines(self._trace, result, self._findings),
             network_states=len(states),
             drawings=[drawn for state in states[:DRAWINGS_MAX] for drawn in self._drawings(state)],
             network_remark=network_remark,
-            lanes=self._system.lanes(self._axis, self._faults),
+            has_members=bool(lanes),
+            picture=picture,
             client_plots=self._system.plots(self._axis, self._faults),
-            http_plot=self._users(),
-            plots=[] if self._system_only else self._plots(),
+            plots=[plot for plot in (http_plot, *plots) if plot and plot is not picture],
             origin="run" if self._zero_us else "trace",
             periods=self._by_period(),
             metrics=list(metrics.values()),
@@ -305,9 +315,13 @@ class Report:
         return figure(Plot("HTTP requests", self._axis, Axis(log=True, unit="ms"), series, self._faults, note, 160))
 
     def _plots(self) -> list[Markup]:
-        plots = [figure(self._latency()), figure(self._throughput())] if self._writes else []
-        plots += [self._availability(), self._election_timeout()]
-        return list(filter(None, plots))
+        """Return the plots of Skerry's own clients and replicas. The one that best shows what happened is first."""
+        rates = [figure(self._latency()), figure(self._throughput())] if self._writes else []
+        has_outage = any(self._outages(found) for found in self._trace.derive(outages_by_side).values())
+        has_election = any(0 < self._seconds(bar.start) <= self.until_s for bar in self._leaders)
+        strip = self._availability()
+        plots = [strip, *rates] if has_outage or has_election else [*rates, strip]
+        return list(filter(None, [*plots, self._election_timeout()]))
 
     def _latency(self) -> Plot:
         """Plot the latency of every request over time, with the faults and the first violation behind it."""
@@ -393,9 +407,9 @@ class Report:
         legend = [("no outage", "good"), ("outage", "bad")] if self._writes else []
         groups = self._result.sides if self._result is not None else {}
         note = " ".join(f"Side {side} uses {', '.join(names)}." for side, names in groups.items() if names != (side,))
-        if not self._writes:
-            rows += [("fault", [span]) for span in self._faults[:SIDES_MAX]]
-        return strips("Leadership and availability", self._axis, rows, legend, note) if rows else NOTHING
+        if not rows and not self._faults:
+            return NOTHING
+        return strips("Leadership and availability", self._axis, rows, legend, note, self._faults)
 
     def _leader_rows(self) -> Iterator[tuple[str, Sequence[Span]]]:
         """Yield the label and the terms of each replica that led during the run."""

@@ -18,7 +18,7 @@ from chaos.history.client_operations import (
 from chaos.history.jepsen import Verdict
 from chaos.history.wording import show
 from chaos.report.pages.markup import NOTHING
-from chaos.report.pages.members import cited_operations
+from chaos.report.pages.members import cited_operations, in_lane_order
 from chaos.report.pages.plot import (
     LEFT,
     RIGHT,
@@ -99,13 +99,10 @@ class SystemReport:
         """Return an event's time in seconds on the run's clock."""
         return (self._timeline.us(event) - self._zero_us) / 1e6
 
-    def _names(self) -> list[str]:
-        names = {*self.members, *by_client(self.operations), *self._logs}
-        return sorted(names, key=lambda name: (len(name), name))
-
-    def lanes(self, axis: Axis, faults: Sequence[Span]) -> Markup:
-        """Draw each allocation's roles, log lines and client operations under the faults."""
-        clients, names = by_client(self.operations), self._names()
+    def lanes(self, axis: Axis, faults: Sequence[Span], involved: Sequence[str]) -> Markup:
+        """Draw each allocation's roles, log lines and client operations under the faults, `involved` ones first."""
+        clients = by_client(self.operations)
+        names = in_lane_order({*self.members, *clients, *self._logs}, involved)
         if not names:
             return NOTHING
         affected = set(self._affected)
@@ -122,7 +119,7 @@ class SystemReport:
         legend = [*colours.items(), *((name, colour) for name, colour, _ in OUTCOMES.values() if clients)]
         legend += [("violation", "bad")] if self._cited else []
         note = "Roles are probed about once per second. " if self._roles else ""
-        note += "Point at an operation or a log line to read it."
+        note += "Point at a mark to read it, or click to open that moment in the timeline."
         note += " A red operation outside the plot is drawn at its edge." if self._cited else ""
         if len(names) > LANES_MAX:
             note += f" Only the first {LANES_MAX} of {len(names)} allocations are shown."

@@ -31,6 +31,8 @@ from chaos.verdict.causes import leader_losses, leaders, timeout_growths
 ITEMS_MAX = 3
 FAULT_NAMES_MAX = 12
 LEADERS_MAX = 5
+HOST = "Skerry"
+"""The label of the line about the cluster that hosted a system."""
 
 
 class Headline(Struct, frozen=True):
@@ -77,13 +79,13 @@ def headlines(
     }
     if system := system_run(trace, run):
         lines |= {"Allocations": describe_roles(trace, system), "Clients": describe_clients(trace, system, history)}
-        lines["Violation"] = describe_violation(trace, system, history)
+        lines = {"Violation": describe_violation(trace, system, history)} | lines
     if system and not any(write.run for write in sent):
         has_news = any(loss.ended.t >= since_s for loss in trace.derive(leader_losses))
         has_news = has_news and not is_only_host(trace, run, findings)
         # Readers would take a sentence about Skerry's writes for one about those of their own clients.
         parts = (own["Leadership"] if has_news else "", disruption(trace, since_s), safety)
-        own = {"Skerry": " ".join(filter(None, parts))}
+        own = {HOST: " ".join(filter(None, parts))}
     return [Headline(label, text) for label, text in (lines | own).items() if text]
 
 

@@ -51,12 +51,13 @@ def affected_operations(trace: Trace, run: str, history: Verdict | None) -> list
 
 
 def describe_violation(trace: Trace, run: str, history: Verdict | None) -> str:
-    """Say where the affected operations ran, and which faults preceded the first. Return "" if there are none."""
+    """Say where the affected operations ran, and in which situation the first did. Return "" if there are none."""
     if history is None or not history.affected:
         return ""
     if not (operations := numbered_operations(trace, run, history.affected)):
         return ""
-    at = min(map(_moment, operations), key=lambda event: event.hlc)
+    first = min(operations, key=lambda operation: _moment(operation).hlc)
+    at = _moment(first)
     clients = join_names(sorted({operation.client for operation in operations}))
     text = f"It affects {pluralise(len(operations), 'operation')} in {clients}."
     faults = [fault for fault in trace.derive(described_faults) if fault.began.text("id").startswith(f"{run}-")]
@@ -68,7 +69,10 @@ def describe_violation(trace: Trace, run: str, history: Verdict | None) -> str:
         healed, name = max(ended, key=lambda pair: pair[0].hlc)
         times.append(f"{elapsed(healed, at)} after {name} ended")
     times += [f"{elapsed(at, fault.began)} before {fault.name}" for fault in later[:1]]
-    return f"{text} The first came {join_names(times)}." if times else text
+    parts = [text, f"The first came {join_names(times)}." if times else ""]
+    if _active_faults(trace, at):
+        parts += [_situation(trace, run, first.client, at), _exchanges(trace, run, [first])]
+    return " ".join(filter(None, parts))
 
 
 def _moment(operation: ClientOperation) -> Event:

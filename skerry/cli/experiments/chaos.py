@@ -26,7 +26,6 @@ from chaos.faults.proof import Proof
 from chaos.faults.registry import FAULTS, check_supported, find_fault
 from chaos.faults.selectors import check_role
 from chaos.faults.steps import Step, check_fault, check_steps_supported
-from chaos.history.wording import COLUMNS, draw_cycles, operation_rows
 from chaos.params import variable_of
 from chaos.scenario.live import hold_fault
 from chaos.scenario.results import (
@@ -50,12 +49,12 @@ from skerry.cli.admin.daemons import break_option
 from skerry.cli.common import (
     directory_option,
     output_option,
-    print_findings,
     tls_options,
     verbose_option,
 )
 from skerry.cli.experiments.chaos_init import init_scenario
 from skerry.cli.experiments.proxy import proxy
+from skerry.cli.experiments.verdict import print_result
 from skerry.cli.output import escape_controls, print_json, print_table, progress
 from skerry.client.discovery import DEV_DIRECTORY, read_cluster_info, token_from_environment
 from skerry.dev.control import DevCluster, RemoteCluster, chaos_token_for, connect_remote
@@ -368,6 +367,8 @@ def run_scenario(scenario: str, runs: int, driven: bool, verbose: bool, **shared
     A scenario is code. The run first lists what it executes or reads outside its sandboxes. A setting that widens
     its access to this machine must be given with --set.
 
+    It prints the verdict and what happened. --verbose adds every claim, invariant and metric.
+
     Each run writes report.html, result.json, junit.xml, the scenario and the trace to its own directory. Ctrl-C ends
     the run early, and still writes them.
 
@@ -397,7 +398,7 @@ def run_scenario(scenario: str, runs: int, driven: bool, verbose: bool, **shared
         results.append(runner.run(experiment, seed, directory))
         options.show_in_dashboard(directory, label)
         if options.output != "json":
-            _print_result(results[-1], verbose)
+            print_result(results[-1], verbose=verbose)
             sys.stdout.flush()  # to notice a closed pipe before the next run
         if INTERRUPTION.is_requested:
             break
@@ -681,73 +682,6 @@ async def _remote_cluster(
     secret, chaos_api = _remote_credentials(token, chaos_api)
     addresses = [part.strip() for part in address.split(",") if part.strip()]
     return await connect_remote(addresses, token=secret, chaos_api=chaos_api, trace=trace_dir, degraded=degraded)
-
-
-def _print_claims(result: RunResult) -> None:
-    width = max((len(claim.label) for claim in result.claims), default=0)
-    for claim in result.claims:
-        text = claim.summary if claim.summary.startswith(claim.name) else f"{claim.name}: {claim.summary}"
-        print(f"  {claim.label:{width}}  {escape_controls(text)}")
-        for line in () if result.is_shown_apart(claim) else claim.evidence:
-            print(f"  {'':{width}}    {escape_controls(line)}")
-    for claim in result.claims:
-        for line in claim.warning_lines:
-            print(f"  {escape_controls(line)}")
-
-
-def _print_metrics(result: RunResult) -> None:
-    """Print the metrics of the whole run, then one line for each side of a partition, and one for each client.
-
-    The three kinds are told apart by name: ``METRIC``, ``METRIC.SIDE`` and ``client_METRIC.ALLOCATION``.
-    """
-    measured = {name: value for name, value in result.metrics.items() if value is not None}
-    for name, value in measured.items():
-        if name == "client_recovery_ms":
-            print(f"  {name} = {value} (slowest member: {result.slowest_member})")
-        elif "." not in name:
-            print(f"  {name} = {value}")
-
-    for side, replicas in result.sides.items():
-        of_side = {name.partition(".")[0]: value for name, value in measured.items() if name.endswith(f".{side}")}
-        label = side if replicas == (side,) else f"{side} ({', '.join(replicas)})"
-        print(f"  side {label}: {', '.join(f'{name} {value}' for name, value in of_side.items())}")
-
-    clients: dict[str, list[str]] = {}
-    for name, value in measured.items():
-        metric, _, allocation = name.partition(".")
-        if metric.startswith("client_") and allocation:
-            clients.setdefault(allocation, []).append(f"{metric.removeprefix('client_')} {value}")
-    for allocation, figures in clients.items():
-        print(f"  client {allocation}: {', '.join(figures)}")
-
-
-def _print_result(result: RunResult, verbose: bool) -> None:
-    """Print one run: its verdict first, then the evidence and the metrics, and last the files to look at next."""
-    waived = ", ".join(claim.name for claim in result.claims if claim.waived)
-    print(f"{result.scenario}: {result.verdict}" + (f" (waived: {waived})" if waived else ""))
-    _print_claims(result)
-    if (history := result.history) is not None:
-        for line in draw_cycles(history.cycles):
-            print(escape_controls(line))
-        if history.operations:
-            print_table(COLUMNS, operation_rows(history.operations))
-        print(f"  history: {', '.join(f'{name} {count}' for name, count in history.counts.items())}")
-    for note in result.notes:
-        print(f"  note: {escape_controls(note)}")
-    if result.differences:
-        print("  differences from Docker:")
-    for difference in result.differences:
-        print(f"    {escape_controls(difference)}")
-    # A run with a history tests the user's software. These invariants say nothing about that software.
-    label = "Skerry's own invariants" if history else "invariants"
-    print_findings(result.invariants, "  ", verbose=verbose, label=label)
-    _print_metrics(result)
-    print(f"  trace: {result.trace}")
-    capture = Path(result.trace).parent / CAPTURE_FILE
-    if capture.is_file():
-        print(f"  packets: {capture}")
-    if result.report:
-        print(f"  report: {result.report}")
 
 
 @chaos.command("faults")

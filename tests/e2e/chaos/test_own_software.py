@@ -124,7 +124,7 @@ def run_steps(cluster, directory, steps, *updates, timeout="60s", clients="", **
         system = {{files = ["v0.yaml"], timeout = "{timeout}", ready = 'test "$V" != unready'}}
         at = [{steps}]
         {clients}""")
-    done = cluster.run("chaos", "run", str(directory / "steps.toml"), "--out", str(directory / "run"))
+    done = cluster.run("chaos", "run", str(directory / "steps.toml"), "--out", str(directory / "run"), "-v")
     assert_removed(cluster)
     return done
 
@@ -225,7 +225,7 @@ def test_ephemeral_lock_passes_a_kill_and_changes_of_its_members(cluster, tmp_pa
 def test_store_that_loses_data_fails_and_the_users_job_is_untouched(cluster, scenario, tmp_path):
     own = 'name: store\ncommand: [sleep, "600"]\nterminationGracePeriodSeconds: 0'
     assert cluster.run("run", "-", stdin=own).returncode == 0
-    ran = cluster.run("chaos", "run", scenario, "--out", str(tmp_path / "run"))
+    ran = cluster.run("chaos", "run", scenario, "--out", str(tmp_path / "run"), "--verbose")
     assert ran.returncode == 1, ran.stdout + ran.stderr
     assert "no-lost-elements: " in ran.stdout
     assert "the check passed: starting with tmp" in ran.stdout

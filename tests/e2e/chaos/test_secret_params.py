@@ -42,7 +42,7 @@ timeout = "20s"
 def test_secret_parameters_reach_no_output(tmp_path: Path) -> None:
     (tmp_path / "system.yaml").write_text(SYSTEM)
     (tmp_path / "chaos.toml").write_text(SCENARIO)
-    arguments = ["chaos", "run", "chaos.toml", "--temporary", "--out=run", "--param=password=made-up-password"]
+    arguments = ["chaos", "run", "chaos.toml", "--temporary", "--out=run", "-v", "--param=password=made-up-password"]
     done = subprocess.run(
         [sys.executable, "-m", "skerry", *arguments],
         cwd=tmp_path,

@@ -342,6 +342,12 @@ async def test_run_with_a_deliberate_bug_writes_a_report_that_leads_to_it(page, 
     assert text.startswith("FAIL")
     for expected in ("cut-off-leader-steps-down", "--break no-check-quorum", "LESSON", "Latency", "Throughput"):
         assert expected in text
+    await page.set_viewport_size({"width": 1366, "height": 700})
+    picture = await page.locator(".picture svg").bounding_box()
+    assert picture["y"] + picture["height"] <= 700, "the answer fits a laptop's first screen"
+    assert "the run reached this" not in text
+    await page.get_by_text("other claims held").click()
+    assert "the run reached this" in await page.evaluate("report.innerText")
     await page.click(".reasons button.bad")
     await settle(page)
     leaders = [row for row in await _rows(page, "logs") if " leader " in row]

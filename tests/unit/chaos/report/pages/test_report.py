@@ -34,7 +34,7 @@ def test_failed_run_shows_its_reasons_lesson_and_exceeded_budget():
     text = _text(partitioned_run(), result)
     assert text.startswith("FAIL demo")
     for expected in (
-        "violated budget too slow",
+        "Violated budget: too slow Summary",
         "Lesson Delay hurts.",
         "5,476 ms 3,000 ms missed",
         "gap_ms not measured",
@@ -54,6 +54,21 @@ def test_passed_run_shows_its_claims_and_the_side_with_the_longest_outage():
     )
     assert "Longest full outage 300 ms via east: 5,000 ms" in text
     assert "waived (violated) no-crash db.0 exited log: panic" in text
+
+
+def test_cause_leads_and_the_claims_that_held_are_folded():
+    claims = (
+        Claim("link-cut", "validity", "held", "the run reached this", warnings=("too short",)),
+        Claim("converged", "liveness", "undecided", "no final reads"),
+        Claim("no-crash", "safety", "violated", "db.0 exited", ("log: panic",)),
+    )
+    page = Report(partitioned_run().line(), _result("fail", claims=claims), ()).html("demo")
+    unfolded = re.sub(r"(?s)</summary>.*?</details>", "", page)
+    order = ("Violated no-crash", "log: panic", "Faults", "too short", "undecided: converged", "1 other claim held")
+    positions = [unfolded.index(text) for text in (*order, "Leadership and availability", "Latency</h3>")]
+    assert positions == sorted(positions)
+    assert "the run reached this" in page
+    assert "the run reached this" not in unfolded
 
 
 def test_partition_is_reported_per_side():

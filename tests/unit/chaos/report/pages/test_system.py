@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from chaos.checkers import Finding
 from chaos.history.client_operations import client_operations, client_outages
 from chaos.history.jepsen import Op, Verdict
+from chaos.report.pages.members import MemberTimeline
 from chaos.report.pages.network import matrix
 from chaos.report.pages.page_data import page_data
 from chaos.report.pages.plot import Axis, Span, strips
@@ -63,7 +64,7 @@ def report(trace: Trace, reasons: tuple[str, ...] = (), **fields) -> str:
     return Report(timeline_of(trace), result, ()).html("demo")
 
 
-def test_report_leads_with_the_history_and_escapes_everything():
+def test_report_shows_the_members_and_the_history_and_escapes_everything():
     made = system()
     fault(
         made, "isolate", "r/db.0", on_links("r/db.0~a1 r/db.0~a2", "workload_links"), {"touched": {"r/db.0 -> a1": 7}}
@@ -74,12 +75,24 @@ def test_report_leads_with_the_history_and_escapes_everything():
     cited = (Op(1500, "invoke", "write", EVIL, time=1500, node="r/db.0"),)
     page = report(made.trace(), history=Verdict(False, "register", f"Stale {EVIL}", cited), notes=(f"Note {EVIL}",))
     assert EVIL not in page
-    assert page.index("Stale") < page.index("Note ") < page.index("Summary") < page.index("Allocations and clients")
+    assert page.index("Summary") < page.index("Allocations and clients") < page.index("Stale") < page.index("Note ")
     for expected in ("bar bad cited", "restarted on a1", "one-way cut db.0→db.1 db.0→db.2"):
         assert expected in page
     for absent in ("What clients saw", "No writes were sent", "acknowledged write"):
         assert absent not in page
     assert matrix(made.line()).members == [(f"db.{index}", "workload") for index in range(3)]
+
+
+def test_members_that_a_violation_involves_come_first():
+    made = system()
+    claims = (
+        Claim("recovered", "liveness", "violated", "too slow", waived=True, member="db.1"),
+        Claim("no-crash", "safety", "violated", "it exited", member="db.2"),
+    )
+    lanes = MemberTimeline(made.line(), "r", None, (), 100, claims).lanes
+    assert [lane.name for lane in lanes] == ["faults", "db.2", "db.0", "db.1"]
+    picture = report(made.trace(), claims=claims).partition("Allocations and clients")[2]
+    assert picture.index("db.2") < picture.index("db.0") < picture.index("db.1")
 
 
 def test_report_lists_the_differences_from_docker():

@@ -1,0 +1,52 @@
+"""What `skerry chaos run` prints about a run."""
+
+from __future__ import annotations
+
+from chaos.scenario.results import RunResult
+from chaos.verdict.claims import Claim
+from skerry.cli.experiments.verdict import print_result
+
+HELD = [Claim(f"point-{number}", "validity", "held", "the run reached this") for number in range(14)]
+SUMMARY = {"Faults": "db.0 was killed.\x1b[2J", "Skerry": "41 invariants held."}
+
+
+def printed(capsys, *claims: Claim, verbose: bool = False, **fields) -> list[str]:
+    result = RunResult("demo", "", (), (), {}, {"acked": 9}, "run/trace", report="r.html", summary=SUMMARY, **fields)
+    print_result(result.with_claims([*HELD, *claims]), verbose=verbose)
+    return [line.strip() for line in capsys.readouterr().out.splitlines()]
+
+
+def test_pass_says_what_happened_and_folds_its_claims(capsys):
+    verdict, faults, held, report = printed(capsys)
+    assert (verdict, report) == ("demo: pass", "report: r.html")
+    assert faults.startswith("Faults: db.0 was killed.")
+    assert "\x1b" not in faults
+    assert held.startswith("14 claims held.")
+
+
+def test_failure_leads_with_the_violation_and_its_evidence(capsys):
+    lines = printed(
+        capsys,
+        Claim("recovered", "liveness", "violated", "too slow", waived=True),
+        Claim("converged", "liveness", "undecided", "no final reads"),
+        Claim("no-crash", "safety", "violated", "db.0 exited", ("log: panic",)),
+    )
+    assert [" ".join(line.split()) for line in lines[:5]] == [
+        "demo: fail (waived: recovered)",
+        "violated no-crash: db.0 exited",
+        "log: panic",
+        "undecided converged: no final reads",
+        "waived (violated) recovered: too slow",
+    ]
+
+
+def test_what_weakens_a_pass_is_never_folded(capsys):
+    weak = Claim("exercised", "validity", "held", "it took effect", warnings=("no write succeeded",))
+    lines = printed(capsys, weak, notes=("a link was missed",), differences=("no healthcheck",))
+    assert {"warning: no write succeeded", "note: a link was missed", "no healthcheck"} <= set(lines)
+
+
+def test_verbose_lists_every_claim_and_metric(capsys):
+    lines = printed(capsys, verbose=True)
+    assert sum(line.startswith("held  point-") for line in lines) == len(HELD)
+    assert {"acked = 9", "trace: run/trace", "Skerry: 41 invariants held."} <= set(lines)
