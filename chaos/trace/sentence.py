@@ -9,6 +9,7 @@ from typing import Literal, TypeVar
 from msgspec import Struct
 
 from chaos.trace.events import Event
+from chaos.trace.facts import Fact
 
 REFS_MAX = 40
 
@@ -46,6 +47,7 @@ class TimedSentence(Struct, frozen=True):
     Attributes:
         topic: Equal in sentences that tell the same thing happening again. "" if it must be told every time.
         lasted_ms: How long that thing lasted, if the sentence says so.
+        facts: What the sentence states, as far as the simulator can check it.
     """
 
     hlc: int
@@ -53,17 +55,25 @@ class TimedSentence(Struct, frozen=True):
     sentence: Sentence
     topic: str = ""
     lasted_ms: int = 0
+    facts: tuple[Fact, ...] = ()
 
 
 def sentence_at(
-    at: Event, text: str, events: Iterable[Event], *, rank: int = 0, topic: str = "", lasted_ms: int = 0
+    at: Event,
+    text: str,
+    events: Iterable[Event],
+    *,
+    rank: int = 0,
+    topic: str = "",
+    lasted_ms: int = 0,
+    facts: Iterable[Fact] = (),
 ) -> TimedSentence:
     """Build a sentence that is placed at the time of event `at` and cites `events`."""
     refs: dict[str, None] = {}
     for event in events:
         if len(refs) < REFS_MAX:
             refs.setdefault(event.ref)
-    return TimedSentence(at.hlc, rank, Sentence(text, tuple(refs)), topic, lasted_ms)
+    return TimedSentence(at.hlc, rank, Sentence(text, tuple(refs)), topic, lasted_ms, tuple(facts))
 
 
 def bursts(items: Iterable[T], time: Callable[[T], int], length: int) -> list[list[T]]:

@@ -11,7 +11,7 @@ from scheduler.model.provisional import Decision
 Event = dict[str, Any]
 NAMES_SHOWN = 3
 
-INTERNAL_KINDS = ("session", "address", "shard", "reserve", "hold-released", "booking")
+INTERNAL_KINDS = ("session", "address", "reserve", "hold-released", "booking")
 _SUBJECTS = (
     "allocation",
     "job",
@@ -64,6 +64,7 @@ _MESSAGES = {
     ("volume", "gone"): "no longer an unknown volume on {node}",
     ("volume", "adopt"): "adopted on {node}",
     ("volume", "remove"): "removed from {node} (it was {state})",
+    ("shard", None): "now owned by {owners}; {moved_percent}% of it moved ({why})",
     ("preempt", None): "preempts {victims}",
     ("quarantine", None): "quarantined: {why}",
     ("lock", "grant"): "granted to session {session}",
@@ -91,6 +92,9 @@ def describe(event: Event) -> tuple[str, str]:
     key = next((key for key in _SUBJECTS if event.get(key)), "")
     subject = f"{event.get('type', key)} {event[key]}" if key else event["k"]
     fields = {name: _format_field(value) for name, value in event.items()}
+    if event["k"] == "shard" and isinstance(event.get("moved_ppm"), int):
+        subject = "hash ring"
+        fields["moved_percent"] = f"{event['moved_ppm'] / 10_000:.0f}"
     if event.get("ended_as") == event.get("exit_reason") == "stopped":  # no need to say it twice
         fields["why"] = "stopped"
     try:

@@ -18,9 +18,10 @@ MOVE_PAUSE_MS_MIN = 9_900
 
 
 class OwnerChange(Struct, frozen=True):
-    """A change of the shard owners, as the first replica applied it."""
+    """A change of the shard owners, as the first replica applied it. `previous` set the owners before it."""
 
     event: Event
+    previous: Event
     removed: tuple[str, ...]
     added: tuple[str, ...]
 
@@ -35,7 +36,7 @@ def owner_changes(trace: Trace) -> list[OwnerChange]:
         old, new = before.sequence("owners"), after.sequence("owners")
         removed = tuple(str(owner) for owner in old if owner not in new)
         added = tuple(str(owner) for owner in new if owner not in old)
-        changes.append(OwnerChange(after, removed, added))
+        changes.append(OwnerChange(after, before, removed, added))
     return changes
 
 

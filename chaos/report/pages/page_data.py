@@ -15,6 +15,7 @@ from chaos.report.pages.members import MemberTimeline, fault_bars
 from chaos.report.pages.network import Band, Matrix, bands, matrix
 from chaos.report.pages.packets import TrafficTable, traffic_table
 from chaos.report.pages.report import violations
+from chaos.report.pages.ring import RING_LANE, ring_bars
 from chaos.report.pages.timeline import (
     DELIVERED,
     DROPPED,
@@ -251,6 +252,9 @@ def page_data(
     lanes = timeline.lanes
     messages = messages_of(trace, lanes)
     zero_us = timeline.zero_us(run)
+    ring = ring_bars(timeline, lane=len(lanes))
+    if ring:
+        lanes = [*lanes, RING_LANE]
     return PageData(
         v=VERSION,
         summary=_summary(trace, messages, timeline, title),
@@ -261,7 +265,7 @@ def page_data(
         messages=_messages(messages),
         roles=_bars(roles(timeline)),
         absences=_bars(absences(timeline)),
-        workloads=_bars(workloads(timeline)),
+        workloads=_bars(sorted([*workloads(timeline), *ring], key=lambda bar: bar.start)),
         operations=_bars(operations(timeline)),
         bands=[band for band in bands(timeline) if not band.process],
         network=matrix(timeline, zero_us),

@@ -241,7 +241,7 @@ def _side_causes(trace: Trace, outage: Outage) -> list[Cause]:
         until_ms = min(phase.until_ms, outage.until_ms)
         leader = next((event.n for event in reversed(trace.derive(leaders)) if event.ms < until_ms), "")
         for replica in sorted({write.replica for write in outage.writes if write.replica and write.sent.ms < until_ms}):
-            if text := _obstacle(phase, replica, leader):
+            if text := obstacle(phase, replica, leader):
                 causes.append(Cause(text, (phase.began,)))
             elif any(outage.began.hlc < info.first_hlc < outage.ended.hlc for info in trace.incarnations_of(replica)):
                 causes.append(Cause(f"{replica} was down", (outage.began,)))
@@ -250,8 +250,8 @@ def _side_causes(trace: Trace, outage: Outage) -> list[Cause]:
     return list({cause.text: cause for cause in causes}.values())
 
 
-def _obstacle(phase: Phase, replica: str, leader: str) -> str:
-    """Return what kept a replica from serving writes, or ""."""
+def obstacle(phase: Phase, replica: str, leader: str) -> str:
+    """Return what kept a replica from following the leader and serving writes, or ""."""
     if not phase.is_running(replica):
         return f"{replica} was {'down' if replica in phase.down else 'paused'}"
     if leader and phase.reaches_majority(leader):

@@ -9,12 +9,12 @@ from msgspec import Struct
 
 from chaos.checkers import Finding
 from chaos.checkers.runner import check_trace
-from chaos.checkers.scheduler.shards import owner_changes
 from chaos.faults.descriptions import described_faults
 from chaos.history.jepsen import Verdict
 from chaos.report.story.availability import outage_causes, partial_outages, side_name, split_by_faults
 from chaos.report.story.faults import describe_state
 from chaos.report.story.provisional import provisional_summary
+from chaos.report.story.shards import shard_summary
 from chaos.report.story.system import describe_clients, describe_roles, is_only_host
 from chaos.report.story.users import describe_requests
 from chaos.report.story.violation import describe_violation
@@ -71,7 +71,7 @@ def headlines(
     lines = {"Faults": _faults(trace, since_s), "Users": describe_requests(requests) if requests else ""}
     own = {
         "Leadership": _leadership(trace, since_s),
-        "Shards": _shards(trace, since_s),
+        "Shards": shard_summary(trace, since_s),
         "Availability": _availability(trace, sent, since_s),
         "Latency": _latency(trace, sent, since_s),
         "Workloads": workload_summary(trace, since_s),
@@ -123,18 +123,6 @@ def _leadership(trace: Trace, since_s: float) -> str:
         return f"{succession}. Cause: unknown."
     label = "Cause" if len(causes) == len(losses) else f"Cause, known for {len(causes)} of {len(losses)} changes"
     return f"{succession}. {label}: {join_some(list(dict.fromkeys(causes)), 2)}."
-
-
-def _shards(trace: Trace, since_s: float) -> str:
-    """Name the replicas that lost their shards, or return ""."""
-    losses = [
-        f"{replica} lost its shard to {join_names([str(owner) for owner in change.event.sequence('owners')])}"
-        for change in owner_changes(trace)
-        if change.event.t >= since_s
-        for replica in change.removed
-    ]
-    distinct = list(dict.fromkeys(losses))
-    return f"{'; '.join(distinct[:ITEMS_MAX])}{_more(len(distinct) - ITEMS_MAX)}." if distinct else ""
 
 
 def _more(count: int) -> str:

@@ -6,7 +6,6 @@ import itertools
 from collections import Counter
 
 from chaos.checkers.harness import absent_voters
-from chaos.checkers.scheduler.shards import owner_changes
 from chaos.trace.events import Event, Incarnation, IncarnationInfo, Trace
 from chaos.trace.raft_state import Configuration, configuration_of
 from chaos.trace.reachability import phase_at
@@ -167,19 +166,6 @@ def overwritten_entries(trace: Trace) -> list[TimedSentence]:
             f"{event.number('term')} (only committed entries are guaranteed to survive)."
         )
         narration.append(sentence_at(event, text, [before, event]))
-    return narration
-
-
-def shard_moves(trace: Trace) -> list[TimedSentence]:
-    """Describe the changes of the shard owners."""
-    narration: list[TimedSentence] = []
-    for change in owner_changes(trace):
-        owners = join_names([str(owner) for owner in change.event.sequence("owners")])
-        parts = [f"{replica} lost its shard" for replica in change.removed]
-        parts += [f"{replica} got a shard" for replica in change.added]
-        if parts:
-            text = f"{join_names(parts)}, so jobs are now scheduled by {owners}."
-            narration.append(sentence_at(change.event, text, [change.event], topic=text))
     return narration
 
 

@@ -26,11 +26,11 @@ from chaos.report.story.raft import (
     overview,
     overwritten_entries,
     restarts,
-    shard_moves,
     step_downs,
     trace_gaps,
 )
 from chaos.report.story.relays import relayed_routes
+from chaos.report.story.shards import shard_moves
 from chaos.report.story.system import client_outcomes, is_only_host, member_changes
 from chaos.report.story.traffic import traffic_story
 from chaos.report.story.users import http_outcomes

@@ -76,7 +76,7 @@ def test_scenario_has_its_documented_verdict_and_shows_its_lesson(name, tmp_path
         assert re.search(STORIES[name], "\n".join(sentence.line for sentence in explain_trace(read_trace(tmp_path))))
     if name == "hung-follower":
         summary = {line.label: line.text for line in headlines(read_trace(tmp_path))}
-        assert re.fullmatch(r"n\d lost its shard to n\d and n\d\.", summary["Shards"])
+        assert re.fullmatch(r"n\d lost its shard to n\d and n\d( for [\d.]+ s)?\.", summary["Shards"])
 
 
 def test_partial_partition_deposes_the_leader_without_pre_vote(tmp_path):

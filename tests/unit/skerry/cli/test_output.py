@@ -17,7 +17,7 @@ from skerry.cli.main import show_error
 from skerry.cli.monitor.events import format_event, read_events
 from skerry.cli.monitor.status import isolation_problems
 from skerry.cli.setup import doctor
-from skerry.client.event_text import matches
+from skerry.client.event_text import INTERNAL_KINDS, matches
 from skerry.errors import Unreachable, UsageError
 from tests.support.api_calls import fake_response
 from tests.support.fakes.client import FakeClient
@@ -97,6 +97,13 @@ def test_events_are_readable_even_if_unknown():
     merged = {"k": "merge", "do": "conflict", "index": 9, "job": "a/b", "subject": "stop", "why": "late", "edit": 1}
     assert format_event(merged).endswith("merge, conflict: stop: late")
     assert format_event({"k": "new", "index": 1, "pool": "p", "x": HOSTILE}).endswith(f"new x={ESCAPED}")
+
+
+def test_change_of_the_ring_is_shown_in_words():
+    change = {"k": "shard", "index": 9, "owners": ["n2", "n3"], "moved_ppm": 332_307, "why": "n1 not live"}
+    assert "shard" not in INTERNAL_KINDS
+    assert format_event(change).split("  ")[-1].strip() == "now owned by n2, n3; 33% of it moved (n1 not live)"
+    assert "hash ring" in format_event(change)
 
 
 def test_events_are_filtered_by_whole_names():
