@@ -807,7 +807,7 @@ class _ScheduleRunner:
             if not self.engine.active_ids:
                 self.on_change(False)
             await proof.confirm_starts(self.backend.workloads)
-        self.announce(proof.ending)
+        self.announce(proof.ending, proof.healed_s or None)
         for line in proof.disk_lines:
             self.say(line)
         if self.members is not None and self.members.jobs and proof.stopped:

@@ -215,7 +215,9 @@ class DrivenTest:
             raise ScenarioInvalid(f"a test can inject at most {STEPS_MAX} faults", hint="split the test")
         fault = ScheduledFault.of(f"f{number}", replace(step, t=f"{now_s() - self._began_s:.1f}s"))
         await self._engine.check([fault])
-        self._announce(await self._engine.inject(fault))
+        description = await self._engine.inject(fault)
+        proof = self._engine.proofs.get(fault.id)  # a skipped fault has none
+        self._announce(description, proof.injecting_s if proof else now_s())
         if step.run:
             await self._engine.wait_for_activity(fault.id)
         elif step.workloads_only and step.definition.effect().is_down:
@@ -239,7 +241,7 @@ class DrivenTest:
             proof = self._engine.proofs[fault]
             await proof.confirm_starts(self._workloads)
             await self._system.members.refresh(probe=False)  # or the next fault could hide a restart
-            self._announce(proof.ending)
+            self._announce(proof.ending, proof.healed_s)
         else:
             raise ChaosError("a fault ended before its block", hint="do not let a test command stop the faults")
 
@@ -250,5 +252,5 @@ class DrivenTest:
         elif self._marks == MARKS_MAX + 1:
             self._system.notes.append(f"the timeline shows only the first {MARKS_MAX // 2} steps of the test")
 
-    def _announce(self, text: str) -> None:
-        self._say(f"{now_s() - self._began_s:.2f} s: {text}")
+    def _announce(self, text: str, at_s: float) -> None:
+        self._say(f"{at_s - self._began_s:.2f} s: {text}")

@@ -21,7 +21,7 @@ from chaos.trace.http_requests import http_requests
 from chaos.trace.members import member_restarts
 from chaos.trace.outages import outages_of
 from chaos.trace.provisional import dropped_requests, is_provisional_ack, merge_decisions
-from chaos.trace.writes import Write, load_note, measured_writes, percentile
+from chaos.trace.writes import Write, load_note, measured_writes, percentile, write_results, writes
 from chaos.verdict.causes import leader_losses, leadership_trigger, node_trigger
 from cluster.trace_codes import NoteCode
 
@@ -63,7 +63,8 @@ def _belongs_to_run(allocation: str, run: str) -> bool:
 
 def metrics(trace: Trace, run: str, history: Verdict | None = None) -> dict[str, int | None]:
     """The metrics of one scenario run. A metric with nothing to measure is None, never 0."""
-    acks = list(_requests(trace, run, "ok").values())
+    results = write_results(write for write in trace.derive(writes) if write.sent.text("id").startswith(f"{run}."))
+    acks = [result for result in results.values() if result.get("ph") == "ok"]
     start = _start_ms(trace, run)
     provisional = [ack for ack in acks if is_provisional_ack(ack)]
     # A provisional write has no committed log index, so `dropped_requests` judges those instead.

@@ -233,10 +233,26 @@ class Run:
                 await self._run_experiment(roles)
         finally:
             if self._live is not None:
+                self._trace_stalls(self._live)
                 self._live.tracer.emit(
                     "note", code=NoteCode.WATCH_ENDED, text="no longer watching for other faults", run=self.id
                 )
             await _uninterrupted(self._clean_up(interruption))
+
+    def _trace_stalls(self, live: LiveBackend) -> None:
+        """Record the stalls by which the verdict excuses a miss, so that the story can tell them too."""
+        if not self.load_s[0]:
+            return
+        period_ms, stalled_ms = self.stalls.series(self.load_s[0], now_s())
+        if any(stalled_ms):
+            live.tracer.emit(
+                "note",
+                code=NoteCode.STALLS_MEASURED,
+                text=f"the machine stalled for {sum(stalled_ms)} ms in total",
+                run=self.id,
+                period_ms=period_ms,
+                stalled_ms=stalled_ms,
+            )
 
     async def _run_experiment(self, roles: Roles) -> None:
         if self._live is not None and self._live.workloads is not None:

@@ -85,7 +85,9 @@ class Exercise:
                 continue
             since_ns, until_ns = self._time_ns(proof.began_s), self._time_ns(proof.ended_s)
             during = [op for op in self._operations if since_ns <= op.began_ns and op.ended_ns <= until_ns]
-            name = f"{proof.description.replace(f'{self._run}/', '')} at {since_ns / 1e9:.1f} s"
+            # Progress lines and the story also date a fault by the start of its injection.
+            injected_s = self._time_ns(proof.injecting_s or proof.began_s) / 1e9
+            name = f"{proof.description.replace(f'{self._run}/', '')} at {injected_s:.1f} s"
             sides = self._sides(proof, during)
             line = f"{name}: {self._describe_writes(since_ns, sides)}"
             if not proof.is_admin:  # it may be over in an instant, and its target only runs the command

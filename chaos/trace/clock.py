@@ -35,6 +35,13 @@ def run_clock(trace: Trace, run: str) -> RunClock | None:
     return None if first is None else RunClock(first, started or first)
 
 
+def never_started(trace: Trace, run: str) -> bool:
+    """Return whether a run ended before its load and its faults began. False if `run` is ""."""
+    if not run or load_note(trace, run, NoteCode.LOAD_STARTED) is not None:
+        return False
+    return not any(fault.text("id").startswith(f"{run}-") for fault in trace.kind("fault"))
+
+
 def run_since_s(trace: Trace, run: str, started_s: float | None) -> float:
     """Return the Unix time from which a run's figures count: `started_s` if its result has one, or its clock's zero."""
     clock = run_clock(trace, run)

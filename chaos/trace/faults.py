@@ -68,6 +68,18 @@ class FaultInterval(Struct, frozen=True):
         return self.node_effect.paused or self.node_effect.frozen
 
     @property
+    def absence(self) -> str:
+        """A name for the time in which it keeps its target from running, or "" if it does not."""
+        if not self.node_effect.is_down:
+            return "pause" if self.suspends else ""
+        return "power cut" if self.is_power_cut else self.kind or "kill"
+
+    @property
+    def is_power_cut(self) -> bool:
+        """Whether it cuts the power, other than as a means to damage a disk."""
+        return self.node_effect.powered_off and self.action == NodeAction()
+
+    @property
     def skews_clock(self) -> bool:
         """Whether its target's wall clock is wrong."""
         return self.node_effect.skews_clock

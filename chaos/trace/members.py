@@ -22,7 +22,7 @@ from cluster.trace_codes import NoteCode
 
 MEMBERS_MAX = 64
 """The most allocations whose links are worked out. The work grows with the square of their number."""
-_DOWN = ("exited", "killed", "stopped")
+DOWN_STATES = ("exited", "killed", "stopped", "no power")
 
 
 def member_name(allocation: str) -> str:
@@ -76,7 +76,7 @@ def state_changes(trace: Trace) -> dict[tuple[str, str], list[Event]]:
         for event in sorted([*polled, *by_allocation.get(allocation, ())], key=lambda event: event.hlc):
             is_same_attempt = bool(kept) and kept[-1].number("attempt") == event.number("attempt")
             follows_exit = is_same_attempt and kept[-1] in exits
-            is_still_down = follows_exit and member_state(trace, event) in _DOWN
+            is_still_down = follows_exit and member_state(trace, event) in DOWN_STATES
             repeats_exit = is_still_down and event.k == "member"
             if (event.k == "member" or is_same_attempt) and not repeats_exit:
                 kept.append(event)
@@ -96,6 +96,8 @@ def member_state(trace: Trace, member: Event) -> str:
     if state in ("killed", "starting"):
         for fault in trace.derive(fault_intervals):
             is_hit = fault.touches(member.text("allocation")) and fault.overlaps(member.t, member.t)
+            if is_hit and fault.is_power_cut:
+                return "no power"
             if is_hit and fault.node_effect.is_down:
                 return "stopped" if fault.node_effect.stopped else "killed"
     return state

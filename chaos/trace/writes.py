@@ -101,6 +101,20 @@ def measured_writes(trace: Trace, run: str = "", since_s: float = 0) -> list[Wri
     return [write for write in recent if write.run] or recent
 
 
+def write_results(attempts: Iterable[Write]) -> dict[str, Event]:
+    """Return the event that decides each write, by request ID. The metrics and the story both count these.
+
+    The phases are Jepsen's. A write is acknowledged (`ok`) if any attempt was. Otherwise an attempt with an unknown
+    outcome (`info`, or `invoke` without a response) outweighs a rejection (`fail`), because it may have committed.
+    """
+    weights = {"ok": 2, "fail": 0}
+    results: dict[str, Event] = {}
+    for write in attempts:
+        request, result = write.sent.text("id"), write.ended or write.sent
+        results[request] = max(results.get(request, result), result, key=lambda e: weights.get(e.text("ph"), 1))
+    return results
+
+
 def percentile(values: Iterable[float], percent: int) -> float | None:
     """Return the nearest-rank percentile, or None without values."""
     ordered = sorted(values)

@@ -18,6 +18,7 @@ from chaos.trace.events import Event, Trace
 from chaos.trace.faults import FaultInterval, fault_intervals
 from chaos.trace.reachability import Phase, by_failed_direction, failed_direction, phase_at, phases_between
 from chaos.trace.sentence import duration, join_names, join_some
+from chaos.verdict.stalls import recorded_stall
 from cluster.faults.effects import LinkEffect, NodeEffect
 from cluster.trace_codes import NoteCode, RoleCause
 
@@ -290,6 +291,12 @@ def _unreliable(phase: Phase, leader: str) -> bool:
 def _faults_on(phase: Phase, *nodes: str) -> tuple[Event, ...]:
     touching = tuple(interval.fault for interval in phase.faults if any(map(interval.touches, nodes)))
     return touching or (phase.began,)
+
+
+def stall_before(trace: Trace, loss: LeaderLoss) -> str:
+    """Describe the machine's stall in the two election timeouts before a loss of leadership, or return ""."""
+    timeout_ms = election_timeout_ms(trace, loss.ended.n, loss.ended)
+    return recorded_stall(trace, loss.ended.ms - 2 * timeout_ms, loss.ended.ms)
 
 
 def unknown_cause(trace: Trace, since_ms: int, until_ms: int) -> str:

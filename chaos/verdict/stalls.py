@@ -17,10 +17,14 @@ import math
 import os
 from bisect import bisect_left
 from collections.abc import Awaitable, Iterator
+from itertools import pairwise
 from pathlib import Path
 from typing import ClassVar, Final, Literal, TypeVar
 
+from chaos.trace.events import Trace
+from chaos.trace.writes import load_note
 from chaos.verdict.claims import Claim
+from cluster.trace_codes import NoteCode
 
 SAMPLE_S: Final = 0.05
 TIMER_SLACK_S: Final = 0.005
@@ -28,6 +32,10 @@ TIMER_SLACK_S: Final = 0.005
 RESOLUTION_S: Final = 0.001
 OVERLOAD_SHARE: Final = 0.7
 """With this share of a period stalled, requests time out and their retries pile up."""
+NOTABLE_SHARE: Final = 0.1
+"""A story mentions a stall of at least this share of an outage."""
+PERIODS_MAX: Final = 20_000
+"""The most periods in the record of a run's stalls. A long run gets longer periods."""
 
 T = TypeVar("T")
 Sign = Literal["busy", "advancing"]
@@ -92,6 +100,14 @@ class StallMeter:
                 return describe_stall(stall_s, length_s)
         return ""
 
+    def series(self, start_s: float, end_s: float) -> tuple[int, list[int]]:
+        """Divide a time into equal periods. Return their length and the stall in each, both in milliseconds."""
+        period_ms = math.ceil(1000 * max(SAMPLE_S, (end_s - start_s) / PERIODS_MAX))
+        count = math.ceil(1000 * (end_s - start_s) / period_ms)
+        # Rounding the running total keeps the errors from adding up.
+        totals_ms = [round(1000 * self.between(start_s, start_s + n * period_ms / 1000)) for n in range(count + 1)]
+        return period_ms, [after - before for before, after in pairwise(totals_ms)]
+
     def _total_s(self, at_s: float) -> float:
         times_s, totals_s = self._times_s, self._totals_s
         after = bisect_left(times_s, at_s)
@@ -133,6 +149,34 @@ def _pressure_s() -> float | None:
 def describe_stall(stall_s: float, period_s: float) -> str:
     """Describe a measured stall."""
     return f"the machine was starved of CPU, and stalled for {stall_s:.2f} s of {period_s:.2f} s"
+
+
+def _recorded_meters(trace: Trace) -> list[StallMeter]:
+    """Rebuild the meter of each run that recorded its stalls, on the trace's clock."""
+    meters = []
+    for note in trace.kind("note"):
+        if note.get("code") != NoteCode.STALLS_MEASURED:
+            continue
+        if (started := load_note(trace, note.text("run"), NoteCode.LOAD_STARTED)) is None:
+            continue
+        meter, period_ms = StallMeter(), max(1, note.typed("period_ms", int))
+        for number, stall_ms in enumerate((0, *note.typed("stalled_ms", tuple[int, ...]))):
+            meter.record((started.ms + number * period_ms) / 1000, stall_ms / 1000)
+        meters.append(meter)
+    return meters
+
+
+def recorded_stall(trace: Trace, since_ms: int, until_ms: int) -> str:
+    """Describe the stall that the harness measured in a period of the trace, or return "" if it is not notable."""
+    since_s, until_s = since_ms / 1000, until_ms / 1000
+    stall_s = max((meter.between(since_s, until_s) for meter in trace.derive(_recorded_meters)), default=0)
+    is_notable = stall_s >= max(SAMPLE_S, NOTABLE_SHARE * (until_s - since_s))
+    return describe_stall(stall_s, until_s - since_s) if is_notable else ""
+
+
+def meanwhile(stall: str) -> str:
+    """Turn a `recorded_stall` into a sentence to append to another."""
+    return stall and f" Meanwhile {stall}."
 
 
 class Deadline:

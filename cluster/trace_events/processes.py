@@ -84,6 +84,9 @@ class Note(Declaration, frozen=True, tag="note"):
     """The ID of the scenario run that the note is about."""
     sides: dict[str, list[str]] = {}
     """The replicas that each group of clients uses."""
+    stalled_ms: list[int] = []
+    """The stall of the harness's machine in each period of `period_ms`, from the start of the run's load."""
+    period_ms: int = 0
     fault: str = ""
     """The name of a fault that an agent, a supervisor or the proxy applies."""
     namespace: str = ""

@@ -156,14 +156,13 @@ class MemberTimeline(Timeline):
         bars = []
         for fault in self.host.trace.derive(fault_intervals):
             effect = fault.node_effect
-            if not effect.is_down and not fault.suspends:
+            if not (what := fault.absence):
                 continue
             stopped = [allocation for allocation in self._histories if fault.touches(allocation)]
             if effect.powered_off or effect.frozen:  # workloads outlive a mere kill or pause of their agent
                 members = members_at(self.host.trace, fault.fault, fault.fault.ms)
                 stopped += [allocation for allocation, event in members.items() if fault.touches(event.text("node"))]
             start, end = self.us(fault.fault), self.us(fault.heal) if fault.heal else self.end
-            what = "kill" if effect.is_down else "pause"
             lanes = [self.number[member_name(allocation)] for allocation in stopped if allocation in self._histories]
             bars += [Bar(lane, start, end, what, self.at(fault.fault), self.at(fault.heal)) for lane in lanes]
         return sorted(bars, key=lambda bar: bar.start)

@@ -37,6 +37,7 @@ from chaos.report.pages.plot import (
 from chaos.report.pages.timeline import Timeline
 from chaos.trace.events import Event
 from chaos.trace.members import (
+    DOWN_STATES,
     member_histories,
     member_name,
     member_restarts,
@@ -50,7 +51,7 @@ from chaos.trace.sentence import duration
 LANES_MAX = 24
 LINE_CHARACTERS_MAX = 300
 ROLE_COLOURS = ("c0", "c2", "c3", "c5")
-STATE_COLOURS = {"starting": "c1", "paused": "c4", "exited": "bad", "killed": "bad", "stopped": "bad"}
+STATE_COLOURS = {"starting": "c1", "paused": "c4"} | dict.fromkeys(DOWN_STATES, "bad")
 OUTCOMES = {"ok": ("ok", "good", 0), "fail": ("fail", "soft", 1), "info": ("outcome unknown", "warn", 2)}
 """The name, colour and track of each outcome."""
 

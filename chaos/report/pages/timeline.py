@@ -234,8 +234,7 @@ def absences(timeline: Timeline) -> list[Bar]:
     found = _declared_lost(timeline)
     for interval in timeline.trace.derive(fault_intervals):
         lane = timeline.lane_of(interval.fault.text("target"))
-        if (interval.node_effect.is_down or interval.suspends) and lane >= 0:
-            what = "kill" if interval.node_effect.is_down else "pause"
+        if (what := interval.absence) and lane >= 0:
             ended = observed_end(timeline.trace, interval)
             end = timeline.us(ended) if ended is not None else timeline.end
             found.append(

@@ -9,6 +9,7 @@ from itertools import groupby
 from chaos.faults.descriptions import described_faults, leader_at
 from chaos.report.story.faults import majority_contact
 from chaos.trace.events import Event, Trace
+from chaos.trace.facts import Disconnected, NoAcknowledgement
 from chaos.trace.outages import Outage, outages, outages_by_side
 from chaos.trace.reachability import Phase, failed_direction, phase_at, phases_between, reachability
 from chaos.trace.sentence import TimedSentence, duration, elapsed, join_names, join_some, pluralise, sentence_at
@@ -22,6 +23,7 @@ from chaos.verdict.causes import (
     timeout_growths,
     unknown_cause,
 )
+from chaos.verdict.stalls import meanwhile, recorded_stall
 
 NOTABLE_MS = 500
 """The minimum length of a stranding, and of the part of a side's outage that other sides did not share."""
@@ -39,7 +41,8 @@ def write_outages(trace: Trace) -> list[TimedSentence]:
         causes = outage_causes(trace, outage)
         text = f"Outage: no write was acknowledged for {_extent(outage)}. {_blame(trace, outage, causes)}"
         refs = [outage.began, outage.ended, *(event for cause in causes for event in cause.events)]
-        narration.append(sentence_at(_start(trace, outage), text, refs, rank=2))
+        facts = [NoAcknowledgement(outage.began.t, outage.ended.t)] if outage.run else []
+        narration.append(sentence_at(_start(trace, outage), text, refs, rank=2, facts=facts))
         end = outage.resumed or outage.ended
         narration.append(sentence_at(end, _recovery(trace, outage), [end, outage.began], rank=2))
     return narration
@@ -61,9 +64,10 @@ def _extent(outage: Outage) -> str:
 
 
 def _blame(trace: Trace, outage: Outage, causes: Sequence[Cause]) -> str:
+    stall = meanwhile(recorded_stall(trace, outage.since_ms, outage.until_ms))
     if not causes:
-        return unknown_cause(trace, outage.since_ms, outage.until_ms)
-    return f"Cause: {join_some([cause.text for cause in causes], CAUSES_MAX)}."
+        return unknown_cause(trace, outage.since_ms, outage.until_ms) + stall
+    return f"Cause: {join_some([cause.text for cause in causes], CAUSES_MAX)}.{stall}"
 
 
 def outage_causes(trace: Trace, outage: Outage) -> list[Cause]:
@@ -306,7 +310,11 @@ def _stranded(trace: Trace, node: str, leader: str, began: Event, until_ms: int)
         text += f" It fell {pluralise(goal - own, 'entry', 'entries')} behind"
         reached = next((e for e in trace.kind("commit") if e.n == node and e.number("index") >= goal), None)
         text += f" and caught up {duration(max(0, reached.ms - until_ms))} later." if reached else " and stayed behind."
-    return sentence_at(began, text, refs, rank=2, topic=f"{node} without {leader}", lasted_ms=until_ms - began.ms)
+    # With relays, the cut may be on another link of the route.
+    is_direct = not any(phase.routes for phase in phases_between(trace, began.ms, until_ms - 1))
+    facts = [Disconnected(began.t, until_ms / 1000, node, leader)] if is_direct else []
+    topic = f"{node} without {leader}"
+    return sentence_at(began, text, refs, rank=2, topic=topic, lasted_ms=until_ms - began.ms, facts=facts)
 
 
 def split_by_faults(trace: Trace, attempts: Sequence[Write]) -> tuple[list[Write], list[Write]]:

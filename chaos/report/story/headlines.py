@@ -13,12 +13,13 @@ from chaos.faults.descriptions import described_faults
 from chaos.history.jepsen import Verdict
 from chaos.report.story.availability import outage_causes, partial_outages, side_name, split_by_faults
 from chaos.report.story.faults import describe_state
-from chaos.report.story.provisional import provisional_summary
+from chaos.report.story.provisional import durable_kind, provisional_summary
 from chaos.report.story.shards import shard_summary
-from chaos.report.story.system import describe_clients, describe_roles, is_only_host
+from chaos.report.story.system import NEVER_STARTED, describe_clients, describe_roles, is_only_host
 from chaos.report.story.users import describe_requests
 from chaos.report.story.violation import describe_violation
 from chaos.report.story.workloads import disruption, workload_summary
+from chaos.trace.clock import never_started
 from chaos.trace.events import Trace
 from chaos.trace.http_requests import http_requests
 from chaos.trace.members import system_run
@@ -26,7 +27,8 @@ from chaos.trace.outages import Outage, outages
 from chaos.trace.reachability import reachability
 from chaos.trace.sentence import duration, elapsed, join_names, join_some, pluralise
 from chaos.trace.writes import Write, measured_writes, percentile_ms
-from chaos.verdict.causes import leader_losses, leaders, timeout_growths
+from chaos.verdict.causes import leader_losses, leaders, stall_before, timeout_growths
+from chaos.verdict.stalls import meanwhile, recorded_stall
 
 ITEMS_MAX = 3
 FAULT_NAMES_MAX = 12
@@ -53,6 +55,7 @@ def headlines(
     """Return the lines. There is also one about the users of a service if the run had HTTP load.
 
     A run with a system gets lines about its allocations and clients, and those about Skerry only if they have news.
+    A run that never started gets no line that could be read as a result.
 
     Args:
         trace: The trace.
@@ -67,6 +70,12 @@ def headlines(
     ]
     findings = trace.derive(check_trace).invariants if findings is None else findings
     safety = _safety(findings)
+    if never_started(trace, run):
+        # An invariant that held on an idle cluster says nothing about the experiment, but a violation is still news.
+        is_violated = any(finding.ok is False for finding in findings)
+        lines = {"Run": NEVER_STARTED, "Faults": _faults(trace, since_s), "Allocations": describe_roles(trace, run)}
+        lines["Skerry"] = " ".join(filter(None, (disruption(trace, since_s), safety if is_violated else "")))
+        return [Headline(label, text) for label, text in lines.items() if text]
     is_durable = any(finding.ok for finding in findings if finding.name == "no-acknowledged-placement-lost")
     lines = {"Faults": _faults(trace, since_s), "Users": describe_requests(requests) if requests else ""}
     own = {
@@ -75,7 +84,7 @@ def headlines(
         "Availability": _availability(trace, sent, since_s),
         "Latency": _latency(trace, sent, since_s),
         "Workloads": workload_summary(trace, since_s),
-        "Safety": f"{safety} No acknowledged write was lost." if is_durable else safety,
+        "Safety": f"{safety} No {durable_kind(trace)} write was lost." if is_durable else safety,
     }
     if system := system_run(trace, run):
         lines |= {"Allocations": describe_roles(trace, system), "Clients": describe_clients(trace, system, history)}
@@ -120,7 +129,8 @@ def _leadership(trace: Trace, since_s: float) -> str:
     succession = ", then ".join(names[:LEADERS_MAX]) + _more(len(names) - LEADERS_MAX)
     causes = [loss.cause.text for loss in losses if loss.cause]
     if not causes:
-        return f"{succession}. Cause: unknown."
+        stall = next(filter(None, (stall_before(trace, loss) for loss in losses)), "")
+        return f"{succession}. No fault explains it, but {stall}." if stall else f"{succession}. Cause: unknown."
     label = "Cause" if len(causes) == len(losses) else f"Cause, known for {len(causes)} of {len(losses)} changes"
     return f"{succession}. {label}: {join_some(list(dict.fromkeys(causes)), 2)}."
 
@@ -144,7 +154,9 @@ def _availability(trace: Trace, sent: Sequence[Write], since_s: float) -> str:
         total = f"{len(found)} outages, {duration(sum(outage.duration_ms for outage in found))} in total. The longest"
         causes = join_some([cause.text for cause in outage_causes(trace, longest)], ITEMS_MAX)
         text = f"{total if len(found) > 1 else 'One outage, which'} lasted {duration(longest.duration_ms)}"
-        text += f": {causes}." if causes else "; its cause is unknown."
+        stall = recorded_stall(trace, longest.since_ms, longest.until_ms)
+        text += f": {causes}." if causes else "." if stall else "; its cause is unknown."
+        text += meanwhile(stall)
         text += "" if found[-1].resumed else " Writes had not resumed when the last one was sent."
     sides: dict[str, int] = {}
     for partial in filter(is_measured, trace.derive(partial_outages)):

@@ -96,6 +96,11 @@ def node_refusals(trace: Trace) -> list[TimedSentence]:
     return narration
 
 
+def durable_kind(trace: Trace) -> str:
+    """Name the writes that `no-acknowledged-placement-lost` covers. A merge may drop a provisional one."""
+    return "committed" if any(map(is_provisional_ack, trace.kind("op"))) else "acknowledged"
+
+
 def provisional_summary(trace: Trace, since_s: float) -> str:
     """Count the provisional acknowledgements and merge decisions since a Unix time. Return "" if there were none."""
     acks = {

@@ -7,10 +7,11 @@ from collections import Counter
 
 from chaos.checkers.harness import absent_voters
 from chaos.trace.events import Event, Incarnation, IncarnationInfo, Trace
+from chaos.trace.facts import Elected
 from chaos.trace.raft_state import Configuration, configuration_of
 from chaos.trace.reachability import phase_at
 from chaos.trace.sentence import TimedSentence, elapsed, join_names, pluralise, sentence_at, wall_time
-from chaos.verdict.causes import leader_losses, leaders, timeout_growths, unknown_cause
+from chaos.verdict.causes import leader_losses, leaders, stall_before, timeout_growths, unknown_cause
 
 
 def overview(trace: Trace) -> list[TimedSentence]:
@@ -48,8 +49,10 @@ def elections(trace: Trace) -> list[TimedSentence]:
         if (loss := losses.get(event)) is not None:
             at_ms = loss.ended.ms
             text += f" Cause: {loss.cause.text}." if loss.cause else f" {unknown_cause(trace, at_ms, at_ms)}"
+            if loss.cause is None and (stall := stall_before(trace, loss)):
+                text += f" Just before, {stall}."
             refs += loss.cause.events if loss.cause else ()
-        narration.append(sentence_at(event, text, refs))
+        narration.append(sentence_at(event, text, refs, facts=[Elected(event.t, event.n, event.number("term"))]))
     return narration
 
 

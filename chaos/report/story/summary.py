@@ -17,7 +17,7 @@ from chaos.history.client_operations import numbered_operations
 from chaos.history.jepsen import Verdict
 from chaos.report.story.availability import side_outages, slow_writes, stranded_followers, write_outages
 from chaos.report.story.faults import faults, network_states
-from chaos.report.story.provisional import forks, merges, node_refusals
+from chaos.report.story.provisional import durable_kind, forks, merges, node_refusals
 from chaos.report.story.raft import (
     election_timeouts,
     elections,
@@ -31,7 +31,7 @@ from chaos.report.story.raft import (
 )
 from chaos.report.story.relays import relayed_routes
 from chaos.report.story.shards import shard_moves
-from chaos.report.story.system import client_outcomes, is_only_host, member_changes
+from chaos.report.story.system import NEVER_STARTED, client_outcomes, is_only_host, member_changes
 from chaos.report.story.traffic import traffic_story
 from chaos.report.story.users import http_outcomes
 from chaos.report.story.violation import affected_operations
@@ -45,10 +45,11 @@ from chaos.report.story.workloads import (
     workloads,
     write_outcomes,
 )
-from chaos.trace.clock import run_clock
+from chaos.trace.clock import never_started, run_clock
 from chaos.trace.events import Event, Trace
 from chaos.trace.members import system_run
 from chaos.trace.sentence import REFS_MAX, Sentence, TimedSentence, duration, elapsed, sentence_at
+from chaos.trace.writes import measured_writes
 from chaos.verdict.claims import Claim
 
 NARRATORS: tuple[Callable[[Trace], list[TimedSentence]], ...] = (
@@ -110,8 +111,10 @@ def explain_trace(
     entries = []
     for narrator in NARRATORS:
         entries += narrator(trace) if narrator in SYSTEM_NARRATORS else about_skerry(narrator(trace))
-    entries += client_outcomes(trace, {system_run(trace, run): history})
-    entries += about_skerry(write_outcomes(trace, first.hlc))
+    has_started = not never_started(trace, run)
+    if has_started:
+        entries += client_outcomes(trace, {system_run(trace, run): history})
+        entries += about_skerry(write_outcomes(trace, first.hlc, run))
     if system := system_run(trace, run):
         entries += traffic_story(trace, system) + affected_operations(trace, system, history)
     entries = _fold_repeats(trace, sorted(entries, key=lambda entry: (entry.hlc, entry.rank)))
@@ -125,7 +128,10 @@ def explain_trace(
         story += _violated_history(trace, run, history)
     if system:
         story += _violated_claims(claims, history)
-    return story + [entry.sentence for entry in about_skerry(_closing(trace, first))]
+    story += [entry.sentence for entry in about_skerry(_violated_invariants(trace))]
+    if not has_started:
+        return [*story, Sentence(NEVER_STARTED, (first.ref,))]
+    return story + [entry.sentence for entry in about_skerry(_durability(trace, first))]
 
 
 def _violated_history(trace: Trace, run: str, history: Verdict) -> list[Sentence]:
@@ -172,26 +178,27 @@ def _timed(entry: TimedSentence, zero_ms: int) -> Sentence:
     return replace(entry.sentence, offset_s=(unix_ms - zero_ms) / 1000, at_s=unix_ms / 1000)
 
 
-def _closing(trace: Trace, first: Event) -> list[TimedSentence]:
-    """Return the closing sentences: any violations, and whether all acknowledged writes survived."""
-    last = trace.events[-1]
-    checked = trace.derive(check_trace)
-    entries = []
-    for finding in checked.invariants:
-        if finding.ok is False:
-            sentence = Sentence(f"VIOLATED {finding.name}: {finding.detail}.", finding.refs, tone="bad")
-            entries.append(TimedSentence(last.hlc, 2, sentence))
-    lost = next(f for f in checked.invariants if f.name == "no-acknowledged-placement-lost")
+def _violated_invariants(trace: Trace) -> list[TimedSentence]:
+    violated = trace.derive(check_trace).violated
+    sentences = [Sentence(f"VIOLATED {found.name}: {found.detail}.", found.refs, tone="bad") for found in violated]
+    return [TimedSentence(trace.events[-1].hlc, 2, sentence) for sentence in sentences]
+
+
+def _durability(trace: Trace, first: Event) -> list[TimedSentence]:
+    """Say that all acknowledged writes survived, if the checker found that."""
+    lost = next(f for f in trace.derive(check_trace).invariants if f.name == "no-acknowledged-placement-lost")
     writes = acknowledged_writes(trace)
-    if lost.ok and writes:
-        undecided = f" ({lost.detail})" if lost.detail else ""
-        whose = " to Skerry's own API" if trace.kind("member") else ""
-        scope = " in the whole trace" if writes[0].hlc < first.hlc else ""
-        text = (
-            f"No acknowledged write{whose} was lost: of {lost.checked} writes{scope}, from {writes[0].text('id')} to "
-            f"{writes[-1].text('id')}, none is missing on any replica that reached its index{undecided}."
-        )
-        entry = sentence_at(last, text, [writes[0], writes[-1]], rank=2)
-        # Skerry's own durability is no good news about a system under test.
-        entries.append(replace(entry, sentence=replace(entry.sentence, tone="" if trace.kind("member") else "good")))
-    return entries
+    if not lost.ok or not writes:
+        return []
+    undecided = f" ({lost.detail})" if lost.detail else ""
+    whose = " to Skerry's own API" if trace.kind("member") else ""
+    # The checker also counts the writes for setup and cleanup, and responses that never reached their client.
+    scope = " in the whole trace" if writes[0].hlc < first.hlc else ""
+    scope += " that a replica acknowledged, not only to the load" if any(w.run for w in measured_writes(trace)) else ""
+    text = (
+        f"No {durable_kind(trace)} write{whose} was lost: of {lost.checked} writes{scope}, from {writes[0].text('id')} "
+        f"to {writes[-1].text('id')}, none is missing on any replica that reached its index{undecided}."
+    )
+    entry = sentence_at(trace.events[-1], text, [writes[0], writes[-1]], rank=2)
+    # Skerry's own durability is no good news about a system under test.
+    return [replace(entry, sentence=replace(entry.sentence, tone="" if trace.kind("member") else "good"))]

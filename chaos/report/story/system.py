@@ -34,7 +34,9 @@ from chaos.trace.members import (
 from chaos.trace.sentence import TimedSentence, bursts, duration, elapsed, join_names, join_some, pluralise, sentence_at
 from chaos.trace.syncs import SyncErrors
 from chaos.trace.writes import measured_writes
+from chaos.verdict.stalls import meanwhile, recorded_stall
 
+NEVER_STARTED = "The scenario never started, so it tested nothing."
 ITEMS_MAX = 5
 SHARED_MIN_MS = 2000
 """Roles are probed about once per second, so a clean failover can look like a shorter overlap."""
@@ -230,6 +232,7 @@ def _outage(trace: Trace, outage: ClientOutage, client: str) -> TimedSentence:
         text += f" The system acknowledged {pluralise(outage.lost, 'write')} that it then lost."
     names = join_some([fault.name for fault in faults], ITEMS_MAX)
     text += f" In effect: {names}." if faults else " No fault was in effect."
+    text += meanwhile(recorded_stall(trace, outage.began.ms, outage.ended.ms))
     # A write that was in flight when the first fault began is told after that fault.
     at = max([outage.began, *(fault.began for fault in faults[:1])], key=lambda event: event.hlc)
     return sentence_at(at, text, [outage.began, outage.ended], rank=2, topic=client, lasted_ms=outage.duration_ms)

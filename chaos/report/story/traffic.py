@@ -198,14 +198,18 @@ def _after_heal(trace: Trace, links: Links, fault: DescribedFault, until_us: int
                 remark = "although packets were sent to a service"
             else:
                 remark = "and nothing new was sent"
-            unresumed.setdefault(f"in the remaining {_range([until_us - healed_us])}, {remark}", []).append(link)
-    narration = [
-        _at(healed_us, f"After {fault.name} ended, no data was seen {routes(group)} again, {remark}.")
-        for remark, group in unresumed.items()
-    ]
+            unresumed.setdefault(remark, []).append(link)
+    narration, last_us = [], healed_us
     for group in bursts(resumed_us, lambda link: resumed_us[link], RESUMED_TOGETHER_US):
         wait = _range([resumed_us[link] - healed_us for link in group])
         is_exact = all(links.is_recorded(link, healed_us, resumed_us[link]) for link in group)
         text = f"Data flowed again {routes(group)}, {'' if is_exact else 'at most '}{wait} after {fault.name} ended."
-        narration.append(_at(resumed_us[group[0]], text))
+        last_us = resumed_us[group[0]]
+        narration.append(_at(last_us, text))
+    # The silent links come last, and are set apart. Otherwise the next sentence would seem to contradict them.
+    for remark, group in unresumed.items():
+        subject = f"On {'another link' if len(group) == 1 else 'other links'}, no data" if resumed_us else "No data"
+        period = f"in the remaining {_range([until_us - healed_us])} " if until_us > healed_us else ""
+        text = f"{subject} was seen {routes(group)} {period}after {fault.name} ended, {remark}."
+        narration.append(_at(last_us, text))
     return narration

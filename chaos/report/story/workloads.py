@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections import Counter
 from signal import Signals
 
-from chaos.checkers.client_requests import WRITES
 from chaos.trace.attempts import Attempt, gap_ms, overlap_ms, placed_attempts, successions
 from chaos.trace.events import Event, Trace
+from chaos.trace.facts import Acknowledged
 from chaos.trace.faults import ROUNDING_S, fault_intervals
 from chaos.trace.members import member_name, member_starts
 from chaos.trace.nodes import node_changes
 from chaos.trace.provisional import is_provisional_ack
 from chaos.trace.sentence import TimedSentence, duration, elapsed, join_names, join_some, pluralise, sentence_at
-from chaos.trace.writes import writes
+from chaos.trace.writes import write_results, writes
 
 EXIT_REASONS = {"lease": "the node's lease expired", "timeout": "the deadline was exceeded"}
 """Descriptions of the exit reasons that are not self-explanatory."""
@@ -36,46 +36,30 @@ def _runs(trace: Trace) -> set[str]:
     return {note.text("run") for note in trace.kind("note") if note.text("run")}
 
 
-def write_outcomes(trace: Trace, since_hlc: int = 0) -> list[TimedSentence]:
-    """Count the writes from `since_hlc` on by their outcome, in one sentence at the end of the trace.
+def write_outcomes(trace: Trace, since_hlc: int = 0, run: str = "") -> list[TimedSentence]:
+    """Count the writes from `since_hlc` on by the outcome that their clients saw, at the end of the trace.
 
-    If a scenario generated load, only its writes are counted, so that the numbers agree with the run's metrics.
+    If a scenario generated load, only its writes are counted, as in the run's metrics.
     """
-    load_ids = {write.sent.text("id") for write in trace.derive(writes) if write.run and write.sent.hlc >= since_hlc}
-    events = [event for event in trace.kind("op") if event.get("op") in WRITES and event.hlc >= since_hlc]
-    left_out = {event.text("id") for event in events} - load_ids if load_ids else set()
-    counted = [event for event in events if event.text("id") not in left_out]
-    if not counted:
+    recent = [write for write in trace.derive(writes) if write.sent.hlc >= since_hlc]
+    load = [write for write in recent if write.run and run in ("", write.run)]
+    results = write_results(load or recent)
+    if not results:
         return []
-
-    # The retries of a write share its ID. It counts as acknowledged if any try was. Otherwise an unknown outcome
-    # outweighs a rejection, because that try may have committed.
-    # The phases are Jepsen's: "ok" is acknowledged, "fail" is rejected, and "info" is an unknown outcome.
-    sent: dict[str, Event] = {}
-    outcomes: dict[str, Event] = {}
-    acknowledged: set[str] = set()
-    for event in counted:
-        id, phase = event.text("id"), event.get("ph")
-        sent.setdefault(id, event)
-        if phase == "ok" and id not in acknowledged:
-            acknowledged.add(id)
-            outcomes[id] = event
-        elif phase == "info" and id in outcomes and outcomes[id].get("ph") == "fail":
-            outcomes[id] = event
-        elif phase in ("fail", "info"):
-            outcomes.setdefault(id, event)
 
     # A system under test has clients of its own, whose writes must not be confused with these.
     destination = " to Skerry's own API" if trace.kind("member") else ""
-    results = list(outcomes.values())
-    text = f"{pluralise(len(sent), 'write was', 'writes were')} sent{destination}: {_outcome_counts(results)}"
-    once_unknown = {event.text("id") for event in counted if event.get("ph") == "info"}
+    events = list(results.values())
+    text = f"{pluralise(len(results), 'write was', 'writes were')} sent{destination}: {_outcome_counts(events)}"
+    acknowledged = {request for request, result in results.items() if result.get("ph") == "ok"}
+    once_unknown = {write.sent.text("id") for write in recent if write.ended and write.ended.get("ph") == "info"}
     if resolved := once_unknown & acknowledged:
         text += f"; {len(resolved)} of the acknowledged writes first had an unknown outcome"
-    if left_out:
+    if left_out := {write.sent.text("id") for write in recent} - results.keys():
         text += f". This leaves out {pluralise(len(left_out), 'write')} outside the load, such as for setup or cleanup"
-    last = max(outcomes.values() or sent.values(), key=lambda event: event.hlc)
-    return [sentence_at(trace.events[-1], text + ".", [*_examples(results), last], rank=1)]
+    refs = [*_examples(events), max(events, key=lambda event: event.hlc)]
+    facts = [Acknowledged(len(acknowledged))] if load else []
+    return [sentence_at(trace.events[-1], text + ".", refs, rank=1, facts=facts)]
 
 
 def _outcome_counts(results: list[Event]) -> str:
@@ -88,7 +72,7 @@ def _outcome_counts(results: list[Event]) -> str:
     codes = Counter(event.text("code") or "no code" for event in results if event.get("ph") == "fail")
     if codes:
         text += f" ({', '.join(f'{code} {count}' for code, count in sorted(codes.items()))})"
-    return f"{text}, {phases['info']} with an unknown outcome"
+    return f"{text}, {len(results) - phases['ok'] - phases['fail']} with an unknown outcome"
 
 
 def _examples(results: list[Event]) -> list[Event]:

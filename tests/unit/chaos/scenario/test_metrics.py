@@ -141,6 +141,7 @@ def test_provisional_write_is_lost_only_if_its_merge_has_no_decision(tmp_path: P
     made, fork, job = run_of(), {"origin": "n1/store", "base": 10}, "default/c1-0"
     made.emit("n1", "provisional", do="fork", **fork)
     made.emit("n1", "provisional", do="edit", job=job, request_id="c1.p", **fork)
+    made.emit("client", "op", ph="invoke", op="submit", id="c1.p", key=job)
     made.emit("client", "op", ph="ok", op="submit", id="c1.p", key=job, value={"index": PROVISIONAL_BASE + 1})
     if fate == "conflict":
         for replica in ALL:

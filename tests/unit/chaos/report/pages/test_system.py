@@ -24,8 +24,9 @@ from chaos.trace.events import Event, Trace
 from chaos.trace.packets.model import CaptureInfo, Gap, Packet, Traffic
 from chaos.verdict.claims import Claim
 from cluster.trace_codes import NoteCode
-from testbed.traces.faults import KILLED, PAUSED, on_links
+from testbed.traces.faults import KILLED, PAUSED, POWERED_OFF, on_links
 from testbed.traces.view_runs import START_MS, SyntheticRun
+from tests.support.traces.builder import good_run
 
 EVIL = "<img src=x>"
 
@@ -225,6 +226,15 @@ def test_run_that_never_became_ready_shows_nothing_of_earlier_runs(has_output):
     assert not any(re.search("kill|sent", sentence.text) for sentence in explain_trace(made.trace(), "r"))
 
 
+def test_run_that_never_started_claims_nothing(tmp_path):
+    trace = good_run().trace(tmp_path)
+    assert "No acknowledged write was lost." in headlines(trace)[-1].text
+    assert [line.label for line in headlines(trace, run="r")] == ["Run", "Faults"]
+    sentences = explain_trace(trace, "r")
+    assert sentences[-1].text == "The scenario never started, so it tested nothing."
+    assert not any(sentence.tone == "good" or "were sent" in sentence.text for sentence in sentences)
+
+
 def test_story_report_and_timeline_count_from_the_start_of_the_scenario():
     made = old_cluster()
     member(made, 64_000, 0, roles=["primary"])
@@ -370,11 +380,22 @@ def test_one_kill_is_one_bar():
     assert report(made.trace()).count("<title>killed</title>") == 1
 
 
-def test_killed_member_is_not_shown_as_starting():
+@pytest.mark.parametrize(
+    ("kind", "effect", "state", "absence"),
+    [("kill", KILLED, "killed", "kill"), ("power", POWERED_OFF, "no power", "power cut")],
+)
+def test_member_that_a_fault_holds_down_is_shown_with_that_fault(kind, effect, state, absence):
     made = system()
-    fault(made, "kill", "r/db.1", KILLED, {})
+    fault(made, kind, "r/db.1", effect, {})
     member(made, 1500, 1, state="starting")
-    assert "<title>killed</title>" in report(made.trace())
+    assert f"<title>{state}</title>" in report(made.trace())
+    assert [bar.what for bar in MemberTimeline(made.line(), "r", None, (), 100).absences()] == [absence]
+
+
+def test_link_that_stays_silent_is_told_after_those_that_resumed(monkeypatch):
+    reverse = replace(packet(600, 601), source="db.0", target="db.1")
+    text = story(isolated_leader(monkeypatch, [reverse, packet(4000, 4100)]))
+    assert re.search(r"flowed again from db.1 to db.0.*\n.* On another link, no data was seen from db.0 to db.1", text)
 
 
 @pytest.mark.parametrize(("reason", "state"), [("killed", "killed"), ("stopped", "stopped"), ("signaled", "exited")])
