@@ -6,6 +6,7 @@ machines are only as accurate as their clocks.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from itertools import pairwise
 from typing import Any
 
@@ -144,6 +145,37 @@ def overlap_candidates(trace: Trace) -> list[tuple[Attempt, Attempt]]:
             if longest is not older and longest.end_ms > newer.start_ms:
                 pairs.append((longest, newer))
     return sorted(pairs, key=lambda pair: pair[1].started.hlc)
+
+
+def relocations(trace: Trace) -> list[tuple[Attempt, Attempt]]:
+    """Return each attempt that started on another node than the allocation's main copy, paired with that copy.
+
+    The main copy is the earlier attempt that ran last. Unlike in `successions`, a second copy that was stopped again,
+    as by a merge, is not what the next attempt replaces.
+    """
+    pairs = []
+    for history in attempts(trace).values():
+        main = history[0]
+        for newer in history[1:]:
+            if newer.node != main.node:
+                pairs.append((main, newer))
+            if has_moved(main, newer):
+                main = newer
+    return sorted(pairs, key=lambda pair: pair[1].started.hlc)
+
+
+def has_moved(older: Attempt, newer: Attempt) -> bool:
+    """Return whether the newer attempt took over. Otherwise it was a second copy, which the older one outlasted."""
+    if older.ended is None:
+        return not older.certain  # its node's trace ends early, so it may have ended at any time
+    return newer.ended is None or newer.ended.hlc > older.ended.hlc
+
+
+def running_at(history: Iterable[Attempt], at: Event) -> list[Attempt]:
+    """Return the attempts that are known to have been running just after an event, sorted by node."""
+    begun = (attempt for attempt in history if attempt.started.hlc <= at.hlc)
+    running = (attempt for attempt in begun if (attempt.ended.hlc > at.hlc if attempt.ended else attempt.certain))
+    return sorted(running, key=lambda attempt: attempt.node)
 
 
 def overlap_ms(older: Attempt, newer: Attempt) -> int:

@@ -33,12 +33,20 @@ class RingChanged(Struct, frozen=True):
     moves: tuple[OwnerMove, ...]
 
 
-class Stopped(Struct, frozen=True):
-    """These replicas did not run at some time in the period."""
+class Leading(Struct, frozen=True):
+    """A replica was the leader of the highest term when a fault hit it."""
+
+    at_s: float
+    replica: str
+
+
+class ReplicaStates(Struct, frozen=True):
+    """Each of `stopped` did not run at some time in the period, and each of `running` did."""
 
     since_s: float
     until_s: float
-    replicas: tuple[str, ...]
+    stopped: tuple[str, ...]
+    running: tuple[str, ...]
 
 
 class Disconnected(Struct, frozen=True):
@@ -87,4 +95,6 @@ class Acknowledged(Struct, frozen=True):
     writes: int
 
 
-Fact = Elected | RingChanged | Stopped | Disconnected | RanOn | Replaced | NoAcknowledgement | Acknowledged
+Fact = (
+    Elected | Leading | RingChanged | ReplicaStates | Disconnected | RanOn | Replaced | NoAcknowledgement | Acknowledged
+)

@@ -11,11 +11,12 @@ from collections.abc import Iterable, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from chaos.trace.events import Event, Trace
+from chaos.trace.events import AMOUNT_MAX, Event, Trace
 from cluster.faults.effects import LinkEffect, LinkTraffic, NodeAction, NodeEffect, Pair
 
 FOREVER = float("inf")
 HEALTHY = LinkEffect()
+SLOW_TO_APPLY_MS = 50
 ROUNDING_S = 0.002
 """A heal event reports two durations in whole milliseconds, so the start derived from them can be this early."""
 
@@ -66,6 +67,12 @@ class FaultInterval(Struct, frozen=True):
     def suspends(self) -> bool:
         """Whether its target exists but does not run."""
         return self.node_effect.paused or self.node_effect.frozen
+
+    @property
+    def applying_ms(self) -> int:
+        """How long it took to come fully into effect. It is 0 if that was quick, or if there is no heal to tell."""
+        took_ms = 1000 * (self.effective_s[0] - self.since_s)
+        return round(took_ms) if SLOW_TO_APPLY_MS <= took_ms <= AMOUNT_MAX else 0
 
     @property
     def absence(self) -> str:

@@ -33,8 +33,9 @@ from chaos.report.pages.timeline import (
     workloads,
 )
 from chaos.trace.events import Event, Trace
+from chaos.trace.faults import fault_intervals
 from chaos.trace.packets.model import Traffic
-from chaos.trace.sentence import Sentence, Tone
+from chaos.trace.sentence import Sentence, Tone, duration
 from chaos.verdict.claims import Claim
 
 VERSION = 1
@@ -267,7 +268,7 @@ def page_data(
         absences=_bars(absences(timeline)),
         workloads=_bars(sorted([*workloads(timeline), *ring], key=lambda bar: bar.start)),
         operations=_bars(operations(timeline)),
-        bands=[band for band in bands(timeline) if not band.process],
+        bands=[*_applying(timeline, timeline), *(band for band in bands(timeline) if not band.process)],
         network=matrix(timeline, zero_us),
         logs=_logs(timeline),
         violation=_first_violation(timeline, findings),
@@ -297,6 +298,7 @@ def system_data(
     if timeline.omitted:
         caveats.append(f"The last {timeline.omitted:,} operation and log events are left out, except the evidence.")
     assertions = [timeline.at(event) for event in timeline.trace.kind("assertion")]
+    fault_lane = fault_bars([*faults, *_applying(timeline.host, timeline)], timeline.test_steps())
     packets = traffic_table(traffic, timeline, moments) if traffic else None
     return PageData(
         v=VERSION,
@@ -316,8 +318,22 @@ def system_data(
         violation=None,
         story=_story(timeline, [sentence for sentence in story if not sentence.is_background], zero_us),
         claims=marks,
-        system=SystemTables(_bars(fault_bars(faults, timeline.test_steps())), restarts, packets, caveats, assertions),
+        system=SystemTables(_bars(fault_lane), restarts, packets, caveats, assertions),
     )
+
+
+def _applying(host: Timeline, shown: Timeline) -> list[Band]:
+    """Build a band for the time that each slow fault of `host` took to apply, with positions in `shown`."""
+    found: dict[str, Band] = {}
+    for fault in host.trace.derive(fault_intervals):
+        if fault.applying_ms:
+            end = host.place(fault.effective_s[0])
+            # Just after the start, so that the page gives the first row and its label to the fault itself.
+            start = min(host.us(fault.fault) + 1, end)
+            label = f"{fault.kind} took {duration(fault.applying_ms)} to apply"
+            # A fault has an event for each target, whose name follows the colon.
+            found.setdefault(fault.fault.text("id").partition(":")[0], Band(start, end, label, shown.at(fault.fault)))
+    return list(found.values())
 
 
 def _claims(timeline: Timeline, claims: Sequence[Claim], affected: Sequence[Bar]) -> list[ClaimMark]:

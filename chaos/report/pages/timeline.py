@@ -18,6 +18,8 @@ from chaos.trace.clock import run_clock
 from chaos.trace.events import Event, Incarnation, Trace
 from chaos.trace.faults import fault_intervals, observed_end
 from chaos.trace.nodes import node_changes
+from chaos.trace.provisional import merge_decisions
+from scheduler.model.provisional import is_provisional
 
 LANE_KINDS = ("replica", "agent", "client", "proxy", "other")
 AXIS_US_MAX = 1 << 52
@@ -286,20 +288,28 @@ def workloads(timeline: Timeline) -> list[Bar]:
         elif key in open_ and do == "exit":
             started, why = open_.pop(key)
             bars.append(_workload_bar(timeline, started, event, why or _exit_label(event.mapping("exit"))))
-    off = timeline.trace.derive(powered_off)
-    for started, why in open_.values():
-        power_loss = next((fault for fault in off.get(started.n, ()) if fault.hlc > started.hlc), None)
-        bars.append(
-            _workload_bar(timeline, started, power_loss, "lost" if power_loss is not None else why or "running")
-        )
+    bars += [_workload_bar(timeline, started, None, why or "running") for started, why in open_.values()]
     return assign_rows(bars)
 
 
 def _workload_bar(timeline: Timeline, started: Event, ended: Event | None, what: str) -> Bar:
+    # A node that lost power reports the exit only once it has booted again.
+    for fault in timeline.trace.derive(powered_off).get(started.n, ()):
+        if started.hlc < fault.hlc and (ended is None or fault.hlc < ended.hlc):
+            ended, what = fault, "lost"
     start, end = timeline.us(started), timeline.us(ended) if ended is not None else timeline.end
     label, number = started.text("allocation"), started.number("attempt")
+    if is_provisional(started.number("epoch")):
+        decision = timeline.trace.derive(_merged_attempts).get((label, started.number("epoch")))
+        label += f" (provisional, then {decision})" if decision else " (provisional)"
     lane = timeline.number[started.n]
     return Bar(lane, start, max(start, end), what, timeline.at(started), timeline.at(ended), label, number=number)
+
+
+def _merged_attempts(trace: Trace) -> dict[tuple[str, int], str]:
+    """Return `adopted` or `evicted` for each provisional (allocation, epoch) that a merge decided."""
+    decisions = reversed(trace.derive(merge_decisions))  # the first decision counts
+    return {(event.text("allocation"), event.number("epoch")): event.text("do") for event in decisions}
 
 
 def _exit_label(exit_: dict[str, Any]) -> str:

@@ -5,11 +5,21 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import permutations
 
-from chaos.faults.descriptions import CLAUSES_MAX, TOGETHER_MS, DescribedFault, described_faults
+from chaos.faults.descriptions import CLAUSES_MAX, TOGETHER_MS, DescribedFault, described_faults, leader_at
 from chaos.faults.node_proof import describe_evidence, why_unproven
 from chaos.trace.events import Event, Trace
+from chaos.trace.facts import Disconnected, Fact, Leading, ReplicaStates
 from chaos.trace.reachability import Phase, Shape, reachability
-from chaos.trace.sentence import TimedSentence, elapsed, format_bytes, join_names, join_some, pluralise, sentence_at
+from chaos.trace.sentence import (
+    TimedSentence,
+    duration,
+    elapsed,
+    format_bytes,
+    join_names,
+    join_some,
+    pluralise,
+    sentence_at,
+)
 from cluster.faults.effects import NodeEvidence
 
 
@@ -19,7 +29,13 @@ def faults(trace: Trace) -> list[TimedSentence]:
     narration = []
     for fault in described:
         unhealed = "" if fault.healed is not None else " The trace does not show the end of this fault."
-        narration.append(sentence_at(fault.began, f"{fault.text}.{unhealed}", [part.fault for part in fault.intervals]))
+        applying_ms = fault.intervals[0].applying_ms
+        applying = f" It took {duration(applying_ms)} to apply." if applying_ms else ""
+        refs = [part.fault for part in fault.intervals]
+        first, leader = fault.intervals[0], leader_at(trace, fault.began)
+        hits_leader = first.touches(leader) or any(leader in link for link in first.links)
+        facts = [Leading(fault.began.t, leader)] if hits_leader else []
+        narration.append(sentence_at(fault.began, f"{fault.text}.{applying}{unhealed}", refs, facts=facts))
     groups: list[tuple[Event, list[DescribedFault]]] = []
     healed = [(heal, fault) for fault in described if (heal := fault.healed) and not fault.began.has("label")]
     for event in trace.kind("admin"):  # these tell the end of a command or an update
@@ -105,9 +121,17 @@ def network_states(trace: Trace) -> list[TimedSentence]:
         if state and state != told and notable:
             text = f"Now {state}. {_majorities(phase)}"
             refs = [phase.began, *(interval.fault for interval in phase.faults)]
-            narration.append(sentence_at(phase.began, text, refs, rank=1, topic=text))
+            narration.append(sentence_at(phase.began, text, refs, rank=1, topic=text, facts=_state_facts(phase)))
         told = state
     return narration
+
+
+def _state_facts(phase: Phase) -> list[Fact]:
+    since_s, until_s = phase.since_ms / 1000, phase.until_ms / 1000
+    stopped = tuple(sorted(voter for voter in phase.voters if not phase.is_running(voter)))
+    cuts = [pair for pair in permutations(phase.voters, 2) if phase.link(*pair).cut]
+    able = tuple(sorted(filter(phase.reaches_majority, phase.voters)))
+    return [ReplicaStates(since_s, until_s, stopped, able), *(Disconnected(since_s, until_s, *pair) for pair in cuts)]
 
 
 def describe_state(phase: Phase) -> str:

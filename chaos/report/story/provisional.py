@@ -5,11 +5,16 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
+from msgspec import Struct
+from msgspec.structs import replace
+
+from chaos.trace.attempts import attempts, running_at
 from chaos.trace.events import Event, Trace
-from chaos.trace.provisional import is_provisional_ack, merge_decisions
-from chaos.trace.sentence import TimedSentence, elapsed, join_names, join_some, pluralise, sentence_at
+from chaos.trace.facts import RanOn
+from chaos.trace.provisional import is_provisional_ack, log_position, merge_decisions
+from chaos.trace.sentence import TimedSentence, duration, elapsed, join_names, join_some, pluralise, sentence_at
 from chaos.trace.writes import writes
-from scheduler.model.provisional import origin_replica
+from scheduler.model.provisional import is_provisional, origin_replica
 
 SUBJECTS_MAX = 4
 _VERBS = {
@@ -79,7 +84,80 @@ def merges(trace: Trace) -> list[TimedSentence]:
             what += f" of {job} from {origin_replica(origin)}"
         text = f"The merge at index {index} {_VERBS.get(decision, decision)} {what}: {events[-1].text('why')}."
         narration.append(sentence_at(first, text, events))
+    return narration + _whereabouts(trace)
+
+
+def _whereabouts(trace: Trace) -> list[TimedSentence]:
+    """Say where the allocations ran when a merge decided about their attempts, and where they ran afterwards."""
+    decisions: dict[tuple[int, str], list[Event]] = {}
+    for event in trace.derive(merge_decisions):
+        if event.has("allocation"):
+            decisions.setdefault((event.number("index"), event.text("allocation")), []).append(event)
+    groups: dict[tuple[int, str, str], list[_Whereabouts]] = {}
+    for (index, allocation), events in decisions.items():
+        if found := _find_whereabouts(trace, allocation, events):
+            groups.setdefault((index, found.before, found.after), []).append(found)
+
+    narration = []
+    for (index, before, after), group in groups.items():
+        names = join_some([found.allocation for found in group], SUBJECTS_MAX, ", ")
+        text = f"At the merge at index {index}, {names} ran {before}."
+        if waits_ms := [found.wait_ms for found in group if found.wait_ms is not None]:
+            subject = "it" if len(group) == 1 else "they"
+            text += f" After {'' if len(group) == 1 else 'at most '}{duration(max(waits_ms))}, {subject} ran {after}."
+        elif after:
+            text += f" {after}"
+        refs = [event for found in group for event in found.events]
+        facts = [fact for found in group for fact in found.facts]
+        narration.append(sentence_at(group[-1].events[0], text, refs, rank=1, facts=facts))
     return narration
+
+
+class _Whereabouts(Struct, frozen=True):
+    """Where an allocation ran at a merge, and once its surplus copies had ended, `wait_ms` later.
+
+    If `wait_ms` is None, `after` is "" for an allocation without such copies, and otherwise says that they ran on.
+    """
+
+    allocation: str
+    before: str
+    events: tuple[Event, ...]
+    facts: tuple[RanOn, ...]
+    after: str = ""
+    wait_ms: int | None = None
+
+
+def _find_whereabouts(trace: Trace, allocation: str, decisions: Sequence[Event]) -> _Whereabouts | None:
+    """Follow the processes of an allocation through a merge. Return None if none of them ran at that time."""
+    merge, history = decisions[0], trace.derive(attempts).get(allocation, [])
+    if not (copies := running_at(history, merge)):
+        return None
+    places = []
+    for copy in copies:
+        is_undecided = is_provisional(copy.epoch) and log_position(trace, allocation, copy.epoch) >= merge.number(
+            "index"
+        )
+        places.append(f"on {copy.node}{' (provisionally)' if is_undecided else ''}")
+    at_merge = RanOn(merge.t, allocation, tuple(copy.node for copy in copies))
+    found = _Whereabouts(allocation, join_names(places), (merge, *(copy.started for copy in copies)), (at_merge,))
+
+    evicted = {event.number("epoch") for event in decisions if event.get("do") == "evicted"}
+    spared = [copy for copy in copies if copy.epoch not in evicted]
+    kept = max(spared, key=lambda copy: (copy.ended is None, copy.end_ms), default=None)
+    surplus = [copy for copy in copies if copy is not kept]
+    if not surplus:
+        return found
+    if lingering := [copy.node for copy in surplus if copy.ended is None]:
+        return replace(found, after=f"The trace does not show an end of the copy on {join_names(lingering)}.")
+    settled = max((copy.ended for copy in surplus if copy.ended), key=lambda event: event.hlc)
+    nodes = tuple(copy.node for copy in running_at(history, settled))
+    return replace(
+        found,
+        events=(*found.events, settled),
+        facts=(at_merge, RanOn(settled.t, allocation, nodes)),
+        after=f"only on {join_names(nodes)}" if nodes else "nowhere",
+        wait_ms=settled.ms - merge.ms,
+    )
 
 
 def node_refusals(trace: Trace) -> list[TimedSentence]:

@@ -47,6 +47,7 @@ from chaos.report.story.workloads import (
 )
 from chaos.trace.clock import never_started, run_clock
 from chaos.trace.events import Event, Trace
+from chaos.trace.facts import Fact
 from chaos.trace.members import system_run
 from chaos.trace.sentence import REFS_MAX, Sentence, TimedSentence, duration, elapsed, sentence_at
 from chaos.trace.writes import measured_writes
@@ -132,6 +133,12 @@ def explain_trace(
     if not has_started:
         return [*story, Sentence(NEVER_STARTED, (first.ref,))]
     return story + [entry.sentence for entry in about_skerry(_durability(trace, first))]
+
+
+def stated_facts(trace: Trace) -> list[tuple[Fact, str]]:
+    """Return the facts that the story of a whole trace states, each with the text of its sentence."""
+    entries = [entry for narrator in (*NARRATORS, write_outcomes) for entry in narrator(trace)] if trace.events else []
+    return [(fact, entry.sentence.text) for entry in entries for fact in entry.facts]
 
 
 def _violated_history(trace: Trace, run: str, history: Verdict) -> list[Sentence]:

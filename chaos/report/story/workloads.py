@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from collections import Counter
+from itertools import starmap
 from signal import Signals
 
-from chaos.trace.attempts import Attempt, gap_ms, overlap_ms, placed_attempts, successions
+from chaos.trace.attempts import Attempt, gap_ms, has_moved, overlap_ms, placed_attempts, relocations
 from chaos.trace.events import Event, Trace
-from chaos.trace.facts import Acknowledged
+from chaos.trace.facts import Acknowledged, Replaced
 from chaos.trace.faults import ROUNDING_S, fault_intervals
 from chaos.trace.members import member_name, member_starts
 from chaos.trace.nodes import node_changes
 from chaos.trace.provisional import is_provisional_ack
 from chaos.trace.sentence import TimedSentence, duration, elapsed, join_names, join_some, pluralise, sentence_at
 from chaos.trace.writes import write_results, writes
+from scheduler.model.provisional import is_provisional
 
 EXIT_REASONS = {"lease": "the node's lease expired", "timeout": "the deadline was exceeded"}
 """Descriptions of the exit reasons that are not self-explanatory."""
@@ -100,6 +102,8 @@ def placements(trace: Trace) -> list[TimedSentence]:
     rejected: dict[str, dict[tuple[int, str], Event]] = {}
     for event in trace.kind("place"):
         key = (event.number("index"), f"{event.text('allocation')}@{event.number('attempt')}")
+        if is_provisional(event.number("epoch")):
+            continue  # a merge adopts an attempt that `forks` has told of, and that is already running
         if event.get("do") == "bind":
             bound.setdefault(_job_label(trace, event.text("job")), {}).setdefault(key, event)
         elif event.get("do") == "refuse":
@@ -293,12 +297,12 @@ def node_losses(trace: Trace) -> list[TimedSentence]:
 
 
 def replacements(trace: Trace) -> list[TimedSentence]:
-    """Describe the attempts that were replaced on another node, with the gap or overlap between them."""
-    groups: dict[tuple[str, str], list[tuple[Attempt, Attempt]]] = {}
-    for older, newer in successions(trace):
-        if older.node != newer.node:
-            groups.setdefault((older.node, _job_label_of(trace, older.allocation)), []).append((older, newer))
-    return [_replacement(node, job, pairs) for (node, job), pairs in groups.items()]
+    """Describe the allocations that moved to another node, and those that got a second copy there for a while."""
+    groups: dict[tuple[str, str, bool], list[tuple[Attempt, Attempt]]] = {}
+    for older, newer in trace.derive(relocations):
+        key = (older.node, _job_label_of(trace, older.allocation), has_moved(older, newer))
+        groups.setdefault(key, []).append((older, newer))
+    return [_replacement(node, job, pairs, is_move=is_move) for (node, job, is_move), pairs in groups.items()]
 
 
 def workload_summary(trace: Trace, since_s: float) -> str:
@@ -335,44 +339,63 @@ def disruption(trace: Trace, since_s: float) -> str:
     if lost:
         verb = "was" if len(lost) == 1 else "were"
         clauses.append(f"{join_some(sorted(lost), NODES_MAX, ', ')} {verb} declared lost")
-        moved = [
+        pairs = [
             (older, newer)
-            for older, newer in successions(trace)
-            if older.node in lost and older.node != newer.node and newer.started.t >= since_s
+            for older, newer in trace.derive(relocations)
+            if older.node in lost and newer.started.t >= since_s
         ]
-        if moved:
+        if moved := [pair for pair in pairs if has_moved(*pair)]:
             clauses.append(_describe_moved(moved))
+        if copied := [pair for pair in pairs if not has_moved(*pair)]:
+            clauses.append(f"{_count_allocations(copied)} stayed{_describe_overlap(copied, 'but')}")
     return f"Nodes: {'; '.join(clauses)}." if clauses else ""
+
+
+def _count_allocations(pairs: list[tuple[Attempt, Attempt]]) -> str:
+    return pluralise(len({older.allocation for older, _ in pairs}), "allocation")
+
+
+def _known_overlap_ms(older: Attempt, newer: Attempt) -> int:
+    return overlap_ms(older, newer) if older.certain and newer.certain else 0
 
 
 def _describe_moved(moved: list[tuple[Attempt, Attempt]]) -> str:
     """Count the pairs of an attempt and its replacement, with the longest time that neither ran, or that both ran."""
     longest_gap_ms = max(gap_ms(older, newer) or 0 for older, newer in moved)
-    longest_overlap_ms = max(overlap_ms(older, newer) for older, newer in moved)
-    text = f"{pluralise(len(moved), 'allocation')} moved"
+    text = f"{_count_allocations(moved)} moved"
     if longest_gap_ms > 0:
         text += f", after up to {duration(longest_gap_ms)} without running"
-    if longest_overlap_ms:
-        text += f", and ran twice for up to {duration(longest_overlap_ms)}"
-        # Two copies at once look like a violation, so say when the job has accepted that.
-        if all(older.replaceable for older, newer in moved if overlap_ms(older, newer)):
-            text += ", which on_disconnect: replace allows"
+    return text + _describe_overlap(moved, "and")
+
+
+def _describe_overlap(pairs: list[tuple[Attempt, Attempt]], conjunction: str) -> str:
+    overlapping = [pair for pair in pairs if _known_overlap_ms(*pair)]
+    if not overlapping:
+        return ""
+    text = f", {conjunction} ran twice for up to {duration(max(starmap(overlap_ms, overlapping)))}"
+    # Two copies at once look like a violation, so say when the job has accepted that.
+    if all(is_provisional(older.epoch) or is_provisional(newer.epoch) for older, newer in overlapping):
+        return f"{text}, which consistency: available allows"
+    if all(older.replaceable for older, _ in overlapping):
+        return f"{text}, which on_disconnect: replace allows"
     return text
 
 
-def _replacement(node: str, job: str, pairs: list[tuple[Attempt, Attempt]]) -> TimedSentence:
-    first = pairs[0][1].started
+def _replacement(node: str, job: str, pairs: list[tuple[Attempt, Attempt]], *, is_move: bool) -> TimedSentence:
+    first, last = pairs[0][1].started, pairs[-1][1].started
     names = ", ".join(sorted({newer.node for _, newer in pairs}))
-    text = f"{pluralise(len(pairs), 'allocation')} of {job} moved from {node} to {names}"
+    text = f"{_count_allocations(pairs)} of {job} "
+    text += f"moved from {node} to {names}" if is_move else f"kept running on {node}, but got a second copy on {names}"
+    if len(pairs) > 1 and last.ms - first.ms >= 1:
+        text += f" (started within {elapsed(first, last)})"
     gaps = [gap for older, newer in pairs if (gap := gap_ms(older, newer)) is not None]
-    overlap = sum(overlap_ms(older, newer) for older, newer in pairs)
-    if overlap:
-        text += f"; both ran at once for {overlap} ms in total"
-    elif gaps:
+    if overlap := max(starmap(_known_overlap_ms, pairs)):
+        text += f"; both ran at once for {'up to ' if len(pairs) > 1 else ''}{duration(overlap)}"
+    elif gaps and min(gaps) >= 0:
         text += f", at least {min(gaps)} ms after the old process exited"
-    refs: list[Event] = []
-    for older, newer in pairs:
-        refs += [event for event in (older.ended or older.started, newer.started) if event is not None]
-    last = max((newer.started for _, newer in pairs), key=lambda e: e.hlc)
-    took = f" (started within {elapsed(first, last)})" if len(pairs) > 1 and last.ms - first.ms >= 1 else ""
-    return sentence_at(first, f"{text}{took}.", refs, rank=1)
+    refs = [event for older, newer in pairs for event in (older.ended or older.started, newer.started)]
+    facts = [
+        Replaced(newer.started.t, older.allocation, node, newer.node, is_move, _known_overlap_ms(older, newer))
+        for older, newer in pairs
+    ]
+    return sentence_at(first, f"{text}.", refs, rank=1, facts=facts)

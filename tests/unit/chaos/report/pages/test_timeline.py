@@ -28,6 +28,7 @@ from chaos.report.pages.timeline import (
 )
 from chaos.report.story.summary import explain_trace
 from chaos.trace.events import Event, Trace
+from scheduler.model.provisional import PROVISIONAL_BASE
 from testbed.traces.faults import KILLED, PAUSED, POWERED_OFF, on_links
 from testbed.traces.view_runs import SyntheticRun
 from tests.support.budget import examples
@@ -222,6 +223,39 @@ def test_power_loss_ends_workload_bars():
     made.at(40, "client", "fault", id="f", kind="power-agent", target="a1", **POWERED_OFF)
     made.at(90, "client", "note", text="the end")
     assert [(bar.what, bar.end // 1000) for bar in workloads(made.line())] == [("lost", 40), ("running", 90)]
+
+
+def test_exit_that_is_reported_after_a_reboot_does_not_prolong_the_bar():
+    made = SyntheticRun().fault(1000, 2000, "power", target="a1", **POWERED_OFF)
+    made.at(0, "a1", "run", do="start", allocation="default/web.0", epoch=5)
+    made.at(3000, "a1", "run", inc="2", do="exit", allocation="default/web.0", epoch=5, exit={"reason": "lost"})
+    assert [(bar.end, bar.what) for bar in workloads(made.line())] == [(1_000_000, "lost")]
+
+
+def test_provisional_attempts_are_labelled_with_the_decision_of_their_merge():
+    made = SyntheticRun()
+    for number, decision in enumerate(("adopted", "evicted", "")):
+        attempt = {"allocation": f"web.{number}", "epoch": PROVISIONAL_BASE + 1}
+        made.at(number, "a1", "run", do="start", **attempt)
+        if decision:
+            made.at(100, "n1", "merge", do=decision, index=9, subject=attempt["allocation"], **attempt)
+    assert [bar.label for bar in workloads(made.line())] == [
+        "web.0 (provisional, then adopted)",
+        "web.1 (provisional, then evicted)",
+        "web.2 (provisional)",
+    ]
+
+
+@pytest.mark.parametrize(("whole_ms", "is_slow"), [(1300, True), (1990, False)])
+def test_fault_is_drawn_and_told_with_the_time_that_it_took_to_apply(whole_ms, is_slow):
+    made = SyntheticRun().replicas(3)
+    for target in ("n2", "n3"):
+        fault = {"id": f"f1:{target}", "kind": "pause", "target": target}
+        made.at(1000, "client", "fault", **fault, **PAUSED)
+        made.at(3001, "client", "heal", **fault, whole_ms=whole_ms, healing_ms=1)
+    drawn = [(round(band.start, -3), round(band.end, -3), band.label) for band in page_data(made.trace()).bands]
+    assert drawn == [(1_000_000, 1_700_000, "pause took 700 ms to apply")] * is_slow
+    assert any("It took 700 ms to apply." in sentence.text for sentence in explain_trace(made.trace())) == is_slow
 
 
 def test_clients_that_share_a_process_get_a_lane_each():
