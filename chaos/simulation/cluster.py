@@ -155,6 +155,10 @@ class SimCluster:
         wanted = set(names)
         return [RunningReplica(name, replica) for name, replica in self._running() if name in wanted]
 
+    def live_replicas(self) -> Mapping[str, Replica]:
+        """Return the replicas whose process exists, even if it is paused."""
+        return dict(self._running())
+
     def processes(self) -> Mapping[str, Mapping[tuple[str, int], Workload]]:
         """Return the workloads on each node according to its simulated kernel."""
         return {name: node.workloads() for name, node in self.nodes.items()}
@@ -413,6 +417,8 @@ class SimApi:
         self._headers = {"Authorization": f"Bearer {token}"}
         self._json_headers = {**self._headers, "Content-Type": "application/json"}
         self.replicas = tuple(sorted(addresses))
+        self.on_response: list[Callable[[Any, int], None]] = []
+        """Listeners, called with the body of a request and the status of its response."""
 
     async def request(
         self, replica: str, path: str, *, body: Any = None, timeout_s: float, method: str = ""
@@ -424,6 +430,8 @@ class SimApi:
         try:
             async with asyncio.timeout(timeout_s):
                 response = await self._client.call(self._addresses[replica], method, path, headers=headers, body=data)
+            for listener in self.on_response:
+                listener(body, response.status)
             return ApiResponse(response.status, msgspec.json.decode(response.body) if response.body else None)
         except DialFailed:
             raise NotSent("unreachable") from None

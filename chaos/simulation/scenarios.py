@@ -13,6 +13,7 @@ from chaos.scenario.schema import Scenario
 from chaos.simulation.backend import sim_backend
 from chaos.simulation.cluster import SimApi, SimCluster, UnexpectedExit, describe_error
 from chaos.simulation.configs import API_TOKEN, TRACE, api_address
+from chaos.simulation.fuzz.oracles.story import Witness
 from chaos.simulation.logs import quiet_log
 from chaos.simulation.mutations import apply_mutations
 from chaos.simulation.net.links import US
@@ -46,6 +47,7 @@ def run_scenario(
     transport: Transport = "direct",
     say: Progress = no_progress,
     interruption: Interruption | None = None,
+    witness: Witness | None = None,
 ) -> RunResult:
     """Run one scenario in a new simulation and check its trace.
 
@@ -56,6 +58,7 @@ def run_scenario(
         transport: The simulated transport.
         say: Called with each line of progress.
         interruption: Ends the experiment early.
+        witness: Records what really happens, to check the run's story against.
     """
     chosen = scenario.seed if seed is None else seed
     profile = scenario_profile(scenario, chosen, transport)
@@ -77,6 +80,8 @@ def run_scenario(
             cluster.unexpected_exits = unexpected_exits
             async with machine.network.client() as client:
                 api = SimApi(client, {name: api_address(name) for name in cluster.replicas}, API_TOKEN)
+                if witness is not None:
+                    witness.watch(cluster, api)
                 backend = sim_backend(cluster, api, tracer, scenario.at)
                 rng = Random(f"scenario:{chosen}")  # noqa: S311  deterministic on purpose
                 run = Run(scenario, backend, f"c{tracer.incarnation}", rng, say)

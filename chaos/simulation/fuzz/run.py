@@ -24,6 +24,7 @@ from chaos.simulation.fuzz.oracles.clocks import check_cluster_time
 from chaos.simulation.fuzz.oracles.disruption import check_disruption
 from chaos.simulation.fuzz.oracles.resources import check_resources
 from chaos.simulation.fuzz.oracles.revisions import Settled, check_revisions
+from chaos.simulation.fuzz.oracles.story import Witness, check_story
 from chaos.simulation.fuzz.oracles.timeline import Timeline
 from chaos.simulation.fuzz.phases import Phases
 from chaos.simulation.fuzz.plan import Plan
@@ -89,8 +90,15 @@ def runner(breaks: Iterable[str] = (), *, out: Path | None = None) -> Iterator[R
         yield run
 
 
-def run_plan(plan: Plan, *, digest: bool = False, out: Path | None = None, breaks: tuple[str, ...] = ()) -> SeedResult:
-    """Run one plan and check the result."""
+def run_plan(
+    plan: Plan,
+    *,
+    digest: bool = False,
+    out: Path | None = None,
+    breaks: tuple[str, ...] = (),
+    witness: Witness | None = None,
+) -> SeedResult:
+    """Run one plan and check the result. With a `witness`, also check the run's story, which takes longer."""
     profile = plan.profile
     meta: dict[str, Any] = {"seed": plan.seed, "backend": "sim", "transport": profile.transport}
     recording = Recording(meta | ({"breaks": list(breaks)} if breaks else {}))
@@ -106,7 +114,9 @@ def run_plan(plan: Plan, *, digest: bool = False, out: Path | None = None, break
     recording.observers.append(timeline.observe)
     extra_knobs = SHORT_WAITS if {DEFRAG_BLOCKED_JOB, STARVING_JOB} & set(job_names(plan.load)) else ()
     with override_knobs(plan.seed, *extra_knobs), world:
-        observations = _simulate(world, plan)
+        observations = _simulate(world, plan, witness)
+        if witness is not None:
+            observations.failures += check_story(trace_of(recording.records_by_process), witness)
         observations.failures += check_disruption(timeline.events, plan, world.now_ns / 1e9)
         timeline.events.clear()
         if out is not None:
@@ -152,7 +162,7 @@ def _check_run(plan: Plan, recording: Recording, observations: Observations, *, 
     )
 
 
-def _simulate(world: World, plan: Plan) -> Observations:
+def _simulate(world: World, plan: Plan, witness: Witness | None) -> Observations:
     client_host = world.host(CLIENT)
     observations = Observations()
     failures = observations.failures
@@ -172,6 +182,8 @@ def _simulate(world: World, plan: Plan) -> Observations:
         async with machine.network.client(reuse=False) as client:
             with_token = partial(SimApi, client, {name: api_address(name) for name in cluster.replicas})
             api = with_token(API_TOKEN)
+            if witness is not None:
+                witness.watch(cluster, api)
             backend = sim_backend(cluster, api, trace, plan.faults)
             clients, membership = Clients(plan.load, api, trace), backend.nodes.membership
             locks = LockWorkload(plan.locks, api, trace, machine.clock.now_ns)

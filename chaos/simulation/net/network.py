@@ -332,6 +332,11 @@ class SimNetwork:
             route = self._routes[dialer, target] = Link(0, 0, 0.0)
         return route
 
+    def is_blocked(self, source: str, target: str) -> bool:
+        """Return whether a fault stops the link or the route from `source` to `target`. This creates neither."""
+        hops = (self._links.get((source, target)), self._routes.get((source, target)))
+        return any(hop.cut or hop.hold or hop.refuse for hop in hops if hop is not None)
+
     def impair(
         self, name: str, pairs: Iterable[tuple[str, str]], impairment: LinkEffect, *, routes: bool = False
     ) -> None:

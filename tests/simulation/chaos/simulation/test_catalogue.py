@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from chaos.report.story.headlines import headlines
 from chaos.report.story.summary import explain_trace
 from chaos.scenario.schema import builtin_scenarios
+from chaos.simulation.fuzz.oracles.story import Witness, check_story
 from chaos.simulation.mutations import MUTATIONS
 from chaos.simulation.scenarios import run_scenario
 from chaos.trace.reader import read_trace
@@ -67,15 +68,18 @@ IN_CI = ("broken-fencing", "cap-available", "commit-wait", "hung-disk", "hung-fo
 @pytest.mark.parametrize("name", sample(SIMULATED, IN_CI, in_gate=("broken-fencing", "cap-available")))
 def test_scenario_has_its_documented_verdict_and_shows_its_lesson(name, tmp_path):
     scenario = load_scenario(name)
-    result = run_scenario(scenario, out=tmp_path)
+    witness = Witness()
+    result = run_scenario(scenario, out=tmp_path, witness=witness)
     assert result.verdict == scenario.verdict, result.reasons
+    trace = read_trace(tmp_path)
+    assert check_story(trace, witness) == []
     assert result.metrics["placed_during_fault"]
     for metric, (low, high) in RANGES.get(name, {}).items():
         assert low <= result.metrics[metric] <= high, metric
     if name in STORIES:
-        assert re.search(STORIES[name], "\n".join(sentence.line for sentence in explain_trace(read_trace(tmp_path))))
+        assert re.search(STORIES[name], "\n".join(sentence.line for sentence in explain_trace(trace)))
     if name == "hung-follower":
-        summary = {line.label: line.text for line in headlines(read_trace(tmp_path))}
+        summary = {line.label: line.text for line in headlines(trace)}
         assert re.fullmatch(r"n\d lost its shard to n\d and n\d( for [\d.]+ s)?\.", summary["Shards"])
 
 

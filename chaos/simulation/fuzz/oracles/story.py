@@ -1,0 +1,221 @@
+"""Check that the story of a run is true.
+
+The story is derived from the trace, so the trace cannot vouch for it. A `Witness` reads the simulator's own state
+instead: the Raft cores, the kernels' process tables, the links, and the responses that reach the clients.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from dataclasses import dataclass
+from http import HTTPStatus
+from itertools import permutations
+from typing import Any, Final, assert_never
+
+from chaos.report.story.summary import stated_facts
+from chaos.simulation.cluster import SimApi, SimCluster
+from chaos.simulation.fuzz.report import Failure
+from chaos.trace.events import Trace
+from chaos.trace.facts import (
+    Acknowledged,
+    Disconnected,
+    Elected,
+    Fact,
+    Leading,
+    NoAcknowledgement,
+    OwnerMove,
+    RanOn,
+    Replaced,
+    ReplicaStates,
+    RingChanged,
+)
+from cluster.sharding import ring_of
+from raft.core.events import Role
+
+SAMPLE_NS: Final = 20_000_000
+SLACK_S: Final = 0.002
+"""The story has whole milliseconds, and a trace file has whole microseconds."""
+_CHANGES: Final = frozenset({"role", "run", "shard", "merge", "fault", "heal"})
+"""The kinds of events at which the state is sampled at once. They say only when to look, and never what is true."""
+
+
+@dataclass
+class Process:
+    """A time in which the kernel of a node ran an attempt. `until_s` is infinite if it ran to the end."""
+
+    allocation: str
+    node: str
+    since_s: float
+    until_s: float = float("inf")
+
+
+@dataclass(frozen=True)
+class Sample:
+    """The leader and the replicas that ran at a time, and the ordered pairs of replicas whose link was blocked."""
+
+    at_s: float
+    leader: str
+    running: frozenset[str]
+    blocked: frozenset[tuple[str, str]]
+
+
+class Witness:
+    """Record what really happens in a simulation. It schedules nothing, so it does not change the run.
+
+    Times are Unix seconds on the true clock.
+
+    Attributes:
+        elected_s: When each (replica, term) was first seen leading.
+        rings: The owners and the nodes that changed their owner, by epoch.
+        acknowledged_s: When each job submission first succeeded at its client, by request ID.
+    """
+
+    def __init__(self) -> None:
+        self.elected_s: dict[tuple[str, int], float] = {}
+        self.rings: dict[int, tuple[tuple[str, ...], tuple[OwnerMove, ...]]] = {}
+        self.processes: list[Process] = []
+        self.samples: list[Sample] = []
+        self.acknowledged_s: dict[str, float] = {}
+        self._open: dict[tuple[str, str, int], Process] = {}
+        self._due_ns = 0
+
+    def watch(self, cluster: SimCluster, api: SimApi) -> None:
+        """Begin to record. Call this before the cluster starts."""
+        self._cluster = cluster
+        cluster.world.recording.observers.append(self._on_event)
+        api.on_response.append(self._on_response)
+
+    def _now_s(self) -> float:
+        return self._cluster.world.clock.wall_ns() / 1e9
+
+    def _on_response(self, body: Any, status: int) -> None:
+        if isinstance(body, dict) and "job" in body and status in (HTTPStatus.OK, HTTPStatus.CREATED):
+            self.acknowledged_s.setdefault(body.get("request_id", ""), self._now_s())
+
+    def _on_event(self, _node: str, kind: str, _fields: dict[str, Any]) -> None:
+        now_ns = self._cluster.world.now_ns
+        if kind not in _CHANGES and now_ns < self._due_ns:
+            return
+        # A fault is traced before it is applied, so look again at the next event.
+        self._due_ns = now_ns if kind in _CHANGES else now_ns + SAMPLE_NS
+        self._sample_replicas()
+        self._sample_nodes()
+
+    def _sample_replicas(self) -> None:
+        cluster, now_s = self._cluster, self._now_s()
+        replicas = cluster.live_replicas()
+        for name, replica in replicas.items():
+            core, store = replica.replication.driver.core, replica.state.store
+            if core.role is Role.LEADER:
+                self.elected_s.setdefault((name, core.term), now_s)
+            if store.shards.epoch not in self.rings and (before := store.shards.owners_at(store.shards.epoch - 1)):
+                nodes = sorted(node for node in store.nodes.names if store.nodes.entry(node) is not None)
+                moves = (OwnerMove(n, ring_of(before).owner(n) or "", store.shards.owner(n) or "") for n in nodes)
+                self.rings[store.shards.epoch] = store.shards.owners, tuple(m for m in moves if m.source != m.target)
+
+        pairs = permutations((*cluster.replicas, *cluster.removable), 2)
+        blocked = [pair for pair in pairs if cluster.world.network.is_blocked(*pair)]
+        running = [name for name in replicas if (process := cluster.process(name)) and not process.incarnation.halted]
+        self.samples.append(Sample(now_s, cluster.leader() or "", frozenset(running), frozenset(blocked)))
+
+    def _sample_nodes(self) -> None:
+        now_s = self._now_s()
+        running = [
+            (node, allocation, epoch)
+            for node, workloads in self._cluster.processes().items()
+            for (allocation, epoch), workload in workloads.items()
+            if not workload.paused
+        ]
+        for key in [key for key in self._open if key not in running]:
+            self._open.pop(key).until_s = now_s
+        for node, allocation, epoch in running:
+            if (node, allocation, epoch) not in self._open:
+                self._open[node, allocation, epoch] = process = Process(allocation, node, now_s)
+                self.processes.append(process)
+
+    def samples_between(self, since_s: float, until_s: float) -> list[Sample]:
+        """Return the samples of a period, with its ends."""
+        first = bisect_left(self.samples, since_s - SLACK_S, key=lambda sample: sample.at_s)
+        return self.samples[first : bisect_right(self.samples, until_s + SLACK_S, key=lambda sample: sample.at_s)]
+
+
+def check_story(trace: Trace, witness: Witness) -> list[Failure]:
+    """Return a failure for each false statement, and for each election or change of the ring that is not told."""
+    stated = stated_facts(trace)
+    details = [f'"{text}" is false: {truth}' for fact, text in stated if (truth := contradiction(fact, witness))]
+    elections = {(fact.replica, fact.term) for fact, _ in stated if isinstance(fact, Elected)}
+    epochs = {fact.epoch for fact, _ in stated if isinstance(fact, RingChanged)}
+    details += [
+        f"the election of {name} in term {term} is not told"
+        for name, term in witness.elected_s
+        if (name, term) not in elections
+    ]
+    details += [f"epoch {epoch} of the ring is not told" for epoch in witness.rings if epoch not in epochs]
+    return [Failure("story-is-true", detail) for detail in details]
+
+
+def contradiction(fact: Fact, witness: Witness) -> str:
+    """Return what really happened if that contradicts the fact, and otherwise ""."""
+    match fact:
+        case Elected():
+            at_s = witness.elected_s.get((fact.replica, fact.term))
+            return "" if at_s is not None and at_s <= fact.at_s + SLACK_S else "it did not lead that term by then"
+        case RingChanged():
+            ring = witness.rings.get(fact.epoch)
+            return "" if ring == (fact.owners, fact.moves) else f"the owners and moves were {ring}"
+        case Leading():
+            leaders = {sample.leader for sample in witness.samples_between(fact.at_s, fact.at_s)}
+            return "" if fact.replica in leaders else f"the leader was {sorted(leaders)}"
+        case ReplicaStates():
+            samples = witness.samples_between(fact.since_s, fact.until_s)
+            ran = [name for name in fact.stopped if all(name in sample.running for sample in samples)]
+            idle = [name for name in fact.running if not any(name in sample.running for sample in samples)]
+            return f"{ran} ran throughout, and {idle} never did" if ran or idle else ""
+        case Disconnected():
+            pair = fact.replica, fact.other
+            for sample in witness.samples_between(fact.since_s, fact.until_s):
+                if not sample.running.issuperset(pair) or not sample.blocked.isdisjoint((pair, pair[::-1])):
+                    return ""
+            return f"{fact.replica} and {fact.other} were connected throughout"
+        case RanOn():
+            return _wrong_nodes(fact, witness)
+        case Replaced():
+            return _wrong_replacement(fact, witness)
+        case NoAcknowledgement():
+            during = (
+                fact.since_s + SLACK_S < at_s < fact.until_s - SLACK_S for at_s in witness.acknowledged_s.values()
+            )
+            return f"{count} were acknowledged" if (count := sum(during)) else ""
+        case Acknowledged():
+            count = len(witness.acknowledged_s)
+            return "" if count == fact.writes else f"{count} were acknowledged"
+        case _:
+            assert_never(fact)
+
+
+def _wrong_nodes(fact: RanOn, witness: Witness) -> str:
+    own = [process for process in witness.processes if process.allocation == fact.allocation]
+    for at_s in (fact.at_s - SLACK_S, fact.at_s, fact.at_s + SLACK_S):
+        nodes = tuple(sorted(process.node for process in own if process.since_s <= at_s < process.until_s))
+        if nodes == fact.nodes:
+            return ""
+    return f"{fact.allocation} ran on {nodes}"
+
+
+def _wrong_replacement(fact: Replaced, witness: Witness) -> str:
+    own = [process for process in witness.processes if process.allocation == fact.allocation]
+    new = next((p for p in own if p.node == fact.target and abs(p.since_s - fact.at_s) <= SLACK_S), None)
+    if new is None:
+        return f"{fact.allocation} did not start on {fact.target} then"
+    earlier = [process for process in own if process is not new and process.since_s <= new.since_s]
+    last_s = max((process.until_s for process in earlier), default=0)
+    old = next((p for p in earlier if p.node == fact.source and p.until_s >= last_s - SLACK_S), None)
+    if old is None:
+        return f"{fact.allocation} had not run last on {fact.source}"
+    is_tie = old.until_s - SLACK_S <= new.until_s <= old.until_s + SLACK_S
+    if not is_tie and fact.has_moved != (new.until_s > old.until_s):
+        return f"the old copy of {fact.allocation} ran until {old.until_s}, and the new one until {new.until_s}"
+    overlap_s = max(0, min(old.until_s, new.until_s, witness.samples[-1].at_s) - new.since_s)
+    if abs(overlap_s - fact.overlap_ms / 1000) > SLACK_S + SAMPLE_NS / 1e9:
+        return f"both copies of {fact.allocation} ran for {overlap_s:.3f} s"
+    return ""
