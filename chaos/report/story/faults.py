@@ -128,7 +128,9 @@ def network_states(trace: Trace) -> list[TimedSentence]:
 
 def _state_facts(phase: Phase) -> list[Fact]:
     since_s, until_s = phase.since_ms / 1000, phase.until_ms / 1000
-    stopped = tuple(sorted(voter for voter in phase.voters if not phase.is_running(voter)))
+    stopped = tuple(
+        sorted(name for name in phase.voters if not phase.is_running(name) and name not in _stopping(phase))
+    )
     cuts = [pair for pair in permutations(phase.voters, 2) if phase.link(*pair).cut]
     able = tuple(sorted(filter(phase.reaches_majority, phase.voters)))
     return [ReplicaStates(since_s, until_s, stopped, able), *(Disconnected(since_s, until_s, *pair) for pair in cuts)]
@@ -136,14 +138,22 @@ def _state_facts(phase: Phase) -> list[Fact]:
 
 def describe_state(phase: Phase) -> str:
     """Describe which voters are stopped and how they are connected, or return "" if all is well."""
+    stopping = _stopping(phase)
+    down = [node for node in phase.down if node not in stopping]
     clauses = [
         f"{join_names(nodes)} {'is' if len(nodes) == 1 else 'are'} {word}"
-        for word, stopped in (("down", phase.down), ("paused", phase.paused))
+        for word, stopped in (("down", down), ("stopping or stopped", stopping), ("paused", phase.paused))
         if (nodes := [node for node in stopped if node in phase.voters])
     ]
     if (shape := phase.shape).kind != "connected":
         clauses.append(_describe_shape(shape, phase))
     return ", and ".join(clauses)
+
+
+def _stopping(phase: Phase) -> list[str]:
+    """Return the nodes that were only asked to shut down, which can take them seconds."""
+    abrupt = [fault for fault in phase.faults if fault.node_effect.killed or fault.node_effect.powered_off]
+    return [node for node in phase.down if not any(fault.touches(node) for fault in abrupt)]
 
 
 def _describe_shape(shape: Shape, phase: Phase) -> str:

@@ -164,7 +164,9 @@ def contradiction(fact: Fact, witness: Witness) -> str:
             ring = witness.rings.get(fact.epoch)
             return "" if ring == (fact.owners, fact.moves) else f"the owners and moves were {ring}"
         case Leading():
-            leaders = {sample.leader for sample in witness.samples_between(fact.at_s, fact.at_s)}
+            # A fault that hits in the middle of a write is traced only afterwards.
+            earlier = witness.samples_between(0, fact.at_s - 2 * SLACK_S)[-1:]
+            leaders = {sample.leader for sample in (*earlier, *witness.samples_between(fact.at_s, fact.at_s))}
             return "" if fact.replica in leaders else f"the leader was {sorted(leaders)}"
         case ReplicaStates():
             samples = witness.samples_between(fact.since_s, fact.until_s)

@@ -176,6 +176,15 @@ def test_faults_are_reported_without_counters(tmp_path: Path) -> None:
         assert words in text, words
 
 
+def test_replica_that_was_asked_to_shut_down_is_not_called_down(tmp_path: Path) -> None:
+    made = good_run()
+    made.emit("client", "fault", id="1", kind="kill", target="n1", **KILLED)
+    made.emit("client", "fault", id="2", kind="restart", target="n2", node_effect={"stopped": True})
+    made.ms += 2000
+    made.emit("client", "note", text="the end")
+    assert "Now n1 is down, and n2 is stopping or stopped." in story(made, tmp_path)
+
+
 def _cut_off_leader() -> TraceBuilder:
     """The leader n1 is cut off with an unreplicated entry, campaigns without success, and rejoins."""
     made = TraceBuilder()
