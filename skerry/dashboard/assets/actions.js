@@ -24,7 +24,11 @@ const randomId = () => crypto.getRandomValues(new BigUint64Array(1))[0].toString
 export function writeDialog(state, { title, body, verb, send, done }) {
   let request = null;
   let isUnknown = false;
-  const warning = !state.status?.available && h('p.notice.warn', 'The cluster has no quorum. Only jobs with consistency: available can be submitted, scaled or stopped, and only provisionally.');
+  const warning = !state.status?.available &&
+    h(
+      'p.notice.warn',
+      'The cluster has no quorum. Only jobs with consistency: available can be submitted, scaled or stopped, and only provisionally.',
+    );
   dialog(title, (values) => [warning, body(values)], verb, async (values) => {
     const key = JSON.stringify(values);
     if (request?.key !== key) request = { key, id: `ui-${randomId()}`, mayBeApplied: false };
@@ -37,18 +41,30 @@ export function writeDialog(state, { title, body, verb, send, done }) {
       isUnknown ||= request.mayBeApplied;
       if (!isUnknown) throw Object.assign(error, { message: `Nothing was changed: ${error.message}` });
       const subject = error.outcome === 'unknown' ? 'This change' : 'This attempt was refused, but the earlier one';
-      throw Object.assign(error, { message: `Outcome unknown. ${subject} may still take effect: ${error.message}`, hint: 'it is safe to send this form again.' });
+      throw Object.assign(error, {
+        message: `Outcome unknown. ${subject} may still take effect: ${error.message}`,
+        hint: 'it is safe to send this form again.',
+      });
     }
-    if (response.provisional) toast(`${response.job}: accepted provisionally, without a quorum. The merge may still reject it.`, 'warn');
-    else toast(response.outcome === 'unchanged' ? `${response.job ?? response.node} is unchanged.` : done(response, values));
+    if (response.provisional) {
+      toast(`${response.job}: accepted provisionally, without a quorum. The merge may still reject it.`, 'warn');
+    } else {toast(
+        response.outcome === 'unchanged' ? `${response.job ?? response.node} is unchanged.` : done(response, values),
+      );}
     for (const text of response.warnings ?? []) toast(capital(text), 'bad');
   });
 }
 
 export function submitJob(state) {
   writeDialog(state, {
-    title: 'Submit a job', verb: 'Submit',
-    body: () => field('Job file', h('textarea', { name: 'text', rows: 14, spellcheck: 'false', required: true }, EXAMPLE), 'TOML, YAML or JSON, as for skerry run.'),
+    title: 'Submit a job',
+    verb: 'Submit',
+    body: () =>
+      field(
+        'Job file',
+        h('textarea', { name: 'text', rows: 14, spellcheck: 'false', required: true }, EXAMPLE),
+        'TOML, YAML or JSON, as for skerry run.',
+      ),
     async send({ text }, id) {
       const response = await post('jobs', { text, request_id: id });
       location.hash = `#/jobs/${response.job}`;
@@ -59,12 +75,14 @@ export function submitJob(state) {
 }
 
 export function stopButton(state, { job, state: jobState }) {
-  const open = () => writeDialog(state, {
-    title: `Stop ${job}?`, verb: 'Stop job',
-    body: () => h('p', 'All of its allocations are stopped. Submit the job again to restart it.'),
-    send: (_, id) => post(`jobs/${job}/stop`, { request_id: id }),
-    done: () => `Stopping ${job}.`,
-  });
+  const open = () =>
+    writeDialog(state, {
+      title: `Stop ${job}?`,
+      verb: 'Stop job',
+      body: () => h('p', 'All of its allocations are stopped. Submit the job again to restart it.'),
+      send: (_, id) => post(`jobs/${job}/stop`, { request_id: id }),
+      done: () => `Stopping ${job}.`,
+    });
   return !ENDED.includes(jobState) && button('Stop', open, { kind: 'danger', 'aria-label': `Stop ${job}`, key: job });
 }
 
@@ -73,60 +91,105 @@ const unlessStopped = (job) => isStopped(job) && 'This job is stopped. Submit it
 
 export function scaleButton(state, job) {
   const bounds = job.autoscaling;
-  const help = () => `It has ${plural(job.replicas, 'replica')}. Scaling down stops the allocations with the highest indexes.`
-    + (bounds ? ' The autoscaler continues from the new number.' : '');
-  const open = () => writeDialog(state, {
-    title: `Scale ${job.job}`, verb: 'Scale job',
-    body: () => field('Replicas', h('input', { name: 'replicas', type: 'number', min: 0, max: bounds?.maxReplicas, value: job.replicas, required: true }), help()),
-    send: ({ replicas }, id) => post(`jobs/${job.job}/scale`, { replicas: Number(replicas), request_id: id }),
-    done: (_, { replicas }) => `Scaling ${job.job} to ${plural(Number(replicas), 'replica')}.`,
+  const help = () =>
+    `It has ${plural(job.replicas, 'replica')}. Scaling down stops the allocations with the highest indexes.` +
+    (bounds ? ' The autoscaler continues from the new number.' : '');
+  const open = () =>
+    writeDialog(state, {
+      title: `Scale ${job.job}`,
+      verb: 'Scale job',
+      body: () =>
+        field(
+          'Replicas',
+          h('input', {
+            name: 'replicas',
+            type: 'number',
+            min: 0,
+            max: bounds?.maxReplicas,
+            value: job.replicas,
+            required: true,
+          }),
+          help(),
+        ),
+      send: ({ replicas }, id) => post(`jobs/${job.job}/scale`, { replicas: Number(replicas), request_id: id }),
+      done: (_, { replicas }) => `Scaling ${job.job} to ${plural(Number(replicas), 'replica')}.`,
+    });
+  return button('Scale…', open, {
+    unless: unlessStopped(job) || (job.kind === 'system' && 'A system job has one allocation on each node.'),
   });
-  return button('Scale…', open, { unless: unlessStopped(job) || (job.kind === 'system' && 'A system job has one allocation on each node.') });
 }
 
 function restartEffect(job) {
   if (job.schedule) return 'The next run uses the new revision.';
   if (job.kind === 'batch') return 'The job runs again from the start.';
-  return job.rolling ? 'Its allocations are replaced as its update strategy allows.' : 'Its update strategy is not a rolling update, so all allocations may be down at once.';
+  return job.rolling
+    ? 'Its allocations are replaced as its update strategy allows.'
+    : 'Its update strategy is not a rolling update, so all allocations may be down at once.';
 }
 
 export function restartButton(state, job) {
-  const open = () => writeDialog(state, {
-    title: `Restart ${job.job}?`, verb: 'Restart job',
-    body: () => h('p', `This creates a revision with the current secrets, config maps and image tags. ${restartEffect(job)}`),
-    send: (_, id) => post(`jobs/${job.job}/restart`, { request_id: id }),
-    done: ({ version }) => `Restarting ${job.job} as version ${version}.`,
-  });
+  const open = () =>
+    writeDialog(state, {
+      title: `Restart ${job.job}?`,
+      verb: 'Restart job',
+      body: () =>
+        h('p', `This creates a revision with the current secrets, config maps and image tags. ${restartEffect(job)}`),
+      send: (_, id) => post(`jobs/${job.job}/restart`, { request_id: id }),
+      done: ({ version }) => `Restarting ${job.job} as version ${version}.`,
+    });
   return button('Restart…', open, { unless: unlessStopped(job) });
 }
 
 export function promoteButton(state, { job, version }) {
-  const open = () => writeDialog(state, {
-    title: `Promote version ${version} of ${job}?`, verb: 'Promote canaries',
-    body: () => h('p', 'The rollout continues, and replaces the remaining allocations.'),
-    send: () => post(`jobs/${job}/promote`, { version }),
-    done: () => `Promoted version ${version} of ${job}.`,
-  });
+  const open = () =>
+    writeDialog(state, {
+      title: `Promote version ${version} of ${job}?`,
+      verb: 'Promote canaries',
+      body: () => h('p', 'The rollout continues, and replaces the remaining allocations.'),
+      send: () => post(`jobs/${job}/promote`, { version }),
+      done: () => `Promoted version ${version} of ${job}.`,
+    });
   return button('Promote…', open, { kind: 'primary' });
 }
 
 const NODE_ACTIONS = {
-  cordon: { verb: 'Cordon', result: 'is cordoned', effect: 'No new allocations are placed on the node. Those that it has keep running.' },
-  drain: {
-    verb: 'Drain', result: 'is being drained',
-    effect: 'The node is cordoned, and its services move as fast as their update strategies and disruption budgets allow. '
-      + 'Without a budget, a service is stopped even if no other node has capacity. Batch jobs are left to finish.',
+  cordon: {
+    verb: 'Cordon',
+    result: 'is cordoned',
+    effect: 'No new allocations are placed on the node. Those that it has keep running.',
   },
-  uncordon: { verb: 'Uncordon', result: 'is uncordoned', effect: 'The node accepts new allocations again, and any drain ends. Allocations that have moved stay where they are.' },
+  drain: {
+    verb: 'Drain',
+    result: 'is being drained',
+    effect:
+      'The node is cordoned, and its services move as fast as their update strategies and disruption budgets allow. ' +
+      'Without a budget, a service is stopped even if no other node has capacity. Batch jobs are left to finish.',
+  },
+  uncordon: {
+    verb: 'Uncordon',
+    result: 'is uncordoned',
+    effect:
+      'The node accepts new allocations again, and any drain ends. Allocations that have moved stay where they are.',
+  },
 };
 
 export function nodeButton(state, { id }, action, kind) {
   const { verb, result, effect } = NODE_ACTIONS[action];
-  const open = () => writeDialog(state, {
-    title: `${verb} ${id}?`, verb: `${verb} node`,
-    body: () => [h('p', effect), action === 'drain' && h('label', h('input', { type: 'checkbox', name: 'live' }), ' First migrate the allocations that can keep their memory')],
-    send: ({ live }) => post(`nodes/${id}/${action}`, { live: Boolean(live) }),
-    done: () => `${id} ${result}.`,
-  });
+  const open = () =>
+    writeDialog(state, {
+      title: `${verb} ${id}?`,
+      verb: `${verb} node`,
+      body: () => [
+        h('p', effect),
+        action === 'drain' &&
+        h(
+          'label',
+          h('input', { type: 'checkbox', name: 'live' }),
+          ' First migrate the allocations that can keep their memory',
+        ),
+      ],
+      send: ({ live }) => post(`nodes/${id}/${action}`, { live: Boolean(live) }),
+      done: () => `${id} ${result}.`,
+    });
   return button(`${verb}…`, open, { kind, key: action });
 }

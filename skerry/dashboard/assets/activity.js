@@ -3,27 +3,47 @@
 import { api } from './api.js';
 import { chart, rounded } from './chart.js';
 import { h } from './dom.js';
-import { ROWS_MAX, amount, card, dateTime, empty, problem, table } from './widgets.js';
+import { amount, card, dateTime, empty, problem, ROWS_MAX, table } from './widgets.js';
 
 const WINDOWS_S = [60, 120, 300, 600];
 const GAP_S = 10;
-const CHARTS = [{ title: 'CPU, millicores', resource: 'cpu_millicores', scale: 1 }, { title: 'Memory, MiB', resource: 'memory_bytes', scale: 2 ** -20 }];
+const CHARTS = [{ title: 'CPU, millicores', resource: 'cpu_millicores', scale: 1 }, {
+  title: 'Memory, MiB',
+  resource: 'memory_bytes',
+  scale: 2 ** -20,
+}];
 
 /** Continue reading events, newest first. An error is kept next to those that were read. */
 export async function readEvents(path, before = { events: [], index: 0 }) {
   try {
     const { events, index, has_gap: hasGap } = await api(`${path}/events?since=${before.index}`);
     // After a failover, a replica that lags reports an index whose successors were already read.
-    return { events: [...events.reverse(), ...before.events].slice(0, ROWS_MAX), index: Math.max(index, before.index), hasGap: before.hasGap || hasGap };
+    return {
+      events: [...events.reverse(), ...before.events].slice(0, ROWS_MAX),
+      index: Math.max(index, before.index),
+      hasGap: before.hasGap || hasGap,
+    };
   } catch (error) {
     return { ...before, error };
   }
 }
 
 export function eventsCard({ events, hasGap, error }) {
-  return card('Events', h('span.soft', events.length === ROWS_MAX ? `the latest ${ROWS_MAX}, newest first` : 'newest first'), error && problem(error),
-    h('div.events', (events.length > 0 || !error) && table(['Time', 'About', 'Event'], events.map((each) => [each.time_ms && dateTime(each.time_ms), each.subject, each.message]), 'No events.')),
-    hasGap && h('footer.soft', 'Earlier events may be missing. A replica keeps only recent ones, in memory.'));
+  return card(
+    'Events',
+    h('span.soft', events.length === ROWS_MAX ? `the latest ${ROWS_MAX}, newest first` : 'newest first'),
+    error && problem(error),
+    h(
+      'div.events',
+      (events.length > 0 || !error) &&
+        table(
+          ['Time', 'About', 'Event'],
+          events.map((each) => [each.time_ms && dateTime(each.time_ms), each.subject, each.message]),
+          'No events.',
+        ),
+    ),
+    hasGap && h('footer.soft', 'Earlier events may be missing. A replica keeps only recent ones, in memory.'),
+  );
 }
 
 /** The API has only the current usage, so the browser keeps the history: that of the latest job or node, across its tabs. */
@@ -45,17 +65,42 @@ export async function readUsage(path) {
 export function usageCard(state, { samples, measured, error }, { limit, running = 0 }) {
   const count = Object.keys(measured).length;
   const now = Math.max(state.time_s, samples.at(-1)?.time_s ?? 0);
-  const axis = { now, pastS: WINDOWS_S.find((each) => each > now - samples[0]?.time_s) ?? WINDOWS_S.at(-1), gapS: GAP_S };
+  const axis = {
+    now,
+    pastS: WINDOWS_S.find((each) => each > now - samples[0]?.time_s) ?? WINDOWS_S.at(-1),
+    gapS: GAP_S,
+  };
   function draw({ title, resource, scale }) {
     function line(label, colour, kind) {
-      const points = samples.map((each) => [each.time_s, each[kind][resource] === null ? null : scale * each[kind][resource]]);
+      const points = samples.map((
+        each,
+      ) => [each.time_s, each[kind][resource] === null ? null : scale * each[kind][resource]]);
       const latest = error ? null : points.at(-1)[1];
-      return { label, colour, points, latest: latest === null ? null : rounded(latest), stepped: kind !== 'usage', dashed: kind !== 'usage' };
+      return {
+        label,
+        colour,
+        points,
+        latest: latest === null ? null : rounded(latest),
+        stepped: kind !== 'usage',
+        dashed: kind !== 'usage',
+      };
     }
     const hasLimit = samples.some((each) => each.limits[resource] !== null);
-    return chart(title, [line('used', 'series-0', 'usage'), line('requested', 'plain', 'requests'), ...(hasLimit ? [line(limit, 'series-1', 'limits')] : [])], axis);
+    return chart(title, [
+      line('used', 'series-0', 'usage'),
+      line('requested', 'plain', 'requests'),
+      ...(hasLimit ? [line(limit, 'series-1', 'limits')] : []),
+    ], axis);
   }
-  return card('Usage', [!error && count < running && h('span.badge.warn', `${amount(count)} of ${amount(running)} allocations measured`), h('span.soft', 'recorded while this page is open')],
+  return card(
+    'Usage',
+    [
+      !error && count < running && h('span.badge.warn', `${amount(count)} of ${amount(running)} allocations measured`),
+      h('span.soft', 'recorded while this page is open'),
+    ],
     error && problem(error),
-    samples.some((each) => each.usage.memory_bytes !== null) ? h('div.columns', CHARTS.map(draw)) : !error && empty('No measurements yet.'));
+    samples.some((each) => each.usage.memory_bytes !== null)
+      ? h('div.columns', CHARTS.map(draw))
+      : !error && empty('No measurements yet.'),
+  );
 }

@@ -26,8 +26,15 @@ export async function api(path, body) {
     });
     answer = await (response.ok ? response.json() : response.json().catch(() => ({})));
   } catch {
-    throw Object.assign(new Error('The dashboard does not respond'), { hint: 'is the cluster still running?', outcome: unanswered });
+    throw Object.assign(new Error('The dashboard does not respond'), {
+      hint: 'is the cluster still running?',
+      outcome: unanswered,
+    });
   }
   if (response.ok) return answer;
-  throw Object.assign(new Error(answer.detail ?? `HTTP ${response.status}`), { status: response.status, hint: answer.hint, outcome: answer.outcome ?? unanswered });
+  throw Object.assign(new Error(answer.detail ?? `HTTP ${response.status}`), {
+    status: response.status,
+    hint: answer.hint,
+    outcome: answer.outcome ?? unanswered,
+  });
 }

@@ -5,7 +5,24 @@ import { isPhone } from './widgets.js';
 
 const [HEIGHT, LEFT, TOP, BOTTOM] = [150, 46, 8, 128];
 const LOAD_WINDOWS_S = [20, 40, 60, 120];
-const TICKS_S = [5, 10, 15, 30, 60, 120, 300, 600, 1800, 3600, 3 * 3600, 6 * 3600, 12 * 3600, 86400, 2 * 86400, 7 * 86400];
+const TICKS_S = [
+  5,
+  10,
+  15,
+  30,
+  60,
+  120,
+  300,
+  600,
+  1800,
+  3600,
+  3 * 3600,
+  6 * 3600,
+  12 * 3600,
+  86400,
+  2 * 86400,
+  7 * 86400,
+];
 const UNITS = [[86400, 'd'], [3600, 'h'], [60, 'min'], [1, 's']];
 
 /** Round up to 1, 2, 4, 6 or 8 times a power of ten, so that half of it is a round number too. */
@@ -31,34 +48,88 @@ function timeTicks(pastS, futureS) {
  * A null value leaves a gap, and so do points that are more than `gapS` apart. The y axis reaches at least `least`.
  * `bands` are {start_s, end_s, description}, and `marks` are {time_s, description}.
  */
-export function chart(title, series, { now, pastS, futureS = 0, gapS, least = 2, bands = [], marks = [], logarithmic = false }) {
+export function chart(
+  title,
+  series,
+  { now, pastS, futureS = 0, gapS, least = 2, bands = [], marks = [], logarithmic = false },
+) {
   const width = isPhone() ? 340 : 640;
   const right = width - 10;
   const shown = series.map(({ points }) => points.filter(([time]) => time > now - pastS));
   const highest = Math.max(least, ...shown.flat().map(([, value]) => 1.05 * (value ?? 0)));
   const scale = logarithmic ? (value) => Math.log10(Math.max(1, value)) : (value) => value;
-  const ticks = logarithmic ? Array.from({ length: Math.ceil(scale(highest)) + 1 }, (_, n) => 10 ** n) : [0, 0.5, 1].map((part) => part * ceiling(highest));
-  const x = (time) => +(LEFT + (right - LEFT) * Math.min(1, Math.max(0, (time - now + pastS) / (pastS + futureS)))).toFixed(1);
+  const ticks = logarithmic
+    ? Array.from({ length: Math.ceil(scale(highest)) + 1 }, (_, n) => 10 ** n)
+    : [0, 0.5, 1].map((part) => part * ceiling(highest));
+  const x = (time) =>
+    +(LEFT + (right - LEFT) * Math.min(1, Math.max(0, (time - now + pastS) / (pastS + futureS)))).toFixed(1);
   const y = (value) => +(BOTTOM - ((BOTTOM - TOP) * scale(value)) / scale(ticks.at(-1))).toFixed(1);
-  const line = (points, stepped) => points.map(([time, value], n) => {
-    if (value === null) return '';
-    if (points[n - 1]?.[1] == null || time - points[n - 1][0] > gapS) return `M${x(time)} ${y(value)}h0`;
-    return stepped ? `H${x(time)}V${y(value)}` : `L${x(time)} ${y(value)}`;
-  }).join('');
-  return h('figure.chart',
-    h('figcaption', h('strong', title), series.map(({ label, colour, latest }) => h('span.swatch', { class: colour }, `${label} `, latest !== undefined && h('b', latest ?? '–')))),
-    h('svg', { viewBox: `0 0 ${width} ${HEIGHT}`, role: 'img', 'aria-label': `${title} over the last ${Math.round(pastS)} seconds` },
-      h('g', bands.map((band) => h('rect.band', { x: x(band.start_s), width: x(band.end_s ?? now) - x(band.start_s), y: TOP, height: BOTTOM - TOP }, h('title', band.description)))),
-      ticks.map((value) => [h('path.grid', { d: `M${LEFT} ${y(value)}H${right}` }), h('text.y', { x: LEFT - 8, y: y(value) }, rounded(value))]),
-      timeTicks(pastS, futureS).map(([offset, label]) => h('text', { x: Math.min(x(now + offset), right - (offset > 0 ? 14 : 6)), y: HEIGHT - 8 }, label)),
-      h('g', marks.filter((mark) => mark.time_s > now - pastS).map((mark) => h('path.mark', { d: `M${x(mark.time_s)} ${TOP}V${BOTTOM}` }, h('title', mark.description)))),
-      series.map(({ colour, stepped, dashed }, n) => h('path.series', { class: dashed ? `${colour} dashed` : colour, d: line(shown[n], stepped) })).reverse()));
+  const line = (points, stepped) =>
+    points.map(([time, value], n) => {
+      if (value === null) return '';
+      if (points[n - 1]?.[1] == null || time - points[n - 1][0] > gapS) return `M${x(time)} ${y(value)}h0`;
+      return stepped ? `H${x(time)}V${y(value)}` : `L${x(time)} ${y(value)}`;
+    }).join('');
+  return h(
+    'figure.chart',
+    h(
+      'figcaption',
+      h('strong', title),
+      series.map(({ label, colour, latest }) =>
+        h('span.swatch', { class: colour }, `${label} `, latest !== undefined && h('b', latest ?? '–'))
+      ),
+    ),
+    h(
+      'svg',
+      {
+        viewBox: `0 0 ${width} ${HEIGHT}`,
+        role: 'img',
+        'aria-label': `${title} over the last ${Math.round(pastS)} seconds`,
+      },
+      h(
+        'g',
+        bands.map((band) =>
+          h('rect.band', {
+            x: x(band.start_s),
+            width: x(band.end_s ?? now) - x(band.start_s),
+            y: TOP,
+            height: BOTTOM - TOP,
+          }, h('title', band.description))
+        ),
+      ),
+      ticks.map((
+        value,
+      ) => [
+        h('path.grid', { d: `M${LEFT} ${y(value)}H${right}` }),
+        h('text.y', { x: LEFT - 8, y: y(value) }, rounded(value)),
+      ]),
+      timeTicks(pastS, futureS).map(([offset, label]) =>
+        h('text', { x: Math.min(x(now + offset), right - (offset > 0 ? 14 : 6)), y: HEIGHT - 8 }, label)
+      ),
+      h(
+        'g',
+        marks.filter((mark) => mark.time_s > now - pastS).map((mark) =>
+          h('path.mark', { d: `M${x(mark.time_s)} ${TOP}V${BOTTOM}` }, h('title', mark.description))
+        ),
+      ),
+      series.map(({ colour, stepped, dashed }, n) =>
+        h('path.series', { class: dashed ? `${colour} dashed` : colour, d: line(shown[n], stepped) })
+      ).reverse(),
+    ),
+  );
 }
 
 /** Chart the dashboard's own load, with a band for each fault. `series` is a list of {key, label, colour}. */
 export function loadChart(title, series, { time_s: now, load, faults }, options) {
   const pastS = LOAD_WINDOWS_S.find((each) => each > now - (load.samples[0]?.time_s ?? now)) ?? LOAD_WINDOWS_S.at(-1);
   const latest = load.running ? load.samples.at(-1) : null;
-  return chart(title, series.map((each) => ({ ...each, points: load.samples.map((sample) => [sample.time_s, sample[each.key]]), latest: latest?.[each.key] ?? null })),
-    { now, pastS, gapS: 1.5, bands: faults, ...options });
+  return chart(
+    title,
+    series.map((each) => ({
+      ...each,
+      points: load.samples.map((sample) => [sample.time_s, sample[each.key]]),
+      latest: latest?.[each.key] ?? null,
+    })),
+    { now, pastS, gapS: 1.5, bands: faults, ...options },
+  );
 }

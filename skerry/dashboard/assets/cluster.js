@@ -4,10 +4,26 @@ import { api } from './api.js';
 import { loadChart } from './chart.js';
 import { h } from './dom.js';
 import { effectOn, halted, injected } from './effects.js';
-import { Selection, delayInput, faultButton, faultList, inject, linkInspector, number } from './faults.js';
+import { delayInput, faultButton, faultList, inject, linkInspector, number, Selection } from './faults.js';
 import { effectTag, hashRing, nodeState, relayedPaths, replicaState, reportedState, topology } from './topology.js';
 import {
-  amount, badge, button, capital, card, dialog, empty, facts, field, heading, nodeCount, nodeLink, plural, post, seconds, table, tone,
+  amount,
+  badge,
+  button,
+  capital,
+  card,
+  dialog,
+  empty,
+  facts,
+  field,
+  heading,
+  nodeCount,
+  nodeLink,
+  plural,
+  post,
+  seconds,
+  table,
+  tone,
 } from './widgets.js';
 
 const SIDES = ['A', 'B', 'C'];
@@ -22,12 +38,26 @@ function splitDialog(state) {
   const first = state.status?.leader ?? ids[0];
   const body = () => [
     h('p.soft', 'All traffic between different sides is dropped. A process on no side keeps all its links.'),
-    table(['Process', ...SIDES.map((side) => `Side ${side}`), 'No side'], ids.map((id) => [
-      [id, ' ', id === state.status?.leader && badge('leader')],
-      ...[...SIDES, ''].map((side) => h('input', { type: 'radio', name: id, value: side, checked: side === (id === first ? 'A' : 'B'), 'aria-label': `${id} on ${side ? `side ${side}` : 'no side'}` }))])),
+    table(
+      ['Process', ...SIDES.map((side) => `Side ${side}`), 'No side'],
+      ids.map((id) => [
+        [id, ' ', id === state.status?.leader && badge('leader')],
+        ...[...SIDES, ''].map((side) =>
+          h('input', {
+            type: 'radio',
+            name: id,
+            value: side,
+            checked: side === (id === first ? 'A' : 'B'),
+            'aria-label': `${id} on ${side ? `side ${side}` : 'no side'}`,
+          })
+        ),
+      ]),
+    ),
   ];
   dialog('Split the cluster', body, 'Split', (sides) => {
-    const groups = SIDES.map((side) => ids.filter((id) => sides[id] === side).map((id) => selector(state, id)).join('+')).filter(Boolean);
+    const groups = SIDES.map((side) =>
+      ids.filter((id) => sides[id] === side).map((id) => selector(state, id)).join('+')
+    ).filter(Boolean);
     return inject({ fault: 'partition', groups });
   });
 }
@@ -36,23 +66,64 @@ function splitDialog(state) {
 async function faultDialog(state) {
   const { faults, parameters, selector_parameters: selectorParameters } = await api('faults');
   const chosen = (values) => faults.find(({ name }) => name === values.fault) ?? faults[0];
-  const selectors = ['leader', 'follower', 'followers', 'replicas', 'minority', 'majority', 'rest', 'agent:*',
-    'replicas/any', 'agent:*/any', 'agent:*/minority', 'agent:*/majority', 'job:*', 'job:*/any',
-    ...[...state.replicas, ...state.nodes.slice(0, 32)].map(({ id }) => selector(state, id))];
+  const selectors = [
+    'leader',
+    'follower',
+    'followers',
+    'replicas',
+    'minority',
+    'majority',
+    'rest',
+    'agent:*',
+    'replicas/any',
+    'agent:*/any',
+    'agent:*/minority',
+    'agent:*/majority',
+    'job:*',
+    'job:*/any',
+    ...[...state.replicas, ...state.nodes.slice(0, 32)].map(({ id }) => selector(state, id)),
+  ];
   function input(fault, name) {
-    const control = h('input', { name, key: fault.name, value: [fault.example[name] ?? []].flat().join(', '), required: fault.required.includes(name), list: selectorParameters.includes(name) ? 'selectors' : null, autocomplete: 'off' });
+    const control = h('input', {
+      name,
+      key: fault.name,
+      value: [fault.example[name] ?? []].flat().join(', '),
+      required: fault.required.includes(name),
+      list: selectorParameters.includes(name) ? 'selectors' : null,
+      autocomplete: 'off',
+    });
     return field(name, control, parameters[name] + (name === 'groups' ? ' Separate them with commas.' : ''));
   }
   const body = (values) => [
-    field('Fault', h('select', { name: 'fault' }, [...new Set(faults.map(({ group }) => group))].map((group) => h('optgroup', { label: group },
-      faults.filter((fault) => fault.group === group).map(({ name, supported }) => h('option', { value: name, disabled: !supported }, supported ? name : `${name} (not on this cluster)`))))),
-    chosen(values).description + (chosen(values).directional ? ' Give either from and to, or target.' : '')),
-    field('Duration', h('input', { name: 'for', placeholder: 'until healed', autocomplete: 'off' }), 'Heal after this time, such as 10s.'),
+    field(
+      'Fault',
+      h(
+        'select',
+        { name: 'fault' },
+        [...new Set(faults.map(({ group }) => group))].map((group) =>
+          h(
+            'optgroup',
+            { label: group },
+            faults.filter((fault) => fault.group === group).map(({ name, supported }) =>
+              h('option', { value: name, disabled: !supported }, supported ? name : `${name} (not on this cluster)`)
+            ),
+          )
+        ),
+      ),
+      chosen(values).description + (chosen(values).directional ? ' Give either from and to, or target.' : ''),
+    ),
+    field(
+      'Duration',
+      h('input', { name: 'for', placeholder: 'until healed', autocomplete: 'off' }),
+      'Heal after this time, such as 10s.',
+    ),
     h('datalist', { id: 'selectors' }, selectors.map((value) => h('option', { value }))),
     chosen(values).parameters.map((name) => input(chosen(values), name)),
   ];
   dialog('Inject a fault', body, 'Inject', (values) => {
-    const step = Object.fromEntries(Object.entries(values).map(([name, value]) => [name, value.trim()]).filter(([, value]) => value));
+    const step = Object.fromEntries(
+      Object.entries(values).map(([name, value]) => [name, value.trim()]).filter(([, value]) => value),
+    );
     return inject(step.groups ? { ...step, groups: step.groups.split(/\s*,\s*/) } : step);
   });
 }
@@ -61,37 +132,113 @@ function inspector(state) {
   const selected = selection.target;
   if (selected?.from) return linkInspector(state, state, selected, (id) => selector(state, id));
   const [replica, node] = [state.replicas, state.nodes].map((list) => list.find(({ id }) => id === selected?.id));
-  if (!replica && !node) return card('Selection', null, empty('Select a replica, node or link in the topology to cut, delay, pause or kill it.'));
+  if (!replica && !node) {
+    return card(
+      'Selection',
+      null,
+      empty('Select a replica, node or link in the topology to cut, delay, pause or kill it.'),
+    );
+  }
   const target = selector(state, selected.id);
   const { process, report } = replica ?? node;
-  const unless = state.locked || (!process ? 'This process cannot be controlled from here.' : process === 'stopped' && 'This process is not running.');
-  return card(`${replica ? 'Replica' : 'Node'} ${selected.id}`, [badge(replica ? replicaState(replica) : nodeState(node)), !halted(process) && effectTag(effectOn(state, replica ?? node))],
-    facts(replica ? { Term: report?.term, Leader: report?.leader, Committed: report?.commit_index, Applied: report?.applied_index, ...(!replica.responding && { 'As of': asOf(replica) }) }
-      : { Details: nodeLink(node.id), Allocations: node.allocations, 'Session with': node.session }),
-    h('div.actions', faultButton(state, 'Isolate', () => ({ fault: 'isolate', target }), { kind: 'danger' }),
+  const unless = state.locked ||
+    (!process
+      ? 'This process cannot be controlled from here.'
+      : process === 'stopped' && 'This process is not running.');
+  return card(
+    `${replica ? 'Replica' : 'Node'} ${selected.id}`,
+    [
+      badge(replica ? replicaState(replica) : nodeState(node)),
+      !halted(process) && effectTag(effectOn(state, replica ?? node)),
+    ],
+    facts(
+      replica
+        ? {
+          Term: report?.term,
+          Leader: report?.leader,
+          Committed: report?.commit_index,
+          Applied: report?.applied_index,
+          ...(!replica.responding && { 'As of': asOf(replica) }),
+        }
+        : { Details: nodeLink(node.id), Allocations: node.allocations, 'Session with': node.session },
+    ),
+    h(
+      'div.actions',
+      faultButton(state, 'Isolate', () => ({ fault: 'isolate', target }), { kind: 'danger' }),
       faultButton(state, 'Kill', () => ({ fault: 'kill', target }), { kind: 'danger', unless }),
-      faultButton(state, 'Pause', () => ({ fault: 'pause', target }), { kind: 'danger', unless })),
-    h('div.actions', faultButton(state, 'Delay its links by', () => ({ fault: 'delay', target, latency: `${number('delay')}ms` })), delayInput()));
+      faultButton(state, 'Pause', () => ({ fault: 'pause', target }), { kind: 'danger', unless }),
+    ),
+    h(
+      'div.actions',
+      faultButton(state, 'Delay its links by', () => ({ fault: 'delay', target, latency: `${number('delay')}ms` })),
+      delayInput(),
+    ),
+  );
 }
 
 function loadCard(state) {
   const { running, rate } = state.load;
   const toggle = () => (running ? post('load/stop') : post('load', { rate: number('rate') }));
-  return card('Load',
-    [h('label.soft', h('input', { id: 'rate', type: 'number', min: 1, max: 1000, value: rate, disabled: running }), ' writes per second'),
-      button(running ? 'Stop load' : 'Start load', toggle, { 'data-key': 'l', unless: !running && state.run?.running && state.locked })],
-    running || state.load.samples.length ? h('div.columns',
-      loadChart('Throughput, writes/s', [{ key: 'ok', label: 'acknowledged', colour: 'good' }, { key: 'failed', label: 'failed or unknown', colour: 'bad' }], state),
-      loadChart('Latency of first attempts, ms (log scale)', [{ key: 'p50_ms', label: 'median', colour: 'series-0' }, { key: 'p99_ms', label: '99th percentile', colour: 'series-1' }], state, { logarithmic: true }))
-      : empty('Start a load to see what faults do to throughput and latency. One client writes to each replica.'));
+  return card(
+    'Load',
+    [
+      h(
+        'label.soft',
+        h('input', { id: 'rate', type: 'number', min: 1, max: 1000, value: rate, disabled: running }),
+        ' writes per second',
+      ),
+      button(running ? 'Stop load' : 'Start load', toggle, {
+        'data-key': 'l',
+        unless: !running && state.run?.running && state.locked,
+      }),
+    ],
+    running || state.load.samples.length
+      ? h(
+        'div.columns',
+        loadChart('Throughput, writes/s', [{ key: 'ok', label: 'acknowledged', colour: 'good' }, {
+          key: 'failed',
+          label: 'failed or unknown',
+          colour: 'bad',
+        }], state),
+        loadChart(
+          'Latency of first attempts, ms (log scale)',
+          [{ key: 'p50_ms', label: 'median', colour: 'series-0' }, {
+            key: 'p99_ms',
+            label: '99th percentile',
+            colour: 'series-1',
+          }],
+          state,
+          { logarithmic: true },
+        ),
+      )
+      : empty('Start a load to see what faults do to throughput and latency. One client writes to each replica.'),
+  );
 }
 
 function views(state) {
-  return card('What each replica sees', h('span.soft', 'each one is asked directly'),
-    table(['Replica', 'Role', '#Term', 'Leader', '#Committed', '#Lag', 'Reaches', 'Its view of the cluster'], state.replicas.map((replica) => [
-      replica.id, badge(replicaState(replica)), replica.report?.term, replica.role && (replica.report?.leader ?? 'none'), replica.report?.commit_index, replica.lag,
-      replica.role && (replica.reaches.join(', ') || 'no peer'), replica.role && [!replica.responding && h('strong', `${asOf(replica)}: `), replica.summary]])),
-    h('div', [...(state.status?.alerts ?? []), ...(state.status?.warnings ?? [])].map((alert) => h('p.notice.warn', capital(alert)))));
+  return card(
+    'What each replica sees',
+    h('span.soft', 'each one is asked directly'),
+    table(
+      ['Replica', 'Role', '#Term', 'Leader', '#Committed', '#Lag', 'Reaches', 'Its view of the cluster'],
+      state.replicas.map((replica) => [
+        replica.id,
+        badge(replicaState(replica)),
+        replica.report?.term,
+        replica.role && (replica.report?.leader ?? 'none'),
+        replica.report?.commit_index,
+        replica.lag,
+        replica.role && (replica.reaches.join(', ') || 'no peer'),
+        replica.role && [!replica.responding && h('strong', `${asOf(replica)}: `), replica.summary],
+      ]),
+    ),
+    h(
+      'div',
+      [...(state.status?.alerts ?? []), ...(state.status?.warnings ?? [])].map((alert) =>
+        h('p.notice.warn', capital(alert))
+      ),
+    ),
+  );
 }
 
 /** Every replica's route to every other. A star has only direct ones. */
@@ -102,46 +249,117 @@ function routes(state) {
     const route = replica.report?.routes.find((each) => each.to === to);
     if (!route || !replica.responding) return null;
     if (route.round_trip_ms === null) return h('span.badge.bad', 'no route');
-    return [`${route.round_trip_ms.toFixed(1)} ms `, route.via.length > 0 && h('span.badge.relayed', `via ${route.via.join(', ')}`)];
+    return [
+      `${route.round_trip_ms.toFixed(1)} ms `,
+      route.via.length > 0 && h('span.badge.relayed', `via ${route.via.join(', ')}`),
+    ];
   };
-  return card('Routes', h('span.soft', `${names.join(' and ')} topology, ${relayedPaths(state).length} relayed; round trips are measured end to end`),
-    table(['From', ...state.replicas.map(({ id }) => `To ${id}`)], state.replicas.map((replica) => [replica.id, ...state.replicas.map(({ id }) => cell(replica, id))])));
+  return card(
+    'Routes',
+    h(
+      'span.soft',
+      `${names.join(' and ')} topology, ${relayedPaths(state).length} relayed; round trips are measured end to end`,
+    ),
+    table(
+      ['From', ...state.replicas.map(({ id }) => `To ${id}`)],
+      state.replicas.map((replica) => [replica.id, ...state.replicas.map(({ id }) => cell(replica, id))]),
+    ),
+  );
 }
 
 /** What has been injected, beside what the cluster has noticed. The second can take a whole lease to follow the first. */
 function comparison(state) {
   const faults = injected(state);
-  const troubled = state.nodes.map((node) => [node.id, reportedState(node)]).filter(([, word]) => word !== 'ready').map((each) => each.join(' '));
+  const troubled = state.nodes.map((node) => [node.id, reportedState(node)]).filter(([, word]) => word !== 'ready').map(
+    (each) => each.join(' '),
+  );
   const unreachable = state.status?.replicas.filter(({ role }) => role === 'unreachable');
   const isCurrent = state.status && state.stale_s === null;
-  return h('dl.comparison',
-    h('div', { class: faults.length ? 'bad' : 'plain' }, h('dt', 'Injected'), h('dd', { title: faults.join('; ') }, faults.join('; ') || (state.chaos_error ? 'unknown' : 'nothing'))),
-    h('div', { class: isCurrent ? tone(state.status.health) : 'plain' }, h('dt', 'The cluster reports'),
-      h('dd', isCurrent ? [state.status.health, ...unreachable.map(({ id }) => `${id} unreachable`), ...troubled].join('; ') : 'nothing: no replica responds')));
+  return h(
+    'dl.comparison',
+    h(
+      'div',
+      { class: faults.length ? 'bad' : 'plain' },
+      h('dt', 'Injected'),
+      h('dd', { title: faults.join('; ') }, faults.join('; ') || (state.chaos_error ? 'unknown' : 'nothing')),
+    ),
+    h(
+      'div',
+      { class: isCurrent ? tone(state.status.health) : 'plain' },
+      h('dt', 'The cluster reports'),
+      h(
+        'dd',
+        isCurrent
+          ? [state.status.health, ...unreachable.map(({ id }) => `${id} unreachable`), ...troubled].join('; ')
+          : 'nothing: no replica responds',
+      ),
+    ),
+  );
 }
 
 export const clusterPage = {
   /** The ring is large, so it is loaded only when its owners change. */
-  load: async (_, before, state) => (before && String(before.owners.map(({ id }) => id)) === String(state?.status?.shard_owners) ? before : api('ring')),
+  load: async (
+    _,
+    before,
+    state,
+  ) => (before && String(before.owners.map(({ id }) => id)) === String(state?.status?.shard_owners)
+    ? before
+    : api('ring')),
   view(state, ring) {
     const { status } = state;
     const { ready, allocations } = status?.next_token ? status.node_counts : {
-      ready: state.nodes.filter((node) => reportedState(node) === 'ready').length, allocations: state.nodes.reduce((sum, node) => sum + node.allocations, 0) };
+      ready: state.nodes.filter((node) => reportedState(node) === 'ready').length,
+      allocations: state.nodes.reduce((sum, node) => sum + node.allocations, 0),
+    };
     return [
-      heading('Cluster', !status ? 'No replica responds.' : capital(state.stale_s === null ? status.summary : `${seconds(state.stale_s)} ago: ${status.summary}`), facts({
-        Leader: (status?.available && status.leader) || 'none', Term: status?.term,
-        Replicas: `${state.replicas.filter((replica) => replica.responding).length} of ${state.replicas.length} up`,
-        Nodes: `${amount(ready)} of ${amount(nodeCount(state))} ready`, Work: plural(allocations, 'allocation'),
-      })),
+      heading(
+        'Cluster',
+        !status
+          ? 'No replica responds.'
+          : capital(state.stale_s === null ? status.summary : `${seconds(state.stale_s)} ago: ${status.summary}`),
+        facts({
+          Leader: (status?.available && status.leader) || 'none',
+          Term: status?.term,
+          Replicas: `${state.replicas.filter((replica) => replica.responding).length} of ${state.replicas.length} up`,
+          Nodes: `${amount(ready)} of ${amount(nodeCount(state))} ready`,
+          Work: plural(allocations, 'allocation'),
+        }),
+      ),
       state.chaos_error && h('p.notice.warn', `The state of links and processes is unknown: ${state.chaos_error}`),
-      h('div.columns.wide',
-        card('Topology', [faultButton(state, 'Isolate the leader', () => ({ fault: 'isolate', target: 'leader' }), { kind: 'danger', 'data-key': 'i' }),
-          button('Split…', () => splitDialog(state), { unless: state.locked, 'data-key': 's' }), button('More faults…', () => faultDialog(state), { unless: state.locked, 'data-key': 'f' })],
-        comparison(state), topology(state, selection.target, selection.toggle)),
-        h('div.stack', h('div', { key: JSON.stringify(selection.target) }, inspector(state)), faultList(state))),
+      h(
+        'div.columns.wide',
+        card(
+          'Topology',
+          [
+            faultButton(state, 'Isolate the leader', () => ({ fault: 'isolate', target: 'leader' }), {
+              kind: 'danger',
+              'data-key': 'i',
+            }),
+            button('Split…', () => splitDialog(state), { unless: state.locked, 'data-key': 's' }),
+            button('More faults…', () => faultDialog(state), { unless: state.locked, 'data-key': 'f' }),
+          ],
+          comparison(state),
+          topology(state, selection.target, selection.toggle),
+        ),
+        h('div.stack', h('div', { key: JSON.stringify(selection.target) }, inspector(state)), faultList(state)),
+      ),
       routes(state),
       loadCard(state),
-      h('div.columns.wide', views(state), card('Hash ring', h('span.soft', status?.next_token ? `which replica plans for each of the first ${state.nodes.length} nodes` : 'which replica plans for each node'), hashRing(state, ring))),
+      h(
+        'div.columns.wide',
+        views(state),
+        card(
+          'Hash ring',
+          h(
+            'span.soft',
+            status?.next_token
+              ? `which replica plans for each of the first ${state.nodes.length} nodes`
+              : 'which replica plans for each node',
+          ),
+          hashRing(state, ring),
+        ),
+      ),
     ];
   },
 };

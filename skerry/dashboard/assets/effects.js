@@ -56,7 +56,10 @@ export function describeLink(link) {
 export function linksEffect(network, id, peers) {
   const others = peers.filter((peer) => peer !== id);
   if (!others.length) return null;
-  const [outbound, inbound] = [others.map((peer) => impairment(network, id, peer)), others.map((peer) => impairment(network, peer, id))];
+  const [outbound, inbound] = [
+    others.map((peer) => impairment(network, id, peer)),
+    others.map((peer) => impairment(network, peer, id)),
+  ];
   if (outbound.every(isBlocked)) return inbound.every(isBlocked) ? EFFECTS.isolated : EFFECTS.outboundBlocked;
   if (inbound.every(isBlocked)) return EFFECTS.inboundBlocked;
   return outbound.every(Boolean) || inbound.every(Boolean) ? EFFECTS.slowLinks : null;
@@ -66,7 +69,12 @@ export function linksEffect(network, id, peers) {
 function isInMinority(state, id, replicas) {
   const side = [id];
   for (const member of side) {
-    side.push(...replicas.filter((peer) => !side.includes(peer) && !isBlocked(impairment(state, member, peer)) && !isBlocked(impairment(state, peer, member))));
+    side.push(
+      ...replicas.filter((peer) =>
+        !side.includes(peer) && !isBlocked(impairment(state, member, peer)) &&
+        !isBlocked(impairment(state, peer, member))
+      ),
+    );
   }
   return 2 * side.length <= replicas.length;
 }
@@ -84,7 +92,9 @@ export function effectOn(state, { id, process }) {
   const effect = linksEffect(state, id, replicas);
   if (!replicas.includes(id)) return effect ?? machineEffect(state, id);
   // A replica that still reaches a node is not isolated.
-  if (effect === EFFECTS.isolated) return state.nodes.every((node) => isBlocked(impairment(state, node.id, id))) ? effect : EFFECTS.minority;
+  if (effect === EFFECTS.isolated) {
+    return state.nodes.every((node) => isBlocked(impairment(state, node.id, id))) ? effect : EFFECTS.minority;
+  }
   return effect ?? (isInMinority(state, id, replicas) ? EFFECTS.minority : machineEffect(state, id));
 }
 
@@ -93,11 +103,21 @@ export function injected(state) {
   const own = state.faults.filter((fault) => fault.end_s === null);
   // A partition names a process too, but does not explain why it is down.
   const isExplained = (id, effect) => own.some((fault) => fault.targets.includes(id) && causes(fault, effect));
-  const effects = [...state.replicas, ...state.nodes].map((each) => [each.id, effectOn(state, each)]).filter(([, effect]) => effect);
-  const listed = effects.filter(([id, effect]) => !isExplained(id, effect)).map(([id, effect]) => `${id} ${effect.label}`);
+  const effects = [...state.replicas, ...state.nodes].map((each) => [each.id, effectOn(state, each)]).filter((
+    [, effect],
+  ) => effect);
+  const listed = effects.filter(([id, effect]) => !isExplained(id, effect)).map(([id, effect]) =>
+    `${id} ${effect.label}`
+  );
   if (own.length) return [...own.map((fault) => fault.description), ...listed];
-  const links = state.links.filter((link) => !effects.some(([id, effect]) => effect === EFFECTS.isolated && (id === link.from || id === link.to)));
+  const links = state.links.filter((link) =>
+    !effects.some(([id, effect]) => effect === EFFECTS.isolated && (id === link.from || id === link.to))
+  );
   const blocked = links.filter(isBlocked).length;
-  return [...listed, blocked && `${plural(blocked, 'link')} cut`, links.length > blocked && `${plural(links.length - blocked, 'link')} slow`,
-    state.workload_faults && `${plural(state.workload_faults, 'fault')} on workloads`].filter(Boolean);
+  return [
+    ...listed,
+    blocked && `${plural(blocked, 'link')} cut`,
+    links.length > blocked && `${plural(links.length - blocked, 'link')} slow`,
+    state.workload_faults && `${plural(state.workload_faults, 'fault')} on workloads`,
+  ].filter(Boolean);
 }

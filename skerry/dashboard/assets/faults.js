@@ -5,13 +5,35 @@ import { h } from './dom.js';
 import { describeLink, impairment, injected } from './effects.js';
 import { describeRoute, shortName, workloadTopology } from './topology.js';
 import {
-  applicationLink, badge, button, capital, card, clock, dialog, empty, facts, field, isExperiment, jobLink, nodeLink, post, redraw, seconds, toast,
+  applicationLink,
+  badge,
+  button,
+  capital,
+  card,
+  clock,
+  dialog,
+  empty,
+  facts,
+  field,
+  isExperiment,
+  jobLink,
+  nodeLink,
+  post,
+  redraw,
+  seconds,
+  toast,
 } from './widgets.js';
 
 export const number = (id) => Number(document.getElementById(id).value);
 export const inject = async (step) => toast(`Injected: ${(await post('faults', step)).description}.`, 'warn');
-export const faultButton = (state, label, step, props) => button(label, () => inject(step()), { unless: state.locked, ...props });
-export const delayInput = () => h('label', h('input', { id: 'delay', type: 'number', min: 1, max: 60000, value: 100, 'aria-label': 'Delay in milliseconds' }), ' ms');
+export const faultButton = (state, label, step, props) =>
+  button(label, () => inject(step()), { unless: state.locked, ...props });
+export const delayInput = () =>
+  h(
+    'label',
+    h('input', { id: 'delay', type: 'number', min: 1, max: 60000, value: 100, 'aria-label': 'Delay in milliseconds' }),
+    ' ms',
+  );
 
 /** What the user has selected in a drawing: {id}, {from, to} or null. */
 export class Selection {
@@ -30,20 +52,52 @@ export function linkInspector(state, network, { from, to }, selector, heal) {
   const [a, b] = [selector(from), selector(to)];
   const [forth, back] = [`${shortName(from)} → ${shortName(to)}`, `${shortName(to)} → ${shortName(from)}`];
   const both = () => document.getElementById('direction').value === 'both';
-  const delay = () => ({ fault: 'delay', latency: `${number('delay')}ms`, ...(both() ? { from: `${a}+${b}`, to: `${a}+${b}` } : { from: a, to: b }) });
-  return card(`Link ${forth}`,
-    h('select', { id: 'direction', 'aria-label': 'Direction of the fault' }, h('option', { value: 'both' }, 'Both directions'), h('option', { value: 'one' }, `Only ${forth}`)),
-    facts({ [forth]: describeLink(impairment(network, from, to)), [back]: describeLink(impairment(network, to, from)),
-      ...(describeRoute(state, from, to) && { Route: describeRoute(state, from, to) }) }),
-    h('div.actions', faultButton(state, 'Cut', () => (both() ? { fault: 'partition', groups: [a, b] } : { fault: 'cut', from: a, to: b }), { kind: 'danger' }),
-      heal, faultButton(state, 'Delay by', delay), delayInput()));
+  const delay = () => ({
+    fault: 'delay',
+    latency: `${number('delay')}ms`,
+    ...(both() ? { from: `${a}+${b}`, to: `${a}+${b}` } : { from: a, to: b }),
+  });
+  return card(
+    `Link ${forth}`,
+    h(
+      'select',
+      { id: 'direction', 'aria-label': 'Direction of the fault' },
+      h('option', { value: 'both' }, 'Both directions'),
+      h('option', { value: 'one' }, `Only ${forth}`),
+    ),
+    facts({
+      [forth]: describeLink(impairment(network, from, to)),
+      [back]: describeLink(impairment(network, to, from)),
+      ...(describeRoute(state, from, to) && { Route: describeRoute(state, from, to) }),
+    }),
+    h(
+      'div.actions',
+      faultButton(
+        state,
+        'Cut',
+        () => (both() ? { fault: 'partition', groups: [a, b] } : { fault: 'cut', from: a, to: b }),
+        { kind: 'danger' },
+      ),
+      heal,
+      faultButton(state, 'Delay by', delay),
+      delayInput(),
+    ),
+  );
 }
 
 async function saveDialog() {
   const { text } = await api('recording');
   const body = () => [
-    field('Name', h('input', { name: 'name', value: 'my-scenario', required: true, autocomplete: 'off' }), 'Lowercase letters, digits and hyphens.'),
-    field('Scenario', h('textarea', { name: 'text', rows: 15, spellcheck: 'false' }, text), 'Your faults with their timing. You can edit the file before you save it.'),
+    field(
+      'Name',
+      h('input', { name: 'name', value: 'my-scenario', required: true, autocomplete: 'off' }),
+      'Lowercase letters, digits and hyphens.',
+    ),
+    field(
+      'Scenario',
+      h('textarea', { name: 'text', rows: 15, spellcheck: 'false' }, text),
+      'Your faults with their timing. You can edit the file before you save it.',
+    ),
   ];
   dialog('Save as a scenario', body, 'Save', async (values) => {
     toast(`Saved ${(await post('scenarios', values)).path}.`);
@@ -61,15 +115,51 @@ export function faultList(state, network) {
   const active = state.faults.filter((fault) => fault.end_s === null);
   const broken = network?.is_faulty || injected(state).length > 0;
   const none = !state.faults.length && 'Inject a fault first.';
-  const row = (fault) => h('li', { key: fault.id }, h('div', fault.description,
-    h('small', [clock(fault.start_s), seconds((fault.end_s ?? state.time_s) - fault.start_s), ...fault.notes].join(' · '))),
-    fault.end_s === null ? [h('span.badge.bad', 'active'), button('Heal', () => post('heal', { id: fault.id }), { 'aria-label': `Heal ${fault.description}` })] : h('span.badge.plain', fault.is_healed ? 'healed' : 'ended'));
-  return card('Faults',
-    [button('Clear list', () => post('recording/clear'), { unless: !state.faults.some((fault) => fault.end_s) && 'No fault has been healed yet.' }),
-      button('Heal all', async () => { await post('heal'); toast('All faults are healed.'); }, { kind: (broken || active.length > 0) && 'primary', 'data-key': 'h', unless: state.run?.running && state.locked })],
-    broken && !active.length && h('p.notice.warn', state.run?.running ? `The scenario ${state.run.scenario} is injecting faults.` : 'Faults from outside this dashboard are in effect.'),
-    state.faults.length ? h('ul.faults', [...state.faults].reverse().map(row)) : empty('Faults that you inject are listed here.'),
-    h('footer', button('Open trace', openTrace), button('Save as scenario…', saveDialog, { unless: none })));
+  const row = (fault) =>
+    h(
+      'li',
+      { key: fault.id },
+      h(
+        'div',
+        fault.description,
+        h(
+          'small',
+          [clock(fault.start_s), seconds((fault.end_s ?? state.time_s) - fault.start_s), ...fault.notes].join(' · '),
+        ),
+      ),
+      fault.end_s === null
+        ? [
+          h('span.badge.bad', 'active'),
+          button('Heal', () => post('heal', { id: fault.id }), { 'aria-label': `Heal ${fault.description}` }),
+        ]
+        : h('span.badge.plain', fault.is_healed ? 'healed' : 'ended'),
+    );
+  return card(
+    'Faults',
+    [
+      button('Clear list', () => post('recording/clear'), {
+        unless: !state.faults.some((fault) => fault.end_s) && 'No fault has been healed yet.',
+      }),
+      button('Heal all', async () => {
+        await post('heal');
+        toast('All faults are healed.');
+      }, {
+        kind: (broken || active.length > 0) && 'primary',
+        'data-key': 'h',
+        unless: state.run?.running && state.locked,
+      }),
+    ],
+    broken && !active.length && h(
+      'p.notice.warn',
+      state.run?.running
+        ? `The scenario ${state.run.scenario} is injecting faults.`
+        : 'Faults from outside this dashboard are in effect.',
+    ),
+    state.faults.length
+      ? h('ul.faults', [...state.faults].reverse().map(row))
+      : empty('Faults that you inject are listed here.'),
+    h('footer', button('Open trace', openTrace), button('Save as scenario…', saveDialog, { unless: none })),
+  );
 }
 
 const jobSelection = new Selection();
@@ -87,8 +177,14 @@ function healButton(state, affected) {
     await Promise.all(own.map(({ id }) => post('heal', { id })));
     toast(`Healed: ${own.map(({ description }) => description).join('; ')}.`);
   }
-  const whyNot = ids.length ? 'This fault comes from outside this dashboard. Heal all ends it.' : 'No fault is in effect here.';
-  return button('Heal', heal, { kind: own.length > 0 && 'primary', 'aria-label': 'Heal the selection', unless: state.locked || (!own.length && whyNot) });
+  const whyNot = ids.length
+    ? 'This fault comes from outside this dashboard. Heal all ends it.'
+    : 'No fault is in effect here.';
+  return button('Heal', heal, {
+    kind: own.length > 0 && 'primary',
+    'aria-label': 'Heal the selection',
+    unless: state.locked || (!own.length && whyNot),
+  });
 }
 
 function allocationInspector(state, network) {
@@ -99,24 +195,56 @@ function allocationInspector(state, network) {
     return linkInspector(state, network, selected, allocationSelector, healButton(state, links));
   }
   const allocation = find(selected?.id);
-  if (!allocation) return card('Selection', null, empty('Select an allocation or a link to cut, delay, pause or kill it.'));
+  if (!allocation) {
+    return card('Selection', null, empty('Select an allocation or a link to cut, delay, pause or kill it.'));
+  }
   const target = allocationSelector(allocation.id);
   const links = network.links.filter(({ from, to }) => [from, to].includes(allocation.id));
-  return card(`Allocation ${shortName(allocation.id)}`, badge(allocation.state),
-    facts({ Job: jobLink(allocation.id.replace(/\.\d+$/, '')), Node: nodeLink(allocation.node), Address: allocation.address || null, Attempt: allocation.attempt }),
-    h('div.actions', ['Isolate', 'Kill', 'Pause'].map((label) => faultButton(state, label, () => ({ fault: label.toLowerCase(), target }), { kind: 'danger' })),
-      healButton(state, [allocation, ...links])),
-    h('div.actions', faultButton(state, 'Delay its links by', () => ({ fault: 'delay', target, latency: `${number('delay')}ms` })), delayInput()));
+  return card(
+    `Allocation ${shortName(allocation.id)}`,
+    badge(allocation.state),
+    facts({
+      Job: jobLink(allocation.id.replace(/\.\d+$/, '')),
+      Node: nodeLink(allocation.node),
+      Address: allocation.address || null,
+      Attempt: allocation.attempt,
+    }),
+    h(
+      'div.actions',
+      ['Isolate', 'Kill', 'Pause'].map((label) =>
+        faultButton(state, label, () => ({ fault: label.toLowerCase(), target }), { kind: 'danger' })
+      ),
+      healButton(state, [allocation, ...links]),
+    ),
+    h(
+      'div.actions',
+      faultButton(state, 'Delay its links by', () => ({ fault: 'delay', target, latency: `${number('delay')}ms` })),
+      delayInput(),
+    ),
+  );
 }
 
 /** The allocations of a job, or of a whole `application`, as their agents see them, with the controls for faults. */
 export function workloadFaults(state, network, application) {
-  if (network.unavailable) return card('Faults', null, empty(capital(`faults on allocations are unavailable: ${network.unavailable}`)));
+  if (network.unavailable) {
+    return card('Faults', null, empty(capital(`faults on allocations are unavailable: ${network.unavailable}`)));
+  }
   if (!network.allocations.length) return null;
-  const shown = network.total > network.allocations.length && h('span.soft', `${network.allocations.length} of ${network.total} allocations`);
-  return h('div.columns.wide',
-    card('Topology', [shown, applicationLink(application)],
-      isExperiment(application) && h('p.notice.warn', state.locked || 'A fault that you add or heal here can change the experiment’s verdict.'),
-      workloadTopology(network, jobSelection.target, jobSelection.toggle)),
-    h('div.stack', h('div', { key: JSON.stringify(jobSelection.target) }, allocationInspector(state, network)), faultList(state, network)));
+  const shown = network.total > network.allocations.length &&
+    h('span.soft', `${network.allocations.length} of ${network.total} allocations`);
+  return h(
+    'div.columns.wide',
+    card(
+      'Topology',
+      [shown, applicationLink(application)],
+      isExperiment(application) &&
+        h('p.notice.warn', state.locked || 'A fault that you add or heal here can change the experiment’s verdict.'),
+      workloadTopology(network, jobSelection.target, jobSelection.toggle),
+    ),
+    h(
+      'div.stack',
+      h('div', { key: JSON.stringify(jobSelection.target) }, allocationInspector(state, network)),
+      faultList(state, network),
+    ),
+  );
 }

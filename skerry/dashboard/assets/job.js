@@ -9,7 +9,23 @@ import { logsTab } from './logs.js';
 import { autoscalingCards } from './traffic.js';
 import { rollbackButton, versionsTab } from './versions.js';
 import {
-  ROWS_MAX, amount, applicationLink, badge, capital, card, clock, cpu, empty, facts, heading, memory, meter, nodeLink, plural, staleNotice, table,
+  amount,
+  applicationLink,
+  badge,
+  capital,
+  card,
+  clock,
+  cpu,
+  empty,
+  facts,
+  heading,
+  memory,
+  meter,
+  nodeLink,
+  plural,
+  ROWS_MAX,
+  staleNotice,
+  table,
 } from './widgets.js';
 import { crumb, deadlineBadge, driver, exitText, isLate, marked, readyMeter } from './workloads.js';
 
@@ -22,28 +38,69 @@ const PHASES = {
 function placement(explained) {
   const format = { cpu, memory, 'ephemeral-storage': memory };
   const percent = (value, row) => `${Math.round((100 * value) / row.of)}%`;
-  const part = (name, row) => [name, name in row.parts && percent(row.parts[name], row), row.values?.[name] && `(${row.values[name]})`].filter(Boolean).join(' ');
+  const part = (name, row) =>
+    [name, name in row.parts && percent(row.parts[name], row), row.values?.[name] && `(${row.values[name]})`].filter(
+      Boolean,
+    ).join(' ');
   const rows = [
-    ...(explained.scores ?? []).map((row) => [nodeLink(row.node), h('span.badge.good', 'fits'), percent(row.score, row),
-      Object.keys({ ...row.parts, ...row.values }).map((name) => part(name, row)).join(', ')]),
-    ...(explained.nodes ?? []).filter((row) => row.filter).map((row) => [nodeLink(row.node), h('span.badge.bad', row.filter), null,
-      row.need === null ? null : `needs ${(format[row.filter] ?? String)(row.need)}, has ${(format[row.filter] ?? String)(row.have)}`]),
+    ...(explained.scores ?? []).map((
+      row,
+    ) => [
+      nodeLink(row.node),
+      h('span.badge.good', 'fits'),
+      percent(row.score, row),
+      Object.keys({ ...row.parts, ...row.values }).map((name) => part(name, row)).join(', '),
+    ]),
+    ...(explained.nodes ?? []).filter((row) => row.filter).map((
+      row,
+    ) => [
+      nodeLink(row.node),
+      h('span.badge.bad', row.filter),
+      null,
+      row.need === null
+        ? null
+        : `needs ${(format[row.filter] ?? String)(row.need)}, has ${(format[row.filter] ?? String)(row.have)}`,
+    ]),
   ];
-  return card('Placement', explained.profile && h('span.soft', `profile ${explained.profile}`),
+  return card(
+    'Placement',
+    explained.profile && h('span.soft', `profile ${explained.profile}`),
     h('p.text', capital(explained.reason)),
     explained.nearest && facts({ 'Nearest fit': [nodeLink(explained.nearest.node), ` (${explained.nearest.change})`] }),
     explained.profile_reason && h('p.text', capital(explained.profile_reason)),
     rows.length > 0 && table(['Node', 'Result', '#Score', 'Why'], rows),
-    rows.length > 0 && rows.length < explained.counts?.nodes && empty(`Showing ${rows.length} of ${plural(explained.counts.nodes, 'node')}.`),
-    explained.replaced?.length > 0 && table(['Moved or restarted', 'From', 'To', 'Why'], explained.replaced.map((row) => [row.allocation, nodeLink(row.from), nodeLink(row.to), row.why])));
+    rows.length > 0 && rows.length < explained.counts?.nodes &&
+      empty(`Showing ${rows.length} of ${plural(explained.counts.nodes, 'node')}.`),
+    explained.replaced?.length > 0 &&
+      table(
+        ['Moved or restarted', 'From', 'To', 'Why'],
+        explained.replaced.map((row) => [row.allocation, nodeLink(row.from), nodeLink(row.to), row.why]),
+      ),
+  );
 }
 
 function migrationsCard({ migrations, progress }) {
   if (!migrations.length) return null;
-  const outcome = (each) => each.error || (each.live && each.phase === 'succeeded' ? `Kept its memory; paused for ${each.downtime_ms} ms` : each.note);
-  return card('Migrations', progress && h('span.soft', progress), table(['Time', 'Allocation', 'From', 'To', 'Phase', 'Method', 'Why', 'Outcome'], migrations.map((each) => [
-    clock(each.began_ms / 1000), each.allocation, nodeLink(each.source), nodeLink(each.destination), badge(each.phase), each.method || null,
-    each.reason, outcome(each) || null])));
+  const outcome = (each) =>
+    each.error ||
+    (each.live && each.phase === 'succeeded' ? `Kept its memory; paused for ${each.downtime_ms} ms` : each.note);
+  return card(
+    'Migrations',
+    progress && h('span.soft', progress),
+    table(
+      ['Time', 'Allocation', 'From', 'To', 'Phase', 'Method', 'Why', 'Outcome'],
+      migrations.map((each) => [
+        clock(each.began_ms / 1000),
+        each.allocation,
+        nodeLink(each.source),
+        nodeLink(each.destination),
+        badge(each.phase),
+        each.method || null,
+        each.reason,
+        outcome(each) || null,
+      ]),
+    ),
+  );
 }
 
 const onlyContainer = ({ containers = [] }) => (containers.length === 1 ? containers[0] : null);
@@ -60,41 +117,104 @@ function exitOrProbe(allocation) {
 
 function containerLines({ containers = [] }) {
   if (containers.length === 1) return null;
-  return containers.map((each) => h('small.container', `${each.name}: ${each.state}`, each.state === 'running' && !each.ready && ', unready',
-    each.restarts > 0 && `, ${plural(each.restarts, 'restart')}`, each.last_exit && `, last exit ${exitText(each.last_exit)}`));
+  return containers.map((each) =>
+    h(
+      'small.container',
+      `${each.name}: ${each.state}`,
+      each.state === 'running' && !each.ready && ', unready',
+      each.restarts > 0 && `, ${plural(each.restarts, 'restart')}`,
+      each.last_exit && `, last exit ${exitText(each.last_exit)}`,
+    )
+  );
 }
 
 function allocations(job, measured = {}) {
-  return table(['Allocation', 'State', 'Node', 'Driver', '#Version', '#Attempt', '#Restarts', '#CPU', '#Memory', '#PID', 'Exit or probe'], job.allocations.map((each) => [
-    each.id, h('span', marked(shownState(each), each.epoch >= job.provisional_epoch),
-      job.progress?.[each.id] && h('span.soft', ` ${job.progress[each.id]}`), containerLines(each)),
-    nodeLink(each.node), driver(each), each.version, each.attempt, each.restarts, measured[each.id] && cpu(measured[each.id].cpu_millicores),
-    measured[each.id] && memory(measured[each.id].memory_bytes), each.pid || null, exitOrProbe(each)]), 'This job has no allocations.');
+  return table(
+    [
+      'Allocation',
+      'State',
+      'Node',
+      'Driver',
+      '#Version',
+      '#Attempt',
+      '#Restarts',
+      '#CPU',
+      '#Memory',
+      '#PID',
+      'Exit or probe',
+    ],
+    job.allocations.map((each) => [
+      each.id,
+      h(
+        'span',
+        marked(shownState(each), each.epoch >= job.provisional_epoch),
+        job.progress?.[each.id] && h('span.soft', ` ${job.progress[each.id]}`),
+        containerLines(each),
+      ),
+      nodeLink(each.node),
+      driver(each),
+      each.version,
+      each.attempt,
+      each.restarts,
+      measured[each.id] && cpu(measured[each.id].cpu_millicores),
+      measured[each.id] && memory(measured[each.id].memory_bytes),
+      each.pid || null,
+      exitOrProbe(each),
+    ]),
+    'This job has no allocations.',
+  );
 }
 
 function rolloutCard(state, job) {
   const { phase, revision, updated, ready } = job.rollout ?? {};
   if (!PHASES[phase]) return null;
-  return card(`Rollout of version ${revision}`, [badge(phase), phase === 'canary' && promoteButton(state, job)],
-    facts({ 'Updated or updating': meter(updated, job.replicas, amount), 'Ready, old and new': meter(ready, job.replicas, amount) }),
-    h('p.text', PHASES[phase], job.auto_rollback && phase === 'rolling' && ' If the rollout stalls, it is rolled back.'));
+  return card(
+    `Rollout of version ${revision}`,
+    [badge(phase), phase === 'canary' && promoteButton(state, job)],
+    facts({
+      'Updated or updating': meter(updated, job.replicas, amount),
+      'Ready, old and new': meter(ready, job.replicas, amount),
+    }),
+    h(
+      'p.text',
+      PHASES[phase],
+      job.auto_rollback && phase === 'rolling' && ' If the rollout stalls, it is rolled back.',
+    ),
+  );
 }
 
 function summaryCard(job) {
-  const unfiltered = new Set(job.allocations.filter((allocation) => allocation.on_all_addresses)
-    .flatMap(({ node, ports }) => ports.map((port) => `*:${port.hostPort}/${port.protocol} on ${node}`)));
-  return card('Job', [marked(job.state, job.provisional), job.deadline && deadlineBadge(job)], facts({
-    ...(job.application && { Application: applicationLink(job.application) }),
-    Kind: job.kind, Version: job.version, Ready: readyMeter(job), Restarts: job.restarts, Pool: job.pool, Priority: job.priority,
-    Requests: job.requests && `${cpu(job.requests.cpu_millicores)} CPU, ${memory(job.requests.memory_bytes)}`,
-    ...(job.schedule && { Schedule: `${job.schedule} (${job.timeZone})`, 'Next run': job.next_run_ms && new Date(job.next_run_ms).toLocaleString() }),
-    ...(job.consistency && { Consistency: job.consistency }),
-    ...(job.deadline && { Deadline: new Date(job.deadline.deadline_ms).toLocaleString() }),
-    ...(job.realtime && { 'Real time': `${job.realtime.runtime_us} µs every ${job.realtime.period_us} µs` }),
-    ...(job.image && { Image: job.image }),
-    ...(job.address && { Service: job.ports.map((port) => `${job.address}:${port.containerPort}/${port.protocol}`).join(', ') }),
-    ...(unfiltered.size > 0 && { 'Unfiltered ports': [...unfiltered].join(', ') }),
-  }), job.reason && h('p.text.soft', capital(job.reason)));
+  const unfiltered = new Set(
+    job.allocations.filter((allocation) => allocation.on_all_addresses)
+      .flatMap(({ node, ports }) => ports.map((port) => `*:${port.hostPort}/${port.protocol} on ${node}`)),
+  );
+  return card(
+    'Job',
+    [marked(job.state, job.provisional), job.deadline && deadlineBadge(job)],
+    facts({
+      ...(job.application && { Application: applicationLink(job.application) }),
+      Kind: job.kind,
+      Version: job.version,
+      Ready: readyMeter(job),
+      Restarts: job.restarts,
+      Pool: job.pool,
+      Priority: job.priority,
+      Requests: job.requests && `${cpu(job.requests.cpu_millicores)} CPU, ${memory(job.requests.memory_bytes)}`,
+      ...(job.schedule &&
+        {
+          Schedule: `${job.schedule} (${job.timeZone})`,
+          'Next run': job.next_run_ms && new Date(job.next_run_ms).toLocaleString(),
+        }),
+      ...(job.consistency && { Consistency: job.consistency }),
+      ...(job.deadline && { Deadline: new Date(job.deadline.deadline_ms).toLocaleString() }),
+      ...(job.realtime && { 'Real time': `${job.realtime.runtime_us} µs every ${job.realtime.period_us} µs` }),
+      ...(job.image && { Image: job.image }),
+      ...(job.address &&
+        { Service: job.ports.map((port) => `${job.address}:${port.containerPort}/${port.protocol}`).join(', ') }),
+      ...(unfiltered.size > 0 && { 'Unfiltered ports': [...unfiltered].join(', ') }),
+    }),
+    job.reason && h('p.text.soft', capital(job.reason)),
+  );
 }
 
 async function readNetwork({ job, application }) {
@@ -105,26 +225,60 @@ const overviewTab = {
   async load(job) {
     const path = `jobs/${job.job}`;
     const [network, explained, moves, usage, { merges }, scaling] = await Promise.all([
-      readNetwork(job).catch((error) => ({ unavailable: error.message })), api(`${path}/explain`),
-      api(`${path}/migrations`).catch(() => ({ migrations: [] })), readUsage(path),
+      readNetwork(job).catch((error) => ({ unavailable: error.message })),
+      api(`${path}/explain`),
+      api(`${path}/migrations`).catch(() => ({ migrations: [] })),
+      readUsage(path),
       job.consistency === 'available' ? api(`${path}/history`) : { merges: [] },
-      job.autoscaling && api(`${path}/autoscaling`).catch((error) => error)]);
+      job.autoscaling && api(`${path}/autoscaling`).catch((error) => error),
+    ]);
     return { network, explained, moves, usage, merges, scaling };
   },
   view: (state, job, { network, explained, moves, usage, merges, scaling }) => [
     summaryCard(job),
-    card('Allocations', job.next_token && h('span.soft', `first ${job.allocations.length} of ${amount(job.replicas)}; for all, use skerry job show --all`),
-      h('div.allocations', allocations(job, usage.measured))),
-    Object.entries(job.sides).filter(() => !job.provisional || Object.keys(job.sides).length > 1).map(([replica, side]) => card(`On ${replica}, without a quorum`,
-      [h('span.soft', `version ${side.version}`), marked(side.state, true)], h('div.allocations', allocations(side)))),
-    !ENDED.includes(job.state) && usageCard(state, usage, { limit: 'limit', running: job.counts.running + job.counts.unknown }),
+    card(
+      'Allocations',
+      job.next_token &&
+        h(
+          'span.soft',
+          `first ${job.allocations.length} of ${amount(job.replicas)}; for all, use skerry job show --all`,
+        ),
+      h('div.allocations', allocations(job, usage.measured)),
+    ),
+    Object.entries(job.sides).filter(() => !job.provisional || Object.keys(job.sides).length > 1).map((
+      [replica, side],
+    ) =>
+      card(
+        `On ${replica}, without a quorum`,
+        [h('span.soft', `version ${side.version}`), marked(side.state, true)],
+        h('div.allocations', allocations(side)),
+      )
+    ),
+    !ENDED.includes(job.state) &&
+    usageCard(state, usage, { limit: 'limit', running: job.counts.running + job.counts.unknown }),
     scaling && autoscalingCards(state, scaling),
     workloadFaults(state, network, job.application),
     placement(explained),
     migrationsCard(moves),
-    merges.length > 0 && card('Merge decisions', null, table(['Time', 'Decision', 'About', 'From', 'Why'], merges.map((each) => [
-      clock(each.time_ms / 1000), badge(each.decision), each.subject, each.replica,
-      h('span', capital(each.reason), each.edit && h('div', 'To apply it: ', h('code', `skerry job recover ${job.job} ${each.edit}`)))]))),
+    merges.length > 0 &&
+    card(
+      'Merge decisions',
+      null,
+      table(
+        ['Time', 'Decision', 'About', 'From', 'Why'],
+        merges.map((each) => [
+          clock(each.time_ms / 1000),
+          badge(each.decision),
+          each.subject,
+          each.replica,
+          h(
+            'span',
+            capital(each.reason),
+            each.edit && h('div', 'To apply it: ', h('code', `skerry job recover ${job.job} ${each.edit}`)),
+          ),
+        ]),
+      ),
+    ),
   ],
 };
 
@@ -135,18 +289,41 @@ function yamlLine(line) {
 
 const specificationTab = {
   load: ({ job }) => api(`jobs/${job}/specification`),
-  view: (state, job, { text, version }) => card('Specification', h('span.soft', `version ${version}, with defaults filled in`),
-    h('pre.specification', text.trimEnd().split('\n').map(yamlLine)),
-    h('footer.soft', text.includes(state.redacted_value) ? `A read-only token does not see the values that are marked ${state.redacted_value}.` : 'This is a complete job file, which you can change and submit.')),
+  view: (state, job, { text, version }) =>
+    card(
+      'Specification',
+      h('span.soft', `version ${version}, with defaults filled in`),
+      h('pre.specification', text.trimEnd().split('\n').map(yamlLine)),
+      h(
+        'footer.soft',
+        text.includes(state.redacted_value)
+          ? `A read-only token does not see the values that are marked ${state.redacted_value}.`
+          : 'This is a complete job file, which you can change and submit.',
+      ),
+    ),
 };
 
-const eventsTab = { load: ({ job }, before) => readEvents(`jobs/${job}`, before), view: (_, job, events) => eventsCard(events) };
+const eventsTab = {
+  load: ({ job }, before) => readEvents(`jobs/${job}`, before),
+  view: (_, job, events) => eventsCard(events),
+};
 
-const TABS = new Map([['overview', overviewTab], ['specification', specificationTab], ['versions', versionsTab], ['events', eventsTab], ['logs', logsTab]]);
+const TABS = new Map([['overview', overviewTab], ['specification', specificationTab], ['versions', versionsTab], [
+  'events',
+  eventsTab,
+], ['logs', logsTab]]);
 
 function tabs(job, open) {
-  return h('div.tabs', { role: 'navigation', 'aria-label': 'Parts of the job' }, [...TABS.keys()].map((name) => h('a',
-    { href: `#/jobs/${job.job}${name === 'overview' ? '' : `/${name}`}`, 'aria-current': name === open ? 'page' : null }, name[0].toUpperCase() + name.slice(1))));
+  return h(
+    'div.tabs',
+    { role: 'navigation', 'aria-label': 'Parts of the job' },
+    [...TABS.keys()].map((name) =>
+      h('a', {
+        href: `#/jobs/${job.job}${name === 'overview' ? '' : `/${name}`}`,
+        'aria-current': name === open ? 'page' : null,
+      }, name[0].toUpperCase() + name.slice(1))
+    ),
+  );
 }
 
 export const jobPage = {
@@ -159,12 +336,23 @@ export const jobPage = {
   },
   size: ({ job, content }) => job.allocations.length + (content.explained?.nodes?.length ?? 0),
   view: (state, { job, tab, content }) => [
-    heading(crumb('#/jobs', 'Jobs', job.job), h('code.command', [...job.command ?? [], ...job.args ?? []].join(' ')),
-      scaleButton(state, job), restartButton(state, job), rollbackButton(state, job), stopButton(state, job)),
+    heading(
+      crumb('#/jobs', 'Jobs', job.job),
+      h('code.command', [...job.command ?? [], ...job.args ?? []].join(' ')),
+      scaleButton(state, job),
+      restartButton(state, job),
+      rollbackButton(state, job),
+      stopButton(state, job),
+    ),
     staleNotice(state),
-    job.lost_edit && h('p.notice.warn', `A provisional ${job.lost_edit.subject} on ${job.lost_edit.replica} was not applied: ${job.lost_edit.reason}.`),
+    job.lost_edit &&
+    h(
+      'p.notice.warn',
+      `A provisional ${job.lost_edit.subject} on ${job.lost_edit.replica} was not applied: ${job.lost_edit.reason}.`,
+    ),
     isLate(job) && h('p.notice.warn', `Deadline ${job.deadline.summary}.`),
     tabs(job, tab),
-    rolloutCard(state, job), TABS.get(tab).view(state, job, content),
+    rolloutCard(state, job),
+    TABS.get(tab).view(state, job, content),
   ],
 };

@@ -13,13 +13,24 @@ const PAGES_MAX = 10;
 const MERGED_MAX = 64; // the API's limit on the allocations in one read
 
 /** What has been read from one source: {container, index, previous}. Choosing another source starts a new buffer. */
-const newBuffer = (source) => ({ source, lines: [], cursor: '', errors: [], error: null, isCurrent: false, isTrimmed: false });
+const newBuffer = (source) => ({
+  source,
+  lines: [],
+  cursor: '',
+  errors: [],
+  error: null,
+  isCurrent: false,
+  isTrimmed: false,
+});
 
 const indexOf = (allocation) => allocation.id.split('.').pop();
-const containersOf = (job) => [job.containerName ?? 'main', ...[...job.containers ?? [], ...job.initContainers ?? []].map(({ name }) => name)];
+const containersOf = (
+  job,
+) => [job.containerName ?? 'main', ...[...job.containers ?? [], ...job.initContainers ?? []].map(({ name }) => name)];
 const placed = (job) => job.allocations.filter(({ node }) => node);
-const hasPreviousRun = ({ waiting, previous, containers = [] }) => waiting || previous?.length
-  || containers.some((container) => container.restarts > 0 || (container.state === 'waiting' && container.last_exit));
+const hasPreviousRun = ({ waiting, previous, containers = [] }) =>
+  waiting || previous?.length ||
+  containers.some((container) => container.restarts > 0 || (container.state === 'waiting' && container.last_exit));
 
 /** The last lines that fit within `limits`. */
 function tail(lines, limits) {
@@ -37,13 +48,23 @@ async function read(job, buffer) {
   const { container, index, previous } = buffer.source;
   try {
     for (let count = 0; count < PAGES_MAX; count++) {
-      const page = await api(`jobs/${job}/logs${index && `/${index}`}?${new URLSearchParams({ container, previous: previous || '', cursor: buffer.cursor })}`);
+      const page = await api(
+        `jobs/${job}/logs${index && `/${index}`}?${new URLSearchParams({
+          container,
+          previous: previous || '',
+          cursor: buffer.cursor,
+        })}`,
+      );
       const added = page.lines.map((line) => ({ ...line, text: line.text.replace(ANSI_SEQUENCE, '') }));
       const lines = [...buffer.lines, ...added].sort((a, b) => a.t - b.t); // a slow node's lines come in a later page
       const kept = tail(lines, KEPT);
       Object.assign(buffer, {
-        lines: kept, cursor: page.cursor, errors: Object.entries(page.errors ?? {}), error: null,
-        isCurrent: page.current || page.ended || !page.lines.length, isTrimmed: buffer.isTrimmed || lines.length > kept.length,
+        lines: kept,
+        cursor: page.cursor,
+        errors: Object.entries(page.errors ?? {}),
+        error: null,
+        isCurrent: page.current || page.ended || !page.lines.length,
+        isTrimmed: buffer.isTrimmed || lines.length > kept.length,
       });
       if (buffer.isCurrent) break;
     }
@@ -53,7 +74,8 @@ async function read(job, buffer) {
 }
 
 /** When a line was written. A line with `earliest` has only an upper bound. */
-const logTime = (line) => `${'earliest' in line ? 'before ' : ''}${clock(line.t)}.${String(Math.floor(line.t * 1000) % 1000).padStart(3, '0')}`;
+const logTime = (line) =>
+  `${'earliest' in line ? 'before ' : ''}${clock(line.t)}.${String(Math.floor(line.t * 1000) % 1000).padStart(3, '0')}`;
 
 function highlighted(text, pattern) {
   const parts = text.split(pattern, 2 * MARKS_PER_LINE_MAX);
@@ -62,7 +84,13 @@ function highlighted(text, pattern) {
 
 function logLine(line, pattern) {
   const parts = pattern ? highlighted(line.text, pattern) : line.text;
-  return h('div', { class: line.stream }, h('span.soft', `${logTime(line)} ${line.allocation.split('/')[1]} `), parts, line.partial && h('span.soft', ' [line continues]'));
+  return h(
+    'div',
+    { class: line.stream },
+    h('span.soft', `${logTime(line)} ${line.allocation.split('/')[1]} `),
+    parts,
+    line.partial && h('span.soft', ' [line continues]'),
+  );
 }
 
 function controls(job, logs) {
@@ -74,38 +102,87 @@ function controls(job, logs) {
   }
   function select(label, current, options, onchange) {
     const all = options.some(([value]) => value === current) ? options : [...options, [current, `${current} (gone)`]];
-    return h('select', { 'aria-label': label, onchange: (event) => onchange(event.target.value) },
-      all.map(([value, text]) => h('option', { key: value, value, selected: value === current }, text)));
+    return h(
+      'select',
+      { 'aria-label': label, onchange: (event) => onchange(event.target.value) },
+      all.map(([value, text]) => h('option', { key: value, value, selected: value === current }, text)),
+    );
   }
   const hasPrevious = source.previous || placed(job).some(hasPreviousRun);
   return [
-    h('input', { type: 'search', placeholder: 'Search', 'aria-label': 'Search the logs', oninput: (event) => { logs.search = event.target.value; redraw(); } }),
-    select('Container', source.container, containersOf(job).map((name) => [name, `Container ${name}`]), (container) => choose({ container })),
-    select('Allocation', source.index, [['', job.replicas > MERGED_MAX ? `First ${MERGED_MAX} allocations` : 'All allocations'],
-      ...placed(job).map((each) => [indexOf(each), each.id.split('/')[1]])], (index) => choose({ index })),
-    select('Stream', logs.stream, [['', 'stdout and stderr'], ['stdout', 'stdout'], ['stderr', 'stderr']], (stream) => { logs.stream = stream; redraw(); }),
-    hasPrevious && h('label', h('input', { type: 'checkbox', onchange: (event) => choose({ previous: event.target.checked }) }), ' Previous run'),
+    h('input', {
+      type: 'search',
+      placeholder: 'Search',
+      'aria-label': 'Search the logs',
+      oninput: (event) => {
+        logs.search = event.target.value;
+        redraw();
+      },
+    }),
+    select(
+      'Container',
+      source.container,
+      containersOf(job).map((name) => [name, `Container ${name}`]),
+      (container) => choose({ container }),
+    ),
+    select('Allocation', source.index, [[
+      '',
+      job.replicas > MERGED_MAX ? `First ${MERGED_MAX} allocations` : 'All allocations',
+    ], ...placed(job).map((each) => [indexOf(each), each.id.split('/')[1]])], (index) => choose({ index })),
+    select('Stream', logs.stream, [['', 'stdout and stderr'], ['stdout', 'stdout'], ['stderr', 'stderr']], (stream) => {
+      logs.stream = stream;
+      redraw();
+    }),
+    hasPrevious &&
+    h(
+      'label',
+      h('input', { type: 'checkbox', onchange: (event) => choose({ previous: event.target.checked }) }),
+      ' Previous run',
+    ),
   ];
 }
 
 export const logsTab = {
   async load(job, before) {
-    const logs = before ?? { search: '', stream: '', buffer: newBuffer({ container: containersOf(job)[0], index: '', previous: false }) };
+    const logs = before ??
+      { search: '', stream: '', buffer: newBuffer({ container: containersOf(job)[0], index: '', previous: false }) };
     if (placed(job).length) await read(job.job, logs.buffer);
     return logs;
   },
   view(_, job, logs) {
     const { lines, errors, error, isCurrent, isTrimmed } = logs.buffer;
     const pattern = logs.search && new RegExp(`(${logs.search.replace(/[^\w\s]/g, '\\$&')})`, 'i');
-    const found = lines.filter((line) => ['', line.stream].includes(logs.stream) && (!pattern || pattern.test(line.text)));
+    const found = lines.filter((line) =>
+      ['', line.stream].includes(logs.stream) && (!pattern || pattern.test(line.text))
+    );
     const shown = tail(found, SHOWN);
     const summary = [
-      (pattern || logs.stream ? `${amount(found.length)} of ` : '') + plural(lines.length, 'line'), found.length > shown.length && `showing the last ${shown.length}`,
-      isTrimmed && 'older lines are not searched', !isCurrent && !error && placed(job).length > 0 && 'still reading…'];
-    const nothing = !placed(job).length ? 'No allocation has been placed.' : lines.length ? 'No line matches.' : isCurrent && !errors.length && 'No output yet.';
-    return card('Logs', controls(job, logs),
-      h('div', error && problem(error), errors.map(([allocation, code]) => h('p.notice.warn', `The log of ${allocation} cannot be read: ${code}.`))),
-      found.length ? h('div.log', { tabindex: 0, role: 'region', 'aria-label': 'Log lines' }, h('div', shown.map((line) => logLine(line, pattern)))) : nothing && empty(nothing),
-      h('footer.soft', summary.filter(Boolean).join(' · ')));
+      (pattern || logs.stream ? `${amount(found.length)} of ` : '') + plural(lines.length, 'line'),
+      found.length > shown.length && `showing the last ${shown.length}`,
+      isTrimmed && 'older lines are not searched',
+      !isCurrent && !error && placed(job).length > 0 && 'still reading…',
+    ];
+    const nothing = !placed(job).length
+      ? 'No allocation has been placed.'
+      : lines.length
+      ? 'No line matches.'
+      : isCurrent && !errors.length && 'No output yet.';
+    return card(
+      'Logs',
+      controls(job, logs),
+      h(
+        'div',
+        error && problem(error),
+        errors.map(([allocation, code]) => h('p.notice.warn', `The log of ${allocation} cannot be read: ${code}.`)),
+      ),
+      found.length
+        ? h(
+          'div.log',
+          { tabindex: 0, role: 'region', 'aria-label': 'Log lines' },
+          h('div', shown.map((line) => logLine(line, pattern))),
+        )
+        : nothing && empty(nothing),
+      h('footer.soft', summary.filter(Boolean).join(' · ')),
+    );
   },
 };

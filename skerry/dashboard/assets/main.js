@@ -4,7 +4,7 @@ import { api, setToken, takeToken } from './api.js';
 import { h, patch } from './dom.js';
 import { clusterPage } from './cluster.js';
 import { injected } from './effects.js';
-import { runPage, runsPage, scenariosPage, searchPage, searchesPage } from './experiments.js';
+import { runPage, runsPage, scenariosPage, searchesPage, searchPage } from './experiments.js';
 import { jobPage } from './job.js';
 import { nodePage } from './node.js';
 import { routesPage } from './traffic.js';
@@ -25,8 +25,17 @@ const SECTIONS = [
   { name: 'runs', title: 'Runs', list: runsPage, item: runPage, isLocal: true },
   { name: 'searches', title: 'Searches', list: searchesPage, item: searchPage, isLocal: true },
 ];
-const SHORTCUTS = [['1 to 7', 'Go to a page'], ['Tab, Enter', 'Select a process or a link, or press a button'], ['i', 'Isolate the leader'], ['s', 'Split the cluster'],
-  ['f', 'Inject any fault'], ['h', 'Heal all faults'], ['l', 'Start or stop the load'], ['t', 'Switch between light and dark'], ['Esc', 'Close a dialog']];
+const SHORTCUTS = [
+  ['1 to 7', 'Go to a page'],
+  ['Tab, Enter', 'Select a process or a link, or press a button'],
+  ['i', 'Isolate the leader'],
+  ['s', 'Split the cluster'],
+  ['f', 'Inject any fault'],
+  ['h', 'Heal all faults'],
+  ['l', 'Start or stop the load'],
+  ['t', 'Switch between light and dark'],
+  ['Esc', 'Close a dialog'],
+];
 
 const root = document.documentElement;
 let state = null;
@@ -89,7 +98,10 @@ const pollState = poller(async () => {
 const pollPage = poller(async () => {
   const current = route;
   try {
-    [current.data, current.error] = [await timed(current.times, () => current.page.load?.(current.id, current.data, state)), null];
+    [current.data, current.error] = [
+      await timed(current.times, () => current.page.load?.(current.id, current.data, state)),
+      null,
+    ];
   } catch (error) {
     current.error = error;
   }
@@ -107,7 +119,11 @@ function switchTheme() {
   localStorage.setItem('skerry-theme', root.dataset.theme);
 }
 
-const showShortcuts = () => dialog('Keyboard shortcuts', () => table(['Key', 'Action'], SHORTCUTS.map(([key, action]) => [h('kbd', key), action])));
+const showShortcuts = () =>
+  dialog(
+    'Keyboard shortcuts',
+    () => table(['Key', 'Action'], SHORTCUTS.map(([key, action]) => [h('kbd', key), action])),
+  );
 
 function login() {
   const onsubmit = (event) => {
@@ -115,9 +131,25 @@ function login() {
     setToken(new FormData(event.target).get('token').split('token=').pop());
     refresh();
   };
-  return h('main.login', h('form.card', { onsubmit }, h('img', { src: '/assets/icon.svg', alt: '', width: 44 }), h('h1', 'Log in to Skerry'),
-    h('p.soft', 'Open the URL that ', h('code', 'skerry dev'), ' or ', h('code', 'docker-compose logs ui'), ' prints, or paste it here.'),
-    field('Login URL or token', h('input', { name: 'token', type: 'password', required: true, autocomplete: 'off' })), h('button.primary', 'Log in')));
+  return h(
+    'main.login',
+    h(
+      'form.card',
+      { onsubmit },
+      h('img', { src: '/assets/icon.svg', alt: '', width: 44 }),
+      h('h1', 'Log in to Skerry'),
+      h(
+        'p.soft',
+        'Open the URL that ',
+        h('code', 'skerry dev'),
+        ' or ',
+        h('code', 'docker-compose logs ui'),
+        ' prints, or paste it here.',
+      ),
+      field('Login URL or token', h('input', { name: 'token', type: 'password', required: true, autocomplete: 'off' })),
+      h('button.primary', 'Log in'),
+    ),
+  );
 }
 
 /** Describe a page. An uncaught error would leave the old page and health on the screen, as if they were current. */
@@ -138,16 +170,47 @@ function frame() {
   const stateAgeS = staleS(stateTimes, stateError) + (state?.stale_s ?? 0);
   const ageS = Math.max(section.isLocal ? 0 : stateAgeS, data ? staleS(route.times, error) : 0);
   return [
-    h('header.top', h('a.brand', { href: '#/' }, h('img', { src: '/assets/icon.svg', alt: '', width: 26 }), 'Skerry'),
-      h('nav', { 'aria-label': 'Pages' }, SECTIONS.map((each, n) => h('a', { href: `#/${each.name}`, 'aria-current': each === section ? 'page' : null, 'data-key': n + 1 }, each.title))),
-      h('div.tools', run && h('a.badge.accent', { href: '#/scenarios' }, `running ${run.scenario}`),
-        faults.length > 0 && h('a.tag.bad', { href: '#/cluster', title: `Injected: ${faults.join('; ')}` }, `✕ ${faults[0]}${faults.length > 1 ? ` +${faults.length - 1}` : ''}`),
+    h(
+      'header.top',
+      h('a.brand', { href: '#/' }, h('img', { src: '/assets/icon.svg', alt: '', width: 26 }), 'Skerry'),
+      h(
+        'nav',
+        { 'aria-label': 'Pages' },
+        SECTIONS.map((each, n) =>
+          h(
+            'a',
+            { href: `#/${each.name}`, 'aria-current': each === section ? 'page' : null, 'data-key': n + 1 },
+            each.title,
+          )
+        ),
+      ),
+      h(
+        'div.tools',
+        run && h('a.badge.accent', { href: '#/scenarios' }, `running ${run.scenario}`),
+        faults.length > 0 &&
+          h(
+            'a.tag.bad',
+            { href: '#/cluster', title: `Injected: ${faults.join('; ')}` },
+            `✕ ${faults[0]}${faults.length > 1 ? ` +${faults.length - 1}` : ''}`,
+          ),
         state && badge((!stateAgeS && state.status?.health) || 'no response'),
         button('◐', switchTheme, { kind: 'icon', 'aria-label': 'Switch between light and dark', 'data-key': 't' }),
-        button('?', showShortcuts, { kind: 'icon', 'aria-label': 'Keyboard shortcuts', 'data-key': '?' }))),
-    h('main', { key: `${section.name}/${id}`, tabindex: -1, class: stateError && 'offline' }, (stateError ?? error) && problem(stateError ?? error),
-      ageS > 0 && h('p.notice.warn', `This is the last known state, from ${seconds(ageS)} ago. ${state?.stale_s ? 'No replica has responded since.' : 'Waiting for a newer one.'}`),
-      ready ? view(page, data) : !stateError && !error && empty('Loading…')),
+        button('?', showShortcuts, { kind: 'icon', 'aria-label': 'Keyboard shortcuts', 'data-key': '?' }),
+      ),
+    ),
+    h(
+      'main',
+      { key: `${section.name}/${id}`, tabindex: -1, class: stateError && 'offline' },
+      (stateError ?? error) && problem(stateError ?? error),
+      ageS > 0 &&
+        h(
+          'p.notice.warn',
+          `This is the last known state, from ${seconds(ageS)} ago. ${
+            state?.stale_s ? 'No replica has responded since.' : 'Waiting for a newer one.'
+          }`,
+        ),
+      ready ? view(page, data) : !stateError && !error && empty('Loading…'),
+    ),
   ];
 }
 
@@ -157,7 +220,10 @@ function draw() {
 }
 
 addEventListener('keydown', (event) => {
-  if (event.ctrlKey || event.metaKey || event.altKey || event.repeat || event.target.closest?.('input, textarea, select, dialog')) return;
+  if (
+    event.ctrlKey || event.metaKey || event.altKey || event.repeat ||
+    event.target.closest?.('input, textarea, select, dialog')
+  ) return;
   const control = [...document.querySelectorAll('[data-key]')].find((each) => each.dataset.key === event.key);
   if (!control) return;
   event.preventDefault();

@@ -14,41 +14,101 @@ const allocationLink = (id) => jobLink(id.replace(/\.\d+$/, ''), id);
 const buttons = (state, node) => [
   node.state !== 'ready' && nodeButton(state, node, 'uncordon', node.state !== 'lost' && 'primary'),
   node.state !== 'cordoned' && node.state !== 'draining' && nodeButton(state, node, 'cordon'),
-  node.state !== 'draining' && nodeButton(state, node, 'drain', 'danger')];
+  node.state !== 'draining' && nodeButton(state, node, 'drain', 'danger'),
+];
 
 function drainCard(node) {
   const live = node.live_drain;
-  if (node.state === 'cordoned' && live?.state === 'failed') return h('p.notice.warn', capital(`the last live drain failed: ${live.error}`));
-  if (live?.state === 'running') return card('Drain', badge('draining'), h('p.text', `Migrating allocations with their memory: ${live.outcomes.length} handled, ${live.waiting} waiting.`));
+  if (node.state === 'cordoned' && live?.state === 'failed') {
+    return h('p.notice.warn', capital(`the last live drain failed: ${live.error}`));
+  }
+  if (live?.state === 'running') {
+    return card(
+      'Drain',
+      badge('draining'),
+      h('p.text', `Migrating allocations with their memory: ${live.outcomes.length} handled, ${live.waiting} waiting.`),
+    );
+  }
   if (node.state !== 'draining') return null;
   const left = node.allocations.length;
   const rows = [
-    ...(node.waits_for ?? []).map((each) => [jobLink(each.job), capital(`${plural(each.allocations, 'allocation')} still here: ${each.why}`)]),
-    ...(node.displaced ?? []).map((each) => [jobLink(each.job), `${plural(each.allocations, 'allocation')} not ready elsewhere yet.`]),
-    ...(node.tied ?? []).map((each) => [allocationLink(each.allocation), capital(`waits for this node, because of ${each.why}`)])];
-  return card('Drain', left || rows.length ? h('span.badge.warn', 'in progress') : badge('complete'),
-    h('p.text', left ? `${node.next_token ? 'More than ' : ''}${plural(left, 'allocation')} left on this node.` : 'The node is empty. It accepts nothing until you uncordon it.'),
-    rows.length > 0 && table(['Job', 'Status'], rows));
+    ...(node.waits_for ?? []).map((
+      each,
+    ) => [jobLink(each.job), capital(`${plural(each.allocations, 'allocation')} still here: ${each.why}`)]),
+    ...(node.displaced ?? []).map((
+      each,
+    ) => [jobLink(each.job), `${plural(each.allocations, 'allocation')} not ready elsewhere yet.`]),
+    ...(node.tied ?? []).map((
+      each,
+    ) => [allocationLink(each.allocation), capital(`waits for this node, because of ${each.why}`)]),
+  ];
+  return card(
+    'Drain',
+    left || rows.length ? h('span.badge.warn', 'in progress') : badge('complete'),
+    h(
+      'p.text',
+      left
+        ? `${node.next_token ? 'More than ' : ''}${plural(left, 'allocation')} left on this node.`
+        : 'The node is empty. It accepts nothing until you uncordon it.',
+    ),
+    rows.length > 0 && table(['Job', 'Status'], rows),
+  );
 }
 
 export const nodePage = {
   async load(id, before) {
-    const [node, usage, events] = await Promise.all([api(`nodes/${id}`), readUsage(`nodes/${id}`), readEvents(`nodes/${id}`, before?.events)]);
+    const [node, usage, events] = await Promise.all([
+      api(`nodes/${id}`),
+      readUsage(`nodes/${id}`),
+      readEvents(`nodes/${id}`, before?.events),
+    ]);
     return { node, usage, events };
   },
   view: (state, { node, usage, events }) => [
-    heading(crumb('#/nodes', 'Nodes', node.id), node.isolation?.level, buttons(state, node)), staleNotice(state),
-    node.failing_check && h('p.notice.warn', `This node gets no new allocations, because its ${node.failing_check} check fails. ${capital(node.isolation.why)}`),
-    card('Node', badge(nodeState({ ...node, process: state.nodes.find(({ id }) => id === node.id)?.process })), facts({
-      CPU: cpuMeter(node), Memory: memoryMeter(node), Pool: node.pool, Address: node.address, 'Session with': node.session, 'Shard owner': node.owner,
-      Labels: Object.entries(node.labels).map(([key, value]) => h('code', `${key}=${value}`)),
-      Taints: node.taints.length ? node.taints.map((taint) => h('code', taint)) : 'none',
-      ...(node.site && { Site: node.site }), ...(node.price && { Price: `${node.price.per_hour} per hour, ${node.price.billing}` }),
-      ...(node.power && { Power: `${node.power.watts[0]} W idle, ${node.power.watts.at(-1)} W at full load` }),
-    })),
+    heading(crumb('#/nodes', 'Nodes', node.id), node.isolation?.level, buttons(state, node)),
+    staleNotice(state),
+    node.failing_check &&
+    h(
+      'p.notice.warn',
+      `This node gets no new allocations, because its ${node.failing_check} check fails. ${
+        capital(node.isolation.why)
+      }`,
+    ),
+    card(
+      'Node',
+      badge(nodeState({ ...node, process: state.nodes.find(({ id }) => id === node.id)?.process })),
+      facts({
+        CPU: cpuMeter(node),
+        Memory: memoryMeter(node),
+        Pool: node.pool,
+        Address: node.address,
+        'Session with': node.session,
+        'Shard owner': node.owner,
+        Labels: Object.entries(node.labels).map(([key, value]) => h('code', `${key}=${value}`)),
+        Taints: node.taints.length ? node.taints.map((taint) => h('code', taint)) : 'none',
+        ...(node.site && { Site: node.site }),
+        ...(node.price && { Price: `${node.price.per_hour} per hour, ${node.price.billing}` }),
+        ...(node.power && { Power: `${node.power.watts[0]} W idle, ${node.power.watts.at(-1)} W at full load` }),
+      }),
+    ),
     drainCard(node),
-    card(node.next_token ? `The first ${node.allocations.length} allocations` : 'Allocations', null, table(['Allocation', 'State', 'Driver', '#Attempt', '#PID', 'Exit'], node.allocations.map((each) => [
-      allocationLink(each.id), badge(each.state), driver(each), each.attempt, each.pid || null, exitText(each.exit)]), 'Nothing runs on this node.')),
-    usageCard(state, usage, { limit: 'capacity' }), eventsCard(events),
+    card(
+      node.next_token ? `The first ${node.allocations.length} allocations` : 'Allocations',
+      null,
+      table(
+        ['Allocation', 'State', 'Driver', '#Attempt', '#PID', 'Exit'],
+        node.allocations.map((each) => [
+          allocationLink(each.id),
+          badge(each.state),
+          driver(each),
+          each.attempt,
+          each.pid || null,
+          exitText(each.exit),
+        ]),
+        'Nothing runs on this node.',
+      ),
+    ),
+    usageCard(state, usage, { limit: 'capacity' }),
+    eventsCard(events),
   ],
 };

@@ -5,10 +5,44 @@ import { h, patch } from './dom.js';
 
 const TONES = {
   good: ['healthy', 'ready', 'running', 'pass', 'complete', 'ok', 'applied', 'adopted', 'succeeded'],
-  warn: ['degraded', 'pending', 'waiting', 'placed', 'stopping', 'unknown', 'paused', 'cordoned', 'draining', 'candidate',
-    'pre-candidate', 'unready', 'restarting', 'disconnected', 'provisional', 'evicted', 'inconclusive', 'canary'],
-  bad: ['unavailable', 'lost', 'failed', 'fail', 'crash-looping', 'quarantined', 'killed', 'unreachable', 'no response', 'error', 'conflict', 'rejected',
-    'found', 'fails-without-faults', 'stalled', 'unhealthy'],
+  warn: [
+    'degraded',
+    'pending',
+    'waiting',
+    'placed',
+    'stopping',
+    'unknown',
+    'paused',
+    'cordoned',
+    'draining',
+    'candidate',
+    'pre-candidate',
+    'unready',
+    'restarting',
+    'disconnected',
+    'provisional',
+    'evicted',
+    'inconclusive',
+    'canary',
+  ],
+  bad: [
+    'unavailable',
+    'lost',
+    'failed',
+    'fail',
+    'crash-looping',
+    'quarantined',
+    'killed',
+    'unreachable',
+    'no response',
+    'error',
+    'conflict',
+    'rejected',
+    'found',
+    'fails-without-faults',
+    'stalled',
+    'unhealthy',
+  ],
   accent: ['leader', 'baseline', 'searching', 'confirming', 'shrinking', 'repeating', 'rolling'],
 };
 export const ROWS_MAX = 200;
@@ -19,15 +53,27 @@ export const isPhone = () => matchMedia('(max-width: 640px)').matches;
 export const tone = (word) => Object.keys(TONES).find((name) => TONES[name].includes(word)) ?? 'plain';
 export const badge = (word) => h('span.badge', { class: tone(word) }, word);
 export const empty = (...text) => h('p.empty', text);
-export const problem = (error) => h('p.notice.bad', { role: 'alert' }, h('strong', capital(error.message)), error.hint && ` Hint: ${error.hint}`);
+export const problem = (error) =>
+  h('p.notice.bad', { role: 'alert' }, h('strong', capital(error.message)), error.hint && ` Hint: ${error.hint}`);
 export const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1) + (/[.?]$/.test(text) ? '' : '.');
 export const amount = (count) => count.toLocaleString('en');
 export const plural = (count, noun) => `${amount(count)} ${noun}${count === 1 ? '' : 's'}`;
 export const cpu = (millicores) => (millicores % 1000 ? `${millicores}m` : String(millicores / 1000));
-export const memory = (bytes) => (bytes >= 2 ** 30 ? `${+(bytes / 2 ** 30).toFixed(1)} GiB` : `${Math.round(bytes / 2 ** 20)} MiB`);
-export const seconds = (s) => (s < 60 ? `${Math.max(0, Math.round(s))} s` : `${Math.floor(s / 60)} min ${Math.floor(s % 60)} s`);
+export const memory = (
+  bytes,
+) => (bytes >= 2 ** 30 ? `${+(bytes / 2 ** 30).toFixed(1)} GiB` : `${Math.round(bytes / 2 ** 20)} MiB`);
+export const seconds = (
+  s,
+) => (s < 60 ? `${Math.max(0, Math.round(s))} s` : `${Math.floor(s / 60)} min ${Math.floor(s % 60)} s`);
 export const clock = (unixS) => new Date(unixS * 1000).toLocaleTimeString('en-GB');
-export const dateTime = (unixMs) => new Date(unixMs).toLocaleString('en-GB', { month: 'short', day: 'numeric', hour: '2-digit', minute: '2-digit', second: '2-digit' });
+export const dateTime = (unixMs) =>
+  new Date(unixMs).toLocaleString('en-GB', {
+    month: 'short',
+    day: 'numeric',
+    hour: '2-digit',
+    minute: '2-digit',
+    second: '2-digit',
+  });
 export const jobLink = (id, label = id.replace(/^default\//, '')) => h('a', { href: `#/jobs/${id}` }, label);
 /** An application's ID is namespace/name. That of an experiment's system is only its namespace. */
 export const isExperiment = (id) => Boolean(id) && !id.includes('/');
@@ -36,7 +82,9 @@ export const applicationLink = (id) => (id ? h('a', { href: `#/applications/${id
 export const nodeLink = (id) => (id ? h('a', { href: `#/nodes/${id}` }, id) : '–');
 /** The number of all nodes. `state.nodes` has only the first ones of a large cluster. */
 export const nodeCount = (state) => state.status?.node_counts?.total ?? state.nodes.length;
-export const staleNotice = (state) => !state.status?.available && state.stale_s === null && h('p.notice.warn', 'The cluster has no quorum. This is one replica’s copy of the state, which may be out of date.');
+export const staleNotice = (state) =>
+  !state.status?.available && state.stale_s === null &&
+  h('p.notice.warn', 'The cluster has no quorum. This is one replica’s copy of the state, which may be out of date.');
 
 export function card(title, tools, ...body) {
   return h('section.card', { 'aria-label': title }, h('header', h('h2', title), h('div.tools', tools)), body);
@@ -50,10 +98,29 @@ export function heading(title, subtitle, ...tools) {
 export function table(columns, rows, nothing = 'Nothing to show.') {
   if (!rows.length) return empty(nothing);
   const numeric = columns.map((title) => (title.startsWith('#') ? 'number' : null));
-  return h('div.scroll', h('table', { class: columns.length > 3 && 'many-columns' },
-    h('thead', h('tr', columns.map((title, n) => h('th', { scope: 'col', class: numeric[n] }, title.replace('#', ''))))),
-    h('tbody', rows.slice(0, ROWS_MAX).map((row) => h('tr', row.map((cell, n) => h('td', { class: numeric[n], 'data-title': columns[n]?.replace('#', '') }, cell ?? '–')))))),
-  rows.length > ROWS_MAX && empty(`Showing the first ${ROWS_MAX} of ${rows.length}.`));
+  return h(
+    'div.scroll',
+    h(
+      'table',
+      { class: columns.length > 3 && 'many-columns' },
+      h(
+        'thead',
+        h('tr', columns.map((title, n) => h('th', { scope: 'col', class: numeric[n] }, title.replace('#', '')))),
+      ),
+      h(
+        'tbody',
+        rows.slice(0, ROWS_MAX).map((row) =>
+          h(
+            'tr',
+            row.map((cell, n) =>
+              h('td', { class: numeric[n], 'data-title': columns[n]?.replace('#', '') }, cell ?? '–')
+            ),
+          )
+        ),
+      ),
+    ),
+    rows.length > ROWS_MAX && empty(`Showing the first ${ROWS_MAX} of ${rows.length}.`),
+  );
 }
 
 /** The position in a list that is loaded one page at a time. `isLong` says whether it has had more than one page. */
@@ -79,10 +146,16 @@ export class Pager {
   }
 
   buttons({ next_token: next }) {
-    const go = (tokens) => { this.tokens = tokens; dispatchEvent(new Event('refresh')); };
+    const go = (tokens) => {
+      this.tokens = tokens;
+      dispatchEvent(new Event('refresh'));
+    };
     return (next || this.tokens.length > 0) && [
-      button('Previous', () => go(this.tokens.slice(0, -1)), { unless: !this.tokens.length && 'This is the first page.' }),
-      button('Next', () => go([...new Set([...this.tokens, next])]), { unless: !next && 'This is the last page.' })];
+      button('Previous', () => go(this.tokens.slice(0, -1)), {
+        unless: !this.tokens.length && 'This is the first page.',
+      }),
+      button('Next', () => go([...new Set([...this.tokens, next])]), { unless: !next && 'This is the last page.' }),
+    ];
   }
 }
 
@@ -91,7 +164,11 @@ export function facts(pairs) {
 }
 
 export function meter(used, total, format) {
-  return h('span.meter', h('progress', { value: used, max: total || 1, 'aria-hidden': 'true' }), `${format(used)} of ${format(total)}`);
+  return h(
+    'span.meter',
+    h('progress', { value: used, max: total || 1, 'aria-hidden': 'true' }),
+    `${format(used)} of ${format(total)}`,
+  );
 }
 
 export const field = (label, control, help) => h('label.field', h('span', label), control, help && h('small', help));
@@ -132,7 +209,14 @@ const report = (error) => toast(capital(error.message) + (error.hint ? ` Hint: $
 /** A button. If `unless` is a reason, the button shows it instead of acting. */
 export function button(label, action, { kind, unless, ...props } = {}) {
   const onclick = (event) => (unless ? toast(unless, 'warn') : busy(event.currentTarget, action, report));
-  return h('button', { type: 'button', class: kind, onclick, 'aria-disabled': unless ? 'true' : null, title: unless || null, ...props }, label);
+  return h('button', {
+    type: 'button',
+    class: kind,
+    onclick,
+    'aria-disabled': unless ? 'true' : null,
+    title: unless || null,
+    ...props,
+  }, label);
 }
 
 /**
@@ -146,14 +230,29 @@ export function dialog(title, body, verb, submit) {
     event.preventDefault();
     // The user may close the form, or open another, before the response arrives.
     const isOpen = () => node.open && event.target.isConnected;
-    const send = async () => { await submit(values()); if (isOpen()) node.close(); };
+    const send = async () => {
+      await submit(values());
+      if (isOpen()) node.close();
+    };
     busy(node.querySelector('[type=submit]'), send, (error) => (isOpen() ? draw(error) : report(error)));
   };
   function draw(error) {
     // Pressing the submit button ends an edit. Removing the error then would move the button away from the click.
-    patch(node, h('form', { onsubmit, onchange: () => draw(error) },
-      h('h2', { id: 'dialog-title' }, title), h('div.fields', body(values())), error && problem(error),
-      h('footer', button(submit ? 'Cancel' : 'Close', () => node.close()), submit && h('button.primary', { type: 'submit' }, verb))));
+    patch(
+      node,
+      h(
+        'form',
+        { onsubmit, onchange: () => draw(error) },
+        h('h2', { id: 'dialog-title' }, title),
+        h('div.fields', body(values())),
+        error && problem(error),
+        h(
+          'footer',
+          button(submit ? 'Cancel' : 'Close', () => node.close()),
+          submit && h('button.primary', { type: 'submit' }, verb),
+        ),
+      ),
+    );
   }
   node.replaceChildren();
   draw();

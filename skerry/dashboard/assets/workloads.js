@@ -6,20 +6,54 @@ import { h } from './dom.js';
 import { workloadFaults } from './faults.js';
 import { nodeState, shortName } from './topology.js';
 import {
-  Pager, amount, applicationLink, applicationName, badge, button, card, clock, cpu, heading, isExperiment, jobLink,
-  memory, meter, nodeCount, nodeLink, plural, redraw, staleNotice, table,
+  amount,
+  applicationLink,
+  applicationName,
+  badge,
+  button,
+  card,
+  clock,
+  cpu,
+  heading,
+  isExperiment,
+  jobLink,
+  memory,
+  meter,
+  nodeCount,
+  nodeLink,
+  Pager,
+  plural,
+  redraw,
+  staleNotice,
+  table,
 } from './widgets.js';
 
 const DECISIONS_SHOWN = 8;
 const NAMES_SHOWN = 5;
-const JOB_STATES = [...ENDED, 'scheduled', 'pending', 'starting', 'running', 'restarting', 'crash-looping', 'degraded', 'quarantined', 'stopping'];
+const JOB_STATES = [
+  ...ENDED,
+  'scheduled',
+  'pending',
+  'starting',
+  'running',
+  'restarting',
+  'crash-looping',
+  'degraded',
+  'quarantined',
+  'stopping',
+];
 
 export const cpuMeter = (node) => meter(node.allocated.cpu_millicores, node.offered.cpu_millicores, cpu);
 export const memoryMeter = (node) => meter(node.allocated.memory_bytes, node.offered.memory_bytes, memory);
-export const readyMeter = (job) => job.kind === 'batch' ? h('span', meter(job.counts.complete, job.replicas, String), ' done') : meter(job.counts.ready, job.replicas, String);
+export const readyMeter = (job) =>
+  job.kind === 'batch'
+    ? h('span', meter(job.counts.complete, job.replicas, String), ' done')
+    : meter(job.counts.ready, job.replicas, String);
 export const marked = (state, provisional) => h('span', badge(state), provisional && [' ', badge('provisional')]);
 export const driver = (allocation) => allocation.driver ?? (allocation.node ? 'process' : null);
-const some = (names, total = names.length) => names.slice(0, NAMES_SHOWN).join(', ') + (total > NAMES_SHOWN ? ` and ${amount(total - NAMES_SHOWN)} more` : '') || null;
+const some = (names, total = names.length) =>
+  names.slice(0, NAMES_SHOWN).join(', ') + (total > NAMES_SHOWN ? ` and ${amount(total - NAMES_SHOWN)} more` : '') ||
+  null;
 export const crumb = (href, parent, name) => [h('a', { href }, parent), h('span.soft', ' / '), name];
 
 export function exitText(exit) {
@@ -31,25 +65,58 @@ export function exitText(exit) {
 
 function rebalancing({ pool, rebalance, last_round: last }) {
   if (!rebalance.strategies.length) return null;
-  const limits = `${rebalance.strategies.join(', ')}; at most ${plural(rebalance.max_moves, 'move')} every ${rebalance.cooldown_seconds} s${rebalance.automatic ? '' : ', on request'}`;
-  return card(`Rebalancing in pool ${pool}`, h('span.soft', limits), table(['Last round', 'From', 'To', 'Why'], (last?.moves ?? []).map((move) => [
-    jobLink(move.allocation.replace(/\.\d+$/, ''), move.allocation), nodeLink(move.source), nodeLink(move.target), move.reason]), 'Nothing has been moved.'));
+  const limits = `${rebalance.strategies.join(', ')}; at most ${
+    plural(rebalance.max_moves, 'move')
+  } every ${rebalance.cooldown_seconds} s${rebalance.automatic ? '' : ', on request'}`;
+  return card(
+    `Rebalancing in pool ${pool}`,
+    h('span.soft', limits),
+    table(
+      ['Last round', 'From', 'To', 'Why'],
+      (last?.moves ?? []).map((move) => [
+        jobLink(move.allocation.replace(/\.\d+$/, ''), move.allocation),
+        nodeLink(move.source),
+        nodeLink(move.target),
+        move.reason,
+      ]),
+      'Nothing has been moved.',
+    ),
+  );
 }
 
 function siteTable(sites) {
   if (!sites.length) return null;
-  const carbon = (site) => (site.grams_per_kwh === null ? (site.measured_ms || site.forecast_until_ms ? 'stale' : null) : `${Math.round(site.grams_per_kwh)} g CO2/kWh`);
-  const nearest = (site) => some(Object.entries(site.latency_ms).sort((a, b) => a[1] - b[1]).map(([region, ms]) => `${region} ${ms} ms`));
-  return card(plural(sites.length, 'site'), null, table(['Site', 'Nodes', 'Carbon intensity', 'Latency to clients'],
-    sites.map((site) => [site.site, some(site.nodes, site.node_count), carbon(site), nearest(site)])));
+  const carbon = (
+    site,
+  ) => (site.grams_per_kwh === null
+    ? (site.measured_ms || site.forecast_until_ms ? 'stale' : null)
+    : `${Math.round(site.grams_per_kwh)} g CO2/kWh`);
+  const nearest = (site) =>
+    some(Object.entries(site.latency_ms).sort((a, b) => a[1] - b[1]).map(([region, ms]) => `${region} ${ms} ms`));
+  return card(
+    plural(sites.length, 'site'),
+    null,
+    table(
+      ['Site', 'Nodes', 'Carbon intensity', 'Latency to clients'],
+      sites.map((site) => [site.site, some(site.nodes, site.node_count), carbon(site), nearest(site)]),
+    ),
+  );
 }
 
 function learnedPolicy({ learned, profile }) {
   if (!learned) return null;
   const summary = `${learned.mode}; decides every ${learned.interval_seconds} s; the profile is ${profile}`;
-  return card(`Learned policy in pool ${learned.pool}`, h('span.soft', summary), table(['Time', 'Mode', 'Action', 'Outcome', 'Why'],
-    learned.decisions.slice(0, DECISIONS_SHOWN).map((each) => [clock(each.time_ms / 1000), each.mode, each.action, each.outcome, each.reason]),
-    'It has not decided yet.'));
+  return card(
+    `Learned policy in pool ${learned.pool}`,
+    h('span.soft', summary),
+    table(
+      ['Time', 'Mode', 'Action', 'Outcome', 'Why'],
+      learned.decisions.slice(0, DECISIONS_SHOWN).map((
+        each,
+      ) => [clock(each.time_ms / 1000), each.mode, each.action, each.outcome, each.reason]),
+      'It has not decided yet.',
+    ),
+  );
 }
 
 const nodePager = new Pager();
@@ -57,12 +124,42 @@ let nodePrefix = '';
 
 function nodesCard(state, page) {
   const nodes = page?.nodes ?? state.nodes;
-  const oninput = (event) => { nodePrefix = event.target.value.trim(); dispatchEvent(new Event('refresh')); };
-  return card(page ? `${nodePager.title(page, nodes.length, 'node')}, of ${amount(nodeCount(state))}` : plural(nodes.length, 'node'),
-    page && [h('input', { type: 'search', placeholder: 'Start of a name', 'aria-label': 'Filter nodes', value: nodePrefix, oninput }), nodePager.buttons(page)],
-    table(['Node', 'State', 'Pool', 'CPU', 'Memory', '#Allocations', 'Session with', 'Shard owner'],
-      nodes.map((node) => [nodeLink(node.id), badge(nodeState(node)), node.pool, cpuMeter(node), memoryMeter(node), node.allocations, node.session, node.owner]),
-      page ? 'No node matches the filter.' : 'No agent has registered.'));
+  const oninput = (event) => {
+    nodePrefix = event.target.value.trim();
+    dispatchEvent(new Event('refresh'));
+  };
+  return card(
+    page
+      ? `${nodePager.title(page, nodes.length, 'node')}, of ${amount(nodeCount(state))}`
+      : plural(nodes.length, 'node'),
+    page &&
+      [
+        h('input', {
+          type: 'search',
+          placeholder: 'Start of a name',
+          'aria-label': 'Filter nodes',
+          value: nodePrefix,
+          oninput,
+        }),
+        nodePager.buttons(page),
+      ],
+    table(
+      ['Node', 'State', 'Pool', 'CPU', 'Memory', '#Allocations', 'Session with', 'Shard owner'],
+      nodes.map((
+        node,
+      ) => [
+        nodeLink(node.id),
+        badge(nodeState(node)),
+        node.pool,
+        cpuMeter(node),
+        memoryMeter(node),
+        node.allocations,
+        node.session,
+        node.owner,
+      ]),
+      page ? 'No node matches the filter.' : 'No agent has registered.',
+    ),
+  );
 }
 
 export const nodesPage = {
@@ -70,13 +167,19 @@ export const nodesPage = {
   async load(_, before, state) {
     const isLarge = (state ?? await api('state')).status?.next_token;
     const [page, { pools = [] }, { sites = [] }, scheduler] = await Promise.all([
-      isLarge && nodePager.load('nodes', 'nodes', { prefix: nodePrefix }), ...['pools', 'sites', 'scheduler'].map((path) => api(path).catch(() => ({})))]);
+      isLarge && nodePager.load('nodes', 'nodes', { prefix: nodePrefix }),
+      ...['pools', 'sites', 'scheduler'].map((path) => api(path).catch(() => ({}))),
+    ]);
     return { page, pools, sites, scheduler };
   },
   size: ({ page }) => page?.nodes.length,
   view: (state, { page, pools, sites, scheduler }) => [
-    heading('Nodes', 'Machines that run workloads, with the resources allocated on each.'), staleNotice(state),
-    nodesCard(state, page), siteTable(sites), ...pools.map(rebalancing), learnedPolicy(scheduler),
+    heading('Nodes', 'Machines that run workloads, with the resources allocated on each.'),
+    staleNotice(state),
+    nodesCard(state, page),
+    siteTable(sites),
+    ...pools.map(rebalancing),
+    learnedPolicy(scheduler),
   ],
 };
 
@@ -94,25 +197,42 @@ let showsLoad = false;
 /** A list of several pages has to be filtered by the replica, which can match only a state or the start of an ID. */
 function jobFilters() {
   if (!jobPager.isLong || !filter) return {};
-  return JOB_STATES.includes(filter) ? { state: filter } : { prefix: filter.includes('/') ? filter : `default/${filter}` };
+  return JOB_STATES.includes(filter)
+    ? { state: filter }
+    : { prefix: filter.includes('/') ? filter : `default/${filter}` };
 }
 
 /** The applications to which these jobs belong. */
 function applicationsCard(jobs) {
   const ids = [...new Set(jobs.map((job) => job.application).filter(Boolean))];
   const names = (id) => jobs.filter((job) => job.application === id).map((job) => shortName(job.job));
-  return ids.length > 0 && card(plural(ids.length, 'application'), h('span.soft', 'open one to cut the links between its services'),
-    table(['Application', 'Jobs listed below'], ids.map((id) => [applicationLink(id), some(names(id))])));
+  return ids.length > 0 &&
+    card(
+      plural(ids.length, 'application'),
+      h('span.soft', 'open one to cut the links between its services'),
+      table(['Application', 'Jobs listed below'], ids.map((id) => [applicationLink(id), some(names(id))])),
+    );
 }
 
 export const applicationPage = {
   load: async (id) => ({ id, ...await api(`applications/${id}`) }),
   size: ({ jobs }) => Object.keys(jobs).length,
   view: (state, { id, jobs, network }) => [
-    heading(crumb('#/jobs', 'Jobs', applicationName(id)), 'The members of all its services, and the links between them.'), staleNotice(state),
+    heading(
+      crumb('#/jobs', 'Jobs', applicationName(id)),
+      'The members of all its services, and the links between them.',
+    ),
+    staleNotice(state),
     workloadFaults(state, network, id),
-    card(plural(Object.keys(jobs).length, 'job'), null, table(['Job', 'State'], Object.entries(jobs).map(([job, word]) => [jobLink(job), badge(word)]),
-      isExperiment(id) ? 'This experiment is no longer running.' : 'This application has no jobs.')),
+    card(
+      plural(Object.keys(jobs).length, 'job'),
+      null,
+      table(
+        ['Job', 'State'],
+        Object.entries(jobs).map(([job, word]) => [jobLink(job), badge(word)]),
+        isExperiment(id) ? 'This experiment is no longer running.' : 'This application has no jobs.',
+      ),
+    ),
   ],
 };
 
@@ -121,22 +241,81 @@ export const jobsPage = {
   size: ({ jobs }) => jobs.length,
   view(state, page) {
     const { jobs } = page;
-    const provisional = Object.entries(page.provisional).flatMap(([replica, changed]) => changed.map((job) => ({ ...job, replica })));
-    const shown = jobs.filter((job) => `${job.job} ${job.state}`.includes(filter)).sort((a, b) => ENDED.includes(a.state) - ENDED.includes(b.state) || !a.replicas - !b.replicas);
-    const oninput = (event) => { filter = event.target.value; redraw(); if (jobPager.isLong) dispatchEvent(new Event('refresh')); };
-    const onchange = (event) => { showsLoad = event.target.checked; dispatchEvent(new Event('refresh')); };
-    const loadSwitch = (showsLoad || page.hidden > 0) && h('label.soft', h('input', { type: 'checkbox', checked: showsLoad, onchange }), ' Show the load generator’s jobs');
+    const provisional = Object.entries(page.provisional).flatMap(([replica, changed]) =>
+      changed.map((job) => ({ ...job, replica }))
+    );
+    const shown = jobs.filter((job) => `${job.job} ${job.state}`.includes(filter)).sort((a, b) =>
+      ENDED.includes(a.state) - ENDED.includes(b.state) || !a.replicas - !b.replicas
+    );
+    const oninput = (event) => {
+      filter = event.target.value;
+      redraw();
+      if (jobPager.isLong) dispatchEvent(new Event('refresh'));
+    };
+    const onchange = (event) => {
+      showsLoad = event.target.checked;
+      dispatchEvent(new Event('refresh'));
+    };
+    const loadSwitch = (showsLoad || page.hidden > 0) &&
+      h(
+        'label.soft',
+        h('input', { type: 'checkbox', checked: showsLoad, onchange }),
+        ' Show the load generator’s jobs',
+      );
     const placeholder = jobPager.isLong ? 'State, or start of [namespace/]name' : 'Filter by name or state';
     return [
-      heading('Jobs', 'Service, batch and system jobs in all namespaces.', button('Submit a job', () => submitJob(state), { kind: 'primary' })), staleNotice(state),
-      provisional.length > 0 && card(plural(provisional.length, 'provisional job'), h('span.soft', 'changed without a quorum, and not merged yet'),
-        table(['Job', 'State', 'On replica', 'Kind', 'Ready', '#Pending'], provisional.map((job) => [
-          jobLink(job.job), marked(job.state, true), job.replica, job.kind, readyMeter(job), job.counts.waiting]))),
+      heading(
+        'Jobs',
+        'Service, batch and system jobs in all namespaces.',
+        button('Submit a job', () => submitJob(state), { kind: 'primary' }),
+      ),
+      staleNotice(state),
+      provisional.length > 0 &&
+      card(
+        plural(provisional.length, 'provisional job'),
+        h('span.soft', 'changed without a quorum, and not merged yet'),
+        table(
+          ['Job', 'State', 'On replica', 'Kind', 'Ready', '#Pending'],
+          provisional.map((job) => [
+            jobLink(job.job),
+            marked(job.state, true),
+            job.replica,
+            job.kind,
+            readyMeter(job),
+            job.counts.waiting,
+          ]),
+        ),
+      ),
       applicationsCard(shown),
-      card(jobPager.title(page, shown.length, 'job'), [loadSwitch, h('input', { type: 'search', placeholder, size: placeholder.length, 'aria-label': 'Filter jobs', value: filter, oninput }), jobPager.buttons(page)],
-        table(['Job', 'State', 'Kind', 'Ready', '#Pending', '#Failures', '#Version', ''], shown.map((job) => [
-          jobLink(job.job), h('span', badge(job.state), ' ', isLate(job) && deadlineBadge(job)), job.kind, readyMeter(job), job.counts.waiting, job.failures, job.version,
-          h('div.tools', stopButton(state, job))]), filter ? 'No job matches the filter.' : 'No jobs yet. Submit one to see where it is placed.')),
+      card(
+        jobPager.title(page, shown.length, 'job'),
+        [
+          loadSwitch,
+          h('input', {
+            type: 'search',
+            placeholder,
+            size: placeholder.length,
+            'aria-label': 'Filter jobs',
+            value: filter,
+            oninput,
+          }),
+          jobPager.buttons(page),
+        ],
+        table(
+          ['Job', 'State', 'Kind', 'Ready', '#Pending', '#Failures', '#Version', ''],
+          shown.map((job) => [
+            jobLink(job.job),
+            h('span', badge(job.state), ' ', isLate(job) && deadlineBadge(job)),
+            job.kind,
+            readyMeter(job),
+            job.counts.waiting,
+            job.failures,
+            job.version,
+            h('div.tools', stopButton(state, job)),
+          ]),
+          filter ? 'No job matches the filter.' : 'No jobs yet. Submit one to see where it is placed.',
+        ),
+      ),
     ];
   },
 };

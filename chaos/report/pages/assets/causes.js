@@ -6,12 +6,18 @@ class Causes {
   constructor(run) {
     this.run = run;
     this.position = new Uint32Array(run.count);
-    for (const list of run.ofLane) list.forEach((e, p) => { this.position[e] = p; });
+    for (const list of run.ofLane) {
+      list.forEach((e, p) => {
+        this.position[e] = p;
+      });
+    }
     this.chained = run.lanes.map((lane) => lane.kind !== 'client' && lane.kind !== 'proxy');
     this.before = new Map();
     this.after = new Map();
     const { messages } = run;
-    for (let m = 0; m < messages.count; m++) if (messages.received[m] >= 0) this.#join(messages.sent[m], messages.received[m]);
+    for (let m = 0; m < messages.count; m++) {
+      if (messages.received[m] >= 0) this.#join(messages.sent[m], messages.received[m]);
+    }
     this.#joinOperations();
   }
 
@@ -67,7 +73,10 @@ class Causes {
       const p = this.position[from];
       reach[lane] = step < 0 ? Math.max(reach[lane], p) : Math.min(reach[lane], p);
     }
-    const edge = reach.map((p, lane) => (this.chained[lane] && p >= 0 && p < Infinity ? run.x[run.ofLane[lane][p]] : null));
+    const edge = reach.map((
+      p,
+      lane,
+    ) => (this.chained[lane] && p >= 0 && p < Infinity ? run.x[run.ofLane[lane][p]] : null));
     return { member, size: size - 1, edge };
   }
 }

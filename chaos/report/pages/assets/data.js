@@ -44,7 +44,10 @@ class Spans {
     const last = firstNotBelow(this.start, to + 1e-9);
     let count = 0;
     for (let i = 0; i < last; i++) {
-      if (i % Spans.BLOCK === 0 && this.reach[i / Spans.BLOCK] < from) { i += Spans.BLOCK - 1; continue; }
+      if (i % Spans.BLOCK === 0 && this.reach[i / Spans.BLOCK] < from) {
+        i += Spans.BLOCK - 1;
+        continue;
+      }
       if (this.end[i] < from) continue;
       count++;
       visit(i);
@@ -58,11 +61,23 @@ function barsOf(raw) {
   const start = sums(raw.start);
   const end = start.map((each, i) => each + raw.length[i]);
   const rows = [];
-  raw.lane.forEach((lane, i) => { rows[lane] = Math.max(rows[lane] || 0, raw.row[i] + 1); });
+  raw.lane.forEach((lane, i) => {
+    rows[lane] = Math.max(rows[lane] || 0, raw.row[i] + 1);
+  });
   const spans = new Spans(start, end);
   return {
-    count: start.length, lane: raw.lane, start, end, row: raw.row, number: raw.number, first: raw.first, last: raw.last, rows,
-    what: (i) => raw.words[raw.what[i]], label: (i) => raw.words[raw.label[i]], within: (a, b, visit) => spans.within(a, b, visit),
+    count: start.length,
+    lane: raw.lane,
+    start,
+    end,
+    row: raw.row,
+    number: raw.number,
+    first: raw.first,
+    last: raw.last,
+    rows,
+    what: (i) => raw.words[raw.what[i]],
+    label: (i) => raw.words[raw.label[i]],
+    within: (a, b, visit) => spans.within(a, b, visit),
   };
 }
 
@@ -97,7 +112,13 @@ class Run {
     this.violation = raw.violation;
     this.claims = raw.claims;
     this.network = raw.network;
-    this.logs = raw.logs.map((log) => ({ ...log, x: sums(log.x), last: sums(log.last), commit: sums(log.commit), version: sums(log.version) }));
+    this.logs = raw.logs.map((log) => ({
+      ...log,
+      x: sums(log.x),
+      last: sums(log.last),
+      commit: sums(log.commit),
+      version: sums(log.version),
+    }));
     this.roles = barsOf(raw.roles);
     this.absences = barsOf(raw.absences);
     this.workloads = barsOf(raw.workloads);
@@ -131,36 +152,59 @@ class Run {
   }
 
   /** The tables whose bars are drawn in rows. */
-  get barTables() { return [this.system ? this.faults : this.workloads, this.operations]; }
+  get barTables() {
+    return [this.system ? this.faults : this.workloads, this.operations];
+  }
 
   /** The operations that a violation affects, in order. */
-  get affected() { return this.evidence.filter((b) => this.operations.what(b) === 'affected'); }
+  get affected() {
+    return this.evidence.filter((b) => this.operations.what(b) === 'affected');
+  }
 
   #messages(raw) {
     const sent = Uint32Array.from(sums(raw.sent));
     const order = Uint32Array.from(sent.keys()).sort((a, b) => this.x[sent[a]] - this.x[sent[b]] || a - b);
     const pick = (list) => Int32Array.from(order, (m) => list[m]);
-    const found = { count: order.length, sent: pick(sent), to: pick(raw.to), type: pick(raw.type), state: pick(raw.state), types: raw.types, classes: raw.classes };
+    const found = {
+      count: order.length,
+      sent: pick(sent),
+      to: pick(raw.to),
+      type: pick(raw.type),
+      state: pick(raw.state),
+      types: raw.types,
+      classes: raw.classes,
+    };
     found.received = Int32Array.from(order, (m) => (raw.state[m] === 0 ? sent[m] + raw.flight[m] : -1));
     found.from = found.sent.map((e) => this.lane[e]);
     found.start = Float64Array.from(found.sent, (e) => this.x[e]);
-    found.end = Float64Array.from(found.received, (e, m) => (e < 0 ? found.start[m] : Math.max(this.x[e], found.start[m])));
+    found.end = Float64Array.from(
+      found.received,
+      (e, m) => (e < 0 ? found.start[m] : Math.max(this.x[e], found.start[m])),
+    );
     found.class = found.type.map((type) => raw.classes.indexOf(raw.types[type][1]));
     const spans = new Spans(found.start, found.end);
     found.within = (a, b, visit) => spans.within(a, b, visit);
     return found;
   }
 
-  name(e) { return this.kinds[this.kind[e]]; }
-  node(e) { return this.lanes[this.lane[e]].name; } // a client's name, for its operations
-  ref(e) { return `${this.lives[this.life[e]][1]}/${this.i[e]}`; }
+  name(e) {
+    return this.kinds[this.kind[e]];
+  }
+  node(e) {
+    return this.lanes[this.lane[e]].name;
+  } // a client's name, for its operations
+  ref(e) {
+    return `${this.lives[this.life[e]][1]}/${this.i[e]}`;
+  }
 
   field(e, name) {
     const at = this.shapes[this.shape[e]].indexOf(name);
     return at < 0 ? undefined : this.columns[this.shape[e]][at](this.row[e]);
   }
 
-  fields(e) { return this.shapes[this.shape[e]].map((name, at) => [name, this.columns[this.shape[e]][at](this.row[e])]); }
+  fields(e) {
+    return this.shapes[this.shape[e]].map((name, at) => [name, this.columns[this.shape[e]][at](this.row[e])]);
+  }
 
   /** Return the event with this ref, or -1. */
   find(ref) {
@@ -172,13 +216,21 @@ class Run {
   /** Return the kind, ref and fields as lower-case text for searching. */
   text(e) {
     this.texts ||= new Array(this.count);
-    return (this.texts[e] ||= `${this.name(e)} ${this.ref(e)} ${this.fields(e).map(([k, v]) => `${k}=${plain(v)}`).join(' ')}`.toLowerCase());
+    return (this.texts[e] ||= `${this.name(e)} ${this.ref(e)} ${
+      this.fields(e).map(([k, v]) => `${k}=${plain(v)}`).join(' ')
+    }`.toLowerCase());
   }
 
-  hlc(e) { return ((BigInt(this.start + this.ms[e]) << 16n) | BigInt(this.counter[e])).toString(); }
+  hlc(e) {
+    return ((BigInt(this.start + this.ms[e]) << 16n) | BigInt(this.counter[e])).toString();
+  }
 
   /** Return the wall time on the event's node, in seconds. */
-  wall(e) { return this.past[e] === null ? 'out of range' : (((this.start + this.ms[e]) * 1000 + this.past[e]) / 1e6).toFixed(6); }
+  wall(e) {
+    return this.past[e] === null
+      ? 'out of range'
+      : (((this.start + this.ms[e]) * 1000 + this.past[e]) / 1e6).toFixed(6);
+  }
 
   /** Return the wall time as a UTC timestamp, for comparing with other logs. */
   utc(e) {
@@ -202,4 +254,6 @@ function perIncarnation(list, life, lives, step) {
   return found;
 }
 
-function plain(value) { return typeof value === 'string' ? value : JSON.stringify(value); }
+function plain(value) {
+  return typeof value === 'string' ? value : JSON.stringify(value);
+}

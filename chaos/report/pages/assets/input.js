@@ -9,9 +9,13 @@ function listen(chart, overview, strip, view, actions, signal) {
     if (!wheel.ctrlKey && $('timeline').getBoundingClientRect().top > 24) return; // still scrolling down the report
     wheel.preventDefault();
     const lines = wheel.deltaMode === 1 ? 16 : wheel.deltaMode === 2 ? 400 : 1;
-    if (wheel.shiftKey || Math.abs(wheel.deltaX) > Math.abs(wheel.deltaY)) view.pan((wheel.deltaX || wheel.deltaY) * lines);
-    else if (wheel.altKey) view.scroll += wheel.deltaY * lines;
-    else view.zoom(Math.exp(Math.max(-240, Math.min(240, wheel.deltaY * lines)) / 320), Math.max(wheel.offsetX, GUTTER));
+    if (wheel.shiftKey || Math.abs(wheel.deltaX) > Math.abs(wheel.deltaY)) {
+      view.pan((wheel.deltaX || wheel.deltaY) * lines);
+    } else if (wheel.altKey) view.scroll += wheel.deltaY * lines;
+    else {view.zoom(
+        Math.exp(Math.max(-240, Math.min(240, wheel.deltaY * lines)) / 320),
+        Math.max(wheel.offsetX, GUTTER),
+      );}
     actions.moved();
   });
 
@@ -23,7 +27,10 @@ function listen(chart, overview, strip, view, actions, signal) {
   });
 
   on(chart, 'pointermove', (pointer) => {
-    if (!drag) { actions.hover(pointer.offsetX, pointer.offsetY); return; }
+    if (!drag) {
+      actions.hover(pointer.offsetX, pointer.offsetY);
+      return;
+    }
     const before = fingers.get(pointer.pointerId);
     if (!before) return;
     if (fingers.size === 2) pinch(pointer, before);
@@ -47,18 +54,34 @@ function listen(chart, overview, strip, view, actions, signal) {
   const release = (pointer) => {
     fingers.delete(pointer.pointerId);
     if (drag && !drag.moved && pointer.type === 'pointerup') actions.click(pointer.offsetX, pointer.offsetY);
-    if (!fingers.size) { drag = null; chart.classList.remove('dragging'); }
+    if (!fingers.size) {
+      drag = null;
+      chart.classList.remove('dragging');
+    }
   };
   on(chart, 'pointerup', release);
   on(chart, 'pointercancel', release);
   on(chart, 'pointerleave', () => actions.hover(-1, -1));
 
   let seeking = false;
-  const seek = (pointer) => { view.centre(strip.us(pointer.offsetX)); actions.moved(); };
-  on(overview, 'pointerdown', (pointer) => { seeking = true; overview.setPointerCapture(pointer.pointerId); seek(pointer); });
-  on(overview, 'pointermove', (pointer) => { if (seeking) seek(pointer); });
-  on(overview, 'pointerup', () => { seeking = false; });
-  on(overview, 'pointercancel', () => { seeking = false; });
+  const seek = (pointer) => {
+    view.centre(strip.us(pointer.offsetX));
+    actions.moved();
+  };
+  on(overview, 'pointerdown', (pointer) => {
+    seeking = true;
+    overview.setPointerCapture(pointer.pointerId);
+    seek(pointer);
+  });
+  on(overview, 'pointermove', (pointer) => {
+    if (seeking) seek(pointer);
+  });
+  on(overview, 'pointerup', () => {
+    seeking = false;
+  });
+  on(overview, 'pointercancel', () => {
+    seeking = false;
+  });
 
   on(document, 'keydown', (key) => {
     if (key.ctrlKey || key.metaKey || key.altKey) return;
@@ -67,7 +90,10 @@ function listen(chart, overview, strip, view, actions, signal) {
       if (key.key === 'Escape') chart.focus();
       return;
     }
-    if (key.target !== chart && ['ArrowUp', 'ArrowDown', 'ArrowLeft', 'ArrowRight', 'Home', 'End', 'Enter', ' '].includes(key.key)) return;
+    if (
+      key.target !== chart &&
+      ['ArrowUp', 'ArrowDown', 'ArrowLeft', 'ArrowRight', 'Home', 'End', 'Enter', ' '].includes(key.key)
+    ) return;
     if (actions.key(key.key, key.shiftKey)) key.preventDefault();
   });
 }

@@ -18,7 +18,10 @@ class Layout {
   /** Divide `height` pixels among the lanes. Lanes that do not fit can be scrolled to. */
   fit(height) {
     const room = height - HEAD - 8;
-    if (this.run.system) { this.#fitMembers(room); return; }
+    if (this.run.system) {
+      this.#fitMembers(room);
+      return;
+    }
     const wanted = this.run.lanes.map((lane, l) => this.#wanted(lane.kind, this.rows(l)));
     const total = wanted.reduce((a, b) => a + b, 0);
     const weights = this.run.lanes.map((lane, l) => (lane.kind === 'replica' ? 3 : this.rows(l) > 1 ? 1 : 0.4));
@@ -54,7 +57,14 @@ class Layout {
     const linkRow = Math.max(LINK_ROW, Math.min(Math.floor((room - fixed) / links), 3 * LINK_ROW));
     let top = HEAD;
     parts.forEach((part, l) => {
-      const box = Object.assign(this.lanes[l], { top, line: top + 19, name: top + 19, base: top + part.base, rows: this.rows(l), linkRow });
+      const box = Object.assign(this.lanes[l], {
+        top,
+        line: top + 19,
+        name: top + 19,
+        base: top + part.base,
+        rows: this.rows(l),
+        linkRow,
+      });
       box.floor = box.base + part.bars;
       box.links = box.floor + part.margin;
       box.height = box.links + part.links * linkRow + 4 - top;
@@ -63,9 +73,16 @@ class Layout {
     this.total = top;
   }
 
-  #wanted(kind, rows) { return Math.max(LANE_HEIGHT_MIN[kind], (kind === 'agent' ? 28 : 14) + Math.min(rows, 12) * (kind === 'client' ? 2.5 : 4)); }
+  #wanted(kind, rows) {
+    return Math.max(
+      LANE_HEIGHT_MIN[kind],
+      (kind === 'agent' ? 28 : 14) + Math.min(rows, 12) * (kind === 'client' ? 2.5 : 4),
+    );
+  }
 
-  rows(lane) { return Math.max(...this.run.barTables.map((bars) => bars.rows[lane] || 0)); }
+  rows(lane) {
+    return Math.max(...this.run.barTables.map((bars) => bars.rows[lane] || 0));
+  }
 
   /** Divide each lane among the rows that are in view, so that fewer rows give taller bars. */
   rowsFor(used) {
@@ -75,5 +92,7 @@ class Layout {
   }
 
   /** Return the lane at a screen y coordinate, or -1. */
-  at(y) { return this.lanes.findIndex((box) => y >= box.top && y < box.top + box.height); }
+  at(y) {
+    return this.lanes.findIndex((box) => y >= box.top && y < box.top + box.height);
+  }
 }

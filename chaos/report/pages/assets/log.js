@@ -8,7 +8,9 @@ class MergedLog {
     Object.assign(this, { run, actions, cursor: 0, picked: -1 });
     $('log').hidden = !run.system;
     if (!run.system) return;
-    this.all = Array.from(run.x.keys()).filter((e) => run.name(e) !== 'operation').sort((a, b) => run.x[a] - run.x[b] || a - b);
+    this.all = Array.from(run.x.keys()).filter((e) => run.name(e) !== 'operation').sort((a, b) =>
+      run.x[a] - run.x[b] || a - b
+    );
     this.texts = [];
     this.owners = new Map();
     for (const e of run.roles.first) {
@@ -29,16 +31,23 @@ class MergedLog {
     this.#reveal();
   }
 
-  #text(e) { return this.run.name(e) === 'output' ? this.#withNames(plain(this.run.field(e, 'text') ?? '')) : eventWords(this.run, e); }
+  #text(e) {
+    return this.run.name(e) === 'output'
+      ? this.#withNames(plain(this.run.field(e, 'text') ?? ''))
+      : eventWords(this.run, e);
+  }
 
   /** Put the member's name after each of its addresses, because programs log their peers by address. */
   #withNames(text) {
     return text.replace(/\b(\d{1,3}(?:\.\d{1,3}){3})(?::\d+)?\b/g, (whole, address) => (
-      this.owners.has(address) ? `${whole}‹${[...this.owners.get(address)].join(' or ')}›` : whole));
+      this.owners.has(address) ? `${whole}‹${[...this.owners.get(address)].join(' or ')}›` : whole
+    ));
   }
 
   /** Whether the event stands for lines that are missing. A search shows it, because those lines might have matched. */
-  #isOmission(e) { return this.run.field(e, 'stream') === 'skerry'; }
+  #isOmission(e) {
+    return this.run.field(e, 'stream') === 'skerry';
+  }
 
   /** Keep the lines that contain every word of the query, in their text or in their member's name. */
   #filter() {
@@ -47,7 +56,9 @@ class MergedLog {
     const searched = (e) => (this.texts[e] ??= `${run.node(e)} ${this.#text(e)}`.toLowerCase());
     this.lines = all.filter((e) => this.#isOmission(e) || this.words.every((word) => searched(e).includes(word)));
     this.x = Float64Array.from(this.lines, (e) => run.x[e]);
-    $('log-count').textContent = `${this.words.length ? `${this.lines.length.toLocaleString('en')} of ` : ''}${counted(all.length, 'line')}`;
+    $('log-count').textContent = `${this.words.length ? `${this.lines.length.toLocaleString('en')} of ` : ''}${
+      counted(all.length, 'line')
+    }`;
     $('log-rows').style.height = `${this.lines.length * LOG_ROW}px`;
     this.rows = new Map();
     $('log-rows').replaceChildren();
@@ -75,7 +86,9 @@ class MergedLog {
       this.rows.delete(at);
     }
     for (let at = last; at >= first; at--) {
-      if (!this.rows.has(at)) this.rows.set(at, $('log-rows').insertBefore(this.#row(at), this.rows.get(at + 1) ?? null));
+      if (!this.rows.has(at)) {
+        this.rows.set(at, $('log-rows').insertBefore(this.#row(at), this.rows.get(at + 1) ?? null));
+      }
       this.rows.get(at).setAttribute('aria-current', at === this.current);
     }
   }
@@ -83,10 +96,13 @@ class MergedLog {
   #row(at) {
     const { run } = this;
     const e = this.lines[at];
-    const row = element('button', { type: 'button', class: run.name(e) === 'output' && !this.#isOmission(e) ? '' : 'observed' },
+    const row = element(
+      'button',
+      { type: 'button', class: run.name(e) === 'output' && !this.#isOmission(e) ? '' : 'observed' },
       element('time', {}, run.field(e, 'earliest') ? '≈' : '', milliseconds(run.x[e])),
       element('b', { class: run.lane[e] ? `c${(run.lane[e] - 1) % TERMS.length}` : 'warn' }, run.node(e)),
-      marked(this.#text(e), this.words.at(-1) ?? ''));
+      marked(this.#text(e), this.words.at(-1) ?? ''),
+    );
     row.style.top = `${at * LOG_ROW}px`;
     row.onclick = () => this.actions.pick(e, true);
     return row;

@@ -6,7 +6,8 @@ async function open() {
   try {
     runs = (await unpack($('data').textContent)).map((raw) => new Run(raw));
   } catch (error) {
-    $('status').textContent = `This page's data cannot be read: ${error.message}. It needs a browser from 2024 or later.`;
+    $('status').textContent =
+      `This page's data cannot be read: ${error.message}. It needs a browser from 2024 or later.`;
     throw error;
   }
   // The run of a system under test has two timelines on one axis: the system's, and then Skerry's own.
@@ -22,7 +23,18 @@ function present(runs, run, before) {
   const { signal } = listeners;
   const { affected, operations, traffic } = run;
   const lastBand = run.bands.findLast((band) => band.end >= run.zero); // earlier ones belong to other runs
-  const state = { picked: -1, packet: -1, cursor: lastBand ? (lastBand.start + lastBand.end) / 2 : run.end, cone: null, hits: null, packetHits: [], hit: -1, query: '', lost: true, classes: run.messages.classes.map(() => true) };
+  const state = {
+    picked: -1,
+    packet: -1,
+    cursor: lastBand ? (lastBand.start + lastBand.end) / 2 : run.end,
+    cone: null,
+    hits: null,
+    packetHits: [],
+    hit: -1,
+    query: '',
+    lost: true,
+    classes: run.messages.classes.map(() => true),
+  };
   ZERO = run.zero;
   const view = new View(run.end);
   const layout = new Layout(run);
@@ -43,7 +55,12 @@ function present(runs, run, before) {
     log.follow(state.cursor, state.picked);
     tellStatus();
   }
-  const redraw = () => { if (!asked) { asked = true; requestAnimationFrame(draw); } };
+  const redraw = () => {
+    if (!asked) {
+      asked = true;
+      requestAnimationFrame(draw);
+    }
+  };
   let saving = 0;
   const moved = () => {
     redraw();
@@ -59,8 +76,12 @@ function present(runs, run, before) {
     else if (figures.countedOnly) what += ': where it says “counts only”, the packets are in traffic.pcapng';
     else if (figures.mode === 'density') what += ': too many for arrows, zoom in to see them';
     const place = affected.indexOf(run.operationOf?.get(state.picked));
-    $('affected-count').textContent = `${place < 0 ? '' : `${place + 1} of `}${affected.length.toLocaleString('en')} affected`;
-    const text = run.count ? `${duration(span)} shown from ${clock(Math.max(view.first, 0), Math.max(span / 100, 1))} · ${what}` : 'nothing was recorded';
+    $('affected-count').textContent = `${place < 0 ? '' : `${place + 1} of `}${
+      affected.length.toLocaleString('en')
+    } affected`;
+    const text = run.count
+      ? `${duration(span)} shown from ${clock(Math.max(view.first, 0), Math.max(span / 100, 1))} · ${what}`
+      : 'nothing was recorded';
     if ($('status').textContent !== text) $('status').textContent = text;
   }
 
@@ -118,7 +139,11 @@ function present(runs, run, before) {
     clearTimeout(saving);
     clearTimeout(typing);
     $('find').value = '';
-    return present(runs, runs.find((other) => other !== run), { first: view.first, width: view.last - view.first, cursor: state.cursor });
+    return present(runs, runs.find((other) => other !== run), {
+      first: view.first,
+      width: view.last - view.first,
+      cursor: state.cursor,
+    });
   }
 
   /** Scroll an event into view. Zoom in only if no detail would be visible otherwise. */
@@ -130,7 +155,9 @@ function present(runs, run, before) {
 
   function showLane(lane) {
     const box = layout.lanes[lane];
-    if (box.top - view.scroll < HEAD || box.top + box.height - view.scroll > view.height) view.scroll = box.top - HEAD - 20;
+    if (box.top - view.scroll < HEAD || box.top + box.height - view.scroll > view.height) {
+      view.scroll = box.top - HEAD - 20;
+    }
   }
 
   function neighbour(e, step) {
@@ -155,7 +182,10 @@ function present(runs, run, before) {
 
   /** Move the cursor to a time. The selected event is always at the cursor, so the selection ends. */
   function point(us) {
-    if (state.picked >= 0 || state.packet >= 0) { pick(-1); panel.open('story'); }
+    if (state.picked >= 0 || state.packet >= 0) {
+      pick(-1);
+      panel.open('story');
+    }
     state.cursor = Math.max(0, Math.min(run.end, us));
     moved();
   }
@@ -196,7 +226,9 @@ function present(runs, run, before) {
     const first = claim.since;
     let last = claim.until;
     // The member's next change often completes the picture, as when an old primary steps down.
-    roles.within(last, last + (last - first), (b) => { if (roles.lane[b] === claim.lane) last = Math.max(last, roles.start[b]); });
+    roles.within(last, last + (last - first), (b) => {
+      if (roles.lane[b] === claim.lane) last = Math.max(last, roles.start[b]);
+    });
     const margin = Math.max(2e6, (last - first) * 0.08);
     view.show(first - margin, last - first + 2 * margin);
     if (claim.lane >= 0) showLane(claim.lane);
@@ -211,7 +243,10 @@ function present(runs, run, before) {
 
   function toInvariant() {
     if (!runs.at(-1).violation) return;
-    if (run.system) { switchLanes().toInvariant(); return; }
+    if (run.system) {
+      switchLanes().toInvariant();
+      return;
+    }
     if ($('panel').hidden) fold();
     visitEvent(run.violation.event);
     state.hits = run.violation.refs;
@@ -248,7 +283,9 @@ function present(runs, run, before) {
     const b = run.system ? run.operationOf.get(e) : undefined;
     if (b === undefined) return run.text(e).includes(wanted);
     if (e !== operations.first[b]) return false;
-    return [describeEvent(run, e).toLowerCase(), run.text(e), run.text(operations.last[b])].some((text) => text.includes(wanted));
+    return [describeEvent(run, e).toLowerCase(), run.text(e), run.text(operations.last[b])].some((text) =>
+      text.includes(wanted)
+    );
   }
 
   function find(query) {
@@ -258,7 +295,12 @@ function present(runs, run, before) {
     state.packetHits = [];
     if (state.query) {
       const exact = run.find(state.query);
-      if (exact >= 0) { state.hits = [exact]; panel.found(state.query, state.hits); pick(exact, true); return; }
+      if (exact >= 0) {
+        state.hits = [exact];
+        panel.found(state.query, state.hits);
+        pick(exact, true);
+        return;
+      }
       const wanted = state.query.toLowerCase();
       state.hits = [];
       for (let e = 0; e < run.count; e++) if (isHit(e, wanted)) state.hits.push(e);
@@ -281,11 +323,16 @@ function present(runs, run, before) {
   /** Go to the other end of the selected message, or else to the next leader. */
   function follow(step) {
     const joined = state.picked < 0 ? [] : (step < 0 ? causes.before : causes.after).get(state.picked) || [];
-    if (joined.length) { pick(joined[0], true); return; }
+    if (joined.length) {
+      pick(joined[0], true);
+      return;
+    }
     const { roles } = run;
     const from = state.picked >= 0 ? run.x[state.picked] : view.us(GUTTER + view.span / 2);
     const leaders = [];
-    for (let b = 0; b < roles.count; b++) if (run.system ? roles.number[b] : roles.what(b) === 'leader') leaders.push(roles.first[b]);
+    for (let b = 0; b < roles.count; b++) {
+      if (run.system ? roles.number[b] : roles.what(b) === 'leader') leaders.push(roles.first[b]);
+    }
     const ahead = leaders.filter((e) => (step > 0 ? run.x[e] > from : run.x[e] < from));
     if (ahead.length) pick(step > 0 ? ahead[0] : ahead.at(-1), true);
   }
@@ -293,7 +340,13 @@ function present(runs, run, before) {
   function middle() {
     const us = view.us(GUTTER + view.span / 2);
     let best = -1;
-    for (let e = 0; e < run.count; e++) if (best < 0 || Math.abs(run.x[e] - us) + weight(run.name(e)) * view.scale < Math.abs(run.x[best] - us) + weight(run.name(best)) * view.scale) best = e;
+    for (let e = 0; e < run.count; e++) {
+      if (
+        best < 0 ||
+        Math.abs(run.x[e] - us) + weight(run.name(e)) * view.scale <
+          Math.abs(run.x[best] - us) + weight(run.name(best)) * view.scale
+      ) best = e;
+    }
     return best;
   }
 
@@ -304,31 +357,94 @@ function present(runs, run, before) {
   }
 
   const keys = {
-    '+': () => view.zoom(1 / 1.5), '=': () => view.zoom(1 / 1.5), '-': () => view.zoom(1.5), _: () => view.zoom(1.5),
-    f: () => view.fit(), 0: () => view.fit(),
+    '+': () => view.zoom(1 / 1.5),
+    '=': () => view.zoom(1 / 1.5),
+    '-': () => view.zoom(1.5),
+    _: () => view.zoom(1.5),
+    f: () => view.fit(),
+    0: () => view.fit(),
     Home: () => view.show(-view.span * view.scale * 0.02, view.span * view.scale),
     End: () => view.show(run.end - view.span * view.scale * 0.98, view.span * view.scale),
-    ArrowLeft: (shift) => view.pan(-view.span * (shift ? 0.8 : 0.12)), ArrowRight: (shift) => view.pan(view.span * (shift ? 0.8 : 0.12)),
-    ArrowUp: () => { view.scroll -= 60; }, ArrowDown: () => { view.scroll += 60; },
-    Enter: () => pick(middle()), c: () => { if (state.picked >= 0) view.centre(run.x[state.picked]); },
-    ',': () => { if (state.picked >= 0) { const to = neighbour(state.picked, -1); if (to >= 0) pick(to, true); } },
-    '.': () => { if (state.picked >= 0) { const to = neighbour(state.picked, 1); if (to >= 0) pick(to, true); } },
-    '[': () => follow(-1), ']': () => follow(1), n: () => nextHit(1), N: () => nextHit(-1),
-    '/': () => { $('find').focus(); $('find').select(); }, '?': () => { if ($('panel').hidden) fold(); panel.open('help'); },
-    '<': () => step(-12), '>': () => step(12), v: toViolation, t: toTimeline, r: toReport,
-    a: () => nextAffected(1), A: () => nextAffected(-1),
-    p: fold, Escape: () => { pick(-1); state.hits = null; panel.here(null); },
+    ArrowLeft: (shift) => view.pan(-view.span * (shift ? 0.8 : 0.12)),
+    ArrowRight: (shift) => view.pan(view.span * (shift ? 0.8 : 0.12)),
+    ArrowUp: () => {
+      view.scroll -= 60;
+    },
+    ArrowDown: () => {
+      view.scroll += 60;
+    },
+    Enter: () => pick(middle()),
+    c: () => {
+      if (state.picked >= 0) view.centre(run.x[state.picked]);
+    },
+    ',': () => {
+      if (state.picked >= 0) {
+        const to = neighbour(state.picked, -1);
+        if (to >= 0) pick(to, true);
+      }
+    },
+    '.': () => {
+      if (state.picked >= 0) {
+        const to = neighbour(state.picked, 1);
+        if (to >= 0) pick(to, true);
+      }
+    },
+    '[': () => follow(-1),
+    ']': () => follow(1),
+    n: () => nextHit(1),
+    N: () => nextHit(-1),
+    '/': () => {
+      $('find').focus();
+      $('find').select();
+    },
+    '?': () => {
+      if ($('panel').hidden) fold();
+      panel.open('help');
+    },
+    '<': () => step(-12),
+    '>': () => step(12),
+    v: toViolation,
+    t: toTimeline,
+    r: toReport,
+    a: () => nextAffected(1),
+    A: () => nextAffected(-1),
+    p: fold,
+    Escape: () => {
+      pick(-1);
+      state.hits = null;
+      panel.here(null);
+    },
   };
 
   const actions = {
-    moved, pick, pickPacket, visitPacket, click, tell, neighbour, leaveReport, toInvariant, load,
+    moved,
+    pick,
+    pickPacket,
+    visitPacket,
+    click,
+    tell,
+    neighbour,
+    leaveReport,
+    toInvariant,
+    load,
     causes: (e) => causes.before.get(e) || [],
     effects: (e) => causes.after.get(e) || [],
-    key: (key, shift) => { if (!keys[key]) return false; if (key !== 'r') $('timeline').scrollIntoView(); keys[key](shift); moved(); return true; },
+    key: (key, shift) => {
+      if (!keys[key]) return false;
+      if (key !== 'r') $('timeline').scrollIntoView();
+      keys[key](shift);
+      moved();
+      return true;
+    },
     hover: (x, y) => hover(x, y),
     share: async (button) => {
       save();
-      try { await navigator.clipboard.writeText(location.href); button.textContent = 'Copied'; } catch { button.textContent = 'Copy it from the address bar'; }
+      try {
+        await navigator.clipboard.writeText(location.href);
+        button.textContent = 'Copied';
+      } catch {
+        button.textContent = 'Copy it from the address bar';
+      }
     },
   };
 
@@ -340,11 +456,14 @@ function present(runs, run, before) {
     $('chart').classList.toggle('over', e >= 0 || Boolean(target?.packet));
     tip.hidden = e < 0 && !lane && !target;
     if (tip.hidden) return;
-    if (e >= 0) tip.textContent = `${describeEvent(run, e)}\n${clock(run.x[e], 1)}${run.system ? '' : ` · ${run.ref(e)}`}`;
-    else tip.textContent = lane ? lane.name : target.describe(view.us(x));
+    if (e >= 0) {
+      tip.textContent = `${describeEvent(run, e)}\n${clock(run.x[e], 1)}${run.system ? '' : ` · ${run.ref(e)}`}`;
+    } else tip.textContent = lane ? lane.name : target.describe(view.us(x));
     const top = $('chart').offsetTop + y;
     tip.style.left = `${Math.max(4, Math.min(x + 14, view.width - tip.offsetWidth - 6))}px`;
-    tip.style.top = `${top + 18 + tip.offsetHeight > $('stage').clientHeight ? top - tip.offsetHeight - 12 : top + 18}px`;
+    tip.style.top = `${
+      top + 18 + tip.offsetHeight > $('stage').clientHeight ? top - tip.offsetHeight - 12 : top + 18
+    }px`;
   }
 
   function measure() {
@@ -362,7 +481,9 @@ function present(runs, run, before) {
     if (state.query) parts.push(`q=${encodeURIComponent(state.query)}`);
     const off = run.messages.classes.filter((_, c) => !state.classes[c]);
     if (off.length) parts.push(`off=${off.join(',')}`);
-    try { history.replaceState(null, '', `#${parts.join('&')}`); } catch { /* some browsers refuse this for local files; the view still works */ }
+    try {
+      history.replaceState(null, '', `#${parts.join('&')}`);
+    } catch { /* some browsers refuse this for local files; the view still works */ }
     lastHash = location.hash;
   }
 
@@ -370,11 +491,19 @@ function present(runs, run, before) {
   function load() {
     lastHash = location.hash;
     const asked = new URLSearchParams(location.hash.slice(1).replaceAll('+', '%2B'));
-    if (run !== runs.at(asked.get('lanes') === 'skerry' ? -1 : 0)) { switchLanes().load(); return; }
+    if (run !== runs.at(asked.get('lanes') === 'skerry' ? -1 : 0)) {
+      switchLanes().load();
+      return;
+    }
     const off = (asked.get('off') || '').split(',');
-    run.messages.classes.forEach((name, c) => { state.classes[c] = !off.includes(name); });
+    run.messages.classes.forEach((name, c) => {
+      state.classes[c] = !off.includes(name);
+    });
     legend();
-    if (asked.get('q')) { $('find').value = asked.get('q'); find(asked.get('q')); }
+    if (asked.get('q')) {
+      $('find').value = asked.get('q');
+      find(asked.get('q'));
+    }
     const packet = Number.parseInt(asked.get('packet'), 10);
     const e = asked.get('ev') ? run.find(asked.get('ev')) : -1;
     if (e >= 0) pick(e);
@@ -384,33 +513,70 @@ function present(runs, run, before) {
     const [t, w] = [fromSeconds(Number(asked.get('t') ?? NaN)), Number(asked.get('w') ?? NaN) * 1e6];
     if (Number.isFinite(t) && w > 0) view.show(t, w);
     else if (e >= 0) view.show(run.x[e] - 500e3, 1e6);
-    if (asked.get('panel')) { if (asked.get('panel') === 'none') { if (!$('panel').hidden) fold(); } else if ($(`tab-${asked.get('panel')}`)) panel.open(asked.get('panel')); }
+    if (asked.get('panel')) {
+      if (asked.get('panel') === 'none') { if (!$('panel').hidden) fold(); }
+      else if ($(`tab-${asked.get('panel')}`)) panel.open(asked.get('panel'));
+    }
     measure();
   }
 
   function legend() {
     const used = new Set(run.messages.class);
-    const items = run.messages.classes.flatMap((name, c) => (used.has(c) ? [toggle(CLASS_LABELS[name], (g) => stroke(g, CLASS_COLOURS[name]), state.classes[c], () => { state.classes[c] = !state.classes[c]; legend(); moved(); })] : []));
+    const items = run.messages.classes.flatMap((
+      name,
+      c,
+    ) => (used.has(c)
+      ? [toggle(CLASS_LABELS[name], (g) => stroke(g, CLASS_COLOURS[name]), state.classes[c], () => {
+        state.classes[c] = !state.classes[c];
+        legend();
+        moved();
+      })]
+      : [])
+    );
     const { dropped, unseen } = run.summary;
-    if (dropped + unseen) items.push(toggle(`lost (${dropped} dropped, ${unseen} never received)`, stubIcon, state.lost, () => { state.lost = !state.lost; legend(); moved(); }));
+    if (dropped + unseen) {
+      items.push(toggle(`lost (${dropped} dropped, ${unseen} never received)`, stubIcon, state.lost, () => {
+        state.lost = !state.lost;
+        legend();
+        moved();
+      }));
+    }
     for (const [text, paint] of legendEntries(run)) items.push(element('span', {}, icon(paint), text));
-    if (traffic?.clockError) items.push(element('span', { class: 'caveat' }, `The nodes' clocks may differ by ${duration(traffic.clockError)}.`));
+    if (traffic?.clockError) {
+      items.push(
+        element('span', { class: 'caveat' }, `The nodes' clocks may differ by ${duration(traffic.clockError)}.`),
+      );
+    }
     for (const text of run.system?.caveats ?? []) items.push(element('span', { class: 'caveat' }, text));
     $('legend').replaceChildren(...items);
   }
 
   const { summary } = run;
-  const facts = run.system ? [traffic ? counted(traffic.total, 'packet') : 'no capture']
-    : [counted(summary.events, 'event'), counted(summary.messages, 'message'), duration(summary.seconds * 1e6), ...summary.scenarios];
+  const facts = run.system ? [traffic ? counted(traffic.total, 'packet') : 'no capture'] : [
+    counted(summary.events, 'event'),
+    counted(summary.messages, 'message'),
+    duration(summary.seconds * 1e6),
+    ...summary.scenarios,
+  ];
   $('facts').textContent = facts.join(' · ');
   $('facts').title = $('facts').textContent;
   const panel = new Panel(run, actions);
   const log = new MergedLog(run, actions);
   legend();
   listen($('chart'), $('overview'), strip, view, actions, signal);
-  $('zoom-in').onclick = () => { view.zoom(1 / 1.6); moved(); };
-  $('zoom-out').onclick = () => { view.zoom(1.6); moved(); };
-  $('fit').onclick = () => { view.fit(); view.scroll = 0; moved(); };
+  $('zoom-in').onclick = () => {
+    view.zoom(1 / 1.6);
+    moved();
+  };
+  $('zoom-out').onclick = () => {
+    view.zoom(1.6);
+    moved();
+  };
+  $('fit').onclick = () => {
+    view.fit();
+    view.scroll = 0;
+    moved();
+  };
   $('fold').onclick = fold;
   $('host').checked = run !== runs[0];
   $('host').onchange = () => switchLanes().moved();
@@ -425,8 +591,17 @@ function present(runs, run, before) {
   $('report').onclick = leaveReport;
   $('cursor').oninput = () => point(view.first + ($('cursor').value / $('cursor').max) * (view.last - view.first));
   let typing = 0;
-  $('find').oninput = () => { clearTimeout(typing); typing = setTimeout(() => find($('find').value), 200); };
-  $('find').onkeydown = (key) => { if (key.key === 'Enter') { clearTimeout(typing); if ($('find').value.trim() !== state.query) find($('find').value); nextHit(key.shiftKey ? -1 : 1); } };
+  $('find').oninput = () => {
+    clearTimeout(typing);
+    typing = setTimeout(() => find($('find').value), 200);
+  };
+  $('find').onkeydown = (key) => {
+    if (key.key === 'Enter') {
+      clearTimeout(typing);
+      if ($('find').value.trim() !== state.query) find($('find').value);
+      nextHit(key.shiftKey ? -1 : 1);
+    }
+  };
   if (window.innerWidth < 560 && !before) fold();
   painter.measure();
   view.fit();
@@ -439,7 +614,9 @@ function present(runs, run, before) {
   measure();
   const resizes = new ResizeObserver(measure);
   resizes.observe($('stage'));
-  window.addEventListener('hashchange', () => { if (location.hash !== lastHash) load(); }, { signal });
+  window.addEventListener('hashchange', () => {
+    if (location.hash !== lastHash) load();
+  }, { signal });
   window.addEventListener('beforeprint', measure, { signal });
   window.addEventListener('afterprint', measure, { signal });
   // Expose statistics and the view to tests and benchmarks. They change the page only through the normal actions.
@@ -494,21 +671,95 @@ function stubIcon(g) {
 
 /** Return the legend entries that apply to this run. */
 function legendEntries(run) {
-  const box = (colour, y, height) => (g) => { g.fillStyle = colour; g.fillRect(0, y, 20, height); };
+  const box = (colour, y, height) => (g) => {
+    g.fillStyle = colour;
+    g.fillRect(0, y, 20, height);
+  };
   const has = (kind) => run.kinds.includes(kind);
   const found = run.system ? systemLegend(run) : [];
   if (run.roles.count && !run.system) found.push(['leader, colour = term', box(termColour(2), 1, 10)]);
-  if (has('commit')) found.push(['commit', (g) => { g.fillStyle = '#0b6e4f'; g.beginPath(); g.moveTo(10, 1); g.lineTo(15, 11); g.lineTo(5, 11); g.fill(); }]);
-  if (has('lease')) found.push(['lease granted', (g) => { g.fillStyle = '#8a6116'; g.beginPath(); g.moveTo(10, 1); g.lineTo(15, 6); g.lineTo(10, 11); g.lineTo(5, 6); g.fill(); }], ['lease expired', (g) => { g.strokeStyle = BAD; g.lineWidth = 1.5; g.beginPath(); g.moveTo(10, 1.5); g.lineTo(14.5, 6); g.lineTo(10, 10.5); g.lineTo(5.5, 6); g.closePath(); g.stroke(); }]);
-  if (has('place')) found.push(['placement decided', (g) => { g.fillStyle = '#0072b2'; g.fillRect(6, 2, 8, 8); }]);
+  if (has('commit')) {
+    found.push(['commit', (g) => {
+      g.fillStyle = '#0b6e4f';
+      g.beginPath();
+      g.moveTo(10, 1);
+      g.lineTo(15, 11);
+      g.lineTo(5, 11);
+      g.fill();
+    }]);
+  }
+  if (has('lease')) {
+    found.push(['lease granted', (g) => {
+      g.fillStyle = '#8a6116';
+      g.beginPath();
+      g.moveTo(10, 1);
+      g.lineTo(15, 6);
+      g.lineTo(10, 11);
+      g.lineTo(5, 6);
+      g.fill();
+    }], ['lease expired', (g) => {
+      g.strokeStyle = BAD;
+      g.lineWidth = 1.5;
+      g.beginPath();
+      g.moveTo(10, 1.5);
+      g.lineTo(14.5, 6);
+      g.lineTo(10, 10.5);
+      g.lineTo(5.5, 6);
+      g.closePath();
+      g.stroke();
+    }]);
+  }
+  if (has('place')) {
+    found.push(['placement decided', (g) => {
+      g.fillStyle = '#0072b2';
+      g.fillRect(6, 2, 8, 8);
+    }]);
+  }
   if (run.workloads.count) found.push(['workload', box(RUN_COLOURS.running, 3, 6)]);
   const ends = new Set(Array.from({ length: run.workloads.count }, (_, b) => run.workloads.what(b)));
-  for (const [text, ...ways] of [['succeeded', 'ok'], ['stopped', 'stopped'], ['failed', 'failed', 'oom', 'timeout'], ['fenced', 'fenced', 'lease'], ['lost', 'lost']]) {
+  for (
+    const [text, ...ways] of [['succeeded', 'ok'], ['stopped', 'stopped'], ['failed', 'failed', 'oom', 'timeout'], [
+      'fenced',
+      'fenced',
+      'lease',
+    ], ['lost', 'lost']]
+  ) {
     if (ways.some((way) => ends.has(way))) found.push([text, box(RUN_COLOURS[ways[0]], 3, 6)]);
   }
-  if (run.operations.count && !run.system) found.push(['acknowledged', box(OP_COLOURS.acked, 3, 6)], ['rejected', (g) => { g.strokeStyle = OP_COLOURS.refused; g.lineWidth = 1.5; g.strokeRect(1, 3, 18, 6); }], ['unknown', (g) => { g.strokeStyle = OP_COLOURS.unknown; g.lineWidth = 1.5; g.strokeRect(1, 3, 18, 6); g.fillStyle = OP_COLOURS.unknown; g.fillRect(2, 5.4, 16, 1.2); }]);
-  if (run.absences.count) found.push(['down', (g) => { g.fillStyle = '#5a687640'; g.fillRect(0, 0, 20, 12); g.strokeStyle = '#1c273366'; g.beginPath(); for (let x = -6; x < 20; x += 6) { g.moveTo(x, 12); g.lineTo(x + 12, 0); } g.stroke(); }]);
-  if (run.bands.some((band) => band.sides.length)) found.push(['sides of a partition', (g) => { g.fillStyle = SIDES[1]; g.fillRect(0, 0, 10, 12); g.fillStyle = SIDES[0]; g.fillRect(10, 0, 10, 12); }]);
+  if (run.operations.count && !run.system) {
+    found.push(['acknowledged', box(OP_COLOURS.acked, 3, 6)], ['rejected', (g) => {
+      g.strokeStyle = OP_COLOURS.refused;
+      g.lineWidth = 1.5;
+      g.strokeRect(1, 3, 18, 6);
+    }], ['unknown', (g) => {
+      g.strokeStyle = OP_COLOURS.unknown;
+      g.lineWidth = 1.5;
+      g.strokeRect(1, 3, 18, 6);
+      g.fillStyle = OP_COLOURS.unknown;
+      g.fillRect(2, 5.4, 16, 1.2);
+    }]);
+  }
+  if (run.absences.count) {
+    found.push(['down', (g) => {
+      g.fillStyle = '#5a687640';
+      g.fillRect(0, 0, 20, 12);
+      g.strokeStyle = '#1c273366';
+      g.beginPath();
+      for (let x = -6; x < 20; x += 6) {
+        g.moveTo(x, 12);
+        g.lineTo(x + 12, 0);
+      }
+      g.stroke();
+    }]);
+  }
+  if (run.bands.some((band) => band.sides.length)) {
+    found.push(['sides of a partition', (g) => {
+      g.fillStyle = SIDES[1];
+      g.fillRect(0, 0, 10, 12);
+      g.fillStyle = SIDES[0];
+      g.fillRect(10, 0, 10, 12);
+    }]);
+  }
   return found;
 }
 

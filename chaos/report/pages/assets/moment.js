@@ -39,48 +39,89 @@ class Moment {
       return element('td', { class: cut ? 'bad' : short ? 'warn' : 'good', title, 'aria-label': title }, short || '✓');
     };
     const more = network.nodes > members.length ? ` (first ${members.length} nodes)` : '';
-    return table('Reachability', `from row to column${more}: ${phase.label}`, ['', ...members.map((l) => lanes[l].name)],
-      members.map((from) => [[lanes[from].name], members.map((to) => cell(from, to))]));
+    return table('Reachability', `from row to column${more}: ${phase.label}`, [
+      '',
+      ...members.map((l) => lanes[l].name),
+    ], members.map((from) => [[lanes[from].name], members.map((to) => cell(from, to))]));
   }
 
   #logs(us) {
     const states = this.run.logs.map((log) => {
       const at = lastUpTo(log.x, us);
-      return { lane: log.lane, last: log.last[at] ?? 0, commit: log.commit[at] ?? 0, terms: log.terms[log.version[at]] ?? [] };
+      return {
+        lane: log.lane,
+        last: log.last[at] ?? 0,
+        commit: log.commit[at] ?? 0,
+        terms: log.terms[log.version[at]] ?? [],
+      };
     });
     if (!states.length) return '';
     const columns = logColumns(states);
     const cell = ({ last, commit, terms }, index) => {
       if (!index || index > last) return element('td');
       const term = terms.findLast(([first]) => first <= index)?.[1] ?? 0;
-      const title = `index ${index}, term ${term || 'unknown'}, ${index <= commit ? 'committed' : 'not known to be committed'}`;
-      return element('td', { class: `${term > 0 ? `c${(term - 1) % TERMS.length}` : 'soft'}${index <= commit ? ' committed' : ''}`, title, 'aria-label': title }, term || '?');
+      const title = `index ${index}, term ${term || 'unknown'}, ${
+        index <= commit ? 'committed' : 'not known to be committed'
+      }`;
+      return element('td', {
+        class: `${term > 0 ? `c${(term - 1) % TERMS.length}` : 'soft'}${index <= commit ? ' committed' : ''}`,
+        title,
+        'aria-label': title,
+      }, term || '?');
     };
-    return table('Logs', 'the term of each entry; filled = committed', ['index', ...columns.map((index) => index || '…')],
-      states.map((state) => [[`${this.run.lanes[state.lane].name} `, element('span', {}, this.#role(state.lane, us))], columns.map((index) => cell(state, index))]));
+    return table(
+      'Logs',
+      'the term of each entry; filled = committed',
+      ['index', ...columns.map((index) => index || '…')],
+      states.map((
+        state,
+      ) => [
+        [`${this.run.lanes[state.lane].name} `, element('span', {}, this.#role(state.lane, us))],
+        columns.map((index) => cell(state, index)),
+      ]),
+    );
   }
 
   #role(lane, us) {
     const { roles, absences } = this.run;
     let text = '';
-    roles.within(0, us + 0.5, (b) => { if (roles.lane[b] === lane) text = roles.number[b] ? `${roles.what(b)} ${roles.number[b]}` : roles.what(b); });
-    absences.within(us, us + 0.5, (b) => { if (absences.lane[b] === lane) text = absences.what(b) === 'pause' ? 'paused' : 'down'; });
+    roles.within(0, us + 0.5, (b) => {
+      if (roles.lane[b] === lane) text = roles.number[b] ? `${roles.what(b)} ${roles.number[b]}` : roles.what(b);
+    });
+    absences.within(us, us + 0.5, (b) => {
+      if (absences.lane[b] === lane) text = absences.what(b) === 'pause' ? 'paused' : 'down';
+    });
     return text;
   }
 }
 
 /** Choose the indexes to show: those around the end and the commit index of each log. 0 stands for a gap. */
 function logColumns(states) {
-  const withGaps = (chosen) => [...chosen].sort((a, b) => a - b).flatMap((index, i, all) => (i && index > all[i - 1] + 1 ? [0, index] : [index]));
-  const wanted = [...states.map((each) => each.last).sort((a, b) => b - a), ...states.map((each) => each.commit), ...states.map((each) => Math.min(each.commit + 1, each.last))];
+  const withGaps = (chosen) =>
+    [...chosen].sort((a, b) => a - b).flatMap((index, i, all) => (i && index > all[i - 1] + 1 ? [0, index] : [index]));
+  const wanted = [
+    ...states.map((each) => each.last).sort((a, b) => b - a),
+    ...states.map((each) => each.commit),
+    ...states.map((each) => Math.min(each.commit + 1, each.last)),
+  ];
   for (let back = 1; back < LOG_COLUMNS; back++) wanted.push(...states.map((each) => each.last - back));
   const chosen = new Set();
-  for (const index of wanted) if (index > 0 && withGaps(new Set(chosen).add(index)).length <= LOG_COLUMNS) chosen.add(index);
+  for (const index of wanted) {
+    if (index > 0 && withGaps(new Set(chosen).add(index)).length <= LOG_COLUMNS) chosen.add(index);
+  }
   return withGaps(chosen);
 }
 
 function table(title, note, head, rows) {
-  return element('table', {}, element('caption', {}, element('b', {}, title), note),
+  return element(
+    'table',
+    {},
+    element('caption', {}, element('b', {}, title), note),
     element('thead', {}, element('tr', {}, ...head.map((text) => element('th', { scope: 'col' }, text)))),
-    element('tbody', {}, ...rows.map(([name, cells]) => element('tr', {}, element('th', { scope: 'row' }, ...name), ...cells))));
+    element(
+      'tbody',
+      {},
+      ...rows.map(([name, cells]) => element('tr', {}, element('th', { scope: 'row' }, ...name), ...cells)),
+    ),
+  );
 }

@@ -17,8 +17,12 @@ class Overview {
     return true;
   }
 
-  x(us) { return GUTTER + ((us / this.view.end) * (this.width - GUTTER - 12)); }
-  us(x) { return ((x - GUTTER) / (this.width - GUTTER - 12)) * this.view.end; }
+  x(us) {
+    return GUTTER + ((us / this.view.end) * (this.width - GUTTER - 12));
+  }
+  us(x) {
+    return ((x - GUTTER) / (this.width - GUTTER - 12)) * this.view.end;
+  }
 
   draw() {
     const { g } = this;
@@ -27,7 +31,9 @@ class Overview {
     g.drawImage(this.picture, 0, 0);
     g.setTransform(this.ratio, 0, 0, this.ratio, 0, 0);
     g.fillStyle = '#f2b600';
-    for (const e of this.state.hits ? this.state.hits.slice(0, 3000) : []) g.fillRect(this.x(this.run.x[e]) - 0.5, 2, 1.5, 8);
+    for (const e of this.state.hits ? this.state.hits.slice(0, 3000) : []) {
+      g.fillRect(this.x(this.run.x[e]) - 0.5, 2, 1.5, 8);
+    }
     if (this.state.picked >= 0) {
       g.fillStyle = INK;
       g.fillRect(this.x(this.run.x[this.state.picked]) - 1, 0, 2, this.height);
@@ -58,7 +64,12 @@ class Overview {
     }
     for (let b = 0; b < run.absences.count; b++) {
       g.fillStyle = '#5a687630';
-      g.fillRect(this.x(run.absences.start[b]), 0, Math.max(this.x(run.absences.end[b]) - this.x(run.absences.start[b]), 2), height);
+      g.fillRect(
+        this.x(run.absences.start[b]),
+        0,
+        Math.max(this.x(run.absences.end[b]) - this.x(run.absences.start[b]), 2),
+        height,
+      );
     }
     this.#traffic(g);
     const { roles } = run;
@@ -93,7 +104,9 @@ class Overview {
       (messages.received[m] < 0 ? lost : bins)[bin]++;
     }
     for (const { outcome, x, totals } of run.traffic?.links.flatMap((link) => link.series) ?? []) {
-      x.forEach((us, at) => { (outcome === 'dropped' ? lost : bins)[Math.floor((this.x(us) - GUTTER) / 2)] += totals[at + 1] - totals[at]; });
+      x.forEach((us, at) => {
+        (outcome === 'dropped' ? lost : bins)[Math.floor((this.x(us) - GUTTER) / 2)] += totals[at + 1] - totals[at];
+      });
     }
     const most = Math.max(1, bins.reduce((a, b) => Math.max(a, b), 0), lost.reduce((a, b) => Math.max(a, b), 0));
     const room = height - 20;

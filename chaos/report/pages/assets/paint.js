@@ -9,10 +9,36 @@ const PAST = '#0b63a5';
 const FUTURE = '#b85c00';
 const FONT = 'system-ui, -apple-system, "Segoe UI", "DejaVu Sans", sans-serif';
 const TERMS = ['#0067a3', '#c25e00', '#007a5a', '#a84f84', '#6656a6', '#6f6f00']; // c0 to c5 of theme.css
-const CLASS_COLOURS = { election: '#7b3fa0', replication: '#51677b', call: '#0b8686', session: '#8a6116', snapshot: '#b0307f', membership: '#2f62c9', other: '#6b6b6b' };
-const CLASS_LABELS = { election: 'votes', replication: 'appends', call: 'calls', session: 'agent sessions', snapshot: 'snapshots', membership: 'membership', other: 'other messages' };
+const CLASS_COLOURS = {
+  election: '#7b3fa0',
+  replication: '#51677b',
+  call: '#0b8686',
+  session: '#8a6116',
+  snapshot: '#b0307f',
+  membership: '#2f62c9',
+  other: '#6b6b6b',
+};
+const CLASS_LABELS = {
+  election: 'votes',
+  replication: 'appends',
+  call: 'calls',
+  session: 'agent sessions',
+  snapshot: 'snapshots',
+  membership: 'membership',
+  other: 'other messages',
+};
 const SIDES = ['#dcebf8', '#fbe8c8', '#e4f1dc', '#f1e3f3']; // the largest side, then the others
-const RUN_COLOURS = { running: '#2f78b7', ok: '#5e9c7c', stopped: '#6f9fc8', failed: BAD, oom: BAD, timeout: BAD, lost: '#c9822b', fenced: '#6a3d9a', lease: '#6a3d9a' };
+const RUN_COLOURS = {
+  running: '#2f78b7',
+  ok: '#5e9c7c',
+  stopped: '#6f9fc8',
+  failed: BAD,
+  oom: BAD,
+  timeout: BAD,
+  lost: '#c9822b',
+  fenced: '#6a3d9a',
+  lease: '#6a3d9a',
+};
 const OP_COLOURS = { acked: '#3c8f6d', refused: '#c9822b', unknown: '#6a3d9a' };
 
 const FAULT_ROW = 4; // pixels
@@ -77,10 +103,20 @@ class Painter {
     this.names();
     g.restore();
     this.head();
-    if (!this.run.count) this.words('The trace has no events.', view.width / 2, view.height / 2, { align: 'center', colour: SOFT, size: 14 });
+    if (!this.run.count) {
+      this.words('The trace has no events.', view.width / 2, view.height / 2, {
+        align: 'center',
+        colour: SOFT,
+        size: 14,
+      });
+    }
     this.edges();
     const took = performance.now() - began;
-    Object.assign(this.figures, { frames: this.figures.frames + 1, last: took, longest: Math.max(this.figures.longest, took) });
+    Object.assign(this.figures, {
+      frames: this.figures.frames + 1,
+      last: took,
+      longest: Math.max(this.figures.longest, took),
+    });
   }
 
   words(text, x, y, { colour = INK, size = 11, weight = 400, align = 'left', halo = '' } = {}) {
@@ -140,7 +176,10 @@ class Painter {
 
   sides() {
     const { g, layout, run } = this;
-    const shown = run.bands.flatMap((band) => { const found = this.extent(band.start, band.end, 2); return found ? [[band, ...found]] : []; });
+    const shown = run.bands.flatMap((band) => {
+      const found = this.extent(band.start, band.end, 2);
+      return found ? [[band, ...found]] : [];
+    });
     for (const largest of [true, false]) { // draw the smaller sides last, so that concurrent partitions stay visible
       for (const [band, left, right] of shown) {
         band.sides.forEach((side, number) => {
@@ -226,7 +265,9 @@ class Painter {
   gridlines() {
     const { g, view, layout } = this;
     g.fillStyle = '#1c273310';
-    for (const us of ticks(view.first, view.last, view.scale, 90).at) g.fillRect(Math.round(view.x(us)), HEAD, 1, layout.total - HEAD);
+    for (const us of ticks(view.first, view.last, view.scale, 90).at) {
+      g.fillRect(Math.round(view.x(us)), HEAD, 1, layout.total - HEAD);
+    }
   }
 
   /** Draw the extent of the past and future cones on every lane. */
@@ -311,7 +352,9 @@ class Painter {
       g.fillRect(GUTTER - 1, box.top, 1, box.height);
       this.words(this.fitted(lane.name, GUTTER - 16, 13, 650), 10, box.name, { size: 13, weight: 650 });
       if (lane.kind === 'member') nameMemberRows(this, l);
-      else if (!lane.name.startsWith(lane.kind) && box.height > 40 && lane.kind !== 'other') this.words(lane.kind, 10, box.name + 14, { colour: SOFT, size: 10 });
+      else if (!lane.name.startsWith(lane.kind) && box.height > 40 && lane.kind !== 'other') {
+        this.words(lane.kind, 10, box.name + 14, { colour: SOFT, size: 10 });
+      }
     });
   }
 
@@ -352,7 +395,13 @@ class Painter {
     const { g, view, layout } = this;
     const below = layout.total - view.scroll - view.height;
     const more = layout.lanes.filter((box) => box.top + box.height / 2 - view.scroll > view.height).length;
-    if (below > 8 && more) this.words(`↓ ${counted(more, 'more lane')}`, view.width - 10, view.height - 10, { align: 'right', colour: SOFT, halo: '#fff' });
+    if (below > 8 && more) {
+      this.words(`↓ ${counted(more, 'more lane')}`, view.width - 10, view.height - 10, {
+        align: 'right',
+        colour: SOFT,
+        halo: '#fff',
+      });
+    }
     g.fillStyle = '#fff';
     g.fillRect(0, 0, GUTTER - 1, HEAD - 1);
     this.words('time', 10, HEAD - 13, { colour: SOFT, size: 11 });
@@ -362,11 +411,25 @@ class Painter {
 
 /** Return all faults in time order, with concurrent ones in different rows. Overflow shares the last row. */
 function faultsOf(run) {
-  const faults = run.bands.map((band) => ({ start: band.start, end: band.end, event: band.first, text: band.label, colour: band.cut ? BAD : '#8a6116' }));
+  const faults = run.bands.map((band) => ({
+    start: band.start,
+    end: band.end,
+    event: band.first,
+    text: band.label,
+    colour: band.cut ? BAD : '#8a6116',
+  }));
   const { absences } = run;
   for (let b = 0; b < absences.count; b++) {
     const what = absences.what(b);
-    if (what !== 'away') faults.push({ start: absences.start[b], end: absences.end[b], event: absences.first[b], text: `${what} ${run.lanes[absences.lane[b]].name}`, colour: '#46525e' });
+    if (what !== 'away') {
+      faults.push({
+        start: absences.start[b],
+        end: absences.end[b],
+        event: absences.first[b],
+        text: `${what} ${run.lanes[absences.lane[b]].name}`,
+        colour: '#46525e',
+      });
+    }
   }
   faults.sort((a, b) => a.start - b.start);
   const ends = Array(FAULT_ROWS).fill(-1);

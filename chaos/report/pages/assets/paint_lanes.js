@@ -53,7 +53,9 @@ function paintRoleNames(p) {
     const { line } = layout.lanes[lane];
     const [role, term] = [roles.what(b), roles.number[b]];
     if (role === 'leader') {
-      const text = [`LEADER  term ${term}`, `LEADER ${term}`, `${term}`].find((each) => p.wide(each, 11, 700) + 10 < width);
+      const text = [`LEADER  term ${term}`, `LEADER ${term}`, `${term}`].find((each) =>
+        p.wide(each, 11, 700) + 10 < width
+      );
       if (!text) return;
       g.fillStyle = termColour(term);
       g.fillRect(left, line - 8, p.wide(text, 11, 700) + 12, 16);
@@ -74,7 +76,9 @@ function paintRoleNames(p) {
 function divideRows(p) {
   const used = p.run.lanes.map(() => 1);
   for (const bars of p.run.barTables) {
-    bars.within(p.view.first, p.view.last, (b) => { used[bars.lane[b]] = Math.max(used[bars.lane[b]], bars.row[b] + 1); });
+    bars.within(p.view.first, p.view.last, (b) => {
+      used[bars.lane[b]] = Math.max(used[bars.lane[b]], bars.row[b] + 1);
+    });
   }
   p.layout.rowsFor(used);
 }
@@ -108,16 +112,26 @@ function paintBars(p, bars, colours, otherwise) {
       }
     } else g.fillRect(left, y, right - left, tall);
     g.globalAlpha = 1;
-    if (['failed', 'oom', 'lost', 'fenced', 'lease', 'timeout'].includes(what) && view.x(bars.end[b]) <= view.width) p.cross(view.x(bars.end[b]), y + tall / 2, Math.min(3.5, tall));
+    if (['failed', 'oom', 'lost', 'fenced', 'lease', 'timeout'].includes(what) && view.x(bars.end[b]) <= view.width) {
+      p.cross(view.x(bars.end[b]), y + tall / 2, Math.min(3.5, tall));
+    }
     if (tall >= 9 && right - left > 40) {
       const room = right - Math.max(left, GUTTER) - 8;
       const text = p.fitted(bars.label(b).replace(/^default\//, ''), room, 9.5, 600);
-      if (text) p.words(text, Math.max(left, GUTTER) + 4, y + tall / 2 + 0.5, { colour: what === 'unknown' || what === 'refused' ? INK : '#fff', size: 9.5, weight: 600 });
+      if (text) {
+        p.words(text, Math.max(left, GUTTER) + 4, y + tall / 2 + 0.5, {
+          colour: what === 'unknown' || what === 'refused' ? INK : '#fff',
+          size: 9.5,
+          weight: 600,
+        });
+      }
     }
   });
 }
 
-function inCone(cone, e) { return e >= 0 && (cone.past.member[e] || cone.future.member[e]); }
+function inCone(cone, e) {
+  return e >= 0 && (cone.past.member[e] || cone.future.member[e]);
+}
 
 // How each event kind is marked. `gap` is the minimum distance between two marks, in pixels.
 const MARKS = {
@@ -132,7 +146,10 @@ const MARKS = {
 function paintMarks(p) {
   const { run, view, layout } = p;
   marksByLane(run);
-  const seen = run.lanes.map((_, l) => [firstNotBelow(run.xOfLane[l], view.first), firstNotBelow(run.xOfLane[l], view.last)]);
+  const seen = run.lanes.map((
+    _,
+    l,
+  ) => [firstNotBelow(run.xOfLane[l], view.first), firstNotBelow(run.xOfLane[l], view.last)]);
   const total = seen.reduce((sum, [a, b]) => sum + b - a, 0);
   if (total <= 1200) paintTicks(p, seen);
   for (const [kind, mark] of Object.entries(MARKS)) {
@@ -143,7 +160,18 @@ function paintMarks(p) {
       for (let at = firstNotBelow(x, view.first - 20 * view.scale); at < x.length && x[at] <= view.last;) {
         const here = view.x(x[at]);
         const next = at + 1 < x.length ? view.x(x[at + 1]) - here : Infinity;
-        mark.draw(p, here, y, events[at], Math.min(next, 400), here >= free ? (width) => { free = here + width; } : null);
+        mark.draw(
+          p,
+          here,
+          y,
+          events[at],
+          Math.min(next, 400),
+          here >= free
+            ? (width) => {
+              free = here + width;
+            }
+            : null,
+        );
         at = Math.max(at + 1, firstNotBelow(x, x[at] + mark.gap * view.scale, at));
       }
     });
@@ -229,7 +257,9 @@ function markConnection(p, x, y) {
   g.stroke();
 }
 
-function markViolation(p, x, y) { p.words('!', x, y, { colour: BAD, size: 15, weight: 800, align: 'center', halo: '#fff' }); }
+function markViolation(p, x, y) {
+  p.words('!', x, y, { colour: BAD, size: 15, weight: 800, align: 'center', halo: '#fff' });
+}
 
 /** Draw a filled diamond for a granted lease, and an open one for an expired or rejected lease. */
 function markLease(p, x, y, e) {

@@ -2,7 +2,13 @@
 
 const STATE_HEIGHT = 14;
 const ROLE_COLOURS = ['#0067a3', '#6656a6', '#6f6f00', '#0b7373', '#a84f84'];
-const STATE_COLOURS = { running: '#cfd7df', starting: '#f3dfb0', exited: '#f0c4cd', killed: '#f0c4cd', stopped: '#f0c4cd' };
+const STATE_COLOURS = {
+  running: '#cfd7df',
+  starting: '#f3dfb0',
+  exited: '#f0c4cd',
+  killed: '#f0c4cd',
+  stopped: '#f0c4cd',
+};
 const FAULT_LANE_COLOURS = { fault: '#e9c98a', step: '#c5def2', 'failed step': '#f0c4cd' };
 const SYSTEM_OP_COLOURS = { ...OP_COLOURS, refused: '#9aa6b2', affected: BAD };
 
@@ -56,18 +62,27 @@ function paintStates(p) {
     const [left, right] = [Math.max(extent[0], GUTTER), extent[1]];
     const { line } = layout.lanes[roles.lane[b]];
     const [state, role] = [roles.what(b), roles.label(b)];
-    g.fillStyle = role ? roleColour(roles.number[b]) : (Object.hasOwn(STATE_COLOURS, state) && STATE_COLOURS[state]) || '#d9d2ea';
+    g.fillStyle = role
+      ? roleColour(roles.number[b])
+      : (Object.hasOwn(STATE_COLOURS, state) && STATE_COLOURS[state]) || '#d9d2ea';
     g.fillRect(left, line - STATE_HEIGHT / 2, right - left, STATE_HEIGHT);
     const text = role && state !== 'running' ? `${role} (${state})` : role || state;
     const weight = role ? 700 : 400;
-    p.words(p.fitted(text, right - left - 12, 11, weight), left + 9, line + 0.5, { colour: role ? '#fff' : INK, weight });
+    p.words(p.fitted(text, right - left - 12, 11, weight), left + 9, line + 0.5, {
+      colour: role ? '#fff' : INK,
+      weight,
+    });
   });
 }
 
 function paintLogTicks({ g, run, view, layout }) {
   g.fillStyle = INK;
   run.outputOf.forEach(({ x }, lane) => {
-    for (let at = firstNotBelow(x, view.first); x[at] <= view.last; at = firstNotBelow(x, x[at] + 2 * view.scale, at + 1)) {
+    for (
+      let at = firstNotBelow(x, view.first);
+      x[at] <= view.last;
+      at = firstNotBelow(x, x[at] + 2 * view.scale, at + 1)
+    ) {
       g.fillRect(view.x(x[at]) - 0.5, layout.lanes[lane].line - STATE_HEIGHT / 2 - 8, 1, 6);
     }
   });
@@ -119,7 +134,8 @@ function restartMark(g, x, y) {
 function nameMemberRows(p, lane) {
   const { traffic } = p.run;
   const box = p.layout.lanes[lane];
-  const label = (text, y) => p.words(p.fitted(text, GUTTER - 14, 10), GUTTER - 7, y, { colour: SOFT, size: 10, align: 'right' });
+  const label = (text, y) =>
+    p.words(p.fitted(text, GUTTER - 14, 10), GUTTER - 7, y, { colour: SOFT, size: 10, align: 'right' });
   if (box.rows) label('client', box.base + 6);
   if (p.figures.mode !== 'density') return;
   traffic.linksOf[lane].forEach((link, row) => {
@@ -130,7 +146,10 @@ function nameMemberRows(p, lane) {
 /** Return the [text, paint] entries of the legend that apply to this system. */
 function systemLegend(run) {
   const { operations, traffic } = run;
-  const box = (colour) => (g) => { g.fillStyle = colour; g.fillRect(7, 1, 6, 10); };
+  const box = (colour) => (g) => {
+    g.fillStyle = colour;
+    g.fillRect(7, 1, 6, 10);
+  };
   const outcomes = new Set(Array.from({ length: operations.count }, (_, b) => operations.what(b)));
   const entries = [['acked', 'operation ok'], ['refused', 'failed'], ['unknown', 'outcome unknown']]
     .filter(([outcome]) => outcomes.has(outcome)).map(([outcome, text]) => [text, box(SYSTEM_OP_COLOURS[outcome])]);
@@ -139,13 +158,21 @@ function systemLegend(run) {
   for (const what of ['step', 'failed step']) {
     if (inFaultLane.has(what)) entries.push([`${what} of the test`, box(FAULT_LANE_COLOURS[what])]);
   }
-  entries.push(['log line', (g) => { g.fillStyle = INK; g.fillRect(10, 3, 1, 6); }]);
+  entries.push(['log line', (g) => {
+    g.fillStyle = INK;
+    g.fillRect(10, 3, 1, 6);
+  }]);
   if (run.restarts.size) entries.push(['restart', (g) => restartMark(g, 6, 6)]);
   if (run.assertions.length) entries.push(['assertion', (g) => assertionMark(g, 10, 6, true)]);
   if (!traffic) return entries;
   const seen = new Set(traffic.links.flatMap((link) => link.series.map((series) => series.outcome))).add('open');
   for (const [outcome, { colour, dash, text }] of Object.entries(PACKET_STYLES)) {
-    if (seen.has(outcome)) entries.push([outcome === 'delivered' ? 'packet delivered' : text, outcome === 'dropped' ? stubIcon : (g) => stroke(g, colour, dash)]);
+    if (seen.has(outcome)) {
+      entries.push([
+        outcome === 'delivered' ? 'packet delivered' : text,
+        outcome === 'dropped' ? stubIcon : (g) => stroke(g, colour, dash),
+      ]);
+    }
   }
   if (traffic.gaps.length) entries.push(['not captured', (g) => gapBox(g, 1, 1, 18, 10)]);
   return entries;

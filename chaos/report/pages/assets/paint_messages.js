@@ -14,7 +14,8 @@ function paintMessages(p) {
   let hidden = 0;
   messages.within(view.first, view.last, (m) => {
     if (!state.classes[messages.class[m]]) return;
-    if (messages.received[m] < 0) { if (state.lost) lost.push(m); } else if (messages.from[m] !== messages.to[m]) shown.push(m);
+    if (messages.received[m] < 0) { if (state.lost) lost.push(m); }
+    else if (messages.from[m] !== messages.to[m]) shown.push(m);
     else hidden++;
   });
   const dense = shown.length > ARROWS_MAX;
@@ -26,7 +27,11 @@ function paintMessages(p) {
     const election = messages.classes.indexOf('election');
     const rare = shown.filter((m) => messages.class[m] === election);
     arrows = rare.length <= ARROWS_MAX / 2 ? rare : [];
-    if (state.cone) arrows = arrows.concat(thinned(shown.filter((m) => inPast(state.cone, run, m) || inFuture(state.cone, run, m)), ARROWS_MAX / 2));
+    if (state.cone) {
+      arrows = arrows.concat(
+        thinned(shown.filter((m) => inPast(state.cone, run, m) || inFuture(state.cone, run, m)), ARROWS_MAX / 2),
+      );
+    }
   }
   paintArrows(p, arrows);
   paintStubs(p, lost);
@@ -40,8 +45,12 @@ function thinned(list, most) {
   return Array.from({ length: Math.floor(most) }, (_, i) => list[Math.floor(i * step)]);
 }
 
-function inPast(cone, run, m) { return cone.past.member[run.messages.received[m]] === 1; }
-function inFuture(cone, run, m) { return cone.future.member[run.messages.sent[m]] === 1; }
+function inPast(cone, run, m) {
+  return cone.past.member[run.messages.received[m]] === 1;
+}
+function inFuture(cone, run, m) {
+  return cone.future.member[run.messages.sent[m]] === 1;
+}
 
 /** Draw the arrows, with one path per style. */
 function paintArrows(p, list) {
@@ -62,7 +71,15 @@ function paintArrows(p, list) {
   for (const [style, found] of paths) {
     const marked = style === 'past' || style === 'future';
     g.strokeStyle = style === 'past' ? PAST : style === 'future' ? FUTURE : CLASS_COLOURS[style];
-    g.globalAlpha = marked ? 0.9 : state.cone ? 0.13 : style === 'election' && p.figures.mode === 'arrows' ? 0.9 : style === 'election' && list.length > 60 ? 0.35 : crowded;
+    g.globalAlpha = marked
+      ? 0.9
+      : state.cone
+      ? 0.13
+      : style === 'election' && p.figures.mode === 'arrows'
+      ? 0.9
+      : style === 'election' && list.length > 60
+      ? 0.35
+      : crowded;
     g.lineWidth = marked || style === 'election' ? 1.5 : 1;
     g.stroke(found);
   }
@@ -79,9 +96,16 @@ function nameMessages(p, list) {
     const [x, y] = lost ? [x1 + 11, y2] : [x1 + (x2 - x1) * 0.35 + 5, y1 + (y2 - y1) * 0.35];
     const [text] = messages.types[messages.type[m]];
     const right = x + p.wide(text, 9.5);
-    if (x < GUTTER || right > p.view.width || taken.some((other) => Math.abs(other.y - y) < 11 && x < other.right && right > other.x)) continue;
+    if (
+      x < GUTTER || right > p.view.width ||
+      taken.some((other) => Math.abs(other.y - y) < 11 && x < other.right && right > other.x)
+    ) continue;
     taken.push({ x, y, right });
-    p.words(text, x, y, { size: 9.5, colour: lost ? BAD : CLASS_COLOURS[messages.classes[messages.class[m]]], halo: '#ffffffb0' });
+    p.words(text, x, y, {
+      size: 9.5,
+      colour: lost ? BAD : CLASS_COLOURS[messages.classes[messages.class[m]]],
+      halo: '#ffffffb0',
+    });
   }
 }
 

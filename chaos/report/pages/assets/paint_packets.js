@@ -20,7 +20,9 @@ function paintTraffic(p) {
   const countedOnly = traffic.counted.filter(([start, end]) => start <= view.last && end >= view.first);
   figures.mode = !visible || countedOnly.length ? 'density' : 'arrows';
   figures.countedOnly = countedOnly.length > 0;
-  figures.inView = figures.mode === 'density' ? traffic.links.reduce((sum, link) => sum + traffic.count(link, view.first, view.last).all, 0) : visible.length;
+  figures.inView = figures.mode === 'density'
+    ? traffic.links.reduce((sum, link) => sum + traffic.count(link, view.first, view.last).all, 0)
+    : visible.length;
   for (const gap of traffic.gaps) paintGap(p, gap);
   if (figures.mode === 'density') paintLinks(p);
   for (const [start, end] of countedOnly) paintCountedOnly(p, start, end);
@@ -68,20 +70,22 @@ function paintLinks(p) {
   const bucketOf = (us) => Math.floor(us / step) * step;
   const columns = [];
   let most = 1;
-  layout.lanes.forEach((box, lane) => traffic.linksOf[lane].forEach((link, row) => {
-    const top = box.links + row * box.linkRow;
-    if (top + box.linkRow < view.scroll || top > view.scroll + view.height) return;
-    const foot = top + box.linkRow - 1;
-    g.fillStyle = '#1c273318';
-    g.fillRect(GUTTER, foot, view.width, 1);
-    for (let us = bucketOf(view.first); us < view.us(view.width); us += step) {
-      const counts = traffic.count(link, us, us + step);
-      if (counts.all) columns.push({ us, foot, counts, room: box.linkRow - 2 });
-      most = Math.max(most, counts.all);
-    }
-    const describe = (us) => describeBucket(traffic, link, bucketOf(us), step);
-    p.targets.push({ area: [GUTTER, top, view.width, box.linkRow], link, describe });
-  }));
+  layout.lanes.forEach((box, lane) =>
+    traffic.linksOf[lane].forEach((link, row) => {
+      const top = box.links + row * box.linkRow;
+      if (top + box.linkRow < view.scroll || top > view.scroll + view.height) return;
+      const foot = top + box.linkRow - 1;
+      g.fillStyle = '#1c273318';
+      g.fillRect(GUTTER, foot, view.width, 1);
+      for (let us = bucketOf(view.first); us < view.us(view.width); us += step) {
+        const counts = traffic.count(link, us, us + step);
+        if (counts.all) columns.push({ us, foot, counts, room: box.linkRow - 2 });
+        most = Math.max(most, counts.all);
+      }
+      const describe = (us) => describeBucket(traffic, link, bucketOf(us), step);
+      p.targets.push({ area: [GUTTER, top, view.width, box.linkRow], link, describe });
+    })
+  );
   g.globalAlpha = 0.62; // the roles and the operations come first
   for (const [outcome, { colour }] of Object.entries(PACKET_STYLES)) {
     g.fillStyle = colour;
@@ -98,8 +102,12 @@ function paintLinks(p) {
 
 function describeBucket(traffic, link, us, step) {
   const counts = traffic.count(link, us, us + step);
-  const parts = Object.entries(PACKET_STYLES).filter(([outcome]) => counts[outcome]).map(([outcome, { text }]) => `${counts[outcome]} ${text}`);
-  return `${traffic.route(link)}: ${parts.join(', ') || 'no packets'}\nin ${duration(step)} from ${clock(us)} · click to zoom in`;
+  const parts = Object.entries(PACKET_STYLES).filter(([outcome]) => counts[outcome]).map(([outcome, { text }]) =>
+    `${counts[outcome]} ${text}`
+  );
+  return `${traffic.route(link)}: ${parts.join(', ') || 'no packets'}\nin ${duration(step)} from ${
+    clock(us)
+  } · click to zoom in`;
 }
 
 /** Return a packet's arrow, or the two ends of a long one. A packet that was not seen to arrive ends on the way. */
@@ -119,7 +127,12 @@ function arrowsOf({ view, layout }, packet) {
   if (x2 - x1 <= FLIGHT_PIXELS_MAX) return [whole];
   return [
     { ...departure, label: `arrives in ${duration(flight)}: ${label}` },
-    { ...whole, departs: false, label: `sent ${duration(flight)} ago: ${label}`, line: [x2 - 8, to - reach, x2, to - edge] },
+    {
+      ...whole,
+      departs: false,
+      label: `sent ${duration(flight)} ago: ${label}`,
+      line: [x2 - 8, to - reach, x2, to - edge],
+    },
   ];
 }
 
@@ -137,7 +150,9 @@ function paintPacket(p, { packet, line, colour, dash, departs, arrives }) {
   g.fillStyle = colour;
   if (departs) g.fillRect(x1 - 2, y1 - 3, 4, 6); // tells an arrow that starts on a lane from one that crosses it
   if (packet.fate === 'dropped') p.cross(x2, y2, 3);
-  if (packet.fate === 'unknown') p.words('?', x2, y2 + Math.sign(y2 - y1) * 5, { colour, weight: 700, align: 'center' });
+  if (packet.fate === 'unknown') {
+    p.words('?', x2, y2 + Math.sign(y2 - y1) * 5, { colour, weight: 700, align: 'center' });
+  }
   if (picked && arrives) {
     const error = traffic.clockError / view.scale;
     g.fillStyle = '#1c273355';
@@ -163,7 +178,10 @@ function namePackets(p, arrows) {
     if (room < Math.min(60, 6 * label.length)) continue; // a few letters would only add clutter
     const text = p.fitted(label, room, 10);
     const right = x + p.wide(text, 10) + 6;
-    if (x < GUTTER || right > p.view.width || taken.some((other) => Math.abs(other.y - y) < 12 && x < other.right && right > other.x)) continue;
+    if (
+      x < GUTTER || right > p.view.width ||
+      taken.some((other) => Math.abs(other.y - y) < 12 && x < other.right && right > other.x)
+    ) continue;
     taken.push({ x, y, right });
     p.words(text, x, y, { size: 10, colour: packet.outcome === 'delivered' ? SOFT : colour, halo: '#ffffffd0' });
   }

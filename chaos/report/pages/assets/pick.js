@@ -1,7 +1,9 @@
 // Hit testing: find and describe the event, bar, message or fault under the pointer.
 
 class Picker {
-  constructor(run, view, layout, state, painter) { Object.assign(this, { run, view, layout, state, painter }); }
+  constructor(run, view, layout, state, painter) {
+    Object.assign(this, { run, view, layout, state, painter });
+  }
 
   /** Return the event at a point of the chart, or -1 if none is near. */
   at(x, y) {
@@ -35,7 +37,8 @@ class Picker {
   #member(x, below, lane) {
     const { run, view } = this;
     const away = (e) => Math.abs(view.x(run.x[e]) - x);
-    const nearest = (events, most) => events.filter((e) => run.lane[e] === lane && away(e) <= most).sort((a, b) => away(a) - away(b))[0] ?? -1;
+    const nearest = (events, most) =>
+      events.filter((e) => run.lane[e] === lane && away(e) <= most).sort((a, b) => away(a) - away(b))[0] ?? -1;
     if (below > STATE_HEIGHT / 2) return -1;
     if (below < -STATE_HEIGHT / 2) {
       const output = run.outputOf[lane];
@@ -43,7 +46,11 @@ class Picker {
       return nearest(output.events.slice(Math.max(0, at - 1), at + 1), 3);
     }
     let e = nearest([...run.restarts, ...run.assertions], 8);
-    if (e < 0) run.roles.within(view.us(x), view.us(x), (b) => { if (run.roles.lane[b] === lane) e = run.roles.first[b]; });
+    if (e < 0) {
+      run.roles.within(view.us(x), view.us(x), (b) => {
+        if (run.roles.lane[b] === lane) e = run.roles.first[b];
+      });
+    }
     return e;
   }
 
@@ -56,7 +63,10 @@ class Picker {
     for (let at = Math.max(0, middle - 200); at < Math.min(list.length, middle + 200); at++) {
       const e = run.ofLane[lane][at];
       const away = Math.abs(view.x(list[at]) - x) + weight(run.name(e));
-      if (away < least) { least = away; best = e; }
+      if (away < least) {
+        least = away;
+        best = e;
+      }
     }
     return best;
   }
@@ -91,7 +101,10 @@ class Picker {
         line = [left, from, left + 5, to];
       }
       const away = distance(x, y, ...line);
-      if (away < least) { least = away; best = messages.sent[m]; }
+      if (away < least) {
+        least = away;
+        best = messages.sent[m];
+      }
     });
     return best;
   }
@@ -109,7 +122,21 @@ class Picker {
 
 /** Prefer rare event kinds to frequent ones at the same position. */
 function weight(kind) {
-  return { role: 0, vote: 0, fault: 0, heal: 0, inv: 0, lease: 0, run: 0.5, commit: 1, place: 1, op: 1, drop: 1, send: 2, recv: 2 }[kind] ?? 1.5;
+  return {
+    role: 0,
+    vote: 0,
+    fault: 0,
+    heal: 0,
+    inv: 0,
+    lease: 0,
+    run: 0.5,
+    commit: 1,
+    place: 1,
+    op: 1,
+    drop: 1,
+    send: 2,
+    recv: 2,
+  }[kind] ?? 1.5;
 }
 
 function distance(x, y, x1, y1, x2, y2) {
@@ -130,7 +157,9 @@ function describeOperation(run, e) {
   if (b === undefined) return 'operation';
   const [type, error] = ['type', 'error'].map((name) => plain(run.field(operations.last[b], name) ?? ''));
   const outcome = type === 'info' ? 'outcome unknown' : type;
-  return `${operations.label(b)}: ${outcome}${error && ` (${error})`}${operations.what(b) === 'affected' ? ', affected by the violation' : ''}`;
+  return `${operations.label(b)}: ${outcome}${error && ` (${error})`}${
+    operations.what(b) === 'affected' ? ', affected by the violation' : ''
+  }`;
 }
 
 function describeProcess(run, e) {
@@ -153,7 +182,10 @@ function describeMember(run, e) {
 
 /** Describe an event without its lane's name. */
 function eventWords(run, e) {
-  const f = (name) => { const value = run.field(e, name); return value === undefined || value === null ? '' : plain(value); };
+  const f = (name) => {
+    const value = run.field(e, name);
+    return value === undefined || value === null ? '' : plain(value);
+  };
   const words = {
     send: () => `sends ${f('type')} to ${f('to')}`,
     recv: () => `receives ${f('type')} from ${f('fr')}`,
@@ -163,7 +195,11 @@ function eventWords(run, e) {
     append: () => `has ${f('first')}–${f('index')} on disk`,
     commit: () => `commits ${f('first') === f('index') ? f('index') : `${f('first')}–${f('index')}`}`,
     apply: () => `applies ${f('first') === f('index') ? f('index') : `${f('first')}–${f('index')}`}`,
-    op: () => `${f('op')} ${f('key')}: ${{ invoke: 'sent', ok: 'acknowledged', fail: `rejected ${f('code')}`, info: `unknown ${f('code')}` }[f('ph')] || f('ph')}`,
+    op: () =>
+      `${f('op')} ${f('key')}: ${
+        { invoke: 'sent', ok: 'acknowledged', fail: `rejected ${f('code')}`, info: `unknown ${f('code')}` }[f('ph')] ||
+        f('ph')
+      }`,
     place: () => `${f('do')} ${f('allocation')} on ${f('node')}${f('by') && `, decided by ${f('by')}`}`,
     run: () => (run.system ? describeProcess(run, e) : `${f('do')} ${f('allocation')} (attempt ${f('attempt')})`),
     'test-step': () => `${f('text')}: ${f('status')}`,

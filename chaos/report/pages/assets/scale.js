@@ -5,8 +5,12 @@ let GUTTER = GUTTER_MIN; // width of the lane names in pixels; grows for long na
 let ZERO = 0; // where the run's clock shows 0, in microseconds since the start of the trace
 
 /** Convert a position on the axis to seconds on the run's clock, and back. */
-function toSeconds(us) { return (us - ZERO) / 1e6; }
-function fromSeconds(s) { return s * 1e6 + ZERO; }
+function toSeconds(us) {
+  return (us - ZERO) / 1e6;
+}
+function fromSeconds(s) {
+  return s * 1e6 + ZERO;
+}
 
 class View {
   constructor(end) {
@@ -17,12 +21,22 @@ class View {
     this.fit();
   }
 
-  get span() { return this.width - GUTTER - 12; }
-  get last() { return this.first + this.span * this.scale; } // right edge, in microseconds
-  x(us) { return GUTTER + (us - this.first) / this.scale; }
-  us(x) { return this.first + (x - GUTTER) * this.scale; }
+  get span() {
+    return this.width - GUTTER - 12;
+  }
+  get last() {
+    return this.first + this.span * this.scale;
+  } // right edge, in microseconds
+  x(us) {
+    return GUTTER + (us - this.first) / this.scale;
+  }
+  us(x) {
+    return this.first + (x - GUTTER) * this.scale;
+  }
 
-  fit() { this.show(-this.end * 0.012, this.end * 1.024); }
+  fit() {
+    this.show(-this.end * 0.012, this.end * 1.024);
+  }
 
   /** Show `width` microseconds from `first`. */
   show(first, width) {
@@ -71,13 +85,29 @@ function ticks(first, last, scale, gap) {
   let step = STEPS.find((each) => each / scale >= gap);
   if (!step) step = 86400e6 * Math.ceil((gap * scale) / 86400e6);
   const found = [];
-  for (let us = ZERO + Math.ceil((Math.max(first, 0) - ZERO) / step) * step; us <= last && found.length < 400; us += step) found.push(us);
+  for (
+    let us = ZERO + Math.ceil((Math.max(first, 0) - ZERO) / step) * step;
+    us <= last && found.length < 400;
+    us += step
+  ) found.push(us);
   return { step, at: found };
 }
 
 /** Format a time with the precision that `step` needs. */
 function clock(us, step = 1000) {
-  const digits = step >= 1e6 ? 0 : step >= 1e5 ? 1 : step >= 1e4 ? 2 : step >= 1e3 ? 3 : step >= 100 ? 4 : step >= 10 ? 5 : 6;
+  const digits = step >= 1e6
+    ? 0
+    : step >= 1e5
+    ? 1
+    : step >= 1e4
+    ? 2
+    : step >= 1e3
+    ? 3
+    : step >= 100
+    ? 4
+    : step >= 10
+    ? 5
+    : 6;
   if (toSeconds(us) < 120 || digits > 0) return `${toSeconds(us).toFixed(digits)} s`;
   const s = Math.round(toSeconds(us));
   const hours = Math.floor(s / 3600);
@@ -86,7 +116,9 @@ function clock(us, step = 1000) {
 }
 
 /** Format a time in seconds. It is cut off after the millisecond, as in the story. */
-function milliseconds(us) { return (Math.floor((us - ZERO) / 1000) / 1000).toFixed(3); }
+function milliseconds(us) {
+  return (Math.floor((us - ZERO) / 1000) / 1000).toFixed(3);
+}
 
 function duration(us) {
   if (us < 1000) return `${Math.round(us)} µs`;
@@ -94,4 +126,6 @@ function duration(us) {
   return `${(us / 1e6).toFixed(us < 1e7 ? 2 : 1)} s`;
 }
 
-function counted(number, word) { return `${number.toLocaleString('en')} ${word}${number === 1 ? '' : 's'}`; }
+function counted(number, word) {
+  return `${number.toLocaleString('en')} ${word}${number === 1 ? '' : 's'}`;
+}

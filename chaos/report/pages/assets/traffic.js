@@ -1,7 +1,14 @@
 // Decode the packets of a system under test, and the counts of its links.
 // chaos/report/pages/packets.py writes the format.
 
-const PACKET_KINDS = { data: 'data', open: 'open connection', accept: 'connection accepted', refuse: 'connection refused', reset: 'connection reset', close: 'close connection' };
+const PACKET_KINDS = {
+  data: 'data',
+  open: 'open connection',
+  accept: 'connection accepted',
+  refuse: 'connection refused',
+  reset: 'connection reset',
+  close: 'close connection',
+};
 
 class Traffic {
   constructor(raw, lanes) {
@@ -23,11 +30,17 @@ class Traffic {
     for (const { source, target, outcome, bins, counts } of raw.links) {
       const key = `${source} ${target}`;
       if (!links.has(key)) links.set(key, { source, target, series: [] });
-      links.get(key).series.push({ outcome, x: sums(bins).map((bin) => bin * this.bin), totals: sums([0].concat(counts)) });
+      links.get(key).series.push({
+        outcome,
+        x: sums(bins).map((bin) => bin * this.bin),
+        totals: sums([0].concat(counts)),
+      });
     }
     this.links = [...links.values()];
     // A link is drawn on its sender's lane. A service's address has no lane.
-    this.linksOf = lanes.map((_, lane) => this.links.filter((link) => (link.source < 0 ? link.target : link.source) === lane));
+    this.linksOf = lanes.map((_, lane) =>
+      this.links.filter((link) => (link.source < 0 ? link.target : link.source) === lane)
+    );
   }
 
   packet(index) {
@@ -63,23 +76,36 @@ class Traffic {
     return counts;
   }
 
-  name(lane) { return lane < 0 ? 'a service' : this.lanes[lane].name; }
-  route({ source, target }) { return `${this.name(source)} → ${this.name(target)}`; }
+  name(lane) {
+    return lane < 0 ? 'a service' : this.lanes[lane].name;
+  }
+  route({ source, target }) {
+    return `${this.name(source)} → ${this.name(target)}`;
+  }
 
   describe(packet) {
     const what = packet.kind === 'data' ? counted(packet.payload_bytes, 'byte') : PACKET_KINDS[packet.kind];
-    return `${this.route(packet)}: ${what}${packet.is_forged ? ' by the network' : ''}, ${packet.fate === 'unknown' ? 'fate unknown' : packet.fate}`;
+    return `${this.route(packet)}: ${what}${packet.is_forged ? ' by the network' : ''}, ${
+      packet.fate === 'unknown' ? 'fate unknown' : packet.fate
+    }`;
   }
 
   /** Return the [name, value] rows of a packet's details. */
   details(packet) {
     const error = this.clockError ? ` ± ${duration(this.clockError)}` : '';
     let received = packet.fate === 'dropped' ? 'never' : 'the capture does not show';
-    if (packet.flight_us !== null) received = `${clock(packet.sent + packet.flight_us, 1)}, after ${duration(packet.flight_us)}${error}`;
+    if (packet.flight_us !== null) {
+      received = `${clock(packet.sent + packet.flight_us, 1)}, after ${duration(packet.flight_us)}${error}`;
+    }
     if (packet.flight_us !== null && packet.fate === 'unknown') received += ' at the latest';
-    const rows = [['sent', clock(packet.sent, 1)], ['received', received], ['ports', `${packet.protocol.toUpperCase()} ${packet.source_port} → ${packet.target_port}`]];
+    const rows = [['sent', clock(packet.sent, 1)], ['received', received], [
+      'ports',
+      `${packet.protocol.toUpperCase()} ${packet.source_port} → ${packet.target_port}`,
+    ]];
     if (packet.retransmissions) rows.push(['sent again', counted(packet.retransmissions, 'time')]);
-    if (packet.payload_bytes) rows.push(['payload', this.hasPayloads ? packet.text : 'not captured: the scenario did not ask for payloads']);
+    if (packet.payload_bytes) {
+      rows.push(['payload', this.hasPayloads ? packet.text : 'not captured: the scenario did not ask for payloads']);
+    }
     return rows;
   }
 }
