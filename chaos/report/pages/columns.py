@@ -1,4 +1,4 @@
-"""Encode lists of values compactly, for the page's `data.js`."""
+"""Encode lists of values compactly, for the page's `columns.js`."""
 
 from __future__ import annotations
 

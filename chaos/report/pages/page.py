@@ -2,7 +2,7 @@
 
 Traces are untrusted. The data is gzipped and base64-encoded so that it cannot inject markup, and the scripts insert it
 only as text. The templates escape the report's text.
-The Content Security Policy allows just this style and script, by hash, and no network requests.
+The Content Security Policy allows just this style and these scripts, by hash, and no network requests.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from chaos.checkers.runner import check_trace
 from chaos.errors import TraceUnreadable
 from chaos.report.pages.markup import read_asset, render_template
 from chaos.report.pages.members import BULK_KINDS, MemberTimeline, has_system
+from chaos.report.pages.modules import LOADER, import_map
 from chaos.report.pages.packets import peers_of
 from chaos.report.pages.page_data import page_data, system_data
 from chaos.report.pages.report import Report
@@ -30,25 +31,6 @@ from chaos.trace.members import system_run
 from chaos.trace.packets.reader import traffic_of
 from chaos.trace.reader import read_trace
 
-SCRIPTS = (
-    "data.js",
-    "traffic.js",
-    "causes.js",
-    "scale.js",
-    "layout.js",
-    "paint.js",
-    "paint_lanes.js",
-    "paint_messages.js",
-    "paint_members.js",
-    "paint_packets.js",
-    "overview.js",
-    "pick.js",
-    "panel.js",
-    "moment.js",
-    "log.js",
-    "input.js",
-    "main.js",
-)
 EVENTS_MAX = 1_000_000
 """The most events that a browser handles well. View longer runs in parts."""
 
@@ -99,7 +81,7 @@ def write_report(trace: Trace, result: RunResult | None, path: Path, *, title: s
 def document(template: str, title: str, **values: object) -> str:
     """Render a page without scripts in the report's style, from a template that extends ``document.html``."""
     style = read_asset("theme.css")
-    return str(render_template(template, title=title, style=style, policy=_policy(style, ""), **values))
+    return str(render_template(template, title=title, style=style, policy=_policy(style), **values))
 
 
 def render(trace: Trace, result: RunResult | None = None, *, title: str) -> str:
@@ -123,7 +105,7 @@ def render(trace: Trace, result: RunResult | None = None, *, title: str) -> str:
         trace = Trace(trace.events[:EVENTS_MAX])
     data.append(page_data(trace, story, findings, title=title, run=run, claims=claims))
     style = read_asset("theme.css") + read_asset("page.css")
-    script = "'use strict';\n(() => {\n" + "\n".join(map(read_asset, SCRIPTS)) + "\n})();\n"
+    modules = import_map()
     page = render_template(
         "page.html",
         title=title,
@@ -131,16 +113,19 @@ def render(trace: Trace, result: RunResult | None = None, *, title: str) -> str:
         events_shown=EVENTS_MAX if is_cut else 0,
         data=base64.b64encode(gzip.compress(msgspec.json.encode(data), compresslevel=6, mtime=0)).decode(),
         style=style,
-        script=script,
-        policy=_policy(style, script),
+        import_map=modules,
+        loader=LOADER,
+        policy=_policy(style, modules, LOADER),
     )
     return str(page)
 
 
-def _policy(style: str, script: str) -> str:
-    """Return a Content Security Policy that allows only this style and script."""
+def _policy(style: str, *scripts: str) -> str:
+    """Return a Content Security Policy that allows only this style, these scripts and the modules that they load."""
+    hashes = " ".join(f"'sha256-{_digest(script)}'" for script in scripts)
+    script_sources = f"{hashes} 'strict-dynamic'" if scripts else "'none'"
     return (
-        f"default-src 'none'; style-src 'sha256-{_digest(style)}'; script-src 'sha256-{_digest(script)}'; "
+        f"default-src 'none'; style-src 'sha256-{_digest(style)}'; script-src {script_sources}; "
         "img-src data:; base-uri 'none'; form-action 'none'"
     )
 

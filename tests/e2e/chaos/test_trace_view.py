@@ -202,6 +202,19 @@ async def test_hostile_trace_is_rendered_as_text(page, written):
     assert await page.evaluate("window.hacked === undefined && document.querySelectorAll('img').length === 0")
 
 
+async def test_policy_blocks_scripts_that_are_injected_into_the_markup(browser, good, tmp_path):
+    injected = (
+        "<script>window.hacked = 1</script>"
+        '<script src="data:text/javascript,window.hacked = 1"></script>'
+        '<script type="module" src="data:text/javascript,window.hacked = 1"></script>'
+    )
+    file = tmp_path / "page.html"
+    file.write_text(render(good, title="run").replace("</body>", f"{injected}</body>"))
+    async with tab(browser) as page:  # the fixture would fail on the browser's complaints
+        await load(page, file.as_uri())
+        assert await page.evaluate("window.hacked") is None
+
+
 async def test_concurrent_faults_are_selectable_and_cut_links_do_not_affect_other_lines(page, written):
     cut = {"kind": "cut", "target": "n1", **on_links("n1~n2")}
     told = [
@@ -462,6 +475,14 @@ async def test_links_zoom_into_packets_and_the_page_says_where_it_has_only_count
     await _click_target(page, "db.1 → db.2")
     assert await page.evaluate("skerry.figures.arrows") > 0
     assert "counts only" not in await page.inner_text("#status")
+
+
+async def test_first_step_back_in_a_search_goes_to_the_last_match(page, written):
+    events = [Event((1 << 40) + (i << 16), "n1", "1", i, 0.0, "note", {"text": "needle"}) for i in range(3)]
+    await load(page, written(Trace(events)))
+    await page.fill("#find", "needle")
+    await type_key(page, "Shift+Enter")
+    assert await page.evaluate("skerry.state.picked") == 2
 
 
 async def test_search_finds_an_operation_once_and_as_it_is_displayed(page, written):

@@ -2,7 +2,10 @@
 // Each replica or agent counts as one sequential process. Messages and requests order events across processes.
 // Clients and the proxy are not sequential: each of their requests and faults is independent.
 
-class Causes {
+/** @import { Run } from './data.js' */
+
+export class Causes {
+  /** @param {Run} run */
   constructor(run) {
     this.run = run;
     this.position = new Uint32Array(run.count);

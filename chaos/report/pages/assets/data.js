@@ -1,62 +1,24 @@
 // Decode the run into typed arrays of events, messages and bars, and provide queries over them.
 // The format (version 1) is written by chaos/report/pages/page_data.py.
 
-async function unpack(text) {
+import { Clock } from './clock.js';
+import { readColumn, sums } from './columns.js';
+import { Spans } from './sorted.js';
+import { plain } from './text.js';
+import { Traffic } from './traffic.js';
+
+/** Decode base64, gzip and JSON. */
+export async function unpack(text) {
   const binary = atob(text);
   const bytes = new Uint8Array(binary.length);
   for (let i = 0; i < bytes.length; i++) bytes[i] = binary.charCodeAt(i);
   const stream = new Blob([bytes]).stream().pipeThrough(new DecompressionStream('gzip'));
-  return new Response(stream).json();
+  return await new Response(stream).json();
 }
 
-/** Return running sums, which undoes delta encoding. */
-function sums(list) {
-  const found = new Float64Array(list.length);
-  let total = 0;
-  for (let i = 0; i < list.length; i++) found[i] = total += list[i];
-  return found;
-}
+/** @typedef {ReturnType<typeof barsOf>} Bars */
 
-/** Return the first index in sorted `list` whose value is at least `value`. */
-function firstNotBelow(list, value, low = 0, high = list.length) {
-  while (low < high) {
-    const middle = (low + high) >> 1;
-    if (list[middle] < value) low = middle + 1;
-    else high = middle;
-  }
-  return low;
-}
-
-/** Spans sorted by start, for interval queries. */
-class Spans {
-  constructor(start, end) {
-    this.start = start;
-    this.end = end;
-    this.reach = new Float64Array(Math.ceil(start.length / Spans.BLOCK));
-    for (let i = 0; i < start.length; i++) {
-      const block = (i / Spans.BLOCK) | 0;
-      if (i % Spans.BLOCK === 0 || end[i] > this.reach[block]) this.reach[block] = end[i];
-    }
-  }
-
-  /** Call `visit(i)` for every span that overlaps [from, to], and return their number. */
-  within(from, to, visit) {
-    const last = firstNotBelow(this.start, to + 1e-9);
-    let count = 0;
-    for (let i = 0; i < last; i++) {
-      if (i % Spans.BLOCK === 0 && this.reach[i / Spans.BLOCK] < from) {
-        i += Spans.BLOCK - 1;
-        continue;
-      }
-      if (this.end[i] < from) continue;
-      count++;
-      visit(i);
-    }
-    return count;
-  }
-}
-Spans.BLOCK = 64;
-
+/** Decode a table of bars, such as roles or operations. `first` and `last` are the events at the ends of each. */
 function barsOf(raw) {
   const start = sums(raw.start);
   const end = start.map((each, i) => each + raw.length[i]);
@@ -81,11 +43,15 @@ function barsOf(raw) {
   };
 }
 
-class Run {
+/** One timeline. Events (`e`), messages (`m`) and bars (`b`) are indexes into its arrays. `x` is in microseconds. */
+export class Run {
+  /** @type {string[] | undefined} */
+  #texts;
+
   constructor(raw) {
     const events = raw.events;
     this.summary = raw.summary;
-    this.zero = raw.zero;
+    this.clock = new Clock(raw.zero);
     this.end = raw.end;
     this.lanes = raw.lanes.map(([name, kind]) => ({ name, kind }));
     this.count = events.count;
@@ -101,7 +67,7 @@ class Run {
     this.past = events.t;
     this.shape = Uint16Array.from(events.shape);
     this.shapes = events.shapes;
-    this.columns = events.columns.map((each) => each.map(readColumn));
+    this.columns = events.columns.map((columns) => columns.map((column) => readColumn(column)));
     this.row = new Uint32Array(this.count);
     const rows = new Uint32Array(events.shapes.length);
     for (let e = 0; e < this.count; e++) this.row[e] = rows[this.shape[e]]++;
@@ -139,7 +105,7 @@ class Run {
     this.faults = barsOf(raw.faults);
     this.restarts = new Set(raw.restarts);
     this.assertions = raw.assertions;
-    this.traffic = raw.traffic && new Traffic(raw.traffic, this.lanes);
+    this.traffic = raw.traffic && new Traffic(raw.traffic, this.lanes, this.clock);
     this.operationOf = new Map();
     for (let b = 0; b < operations.count; b++) {
       this.operationOf.set(operations.first[b], b).set(operations.last[b], b);
@@ -165,26 +131,26 @@ class Run {
     const sent = Uint32Array.from(sums(raw.sent));
     const order = Uint32Array.from(sent.keys()).sort((a, b) => this.x[sent[a]] - this.x[sent[b]] || a - b);
     const pick = (list) => Int32Array.from(order, (m) => list[m]);
-    const found = {
+    const [sends, types] = [pick(sent), pick(raw.type)];
+    const received = Int32Array.from(order, (m) => (raw.state[m] === 0 ? sent[m] + raw.flight[m] : -1));
+    const start = Float64Array.from(sends, (e) => this.x[e]);
+    const end = Float64Array.from(received, (e, m) => (e < 0 ? start[m] : Math.max(this.x[e], start[m])));
+    const spans = new Spans(start, end);
+    return {
       count: order.length,
-      sent: pick(sent),
+      sent: sends,
+      received,
+      start,
+      end,
+      from: sends.map((e) => this.lane[e]),
       to: pick(raw.to),
-      type: pick(raw.type),
       state: pick(raw.state),
+      type: types,
       types: raw.types,
+      class: types.map((type) => raw.classes.indexOf(raw.types[type][1])),
       classes: raw.classes,
+      within: (from, to, visit) => spans.within(from, to, visit),
     };
-    found.received = Int32Array.from(order, (m) => (raw.state[m] === 0 ? sent[m] + raw.flight[m] : -1));
-    found.from = found.sent.map((e) => this.lane[e]);
-    found.start = Float64Array.from(found.sent, (e) => this.x[e]);
-    found.end = Float64Array.from(
-      found.received,
-      (e, m) => (e < 0 ? found.start[m] : Math.max(this.x[e], found.start[m])),
-    );
-    found.class = found.type.map((type) => raw.classes.indexOf(raw.types[type][1]));
-    const spans = new Spans(found.start, found.end);
-    found.within = (a, b, visit) => spans.within(a, b, visit);
-    return found;
   }
 
   name(e) {
@@ -215,10 +181,12 @@ class Run {
 
   /** Return the kind, ref and fields as lower-case text for searching. */
   text(e) {
-    this.texts ||= new Array(this.count);
-    return (this.texts[e] ||= `${this.name(e)} ${this.ref(e)} ${
-      this.fields(e).map(([k, v]) => `${k}=${plain(v)}`).join(' ')
-    }`.toLowerCase());
+    this.#texts ??= new Array(this.count);
+    if (!this.#texts[e]) {
+      const fields = this.fields(e).map(([name, value]) => `${name}=${plain(value)}`);
+      this.#texts[e] = `${this.name(e)} ${this.ref(e)} ${fields.join(' ')}`.toLowerCase();
+    }
+    return this.#texts[e];
   }
 
   hlc(e) {
@@ -239,21 +207,9 @@ class Run {
   }
 }
 
-function readColumn(raw) {
-  if (raw.d) {
-    const values = sums(raw.d);
-    return (row) => values[row];
-  }
-  return raw.v ? (row) => raw.v[raw.c[row]] : (row) => raw.r[row];
-}
-
 function perIncarnation(list, life, lives, step) {
   const found = new Float64Array(list.length);
   const latest = new Float64Array(lives).fill(-step);
   for (let e = 0; e < list.length; e++) found[e] = latest[life[e]] = latest[life[e]] + step + list[e];
   return found;
-}
-
-function plain(value) {
-  return typeof value === 'string' ? value : JSON.stringify(value);
 }

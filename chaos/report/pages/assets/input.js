@@ -1,6 +1,16 @@
 // Translate pointer, wheel, touch and keyboard input into actions.
 
-function listen(chart, overview, strip, view, actions, signal) {
+import { shortcutsOf } from './controls.js';
+import { $ } from './dom.js';
+import { showTooltip } from './status.js';
+
+/** @import { Timeline } from './timeline.js' */
+
+/** @param {Timeline} timeline */
+export function listen(timeline) {
+  const { view, signal } = timeline;
+  const [chart, overview] = [$('chart'), $('overview')];
+  const shortcuts = shortcutsOf(timeline);
   const on = (target, type, handle) => target.addEventListener(type, handle, { signal, passive: false });
   const fingers = new Map();
   let drag = null;
@@ -14,9 +24,9 @@ function listen(chart, overview, strip, view, actions, signal) {
     } else if (wheel.altKey) view.scroll += wheel.deltaY * lines;
     else {view.zoom(
         Math.exp(Math.max(-240, Math.min(240, wheel.deltaY * lines)) / 320),
-        Math.max(wheel.offsetX, GUTTER),
+        Math.max(wheel.offsetX, view.gutter),
       );}
-    actions.moved();
+    timeline.moved();
   });
 
   on(chart, 'pointerdown', (pointer) => {
@@ -28,7 +38,7 @@ function listen(chart, overview, strip, view, actions, signal) {
 
   on(chart, 'pointermove', (pointer) => {
     if (!drag) {
-      actions.hover(pointer.offsetX, pointer.offsetY);
+      showTooltip(timeline, pointer.offsetX, pointer.offsetY);
       return;
     }
     const before = fingers.get(pointer.pointerId);
@@ -39,7 +49,7 @@ function listen(chart, overview, strip, view, actions, signal) {
       drag.moved = true;
       view.pan(before.offsetX - pointer.offsetX);
       view.scroll += before.offsetY - pointer.offsetY;
-      actions.moved();
+      timeline.moved();
     }
     fingers.set(pointer.pointerId, pointer);
   });
@@ -48,12 +58,12 @@ function listen(chart, overview, strip, view, actions, signal) {
     const other = [...fingers.values()].find((each) => each.pointerId !== pointer.pointerId);
     const [was, is] = [before, pointer].map((each) => Math.max(20, Math.abs(each.offsetX - other.offsetX)));
     view.zoom(was / is, (pointer.offsetX + other.offsetX) / 2);
-    actions.moved();
+    timeline.moved();
   }
 
   const release = (pointer) => {
     fingers.delete(pointer.pointerId);
-    if (drag && !drag.moved && pointer.type === 'pointerup') actions.click(pointer.offsetX, pointer.offsetY);
+    if (drag && !drag.moved && pointer.type === 'pointerup') timeline.selection.click(pointer.offsetX, pointer.offsetY);
     if (!fingers.size) {
       drag = null;
       chart.classList.remove('dragging');
@@ -61,12 +71,12 @@ function listen(chart, overview, strip, view, actions, signal) {
   };
   on(chart, 'pointerup', release);
   on(chart, 'pointercancel', release);
-  on(chart, 'pointerleave', () => actions.hover(-1, -1));
+  on(chart, 'pointerleave', () => showTooltip(timeline, -1, -1));
 
   let seeking = false;
   const seek = (pointer) => {
-    view.centre(strip.us(pointer.offsetX));
-    actions.moved();
+    view.centre(timeline.overview.us(pointer.offsetX));
+    timeline.moved();
   };
   on(overview, 'pointerdown', (pointer) => {
     seeking = true;
@@ -94,6 +104,10 @@ function listen(chart, overview, strip, view, actions, signal) {
       key.target !== chart &&
       ['ArrowUp', 'ArrowDown', 'ArrowLeft', 'ArrowRight', 'Home', 'End', 'Enter', ' '].includes(key.key)
     ) return;
-    if (actions.key(key.key, key.shiftKey)) key.preventDefault();
+    if (!shortcuts[key.key]) return;
+    key.preventDefault();
+    if (key.key !== 'r') $('timeline').scrollIntoView();
+    shortcuts[key.key](key.shiftKey);
+    timeline.moved();
   });
 }

@@ -1,23 +1,43 @@
 // Vertical layout of the lanes: their heights, the baselines that arrows attach to, and the rows of their bars.
 
+/** @import { Run } from './data.js' */
+
 const AXIS_HEIGHT = 24;
 const FAULT_STRIP_HEIGHT = 22; // a system under test has a lane for its faults instead
-let HEAD = 0; // the height of everything above the lanes, in pixels
 const LANE_HEIGHT_MIN = { replica: 74, agent: 40, client: 26, proxy: 30, other: 26 };
 const ROW_MAX = 13;
 const LINK_ROW = 12;
+export const STATE_HEIGHT = 14; // of the bar that shows the state of a member
 
-class Layout {
+/**
+ * The place of a lane, in pixels from the top of the diagram before it is scrolled.
+ * @typedef {object} LaneBox
+ * @property {number} top
+ * @property {number} height
+ * @property {number} line The baseline.
+ * @property {number} name The middle of the lane's name.
+ * @property {number} base The top of the bars.
+ * @property {number} floor The bottom of the bars.
+ * @property {number} rows The number of rows of bars.
+ * @property {number} row The height of a row of bars.
+ * @property {number} [links] The top of a member's links.
+ * @property {number} [linkRow] The height of one link.
+ */
+
+export class Layout {
+  /** @param {Run} run */
   constructor(run) {
     this.run = run;
-    this.lanes = run.lanes.map(() => ({ top: 0, height: 0, line: 0, name: 0, row: 0, rows: 0, base: 0 }));
+    /** @type {LaneBox[]} */
+    this.lanes = run.lanes.map(() => ({ top: 0, height: 0, line: 0, name: 0, row: 0, rows: 0, base: 0, floor: 0 }));
     this.total = 0;
-    HEAD = AXIS_HEIGHT + (run.system ? 0 : FAULT_STRIP_HEIGHT);
+    /** The height of everything above the lanes, in pixels. */
+    this.head = AXIS_HEIGHT + (run.system ? 0 : FAULT_STRIP_HEIGHT);
   }
 
   /** Divide `height` pixels among the lanes. Lanes that do not fit can be scrolled to. */
   fit(height) {
-    const room = height - HEAD - 8;
+    const room = height - this.head - 8;
     if (this.run.system) {
       this.#fitMembers(room);
       return;
@@ -27,7 +47,7 @@ class Layout {
     const weights = this.run.lanes.map((lane, l) => (lane.kind === 'replica' ? 3 : this.rows(l) > 1 ? 1 : 0.4));
     const weight = weights.reduce((a, b) => a + b, 0) || 1;
     const spare = Math.max(0, room - total);
-    let top = HEAD;
+    let top = this.head;
     this.run.lanes.forEach((lane, l) => {
       const box = this.lanes[l];
       box.top = top;
@@ -55,7 +75,7 @@ class Layout {
     const fixed = parts.reduce((sum, part) => sum + part.base + part.bars + part.margin + 4, 0);
     const links = parts.reduce((sum, part) => sum + part.links, 0);
     const linkRow = Math.max(LINK_ROW, Math.min(Math.floor((room - fixed) / links), 3 * LINK_ROW));
-    let top = HEAD;
+    let top = this.head;
     parts.forEach((part, l) => {
       const box = Object.assign(this.lanes[l], {
         top,

@@ -1,11 +1,27 @@
 // One log for all members and their restarts, with the faults and role changes in between. It follows the cursor.
 // Only the visible rows exist as elements, so the number of lines needs no limit.
 
+import { eventWords } from './describe.js';
+import { $, element, marked } from './dom.js';
+import { TERMS } from './palette.js';
+import { lastUpTo } from './sorted.js';
+import { counted, plain } from './text.js';
+
+/** @import { Run } from './data.js' */
+/** @import { Selection } from './selection.js' */
+
 const LOG_ROW = 18; // pixels, as in page.css
 
-class MergedLog {
-  constructor(run, actions) {
-    Object.assign(this, { run, actions, cursor: 0, picked: -1 });
+export class MergedLog {
+  /**
+   * @param {Run} run
+   * @param {Selection} selection
+   */
+  constructor(run, selection) {
+    this.run = run;
+    this.selection = selection;
+    this.cursor = 0;
+    this.picked = -1;
     $('log').hidden = !run.system;
     if (!run.system) return;
     this.all = Array.from(run.x.keys()).filter((e) => run.name(e) !== 'operation').sort((a, b) =>
@@ -27,7 +43,9 @@ class MergedLog {
     if (!this.run.system) return;
     const height = $('log-lines').clientHeight;
     if (cursor === this.cursor && picked === this.picked && height === this.height) return;
-    Object.assign(this, { cursor, picked, height });
+    this.cursor = cursor;
+    this.picked = picked;
+    this.height = height;
     this.#reveal();
   }
 
@@ -99,12 +117,12 @@ class MergedLog {
     const row = element(
       'button',
       { type: 'button', class: run.name(e) === 'output' && !this.#isOmission(e) ? '' : 'observed' },
-      element('time', {}, run.field(e, 'earliest') ? '≈' : '', milliseconds(run.x[e])),
+      element('time', {}, run.field(e, 'earliest') ? '≈' : '', run.clock.milliseconds(run.x[e])),
       element('b', { class: run.lane[e] ? `c${(run.lane[e] - 1) % TERMS.length}` : 'warn' }, run.node(e)),
       marked(this.#text(e), this.words.at(-1) ?? ''),
     );
     row.style.top = `${at * LOG_ROW}px`;
-    row.onclick = () => this.actions.pick(e, true);
+    row.onclick = () => this.selection.pick(e, true);
     return row;
   }
 }

@@ -1,25 +1,31 @@
 // The state at the cursor: the reachability matrix and the end of each replica's log.
 
-const LOG_COLUMNS = 10;
+import { $, element } from './dom.js';
+import { TERMS } from './palette.js';
+import { lastUpTo } from './sorted.js';
 
-/** Return the last index in sorted `list` whose value is at most `value`, or -1. */
-const lastUpTo = (list, value) => firstNotBelow(list, value + 0.5) - 1;
+/** @import { Run } from './data.js' */
+/** @import { View } from './view.js' */
+
+const LOG_COLUMNS = 10;
 
 /** Control links have a replica at one end and no workload at the other. An agent of the kind "both" also stands for its workloads. */
 const isLink = (...kinds) => (kinds.includes('replica') ? !kinds.includes('workload') : !kinds.includes('agent'));
 
-class Moment {
+export class Moment {
+  /** @param {Run} run */
   constructor(run) {
     this.run = run;
     this.shown = -1;
   }
 
+  /** @param {View} view */
   show(us, view) {
-    $('cursor').value = Math.round(((us - view.first) / (view.last - view.first)) * $('cursor').max);
+    $('cursor').valueAsNumber = Math.round(((us - view.first) / (view.last - view.first)) * Number($('cursor').max));
     if (us === this.shown) return;
     this.shown = us;
-    $('cursor-time').textContent = `${milliseconds(us)} s`;
-    $('cursor').setAttribute('aria-valuetext', clock(us));
+    $('cursor-time').textContent = `${this.run.clock.milliseconds(us)} s`;
+    $('cursor').setAttribute('aria-valuetext', this.run.clock.format(us));
     $('matrix').replaceChildren(this.#matrix(us));
     $('logs').replaceChildren(this.#logs(us));
   }
@@ -96,7 +102,7 @@ class Moment {
 }
 
 /** Choose the indexes to show: those around the end and the commit index of each log. 0 stands for a gap. */
-function logColumns(states) {
+export function logColumns(states) {
   const withGaps = (chosen) =>
     [...chosen].sort((a, b) => a - b).flatMap((index, i, all) => (i && index > all[i - 1] + 1 ? [0, index] : [index]));
   const wanted = [

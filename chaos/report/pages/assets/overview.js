@@ -1,8 +1,23 @@
 // The overview strip: leaders, faults, message volume and losses for the whole run, and the visible range.
 
-class Overview {
+import { BAD, FONT, INK, SOFT, termColour } from './palette.js';
+
+/** @import { Run } from './data.js' */
+/** @import { TimelineState } from './state.js' */
+/** @import { View } from './view.js' */
+
+export class Overview {
+  /**
+   * @param {HTMLCanvasElement} canvas
+   * @param {Run} run
+   * @param {View} view
+   * @param {TimelineState} state
+   */
   constructor(canvas, run, view, state) {
-    Object.assign(this, { canvas, run, view, state });
+    this.canvas = canvas;
+    this.run = run;
+    this.view = view;
+    this.state = state;
     this.g = canvas.getContext('2d', { alpha: false });
     this.picture = null;
   }
@@ -13,15 +28,17 @@ class Overview {
     this.ratio = Math.min(window.devicePixelRatio || 1, 3);
     this.canvas.width = Math.round(width * this.ratio);
     this.canvas.height = Math.round(height * this.ratio);
-    Object.assign(this, { width, height, picture: null });
+    this.width = width;
+    this.height = height;
+    this.picture = null;
     return true;
   }
 
   x(us) {
-    return GUTTER + ((us / this.view.end) * (this.width - GUTTER - 12));
+    return this.view.gutter + ((us / this.view.end) * (this.width - this.view.gutter - 12));
   }
   us(x) {
-    return ((x - GUTTER) / (this.width - GUTTER - 12)) * this.view.end;
+    return ((x - this.view.gutter) / (this.width - this.view.gutter - 12)) * this.view.end;
   }
 
   draw() {
@@ -38,10 +55,10 @@ class Overview {
       g.fillStyle = INK;
       g.fillRect(this.x(this.run.x[this.state.picked]) - 1, 0, 2, this.height);
     }
-    const left = Math.max(this.x(this.view.first), GUTTER);
+    const left = Math.max(this.x(this.view.first), this.view.gutter);
     const right = Math.min(this.x(this.view.last), this.width - 12);
     g.fillStyle = '#ffffffb0';
-    g.fillRect(GUTTER, 0, left - GUTTER, this.height);
+    g.fillRect(this.view.gutter, 0, left - this.view.gutter, this.height);
     g.fillRect(right, 0, this.width - right, this.height);
     g.strokeStyle = '#0b63a5';
     g.lineWidth = 1.5;
@@ -96,16 +113,17 @@ class Overview {
 
   #traffic(g) {
     const { run, height } = this;
-    const bins = new Uint32Array(Math.max(1, Math.ceil((this.width - GUTTER) / 2)));
+    const bins = new Uint32Array(Math.max(1, Math.ceil((this.width - this.view.gutter) / 2)));
     const lost = new Uint32Array(bins.length);
     const { messages } = run;
     for (let m = 0; m < messages.count; m++) {
-      const bin = Math.min(bins.length - 1, Math.floor((this.x(messages.start[m]) - GUTTER) / 2));
+      const bin = Math.min(bins.length - 1, Math.floor((this.x(messages.start[m]) - this.view.gutter) / 2));
       (messages.received[m] < 0 ? lost : bins)[bin]++;
     }
     for (const { outcome, x, totals } of run.traffic?.links.flatMap((link) => link.series) ?? []) {
       x.forEach((us, at) => {
-        (outcome === 'dropped' ? lost : bins)[Math.floor((this.x(us) - GUTTER) / 2)] += totals[at + 1] - totals[at];
+        (outcome === 'dropped' ? lost : bins)[Math.floor((this.x(us) - this.view.gutter) / 2)] += totals[at + 1] -
+          totals[at];
       });
     }
     const most = Math.max(1, bins.reduce((a, b) => Math.max(a, b), 0), lost.reduce((a, b) => Math.max(a, b), 0));
@@ -113,11 +131,11 @@ class Overview {
     bins.forEach((count, b) => {
       const tall = Math.sqrt(count / most) * room;
       g.fillStyle = '#8fa1b3';
-      g.fillRect(GUTTER + b * 2, height - 16 - tall, 1.6, tall);
+      g.fillRect(this.view.gutter + b * 2, height - 16 - tall, 1.6, tall);
       if (!lost[b]) return;
       const red = Math.max(2, Math.sqrt(lost[b] / most) * room);
       g.fillStyle = BAD;
-      g.fillRect(GUTTER + b * 2, height - 16 - red, 1.6, red);
+      g.fillRect(this.view.gutter + b * 2, height - 16 - red, 1.6, red);
     });
   }
 }

@@ -1,58 +1,41 @@
-// Colours, text, backgrounds, faults and the time axis. The palettes are safe for colour-blind readers,
-// and every meaning also has a shape or a label.
+// Draw the diagram: its text, backgrounds, faults and time axis. The paint_*.js modules draw the contents of the lanes.
 
-const INK = '#1c2733';
-const SOFT = '#5a6876';
-const LINE = '#d7dee5';
-const BAD = '#b3123a';
-const PAST = '#0b63a5';
-const FUTURE = '#b85c00';
-const FONT = 'system-ui, -apple-system, "Segoe UI", "DejaVu Sans", sans-serif';
-const TERMS = ['#0067a3', '#c25e00', '#007a5a', '#a84f84', '#6656a6', '#6f6f00']; // c0 to c5 of theme.css
-const CLASS_COLOURS = {
-  election: '#7b3fa0',
-  replication: '#51677b',
-  call: '#0b8686',
-  session: '#8a6116',
-  snapshot: '#b0307f',
-  membership: '#2f62c9',
-  other: '#6b6b6b',
-};
-const CLASS_LABELS = {
-  election: 'votes',
-  replication: 'appends',
-  call: 'calls',
-  session: 'agent sessions',
-  snapshot: 'snapshots',
-  membership: 'membership',
-  other: 'other messages',
-};
-const SIDES = ['#dcebf8', '#fbe8c8', '#e4f1dc', '#f1e3f3']; // the largest side, then the others
-const RUN_COLOURS = {
-  running: '#2f78b7',
-  ok: '#5e9c7c',
-  stopped: '#6f9fc8',
-  failed: BAD,
-  oom: BAD,
-  timeout: BAD,
-  lost: '#c9822b',
-  fenced: '#6a3d9a',
-  lease: '#6a3d9a',
-};
-const OP_COLOURS = { acked: '#3c8f6d', refused: '#c9822b', unknown: '#6a3d9a' };
+import { paintLanes, paintMarks, paintRoleNames } from './paint_lanes.js';
+import { nameMemberRows, paintSystem } from './paint_members.js';
+import { paintMessages } from './paint_messages.js';
+import { BAD, FONT, FUTURE, INK, LINE, PAST, SIDES, SOFT } from './palette.js';
+import { counted } from './text.js';
+import { GUTTER_MIN } from './view.js';
 
-const FAULT_ROW = 4; // pixels
+/** @import { Run } from './data.js' */
+/** @import { Layout } from './layout.js' */
+/** @import { TimelineState } from './state.js' */
+/** @import { View } from './view.js' */
+
+export const FAULT_ROW = 4; // pixels
 const FAULT_ROWS = 3;
 
-const termColour = (term) => (term > 0 ? TERMS[(term - 1) % TERMS.length] : '#9aa6b2');
-
-class Painter {
+export class Painter {
+  /**
+   * @param {HTMLCanvasElement} canvas
+   * @param {Run} run
+   * @param {View} view
+   * @param {Layout} layout
+   * @param {TimelineState} state
+   */
   constructor(canvas, run, view, layout, state) {
-    Object.assign(this, { canvas, run, view, layout, state });
+    this.canvas = canvas;
+    this.run = run;
+    this.view = view;
+    this.layout = layout;
+    this.state = state;
     this.g = canvas.getContext('2d', { alpha: false });
     this.faults = run.system ? [] : faultsOf(run);
     this.targets = [];
-    this.figures = { frames: 0, longest: 0, last: 0, arrows: 0, mode: '' };
+    this.figures = { frames: 0, longest: 0, last: 0, arrows: 0, inView: 0, countedOnly: false, mode: '' };
+    /** Caches of paint_lanes.js and paint_messages.js. */
+    this.marks = null;
+    this.touches = null;
   }
 
   /** Resize the canvas to its CSS size. Return false if that is zero. */
@@ -78,13 +61,13 @@ class Painter {
     g.fillRect(0, 0, view.width, view.height);
     g.save();
     g.beginPath();
-    g.rect(0, HEAD, view.width, view.height - HEAD);
+    g.rect(0, layout.head, view.width, view.height - layout.head);
     g.clip();
     g.translate(0, -view.scroll);
     this.grounds();
     g.save();
     g.beginPath();
-    g.rect(GUTTER, 0, view.width - GUTTER, layout.total + view.height);
+    g.rect(view.gutter, 0, view.width - view.gutter, layout.total + view.height);
     g.clip();
     this.sides();
     this.gridlines();
@@ -122,7 +105,7 @@ class Painter {
   words(text, x, y, { colour = INK, size = 11, weight = 400, align = 'left', halo = '' } = {}) {
     const { g } = this;
     g.font = `${weight} ${size}px ${FONT}`;
-    g.textAlign = align;
+    g.textAlign = /** @type {CanvasTextAlign} */ (align);
     g.textBaseline = 'middle';
     if (halo) {
       g.strokeStyle = halo;
@@ -158,8 +141,8 @@ class Painter {
     const { view } = this;
     const left = view.x(start);
     const right = Math.max(view.x(end), left + least);
-    if (right < GUTTER || left > view.width) return null;
-    return [Math.max(left, GUTTER - 4), Math.min(right, view.width + 4)];
+    if (right < view.gutter || left > view.width) return null;
+    return [Math.max(left, view.gutter - 4), Math.min(right, view.width + 4)];
   }
 
   grounds() {
@@ -265,8 +248,8 @@ class Painter {
   gridlines() {
     const { g, view, layout } = this;
     g.fillStyle = '#1c273310';
-    for (const us of ticks(view.first, view.last, view.scale, 90).at) {
-      g.fillRect(Math.round(view.x(us)), HEAD, 1, layout.total - HEAD);
+    for (const us of this.run.clock.ticks(view.first, view.last, view.scale, 90).at) {
+      g.fillRect(Math.round(view.x(us)), layout.head, 1, layout.total - layout.head);
     }
   }
 
@@ -279,13 +262,13 @@ class Painter {
       const past = state.cone.past.edge[l];
       const future = state.cone.future.edge[l];
       g.globalAlpha = 0.22;
-      if (past !== null && view.x(past) > GUTTER) {
+      if (past !== null && view.x(past) > view.gutter) {
         g.fillStyle = PAST;
-        g.fillRect(GUTTER, box.line - 11, Math.min(view.x(past), view.width) - GUTTER, 22);
+        g.fillRect(view.gutter, box.line - 11, Math.min(view.x(past), view.width) - view.gutter, 22);
       }
       if (future !== null && view.x(future) < view.width) {
         g.fillStyle = FUTURE;
-        const left = Math.max(view.x(future), GUTTER);
+        const left = Math.max(view.x(future), view.gutter);
         g.fillRect(left, box.line - 11, Math.min(view.x(this.run.end), view.width) - left, 22);
       }
       g.globalAlpha = 1;
@@ -296,18 +279,18 @@ class Painter {
   violations() {
     const { g, run, view, layout } = this;
     const marks = run.violation ? [{ name: run.violation.name, x: run.x[run.violation.event] }] : run.claims;
-    let free = GUTTER;
+    let free = view.gutter;
     for (const mark of marks) {
       const x = view.x(mark.x);
-      if (x < GUTTER || x > view.width) continue;
+      if (x < view.gutter || x > view.width) continue;
       g.fillStyle = BAD;
       const thickness = run.system ? 1 : 3; // a thick line would hide the operation that it points at
-      g.fillRect(x - thickness / 2, HEAD, thickness, layout.total);
+      g.fillRect(x - thickness / 2, layout.head, thickness, layout.total);
       const text = `violation: ${mark.name}`;
       const width = this.wide(text, 11, 700) + 18;
       const left = Math.max(free, x + width > view.width ? x - width : x);
-      g.fillRect(left, HEAD + view.scroll, width, 17);
-      this.words(text, left + 9, HEAD + view.scroll + 9, { colour: '#fff', weight: 700 });
+      g.fillRect(left, layout.head + view.scroll, width, 17);
+      this.words(text, left + 9, layout.head + view.scroll + 9, { colour: '#fff', weight: 700 });
       free = left + width + 2;
     }
   }
@@ -316,17 +299,17 @@ class Painter {
     const { g, view, layout, state } = this;
     for (const e of state.hits ? state.hits.slice(0, 2000) : []) {
       const x = view.x(this.run.x[e]);
-      if (x < GUTTER || x > view.width) continue;
+      if (x < view.gutter || x > view.width) continue;
       g.fillStyle = '#f2b600';
       g.fillRect(x - 1, layout.lanes[this.run.lane[e]].top + 2, 2, 7);
     }
     const x = view.x(state.cursor);
     g.fillStyle = INK;
-    g.fillRect(x - 0.75, HEAD + view.scroll, 1.5, state.packet < 0 ? layout.total : 0); // it would cover the packet's arrow
+    g.fillRect(x - 0.75, layout.head + view.scroll, 1.5, state.packet < 0 ? layout.total : 0); // it would cover the packet's arrow
     g.beginPath();
-    g.moveTo(x - 6, HEAD + view.scroll);
-    g.lineTo(x + 6, HEAD + view.scroll);
-    g.lineTo(x, HEAD + view.scroll + 8);
+    g.moveTo(x - 6, layout.head + view.scroll);
+    g.lineTo(x + 6, layout.head + view.scroll);
+    g.lineTo(x, layout.head + view.scroll + 8);
     g.fill();
     if (state.picked < 0) return;
     const box = layout.lanes[this.run.lane[state.picked]];
@@ -343,14 +326,14 @@ class Painter {
   }
 
   names() {
-    const { g, run, layout } = this;
+    const { g, run, view, layout } = this;
     run.lanes.forEach((lane, l) => {
       const box = layout.lanes[l];
       g.fillStyle = l % 2 ? '#fbfcfd' : '#ffffff';
-      g.fillRect(0, box.top + 1, GUTTER, box.height - 1);
+      g.fillRect(0, box.top + 1, view.gutter, box.height - 1);
       g.fillStyle = LINE;
-      g.fillRect(GUTTER - 1, box.top, 1, box.height);
-      this.words(this.fitted(lane.name, GUTTER - 16, 13, 650), 10, box.name, { size: 13, weight: 650 });
+      g.fillRect(view.gutter - 1, box.top, 1, box.height);
+      this.words(this.fitted(lane.name, view.gutter - 16, 13, 650), 10, box.name, { size: 13, weight: 650 });
       if (lane.kind === 'member') nameMemberRows(this, l);
       else if (!lane.name.startsWith(lane.kind) && box.height > 40 && lane.kind !== 'other') {
         this.words(lane.kind, 10, box.name + 14, { colour: SOFT, size: 10 });
@@ -359,21 +342,21 @@ class Painter {
   }
 
   head() {
-    const { g, view, run } = this;
+    const { g, view, layout, run } = this;
     g.fillStyle = '#fff';
-    g.fillRect(0, 0, view.width, HEAD);
-    const { step, at } = ticks(view.first, view.last, view.scale, 90);
+    g.fillRect(0, 0, view.width, layout.head);
+    const { step, at } = run.clock.ticks(view.first, view.last, view.scale, 90);
     for (const us of at) {
       const x = Math.round(view.x(us));
-      if (x < GUTTER) continue;
+      if (x < view.gutter) continue;
       g.fillStyle = '#9aa6b2';
-      g.fillRect(x, HEAD - 5, 1, 5);
-      const half = this.wide(clock(us, step)) / 2 + 3;
-      if (x < GUTTER + half || x > view.width - half) continue;
-      this.words(clock(us, step), x, HEAD - 13, { colour: SOFT, align: 'center' });
+      g.fillRect(x, layout.head - 5, 1, 5);
+      const half = this.wide(run.clock.format(us, step)) / 2 + 3;
+      if (x < view.gutter + half || x > view.width - half) continue;
+      this.words(run.clock.format(us, step), x, layout.head - 13, { colour: SOFT, align: 'center' });
     }
     g.fillStyle = '#b9c4ce';
-    g.fillRect(0, HEAD - 1, view.width, 1);
+    g.fillRect(0, layout.head - 1, view.width, 1);
     this.faults.forEach((fault) => this.fault(fault));
   }
 
@@ -385,7 +368,7 @@ class Painter {
     g.fillStyle = colour;
     g.fillRect(found[0], 2 + row * FAULT_ROW, found[1] - found[0], 3);
     if (row) return;
-    const left = Math.max(found[0], GUTTER + 2);
+    const left = Math.max(found[0], view.gutter + 2);
     const room = Math.min(view.x(next) - 8, view.width - 6) - left;
     this.words(this.fitted(text, room, 11, 600), left, 20, { colour, weight: 600 });
   }
@@ -403,14 +386,17 @@ class Painter {
       });
     }
     g.fillStyle = '#fff';
-    g.fillRect(0, 0, GUTTER - 1, HEAD - 1);
-    this.words('time', 10, HEAD - 13, { colour: SOFT, size: 11 });
+    g.fillRect(0, 0, view.gutter - 1, layout.head - 1);
+    this.words('time', 10, layout.head - 13, { colour: SOFT, size: 11 });
     if (!this.run.system) this.words('faults', 10, 10, { colour: SOFT, size: 11 });
   }
 }
 
-/** Return all faults in time order, with concurrent ones in different rows. Overflow shares the last row. */
-function faultsOf(run) {
+/**
+ * Return all faults in time order, with concurrent ones in different rows. Overflow shares the last row.
+ * @param {Run} run
+ */
+export function faultsOf(run) {
   const faults = run.bands.map((band) => ({
     start: band.start,
     end: band.end,

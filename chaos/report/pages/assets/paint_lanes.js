@@ -1,9 +1,16 @@
 // Draw the contents of the lanes. Bars show roles and terms, workloads and client operations.
 // Marks show single events: commits, votes, placements, lost connections and violated invariants.
 
+import { BAD, CLASS_COLOURS, INK, OP_COLOURS, RUN_COLOURS, termColour } from './palette.js';
+import { firstNotBelow } from './sorted.js';
+
+/** @import { Bars, Run } from './data.js' */
+/** @import { Painter } from './paint.js' */
+
 const THICK = { leader: 16, candidate: 9, 'pre-candidate': 7, follower: 4, learner: 4, starting: 2 };
 
-function paintLanes(p) {
+/** @param {Painter} p */
+export function paintLanes(p) {
   const { g, run, layout } = p;
   run.lanes.forEach((lane, l) => {
     if (['replica', 'client', 'proxy'].includes(lane.kind) || !run.xOfLane[l].length) return;
@@ -18,6 +25,7 @@ function paintLanes(p) {
   paintBars(p, run.operations, OP_COLOURS, '#9aa6b2');
 }
 
+/** @param {Painter} p */
 function paintRoles(p) {
   const { g, run, layout } = p;
   const { roles } = run;
@@ -39,15 +47,18 @@ function paintRoles(p) {
   });
 }
 
-/** Draw the role labels last, so that nothing covers them. */
-function paintRoleNames(p) {
+/**
+ * Draw the role labels last, so that nothing covers them.
+ * @param {Painter} p
+ */
+export function paintRoleNames(p) {
   const { g, run, layout } = p;
   const { roles } = run;
   const free = run.lanes.map(() => -Infinity);
   roles.within(p.view.first, p.view.last, (b) => {
     const found = p.extent(roles.start[b], roles.end[b], 1.5);
     if (!found) return;
-    const left = Math.max(found[0], GUTTER);
+    const left = Math.max(found[0], p.view.gutter);
     const width = found[1] - left;
     const lane = roles.lane[b];
     const { line } = layout.lanes[lane];
@@ -72,8 +83,11 @@ function paintRoleNames(p) {
   });
 }
 
-/** Set the bar height from the number of rows in view. */
-function divideRows(p) {
+/**
+ * Set the bar height from the number of rows in view.
+ * @param {Painter} p
+ */
+export function divideRows(p) {
   const used = p.run.lanes.map(() => 1);
   for (const bars of p.run.barTables) {
     bars.within(p.view.first, p.view.last, (b) => {
@@ -83,8 +97,12 @@ function divideRows(p) {
   p.layout.rowsFor(used);
 }
 
-/** Draw bars in their rows. Of several that share a pixel, only one is drawn. */
-function paintBars(p, bars, colours, otherwise) {
+/**
+ * Draw bars in their rows. Of several that share a pixel, only one is drawn.
+ * @param {Painter} p
+ * @param {Bars} bars
+ */
+export function paintBars(p, bars, colours, otherwise) {
   const { g, view, layout, state } = p;
   const reached = new Map();
   bars.within(view.first, view.last, (b) => {
@@ -116,10 +134,10 @@ function paintBars(p, bars, colours, otherwise) {
       p.cross(view.x(bars.end[b]), y + tall / 2, Math.min(3.5, tall));
     }
     if (tall >= 9 && right - left > 40) {
-      const room = right - Math.max(left, GUTTER) - 8;
+      const room = right - Math.max(left, view.gutter) - 8;
       const text = p.fitted(bars.label(b).replace(/^default\//, ''), room, 9.5, 600);
       if (text) {
-        p.words(text, Math.max(left, GUTTER) + 4, y + tall / 2 + 0.5, {
+        p.words(text, Math.max(left, view.gutter) + 4, y + tall / 2 + 0.5, {
           colour: what === 'unknown' || what === 'refused' ? INK : '#fff',
           size: 9.5,
           weight: 600,
@@ -129,7 +147,7 @@ function paintBars(p, bars, colours, otherwise) {
   });
 }
 
-function inCone(cone, e) {
+export function inCone(cone, e) {
   return e >= 0 && (cone.past.member[e] || cone.future.member[e]);
 }
 
@@ -143,9 +161,10 @@ const MARKS = {
   lease: { gap: 6, at: -7, draw: markLease },
 };
 
-function paintMarks(p) {
+/** @param {Painter} p */
+export function paintMarks(p) {
   const { run, view, layout } = p;
-  marksByLane(run);
+  p.marks ??= marksByLane(run);
   const seen = run.lanes.map((
     _,
     l,
@@ -154,7 +173,7 @@ function paintMarks(p) {
   if (total <= 1200) paintTicks(p, seen);
   for (const [kind, mark] of Object.entries(MARKS)) {
     run.lanes.forEach((_, l) => {
-      const { x, events } = run.marks[kind][l];
+      const { x, events } = p.marks[kind][l];
       const y = layout.lanes[l].line + mark.at;
       let free = -Infinity;
       for (let at = firstNotBelow(x, view.first - 20 * view.scale); at < x.length && x[at] <= view.last;) {
@@ -178,19 +197,23 @@ function paintMarks(p) {
   }
 }
 
-/** Return the marked events by kind and lane (cached). */
+/**
+ * Return the marked events by kind and lane.
+ * @param {Run} run
+ */
 function marksByLane(run) {
-  if (run.marks) return;
-  run.marks = {};
+  const marks = {};
   for (const kind of Object.keys(MARKS)) {
     const number = run.kinds.indexOf(kind);
-    run.marks[kind] = run.ofLane.map((list, l) => {
+    marks[kind] = run.ofLane.map((list, l) => {
       const events = number < 0 ? [] : list.filter((e) => run.kind[e] === number && isMarked(run, kind, e, l));
       return { events, x: Float64Array.from(events, (e) => run.x[e]) };
     });
   }
+  return marks;
 }
 
+/** @param {Run} run */
 function isMarked(run, kind, e, lane) {
   if (kind === 'place') return run.field(e, 'by') === run.lanes[lane].name && run.field(e, 'do') === 'bind';
   if (kind === 'conn') return run.field(e, 'what') !== 'opened';
@@ -198,6 +221,7 @@ function isMarked(run, kind, e, lane) {
   return kind !== 'inv' || run.field(e, 'ok') === false;
 }
 
+/** @param {Painter} p */
 function paintTicks(p, seen) {
   const { g, run, view, layout } = p;
   g.fillStyle = '#1c273388';
@@ -207,6 +231,7 @@ function paintTicks(p, seen) {
   });
 }
 
+/** @param {Painter} p */
 function markCommit(p, x, y, e, next, label) {
   const { g } = p;
   g.fillStyle = '#0b6e4f';
@@ -224,6 +249,7 @@ function markCommit(p, x, y, e, next, label) {
   g.globalAlpha = 1;
 }
 
+/** @param {Painter} p */
 function markVote(p, x, y, e, next, label) {
   const { g } = p;
   g.fillStyle = CLASS_COLOURS.election;
@@ -237,6 +263,7 @@ function markVote(p, x, y, e, next, label) {
   }
 }
 
+/** @param {Painter} p */
 function markPlace(p, x, y, e, next, label) {
   const { g } = p;
   g.fillStyle = '#0072b2';
@@ -248,6 +275,7 @@ function markPlace(p, x, y, e, next, label) {
   }
 }
 
+/** @param {Painter} p */
 function markConnection(p, x, y) {
   const { g } = p;
   g.strokeStyle = '#7c1d3a';
@@ -257,11 +285,15 @@ function markConnection(p, x, y) {
   g.stroke();
 }
 
+/** @param {Painter} p */
 function markViolation(p, x, y) {
   p.words('!', x, y, { colour: BAD, size: 15, weight: 800, align: 'center', halo: '#fff' });
 }
 
-/** Draw a filled diamond for a granted lease, and an open one for an expired or rejected lease. */
+/**
+ * Draw a filled diamond for a granted lease, and an open one for an expired or rejected lease.
+ * @param {Painter} p
+ */
 function markLease(p, x, y, e) {
   const { g } = p;
   g.beginPath();

@@ -1,6 +1,13 @@
 // Draw the lanes of a system under test. From the top, a member has log lines, its state, client operations and links.
 
-const STATE_HEIGHT = 14;
+import { STATE_HEIGHT } from './layout.js';
+import { divideRows, paintBars } from './paint_lanes.js';
+import { paintTraffic } from './paint_packets.js';
+import { BAD, INK, OP_COLOURS, SOFT } from './palette.js';
+import { firstNotBelow } from './sorted.js';
+
+/** @import { Painter } from './paint.js' */
+
 const ROLE_COLOURS = ['#0067a3', '#6656a6', '#6f6f00', '#0b7373', '#a84f84'];
 const STATE_COLOURS = {
   running: '#cfd7df',
@@ -9,12 +16,13 @@ const STATE_COLOURS = {
   killed: '#f0c4cd',
   stopped: '#f0c4cd',
 };
-const FAULT_LANE_COLOURS = { fault: '#e9c98a', step: '#c5def2', 'failed step': '#f0c4cd' };
-const SYSTEM_OP_COLOURS = { ...OP_COLOURS, refused: '#9aa6b2', affected: BAD };
+export const FAULT_LANE_COLOURS = { fault: '#e9c98a', step: '#c5def2', 'failed step': '#f0c4cd' };
+export const SYSTEM_OP_COLOURS = { ...OP_COLOURS, refused: '#9aa6b2', affected: BAD };
 
 const roleColour = (number) => ROLE_COLOURS[(number - 1) % ROLE_COLOURS.length];
 
-function paintSystem(p) {
+/** @param {Painter} p */
+export function paintSystem(p) {
   const { run } = p;
   divideRows(p);
   paintFaults(p);
@@ -31,12 +39,16 @@ function paintSystem(p) {
   }
 }
 
-function assertionMark(g, x, y, held) {
+/** @param {CanvasRenderingContext2D} g */
+export function assertionMark(g, x, y, held) {
   g.fillStyle = held ? OP_COLOURS.acked : BAD;
   g.fill(new Path2D(`M${x} ${y - 6} l6 6 l-6 6 l-6 -6 z`));
 }
 
-/** Draw the fault lane. The name of a short fault extends beyond its bar, up to the next fault. */
+/**
+ * Draw the fault lane. The name of a short fault extends beyond its bar, up to the next fault.
+ * @param {Painter} p
+ */
 function paintFaults(p) {
   const { g, view, run: { faults } } = p;
   const [box] = p.layout.lanes;
@@ -44,7 +56,7 @@ function paintFaults(p) {
   for (let b = faults.count - 1; b >= 0; b--) {
     const extent = p.extent(faults.start[b], faults.end[b], 3);
     if (!extent) continue;
-    const [left, row] = [Math.max(extent[0], GUTTER), faults.row[b]];
+    const [left, row] = [Math.max(extent[0], view.gutter), faults.row[b]];
     const y = box.base + row * box.row;
     g.fillStyle = FAULT_LANE_COLOURS[faults.what(b)];
     g.fillRect(left, y, extent[1] - left, box.row - 1);
@@ -54,12 +66,13 @@ function paintFaults(p) {
   }
 }
 
+/** @param {Painter} p */
 function paintStates(p) {
   const { g, view, layout, run: { roles } } = p;
   roles.within(view.first, view.last, (b) => {
     const extent = p.extent(roles.start[b], roles.end[b], 2);
     if (!extent) return;
-    const [left, right] = [Math.max(extent[0], GUTTER), extent[1]];
+    const [left, right] = [Math.max(extent[0], view.gutter), extent[1]];
     const { line } = layout.lanes[roles.lane[b]];
     const [state, role] = [roles.what(b), roles.label(b)];
     g.fillStyle = role
@@ -75,6 +88,7 @@ function paintStates(p) {
   });
 }
 
+/** @param {Painter} painter */
 function paintLogTicks({ g, run, view, layout }) {
   g.fillStyle = INK;
   run.outputOf.forEach(({ x }, lane) => {
@@ -88,7 +102,10 @@ function paintLogTicks({ g, run, view, layout }) {
   });
 }
 
-/** Mark the affected and cited operations on top of all others, so that no neighbour can cover them. */
+/**
+ * Mark the affected and cited operations on top of all others, so that no neighbour can cover them.
+ * @param {Painter} p
+ */
 function paintEvidence(p) {
   const { g, run, layout } = p;
   const { operations } = run;
@@ -108,20 +125,24 @@ function paintEvidence(p) {
   }
   const free = new Map();
   for (const { box, left, text } of labels) { // neighbouring labels move aside, because each is in the report's table
-    const x = Math.max(left - 2, free.get(box) ?? GUTTER);
+    const x = Math.max(left - 2, free.get(box) ?? p.view.gutter);
     p.words(text, x, box.links - 4, { colour: BAD, size: 10, weight: 700, halo: '#fff' });
     free.set(box, x + p.wide(text, 10, 700) + 3);
   }
 }
 
-/** Draw a pin, which differs from an ordinary operation in shape as well as in colour. */
-function affectedMark(g, x, y, height) {
+/**
+ * Draw a pin, which differs from an ordinary operation in shape as well as in colour.
+ * @param {CanvasRenderingContext2D} g
+ */
+export function affectedMark(g, x, y, height) {
   g.fillStyle = BAD;
   g.fillRect(x, y, 2, height);
   g.fillRect(x - 1, y - 3, 4, 4);
 }
 
-function restartMark(g, x, y) {
+/** @param {CanvasRenderingContext2D} g */
+export function restartMark(g, x, y) {
   g.fillStyle = INK;
   g.beginPath();
   g.moveTo(x, y - 7);
@@ -130,50 +151,18 @@ function restartMark(g, x, y) {
   g.fill();
 }
 
-/** Name the rows of a member's lane, in the gutter. */
-function nameMemberRows(p, lane) {
+/**
+ * Name the rows of a member's lane, in the gutter.
+ * @param {Painter} p
+ */
+export function nameMemberRows(p, lane) {
   const { traffic } = p.run;
   const box = p.layout.lanes[lane];
   const label = (text, y) =>
-    p.words(p.fitted(text, GUTTER - 14, 10), GUTTER - 7, y, { colour: SOFT, size: 10, align: 'right' });
+    p.words(p.fitted(text, p.view.gutter - 14, 10), p.view.gutter - 7, y, { colour: SOFT, size: 10, align: 'right' });
   if (box.rows) label('client', box.base + 6);
   if (p.figures.mode !== 'density') return;
   traffic.linksOf[lane].forEach((link, row) => {
     label(link.source < 0 ? '← a service' : `→ ${traffic.name(link.target)}`, box.links + (row + 1) * box.linkRow - 6);
   });
-}
-
-/** Return the [text, paint] entries of the legend that apply to this system. */
-function systemLegend(run) {
-  const { operations, traffic } = run;
-  const box = (colour) => (g) => {
-    g.fillStyle = colour;
-    g.fillRect(7, 1, 6, 10);
-  };
-  const outcomes = new Set(Array.from({ length: operations.count }, (_, b) => operations.what(b)));
-  const entries = [['acked', 'operation ok'], ['refused', 'failed'], ['unknown', 'outcome unknown']]
-    .filter(([outcome]) => outcomes.has(outcome)).map(([outcome, text]) => [text, box(SYSTEM_OP_COLOURS[outcome])]);
-  if (outcomes.has('affected')) entries.push(['affected by violation', (g) => affectedMark(g, 9, 3, 9)]);
-  const inFaultLane = new Set(Array.from({ length: run.faults.count }, (_, b) => run.faults.what(b)));
-  for (const what of ['step', 'failed step']) {
-    if (inFaultLane.has(what)) entries.push([`${what} of the test`, box(FAULT_LANE_COLOURS[what])]);
-  }
-  entries.push(['log line', (g) => {
-    g.fillStyle = INK;
-    g.fillRect(10, 3, 1, 6);
-  }]);
-  if (run.restarts.size) entries.push(['restart', (g) => restartMark(g, 6, 6)]);
-  if (run.assertions.length) entries.push(['assertion', (g) => assertionMark(g, 10, 6, true)]);
-  if (!traffic) return entries;
-  const seen = new Set(traffic.links.flatMap((link) => link.series.map((series) => series.outcome))).add('open');
-  for (const [outcome, { colour, dash, text }] of Object.entries(PACKET_STYLES)) {
-    if (seen.has(outcome)) {
-      entries.push([
-        outcome === 'delivered' ? 'packet delivered' : text,
-        outcome === 'dropped' ? stubIcon : (g) => stroke(g, colour, dash),
-      ]);
-    }
-  }
-  if (traffic.gaps.length) entries.push(['not captured', (g) => gapBox(g, 1, 1, 18, 10)]);
-  return entries;
 }

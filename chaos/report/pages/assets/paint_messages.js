@@ -1,12 +1,23 @@
 // Draw messages as arrows, or as density strips on the lanes when there are too many.
 // A message that never arrived is drawn as a stub with a cross at every zoom level.
 
+import { inCone } from './paint_lanes.js';
+import { BAD, CLASS_COLOURS, FUTURE, PAST } from './palette.js';
+import { firstNotBelow } from './sorted.js';
+
+/** @import { Run } from './data.js' */
+/** @import { Painter } from './paint.js' */
+/** @import { View } from './view.js' */
+
 const ARROWS_MAX = 1600;
 const STUBS_MAX = 700;
 const LABELS_MAX = 60;
 
-/** Draw the messages in view, and return how many were drawn as arrows. */
-function paintMessages(p) {
+/**
+ * Draw the messages in view, and return how many were drawn as arrows.
+ * @param {Painter} p
+ */
+export function paintMessages(p) {
   const { run, view, state } = p;
   const { messages } = run;
   const shown = [];
@@ -45,14 +56,19 @@ function thinned(list, most) {
   return Array.from({ length: Math.floor(most) }, (_, i) => list[Math.floor(i * step)]);
 }
 
+/** @param {Run} run */
 function inPast(cone, run, m) {
   return cone.past.member[run.messages.received[m]] === 1;
 }
+/** @param {Run} run */
 function inFuture(cone, run, m) {
   return cone.future.member[run.messages.sent[m]] === 1;
 }
 
-/** Draw the arrows, with one path per style. */
+/**
+ * Draw the arrows, with one path per style.
+ * @param {Painter} p
+ */
 function paintArrows(p, list) {
   const { g, run, state } = p;
   const { messages } = run;
@@ -86,7 +102,10 @@ function paintArrows(p, list) {
   g.globalAlpha = 1;
 }
 
-/** Label each message with its type, beside its arrow or cross, unless another label is in the way. */
+/**
+ * Label each message with its type, beside its arrow or cross, unless another label is in the way.
+ * @param {Painter} p
+ */
 function nameMessages(p, list) {
   const { messages } = p.run;
   const taken = [];
@@ -97,7 +116,7 @@ function nameMessages(p, list) {
     const [text] = messages.types[messages.type[m]];
     const right = x + p.wide(text, 9.5);
     if (
-      x < GUTTER || right > p.view.width ||
+      x < p.view.gutter || right > p.view.width ||
       taken.some((other) => Math.abs(other.y - y) < 11 && x < other.right && right > other.x)
     ) continue;
     taken.push({ x, y, right });
@@ -109,14 +128,19 @@ function nameMessages(p, list) {
   }
 }
 
-function ends(p, m) {
+/**
+ * Return the two ends of the arrow of a message.
+ * @param {Painter} p
+ * @returns {[x1: number, y1: number, x2: number, y2: number]}
+ */
+export function ends(p, m) {
   const { run, view, layout } = p;
   const { messages } = run;
   const [from, to] = [layout.lanes[messages.from[m]], layout.lanes[messages.to[m]]];
   return [view.x(messages.start[m]), from.line, view.x(messages.end[m]), to.line];
 }
 
-function arrow(path, [x1, y1, x2, y2], head) {
+export function arrow(path, [x1, y1, x2, y2], head) {
   path.moveTo(x1, y1);
   path.lineTo(x2, y2);
   if (!head) return;
@@ -127,7 +151,10 @@ function arrow(path, [x1, y1, x2, y2], head) {
   }
 }
 
-/** Draw lost messages a third of the way to their destination, thinned out per pair of lanes. */
+/**
+ * Draw lost messages a third of the way to their destination, thinned out per pair of lanes.
+ * @param {Painter} p
+ */
 function paintStubs(p, lost) {
   const { g, run, state } = p;
   const { messages } = run;
@@ -152,8 +179,11 @@ function paintStubs(p, lost) {
   }
 }
 
-/** Return [x, from y, to y] for a message that never arrived. */
-function stub(p, m) {
+/**
+ * Return [x, from y, to y] for a message that never arrived.
+ * @param {Painter} p
+ */
+export function stub(p, m) {
   const { run, view, layout } = p;
   const { messages } = run;
   const from = layout.lanes[messages.from[m]].line;
@@ -162,14 +192,17 @@ function stub(p, m) {
   return [view.x(messages.start[m]), from, from + reach];
 }
 
-/** Draw each lane's sent and received message counts, in bins of three pixels, on either side of its baseline. */
+/**
+ * Draw each lane's sent and received message counts, in bins of three pixels, on either side of its baseline.
+ * @param {Painter} p
+ */
 function paintDensity(p) {
   const { g, run, view, layout, state } = p;
   const key = state.classes.join();
-  if (!run.touches || run.touches.key !== key) run.touches = touches(run, state.classes, key);
+  if (!p.touches || p.touches.key !== key) p.touches = touches(run, state.classes, key);
   const bin = 3;
-  const bins = Math.ceil((view.width - GUTTER) / bin);
-  const found = run.lanes.map((_, l) => densities(run.touches.of[l], view, bin, bins));
+  const bins = Math.ceil((view.width - view.gutter) / bin);
+  const found = run.lanes.map((_, l) => densities(p.touches.of[l], view, bin, bins));
   const most = Math.max(...found.map((each) => each.most), 1);
   run.lanes.forEach((_, l) => {
     const box = layout.lanes[l];
@@ -179,11 +212,12 @@ function paintDensity(p) {
     found[l].counts.forEach((count, b) => {
       if (!count) return;
       const tall = Math.max(1, Math.sqrt(count / most) * room);
-      g.fillRect(GUTTER + b * bin, foot - tall, bin - 0.5, tall);
+      g.fillRect(view.gutter + b * bin, foot - tall, bin - 0.5, tall);
     });
   });
 }
 
+/** @param {Run} run */
 function touches(run, classes, key) {
   const { messages } = run;
   const of = run.lanes.map(() => []);
@@ -195,12 +229,13 @@ function touches(run, classes, key) {
   return { key, of: of.map((list) => Float64Array.from(list).sort()) };
 }
 
+/** @param {View} view */
 function densities(list, view, bin, bins) {
   const counts = new Uint32Array(bins);
   let most = 0;
-  let from = firstNotBelow(list, view.us(GUTTER));
+  let from = firstNotBelow(list, view.us(view.gutter));
   for (let b = 0; b < bins && from < list.length; b++) {
-    const to = firstNotBelow(list, view.us(GUTTER + (b + 1) * bin), from);
+    const to = firstNotBelow(list, view.us(view.gutter + (b + 1) * bin), from);
     counts[b] = to - from;
     most = Math.max(most, counts[b]);
     from = to;

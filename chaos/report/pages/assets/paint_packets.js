@@ -1,10 +1,18 @@
 // Draw the traffic of a system under test: an arrow for each packet or, if they are too many, a strip for each link.
 // Everything that is drawn is also added to `p.targets`, so that the pointer finds exactly what the reader sees.
 
-const PACKET_ARROWS_MAX = 250;
+import { STATE_HEIGHT } from './layout.js';
+import { arrow } from './paint_messages.js';
+import { BAD, SOFT } from './palette.js';
+import { duration } from './text.js';
+
+/** @import { Painter } from './paint.js' */
+/** @import { Traffic } from './traffic.js' */
+
+export const PACKET_ARROWS_MAX = 250;
 const FLIGHT_PIXELS_MAX = 300; // a longer arrow would be too flat to follow, so only its two ends are drawn
 const BUCKET_PIXELS = 5;
-const PACKET_STYLES = {
+export const PACKET_STYLES = {
   delivered: { colour: '#7d91a5', dash: [], text: 'delivered' },
   delayed: { colour: '#c77700', dash: [], text: 'delayed' },
   dropped: { colour: BAD, dash: [], text: 'dropped' },
@@ -13,8 +21,11 @@ const PACKET_STYLES = {
   reset: { colour: '#9b2fae', dash: [7, 2], text: 'refused or reset' },
 };
 
-/** Draw the traffic in view, and return how many packets were drawn as arrows. */
-function paintTraffic(p) {
+/**
+ * Draw the traffic in view, and return how many packets were drawn as arrows.
+ * @param {Painter} p
+ */
+export function paintTraffic(p) {
   const { view, figures, run: { traffic } } = p;
   const visible = traffic.within(view.first, view.last, PACKET_ARROWS_MAX);
   const countedOnly = traffic.counted.filter(([start, end]) => start <= view.last && end >= view.first);
@@ -33,11 +44,13 @@ function paintTraffic(p) {
   return visible.length;
 }
 
+/** @param {Painter} p */
 function paintGap(p, { lane, start, end, why }) {
   const extent = p.extent(start, end, 2);
   if (!extent) return;
   const box = p.layout.lanes[lane];
-  const left = Math.max(extent[0], GUTTER);
+  const left = Math.max(extent[0], p.view.gutter);
+  /** @type {[left: number, top: number, width: number, height: number]} */
   const area = [left, box.links, extent[1] - left, box.top + box.height - box.links - 2];
   gapBox(p.g, ...area);
   const text = `not captured: ${why}`;
@@ -45,7 +58,11 @@ function paintGap(p, { lane, start, end, why }) {
   p.targets.push({ area, describe: () => text });
 }
 
-function gapBox(g, ...area) {
+/**
+ * @param {CanvasRenderingContext2D} g
+ * @param {[left: number, top: number, width: number, height: number]} area
+ */
+export function gapBox(g, ...area) {
   g.fillStyle = '#eeeeea';
   g.fillRect(...area);
   g.strokeStyle = '#8b8b83';
@@ -55,15 +72,19 @@ function gapBox(g, ...area) {
   g.setLineDash([]);
 }
 
+/** @param {Painter} p */
 function paintCountedOnly(p, start, end) {
   const [left, right] = p.extent(start, end, 2);
   const y = p.view.scroll + p.view.height - 15;
   p.g.fillStyle = '#e3e8ed';
   p.g.fillRect(left, y, right - left, 15);
-  p.words(p.fitted('counts only', right - left - 8, 10), Math.max(left, GUTTER) + 4, y + 8, { size: 10 });
+  p.words(p.fitted('counts only', right - left - 8, 10), Math.max(left, p.view.gutter) + 4, y + 8, { size: 10 });
 }
 
-/** Draw each link's packets as columns, stacked by outcome. All links share one scale. */
+/**
+ * Draw each link's packets as columns, stacked by outcome. All links share one scale.
+ * @param {Painter} p
+ */
 function paintLinks(p) {
   const { g, view, layout, run: { traffic } } = p;
   const step = traffic.bin * Math.ceil((BUCKET_PIXELS * view.scale) / traffic.bin);
@@ -76,14 +97,14 @@ function paintLinks(p) {
       if (top + box.linkRow < view.scroll || top > view.scroll + view.height) return;
       const foot = top + box.linkRow - 1;
       g.fillStyle = '#1c273318';
-      g.fillRect(GUTTER, foot, view.width, 1);
+      g.fillRect(view.gutter, foot, view.width, 1);
       for (let us = bucketOf(view.first); us < view.us(view.width); us += step) {
         const counts = traffic.count(link, us, us + step);
         if (counts.all) columns.push({ us, foot, counts, room: box.linkRow - 2 });
         most = Math.max(most, counts.all);
       }
       const describe = (us) => describeBucket(traffic, link, bucketOf(us), step);
-      p.targets.push({ area: [GUTTER, top, view.width, box.linkRow], link, describe });
+      p.targets.push({ area: [view.gutter, top, view.width, box.linkRow], link, describe });
     })
   );
   g.globalAlpha = 0.62; // the roles and the operations come first
@@ -100,17 +121,21 @@ function paintLinks(p) {
   g.globalAlpha = 1;
 }
 
+/** @param {Traffic} traffic */
 function describeBucket(traffic, link, us, step) {
   const counts = traffic.count(link, us, us + step);
   const parts = Object.entries(PACKET_STYLES).filter(([outcome]) => counts[outcome]).map(([outcome, { text }]) =>
     `${counts[outcome]} ${text}`
   );
   return `${traffic.route(link)}: ${parts.join(', ') || 'no packets'}\nin ${duration(step)} from ${
-    clock(us)
+    traffic.clock.format(us)
   } · click to zoom in`;
 }
 
-/** Return a packet's arrow, or the two ends of a long one. A packet that was not seen to arrive ends on the way. */
+/**
+ * Return a packet's arrow, or the two ends of a long one. A packet that was not seen to arrive ends on the way.
+ * @param {Painter} painter
+ */
 function arrowsOf({ view, layout }, packet) {
   const { source, target, sent, flight_us: flight } = packet;
   const lineOf = (lane, other) => (lane < 0 ? layout.lanes[Math.max(other, 0)].line + 56 : layout.lanes[lane].line);
@@ -136,6 +161,7 @@ function arrowsOf({ view, layout }, packet) {
   ];
 }
 
+/** @param {Painter} p */
 function paintPacket(p, { packet, line, colour, dash, departs, arrives }) {
   const { g, view, state, run: { traffic } } = p;
   const [x1, y1, x2, y2] = line;
@@ -166,7 +192,10 @@ function crossingAt([x1, y1, x2, y2], y) {
   return y < Math.min(y1, y2) - 6 || y > Math.max(y1, y2) + 6 ? NaN : x1 + ((x2 - x1) * (y - y1)) / (y2 - y1);
 }
 
-/** Label the arrows that have room for it, with their payload or their kind. */
+/**
+ * Label the arrows that have room for it, with their payload or their kind.
+ * @param {Painter} p
+ */
 function namePackets(p, arrows) {
   const taken = [];
   for (const { line: [x1, y1, x2, y2], packet, colour, label, departs, arrives } of arrows) {
@@ -179,7 +208,7 @@ function namePackets(p, arrows) {
     const text = p.fitted(label, room, 10);
     const right = x + p.wide(text, 10) + 6;
     if (
-      x < GUTTER || right > p.view.width ||
+      x < p.view.gutter || right > p.view.width ||
       taken.some((other) => Math.abs(other.y - y) < 12 && x < other.right && right > other.x)
     ) continue;
     taken.push({ x, y, right });

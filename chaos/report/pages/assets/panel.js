@@ -1,23 +1,21 @@
-// The side panel: summary, selected event and search results. Trace content is inserted as text, never as markup.
+// The side panel: summary, selected event and search results.
+
+import { describeEvent } from './describe.js';
+import { $, element, marked } from './dom.js';
+import { counted } from './text.js';
+
+/** @import { Timeline } from './timeline.js' */
 
 const HITS_LISTED_MAX = 300;
+export const TABS = ['story', 'event', 'found', 'help'];
 
-const $ = (id) => document.getElementById(id);
-
-/** Create an element with text or children. Attributes never contain script. */
-function element(name, attributes = {}, ...children) {
-  const made = document.createElement(name);
-  for (const [key, value] of Object.entries(attributes)) made.setAttribute(key, value);
-  made.append(...children.map((each) => (each instanceof Node ? each : String(each))));
-  return made;
-}
-
-class Panel {
-  constructor(run, actions) {
-    this.run = run;
-    this.actions = actions;
-    for (const name of ['story', 'event', 'found', 'help']) $(`tab-${name}`).onclick = () => this.open(name);
-    document.querySelector('[role="tablist"]').onkeydown = (key) => this.#arrow(key);
+export class Panel {
+  /** @param {Timeline} timeline */
+  constructor(timeline) {
+    this.timeline = timeline;
+    this.run = timeline.run;
+    for (const name of TABS) $(`tab-${name}`).onclick = () => this.open(name);
+    $('tab-story').parentElement.onkeydown = (key) => this.#arrow(key);
     this.story();
     this.event(-1);
     this.found('', []);
@@ -26,33 +24,43 @@ class Panel {
 
   open(name) {
     this.current = name;
-    for (const each of ['story', 'event', 'found', 'help']) {
-      $(`tab-${each}`).setAttribute('aria-selected', each === name);
+    for (const each of TABS) {
+      $(`tab-${each}`).setAttribute('aria-selected', String(each === name));
       $(`tab-${each}`).tabIndex = each === name ? 0 : -1;
       $(`pane-${each}`).hidden = each !== name;
     }
   }
 
+  /** Show or hide the whole panel. */
+  setVisible(isVisible) {
+    $('panel').hidden = !isVisible;
+    $('fold').setAttribute('aria-expanded', String(isVisible));
+    this.timeline.measure();
+  }
+
+  toggle() {
+    this.setVisible(Boolean($('panel').hidden));
+  }
+
   #arrow(key) {
-    const names = ['story', 'event', 'found', 'help'];
     const step = { ArrowLeft: -1, ArrowRight: 1 }[key.key];
     if (!step) return;
     key.preventDefault();
-    this.open(names[(names.indexOf(this.current) + step + names.length) % names.length]);
+    this.open(TABS[(TABS.indexOf(this.current) + step + TABS.length) % TABS.length]);
     $(`tab-${this.current}`).focus();
   }
 
   story() {
     const list = element('ol', { class: 'story' });
-    const violated = (sentence) => sentence.tone === 'bad';
+    const violated = (sentence) => Number(sentence.tone === 'bad');
     for (const sentence of [...this.run.story].sort((a, b) => violated(b) - violated(a))) { // violations first
       const button = element(
         'button',
         { type: 'button' },
-        element('time', {}, sentence.timed ? toSeconds(sentence.x).toFixed(3) : ''),
+        element('time', {}, sentence.timed ? this.run.clock.toSeconds(sentence.x).toFixed(3) : ''),
         element('span', { class: sentence.tone }, sentence.text),
       );
-      button.onclick = () => this.actions.tell(sentence);
+      button.onclick = () => this.timeline.navigation.tell(sentence);
       const item = element('li', {}, button);
       sentence.item = item;
       list.append(item);
@@ -74,7 +82,7 @@ class Panel {
     const link = (text, index, us) => {
       if (index < 0 || index >= traffic.sent.length) return;
       const button = element('button', { type: 'button' }, text);
-      button.onclick = () => this.actions.pickPacket(traffic.packet(index), us);
+      button.onclick = () => this.timeline.selection.pickPacket(traffic.packet(index), us);
       row.append(button);
     };
     link('‹ before', packet.index - 1);
@@ -113,7 +121,7 @@ class Panel {
       return;
     }
     const rows = [
-      ['at', `${toSeconds(run.x[e]).toFixed(6)} s`],
+      ['at', `${run.clock.toSeconds(run.x[e]).toFixed(6)} s`],
       ['UTC', run.utc(e)],
       ['kind', run.name(e)],
       ...run.fields(e),
@@ -156,8 +164,8 @@ class Panel {
     const { operations } = run;
     const b = run.operationOf.get(e);
     const times = b === undefined
-      ? [['time', clock(run.x[e], 1)]]
-      : [['start', clock(operations.start[b], 1)], ['end', clock(operations.end[b], 1)]];
+      ? [['time', run.clock.format(run.x[e], 1)]]
+      : [['start', run.clock.format(operations.start[b], 1)], ['end', run.clock.format(operations.end[b], 1)]];
     const fields = run.fields(operations.last[b] ?? e).filter(([name, value]) =>
       value !== '' && !['run', 'time', 'at'].includes(name)
     );
@@ -167,38 +175,46 @@ class Panel {
 
   /** Build buttons that go to causes, effects and the neighbouring events on the lane. */
   #links(e) {
-    const { actions } = this;
+    const { address, causes, selection } = this.timeline;
     const row = element('div', { class: 'row' });
     const link = (text, to) => {
       if (to === undefined || to < 0) return;
       const button = element('button', { type: 'button' }, text);
-      button.onclick = () => actions.pick(to, true);
+      button.onclick = () => selection.pick(to, true);
       row.append(button);
     };
-    link('‹ before', actions.neighbour(e, -1));
-    link('after ›', actions.neighbour(e, 1));
+    link('‹ before', selection.neighbour(e, -1));
+    link('after ›', selection.neighbour(e, 1));
     if (this.run.violation?.event === e) {
       for (const other of this.run.violation.refs.filter((each) => each < e).slice(-3)) {
-        link(`evidence: ${this.run.node(other)} ${this.run.name(other)} at ${clock(this.run.x[other])}`, other);
+        link(
+          `evidence: ${this.run.node(other)} ${this.run.name(other)} at ${this.run.clock.format(this.run.x[other])}`,
+          other,
+        );
       }
     }
-    for (const cause of actions.causes(e)) link(`↖ ${this.run.node(cause)} ${this.run.name(cause)}`, cause);
-    for (const effect of actions.effects(e).slice(0, 6)) {
+    for (const cause of causes.before.get(e) ?? []) link(`↖ ${this.run.node(cause)} ${this.run.name(cause)}`, cause);
+    for (const effect of (causes.after.get(e) ?? []).slice(0, 6)) {
       link(`↘ ${this.run.node(effect)} ${this.run.name(effect)}`, effect);
     }
     const share = element('button', { type: 'button' }, 'Copy link');
-    share.onclick = () => actions.share(share);
+    share.onclick = () => address.share(share);
     row.append(share);
     return row;
   }
 
   found(query, hits, packetHits = []) {
-    const { run, actions } = this;
+    const { run, navigation, selection } = this.timeline;
     const { traffic } = run;
     const pane = $('pane-found');
     const note = (text) => pane.append(element('p', { class: 'empty' }, text));
     const row = (us, text, select) => {
-      const button = element('button', { type: 'button' }, element('time', {}, milliseconds(us)), marked(text, query));
+      const button = element(
+        'button',
+        { type: 'button' },
+        element('time', {}, run.clock.milliseconds(us)),
+        marked(text, query),
+      );
       button.onclick = select;
       return element('li', {}, button);
     };
@@ -219,11 +235,11 @@ class Panel {
       );
       return;
     }
-    list('event', hits, (e) => row(run.x[e], describeEvent(run, e), () => actions.pick(e, true)));
+    list('event', hits, (e) => row(run.x[e], describeEvent(run, e), () => selection.pick(e, true)));
     if (!traffic?.hasPayloads) return;
     list('packet', packetHits, (index) => {
       const packet = traffic.packet(index);
-      return row(packet.sent, `${traffic.describe(packet)}: ${packet.text}`, () => actions.visitPacket(packet));
+      return row(packet.sent, `${traffic.describe(packet)}: ${packet.text}`, () => navigation.visitPacket(packet));
     });
     note(
       `The page has only the start of each payload${
@@ -247,16 +263,4 @@ function shown(value) {
   return typeof value === 'string'
     ? value
     : JSON.stringify(value, null, value && typeof value === 'object' && JSON.stringify(value).length > 34 ? 1 : 0);
-}
-
-function marked(text, query) {
-  const at = text.toLowerCase().indexOf(query.toLowerCase());
-  if (at < 0 || !query) return element('span', {}, text);
-  return element(
-    'span',
-    {},
-    text.slice(0, at),
-    element('mark', {}, text.slice(at, at + query.length)),
-    text.slice(at + query.length),
-  );
 }

@@ -1,13 +1,36 @@
-// Hit testing: find and describe the event, bar, message or fault under the pointer.
+// Hit testing: find the event, bar, message or fault under the pointer.
 
-class Picker {
+import { STATE_HEIGHT } from './layout.js';
+import { FAULT_ROW } from './paint.js';
+import { ends, stub } from './paint_messages.js';
+import { firstNotBelow } from './sorted.js';
+
+/** @import { Run } from './data.js' */
+/** @import { Layout } from './layout.js' */
+/** @import { Painter } from './paint.js' */
+/** @import { TimelineState } from './state.js' */
+/** @import { View } from './view.js' */
+
+export class Picker {
+  /**
+   * @param {Run} run
+   * @param {View} view
+   * @param {Layout} layout
+   * @param {TimelineState} state
+   * @param {Painter} painter
+   */
   constructor(run, view, layout, state, painter) {
-    Object.assign(this, { run, view, layout, state, painter });
+    this.run = run;
+    this.view = view;
+    this.layout = layout;
+    this.state = state;
+    this.painter = painter;
   }
 
   /** Return the event at a point of the chart, or -1 if none is near. */
   at(x, y) {
-    if (x < GUTTER || y < HEAD) return y < HEAD && x >= GUTTER ? this.#fault(x, y) : -1;
+    if (x < this.view.gutter) return -1;
+    if (y < this.layout.head) return this.#fault(x, y);
     const height = y + this.view.scroll;
     const lane = this.layout.at(height);
     if (lane < 0) return -1;
@@ -23,10 +46,10 @@ class Picker {
 
   /** Return the nearest packet, or else the capture gap or the link at a point. */
   target(x, y) {
-    if (x < GUTTER || y < HEAD) return undefined;
+    if (x < this.view.gutter || y < this.layout.head) return undefined;
     const height = y + this.view.scroll;
     const away = ({ line, area }) => {
-      if (line) return distance(x, height, ...line);
+      if (line) return distance(x, height, line);
       const [left, top, width, tall] = area;
       return x >= left && x < left + width && height >= top && height < top + tall ? 5 : Infinity;
     };
@@ -100,7 +123,7 @@ class Picker {
         const [left, from, to] = stub(this.painter, m);
         line = [left, from, left + 5, to];
       }
-      const away = distance(x, y, ...line);
+      const away = distance(x, y, line);
       if (away < least) {
         least = away;
         best = messages.sent[m];
@@ -121,7 +144,7 @@ class Picker {
 }
 
 /** Prefer rare event kinds to frequent ones at the same position. */
-function weight(kind) {
+export function weight(kind) {
   return {
     role: 0,
     vote: 0,
@@ -139,83 +162,10 @@ function weight(kind) {
   }[kind] ?? 1.5;
 }
 
-function distance(x, y, x1, y1, x2, y2) {
+/** Return the distance from a point to a line segment. */
+function distance(x, y, line) {
+  const [x1, y1, x2, y2] = line;
   const [dx, dy] = [x2 - x1, y2 - y1];
   const along = Math.max(0, Math.min(1, ((x - x1) * dx + (y - y1) * dy) / (dx * dx + dy * dy || 1)));
   return Math.hypot(x - x1 - along * dx, y - y1 - along * dy);
-}
-
-/** Describe an event in one line. */
-function describeEvent(run, e) {
-  const subject = run.lanes[run.lane[e]].kind === 'faults' ? '' : `${run.node(e)} `;
-  return `${subject}${eventWords(run, e)}`.slice(0, 300);
-}
-
-function describeOperation(run, e) {
-  const { operations } = run;
-  const b = run.operationOf?.get(e);
-  if (b === undefined) return 'operation';
-  const [type, error] = ['type', 'error'].map((name) => plain(run.field(operations.last[b], name) ?? ''));
-  const outcome = type === 'info' ? 'outcome unknown' : type;
-  return `${operations.label(b)}: ${outcome}${error && ` (${error})`}${
-    operations.what(b) === 'affected' ? ', affected by the violation' : ''
-  }`;
-}
-
-function describeProcess(run, e) {
-  if (run.field(e, 'do') === 'start') return run.restarts.has(e) ? 'restarted' : 'started';
-  const { signal, code, reason } = run.field(e, 'exit') ?? {};
-  const how = signal ? `exited on signal ${plain(signal)}` : `exited with code ${plain(code ?? 'unknown')}`;
-  if (reason === 'killed') return `${how}, because of a fault`;
-  if (reason === 'stopped') return `${how}, because Skerry stopped it`;
-  return !reason || reason === 'exited' || reason === 'signaled' ? how : `${how} (${plain(reason)})`;
-}
-
-function describeMember(run, e) {
-  const roles = [run.field(e, 'roles') ?? []].flat().map(plain).join(', ');
-  const earlier = run.roles.label(run.roles.last.indexOf(e));
-  const bar = run.roles.first.indexOf(e); // it knows whether a fault keeps a "starting" member down
-  const state = bar < 0 ? plain(run.field(e, 'state')) : run.roles.what(bar);
-  const lost = earlier ? `, no longer as ${earlier}` : '';
-  return `${run.restarts?.has(e) ? 'restarted, and ' : ''}was seen ${state}${roles ? ` as ${roles}` : lost}`;
-}
-
-/** Describe an event without its lane's name. */
-function eventWords(run, e) {
-  const f = (name) => {
-    const value = run.field(e, name);
-    return value === undefined || value === null ? '' : plain(value);
-  };
-  const words = {
-    send: () => `sends ${f('type')} to ${f('to')}`,
-    recv: () => `receives ${f('type')} from ${f('fr')}`,
-    drop: () => `${f('type')} to ${f('to')} is dropped: ${f('why')}`,
-    role: () => `becomes ${f('role')} in term ${f('term')}${f('why') && `: ${f('why')}`}`,
-    vote: () => `votes for ${f('candidate')} in term ${f('term')}`,
-    append: () => `has ${f('first')}–${f('index')} on disk`,
-    commit: () => `commits ${f('first') === f('index') ? f('index') : `${f('first')}–${f('index')}`}`,
-    apply: () => `applies ${f('first') === f('index') ? f('index') : `${f('first')}–${f('index')}`}`,
-    op: () =>
-      `${f('op')} ${f('key')}: ${
-        { invoke: 'sent', ok: 'acknowledged', fail: `rejected ${f('code')}`, info: `unknown ${f('code')}` }[f('ph')] ||
-        f('ph')
-      }`,
-    place: () => `${f('do')} ${f('allocation')} on ${f('node')}${f('by') && `, decided by ${f('by')}`}`,
-    run: () => (run.system ? describeProcess(run, e) : `${f('do')} ${f('allocation')} (attempt ${f('attempt')})`),
-    'test-step': () => `${f('text')}: ${f('status')}`,
-    member: () => describeMember(run, e),
-    operation: () => describeOperation(run, e),
-    output: () => f('text'),
-    assertion: () => `${run.field(e, 'held') ? 'held' : 'VIOLATED'} ${f('text')}`,
-    job: () => `${f('do')} ${f('job')}`,
-    node: () => `${f('do')} ${f('node')}: ${f('state')}`,
-    admin: () => f('text'),
-    fault: () => `fault ${f('kind')}${f('target') && ` on ${f('target')}`}${f('label') && `: ${f('label')}`}`,
-    heal: () => `heal ${f('kind')}${f('target') && ` on ${f('target')}`}`,
-    conn: () => `connection with ${f('peer')} ${f('what')} ${f('why')}`,
-    lease: () => `lease ${f('do')} ${f('node')} ${f('number')}`,
-    note: () => f('text'),
-    inv: () => `invariant ${f('name')} ${f('ok') === 'false' ? 'violated' : 'checked'}`,
-  }[run.name(e)];
-  return words ? words() : run.name(e);
 }

@@ -1,6 +1,12 @@
 // Decode the packets of a system under test, and the counts of its links.
 // chaos/report/pages/packets.py writes the format.
 
+import { readColumn, sums } from './columns.js';
+import { firstNotBelow } from './sorted.js';
+import { counted, duration } from './text.js';
+
+/** @import { Clock } from './clock.js' */
+
 const PACKET_KINDS = {
   data: 'data',
   open: 'open connection',
@@ -10,15 +16,18 @@ const PACKET_KINDS = {
   close: 'close connection',
 };
 
-class Traffic {
-  constructor(raw, lanes) {
+export class Traffic {
+  /** @param {Clock} clock */
+  constructor(raw, lanes, clock) {
     this.lanes = lanes;
+    this.clock = clock;
     this.total = raw.total;
     this.bin = raw.bin_us;
     this.counted = raw.counted;
     this.gaps = raw.gaps.map(([lane, start, end, why]) => ({ lane, start, end, why }));
     this.clockError = raw.clock_error_us;
     this.hasPayloads = raw.has_payloads;
+    /** @type {[string, (index: number) => any][]} */
     this.columns = Object.entries(raw.columns).map(([name, column]) => [name, readColumn(column)]);
     this.text = readColumn(raw.columns.text);
     this.sent = sums(raw.sent);
@@ -95,10 +104,10 @@ class Traffic {
     const error = this.clockError ? ` ± ${duration(this.clockError)}` : '';
     let received = packet.fate === 'dropped' ? 'never' : 'the capture does not show';
     if (packet.flight_us !== null) {
-      received = `${clock(packet.sent + packet.flight_us, 1)}, after ${duration(packet.flight_us)}${error}`;
+      received = `${this.clock.format(packet.sent + packet.flight_us, 1)}, after ${duration(packet.flight_us)}${error}`;
     }
     if (packet.flight_us !== null && packet.fate === 'unknown') received += ' at the latest';
-    const rows = [['sent', clock(packet.sent, 1)], ['received', received], [
+    const rows = [['sent', this.clock.format(packet.sent, 1)], ['received', received], [
       'ports',
       `${packet.protocol.toUpperCase()} ${packet.source_port} → ${packet.target_port}`,
     ]];

@@ -73,17 +73,32 @@ def test_nothing_in_a_trace_becomes_markup():
 
 def test_page_makes_no_requests_and_its_policy_forbids_them(page):
     assert not re.search(r"https?://|//[a-z]+\.|@import|url\(", page)
+    assert not [name for name, source in _modules(page).items() if re.search(r"https?://|fetch\(", source)]
     values = [value for name, value in Outline(page).attributes if name in ("src", "href", "action")]
     assert values == ["data:,"]
     policy = html.unescape(page.split('Content-Security-Policy" content="')[1].split('"')[0])
     assert policy.startswith("default-src 'none';")
     assert "unsafe" not in policy
+    assert "data:" not in policy.split("script-src")[1].split(";")[0]
 
 
-def test_the_policy_names_exactly_the_style_and_the_script_of_the_page(page):
+def _modules(page: str) -> dict[str, str]:
+    """Return the source of each module in the page, by its name."""
+    import_map = msgspec.json.decode(page.split('<script type="importmap">')[1].split("</script>")[0])
+    return {name: base64.b64decode(url.split(",")[1]).decode() for name, url in import_map["imports"].items()}
+
+
+def test_page_contains_every_module_that_is_imported(page):
+    modules = _modules(page)
+    imports = re.compile(r"^(?:import|export \{|export \*)[^;']*'(.*)';$", re.MULTILINE)
+    imported = {name for source in modules.values() for name in imports.findall(source)}
+    assert imported == set(modules) - {"viewer/main.js"}
+
+
+def test_the_policy_names_exactly_the_style_and_the_scripts_of_the_page(page):
     policy = html.unescape(page.split('Content-Security-Policy" content="')[1].split('"')[0])
-    for opening, closing in (("<style>", "</style>"), ("</script>\n<script>", "</script>")):
-        body = page.split(opening)[1].split(closing)[0]
+    for opening in ("<style>", '<script type="importmap">', "<script>"):
+        body = page.split(opening)[1].split("</")[0]
         digest = base64.b64encode(hashlib.sha256(body.encode()).digest()).decode()
         assert f"'sha256-{digest}'" in policy
 

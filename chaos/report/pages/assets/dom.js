@@ -1,0 +1,36 @@
+// Find and create elements. Trace content is inserted as text, never as markup.
+
+/** @typedef {Record<'chart' | 'overview', HTMLCanvasElement>} Canvases */
+/** @typedef {Record<'cursor' | 'find' | 'host' | 'log-find', HTMLInputElement>} Inputs */
+/** @typedef {Canvases & Inputs} TypedElements */
+
+/**
+ * Return the element of templates/page.html that has this ID.
+ * @type {<Id extends string>(id: Id) => Id extends keyof TypedElements ? TypedElements[Id] : HTMLElement}
+ */
+export const $ = (id) => /** @type {any} */ (document.getElementById(id));
+
+/**
+ * Create an element with text or children. Attributes never contain script.
+ * @template {keyof HTMLElementTagNameMap} Name
+ * @param {Name} name
+ */
+export function element(name, attributes = {}, ...children) {
+  const made = document.createElement(name);
+  for (const [key, value] of Object.entries(attributes)) made.setAttribute(key, value);
+  made.append(...children.map((each) => (each instanceof Node ? each : String(each))));
+  return made;
+}
+
+/** Return the text as an element, with the first match of `query` highlighted. */
+export function marked(text, query) {
+  const at = text.toLowerCase().indexOf(query.toLowerCase());
+  if (at < 0 || !query) return element('span', {}, text);
+  return element(
+    'span',
+    {},
+    text.slice(0, at),
+    element('mark', {}, text.slice(at, at + query.length)),
+    text.slice(at + query.length),
+  );
+}
