@@ -26,3 +26,9 @@ repos:
         language: system
         types_or: [python, toml]
         pass_filenames: false
+      - id: javascript
+        name: deno fmt, lint and check
+        entry: .venv/bin/python tools/lint_javascript.py
+        language: system
+        types: [javascript]
+        pass_filenames: false

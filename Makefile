@@ -86,6 +86,7 @@ lint: $(STAMP)
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports
+	$(BIN)/python tools/lint_javascript.py
 
 $(VENV)/.docs-installed: $(STAMP)
 	@echo "installing Sphinx into $(VENV)"

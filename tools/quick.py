@@ -64,6 +64,8 @@ def lint_commands(changed: list[Path]) -> list[list[str]]:
         commands += [["ruff", "check", *sources], ["ruff", "format", "--check", *sources]]
     if typed:
         commands += [["lint-imports"], ["mypy", "--explicit-package-bases", *typed]]
+    if any(file.suffix == ".js" for file in changed):
+        commands.append(["python", "tools/lint_javascript.py"])
     return commands
 
 

@@ -17,9 +17,11 @@ requests = { cpu = "100m", memory = "32Mi" }
 const randomId = () => crypto.getRandomValues(new BigUint64Array(1))[0].toString(16);
 
 /**
- * Open a form for one write. `send(values, requestId, mayBeApplied)` posts it, and `done(response, values)` describes its success.
+ * Open a form for one write. `send(values, requestId, mayBeApplied)` posts it, and `done(response, values)` describes
+ * its success.
  * The same values keep their request ID, so sending them again after an unknown outcome cannot apply them twice.
  * Only the latest ID is kept. After 3, 5 and 3 again, the first ID would get its old response and leave 5 replicas.
+ * @param {Api.DashboardState} state
  */
 export function writeDialog(state, { title, body, verb, send, done }) {
   let request = null;
@@ -27,7 +29,8 @@ export function writeDialog(state, { title, body, verb, send, done }) {
   const warning = !state.status?.available &&
     h(
       'p.notice.warn',
-      'The cluster has no quorum. Only jobs with consistency: available can be submitted, scaled or stopped, and only provisionally.',
+      'The cluster has no quorum. Only jobs with consistency: available can be submitted, scaled or stopped, ' +
+        'and only provisionally.',
     );
   dialog(title, (values) => [warning, body(values)], verb, async (values) => {
     const key = JSON.stringify(values);
@@ -55,6 +58,7 @@ export function writeDialog(state, { title, body, verb, send, done }) {
   });
 }
 
+/** @param {Api.DashboardState} state */
 export function submitJob(state) {
   writeDialog(state, {
     title: 'Submit a job',
@@ -74,6 +78,7 @@ export function submitJob(state) {
   });
 }
 
+/** @param {Api.DashboardState} state */
 export function stopButton(state, { job, state: jobState }) {
   const open = () =>
     writeDialog(state, {
@@ -89,6 +94,7 @@ export function stopButton(state, { job, state: jobState }) {
 export const isStopped = (job) => ['stopping', 'stopped'].includes(job.state);
 const unlessStopped = (job) => isStopped(job) && 'This job is stopped. Submit it again first.';
 
+/** @param {Api.DashboardState} state */
 export function scaleButton(state, job) {
   const bounds = job.autoscaling;
   const help = () =>
@@ -127,6 +133,7 @@ function restartEffect(job) {
     : 'Its update strategy is not a rolling update, so all allocations may be down at once.';
 }
 
+/** @param {Api.DashboardState} state */
 export function restartButton(state, job) {
   const open = () =>
     writeDialog(state, {
@@ -140,6 +147,7 @@ export function restartButton(state, job) {
   return button('Restart…', open, { unless: unlessStopped(job) });
 }
 
+/** @param {Api.DashboardState} state */
 export function promoteButton(state, { job, version }) {
   const open = () =>
     writeDialog(state, {
@@ -173,6 +181,7 @@ const NODE_ACTIONS = {
   },
 };
 
+/** @param {Api.DashboardState} state */
 export function nodeButton(state, { id }, action, kind) {
   const { verb, result, effect } = NODE_ACTIONS[action];
   const open = () =>

@@ -46,7 +46,10 @@ export function eventsCard({ events, hasGap, error }) {
   );
 }
 
-/** The API has only the current usage, so the browser keeps the history: that of the latest job or node, across its tabs. */
+/**
+ * The API has only the current usage, so the browser keeps the history: that of the latest job or node, across its
+ * tabs.
+ */
 let history = { path: '', samples: [] };
 
 export async function readUsage(path) {
@@ -61,7 +64,10 @@ export async function readUsage(path) {
   }
 }
 
-/** `limit` is the label of the upper bound, and `running` the number of allocations that should have been measured. */
+/**
+ * `limit` is the label of the upper bound, and `running` the number of allocations that should have been measured.
+ * @param {Api.DashboardState} state
+ */
 export function usageCard(state, { samples, measured, error }, { limit, running = 0 }) {
   const count = Object.keys(measured).length;
   const now = Math.max(state.time_s, samples.at(-1)?.time_s ?? 0);
@@ -72,9 +78,10 @@ export function usageCard(state, { samples, measured, error }, { limit, running 
   };
   function draw({ title, resource, scale }) {
     function line(label, colour, kind) {
-      const points = samples.map((
-        each,
-      ) => [each.time_s, each[kind][resource] === null ? null : scale * each[kind][resource]]);
+      const points = samples.map((each) => [
+        each.time_s,
+        each[kind][resource] === null ? null : scale * each[kind][resource],
+      ]);
       const latest = error ? null : points.at(-1)[1];
       return {
         label,

@@ -23,6 +23,7 @@ const TICKS_S = [
   2 * 86400,
   7 * 86400,
 ];
+/** @type {[seconds: number, unit: string][]} */
 const UNITS = [[86400, 'd'], [3600, 'h'], [60, 'min'], [1, 's']];
 
 /** Round up to 1, 2, 4, 6 or 8 times a power of ten, so that half of it is a round number too. */
@@ -33,7 +34,10 @@ function ceiling(value) {
 
 export const rounded = (value) => (value >= 100 ? Math.round(value) : +value.toPrecision(3));
 
-/** Return [seconds from now, label] for the time axis. */
+/**
+ * Return the ticks of the time axis.
+ * @returns {[secondsFromNow: number, label: string][]}
+ */
 function timeTicks(pastS, futureS) {
   const least = (pastS + futureS) / 5;
   const stepS = TICKS_S.find((each) => each >= least) ?? 86400 * Math.ceil(least / 86400);
@@ -97,9 +101,7 @@ export function chart(
           }, h('title', band.description))
         ),
       ),
-      ticks.map((
-        value,
-      ) => [
+      ticks.map((value) => [
         h('path.grid', { d: `M${LEFT} ${y(value)}H${right}` }),
         h('text.y', { x: LEFT - 8, y: y(value) }, rounded(value)),
       ]),
@@ -119,8 +121,13 @@ export function chart(
   );
 }
 
-/** Chart the dashboard's own load, with a band for each fault. `series` is a list of {key, label, colour}. */
-export function loadChart(title, series, { time_s: now, load, faults }, options) {
+/**
+ * Chart the dashboard's own load, with a band for each fault.
+ * @param {{ key: keyof Api.LoadStatus['samples'][number], label: string, colour: string }[]} series
+ * @param {Api.DashboardState} state
+ */
+export function loadChart(title, series, state, options) {
+  const { time_s: now, load, faults } = state;
   const pastS = LOAD_WINDOWS_S.find((each) => each > now - (load.samples[0]?.time_s ?? now)) ?? LOAD_WINDOWS_S.at(-1);
   const latest = load.running ? load.samples.at(-1) : null;
   return chart(

@@ -29,10 +29,12 @@ import {
 const SIDES = ['A', 'B', 'C'];
 const selection = new Selection();
 
+/** @param {Api.DashboardState} state */
 const selector = (state, id) => `${state.replicas.some((replica) => replica.id === id) ? 'replica' : 'agent'}:${id}`;
 
 const asOf = (replica) => (replica.role ? `${seconds(replica.age_s)} ago` : 'never');
 
+/** @param {Api.DashboardState} state */
 function splitDialog(state) {
   const ids = [...state.replicas, ...state.nodes.slice(0, 32)].map(({ id }) => id);
   const first = state.status?.leader ?? ids[0];
@@ -62,7 +64,10 @@ function splitDialog(state) {
   });
 }
 
-/** A form for any fault, built from the registry. */
+/**
+ * A form for any fault, built from the registry.
+ * @param {Api.DashboardState} state
+ */
 async function faultDialog(state) {
   const { faults, parameters, selector_parameters: selectorParameters } = await api('faults');
   const chosen = (values) => faults.find(({ name }) => name === values.fault) ?? faults[0];
@@ -128,10 +133,12 @@ async function faultDialog(state) {
   });
 }
 
+/** @param {Api.DashboardState} state */
 function inspector(state) {
   const selected = selection.target;
   if (selected?.from) return linkInspector(state, state, selected, (id) => selector(state, id));
-  const [replica, node] = [state.replicas, state.nodes].map((list) => list.find(({ id }) => id === selected?.id));
+  const replica = state.replicas.find(({ id }) => id === selected?.id);
+  const node = state.nodes.find(({ id }) => id === selected?.id);
   if (!replica && !node) {
     return card(
       'Selection',
@@ -140,7 +147,8 @@ function inspector(state) {
     );
   }
   const target = selector(state, selected.id);
-  const { process, report } = replica ?? node;
+  const { process } = replica ?? node;
+  const report = replica?.report;
   const unless = state.locked ||
     (!process
       ? 'This process cannot be controlled from here.'
@@ -176,6 +184,7 @@ function inspector(state) {
   );
 }
 
+/** @param {Api.DashboardState} state */
 function loadCard(state) {
   const { running, rate } = state.load;
   const toggle = () => (running ? post('load/stop') : post('load', { rate: number('rate') }));
@@ -215,6 +224,7 @@ function loadCard(state) {
   );
 }
 
+/** @param {Api.DashboardState} state */
 function views(state) {
   return card(
     'What each replica sees',
@@ -241,7 +251,10 @@ function views(state) {
   );
 }
 
-/** Every replica's route to every other. A star has only direct ones. */
+/**
+ * Every replica's route to every other. A star has only direct ones.
+ * @param {Api.DashboardState} state
+ */
 function routes(state) {
   const names = [...new Set(state.replicas.map((replica) => replica.report?.topology).filter(Boolean))];
   if (names.every((name) => name === 'star')) return null;
@@ -267,7 +280,10 @@ function routes(state) {
   );
 }
 
-/** What has been injected, beside what the cluster has noticed. The second can take a whole lease to follow the first. */
+/**
+ * What has been injected, beside what the cluster has noticed. The second can take a whole lease to follow the first.
+ * @param {Api.DashboardState} state
+ */
 function comparison(state) {
   const faults = injected(state);
   const troubled = state.nodes.map((node) => [node.id, reportedState(node)]).filter(([, word]) => word !== 'ready').map(
@@ -297,15 +313,13 @@ function comparison(state) {
   );
 }
 
+/** @type {import('./main.js').Page} */
 export const clusterPage = {
   /** The ring is large, so it is loaded only when its owners change. */
-  load: async (
-    _,
-    before,
-    state,
-  ) => (before && String(before.owners.map(({ id }) => id)) === String(state?.status?.shard_owners)
-    ? before
-    : api('ring')),
+  load(_, before, state) {
+    const hasSameOwners = before && String(before.owners.map(({ id }) => id)) === String(state?.status?.shard_owners);
+    return hasSameOwners ? before : api('ring');
+  },
   view(state, ring) {
     const { status } = state;
     const { ready, allocations } = status?.next_token ? status.node_counts : {

@@ -1,4 +1,5 @@
-// The faults in effect, in words. They come from the proxy and the supervisors, so they are known before the cluster notices them.
+// The faults in effect, in words. They come from the proxy and the supervisors, so they are known before the cluster
+// notices them.
 
 import { plural } from './widgets.js';
 
@@ -65,7 +66,10 @@ export function linksEffect(network, id, peers) {
   return outbound.every(Boolean) || inbound.every(Boolean) ? EFFECTS.slowLinks : null;
 }
 
-/** Whether no chain of open links connects a replica to a majority of `replicas`. */
+/**
+ * Whether no chain of open links connects a replica to a majority of `replicas`.
+ * @param {Api.DashboardState} state
+ */
 function isInMinority(state, id, replicas) {
   const side = [id];
   for (const member of side) {
@@ -79,13 +83,19 @@ function isInMinority(state, id, replicas) {
   return 2 * side.length <= replicas.length;
 }
 
-/** Return the worst effect on the disk or the clock of a replica or node, or null. */
+/**
+ * Return the worst effect on the disk or the clock of a replica or node, or null.
+ * @param {Api.DashboardState} state
+ */
 function machineEffect(state, id) {
   const faults = state.machine_faults[id] ?? [];
   return MACHINE_EFFECTS.find((effect) => faults.some((fault) => causes(fault, effect))) ?? null;
 }
 
-/** Return the effect on a replica or node as a whole, or null. */
+/**
+ * Return the effect on a replica or node as a whole, or null.
+ * @param {Api.DashboardState} state
+ */
 export function effectOn(state, { id, process }) {
   if (halted(process)) return EFFECTS[halted(process)];
   const replicas = state.replicas.map((replica) => replica.id);
@@ -98,14 +108,17 @@ export function effectOn(state, { id, process }) {
   return effect ?? (isInMinority(state, id, replicas) ? EFFECTS.minority : machineEffect(state, id));
 }
 
-/** List the faults in effect. Those of other clients have no description, so their effects are listed instead. */
+/**
+ * List the faults in effect. Those of other clients have no description, so their effects are listed instead.
+ * @param {Api.DashboardState} state
+ */
 export function injected(state) {
   const own = state.faults.filter((fault) => fault.end_s === null);
   // A partition names a process too, but does not explain why it is down.
   const isExplained = (id, effect) => own.some((fault) => fault.targets.includes(id) && causes(fault, effect));
-  const effects = [...state.replicas, ...state.nodes].map((each) => [each.id, effectOn(state, each)]).filter((
-    [, effect],
-  ) => effect);
+  const effects = [...state.replicas, ...state.nodes]
+    .map((member) => [member.id, effectOn(state, member)])
+    .filter(([, effect]) => effect);
   const listed = effects.filter(([id, effect]) => !isExplained(id, effect)).map(([id, effect]) =>
     `${id} ${effect.label}`
   );

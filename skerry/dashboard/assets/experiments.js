@@ -47,17 +47,22 @@ const searchFields = () => [
   ),
 ];
 
-/** Return why each of `BACKENDS` cannot run a scenario, or '' if it can. */
+/**
+ * Return why each of `BACKENDS` cannot run a scenario, or '' if it can.
+ * @param {Api.DashboardState} state
+ */
 function obstacles(state, scenario) {
   const { replicas, agents } = scenario.cluster;
   const tooSmall = replicas > state.replicas.length || agents > nodeCount(state);
-  const size = `It needs ${plural(replicas, 'replica')}${
-    agents ? ` and ${plural(agents, 'node')}` : ''
-  }, more than this cluster has.`;
+  const nodes = agents ? ` and ${plural(agents, 'node')}` : '';
+  const size = `It needs ${plural(replicas, 'replica')}${nodes}, more than this cluster has.`;
   return { proxy: scenario.not_live || (tooSmall ? size : ''), sim: scenario.not_simulated };
 }
 
-/** Ask how to run a scenario or, with `search`, how to search it. */
+/**
+ * Ask how to run a scenario or, with `search`, how to search it.
+ * @param {Api.DashboardState} state
+ */
 function runDialog(state, scenario, search = false) {
   const verb = search ? 'Search' : 'Run';
   const why = obstacles(state, scenario);
@@ -168,12 +173,14 @@ function filterControls() {
   ];
 }
 
+/** @param {Api.DashboardState} state */
 function matchesFilter(state, scenario) {
   const text = [scenario.name, scenario.lesson, ...scenario.faults].join(' ').toLowerCase();
   return !obstacles(state, scenario)[filter.backend] &&
     filter.text.toLowerCase().split(/\s+/).every((word) => text.includes(word));
 }
 
+/** @param {Api.DashboardState} state */
 function scenarioRow(state, scenario, directory) {
   const why = obstacles(state, scenario);
   const places = Object.keys(BACKENDS).filter((backend) => !why[backend]);
@@ -203,6 +210,7 @@ function scenarioRow(state, scenario, directory) {
   ];
 }
 
+/** @type {import('./main.js').Page} */
 export const scenariosPage = {
   load: (_, before) => before ?? api('scenarios'),
   view(state, { scenarios, errors, directory }) {
@@ -224,6 +232,7 @@ export const scenariosPage = {
   },
 };
 
+/** @type {import('./main.js').Page} */
 export const runsPage = {
   load: () => api('runs'),
   size: ({ runs }) => 10 * runs.length,
@@ -250,6 +259,7 @@ export const runsPage = {
   ],
 };
 
+/** @type {import('./main.js').Page} */
 export const runPage = {
   load: (id, before) => before ?? api(`runs/${id}`),
   view: (_, run) => [
@@ -265,12 +275,10 @@ export const runPage = {
   ],
 };
 
-const searchBadges = (
-  search,
-) => (search.running
-  ? badge(search.phase)
-  : [badge(search.outcome), ' ', search.phase !== 'done' && badge('unfinished')]);
+const searchBadges = (search) =>
+  search.running ? badge(search.phase) : [badge(search.outcome), ' ', search.phase !== 'done' && badge('unfinished')];
 
+/** @type {import('./main.js').Page} */
 export const searchesPage = {
   load: () => api('searches'),
   size: ({ searches }) => 10 * searches.length,
@@ -295,6 +303,7 @@ export const searchesPage = {
   ],
 };
 
+/** @type {import('./main.js').Page} */
 export const searchPage = {
   load: (id) => api(`searches/${id}`),
   view: (_, search) => [

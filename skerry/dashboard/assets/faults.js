@@ -1,4 +1,5 @@
-// The controls that inject and heal faults, and the drawing of a job or application in which its allocations are selected.
+// The controls that inject and heal faults, and the drawing of a job or application in which its allocations are
+// selected.
 
 import { api } from './api.js';
 import { h } from './dom.js';
@@ -24,8 +25,10 @@ import {
   toast,
 } from './widgets.js';
 
-export const number = (id) => Number(document.getElementById(id).value);
+const valueOf = (id) => /** @type {HTMLInputElement | HTMLSelectElement} */ (document.getElementById(id)).value;
+export const number = (id) => Number(valueOf(id));
 export const inject = async (step) => toast(`Injected: ${(await post('faults', step)).description}.`, 'warn');
+/** @param {Api.DashboardState} state */
 export const faultButton = (state, label, step, props) =>
   button(label, () => inject(step()), { unless: state.locked, ...props });
 export const delayInput = () =>
@@ -42,16 +45,21 @@ export class Selection {
   toggle = (target, byKeyboard) => {
     this.target = JSON.stringify(target) === JSON.stringify(this.target) ? null : target;
     redraw();
-    if (byKeyboard) document.querySelector('.stack .actions button')?.focus();
-    else document.querySelector('.stack .actions:last-child')?.scrollIntoView({ block: 'nearest' }); // on a phone, the controls are below the drawing
+    // On a phone, the controls are below the drawing.
+    if (byKeyboard) document.querySelector('.stack .actions')?.querySelector('button').focus();
+    else document.querySelector('.stack .actions:last-child')?.scrollIntoView({ block: 'nearest' });
   };
 }
 
-/** The controls of one link. `network.links` has the impaired links, and `selector` names an end in a fault. `heal` is an optional button. */
+/**
+ * The controls of one link. `network.links` has the impaired links, and `selector` names an end in a fault. `heal` is
+ * an optional button.
+ * @param {Api.DashboardState} state
+ */
 export function linkInspector(state, network, { from, to }, selector, heal) {
   const [a, b] = [selector(from), selector(to)];
   const [forth, back] = [`${shortName(from)} → ${shortName(to)}`, `${shortName(to)} → ${shortName(from)}`];
-  const both = () => document.getElementById('direction').value === 'both';
+  const both = () => valueOf('direction') === 'both';
   const delay = () => ({
     fault: 'delay',
     latency: `${number('delay')}ms`,
@@ -110,7 +118,10 @@ async function openTrace() {
   location.hash = `#/runs/${(await post('recording/trace')).id}`;
 }
 
-/** The faults injected here. `network` is that of a job, whose faults may also come from elsewhere. */
+/**
+ * The faults injected here. `network` is that of a job, whose faults may also come from elsewhere.
+ * @param {Api.DashboardState} state
+ */
 export function faultList(state, network) {
   const active = state.faults.filter((fault) => fault.end_s === null);
   const broken = network?.is_faulty || injected(state).length > 0;
@@ -169,7 +180,10 @@ function allocationSelector(id) {
   return `job:${namespace}:${job}/${index}`;
 }
 
-/** A button that heals the dashboard's own faults on these links or allocations. Each fault ends as a whole. */
+/**
+ * A button that heals the dashboard's own faults on these links or allocations. Each fault ends as a whole.
+ * @param {Api.DashboardState} state
+ */
 function healButton(state, affected) {
   const ids = affected.flatMap((each) => each?.faults ?? []).map((id) => id.split(/[.-]/, 2).join('-'));
   const own = state.faults.filter((fault) => fault.end_s === null && ids.includes(fault.backend_id));
@@ -187,6 +201,7 @@ function healButton(state, affected) {
   });
 }
 
+/** @param {Api.DashboardState} state */
 function allocationInspector(state, network) {
   const selected = jobSelection.target;
   const find = (id) => network.allocations.find((each) => each.id === id);
@@ -224,7 +239,10 @@ function allocationInspector(state, network) {
   );
 }
 
-/** The allocations of a job, or of a whole `application`, as their agents see them, with the controls for faults. */
+/**
+ * The allocations of a job, or of a whole `application`, as their agents see them, with the controls for faults.
+ * @param {Api.DashboardState} state
+ */
 export function workloadFaults(state, network, application) {
   if (network.unavailable) {
     return card('Faults', null, empty(capital(`faults on allocations are unavailable: ${network.unavailable}`)));

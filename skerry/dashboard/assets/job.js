@@ -43,17 +43,13 @@ function placement(explained) {
       Boolean,
     ).join(' ');
   const rows = [
-    ...(explained.scores ?? []).map((
-      row,
-    ) => [
+    ...(explained.scores ?? []).map((row) => [
       nodeLink(row.node),
       h('span.badge.good', 'fits'),
       percent(row.score, row),
       Object.keys({ ...row.parts, ...row.values }).map((name) => part(name, row)).join(', '),
     ]),
-    ...(explained.nodes ?? []).filter((row) => row.filter).map((
-      row,
-    ) => [
+    ...(explained.nodes ?? []).filter((row) => row.filter).map((row) => [
       nodeLink(row.node),
       h('span.badge.bad', row.filter),
       null,
@@ -165,6 +161,7 @@ function allocations(job, measured = {}) {
   );
 }
 
+/** @param {Api.DashboardState} state */
 function rolloutCard(state, job) {
   const { phase, revision, updated, ready } = job.rollout ?? {};
   if (!PHASES[phase]) return null;
@@ -289,7 +286,7 @@ function yamlLine(line) {
 
 const specificationTab = {
   load: ({ job }) => api(`jobs/${job}/specification`),
-  view: (state, job, { text, version }) =>
+  view: (state, _job, { text, version }) =>
     card(
       'Specification',
       h('span.soft', `version ${version}, with defaults filled in`),
@@ -305,19 +302,23 @@ const specificationTab = {
 
 const eventsTab = {
   load: ({ job }, before) => readEvents(`jobs/${job}`, before),
-  view: (_, job, events) => eventsCard(events),
+  view: (_state, _job, events) => eventsCard(events),
 };
 
-const TABS = new Map([['overview', overviewTab], ['specification', specificationTab], ['versions', versionsTab], [
-  'events',
-  eventsTab,
-], ['logs', logsTab]]);
+/** @type {Record<string, { load(job: any, before: any): Promise<any>, view(state: any, job: any, data: any): any }>} */
+const TABS = {
+  overview: overviewTab,
+  specification: specificationTab,
+  versions: versionsTab,
+  events: eventsTab,
+  logs: logsTab,
+};
 
 function tabs(job, open) {
   return h(
     'div.tabs',
     { role: 'navigation', 'aria-label': 'Parts of the job' },
-    [...TABS.keys()].map((name) =>
+    Object.keys(TABS).map((name) =>
       h('a', {
         href: `#/jobs/${job.job}${name === 'overview' ? '' : `/${name}`}`,
         'aria-current': name === open ? 'page' : null,
@@ -326,13 +327,14 @@ function tabs(job, open) {
   );
 }
 
+/** @type {import('./main.js').Page} */
 export const jobPage = {
   /** `id` is namespace/name, and may be followed by the name of a tab. */
   async load(id, before) {
     const [namespace, name, wanted] = id.split('/');
-    const tab = TABS.has(wanted) ? wanted : 'overview';
+    const tab = Object.hasOwn(TABS, wanted) ? wanted : 'overview';
     const job = await api(`jobs/${namespace}/${name}?limit=${ROWS_MAX}`);
-    return { job, tab, content: await TABS.get(tab).load(job, before?.content) };
+    return { job, tab, content: await TABS[tab].load(job, before?.content) };
   },
   size: ({ job, content }) => job.allocations.length + (content.explained?.nodes?.length ?? 0),
   view: (state, { job, tab, content }) => [
@@ -353,6 +355,6 @@ export const jobPage = {
     isLate(job) && h('p.notice.warn', `Deadline ${job.deadline.summary}.`),
     tabs(job, tab),
     rolloutCard(state, job),
-    TABS.get(tab).view(state, job, content),
+    TABS[tab].view(state, job, content),
   ],
 };

@@ -8,6 +8,7 @@ import { amount, card, clock, empty, plural, problem, redraw } from './widgets.j
 const KEPT = { lines: 10_000, characters: 4_000_000 };
 const SHOWN = { lines: 500, characters: 200_000 };
 const MARKS_PER_LINE_MAX = 10;
+// deno-lint-ignore no-control-regex
 const ANSI_SEQUENCE = /\x1b\[[0-?]*[ -/]*[@-~]/g; // ECMA-48, section 5.4
 const PAGES_MAX = 10;
 const MERGED_MAX = 64; // the API's limit on the allocations in one read
@@ -24,9 +25,10 @@ const newBuffer = (source) => ({
 });
 
 const indexOf = (allocation) => allocation.id.split('.').pop();
-const containersOf = (
-  job,
-) => [job.containerName ?? 'main', ...[...job.containers ?? [], ...job.initContainers ?? []].map(({ name }) => name)];
+const containersOf = (job) => [
+  job.containerName ?? 'main',
+  ...[...job.containers ?? [], ...job.initContainers ?? []].map(({ name }) => name),
+];
 const placed = (job) => job.allocations.filter(({ node }) => node);
 const hasPreviousRun = ({ waiting, previous, containers = [] }) =>
   waiting || previous?.length ||

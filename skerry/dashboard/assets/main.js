@@ -11,6 +11,14 @@ import { routesPage } from './traffic.js';
 import { badge, button, dialog, empty, field, problem, seconds, table } from './widgets.js';
 import { applicationPage, jobsPage, nodesPage } from './workloads.js';
 
+/**
+ * A page is a function of the state and of the data that it loads for itself.
+ * @typedef {object} Page
+ * @property {(id: string, before: any, state: Api.DashboardState | null) => any} [load] `before` is its last result.
+ * @property {(data: any) => number} [size] The number of items. A longer page is loaded less often.
+ * @property {(state: Api.DashboardState, data: any) => any} view
+ */
+
 const POLL_MS = 1000;
 const STATE_POLL_MS = 400; // for faults from other clients. The server asks the replicas only once per second.
 const OVERDUE_MS = 3000;
@@ -38,6 +46,7 @@ const SHORTCUTS = [
 ];
 
 const root = document.documentElement;
+/** @type {Api.DashboardState | null} */
 let state = null;
 let stateError = null;
 let route = null;
@@ -128,7 +137,7 @@ const showShortcuts = () =>
 function login() {
   const onsubmit = (event) => {
     event.preventDefault();
-    setToken(new FormData(event.target).get('token').split('token=').pop());
+    setToken(String(new FormData(event.target).get('token')).split('token=').pop());
     refresh();
   };
   return h(
@@ -169,6 +178,7 @@ function frame() {
   const faults = state && !stateError ? injected(state) : [];
   const stateAgeS = staleS(stateTimes, stateError) + (state?.stale_s ?? 0);
   const ageS = Math.max(section.isLocal ? 0 : stateAgeS, data ? staleS(route.times, error) : 0);
+  const whyStale = state?.stale_s ? 'No replica has responded since.' : 'Waiting for a newer one.';
   return [
     h(
       'header.top',
@@ -205,9 +215,7 @@ function frame() {
       ageS > 0 &&
         h(
           'p.notice.warn',
-          `This is the last known state, from ${seconds(ageS)} ago. ${
-            state?.stale_s ? 'No replica has responded since.' : 'Waiting for a newer one.'
-          }`,
+          `This is the last known state, from ${seconds(ageS)} ago. ${whyStale}`,
         ),
       ready ? view(page, data) : !stateError && !error && empty('Loading…'),
     ),
@@ -220,12 +228,10 @@ function draw() {
 }
 
 addEventListener('keydown', (event) => {
-  if (
-    event.ctrlKey || event.metaKey || event.altKey || event.repeat ||
-    event.target.closest?.('input, textarea, select, dialog')
-  ) return;
-  const control = [...document.querySelectorAll('[data-key]')].find((each) => each.dataset.key === event.key);
-  if (!control) return;
+  if (event.ctrlKey || event.metaKey || event.altKey || event.repeat) return;
+  if (event.target instanceof Element && event.target.closest('input, textarea, select, dialog')) return;
+  const control = document.querySelector(`[data-key="${CSS.escape(event.key)}"]`);
+  if (!(control instanceof HTMLElement)) return;
   event.preventDefault();
   control.click();
 });

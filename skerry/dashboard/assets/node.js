@@ -10,7 +10,10 @@ import { cpuMeter, crumb, driver, exitText, memoryMeter } from './workloads.js';
 
 const allocationLink = (id) => jobLink(id.replace(/\.\d+$/, ''), id);
 
-/** The state `lost` hides whether the node is cordoned, so a lost node has every button. */
+/**
+ * The state `lost` hides whether the node is cordoned, so a lost node has every button.
+ * @param {Api.DashboardState} state
+ */
 const buttons = (state, node) => [
   node.state !== 'ready' && nodeButton(state, node, 'uncordon', node.state !== 'lost' && 'primary'),
   node.state !== 'cordoned' && node.state !== 'draining' && nodeButton(state, node, 'cordon'),
@@ -32,15 +35,18 @@ function drainCard(node) {
   if (node.state !== 'draining') return null;
   const left = node.allocations.length;
   const rows = [
-    ...(node.waits_for ?? []).map((
-      each,
-    ) => [jobLink(each.job), capital(`${plural(each.allocations, 'allocation')} still here: ${each.why}`)]),
-    ...(node.displaced ?? []).map((
-      each,
-    ) => [jobLink(each.job), `${plural(each.allocations, 'allocation')} not ready elsewhere yet.`]),
-    ...(node.tied ?? []).map((
-      each,
-    ) => [allocationLink(each.allocation), capital(`waits for this node, because of ${each.why}`)]),
+    ...(node.waits_for ?? []).map((each) => [
+      jobLink(each.job),
+      capital(`${plural(each.allocations, 'allocation')} still here: ${each.why}`),
+    ]),
+    ...(node.displaced ?? []).map((each) => [
+      jobLink(each.job),
+      `${plural(each.allocations, 'allocation')} not ready elsewhere yet.`,
+    ]),
+    ...(node.tied ?? []).map((each) => [
+      allocationLink(each.allocation),
+      capital(`waits for this node, because of ${each.why}`),
+    ]),
   ];
   return card(
     'Drain',
@@ -55,6 +61,7 @@ function drainCard(node) {
   );
 }
 
+/** @type {import('./main.js').Page} */
 export const nodePage = {
   async load(id, before) {
     const [node, usage, events] = await Promise.all([
@@ -70,9 +77,8 @@ export const nodePage = {
     node.failing_check &&
     h(
       'p.notice.warn',
-      `This node gets no new allocations, because its ${node.failing_check} check fails. ${
-        capital(node.isolation.why)
-      }`,
+      `This node gets no new allocations, because its ${node.failing_check} check fails. ` +
+        capital(node.isolation.why),
     ),
     card(
       'Node',

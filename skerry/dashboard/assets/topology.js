@@ -6,7 +6,8 @@ import { describeLink, effectOn, EFFECTS, halted, impairment, isBlocked, linksEf
 import { badge, empty, isPhone, nodeCount, plural, seconds, table, tone } from './widgets.js';
 
 const RADIUS = 52;
-const CLEARANCE = RADIUS + 32; // from a circle's centre to the axis of the arrows that pass it, with room for their labels
+// From a circle's centre to the axis of the arrows that pass it, with room for their labels.
+const CLEARANCE = RADIUS + 32;
 const MARGIN = RADIUS + 8;
 const NODES_MAX = 10;
 const CIRCLES_MAX = 7; // with more, the arrows are too close to each other to be selected
@@ -22,12 +23,14 @@ const effectText = (effect) => `${effect.mark} ${effect.label}`;
 export const effectTag = (effect) => effect && h('span.tag', { class: effect.tone }, effectText(effect));
 export const replicaState = (replica) => halted(replica.process) ?? (replica.responding ? replica.role : 'no response');
 const ownState = (node) => (node.failing_check && node.state === 'ready' ? 'unhealthy' : node.state);
-export const reportedState = (
-  node,
-) => (node.provisional ? 'provisional' : node.connected || node.state === 'lost' ? ownState(node) : 'disconnected');
+export const reportedState = (node) =>
+  node.provisional ? 'provisional' : node.connected || node.state === 'lost' ? ownState(node) : 'disconnected';
 export const nodeState = (node) => halted(node.process) ?? reportedState(node);
 
-/** Describe how one replica reaches another, as it reports it. */
+/**
+ * Describe how one replica reaches another, as it reports it.
+ * @param {Api.DashboardState} state
+ */
 export function describeRoute(state, from, to) {
   const route = state.replicas.find(({ id, responding }) => id === from && responding)?.report?.routes.find((each) =>
     each.to === to
@@ -37,7 +40,10 @@ export function describeRoute(state, from, to) {
   return `${route.via.length ? `via ${route.via.join(', ')}` : 'direct'}, ${delay}`;
 }
 
-/** The relayed routes, each as a list of replicas from its origin to its destination. */
+/**
+ * The relayed routes, each as a list of replicas from its origin to its destination.
+ * @param {Api.DashboardState} state
+ */
 export const relayedPaths = (state) =>
   state.replicas.filter(({ responding }) => responding).flatMap(({ id, report }) =>
     (report?.routes ?? []).filter(({ via }) => via.length).map(({ to, via }) => [id, ...via, to])
@@ -45,7 +51,8 @@ export const relayedPaths = (state) =>
 
 /**
  * Place circles on an ellipse. Return each one's position and the drawing's size.
- * The closest that an arrow comes to a third circle is r (1 − cos step), on a circle of radius r. Stretching only adds to that.
+ * The closest that an arrow comes to a third circle is r (1 − cos step), on a circle of radius r. Stretching only adds
+ * to that.
  */
 function layout(ids) {
   const step = (2 * Math.PI) / ids.length;
@@ -60,6 +67,13 @@ function layout(ids) {
   };
   const [[x, width], [y, height]] = [extent(0, isPhone() ? 340 : 800), extent(1, 0)];
   return { at: Object.fromEntries(ids.map((id, n) => [id, points[n]])), viewBox: [x, y, width, height].join(' ') };
+}
+
+/** Return the point that is `distance` away from `start`, in the direction of `end`. */
+function towards(start, end, distance) {
+  const [dx, dy] = [end[0] - start[0], end[1] - start[1]];
+  const length = Math.hypot(dx, dy);
+  return [start[0] + (dx * distance) / length, start[1] + (dy * distance) / length];
 }
 
 /** Return a function that gives the attributes of a shape that the user can select. */
@@ -84,9 +98,8 @@ const picker = (selected, select) => (target, label) => {
 function linkLabel(network, from, to, down) {
   const link = impairment(network, from, to);
   const end = [from, to].find((id) => down[id]);
-  return `Link from ${shortName(from)} to ${shortName(to)}: ${
-    end && !link ? `${shortName(end)} is ${down[end]}` : describeLink(link)
-  }`;
+  const condition = end && !link ? `${shortName(end)} is ${down[end]}` : describeLink(link);
+  return `Link from ${shortName(from)} to ${shortName(to)}: ${condition}`;
 }
 
 /** Draw an arrow from each of the circles `ids` to every other. `network.links` has the impaired ones. */
@@ -132,7 +145,8 @@ function nameLines(name) {
 }
 
 /** Draw a replica or an allocation, with a tag if a fault has an `effect` on it. */
-function circle(props, [name, role, detail], effect) {
+function circle(props, texts, effect) {
+  const [name, role, detail] = texts;
   const lines = nameLines(name);
   const top = (effect ? -27 : -18) + (lines.length > 1 ? 6 : 0);
   const nameText = (line, n) =>
@@ -236,7 +250,10 @@ function linkGrid(network, members, pick, down) {
   ];
 }
 
-/** Draw the allocations of a job or application, and the links between them. For `selected` and `select`, see `topology`. */
+/**
+ * Draw the allocations of a job or application, and the links between them. For `selected` and `select`, see
+ * `topology`.
+ */
 export function workloadTopology(network, selected, select) {
   const allocations = [...network.allocations].sort((a, b) => a.id.localeCompare(b.id, 'en', { numeric: true }));
   const ids = allocations.map(({ id }) => id);
@@ -249,7 +266,8 @@ export function workloadTopology(network, selected, select) {
     const job = id.slice(0, id.lastIndexOf('.'));
     const name = ids.some((other) => other.startsWith(`${job}.`) && other !== `${job}.0`) ? id : job;
     const onLinks = linksEffect(network, id, ids);
-    const effect = EFFECTS[down[id]] ?? (onLinks === EFFECTS.isolated ? EFFECTS.noPeers : onLinks); // other jobs may still reach it
+    // Other jobs may still reach it.
+    const effect = EFFECTS[down[id]] ?? (onLinks === EFFECTS.isolated ? EFFECTS.noPeers : onLinks);
     return {
       id,
       state,
@@ -280,29 +298,24 @@ export function workloadTopology(network, selected, select) {
   ];
 }
 
-/** Draw the cluster. `selected` is {id} or {from, to}; `select` is called with the same. */
+/**
+ * Draw the cluster. `selected` is {id} or {from, to}; `select` is called with the same.
+ * @param {Api.DashboardState} state
+ */
 export function topology(state, selected, select) {
   const ids = state.replicas.map((replica) => replica.id);
   const { at, viewBox } = layout(ids);
   const pick = picker(selected, select);
   const down = Object.fromEntries([...state.replicas, ...state.nodes].map(({ id, process }) => [id, halted(process)]));
   // The limit must not hide a fault.
-  const severity = (
-    node,
-  ) => (effectOn(state, node)
-    ? 2
-    : +ids.some((id) => impairment(state, node.id, id) ?? impairment(state, id, node.id)));
+  const severity = (node) =>
+    effectOn(state, node) ? 2 : +ids.some((id) => impairment(state, node.id, id) ?? impairment(state, id, node.id));
   const drawn = [...state.nodes].sort((a, b) => severity(b) - severity(a)).slice(0, NODES_MAX);
   const nodes = state.nodes.filter((node) => drawn.includes(node));
 
   /** Draw a route beside the links that it uses, bending past each relay on the side of the centre. */
   function route(path) {
     const centre = [0, 1].map((axis) => ids.reduce((sum, id) => sum + at[id][axis], 0) / ids.length);
-    const towards = (
-      [x, y],
-      [tx, ty],
-      by,
-    ) => [x + ((tx - x) * by) / Math.hypot(tx - x, ty - y), y + ((ty - y) * by) / Math.hypot(tx - x, ty - y)];
     const bends = path.slice(1, -1).map((id) => towards(at[id], centre, RADIUS + 3));
     const [first, last] = [
       towards(at[path[0]], bends[0], RADIUS + 4),
@@ -403,13 +416,16 @@ export function topology(state, selected, select) {
   ];
 }
 
-/** Draw the hash ring. `ring` has each owner's `share` and its `arcs`, as [start, end] fractions of the circle. */
+/**
+ * Draw the hash ring. `ring` has each owner's `share` and its `arcs`, as [start, end] fractions of the circle.
+ * @param {Api.DashboardState} state
+ */
 export function hashRing(state, ring) {
   if (!ring?.owners.length) return empty('No replica owns a shard yet.');
-  const point = (
-    fraction,
-    radius,
-  ) => [radius * Math.sin(2 * Math.PI * fraction), -radius * Math.cos(2 * Math.PI * fraction)];
+  const point = (fraction, radius) => [
+    radius * Math.sin(2 * Math.PI * fraction),
+    -radius * Math.cos(2 * Math.PI * fraction),
+  ];
   const xy = (fraction, radius) => point(fraction, radius).map((value) => value.toFixed(2)).join(' ');
   const colour = (id) => `series-${Math.max(0, state.replicas.findIndex((replica) => replica.id === id)) % 5}`;
   const laneWidth = Math.min(12, 36 / ring.owners.length); // thousands of arcs are legible only with a lane per owner

@@ -3,20 +3,7 @@
 import { api } from './api.js';
 import { chart, rounded } from './chart.js';
 import { h } from './dom.js';
-import {
-  capital,
-  card,
-  clock,
-  empty,
-  facts,
-  heading,
-  jobLink,
-  Pager,
-  plural,
-  problem,
-  staleNotice,
-  table,
-} from './widgets.js';
+import { capital, card, clock, empty, facts, heading, jobLink, Pager, problem, staleNotice, table } from './widgets.js';
 
 const WINDOWS_S = [60, 120, 180, 300, 450, 600, 900, 1200];
 const GAP_S = 10;
@@ -38,6 +25,7 @@ function limitOf({ requests, period_ms: periodMs = 1000, per, header }) {
 
 const pager = new Pager();
 
+/** @type {import('./main.js').Page} */
 export const routesPage = {
   async load() {
     const [page, { jobs }] = await Promise.all([pager.load('routes', 'routes'), api('jobs')]);
@@ -85,10 +73,10 @@ const displayOf = ({ unit }) => (unit === 'bytes' ? { unit: 'MiB', scale: 2 ** -
 function recentCharts(now, { series, metrics: [metric], forecast, decisions }) {
   const ageS = now - series[0].time_ms / 1000;
   const axis = { now, pastS: WINDOWS_S.find((each) => each > ageS) ?? WINDOWS_S.at(-1), gapS: GAP_S };
-  const line = (label, colour, read, { scale = 1, ...style } = {}) => {
+  const line = (label, colour, read, { scale = 1, stepped = false, dashed = false } = {}) => {
     const points = series.map((point) => [point.time_ms / 1000, read(point) === null ? null : scale * read(point)]);
     const latest = points.at(-1)[1];
-    return { label, colour, points, latest: latest === null ? null : rounded(latest), ...style };
+    return { label, colour, points, latest: latest === null ? null : rounded(latest), stepped, dashed };
   };
   const { unit, scale } = displayOf(metric);
   const marks = decisions.map((each) => ({
@@ -138,7 +126,10 @@ function historyChart(now, metric, { history, upcoming, step_s: stepS }) {
   });
 }
 
-/** The cards for a job's autoscaling status, or for the error with which reading it failed. */
+/**
+ * The cards for a job's autoscaling status, or for the error with which reading it failed.
+ * @param {Api.DashboardState} state
+ */
 export function autoscalingCards(state, status) {
   if (status instanceof Error) return card('Autoscaling', null, problem(status));
   const { enabled, metrics, series, forecast, decisions } = status;
@@ -185,9 +176,11 @@ export function autoscalingCards(state, status) {
         { tabindex: 0, role: 'region', 'aria-label': 'List of scaling decisions' },
         table(
           ['Time', 'Replicas', 'Why'],
-          decisions.map((
-            each,
-          ) => [time(each.time_ms), `${each.before}\u00a0→\u00a0${each.after}`, capital(each.reason)]),
+          decisions.map((each) => [
+            time(each.time_ms),
+            `${each.before}\u00a0→\u00a0${each.after}`,
+            capital(each.reason),
+          ]),
           'The replica count has not changed yet.',
         ),
       ),

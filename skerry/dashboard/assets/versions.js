@@ -22,7 +22,10 @@ function diff(changes) {
   );
 }
 
-/** What returning to `version` changes: the later revisions, undone from the newest to the oldest. */
+/**
+ * What returning to `version` changes: the later revisions, undone from the newest to the oldest.
+ * @param {Api.DashboardState} state
+ */
 function undone(state, revisions, version) {
   const changes = new Map();
   for (const change of revisions.filter((each) => each.version > version).flatMap((each) => each.changes)) {
@@ -43,7 +46,10 @@ async function readBasis(job) {
   return { revisions, detail, key: [detail.created_ms, revisions[0]?.version, isStopped(detail)].join() };
 }
 
-/** Ask for a rollback to `version`, by default to the latest revision that differs from the current one. */
+/**
+ * Ask for a rollback to `version`, by default to the latest revision that differs from the current one.
+ * @param {Api.DashboardState} state
+ */
 async function rollBack(state, job, version) {
   let basis = await readBasis(job);
   const earlier = basis.revisions.slice(1);
@@ -92,8 +98,10 @@ async function rollBack(state, job, version) {
   });
 }
 
+/** @param {Api.DashboardState} state */
 export const rollbackButton = (state, { job }) => button('Roll back…', () => rollBack(state, job));
 
+/** @param {Api.DashboardState} state */
 function revisionCard(state, job, revision, position, revisions) {
   const { version, changes, images = {} } = revision;
   const nothing = position === revisions.length - 1 ? 'The oldest revision that is kept.' : 'No setting changed.';

@@ -59,12 +59,10 @@ export const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1) + 
 export const amount = (count) => count.toLocaleString('en');
 export const plural = (count, noun) => `${amount(count)} ${noun}${count === 1 ? '' : 's'}`;
 export const cpu = (millicores) => (millicores % 1000 ? `${millicores}m` : String(millicores / 1000));
-export const memory = (
-  bytes,
-) => (bytes >= 2 ** 30 ? `${+(bytes / 2 ** 30).toFixed(1)} GiB` : `${Math.round(bytes / 2 ** 20)} MiB`);
-export const seconds = (
-  s,
-) => (s < 60 ? `${Math.max(0, Math.round(s))} s` : `${Math.floor(s / 60)} min ${Math.floor(s % 60)} s`);
+export const memory = (bytes) =>
+  bytes >= 2 ** 30 ? `${+(bytes / 2 ** 30).toFixed(1)} GiB` : `${Math.round(bytes / 2 ** 20)} MiB`;
+export const seconds = (s) =>
+  s < 60 ? `${Math.max(0, Math.round(s))} s` : `${Math.floor(s / 60)} min ${Math.floor(s % 60)} s`;
 export const clock = (unixS) => new Date(unixS * 1000).toLocaleTimeString('en-GB');
 export const dateTime = (unixMs) =>
   new Date(unixMs).toLocaleString('en-GB', {
@@ -80,8 +78,12 @@ export const isExperiment = (id) => Boolean(id) && !id.includes('/');
 export const applicationName = (id) => (isExperiment(id) ? `experiment ${id}` : id.replace(/^default\//, ''));
 export const applicationLink = (id) => (id ? h('a', { href: `#/applications/${id}` }, applicationName(id)) : null);
 export const nodeLink = (id) => (id ? h('a', { href: `#/nodes/${id}` }, id) : '–');
-/** The number of all nodes. `state.nodes` has only the first ones of a large cluster. */
+/**
+ * The number of all nodes. `state.nodes` has only the first ones of a large cluster.
+ * @param {Api.DashboardState} state
+ */
 export const nodeCount = (state) => state.status?.node_counts?.total ?? state.nodes.length;
+/** @param {Api.DashboardState} state */
 export const staleNotice = (state) =>
   !state.status?.available && state.stale_s === null &&
   h('p.notice.warn', 'The cluster has no quorum. This is one replica’s copy of the state, which may be out of date.');
@@ -125,16 +127,21 @@ export function table(columns, rows, nothing = 'Nothing to show.') {
 
 /** The position in a list that is loaded one page at a time. `isLong` says whether it has had more than one page. */
 export class Pager {
+  /** The filters that `tokens` belong to. */
+  key = '';
   tokens = [];
   isLong = false;
 
-  /** Load the current page of `path`, whose items are in `field`. A filter can leave pages empty, so skip some of those. */
+  /**
+   * Load the current page of `path`, whose items are in `field`. A filter can leave pages empty, so skip some of those.
+   */
   async load(path, field, filters = {}) {
     const key = JSON.stringify(filters);
     if (key !== this.key) [this.key, this.tokens] = [key, []];
     let page = { next_token: this.tokens.at(-1) ?? '' };
     for (let read = 0; read < EMPTY_PAGES_MAX && 'next_token' in page && !page[field]?.length; read++) {
-      page = await api(`${path}?${new URLSearchParams({ limit: ROWS_MAX, next_token: page.next_token, ...filters })}`);
+      const query = new URLSearchParams({ limit: String(ROWS_MAX), next_token: page.next_token, ...filters });
+      page = await api(`${path}?${query}`);
     }
     this.isLong ||= 'next_token' in page;
     return page;
@@ -206,7 +213,12 @@ async function busy(control, action, onError) {
 
 const report = (error) => toast(capital(error.message) + (error.hint ? ` Hint: ${error.hint}` : ''), 'bad');
 
-/** A button. If `unless` is a reason, the button shows it instead of acting. */
+/**
+ * A button. If `unless` is a reason, the button shows it instead of acting.
+ * @param {string} label
+ * @param {() => unknown} action
+ * @param {{ kind?: string | false, unless?: string | false, [attribute: string]: unknown }} [options]
+ */
 export function button(label, action, { kind, unless, ...props } = {}) {
   const onclick = (event) => (unless ? toast(unless, 'warn') : busy(event.currentTarget, action, report));
   return h('button', {
@@ -224,7 +236,7 @@ export function button(label, action, { kind, unless, ...props } = {}) {
  * `submit(values)` closes the form if it succeeds; its error is shown in the form.
  */
 export function dialog(title, body, verb, submit) {
-  const node = document.getElementById('dialog');
+  const node = document.querySelector('dialog');
   const values = () => Object.fromEntries(new FormData(node.querySelector('form') ?? undefined));
   const onsubmit = (event) => {
     event.preventDefault();

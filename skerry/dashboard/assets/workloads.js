@@ -49,6 +49,7 @@ export const readyMeter = (job) =>
   job.kind === 'batch'
     ? h('span', meter(job.counts.complete, job.replicas, String), ' done')
     : meter(job.counts.ready, job.replicas, String);
+/** @param {Api.DashboardState} state */
 export const marked = (state, provisional) => h('span', badge(state), provisional && [' ', badge('provisional')]);
 export const driver = (allocation) => allocation.driver ?? (allocation.node ? 'process' : null);
 const some = (names, total = names.length) =>
@@ -65,9 +66,9 @@ export function exitText(exit) {
 
 function rebalancing({ pool, rebalance, last_round: last }) {
   if (!rebalance.strategies.length) return null;
-  const limits = `${rebalance.strategies.join(', ')}; at most ${
-    plural(rebalance.max_moves, 'move')
-  } every ${rebalance.cooldown_seconds} s${rebalance.automatic ? '' : ', on request'}`;
+  const trigger = rebalance.automatic ? '' : ', on request';
+  const rate = `${plural(rebalance.max_moves, 'move')} every ${rebalance.cooldown_seconds} s`;
+  const limits = `${rebalance.strategies.join(', ')}; at most ${rate}${trigger}`;
   return card(
     `Rebalancing in pool ${pool}`,
     h('span.soft', limits),
@@ -86,11 +87,10 @@ function rebalancing({ pool, rebalance, last_round: last }) {
 
 function siteTable(sites) {
   if (!sites.length) return null;
-  const carbon = (
-    site,
-  ) => (site.grams_per_kwh === null
-    ? (site.measured_ms || site.forecast_until_ms ? 'stale' : null)
-    : `${Math.round(site.grams_per_kwh)} g CO2/kWh`);
+  const carbon = (site) =>
+    site.grams_per_kwh === null
+      ? (site.measured_ms || site.forecast_until_ms ? 'stale' : null)
+      : `${Math.round(site.grams_per_kwh)} g CO2/kWh`;
   const nearest = (site) =>
     some(Object.entries(site.latency_ms).sort((a, b) => a[1] - b[1]).map(([region, ms]) => `${region} ${ms} ms`));
   return card(
@@ -111,9 +111,13 @@ function learnedPolicy({ learned, profile }) {
     h('span.soft', summary),
     table(
       ['Time', 'Mode', 'Action', 'Outcome', 'Why'],
-      learned.decisions.slice(0, DECISIONS_SHOWN).map((
-        each,
-      ) => [clock(each.time_ms / 1000), each.mode, each.action, each.outcome, each.reason]),
+      learned.decisions.slice(0, DECISIONS_SHOWN).map((each) => [
+        clock(each.time_ms / 1000),
+        each.mode,
+        each.action,
+        each.outcome,
+        each.reason,
+      ]),
       'It has not decided yet.',
     ),
   );
@@ -122,6 +126,7 @@ function learnedPolicy({ learned, profile }) {
 const nodePager = new Pager();
 let nodePrefix = '';
 
+/** @param {Api.DashboardState} state */
 function nodesCard(state, page) {
   const nodes = page?.nodes ?? state.nodes;
   const oninput = (event) => {
@@ -145,9 +150,7 @@ function nodesCard(state, page) {
       ],
     table(
       ['Node', 'State', 'Pool', 'CPU', 'Memory', '#Allocations', 'Session with', 'Shard owner'],
-      nodes.map((
-        node,
-      ) => [
+      nodes.map((node) => [
         nodeLink(node.id),
         badge(nodeState(node)),
         node.pool,
@@ -162,9 +165,10 @@ function nodesCard(state, page) {
   );
 }
 
+/** @type {import('./main.js').Page} */
 export const nodesPage = {
   /** The state has all nodes of a small cluster, as seen from both sides of a partition. */
-  async load(_, before, state) {
+  async load(_id, _before, state) {
     const isLarge = (state ?? await api('state')).status?.next_token;
     const [page, { pools = [] }, { sites = [] }, scheduler] = await Promise.all([
       isLarge && nodePager.load('nodes', 'nodes', { prefix: nodePrefix }),
@@ -214,6 +218,7 @@ function applicationsCard(jobs) {
     );
 }
 
+/** @type {import('./main.js').Page} */
 export const applicationPage = {
   load: async (id) => ({ id, ...await api(`applications/${id}`) }),
   size: ({ jobs }) => Object.keys(jobs).length,
@@ -236,6 +241,7 @@ export const applicationPage = {
   ],
 };
 
+/** @type {import('./main.js').Page} */
 export const jobsPage = {
   load: () => jobPager.load('jobs', 'jobs', { ...jobFilters(), load: showsLoad }),
   size: ({ jobs }) => jobs.length,
@@ -245,7 +251,7 @@ export const jobsPage = {
       changed.map((job) => ({ ...job, replica }))
     );
     const shown = jobs.filter((job) => `${job.job} ${job.state}`.includes(filter)).sort((a, b) =>
-      ENDED.includes(a.state) - ENDED.includes(b.state) || !a.replicas - !b.replicas
+      Number(ENDED.includes(a.state)) - Number(ENDED.includes(b.state)) || Number(!a.replicas) - Number(!b.replicas)
     );
     const oninput = (event) => {
       filter = event.target.value;

@@ -76,10 +76,9 @@ export class Causes {
       const p = this.position[from];
       reach[lane] = step < 0 ? Math.max(reach[lane], p) : Math.min(reach[lane], p);
     }
-    const edge = reach.map((
-      p,
-      lane,
-    ) => (this.chained[lane] && p >= 0 && p < Infinity ? run.x[run.ofLane[lane][p]] : null));
+    const edge = reach.map((p, lane) =>
+      this.chained[lane] && p >= 0 && p < Infinity ? run.x[run.ofLane[lane][p]] : null
+    );
     return { member, size: size - 1, edge };
   }
 }

@@ -1,4 +1,5 @@
-// The run's clock. Positions on the axis are microseconds since the start of the trace, which may be older than the run.
+// The run's clock. Positions on the axis are microseconds since the start of the trace, which may be older than the
+// run.
 
 const STEPS = [1, 2, 5].flatMap((n) => [0, 1, 2, 3, 4, 5].map((e) => n * 10 ** e)).sort((a, b) => a - b)
   .concat([1e6, 2e6, 5e6, 10e6, 15e6, 30e6, 60e6, 120e6, 300e6, 600e6, 1800e6, 3600e6, 14400e6, 86400e6]);

@@ -20,9 +20,8 @@ function describeOperation(run, e) {
   if (b === undefined) return 'operation';
   const [type, error] = ['type', 'error'].map((name) => plain(run.field(operations.last[b], name) ?? ''));
   const outcome = type === 'info' ? 'outcome unknown' : type;
-  return `${operations.label(b)}: ${outcome}${error && ` (${error})`}${
-    operations.what(b) === 'affected' ? ', affected by the violation' : ''
-  }`;
+  const affected = operations.what(b) === 'affected' ? ', affected by the violation' : '';
+  return `${operations.label(b)}: ${outcome}${error && ` (${error})`}${affected}`;
 }
 
 /** @param {Run} run */
@@ -63,11 +62,15 @@ export function eventWords(run, e) {
     append: () => `has ${f('first')}–${f('index')} on disk`,
     commit: () => `commits ${f('first') === f('index') ? f('index') : `${f('first')}–${f('index')}`}`,
     apply: () => `applies ${f('first') === f('index') ? f('index') : `${f('first')}–${f('index')}`}`,
-    op: () =>
-      `${f('op')} ${f('key')}: ${
-        { invoke: 'sent', ok: 'acknowledged', fail: `rejected ${f('code')}`, info: `unknown ${f('code')}` }[f('ph')] ||
-        f('ph')
-      }`,
+    op: () => {
+      const phases = {
+        invoke: 'sent',
+        ok: 'acknowledged',
+        fail: `rejected ${f('code')}`,
+        info: `unknown ${f('code')}`,
+      };
+      return `${f('op')} ${f('key')}: ${phases[f('ph')] || f('ph')}`;
+    },
     place: () => `${f('do')} ${f('allocation')} on ${f('node')}${f('by') && `, decided by ${f('by')}`}`,
     run: () => (run.system ? describeProcess(run, e) : `${f('do')} ${f('allocation')} (attempt ${f('attempt')})`),
     'test-step': () => `${f('text')}: ${f('status')}`,

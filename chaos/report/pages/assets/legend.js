@@ -9,6 +9,15 @@ import { duration } from './text.js';
 /** @import { Run } from './data.js' */
 /** @import { Timeline } from './timeline.js' */
 
+// The ends of a workload that share an entry, because they have the same colour.
+const WORKLOAD_ENDS = {
+  succeeded: ['ok'],
+  stopped: ['stopped'],
+  failed: ['failed', 'oom', 'timeout'],
+  fenced: ['fenced', 'lease'],
+  lost: ['lost'],
+};
+
 /** @typedef {[text: string, paint: (g: CanvasRenderingContext2D) => void]} LegendEntry */
 
 /** @param {Timeline} timeline */
@@ -142,13 +151,7 @@ function legendEntries(run) {
   }
   if (run.workloads.count) found.push(['workload', box(RUN_COLOURS.running, 3, 6)]);
   const ends = new Set(Array.from({ length: run.workloads.count }, (_, b) => run.workloads.what(b)));
-  for (
-    const [text, ...ways] of [['succeeded', 'ok'], ['stopped', 'stopped'], ['failed', 'failed', 'oom', 'timeout'], [
-      'fenced',
-      'fenced',
-      'lease',
-    ], ['lost', 'lost']]
-  ) {
+  for (const [text, ways] of Object.entries(WORKLOAD_ENDS)) {
     if (ways.some((way) => ends.has(way))) found.push([text, box(RUN_COLOURS[ways[0]], 3, 6)]);
   }
   if (run.operations.count && !run.system) {

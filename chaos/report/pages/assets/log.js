@@ -74,9 +74,8 @@ export class MergedLog {
     const searched = (e) => (this.texts[e] ??= `${run.node(e)} ${this.#text(e)}`.toLowerCase());
     this.lines = all.filter((e) => this.#isOmission(e) || this.words.every((word) => searched(e).includes(word)));
     this.x = Float64Array.from(this.lines, (e) => run.x[e]);
-    $('log-count').textContent = `${this.words.length ? `${this.lines.length.toLocaleString('en')} of ` : ''}${
-      counted(all.length, 'line')
-    }`;
+    const matching = this.words.length ? `${this.lines.length.toLocaleString('en')} of ` : '';
+    $('log-count').textContent = `${matching}${counted(all.length, 'line')}`;
     $('log-rows').style.height = `${this.lines.length * LOG_ROW}px`;
     this.rows = new Map();
     $('log-rows').replaceChildren();
@@ -89,7 +88,8 @@ export class MergedLog {
     this.current = picked >= 0 ? picked : lastUpTo(this.x, this.cursor);
     const top = this.current * LOG_ROW;
     const visible = top + LOG_ROW > pane.scrollTop && top < pane.scrollTop + pane.clientHeight;
-    if (picked < 0 || !visible) pane.scrollTop = top - LOG_ROW * Math.floor(pane.clientHeight / LOG_ROW / 3); // a clicked line stays under the pointer
+    // A clicked line stays under the pointer.
+    if (picked < 0 || !visible) pane.scrollTop = top - LOG_ROW * Math.floor(pane.clientHeight / LOG_ROW / 3);
     this.#render();
   }
 

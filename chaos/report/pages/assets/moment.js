@@ -9,7 +9,10 @@ import { lastUpTo } from './sorted.js';
 
 const LOG_COLUMNS = 10;
 
-/** Control links have a replica at one end and no workload at the other. An agent of the kind "both" also stands for its workloads. */
+/**
+ * Control links have a replica at one end and no workload at the other. An agent of the kind "both" also stands for its
+ * workloads.
+ */
 const isLink = (...kinds) => (kinds.includes('replica') ? !kinds.includes('workload') : !kinds.includes('agent'));
 
 export class Moment {
@@ -66,9 +69,8 @@ export class Moment {
     const cell = ({ last, commit, terms }, index) => {
       if (!index || index > last) return element('td');
       const term = terms.findLast(([first]) => first <= index)?.[1] ?? 0;
-      const title = `index ${index}, term ${term || 'unknown'}, ${
-        index <= commit ? 'committed' : 'not known to be committed'
-      }`;
+      const status = index <= commit ? 'committed' : 'not known to be committed';
+      const title = `index ${index}, term ${term || 'unknown'}, ${status}`;
       return element('td', {
         class: `${term > 0 ? `c${(term - 1) % TERMS.length}` : 'soft'}${index <= commit ? ' committed' : ''}`,
         title,
@@ -79,9 +81,7 @@ export class Moment {
       'Logs',
       'the term of each entry; filled = committed',
       ['index', ...columns.map((index) => index || '…')],
-      states.map((
-        state,
-      ) => [
+      states.map((state) => [
         [`${this.run.lanes[state.lane].name} `, element('span', {}, this.#role(state.lane, us))],
         columns.map((index) => cell(state, index)),
       ]),

@@ -305,7 +305,8 @@ export class Painter {
     }
     const x = view.x(state.cursor);
     g.fillStyle = INK;
-    g.fillRect(x - 0.75, layout.head + view.scroll, 1.5, state.packet < 0 ? layout.total : 0); // it would cover the packet's arrow
+    // The line would cover the arrow of a selected packet.
+    g.fillRect(x - 0.75, layout.head + view.scroll, 1.5, state.packet < 0 ? layout.total : 0);
     g.beginPath();
     g.moveTo(x - 6, layout.head + view.scroll);
     g.lineTo(x + 6, layout.head + view.scroll);

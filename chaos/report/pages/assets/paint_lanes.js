@@ -165,10 +165,10 @@ const MARKS = {
 export function paintMarks(p) {
   const { run, view, layout } = p;
   p.marks ??= marksByLane(run);
-  const seen = run.lanes.map((
-    _,
-    l,
-  ) => [firstNotBelow(run.xOfLane[l], view.first), firstNotBelow(run.xOfLane[l], view.last)]);
+  const seen = run.lanes.map((_, l) => [
+    firstNotBelow(run.xOfLane[l], view.first),
+    firstNotBelow(run.xOfLane[l], view.last),
+  ]);
   const total = seen.reduce((sum, [a, b]) => sum + b - a, 0);
   if (total <= 1200) paintTicks(p, seen);
   for (const [kind, mark] of Object.entries(MARKS)) {

@@ -127,9 +127,8 @@ function describeBucket(traffic, link, us, step) {
   const parts = Object.entries(PACKET_STYLES).filter(([outcome]) => counts[outcome]).map(([outcome, { text }]) =>
     `${counts[outcome]} ${text}`
   );
-  return `${traffic.route(link)}: ${parts.join(', ') || 'no packets'}\nin ${duration(step)} from ${
-    traffic.clock.format(us)
-  } · click to zoom in`;
+  const period = `in ${duration(step)} from ${traffic.clock.format(us)}`;
+  return `${traffic.route(link)}: ${parts.join(', ') || 'no packets'}\n${period} · click to zoom in`;
 }
 
 /**

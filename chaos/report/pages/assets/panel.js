@@ -110,7 +110,8 @@ export class Panel {
         element(
           'p',
           { class: 'empty' },
-          'Click an event in the diagram, or press Enter to select the one nearest the centre. Its fields, causes and effects appear here.',
+          'Click an event in the diagram, or press Enter to select the one nearest the centre. ' +
+            'Its fields, causes and effects appear here.',
         ),
       );
       return;
@@ -219,10 +220,9 @@ export class Panel {
       return element('li', {}, button);
     };
     const list = (noun, indexes, toRow) => {
+      const limit = indexes.length > HITS_LISTED_MAX ? `; the first ${HITS_LISTED_MAX}` : '';
       note(
-        `${counted(indexes.length, noun)} with “${query}”${
-          indexes.length > HITS_LISTED_MAX ? `; the first ${HITS_LISTED_MAX}` : ''
-        }`,
+        `${counted(indexes.length, noun)} with “${query}”${limit}`,
       );
       pane.append(element('ol', { class: 'hits' }, ...indexes.slice(0, HITS_LISTED_MAX).map(toRow)));
     };
@@ -241,10 +241,9 @@ export class Panel {
       const packet = traffic.packet(index);
       return row(packet.sent, `${traffic.describe(packet)}: ${packet.text}`, () => navigation.visitPacket(packet));
     });
+    const gaps = traffic.counted.length ? ', and none where it says “counts only”' : '';
     note(
-      `The page has only the start of each payload${
-        traffic.counted.length ? ', and none where it says “counts only”' : ''
-      }. traffic.pcapng has more.`,
+      `The page has only the start of each payload${gaps}. traffic.pcapng has more.`,
     );
   }
 }

@@ -58,7 +58,9 @@ export class Traffic {
     return packet;
   }
 
-  /** Return the indexes of the packets that were sent or received in a period, or null if either are more than `most`. */
+  /**
+   * Return the indexes of the packets that were sent or received in a period, or null if either are more than `most`.
+   */
   within(from, to, most) {
     const [first, last] = [firstNotBelow(this.sent, from), firstNotBelow(this.sent, to)];
     const arrived = this.byArrival.subarray(firstNotBelow(this.arrivals, from), firstNotBelow(this.arrivals, to));
@@ -66,7 +68,9 @@ export class Traffic {
     return [...new Set([...Array.from({ length: last - first }, (_, at) => first + at), ...arrived])];
   }
 
-  /** Return the indexes of the packets whose payload has every word. Protocols put their own bytes between the words. */
+  /**
+   * Return the indexes of the packets whose payload has every word. Protocols put their own bytes between the words.
+   */
   find(query) {
     const words = query.toLowerCase().split(/\s+/);
     return Array.from(this.sent.keys()).filter((index) => {
@@ -94,9 +98,8 @@ export class Traffic {
 
   describe(packet) {
     const what = packet.kind === 'data' ? counted(packet.payload_bytes, 'byte') : PACKET_KINDS[packet.kind];
-    return `${this.route(packet)}: ${what}${packet.is_forged ? ' by the network' : ''}, ${
-      packet.fate === 'unknown' ? 'fate unknown' : packet.fate
-    }`;
+    const fate = packet.fate === 'unknown' ? 'fate unknown' : packet.fate;
+    return `${this.route(packet)}: ${what}${packet.is_forged ? ' by the network' : ''}, ${fate}`;
   }
 
   /** Return the [name, value] rows of a packet's details. */
