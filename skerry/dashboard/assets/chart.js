@@ -51,13 +51,14 @@ function timeTicks(pastS, futureS) {
  * Draw `series`, a list of {label, colour, points, latest, stepped, dashed}. Points are [Unix seconds, value].
  * A null value leaves a gap, and so do points that are more than `gapS` apart. The y axis reaches at least `least`.
  * `bands` are {start_s, end_s, description}, and `marks` are {time_s, description}.
+ * `isNarrow` is for a side column, where the text of a wide chart would be scaled down too far.
  */
 export function chart(
   title,
   series,
-  { now, pastS, futureS = 0, gapS, least = 2, bands = [], marks = [], logarithmic = false },
+  { now, pastS, futureS = 0, gapS, least = 2, bands = [], marks = [], logarithmic = false, isNarrow = false },
 ) {
-  const width = isPhone() ? 340 : 640;
+  const width = isNarrow || isPhone() ? 340 : 640;
   const right = width - 10;
   const shown = series.map(({ points }) => points.filter(([time]) => time > now - pastS));
   const highest = Math.max(least, ...shown.flat().map(([, value]) => 1.05 * (value ?? 0)));
@@ -121,9 +122,11 @@ export function chart(
   );
 }
 
+/** @typedef {{ key: keyof Api.LoadSample, label: string, colour: string }} LoadSeries */
+
 /**
  * Chart the dashboard's own load, with a band for each fault.
- * @param {{ key: keyof Api.LoadStatus['samples'][number], label: string, colour: string }[]} series
+ * @param {LoadSeries[]} series
  * @param {Api.DashboardState} state
  */
 export function loadChart(title, series, state, options) {
@@ -137,6 +140,6 @@ export function loadChart(title, series, state, options) {
       points: load.samples.map((sample) => [sample.time_s, sample[each.key]]),
       latest: latest?.[each.key] ?? null,
     })),
-    { now, pastS, gapS: 1.5, bands: faults, ...options },
+    { now, pastS, gapS: 1.5, bands: faults, isNarrow: true, ...options },
   );
 }

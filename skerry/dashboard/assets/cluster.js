@@ -27,6 +27,16 @@ import {
 } from './widgets.js';
 
 const SIDES = ['A', 'B', 'C'];
+/** @type {import('./chart.js').LoadSeries[]} */
+const THROUGHPUT_SERIES = [
+  { key: 'ok', label: 'acknowledged', colour: 'good' },
+  { key: 'failed', label: 'failed or unknown', colour: 'bad' },
+];
+/** @type {import('./chart.js').LoadSeries[]} */
+const LATENCY_SERIES = [
+  { key: 'p50_ms', label: 'median', colour: 'series-0' },
+  { key: 'p99_ms', label: '99th percentile', colour: 'series-1' },
+];
 const selection = new Selection();
 
 /** @param {Api.DashboardState} state */
@@ -185,6 +195,9 @@ function inspector(state) {
 }
 
 /** @param {Api.DashboardState} state */
+const hasLoad = (state) => state.load.running || state.load.samples.length > 0;
+
+/** @param {Api.DashboardState} state */
 function loadCard(state) {
   const { running, rate } = state.load;
   const toggle = () => (running ? post('load/stop') : post('load', { rate: number('rate') }));
@@ -194,34 +207,27 @@ function loadCard(state) {
       h(
         'label.soft',
         h('input', { id: 'rate', type: 'number', min: 1, max: 1000, value: rate, disabled: running }),
-        ' writes per second',
+        ' writes/s',
       ),
       button(running ? 'Stop load' : 'Start load', toggle, {
         'data-key': 'l',
         unless: !running && state.run?.running && state.locked,
       }),
     ],
-    running || state.load.samples.length
-      ? h(
-        'div.columns',
-        loadChart('Throughput, writes/s', [{ key: 'ok', label: 'acknowledged', colour: 'good' }, {
-          key: 'failed',
-          label: 'failed or unknown',
-          colour: 'bad',
-        }], state),
-        loadChart(
-          'Latency of first attempts, ms (log scale)',
-          [{ key: 'p50_ms', label: 'median', colour: 'series-0' }, {
-            key: 'p99_ms',
-            label: '99th percentile',
-            colour: 'series-1',
-          }],
-          state,
-          { logarithmic: true },
-        ),
-      )
+    hasLoad(state)
+      ? loadChart('Writes/s', THROUGHPUT_SERIES, state)
       : empty('Start a load to see what faults do to throughput and latency. One client writes to each replica.'),
   );
+}
+
+/** @param {Api.DashboardState} state */
+function latencyCard(state) {
+  return hasLoad(state) &&
+    card(
+      'Latency of the load',
+      null,
+      loadChart('First attempts, ms (log scale)', LATENCY_SERIES, state, { logarithmic: true }),
+    );
 }
 
 /** @param {Api.DashboardState} state */
@@ -356,22 +362,31 @@ export const clusterPage = {
           comparison(state),
           topology(state, selection.target, selection.toggle),
         ),
-        h('div.stack', h('div', { key: JSON.stringify(selection.target) }, inspector(state)), faultList(state)),
+        // The load is beside the topology, so that a laptop shows a fault and its effect on writes together.
+        h(
+          'div.stack.with-load',
+          loadCard(state),
+          h('div', { key: JSON.stringify(selection.target) }, inspector(state)),
+          faultList(state),
+        ),
       ),
       routes(state),
-      loadCard(state),
       h(
         'div.columns.wide',
         views(state),
-        card(
-          'Hash ring',
-          h(
-            'span.soft',
-            status?.next_token
-              ? `which replica plans for each of the first ${state.nodes.length} nodes`
-              : 'which replica plans for each node',
+        h(
+          'div.stack',
+          latencyCard(state),
+          card(
+            'Hash ring',
+            h(
+              'span.soft',
+              status?.next_token
+                ? `which replica plans for each of the first ${state.nodes.length} nodes`
+                : 'which replica plans for each node',
+            ),
+            hashRing(state, ring),
           ),
-          hashRing(state, ring),
         ),
       ),
     ];

@@ -21,6 +21,7 @@ from tests.support.dashboard import TOKEN, FakeCluster, dashboard
 
 pytestmark = pytest.mark.browser
 
+LAPTOP = {"width": 1366, "height": 700}
 PHONE = {"width": 390, "height": 844}
 
 # What the example of each fault must add to the drawing, apart from colour.
@@ -172,6 +173,21 @@ async def test_no_link_passes_behind_a_replica(browser, tmp_path, size):
         await page.set_viewport_size(PHONE)
         await settle(page)
         assert await page.evaluate(CLEARANCE) > 2
+
+
+async def test_laptop_shows_a_partition_and_the_writes_together(browser, tmp_path):
+    async with opened(browser, FakeCluster(tmp_path), **LAPTOP) as page:
+        await press(page, "Start load")
+        await press(page, "Isolate the leader")
+        await wait_for_script(page, drawn("✕ isolated"))
+        chart = page.get_by_role("img", name="Writes/s")
+        await chart.locator(".band").wait_for(state="attached")
+        assert await page.evaluate("scrollY") == 0, "a click had to scroll"
+        buttons = [page.get_by_role("button", name=name) for name in ("Stop load", "Heal all")]
+        for part in (chart, page.locator(".topology"), page.locator(".nodes"), *buttons):
+            box = await part.bounding_box()
+            assert box["y"] + box["height"] <= LAPTOP["height"], part
+        await press(page, "Stop load")
 
 
 async def test_last_known_state_is_shown_with_its_age(browser, tmp_path, monkeypatch):
