@@ -11,6 +11,12 @@ tests:
       - {series: 'skerry_nodes_lost', values: 2x70}
       - {series: 'skerry_gateway_requests_total{route="shop/web", status="200"}', values: 0+94x70}
       - {series: 'skerry_gateway_requests_total{route="shop/web", status="502"}', values: 0+6x70}
+      - {series: 'skerry_gateway_requests_total{route="shop/api", status="200"}', values: 0+9989x70}
+      - {series: 'skerry_gateway_requests_total{route="shop/api", status="503"}', values: 0+11x70}
+      - {series: 'skerry_gateway_request_seconds_bucket{route="shop/api", le="0.1"}', values: 0+0x70}
+      - {series: 'skerry_gateway_request_seconds_bucket{route="shop/api", le="0.2"}', values: 0+989x70}
+      - {series: 'skerry_gateway_request_seconds_bucket{route="shop/api", le="0.25"}', values: 0+1000x70}
+      - {series: 'skerry_gateway_request_seconds_bucket{route="shop/api", le="+Inf"}', values: 0+1000x70}
       - {series: 'skerry_gateway_endpoints{route="shop/web", breaker="open"}', values: 1x70}
       - {series: 'skerry_gateway_errors_total{instance="g1", code="overloaded"}', values: 0+1x70}
       - {series: 'skerry_gateway_catalog_age_seconds{instance="g1"}', values: 61x70}
@@ -118,6 +124,21 @@ tests:
           - exp_labels: {severity: critical, route: shop/web}
             exp_annotations:
               summary: "6% of the requests of route shop/web fail."
+      - alertname: SkerryGatewaySuccessLow
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: warning, route: shop/api}
+            exp_annotations:
+              summary: "Less than 99.9% of the requests of route shop/api succeed."
+          - exp_labels: {severity: warning, route: shop/web}
+            exp_annotations:
+              summary: "Less than 99.9% of the requests of route shop/web succeed."
+      - alertname: SkerryGatewaySlow
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {severity: warning, route: shop/api}
+            exp_annotations:
+              summary: "The 99th percentile of the latency of route shop/api is above 200 ms."
       - alertname: SkerryGatewayBreakerOpen
         eval_time: 65m
         exp_alerts:
@@ -155,14 +176,20 @@ tests:
             exp_annotations:
               summary: "A workload on a1 ran out of memory. skerry_workload_oom_kills_total names it."
 
-  - name: nothing fires just within the thresholds, for an election, or for a restart
+  - name: nothing fires just within the thresholds, for an election, a restart or one failed request
     interval: 1m
     input_series:
       - {series: 'skerry_leading{instance="n1"}', values: 1 1 0 1x70}
       - {series: 'up{job="skerry", instance="n2"}', values: 1 0 0 1x70}
       - {series: 'skerry_nodes_lost', values: 0x70}
-      - {series: 'skerry_gateway_requests_total{route="shop/web", status="200"}', values: 0+96x70}
-      - {series: 'skerry_gateway_requests_total{route="shop/web", status="502"}', values: 0+4x70}
+      - {series: 'skerry_gateway_requests_total{route="shop/web", status="200"}', values: 0+10x70}
+      - {series: 'skerry_gateway_requests_total{route="shop/web", status="502"}', values: 0x30 1x40}
+      - {series: 'skerry_gateway_requests_total{route="shop/api", status="200"}', values: 0+9991x70}
+      - {series: 'skerry_gateway_requests_total{route="shop/api", status="503"}', values: 0+9x70}
+      - {series: 'skerry_gateway_request_seconds_bucket{route="shop/api", le="0.1"}', values: 0+0x70}
+      - {series: 'skerry_gateway_request_seconds_bucket{route="shop/api", le="0.2"}', values: 0+991x70}
+      - {series: 'skerry_gateway_request_seconds_bucket{route="shop/api", le="0.25"}', values: 0+1000x70}
+      - {series: 'skerry_gateway_request_seconds_bucket{route="shop/api", le="+Inf"}', values: 0+1000x70}
       - {series: 'skerry_gateway_endpoints{route="shop/web", breaker="open"}', values: 1 1 0x68}
       - {series: 'skerry_gateway_errors_total{instance="g1", code="overloaded"}', values: 0 0 9x68}
       - {series: 'skerry_gateway_catalog_age_seconds{instance="g1"}', values: 59x70}
@@ -189,3 +216,11 @@ tests:
       - {series: 'skerry_autoscaler_metric_missing{namespace="shop", workload="web"}', values: 1x10 0x60}
     promql_expr_test:
       - {expr: 'count_over_time(ALERTS{alertstate="firing"}[70m])', eval_time: 69m, exp_samples: []}
+
+  - name: gateway errors below 5% are not critical
+    interval: 1m
+    input_series:
+      - {series: 'skerry_gateway_requests_total{route="shop/web", status="200"}', values: 0+96x20}
+      - {series: 'skerry_gateway_requests_total{route="shop/web", status="502"}', values: 0+4x20}
+    alert_rule_test:
+      - {alertname: SkerryGatewayErrors, eval_time: 20m, exp_alerts: []}

@@ -83,6 +83,23 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value | humanizePercentage }} of the requests of route {{ $labels.route }} fail."
+      # This waits longer than its window, because one failure can be more than 0.1% of a quiet route's requests.
+      - alert: SkerryGatewaySuccessLow
+        expr: >-
+          sum by (route) (rate(skerry_gateway_requests_total{status=~"5.."}[5m]))
+          / sum by (route) (rate(skerry_gateway_requests_total[5m]))
+          > 0.001
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Less than 99.9% of the requests of route {{ $labels.route }} succeed."
+      # The histogram has a bucket boundary at 0.2. A threshold between two boundaries would only be estimated.
+      - alert: SkerryGatewaySlow
+        expr: histogram_quantile(0.99, sum by (route, le) (rate(skerry_gateway_request_seconds_bucket[5m]))) > 0.2
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The 99th percentile of the latency of route {{ $labels.route }} is above 200 ms."
       - alert: SkerryGatewayBreakerOpen
         expr: sum by (route) (skerry_gateway_endpoints{breaker!="closed"}) > 0
         for: 5m

@@ -294,7 +294,6 @@ def write_files(directory: Path, layout: ClusterLayout, extra: dict[str, str]) -
         for link in layout.links
     ]
     write_private(directory / "proxy.json", json.dumps(proxies, indent=1))
-    write_private(directory / "prometheus.yml", _prometheus_config(directory.absolute(), layout))
 
 
 def chaos_endpoints(directory: Path, layout: ClusterLayout, extra: dict[str, str]) -> dict[str, str]:
@@ -307,8 +306,13 @@ def chaos_endpoints(directory: Path, layout: ClusterLayout, extra: dict[str, str
     return endpoints
 
 
-def _prometheus_config(directory: Path, layout: ClusterLayout) -> str:
-    """Return the equivalent of ``deploy/prometheus/prometheus.yml``."""
+def write_prometheus_config(directory: Path, layout: ClusterLayout, gateway_address: str | None) -> None:
+    """Write the equivalent of ``deploy/prometheus/prometheus.yml``.
+
+    Args:
+        gateway_address: The ``HOST:PORT`` of the gateway's metrics, or None if the cluster has no gateway.
+    """
+    directory = directory.absolute()
 
     def job(name: str, path: str) -> dict[str, Any]:
         return {
@@ -323,12 +327,16 @@ def _prometheus_config(directory: Path, layout: ClusterLayout) -> str:
         }
 
     any_replica = {"metric_relabel_configs": [{"action": "labeldrop", "regex": "instance"}]}
+    jobs = [job("skerry", "/metrics"), job("skerry-nodes", "/metrics/nodes") | any_replica]
+    if gateway_address is not None:
+        target = {"targets": [gateway_address], "labels": {"instance": "gateway"}}
+        jobs.append({"job_name": "skerry-gateways", "static_configs": [target]})
     config = {
         "global": {"scrape_interval": "5s", "evaluation_interval": "5s"},
         "rule_files": [str(SHARE / "deploy" / "prometheus" / "alerts.yml")],
-        "scrape_configs": [job("skerry", "/metrics"), job("skerry-nodes", "/metrics/nodes") | any_replica],
+        "scrape_configs": jobs,
     }
-    return yaml.safe_dump(config, sort_keys=False)
+    write_private(directory / "prometheus.yml", yaml.safe_dump(config, sort_keys=False))
 
 
 def _read_token(file: Path) -> str:

@@ -32,7 +32,7 @@ from skerry.client.discovery import DEV_LOCK
 from skerry.dev.child_process import Child, ProcessTable, Reply, Request
 from skerry.dev.control import SOCKET, ControlServer
 from skerry.dev.detached import remove_networks, supervisor_log
-from skerry.dev.layout import HOST, ClusterLayout, chaos_endpoints, taken_ports, write_files
+from skerry.dev.layout import HOST, ClusterLayout, chaos_endpoints, taken_ports, write_files, write_prometheus_config
 from skerry.dev.machine import Machine
 from skerry.dev.network import NodeNamespaces, reserve_range
 from skerry.dev.registry import DevRegistry
@@ -65,6 +65,7 @@ class OnDemandServer:
         arguments: The command and its options.
         environment: Its ``SKERRY_*`` variables.
         prepare: Called before each start, and repeated until it returns True.
+        has_metrics: Also listen on `metrics_address`, for the command's ``--listen-admin``. A scrape starts it too.
 
     Raises:
         DevError: The port is in use.
@@ -77,15 +78,24 @@ class OnDemandServer:
         arguments: Sequence[str],
         environment: Mapping[str, str] = {},
         prepare: Callable[[], Awaitable[bool]] | None = None,
+        *,
+        has_metrics: bool = False,
     ) -> None:
         name = arguments[0]
         try:
-            self._socket = socket.create_server((HOST, port), backlog=socket.SOMAXCONN)
+            public = socket.create_server((HOST, port), backlog=socket.SOMAXCONN)
         except OSError as error:
             hint = f"pass another --{name}-port"
             raise DevError(f"cannot listen on port {port}: {error.strerror}", hint=hint) from None
-        self.url = f"http://{HOST}:{self._socket.getsockname()[1]}"
-        arguments = [*arguments, f"--listen-fd={self._socket.fileno()}", f"--die-with={os.getpid()}"]
+        self.url = f"http://{HOST}:{public.getsockname()[1]}"
+        self.metrics_address: str | None = None
+        self._sockets = [public]
+        arguments = [*arguments, f"--listen-fd={public.fileno()}", f"--die-with={os.getpid()}"]
+        if has_metrics:
+            admin = socket.create_server((HOST, 0))
+            self.metrics_address = f"{HOST}:{admin.getsockname()[1]}"
+            self._sockets.append(admin)
+            arguments = [*arguments, f"--listen-admin-fd={admin.fileno()}"]
         inherited = {k: v for k, v in os.environ.items() if not k.startswith("SKERRY_")}
         self._child = Child(name, arguments, directory / "logs" / f"{name}.log", {**inherited, **environment})
         self._prepare = prepare
@@ -97,15 +107,18 @@ class OnDemandServer:
 
     async def _run(self) -> None:
         loop, connected = asyncio.get_running_loop(), asyncio.Event()
+        descriptors = [listener.fileno() for listener in self._sockets]
         while True:
             connected.clear()
-            loop.add_reader(self._socket.fileno(), connected.set)
+            for descriptor in descriptors:
+                loop.add_reader(descriptor, connected.set)
             try:
                 await connected.wait()
             finally:
-                loop.remove_reader(self._socket.fileno())
+                for descriptor in descriptors:
+                    loop.remove_reader(descriptor)
             if self._prepare is None or await self._prepare():
-                await self._child.start(pass_fds=[self._socket.fileno()])
+                await self._child.start(pass_fds=descriptors)
                 await self._child.wait()
             await asyncio.sleep(SERVER_RESTART_S)
 
@@ -116,7 +129,8 @@ class OnDemandServer:
             await asyncio.gather(self._task, return_exceptions=True)
         await self._child.terminate(SERVER_GRACE_S)
         self._child.close()
-        self._socket.close()
+        for listener in self._sockets:
+            listener.close()
 
 
 OnProgress = Callable[[str], None]
@@ -234,6 +248,9 @@ class Supervisor:
                 self._ui = OnDemandServer(self._directory, self._ui_port, ["ui", f"--dir={self._directory}"])
             if self._gateway_port is not None:
                 self._gateway = self._gateway_server(self._gateway_port)
+            write_prometheus_config(
+                self._directory, self._layout, self._gateway.metrics_address if self._gateway else None
+            )
             await self._start_all()
             if self._stopping.is_set():
                 return
@@ -278,7 +295,9 @@ class Supervisor:
         environment |= {CA_VARIABLE: ca_file} if ca_file else {"SKERRY_ALLOW_CLEAR_TEXT": "true"}
         catalog_file = self._directory / "gateway-catalog.json"
         arguments = ["gateway", "--id=dev", "--drain-timeout=2", f"--catalog-file={catalog_file}"]
-        return OnDemandServer(self._directory, port, arguments, environment, self._ensure_gateway_token)
+        return OnDemandServer(
+            self._directory, port, arguments, environment, self._ensure_gateway_token, has_metrics=True
+        )
 
     async def _ensure_gateway_token(self) -> bool:
         """Create a token that can only read and report traffic, unless the last one is valid. Needs a quorum."""

@@ -26,7 +26,10 @@ from skerry.gateway.breaker import CircuitBreaker, State
 from skerry.gateway.limits import Limiters, RetryBudget
 from skerry.gateway.messages import Incoming, Rejected
 
-DURATION_BOUNDS_NS: Final = tuple(ms * 10**6 for ms in (1, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 10_000, 30_000))
+DURATION_BOUNDS_NS: Final = tuple(
+    ms * 10**6 for ms in (1, 5, 10, 25, 50, 100, 200, 250, 500, 1000, 2500, 10_000, 30_000)
+)
+"""The threshold of the alert ``SkerryGatewaySlow`` must be one of these."""
 NAMESPACE_TARGETS_MAX: Final = 20_000
 NAMESPACE_JOBS_MAX: Final = 200_000
 """How many jobs all backends of a namespace select together. Beyond it, each backend uses an equal number."""

@@ -65,6 +65,7 @@ class Options(Struct, frozen=True, kw_only=True):
     listen_fd: int | None = None
     listen_tls: str | None = None
     listen_admin: str | None = None
+    listen_admin_fd: int | None = None
     tls_cert: Path | None = None
     tls_key: Path | None = None
     trusted: Networks = ()
@@ -200,8 +201,11 @@ class Gateway:
         if self._tls is not None:  # OpenSSL calls this in every handshake, also without a server name
             self._tls.sni_callback = lambda connection, name, context: setattr(connection, "context", self._tls)
         plain = options.listen if options.listen_fd is None else socket.socket(fileno=options.listen_fd)
+        admin = (
+            options.listen_admin if options.listen_admin_fd is None else socket.socket(fileno=options.listen_admin_fd)
+        )
         for key, address, handler, limits, tls in (
-            ("--listen-admin", options.listen_admin, self._admin, ListenLimits(64), None),
+            ("--listen-admin", admin, self._admin, ListenLimits(64), None),
             ("--listen", plain, self.proxy.handle, public, None),
             ("--listen-tls", options.listen_tls, self.proxy.handle, public, self._tls),
         ):

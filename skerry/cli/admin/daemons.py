@@ -270,6 +270,7 @@ _FILE = click.Path(path_type=Path, dir_okay=False)
 @click.option("--tls-cert", type=_FILE, help="PEM certificate chain for --listen-tls. SIGHUP reloads it.")
 @click.option("--tls-key", type=_FILE, help="Its private key.  [default: in the certificate's file]")
 @click.option("--listen-admin", metavar="HOST:PORT", help="Serve /metrics and /ready here, without authentication.")
+@click.option("--listen-admin-fd", type=int, hidden=True)
 @click.option("--id", "name", help="A unique name that stays the same after a restart.  [default: HOSTNAME-PORT]")
 @click.option(
     "--trusted-proxy",

@@ -170,6 +170,7 @@ def test_prometheus_and_an_otlp_collector_receive_telemetry(cluster: CliCluster,
         'ALERTS{alertname="SkerryOomKill", alertstate="firing"}',
         "sum(skerry_node_oom_kills_total) == 1",
         "sum(skerry_nodes) == 2",
+        'skerry_gateway_connections{job="skerry-gateways"}',
         "sum(skerry_node_memory_bytes) > 0",
         'sum(skerry_workload_memory_bytes{workload="burn"}) > 0',
         "count(skerry_node_certificate_expiry_timestamp_seconds > time()) == 2",
@@ -257,7 +258,7 @@ def test_traefik_and_prometheus_follow_the_catalog_as_the_gateway_does(
     applied = cluster.run("route", "apply", "-", stdin=yaml.safe_dump_all(routes))
     assert "there is no service default/missing" in applied.stderr
     gateway = json.loads((cluster.directory / "dev.json").read_text())["gateway_url"]
-    assert get(gateway) == "v1", "the first request starts the gateway"
+    until(lambda: get(gateway) != "v1", accept=operator.not_, pause_s=0.3)
     until(
         lambda: get(traefik) != "v1" or api(cluster, "n1", "/v1/services/default/web")["ready"] != 2,
         accept=operator.not_,

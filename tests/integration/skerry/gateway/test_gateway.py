@@ -28,6 +28,7 @@ from scheduler.api.endpoints.exports import traefik_config
 from scheduler.errors import ObjectNotFound
 from skerry.errors import UnexpectedResponse, Unreachable
 from skerry.gateway import filters
+from skerry.gateway.routing import DURATION_BOUNDS_NS
 from skerry.gateway.server import Gateway, Options, read_catalog
 from testbed import wasm
 from testbed.clusters.dev_cluster import EXAMPLES
@@ -586,6 +587,8 @@ async def test_alerts_use_metrics_that_exist(rig):
     names = re.findall(r"skerry_gateway_(\w+)", rules)
     assert names
     assert [name for name in names if not await rig.metric(name)] == []
+    (threshold_s,) = re.findall(r"request_seconds_bucket.* > ([0-9.]+)", rules)
+    assert round(float(threshold_s) * 1e9) in DURATION_BOUNDS_NS
 
 
 async def test_last_catalog_serves_without_replicas_even_after_a_restart(bare, tmp_path):

@@ -4,6 +4,7 @@ import socket
 import stat
 
 import pytest
+import yaml
 
 from cluster.config import loader
 from scheduler.model.responses.status import StatusResponse
@@ -70,6 +71,14 @@ def test_generated_configs_load_and_route_through_the_proxy(tmp_path):
     assert agent.agent.cpu_millicores == 1500
     assert [a.rpartition(":")[2] for a in agent.agent.replicas] == [str(ports[f"a1~n{i}"]) for i in (1, 2, 3)]
     assert list(agent.links.routes.values()) == list(agent.agent.replicas)
+
+
+@pytest.mark.parametrize("gateway", ["127.0.0.1:7300", None])
+def test_prometheus_scrapes_the_gateway_if_there_is_one(tmp_path, gateway):
+    layout.write_prometheus_config(tmp_path, layout.make_layout(1, 0, 1000, 1 << 30), gateway)
+    jobs = yaml.safe_load((tmp_path / "prometheus.yml").read_text())["scrape_configs"]
+    targets = {job["job_name"]: job["static_configs"][0]["targets"] for job in jobs}
+    assert targets.get("skerry-gateways") == (gateway and [gateway])
 
 
 def test_per_process_setting_overrides_the_shared_one(tmp_path):
