@@ -10,7 +10,7 @@ import pytest
 from testbed.polling import until
 
 SCRIPT = Path(__file__).parents[3] / "docker/skerry"
-FUNCTIONS = SCRIPT.read_text().partition("\ncli=$(")[0]
+FUNCTIONS = SCRIPT.read_text().partition("\nif is_help_request")[0]
 SETUP = "PATH=$PWD:$PATH shared=$PWD work=$PWD name=box command=$$"
 
 
