@@ -2,7 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Iterable, Iterator, Mapping
+from difflib import get_close_matches
+from typing import Any
+
 from cluster.errors import SkerryError
+
+FieldPath = tuple[str | int, ...]
+"""The keys and array positions that lead to a field of a scenario, such as ``("at", 2, "for")``."""
 
 WORKLOADS_HINT = (
     "use `skerry chaos run --temporary`, which needs no root, `skerry dev` as root, "
@@ -20,6 +28,29 @@ class ScenarioInvalid(ChaosError):
     """The scenario file is invalid. The message says where and why."""
 
     code = "scenario-invalid"
+
+    def __init__(self, message: str, *, hint: str = "", path: FieldPath = (), **details: Any) -> None:
+        super().__init__(message, hint=hint, **details)
+        self.path = path
+        """The field that is wrong, relative to the enclosing `in_field`. It gives the error a line number."""
+
+
+@contextlib.contextmanager
+def in_field(*path: str | int) -> Iterator[None]:
+    """Attribute a ScenarioInvalid from the block to this field of the scenario, or to a field within it."""
+    try:
+        yield
+    except ScenarioInvalid as error:
+        error.path = (*path, *error.path)
+        raise
+
+
+def did_you_mean(name: str, known: Iterable[str], synonyms: Mapping[str, str] = {}) -> str:
+    """Return ``did you mean NAME? `` with the known name that is nearest, or "" if none is near."""
+    names = list(known)
+    folded = name[:100].lower()
+    nearest = [synonyms[folded]] if synonyms.get(folded) in names else get_close_matches(folded, names, n=1)
+    return f"did you mean {nearest[0]}? " if nearest else ""
 
 
 class SearchInvalid(ChaosError):

@@ -12,7 +12,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta, Struct, field
 
-from chaos.errors import ScenarioInvalid
+from chaos.errors import ScenarioInvalid, did_you_mean, in_field
 from scheduler.model.redaction import PLACEHOLDER
 
 PARAMS_MAX = 32
@@ -108,6 +108,7 @@ def _declaration(name: str, written: Any, source: str) -> Parameter:
         f"{source}: params.{name} is not a valid parameter",
         hint="a name has lowercase letters, digits and _; a value is a string, number or boolean, "
         "or a table with default, env and secret",
+        path=("params", name),
     )
 
 
@@ -181,7 +182,8 @@ def apply_params(document: dict[str, Any], params: Params, source: str) -> dict[
         ScenarioInvalid: A parameter is not declared.
     """
     values = values_of(params)
-    return {key: _substitute(value, values, source, 0) for key, value in document.items() if key != "params"}
+    without_table = {key: value for key, value in document.items() if key != "params"}
+    return dict(_substitute(without_table, values, source, -1))  # the document itself is no level of nesting
 
 
 def substitute_known(document: Any, params: Mapping[str, Value], source: str) -> Any:
@@ -208,7 +210,7 @@ def _lookup(name: str, params: Mapping[str, Value], source: str) -> Value:
         return params[name]
     except KeyError:
         known = f"its parameters are {', '.join(params)}" if params else "it has none"
-        hint = f"{known}; declare one under [params]"
+        hint = f"{did_you_mean(name, params)}{known}; declare one under [params]"
         raise ScenarioInvalid(f"{source} has no parameter {name!r}", hint=hint) from None
 
 
@@ -221,12 +223,16 @@ def _convert(name: str, text: str, default: Value) -> Value:
 
 
 def _substitute(value: Any, params: Mapping[str, Value], source: str, depth: int) -> Any:
+    def substitute_in(key: str | int, element: Any) -> Any:
+        with in_field(key):
+            return _substitute(element, params, source, depth + 1)
+
     if depth > NESTING_MAX:
         raise ScenarioInvalid(f"{source} is nested more than {NESTING_MAX} levels deep")
     if isinstance(value, dict):
-        return {key: _substitute(element, params, source, depth + 1) for key, element in value.items()}
+        return {key: substitute_in(key, element) for key, element in value.items()}
     if isinstance(value, list):
-        return [_substitute(element, params, source, depth + 1) for element in value]
+        return [substitute_in(position, element) for position, element in enumerate(value)]
     if not isinstance(value, str):
         return value
     if (whole := _REFERENCE.fullmatch(value)) and not whole[1]:

@@ -13,6 +13,7 @@ from msgspec import Struct
 
 from chaos.backends.simulator import Simulator
 from chaos.backends.support import ON_DISKS, ON_NODES, ON_WORKLOADS, PROCESS_EFFECTS
+from chaos.errors import in_field
 from chaos.faults.parameters import PARAMETERS, Value
 from cluster.faults.effects import NodeAction, NodeEffect
 
@@ -100,11 +101,11 @@ class Fault(Struct, frozen=True):
     @classmethod
     def parse(cls, written: Mapping[str, object], where: str = "step") -> Self:
         """Return the fault with the values of a step's parameters. Raise ScenarioInvalid if one is malformed."""
-        parsed = {
-            parameter.field: parameter.parse(str(written[name]), f"{where}.{name}")
-            for name, parameter in PARAMETERS.items()
-            if name in written and parameter.parse is not None
-        }
+        parsed = {}
+        for name, parameter in PARAMETERS.items():
+            if name in written and parameter.parse is not None:
+                with in_field(name):
+                    parsed[parameter.field] = parameter.parse(str(written[name]), f"{where}.{name}")
         return msgspec.convert(parsed, cls)
 
     @property

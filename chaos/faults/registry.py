@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from difflib import get_close_matches
 from typing import Final
 
 from chaos.backends.support import BACKENDS
-from chaos.errors import FaultUnsupported, ScenarioInvalid
+from chaos.errors import FaultUnsupported, ScenarioInvalid, did_you_mean
 from chaos.faults import admin, clock, consensus, disk, network, process, windows
 from chaos.faults.base import Fault
 
@@ -66,13 +65,38 @@ _KINDS: Final[tuple[type[Fault], ...]] = (
 FAULTS: Final = {kind.name: kind.parse({name: values[0] for name, values in kind.values.items()}) for kind in _KINDS}
 """Each kind of fault, with example values. `Fault.parse` returns it with the values of a step."""
 
+_SYNONYMS: Final = {
+    "latency": "delay",
+    "lag": "delay",
+    "slow": "delay",
+    "drop": "loss",
+    "packet-loss": "loss",
+    "throttle": "bandwidth",
+    "split": "partition",
+    "netsplit": "partition",
+    "blackhole": "isolate",
+    "disconnect": "isolate",
+    "crash": "kill",
+    "stop": "kill",
+    "freeze": "pause",
+    "hang": "pause",
+    "reboot": "power",
+    "power-cut": "power",
+    "power-loss": "power",
+    "skew": "clock-offset",
+    "clock-skew": "clock-offset",
+    "disk-full": "full-disk",
+    "exec": "command",
+}
+"""What other tools call a fault."""
+
 
 def find_fault(name: str, where: str = "") -> Fault:
     """Return the fault with this name. Raise ScenarioInvalid if there is none."""
     if name not in FAULTS:
-        guess = "".join(f"did you mean {similar}? " for similar in get_close_matches(name, FAULTS, 1))
+        guess = did_you_mean(name, FAULTS, _SYNONYMS)
         message = f"{where and where + ': '}there is no fault {name!r}"
-        raise ScenarioInvalid(message, hint=f"{guess}`skerry chaos faults` lists them")
+        raise ScenarioInvalid(message, hint=f"{guess}`skerry chaos faults` lists them", path=("fault",))
     return FAULTS[name]
 
 

@@ -20,12 +20,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Sequence
+from difflib import get_close_matches
 from fnmatch import fnmatchcase
 from random import Random
 
 from msgspec import Struct
 
-from chaos.errors import ScenarioInvalid, SelectorUnresolved
+from chaos.errors import ScenarioInvalid, SelectorUnresolved, did_you_mean
 
 _KEYWORDS = ("leader", "follower", "followers", "replicas", "minority", "majority", "rest")
 _NAMED = re.compile(r"(replica|agent):([a-z][a-z0-9-]{0,30}|[1-9][0-9]{0,3}|\*)")
@@ -180,8 +181,23 @@ def check_role(name: str, where: str) -> None:
         raise ScenarioInvalid(f"{where}: {name!r} is not a valid name for a role", hint=hint)
 
 
-def check_selector(selector: str, where: str) -> None:
-    """Raise ScenarioInvalid unless the selector is well formed."""
+def _guess_term(term: str, jobs: Sequence[str], roles: Sequence[str]) -> str:
+    """Suggest a valid term for an invalid one, in the form of `did_you_mean`."""
+    bare = term.rpartition(":")[2]
+    as_job = job_selector(f"job:{bare}")
+    if as_job and as_job.among(jobs):
+        return f"did you mean {as_job.text}? "
+    if re.fullmatch(r"[na][0-9]{1,4}", bare):
+        return f"did you mean {'replica' if bare[0] == 'n' else 'agent'}:{bare}? "
+    named = [*(f"job:{job}" for job in jobs), *(f"role:{role}" for role in roles)]
+    with_prefix = {name.partition(":")[2]: name for name in named}
+    for nearest in get_close_matches(bare[:100].lower(), with_prefix, n=1):
+        return f"did you mean {with_prefix[nearest]}? "
+    return did_you_mean(term, (*_KEYWORDS, "agent:*"))
+
+
+def check_selector(selector: str, where: str, jobs: Sequence[str] = (), roles: Sequence[str] = ()) -> None:
+    """Raise ScenarioInvalid unless the selector is well formed. The system's `jobs` and `roles` improve the hint."""
     for number, term in enumerate(terms_of(selector)):
         if term in _KEYWORDS or _NAMED.fullmatch(term) or (number and _FOLLOWER_COUNT.fullmatch(term)):
             continue
@@ -189,7 +205,8 @@ def check_selector(selector: str, where: str) -> None:
             continue
         raise ScenarioInvalid(
             f"{where}: {selector!r} is not a valid selector",
-            hint=f"use {', '.join(_KEYWORDS)}, replica:ID, agent:ID, agent:*, leader+1, "
+            hint=_guess_term(term, jobs, roles)
+            + f"use {', '.join(_KEYWORDS)}, replica:ID, agent:ID, agent:*, leader+1, "
             "job:NAME, job:NAME/INDEX, job:NAME/ROLE, job:NAME@NODE or role:ROLE; "
             "/any, /minority or /majority may follow one of them, or a union such as (job:a+job:b)",
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterable
 from typing import Annotated
 
@@ -9,7 +10,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from chaos.backends.support import BACKENDS, WORKLOAD_BACKENDS
-from chaos.errors import FaultUnsupported, ScenarioInvalid
+from chaos.errors import FaultUnsupported, ScenarioInvalid, did_you_mean, in_field
 from chaos.faults.base import Fault
 from chaos.faults.clock import ONLY_SKERRY, ONLY_SKERRY_HINT
 from chaos.faults.parameters import PARAMETERS, Duration, parse_seconds
@@ -104,9 +105,16 @@ class Step(
     @property
     def selectors(self) -> list[str]:
         """All selectors that the step uses. An example stands in for ``trigger``."""
+        return [selector for _, selector in self.selector_fields]
+
+    @property
+    def selector_fields(self) -> list[tuple[str, str]]:
+        """Like `selectors`, as (field, selector)."""
         step = self.aimed_at(TRIGGERS[self.on].example_subject) if self.on in TRIGGERS else self
-        selectors = (*step.groups, step.bridge, step.from_, step.to, step.target, step.exits, step.removes)
-        return [selector for selector in selectors if selector is not None]
+        names = ("bridge", "from", "to", "target", "exits", "removes")
+        single = zip(names, (step.bridge, step.from_, step.to, step.target, step.exits, step.removes), strict=True)
+        groups = [("groups", group) for group in step.groups]
+        return groups + [(name, selector) for name, selector in single if selector is not None]
 
     @property
     def names_subject(self) -> bool:
@@ -189,7 +197,8 @@ def _check_trigger(step: Step, where: str) -> None:
         if step.within is not None or step.names_subject:
             raise ScenarioInvalid(f"{where}: `within` and the selector `{SUBJECT}` need `on`", hint='add on = "EVENT"')
     elif step.on not in TRIGGERS:
-        raise ScenarioInvalid(f"{where}: there is no trigger {step.on!r}", hint=f"valid options: {', '.join(TRIGGERS)}")
+        hint = f"{did_you_mean(step.on, TRIGGERS)}valid options: {', '.join(TRIGGERS)}"
+        raise ScenarioInvalid(f"{where}: there is no trigger {step.on!r}", hint=hint, path=("on",))
     elif step.for_ is None and not step.definition.ends_by_itself:
         raise ScenarioInvalid(f"{where}: a fault with a trigger needs a duration", hint='set for = "5s"')
 
@@ -225,10 +234,11 @@ def check_fault(step: Step, where: str) -> None:
     hint = f"`skerry chaos faults {spec.name}` shows its parameters"
     for name in spec.required:
         if name not in given:
-            raise ScenarioInvalid(f"{where}: fault {spec.name} needs {name}", hint=hint)
+            raise ScenarioInvalid(f"{where}: fault {spec.name} needs {name}", hint=_with_example(hint, spec, name))
     for name in given:
         if name not in spec.parameters:
-            raise ScenarioInvalid(f"{where}: fault {spec.name} does not take {name}", hint=hint)
+            hint = f"it takes {spec.synopsis() or 'no parameters'}; {hint}"
+            raise ScenarioInvalid(f"{where}: fault {spec.name} does not take {name}", hint=hint, path=(name,))
     if spec.directional and given.keys() & {"from", "to", "target"} not in ({"from", "to"}, {"target"}):
         raise ScenarioInvalid(f"{where}: fault {spec.name} needs either from and to, or target", hint=hint)
     if len(step.groups) == 1:
@@ -238,14 +248,19 @@ def check_fault(step: Step, where: str) -> None:
         raise ScenarioInvalid(f"{where}: files needs a target of allocations", hint="on a replica, the log is hit")
     _check_trigger(step, where)
     _check_member_trigger(step, where)
-    for selector in step.selectors:
-        check_selector(selector, where)
+    for name, selector in step.selector_fields:
+        with in_field(name):
+            check_selector(selector, where)
     if step.is_admin:
         _check_admin_step(step, where)
     elif step.search:
         raise ScenarioInvalid(f"{where}: only command and apply take search", hint="a search draws the others itself")
     elif step.workloads_only:
         _check_workload_fault(step, where)
+
+
+def _with_example(hint: str, spec: Fault, parameter: str) -> str:
+    return f"for example, {parameter} = {json.dumps(spec.example[parameter])}; {hint}"
 
 
 def _check_admin_step(step: Step, where: str) -> None:

@@ -21,6 +21,7 @@ from chaos.faults.selectors import check_selector, in_namespace, job_selectors, 
 from chaos.faults.steps import ScheduledFault, Step
 from chaos.redaction import hide
 from chaos.scenario import driver_protocol as wire
+from chaos.scenario.mistakes import convert
 from chaos.scenario.schema import STEPS_MAX, Scenario, check_added_step
 from chaos.system.experiment import SystemExperiment
 from chaos.trace.events import Trace
@@ -196,10 +197,7 @@ class DrivenTest:
     def _parse_step(self, fields: dict[str, Any]) -> Step:
         if timing := _TIMING_FIELDS.intersection(fields):
             raise ScenarioInvalid(f"a test's fault takes no `{min(timing)}`", hint="it lasts as long as its block")
-        try:
-            step = msgspec.convert(fields | {"t": "0s"}, Step)
-        except msgspec.ValidationError as error:
-            raise ScenarioInvalid(f"invalid fault: {error}", hint="see `skerry chaos faults NAME`") from None
+        step = convert(fields | {"t": "0s"}, Step, "invalid fault")
         check_added_step(self._scenario, step, [member_name(job) for job in self._system.jobs], "the test")
         if not any((step.fault, step.file) == (prepared.fault, prepared.file) for prepared in self._scenario.at):
             message = f"{step.fault} must be prepared before the system starts"

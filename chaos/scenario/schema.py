@@ -6,34 +6,35 @@ Every fault must end, either after its `for` duration or at a later ``heal = "<f
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
+import shlex
 import tomllib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from importlib import resources
-from itertools import pairwise
+from itertools import islice, pairwise
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-import msgspec
 from msgspec import Meta, Struct, field
 from msgspec.structs import replace
 
 from chaos.backends.support import BACKENDS
 from chaos.checkers import CHECKERS
-from chaos.errors import FaultUnsupported, ScenarioInvalid
+from chaos.errors import FaultUnsupported, ScenarioInvalid, did_you_mean, in_field
 from chaos.faults.clock import ONLY_SKERRY, ONLY_SKERRY_HINT
 from chaos.faults.parameters import Duration, Rate, parse_rate
 from chaos.faults.parameters import parse_seconds as parse_seconds
 from chaos.faults.registry import FAULTS
 from chaos.faults.selectors import check_role, check_selector, in_namespace, job_selectors, terms_of
 from chaos.faults.steps import Id, ScheduledFault, Step, check_fault, check_steps_supported
-from chaos.faults.triggers import LOG, SYNC, TRIGGERS
+from chaos.faults.triggers import LOG, SUBJECT, SYNC, TRIGGERS
 from chaos.history.check import MODELS
 from chaos.params import Parameter, Value, apply_params, read_params, secrets_of, with_secrets
 from chaos.redaction import hiding
-from chaos.scenario import secret_params
+from chaos.scenario import mistakes, secret_params
 from chaos.scenario.settings import check_only_tuning, check_settings, flatten
 from chaos.system.generators import GENERATORS
 from chaos.system.schema import Clients, Command, Suite, System, check_job_keys
@@ -54,6 +55,7 @@ from scheduler.model.networking.routes import RouteSpec
 FILE_BYTES_MAX = 256 << 10
 STEPS_MAX = 256
 APPLIED_FILES_MAX = 16
+_FILES_COMPARED_MAX = 1_000
 HTTP_RATE_MAX = 1_000
 CLIENT_RATE_MAX = 1_000
 CRASH_LEAD_S = 10
@@ -63,6 +65,16 @@ SYSTEM_AGENTS = 3
 
 _BUILTIN_NAME = re.compile(r"[a-z0-9-]{1,63}")
 
+PURPOSES = {
+    "software": "Test other software: known failures of real systems, to copy for your own",
+    "partitions": "Test Skerry: network partitions",
+    "links": "Test Skerry: slow and unreliable links",
+    "crashes": "Test Skerry: replicas that crash, pause or lose power",
+    "nodes": "Test Skerry: workloads on nodes that are lost",
+    "disks": "Test Skerry: slow and failing disks",
+    "clocks": "Test Skerry: wrong clocks",
+}
+"""The headings of ``skerry chaos ls``."""
 EVENTUALLY = ("leader", "all-placed", "state-hash-equal")
 SOMETIMES = (
     "leader-changed",
@@ -313,6 +325,23 @@ class Scenario(Struct, frozen=True, forbid_unknown_fields=True):
         usable = [backend for backend in BACKENDS if backend != "sim" or not (self.load.http or self.system)]
         return [backend for backend in usable if all(backend in step.backends for step in self.at)]
 
+    @property
+    def purpose(self) -> str:
+        """What the scenario tests, as a key of `PURPOSES`. For Skerry itself, its first fault decides."""
+        if self.system is not None:
+            return "software"
+        first = next((step for step in self.at if step.fault), None)
+        if first is None:
+            return "crashes"
+        fault = FAULTS[first.fault or ""]
+        if fault.group in ("disk", "clock"):
+            return f"{fault.group}s"
+        if fault.name in ("delay", "jitter", "loss", "bandwidth", "reset"):
+            return "links"
+        if (first.target or "").startswith("agent:"):
+            return "nodes"
+        return "partitions" if fault.group == "network" else "crashes"
+
     def check_backend(self, backend: str) -> None:
         """Raise FaultUnsupported unless the backend can run the scenario."""
         if backend == "sim" and self.load.http is not None:
@@ -353,7 +382,12 @@ class Scenario(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def parse_scenario(
-    text: str, source: str, params: Mapping[str, str] | None = None, *, confined: bool = False
+    text: str,
+    source: str,
+    params: Mapping[str, str] | None = None,
+    *,
+    confined: bool = False,
+    is_generated: bool = False,
 ) -> Scenario:
     """Parse and validate a scenario.
 
@@ -363,10 +397,16 @@ def parse_scenario(
         params: Values that replace the defaults of the ``[params]`` table.
         confined: The text came over the network. Reject files outside the scenario's directory, environment
             variables, and a command that would run on this machine.
+        is_generated: The text is not that of the file `source`, so its line numbers would mislead.
 
     Raises:
-        ScenarioInvalid: The scenario is invalid.
+        ScenarioInvalid: The scenario is invalid. If one field is at fault, the detail `line` says where it is.
     """
+    with contextlib.nullcontext() if is_generated else mistakes.line_numbers(text, source):
+        return _parse(text, source, params, confined)
+
+
+def _parse(text: str, source: str, params: Mapping[str, str] | None, confined: bool) -> Scenario:
     if len(text.encode()) > FILE_BYTES_MAX:
         raise ScenarioInvalid(f"{source} is larger than {FILE_BYTES_MAX} bytes")
     try:
@@ -380,14 +420,10 @@ def parse_scenario(
             objects = secret_params.read_objects(_system_files(document, source, confined))
         declared = with_secrets(declared, secret_params.in_manifests(objects, declared), written, source)
         with hiding(secrets_of(declared).values()):
-            scenario = replace(msgspec.convert(document, Scenario), params=declared)
+            scenario = replace(mistakes.convert(document, Scenario, source), params=declared)
     except tomllib.TOMLDecodeError as error:
-        raise ScenarioInvalid(f"{source} is not TOML: {error}", hint="for examples, see skerry chaos ls") from None
-    except msgspec.ValidationError as error:
-        raise ScenarioInvalid(
-            f"{source}: {error}",
-            hint="docs/guides/scenario-files.md shows the fields, and `skerry chaos faults` each fault's parameters",
-        ) from None
+        hint = 'strings need quotes, as in for = "5s"; docs/guides/scenario-files.md has examples'
+        raise ScenarioInvalid(f"{source} is not TOML: {error}", hint=hint) from None
     except (RecursionError, ValueError):  # tomllib has no limits of its own
         raise ScenarioInvalid(f"{source} is nested too deeply, or has a number that is too long") from None
     with hiding(secrets_of(declared).values()), recording_reads() as reads:
@@ -410,8 +446,9 @@ def _system_files(document: dict[str, Any], source: str, confined: bool) -> list
 
 def _validated(scenario: Scenario, written: dict[str, Any], source: str, confined: bool) -> Scenario:
     """Check what the types cannot express, and return the scenario with absolute paths and its implied fields."""
-    check_settings(scenario.settings, _cluster_size(scenario).names, source)
-    check_only_tuning(scenario.settings, source)
+    with in_field("settings"):
+        check_settings(scenario.settings, _cluster_size(scenario).names, source)
+        check_only_tuning(scenario.settings, source)
     files = tuple(_job_file(file, source, confined) for file in scenario.load.files)
     http = scenario.load.http
     if http is not None and http.file:
@@ -420,7 +457,8 @@ def _validated(scenario: Scenario, written: dict[str, Any], source: str, confine
     if scenario.system is not None and "load" not in written:
         scenario = replace(scenario, load=Load(rate="0/s"))
     else:
-        _check_load(scenario.load, source)
+        with in_field("load"):
+            _check_load(scenario.load, source)
     if confined and scenario.expect.check is not None:
         # A parameter's value comes over the network too, so it may not become part of a built-in command.
         has_parameters = scenario.expect.check != written["expect"]["check"]
@@ -431,8 +469,9 @@ def _validated(scenario: Scenario, written: dict[str, Any], source: str, confine
         _check_confined_commands(scenario, source)
     scenario = _with_system(_rename_majority_role(scenario), source, confined)
     _check_http(scenario, source)
-    _check_expect(scenario, source)
-    _check_side_budgets(scenario, source)
+    with in_field("expect"):
+        _check_expect(scenario, source)
+        _check_side_budgets(scenario, source)
     fault_schedule(scenario, source)
     return scenario
 
@@ -468,7 +507,9 @@ def _rename_majority_role(scenario: Scenario) -> Scenario:
 def _check_judgeable(clients: Clients, system: System, check: str | None, source: str) -> None:
     if clients.model not in GENERATORS:
         raise ScenarioInvalid(
-            f"{source}: clients.model has no option {clients.model!r}", hint=f"the models are {', '.join(GENERATORS)}"
+            f"{source}: clients.model has no option {clients.model!r}",
+            hint=f"{did_you_mean(clients.model, GENERATORS)}the models are {', '.join(GENERATORS)}",
+            path=("model",),
         )
     if not clients.claims and check is None:
         raise ScenarioInvalid(
@@ -506,19 +547,24 @@ def _with_system(scenario: Scenario, source: str, confined: bool) -> Scenario:
         scripts=tuple(_job_file(file, source, confined) for file in system.scripts),
     )
     for name, limit in (("timeout", system.timeout), ("converge_timeout", system.converge_timeout)):
-        if limit is not None and not parse_seconds(limit, f"{source}: system.{name}"):
-            raise ScenarioInvalid(f"{source}: system.{name} must be longer than zero")
+        with in_field("system", name):
+            if limit is not None and not parse_seconds(limit, f"{source}: system.{name}"):
+                raise ScenarioInvalid(f"{source}: system.{name} must be longer than zero")
     if clients is not None:
-        _check_judgeable(clients, system, scenario.expect.check, source)
-    parse_seconds(system.start_period, f"{source}: system.start_period")
+        with in_field("clients"):
+            _check_judgeable(clients, system, scenario.expect.check, source)
+    with in_field("system", "start_period"):
+        parse_seconds(system.start_period, f"{source}: system.start_period")
     steps = (replace(step, file=_job_file(step.file, source, confined)) if step.file else step for step in scenario.at)
     scenario = replace(scenario, system=system, at=tuple(steps))
     _check_system_files(scenario, system, source, confined)
     if clients is not None:
-        clients.check(source)
-        GENERATORS[clients.model].check(clients, source)
-        if not 0 < parse_rate(clients.rate, f"{source}: clients.rate") <= CLIENT_RATE_MAX:
-            raise ScenarioInvalid(f"{source}: clients.rate must be above 0/s and at most {CLIENT_RATE_MAX}/s")
+        with in_field("clients"):
+            clients.check(source)
+            GENERATORS[clients.model].check(clients, source)
+        with in_field("clients", "rate"):
+            if not 0 < parse_rate(clients.rate, f"{source}: clients.rate") <= CLIENT_RATE_MAX:
+                raise ScenarioInvalid(f"{source}: clients.rate must be above 0/s and at most {CLIENT_RATE_MAX}/s")
     return replace(scenario, cluster=_cluster_size(scenario))
 
 
@@ -553,7 +599,8 @@ def _check_system_files(scenario: Scenario, system: System, source: str, confine
     all_jobs = list(dict.fromkeys(job["name"] for bundle in bundles.values() for job in bundle.jobs))
     for name, commands, known in (("ready", system.ready, all_jobs), ("setup", system.setup, jobs)):
         if isinstance(commands, dict):
-            check_job_keys(commands, known, f"{source}: system.{name}")
+            with in_field("system", name):
+                check_job_keys(commands, known, f"{source}: system.{name}")
     if isinstance(system.setup, str) and len(jobs) > 1:
         hint = f'name the job in which it runs, as in setup.{jobs[0]} = "..."'
         raise ScenarioInvalid(f"{source}: system.setup is ambiguous, because the system has several jobs", hint=hint)
@@ -573,26 +620,40 @@ def _check_builds(bundles: Mapping[str, Bundle], source: str) -> None:
 def _check_system_selectors(scenario: Scenario, jobs: list[str], roles: list[str], source: str) -> None:
     """Reject a misspelled job or role now, and not after the system has been deployed."""
     for role in roles:
-        check_role(role, f"{source}: system.roles")
-    selectors = [selector for step in scenario.at for selector in step.selectors]
-    for watched in job_selectors(step.watched for step in scenario.at if step.on in (LOG, SYNC)):
-        if watched.text.count(":") > 1:
-            message = f"{source}: a trigger watches only the jobs of [system], and not {watched.text}"
-            raise ScenarioInvalid(message, hint="list the job's file in system.files")
-        selectors.append(watched.text)
+        with in_field("system", "roles", role):
+            check_role(role, f"{source}: system.roles")
+    for position, step in enumerate(scenario.at):
+        selectors = step.selector_fields
+        if step.on in (LOG, SYNC):
+            selectors.append(("of", step.watched))
+            for watched in job_selectors([step.watched]):
+                if watched.text.count(":") > 1:
+                    message = f"{source}: a trigger watches only the jobs of [system], and not {watched.text}"
+                    raise ScenarioInvalid(message, hint="list the job's file in system.files", path=("at", position))
+        for name, selector in selectors:
+            with in_field("at", position, name):
+                if SUBJECT not in terms_of(selector):  # then the trigger is wrong, which `check_fault` reports
+                    check_selector(selector, source, jobs, roles)
+                _check_job_names(selector, jobs, roles, source)
     if scenario.clients is not None:
         per = scenario.clients.per
-        if len(job_selectors([per])) != len(terms_of(per)):
-            raise ScenarioInvalid(f"{source}: clients.per must select allocations", hint=f"for example, job:{jobs[0]}")
-        selectors.append(per)
-    for selector in job_selectors(selectors):
-        names_namespace = selector.text.count(":") > 1
-        if not names_namespace and not selector.among(jobs):
-            hint = f"its jobs are {', '.join(jobs)}; for another job, write job:NAMESPACE:NAME"
-            raise ScenarioInvalid(f"{source}: {selector.text} names no job of the system", hint=hint)
-        if selector.role and selector.role not in roles:
-            hint = f"set roles.{selector.role} in [system]"
-            raise ScenarioInvalid(f"{source}: no probe detects the role of {selector.text}", hint=hint)
+        with in_field("clients", "per"):
+            if len(job_selectors([per])) != len(terms_of(per)):
+                hint = f"for example, job:{per if per in jobs else jobs[0]}"
+                raise ScenarioInvalid(f"{source}: clients.per must select allocations", hint=hint)
+            _check_job_names(per, jobs, roles, source)
+
+
+def _check_job_names(selector: str, jobs: list[str], roles: list[str], source: str) -> None:
+    for term in job_selectors([selector]):
+        names_namespace = term.text.count(":") > 1
+        if not names_namespace and not term.among(jobs):
+            guess = did_you_mean(term.job.partition("/")[2], jobs)
+            hint = f"{guess}its jobs are {', '.join(jobs)}; for another job, write job:NAMESPACE:NAME"
+            raise ScenarioInvalid(f"{source}: {term.text} names no job of the system", hint=hint)
+        if term.role and term.role not in roles:
+            hint = f"{did_you_mean(term.role, roles)}set roles.{term.role} in [system]"
+            raise ScenarioInvalid(f"{source}: no probe detects the role of {term.text}", hint=hint)
 
 
 def _job_file(name: str, source: str, confined: bool) -> str:
@@ -617,17 +678,21 @@ def is_builtin_file(path: Path) -> bool:
 
 
 def _check_load(load: Load, source: str) -> None:
-    if not parse_rate(load.rate, f"{source}: load.rate"):
-        raise ScenarioInvalid(f'{source}: load.rate must be like "20/s", not {load.rate!r}')
-    parse_rate(load.reads, f"{source}: load.reads")
-    if not parse_seconds(load.timeout, f"{source}: load.timeout"):
-        raise ScenarioInvalid(f"{source}: load.timeout must be longer than zero")
+    with in_field("rate"):
+        if not parse_rate(load.rate, f"{source}: load.rate"):
+            raise ScenarioInvalid(f'{source}: load.rate must be like "20/s", not {load.rate!r}')
+    with in_field("reads"):
+        parse_rate(load.reads, f"{source}: load.reads")
+    with in_field("timeout"):
+        if not parse_seconds(load.timeout, f"{source}: load.timeout"):
+            raise ScenarioInvalid(f"{source}: load.timeout must be longer than zero")
     if not load.command:
         raise ScenarioInvalid(f"{source}: load.command is empty")
     if load.consistency == "available" and load.on_disconnect == "stop":
         raise ScenarioInvalid(f"{source}: an available load cannot have on_disconnect = stop", hint="use replace")
     for side, selector in load.sides.items():
-        check_selector(selector, f"{source}: load.sides.{side}")
+        with in_field("sides", side):
+            check_selector(selector, f"{source}: load.sides.{side}")
         if job_selectors([selector]):
             raise ScenarioInvalid(f"{source}: load.sides.{side} must select replicas, not allocations")
     if len(load.read_files()) > (load.jobs or len(load.files)):
@@ -674,6 +739,7 @@ def _check_side_budgets(scenario: Scenario, source: str) -> None:
             raise ScenarioInvalid(
                 f"{source}: expect.budget has no option {name!r}",
                 hint=f"the sides are {', '.join(sides)}, and each has {', '.join(PER_SIDE)}",
+                path=("budget", name),
             )
 
 
@@ -699,10 +765,13 @@ def _check_expect(scenario: Scenario, source: str) -> None:
         for name in names:
             if name not in known:
                 raise ScenarioInvalid(
-                    f"{source}: expect.{kind} has no option {name!r}", hint=f"valid options: {', '.join(known)}"
+                    f"{source}: expect.{kind} has no option {name!r}",
+                    hint=f"{did_you_mean(name, known)}valid options: {', '.join(known)}",
+                    path=(kind, name),
                 )
     for name, limit in expect.eventually.items():
-        parse_seconds(limit, f"{source}: expect.eventually.{name}")
+        with in_field("eventually", name):
+            parse_seconds(limit, f"{source}: expect.eventually.{name}")
 
 
 @dataclass(slots=True)
@@ -710,44 +779,58 @@ class _FaultTimes:
     """A fault step while the schedule is being read. `end_s` is None until something ends the fault."""
 
     step: Step
+    position: int
     start_s: float
     end_s: float | None = None
 
 
 def fault_schedule(scenario: Scenario, source: str = "scenario") -> list[ScheduledFault]:
     """Return all faults with their end times, sorted by start. Raise ScenarioInvalid if the schedule is invalid."""
-    duration_s = parse_seconds(scenario.duration, f"{source}: duration")
-    if not duration_s:
-        raise ScenarioInvalid(f"{source}: duration must be longer than zero")
+    with in_field("duration"):
+        duration_s = parse_seconds(scenario.duration, f"{source}: duration")
+        if not duration_s:
+            raise ScenarioInvalid(f"{source}: duration must be longer than zero")
     faults: dict[str, _FaultTimes] = {}
-    for position, step in enumerate(scenario.at):
-        where = f"{source}: at[{position}]"
-        at_s = parse_seconds(step.t, f"{where}.t")
-        if at_s > duration_s:
-            raise ScenarioInvalid(f"{where}: t = {step.t} is after the end of the scenario ({scenario.duration})")
-        if (step.fault is None) == (step.heal is None):
-            raise ScenarioInvalid(f"{where}: set either fault or heal")
-        if step.fault is None:
-            _apply_heal(step, at_s, faults, where)
-            continue
-        id = step.id or f"f{position + 1}"
-        if id in faults:
-            raise ScenarioInvalid(f"{where}: id {id!r} is used twice")
-        check_fault(step, where)
-        _check_fits_scenario(step, scenario, where)
-        faults[id] = _FaultTimes(step, at_s)
-        if step.for_ is not None:
-            faults[id].end_s = at_s + parse_seconds(step.for_, f"{where}.for")
-        elif step.definition.ends_by_itself:
-            faults[id].end_s = at_s
+    for position in range(len(scenario.at)):
+        with in_field("at", position):
+            _read_step(scenario, position, duration_s, faults, f"{source}: at[{position}]")
 
     # Any later step may heal a fault, so the ends can be checked only now.
-    ends_s = {id: _checked_end_s(fault, duration_s, f"{source}: fault {id!r}") for id, fault in faults.items()}
     schedule = []
     for id, fault in faults.items():
-        trigger_wait_s = _wait_s(fault.step, spare_s=duration_s - ends_s[id], where=f"{source}: fault {id!r}")
-        schedule.append(ScheduledFault(id, fault.step, fault.start_s, ends_s[id], trigger_wait_s))
+        with in_field("at", fault.position):
+            end_s = _checked_end_s(fault, duration_s, f"{source}: fault {id!r}")
+            trigger_wait_s = _wait_s(fault.step, spare_s=duration_s - end_s, where=f"{source}: fault {id!r}")
+        schedule.append(ScheduledFault(id, fault.step, fault.start_s, end_s, trigger_wait_s))
     return sorted(schedule, key=lambda scheduled: scheduled.start_s)
+
+
+def _read_step(
+    scenario: Scenario, position: int, duration_s: float, faults: dict[str, _FaultTimes], where: str
+) -> None:
+    """Check a step, and add its fault to `faults` or end those that it heals."""
+    step = scenario.at[position]
+    with in_field("t"):
+        at_s = parse_seconds(step.t, f"{where}.t")
+        if at_s > duration_s:
+            message = f"{where}: t = {step.t} is after the end of the scenario ({scenario.duration})"
+            raise ScenarioInvalid(message, hint="raise `duration` at the top of the file")
+    if (step.fault is None) == (step.heal is None):
+        raise ScenarioInvalid(f"{where}: set either fault or heal", hint='for example, fault = "kill"')
+    if step.fault is None:
+        _apply_heal(step, at_s, faults, where)
+        return
+    id = step.id or f"f{position + 1}"
+    if id in faults:
+        raise ScenarioInvalid(f"{where}: id {id!r} is used twice", path=("id",))
+    check_fault(step, where)
+    _check_fits_scenario(step, scenario, where)
+    faults[id] = _FaultTimes(step, position, at_s)
+    if step.for_ is not None:
+        with in_field("for"):
+            faults[id].end_s = at_s + parse_seconds(step.for_, f"{where}.for")
+    elif step.definition.ends_by_itself:
+        faults[id].end_s = at_s
 
 
 def _apply_heal(step: Step, at_s: float, faults: Mapping[str, _FaultTimes], where: str) -> None:
@@ -759,7 +842,10 @@ def _apply_heal(step: Step, at_s: float, faults: Mapping[str, _FaultTimes], wher
     for id in healed:
         fault = faults.get(id)
         if fault is None:
-            raise ScenarioInvalid(f"{where}: heal names {id!r}, and no earlier fault has that id")
+            hint = f'{did_you_mean(id, faults)}give the fault an id, or write heal = "*"'
+            raise ScenarioInvalid(
+                f"{where}: heal names {id!r}, and no earlier fault has that id", hint=hint, path=("heal",)
+            )
         if fault.step.on is not None:
             hint = "a fault with a trigger ends after its `for`; heal the other faults by their ids"
             raise ScenarioInvalid(f"{where}: heal cannot end {id!r}, which may not have started yet", hint=hint)
@@ -823,14 +909,26 @@ def scenario_text(name_or_path: str) -> str:
     Raises:
         ScenarioInvalid: The scenario does not exist.
     """
+    if name_or_path.endswith((".yaml", ".yml", ".json")):
+        hint = f"run `skerry chaos init {shlex.quote(name_or_path)}` to write a scenario for it"
+        raise ScenarioInvalid(f"{name_or_path} is not a scenario, which is a TOML file", hint=hint)
     if _is_path(name_or_path):
         try:
             with Path(name_or_path).open(encoding="utf-8") as file:
                 return file.read(FILE_BYTES_MAX + 1)
         except (OSError, UnicodeDecodeError) as error:
-            raise ScenarioInvalid(f"cannot read {name_or_path}: {error}", hint="pass the path of a TOML file") from None
+            hint = f"{_nearest_scenario(name_or_path)}pass the path of a TOML file"
+            raise ScenarioInvalid(f"cannot read {name_or_path}: {error}", hint=hint) from None
     builtin = resources.files("chaos.scenario").joinpath("builtin", name_or_path + _SUFFIX)
     if not _BUILTIN_NAME.fullmatch(name_or_path) or not builtin.is_file():
-        known = ", ".join(scenario.name for scenario in builtin_scenarios())
-        raise ScenarioInvalid(f"there is no scenario {name_or_path!r}", hint=f"built-in scenarios: {known}")
+        hint = _nearest_scenario(name_or_path) + "`skerry chaos ls` lists them, and `skerry chaos init` writes one"
+        raise ScenarioInvalid(f"there is no scenario {name_or_path!r}", hint=hint)
     return builtin.read_text(encoding="utf-8")
+
+
+def _nearest_scenario(name_or_path: str) -> str:
+    """Suggest a built-in scenario, or a file in the same directory, in the form of `did_you_mean`."""
+    names = sorted(file.stem for file in _BUILTIN_DIRECTORY.glob(f"*{_SUFFIX}"))
+    with contextlib.suppress(OSError, ValueError):
+        names += map(str, islice(Path(name_or_path).parent.glob(f"*{_SUFFIX}"), _FILES_COMPARED_MAX))
+    return did_you_mean(name_or_path, (name for name in names if name != name_or_path))

@@ -66,14 +66,17 @@ def check_settings(settings: Mapping[str, Value], processes: Sequence[str], sour
     for key, value in settings.items():
         process, colon, name = key.rpartition(":")
         if colon and process not in processes:
-            raise ScenarioInvalid(f"{source}: {key}: there is no {process}", hint=f"name one of {', '.join(processes)}")
+            hint = f"name one of {', '.join(processes)}"
+            raise ScenarioInvalid(f"{source}: {key}: there is no {process}", hint=hint, path=(key,))
         if name.startswith(RESERVED):
-            raise ScenarioInvalid(f"{source}: {name} cannot be changed", hint="the scenario runner sets it")
+            raise ScenarioInvalid(
+                f"{source}: {name} cannot be changed", hint="the scenario runner sets it", path=(key,)
+            )
         try:
             load(None, {}, {name: as_text(value)})
         except ConfigError as error:
             message, hint = (text.replace(f" in flag {name}", "") for text in (error.message, error.hint or ""))
-            raise ScenarioInvalid(f"{source}: {message}", hint=hint.removesuffix("; it is set")) from None
+            raise ScenarioInvalid(f"{source}: {message}", hint=hint.removesuffix("; it is set"), path=(key,)) from None
 
 
 def beyond_tuning(settings: Mapping[str, Value]) -> dict[str, Value]:
@@ -88,6 +91,7 @@ def check_only_tuning(settings: Mapping[str, Value], source: str) -> None:
         raise ScenarioInvalid(
             f"{source}: a scenario file may only tune its cluster, so only --set can change {', '.join(keys)}",
             hint=f"remove that from [settings]; if you trust the scenario with this access, pass {options}",
+            path=(keys[0],),
         )
 
 

@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Meta, Struct, field
 
 from agents.faults.protocol import LOOP_BYTES_MAX, LOOP_BYTES_MIN, Name
-from chaos.errors import ScenarioInvalid
+from chaos.errors import ScenarioInvalid, did_you_mean
 from chaos.faults.parameters import Duration, Rate, parse_seconds
 from chaos.history.check import MODELS
 from chaos.history.models.base import Delivery, Isolation, Options
@@ -204,7 +204,8 @@ def check_job_keys(keys: Collection[str], jobs: Sequence[str], where: str) -> No
     """Raise ScenarioInvalid unless each name or pattern matches a job, and it is clear which one applies to a job."""
     for key in keys:
         if not any(fnmatchcase(job, key) for job in jobs):
-            raise ScenarioInvalid(f"{where} names no job: {key}", hint=f"jobs: {', '.join(jobs)}")
+            hint = f"{did_you_mean(key, jobs)}jobs: {', '.join(jobs)}"
+            raise ScenarioInvalid(f"{where} names no job: {key}", hint=hint, path=(key,))
     for job in jobs:
         patterns = _keys_for(job, keys)
         if len(patterns) > 1:

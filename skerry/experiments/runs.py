@@ -115,8 +115,9 @@ def prepare(
     Raises:
         SkerryError: The scenario or an override is invalid, or the backend does not support it.
     """
+    is_generated = bool(text)
     text = text or scenario_text(name_or_path)
-    scenario = parse_scenario(text, name_or_path, overrides.params)
+    scenario = parse_scenario(text, name_or_path, overrides.params, is_generated=is_generated)
     warnings: tuple[str, ...] = ()
     if without_faults:
         if any(step.is_admin and not step.search for step in scenario.at):

@@ -38,7 +38,7 @@ from chaos.scenario.results import (
     publish_results,
     worst_verdict,
 )
-from chaos.scenario.schema import Scenario, builtin_scenarios
+from chaos.scenario.schema import PURPOSES, Scenario, builtin_scenarios
 from chaos.scenario.writer import with_secret_references
 from chaos.search.results import BASE_FILE, MINIMAL_FILE, STATE_FILE, SearchOptions, SearchState, read_state, summarize
 from chaos.search.space import Limits, Space
@@ -124,7 +124,7 @@ def chaos() -> None:
 @chaos.command("ls")
 @output_option
 def list_scenarios(output: str) -> int:
-    """List the built-in scenarios, with their backends and the verdict to expect.
+    """List the built-in scenarios by purpose, with their backends and the verdict to expect.
 
     \b
     Examples:
@@ -132,11 +132,16 @@ def list_scenarios(output: str) -> int:
     """
     rows = builtin_scenarios()
     if output == "json":
-        fields = ("name", "lesson", "backends", "verdict")
+        fields = ("name", "purpose", "lesson", "backends", "verdict")
         print_json({"scenarios": [{name: getattr(s, name) for name in fields} for s in rows]})
     else:
         columns = ("scenario", "backends", "verdict", "lesson")
-        print_table(columns, [(s.name, ",".join(s.backends), s.verdict, s.lesson) for s in rows])
+        for purpose, heading in PURPOSES.items():
+            print(heading)
+            group = [s for s in rows if s.purpose == purpose]
+            print_table(columns, [(s.name, ",".join(s.backends), s.verdict, s.lesson) for s in group])
+            print()
+        print("Run one with `skerry chaos run SCENARIO`, or write your own with `skerry chaos init compose.yaml`.")
     return OK
 
 
