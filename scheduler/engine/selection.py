@@ -23,6 +23,7 @@ from scheduler.engine.rules.domain_counts import DomainFilter, NodeCounts, Runni
 from scheduler.engine.rules.selectors import Int32s, Int64s, Mask
 from scheduler.engine.score_table import ScoreTable
 from scheduler.engine.scores import FIT_THRESHOLD, NO_FIT
+from scheduler.model.choices import Candidate, Choice, Rule
 
 SPARES_MAX: Final = 2
 _SETUP_COST = 2
@@ -280,6 +281,46 @@ class NodePicker:
         if self._has_no_peers(slot):
             total -= self._entry.static.local_bonus.item(slot)
         return total // self._entry.profile.divisor(self._preferred)
+
+    @property
+    def profile_name(self) -> str:
+        """The name of the profile that scores the nodes."""
+        return self._entry.profile.name
+
+    def compare(self, rule: Rule, slot: int, penalties: Mapping[int, int]) -> Choice:
+        """Describe the node that was just picked, and its best rival. Call it before `assume`.
+
+        This reads every node, so it costs several decisions. It leaves the row alone, and so changes no later decision.
+        """
+        row = (self._adjusted_row() if self._row is None else self._row).copy()
+        if not self._entry.capacity_filtered:
+            for resource, need in self._entry.need:
+                row[self._table.cache.left[resource] < need] = NO_FIT
+        fitting = int(np.count_nonzero(row > FIT_THRESHOLD))
+        candidates = [self._candidate(slot, row.item(slot), penalties)]
+        if fitting > 1:
+            row[slot] = NO_FIT
+            rival = int(row.argmax())
+            candidates.append(self._candidate(rival, row.item(rival), penalties))
+        return Choice(rule, self.profile_name, fitting, tuple(candidates))
+
+    def _candidate(self, slot: int, total: int, penalties: Mapping[int, int]) -> Candidate:
+        cache = self._table.cache
+        bonus = self._entry.static.local_bonus.item(slot) if self._has_no_peers(slot) else 0
+        score = (total - bonus) // self._entry.profile.divisor(self._preferred)
+        cpu_free, memory_free = (
+            100 * max(0, cache.left.item(resource, slot)) // max(1, cache.capacity.item(resource, slot))
+            for resource in (0, 1)
+        )
+        return Candidate(
+            node=self._table.view.names[slot],
+            score_permille=1000 * score // scores.UNIT,
+            cpu_free_percent=cpu_free,
+            memory_free_percent=memory_free,
+            peers=int(self._request.peers.get(slot, 0)) + cache.peers(self._job).get(slot, 0),
+            has_shard_bonus=bonus > 0,
+            penalty=penalties.get(slot, 0),
+        )
 
     def assume(self, assumption: Assumption) -> None:
         """Assume the allocation that was just picked."""

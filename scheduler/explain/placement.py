@@ -2,7 +2,7 @@
 
 Explanations run the planner's own filters and scores on the current state. For a job with pending allocations they
 describe the next one to be placed. For a placed job they describe its first allocation as if it were placed now,
-ignoring the capacity that it holds itself.
+ignoring the capacity that it holds itself. Why an allocation is where it is comes from `choices` instead.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from scheduler.engine.rules.resources import format_port
 from scheduler.engine.rules.selectors import Int64s, Mask
 from scheduler.engine.selection import preference_scores
 from scheduler.errors import NeverFits
+from scheduler.explain.choices import placement_reasons
 from scheduler.explain.reasons import (
     TAINT_REMEDIES,
     blocking_quota,
@@ -191,6 +192,7 @@ def _build_explanation(
         profile_reason=_profile_reason(state, record),
         scores=scores,
         replaced=replacements(state.store, record),
+        placements=placement_reasons(state.store, record),
         drivers=_driver_choice(state, record, row, best.node if best else None),
     )
 

@@ -16,6 +16,7 @@ from msgspec import Meta, Struct
 from cluster.serialization.decoding import DECODE_ERRORS
 from scheduler.errors import REASON_MAX, BadCommand, CommandTooNew
 from scheduler.model.applications import ApplicationId
+from scheduler.model.choices import Choice
 from scheduler.model.containers.drivers import Isolation
 from scheduler.model.containers.images import ImageNames
 from scheduler.model.containers.task import (
@@ -237,6 +238,8 @@ class Placement(Struct, frozen=True, gc=False, array_like=True):
     """The (allocation, epoch) pairs to preempt first, in which case the node is only nominated. None if it fits now."""
     spares: tuple[tuple[str, int], ...] = ()
     """Fallback (node, generation) pairs, best first, in case `node` no longer fits."""
+    choice: Choice | None = None
+    """Why the planner chose `node`, if that is to be recorded."""
 
 
 class Plan(Struct, frozen=True, gc=False, array_like=True, tag=4):

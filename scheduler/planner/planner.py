@@ -75,6 +75,7 @@ from scheduler.engine.rules.topology_spread import hard, selects
 from scheduler.engine.score_table import ScoreTable
 from scheduler.engine.selection import NodePicker
 from scheduler.engine.usage import total_capacity
+from scheduler.model.choices import RECORDED_PER_JOB, Choice, Rule
 from scheduler.model.commands import Placement
 from scheduler.model.types import ResolvedJob
 from scheduler.planner import gang, large_updates, new_job
@@ -343,6 +344,7 @@ class SchedulingCycle:
             picker = NodePicker(self.table, job.id, request, [gang.only(self.table, usable)], others)
             penalties = self._penalties(job, nomination.ordinal)
             slot = picker.least_penalized(key[0], penalties, self._state.excluded_nodes(job))
+            choice = self._choice("score", picker, nomination.ordinal, slot, penalties)
         self.budget -= picker.setup_cost + picker.cost
         if slot is None or not self._shares.charge_nominated(job, [nomination.ordinal]):
             return False
@@ -352,7 +354,7 @@ class SchedulingCycle:
                 given_up.keep()
         entry = InFlightPlacement(job.id, request, slot, job, nomination.ordinal, job.version)
         self.table.cache.assume(entry)
-        self._add(key, entry)
+        self._add(key, entry, choice)
         return True
 
     def _move_gang(self, job: JobRecord, nominations: Mapping[AttemptKey, InFlightPlacement], loan: UndoScope) -> None:
@@ -541,13 +543,14 @@ class SchedulingCycle:
             if slot is not None and not self._fits_beside_holds(job, ordinal, slot):
                 held.append(slot)
                 slot = None
+            choice = self._choice("score", picker, ordinal, slot, penalties)
             if slot is None:
-                picker, slot = None, self._own_node(job, ordinal, [*closed, *penalties])
+                picker, slot, choice = None, self._own_node(job, ordinal, [*closed, *penalties]), Choice("held")
                 if slot is None:
                     continue
             entry = InFlightPlacement(job.id, request, slot, job, ordinal, job.version)
             (picker or self.table.cache).assume(entry)
-            self._add(key, entry)
+            self._add(key, entry, choice)
             if self._is_used_up(job, slot):
                 closed.append(slot)
                 picker = None
@@ -718,7 +721,10 @@ class SchedulingCycle:
             if not (yields_to_reservation or self._state.store.holds.grows_into_reservation(hold)):
                 scope.lift(assumption for assumption in self._still_reserved() if assumption.slot == hold.slot)
             picker = NodePicker(self.table, job.id, request, within, self._withheld)
-            slot = picker.least_penalized(key[0], self._penalties(job, hold.ordinal), excluded)
+            penalties = self._penalties(job, hold.ordinal)
+            slot = picker.least_penalized(key[0], penalties, excluded)
+            rule: Rule = "score" if may_change_node else "system" if job.is_system else "held"
+            choice = self._choice(rule, picker, hold.ordinal, slot, penalties)
             self.budget -= picker.setup_cost + picker.cost + self.restarts.cost_of(hold)
             if slot is None and not behind:  # a placement that preempts must respect all nominations
                 preempted = self._preempt(job, request, within=[*within, *gang.excluding(self.table, excluded)])
@@ -728,7 +734,7 @@ class SchedulingCycle:
             return False
         entry = InFlightPlacement(job.id, request, slot, job, hold.ordinal, job.version)
         self.table.cache.assume(entry)
-        self._add(key, entry, victims)
+        self._add(key, entry, choice, victims)
         self._shares.charge(job, 1)
         return True
 
@@ -846,7 +852,7 @@ class SchedulingCycle:
             movable = movable and not penalties  # repacking ignores penalties
             slot = picker.least_penalized(key[0], penalties, excluded)
             self.budget -= picker.cost
-            victims = None
+            choice, victims = self._choice("score", picker, ordinal, slot, penalties), None
             if slot is None:
                 preempted = self._preempt(job, request, within=[*open_nodes, *gang.excluding(self.table, excluded)])
                 if preempted is None:
@@ -863,7 +869,7 @@ class SchedulingCycle:
             picker.assume(entry)
             if movable and victims is None:
                 self._repacker.placed[key] = entry
-            self._add(key, entry, victims, spares)
+            self._add(key, entry, choice, victims, spares)
             if self._is_used_up(job, slot):
                 # The scores do not show that, so the next allocation needs a picker that excludes it.
                 closed.append(slot)
@@ -961,7 +967,10 @@ class SchedulingCycle:
                 continue
             within = [gang.only(self.table, allowed)]
             picker = NodePicker(self.table, job.id, request, within, self._withheld)
-            slot, victims = picker.least_penalized(key[0], self._penalties(job, ordinal)), None
+            penalties = self._penalties(job, ordinal)
+            slot, victims = picker.least_penalized(key[0], penalties), None
+            decided_by: Rule = "system" if job.is_system else "volume" if rule.node else "score"
+            choice = self._choice(decided_by, picker, ordinal, slot, penalties)
             self.budget -= picker.setup_cost + picker.cost
             if slot is None:
                 if (preempted := self._preempt(job, request, within=within)) is None:
@@ -970,7 +979,7 @@ class SchedulingCycle:
                 slot, victims = preempted.slot, self._victim_ids(preempted)
             entry = InFlightPlacement(job.id, request, slot, job, ordinal, job.version)
             picker.assume(entry)
-            self._add(key, entry, victims)
+            self._add(key, entry, choice, victims)
             usable[slot] = not self._is_used_up(job, slot)
             placed += 1
             if placed >= limit or self.budget <= 0:
@@ -1062,6 +1071,7 @@ class SchedulingCycle:
         addresses[[*self._without_ports(job), *self._held_for_spread(job), *self.restarts.closed_to(job)]] = 0
         domains, picker = within, None
         found, victims = list[InFlightPlacement](), list[Victims]()
+        choices: dict[int, Choice | None] = {}
         stopping_before = dict(self._stopping)
         slot, freed_for = None, 0
         with self._scope.nested() as members:
@@ -1073,7 +1083,9 @@ class SchedulingCycle:
                 if freed_for:  # the last preemption freed capacity for this member too
                     freed_for -= 1
                 else:
-                    slot = picker.least_penalized(key[0], self._penalties(job, ordinal))
+                    penalties = self._penalties(job, ordinal)
+                    slot = picker.least_penalized(key[0], penalties)
+                    choices[ordinal] = self._choice("gang", picker, ordinal, slot, penalties)
                     self.budget -= picker.cost
                 if slot is None:
                     preempted = self._preempt(job, request, len(keys) - len(found), within) if preempts else None
@@ -1091,11 +1103,30 @@ class SchedulingCycle:
             members.keep()
         for entry, key, leaving in zip(found, keys.values(), victims, strict=True):
             # An empty tuple of victims nominates a member, so that it waits for the members that do preempt.
-            self._add(key, entry, leaving if any(victims) else None)
+            self._add(key, entry, choices.get(entry.ordinal), leaving if any(victims) else None)
         return True
 
+    def _choice(
+        self, rule: Rule, picker: NodePicker, ordinal: int, slot: int | None, penalties: Mapping[int, int]
+    ) -> Choice | None:
+        """Return the record of a pick that is not assumed yet, or None if it gets none."""
+        if slot is None or ordinal >= RECORDED_PER_JOB:
+            return None
+        if rule not in ("score", "gang"):
+            return Choice(rule)
+        # Comparisons are not charged to the budget, because that would change the plan. So their number is limited.
+        compared_max = RECORDED_PER_JOB if self.table.view.node_count <= _SMALL_CLUSTER_NODES else 1
+        if len(self.placements) >= compared_max:
+            return Choice(rule, picker.profile_name)
+        return picker.compare(rule, slot, penalties)
+
     def _add(
-        self, key: AttemptKey, entry: InFlightPlacement, victims: Victims | None = None, spares: Sequence[int] = ()
+        self,
+        key: AttemptKey,
+        entry: InFlightPlacement,
+        choice: Choice | None,
+        victims: Victims | None = None,
+        spares: Sequence[int] = (),
     ) -> None:
         """Add a placement that is already assumed to the plan. For another replica's job, only keep its capacity."""
         if entry.job in self._foreign_nominees:
@@ -1113,7 +1144,9 @@ class SchedulingCycle:
         names, generations = view.names, view.generations
         slot = entry.slot
         others = tuple([(names[spare], generations[spare]) for spare in spares]) if spares else ()
-        self.placements.append(Placement(*key, entry.record.version, names[slot], generations[slot], victims, others))
+        self.placements.append(
+            Placement(*key, entry.record.version, names[slot], generations[slot], victims, others, choice)
+        )
 
     def _repack_if_needed(self) -> None:
         """If a job did not fit, rearrange this cycle's movable placements so that more allocations fit."""
@@ -1137,7 +1170,7 @@ class SchedulingCycle:
         ]
         for key, entry in found.items():
             self.table.cache.assume(entry)
-            self._add(key, entry)
+            self._add(key, entry, Choice("repacked"))
         self._planner.retry_all()  # the free capacity is on other nodes now
         for job in dict.fromkeys([*repacker.unschedulable, *(entry.record for entry in repacker.placed.values())]):
             self.blocked.pop(job.id, None)

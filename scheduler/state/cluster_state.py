@@ -19,6 +19,7 @@ from scheduler.engine.profiles import BUILT_IN
 from scheduler.errors import LogReverted
 from scheduler.model import commands
 from scheduler.model.agent_protocol import Assignment, StopOrder
+from scheduler.model.choices import Choice
 from scheduler.model.commands import Command
 from scheduler.model.lifecycle import JobState
 from scheduler.model.responses.allocations import Allocation
@@ -242,7 +243,9 @@ class ClusterState(ABC):
         placements = {}
         for job, hold in self.store.holds.nominations():
             key = job.allocation(hold.ordinal), next_attempt(job, self.store.attempts, hold.ordinal)
-            placements[key] = commands.Placement(*key, job.version, self.store.nodes.names[hold.slot], hold.generation)
+            placements[key] = commands.Placement(
+                *key, job.version, self.store.nodes.names[hold.slot], hold.generation, choice=Choice("nominated")
+            )
         return placements
 
     def excluded_nodes(self, job: JobRecord) -> list[int]:

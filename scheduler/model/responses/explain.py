@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct, field
 
+from scheduler.model.choices import Rule
 from scheduler.model.features.autoscaling import AutoscalingStatus
 from scheduler.model.lifecycle import JobState
 from scheduler.model.responses.provisional import ProvisionalRead
@@ -69,6 +70,33 @@ class Replacement(Struct, frozen=True):
     why: str
 
 
+class ComparedNode(Struct, frozen=True, kw_only=True):
+    """A node as the planner saw it, just before it placed an allocation."""
+
+    node: str
+    score_percent: float
+    cpu_free_percent: int
+    memory_free_percent: int
+    peers: int
+    """The job's other allocations on the node."""
+
+
+class PlacementReason(Struct, frozen=True, kw_only=True):
+    """Why an allocation is on its node, as recorded when it was placed."""
+
+    allocation: str
+    node: str
+    placed_ms: int
+    """Unix milliseconds."""
+    decided_by: str
+    """The replica that planned it, if one did."""
+    rule: Rule | None
+    """What decided the node. None if that was not recorded."""
+    why: str
+    compared: list[ComparedNode]
+    """The planner's choice and its best rival. Empty if it recorded no scores."""
+
+
 class DriverScore(Struct, frozen=True, kw_only=True):
     """How well a driver suits a job on one node. Measurements are None if the node has not taken them."""
 
@@ -117,9 +145,11 @@ class Explanation(ProvisionalRead, frozen=True, kw_only=True):
     profile_reason: str
     """Why the learned policy selected the profile, if it did."""
     scores: list[NodeScore]
-    """At most 100 nodes that fit, best first."""
+    """At most 100 nodes that fit now, best first."""
     replaced: list[Replacement]
     """Newest first."""
+    placements: list[PlacementReason] = field(default_factory=list)
+    """For those of the job's first 10 allocations that are placed."""
     drivers: DriverChoice | None = None
     autoscaling: AutoscalingStatus | None = None
     """Without the time series."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from scheduler.model.features.autoscaling import AutoscalingStatus, format_amount
-from scheduler.model.responses.explain import DriverChoice, Explanation, NodeScore
+from scheduler.model.responses.explain import DriverChoice, Explanation, NodeScore, PlacementReason
 from scheduler.model.units import format_cpu, format_memory
 from skerry.cli.common import (
     Target,
@@ -14,7 +14,7 @@ from skerry.cli.common import (
     target_options,
 )
 from skerry.cli.completion import job_argument
-from skerry.cli.jobs.formatting import print_decisions
+from skerry.cli.jobs.formatting import format_utc_time, print_decisions
 from skerry.cli.jobs.wait import TERMINAL_STATES
 from skerry.cli.output import (
     echo,
@@ -51,7 +51,8 @@ def _print_autoscaling(status: AutoscalingStatus) -> None:
 def explain(target: Target, name: str) -> int:
     """Explain why JOB was placed where it is, why it moved, or why it is pending.
 
-    Shows the result for each node, and the node that came closest to fitting. For an autoscaled job, it also shows
+    Shows the decision that placed each of the job's first 10 allocations, with the scores at that time. Then it shows
+    the result for each node now, and the node that comes closest to fitting. For an autoscaled job, it also shows
     the metrics, the forecast's error, and the reasons for the current count and its latest changes.
 
     \b
@@ -68,14 +69,29 @@ def explain(target: Target, name: str) -> int:
         _print_placement(response)
         if choice := response.drivers:
             _print_drivers(choice)
+    elif response.placements:
+        _print_reasons(response.placements)
     if (status := response.autoscaling) and status.enabled:
         _print_autoscaling(status)
     return 0
 
 
+def _print_reasons(placements: list[PlacementReason]) -> None:
+    echo("\nas decided at placement:")
+    for placement in placements:
+        planner = f" by {placement.decided_by}" if placement.decided_by else ""
+        echo(f"{placement.allocation} on {placement.node}, at {format_utc_time(placement.placed_ms)}{planner}")
+        echo(f"  {placement.why}")
+        for row in placement.compared:
+            free = f"{row.cpu_free_percent}% of CPU and {row.memory_free_percent}% of memory free"
+            echo(f"  {row.node}: score {row.score_percent:.1f}%, {free}, {row.peers} of this job's allocations")
+
+
 def _print_placement(response: Explanation) -> None:
     if (nearest := response.nearest) and nearest.change not in response.reason:
         echo(f"nearest: {nearest.node}: {nearest.change}")
+    if response.placements:
+        _print_reasons(response.placements)
     if replaced := response.replaced:
         echo("\nmoved or restarted, newest first:")
         moves = [(row.allocation, row.source, row.destination, row.why) for row in replaced]
@@ -89,7 +105,7 @@ def _print_placement(response: Explanation) -> None:
         print()
         print_table(("node", "filter", "need", "have"), rejected)
     if response.scores:
-        echo(f"\nnodes that fit {response.allocation}, best first by profile {response.profile}:")
+        echo(f"\nnodes that fit {response.allocation} now, best first by profile {response.profile}:")
         print_table(("node", "score", "parts"), [_score_row(row) for row in response.scores])
     if 0 < len(response.nodes) < (total := response.counts.get("nodes", 0)):
         print_note(f"each table has at most {len(response.nodes)} of the {total:,} nodes")

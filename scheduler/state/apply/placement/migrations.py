@@ -19,6 +19,7 @@ from typing import Final
 import numpy as np
 from msgspec.structs import replace
 
+from scheduler.model.choices import Choice
 from scheduler.model.commands import AbortMigration, Migrate, Placement, Plan, ReportMigration
 from scheduler.model.containers.drivers import AVAILABLE, CRIU, DRIVERS, OCI, PROCESS, driver_label
 from scheduler.model.containers.task import is_pod
@@ -56,6 +57,7 @@ def migrate(store: StateStore, index: int, command: Migrate, requester: str = ""
     assert job is not None, "a checked migration names a job"
     placement, slot = _placement(store, job, ordinal, command.node), store.nodes.slot_of[command.node]
     row = store.place(job, ordinal, slot, index=index, time_ms=command.time_ms, behind=True)
+    store.attempts.note_choice(row, Choice("migrated"))
     plan = Plan((), "migration", command.reason, command.time_ms, store.shards.epoch)
     kind, fields = bind_event(store, plan, placement, job, row, index)
     migration = Migration(

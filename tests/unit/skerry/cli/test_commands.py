@@ -187,7 +187,7 @@ def test_explain_lists_rejected_and_feasible_nodes(monkeypatch, capsys):
         "NODE  FILTER  NEED  HAVE\n"
         "a2    memory  64Mi  1Mi\n"
         "\n"
-        "nodes that fit default/web.0, best first by profile spread:\n"
+        "nodes that fit default/web.0 now, best first by profile spread:\n"
         "NODE  SCORE  PARTS\n"
         "a1    75.0%  cpu-free 50%\n"
     )
