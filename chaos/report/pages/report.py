@@ -27,7 +27,7 @@ from chaos.report.story.headlines import Headline, headlines
 from chaos.report.story.system import describe_lasting_failures
 from chaos.scenario.results import RunResult
 from chaos.scenario.schema import MINIMUMS
-from chaos.trace.clock import run_clock, run_since_s
+from chaos.trace.clock import never_started, run_clock, run_since_s
 from chaos.trace.events import Event, Trace
 from chaos.trace.http_requests import http_requests
 from chaos.trace.members import member_roles, system_run
@@ -178,6 +178,7 @@ class Report:
             title=title,
             result=result,
             facts=self._facts(),
+            lesson=result.lesson if result and not never_started(self._trace, self._run) else "",
             history_columns=("", *COLUMNS),
             history_rows=operation_rows(result.history.operations) if result and result.history else (),
             violations=[self._violation(finding, event) for finding, event in self._violations],

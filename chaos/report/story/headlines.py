@@ -74,7 +74,7 @@ def headlines(
         # An invariant that held on an idle cluster says nothing about the experiment, but a violation is still news.
         is_violated = any(finding.ok is False for finding in findings)
         lines = {"Run": NEVER_STARTED, "Faults": _faults(trace, since_s), "Allocations": describe_roles(trace, run)}
-        lines["Skerry"] = " ".join(filter(None, (disruption(trace, since_s), safety if is_violated else "")))
+        lines[HOST] = " ".join(filter(None, (disruption(trace, since_s), safety if is_violated else "")))
         return [Headline(label, text) for label, text in lines.items() if text]
     is_durable = any(finding.ok for finding in findings if finding.name == "no-acknowledged-placement-lost")
     lines = {"Faults": _faults(trace, since_s), "Users": describe_requests(requests) if requests else ""}

@@ -71,6 +71,10 @@ def test_cause_leads_and_the_claims_that_held_are_folded():
     assert "the run reached this" not in unfolded
 
 
+def test_run_that_never_started_teaches_no_lesson():
+    assert "Delay hurts" not in _text(partitioned_run(), _result("unknown", run="other", lesson="Delay hurts."))
+
+
 def test_partition_is_reported_per_side():
     text = _text(partitioned_run())
     assert "Leader: n1 at the start, n2 at the end. Cannot reach a majority: n1." in text
