@@ -15,6 +15,8 @@ const STATE_COLOURS = {
   exited: '#f0c4cd',
   killed: '#f0c4cd',
   stopped: '#f0c4cd',
+  'no power': '#f0c4cd',
+  'shard lost': '#f0c4cd',
 };
 export const FAULT_LANE_COLOURS = { fault: '#e9c98a', step: '#c5def2', 'failed step': '#f0c4cd' };
 export const SYSTEM_OP_COLOURS = { ...OP_COLOURS, refused: '#9aa6b2', affected: BAD };
