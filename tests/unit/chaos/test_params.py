@@ -53,7 +53,7 @@ def test_invalid_parameters(text, params, message):
         ("load.command = []", "is empty"),
         ('load.sides = {"a\\n" = "leader"}', "load.sides"),
         ('duration = "0s"', "longer than zero"),
-        ("expect.budget.elect_ms = -1", ">= 0"),
+        ("expect.budget.elect_ms = -1", "must be a whole number of 0 to"),
         ('at = [{t = "0s", fault = "bandwidth", target = "leader", rate = "9999999MB/s"}]', "is more than"),
     ],
 )

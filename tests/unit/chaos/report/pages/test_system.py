@@ -201,7 +201,9 @@ def test_summary_says_when_no_invariant_could_be_checked():
 
 
 def test_lesson_shows_code_without_backticks():
-    assert "Set <code>a&lt;b</code> or `c" in report(system().trace(), lesson="Set `a<b` or `c")
+    made = system()
+    made.at(100, "client", "note", code=NoteCode.LOAD_STARTED, text="", run="r")
+    assert "Set <code>a&lt;b</code> or `c" in report(made.trace(), lesson="Set `a<b` or `c")
 
 
 def old_cluster() -> SyntheticRun:
