@@ -398,10 +398,11 @@ async def _after_pressing(page: Page, label: str, selector: str) -> str:
     return await page.inner_text(selector)
 
 
-async def test_claim_leads_to_every_affected_operation_also_on_the_last_of_many_lanes(page, written):
+async def test_claim_leads_to_every_affected_operation_and_its_member_is_the_first_of_many_lanes(page, written):
     await load(page, written(*lossy_run([], members=30, victim=29)))
     assert await _after_pressing(page, "Show in the timeline", "#cursor-time") == "2.100 s"
-    assert await page.evaluate("skerry.layout.lanes.at(-1).floor - skerry.view.scroll < skerry.view.height")
+    assert await page.evaluate("skerry.run.lanes[1].name") == "db.29"
+    assert await page.evaluate("skerry.layout.lanes[1].floor - skerry.view.scroll < skerry.view.height")
     assert {"violation: no-lost-elements", "#1", "kill db.2", "primary"} <= set(await page.evaluate(PAINTED))
     for label, ms in (("Next", 2100), ("Next", 2300), ("Previous", 2100), ("Previous", 4900), ("Previous", 4700)):
         shown = await _after_pressing(page, f"{label} affected", "#pane-event h2")

@@ -60,7 +60,7 @@ def test_installed_wheel_needs_no_checkout(tmp_path: Path) -> None:
     skerry("examples")
     assert "command" in json.loads(skerry("schema", "job"))["properties"]
     assert "redis-lost-writes" in skerry("chaos", "ls")  # listing it reads its job files
-    (tmp_path / "wrong.toml").write_text("nmae = 1")
+    (tmp_path / "wrong.toml").write_text('name = "wrong"\nexpect.budget.elect_ms = -1')
     page = re.search(r"/\S+\.md", skerry("chaos", "run", "wrong.toml", "--backend", "sim", code=2))
     assert page
     assert Path(page[0]).is_relative_to(environment)
