@@ -33,7 +33,7 @@ EXEMPT_COMMANDS = {
     "RecordRevert": "it needs a reverted majority and halts the cluster, so test_reverts.py simulates it instead",
     "DelayJob": "nothing proposes it: the rules of other commands apply it directly",
 }
-COVERING_SEEDS = [8_300_000 + offset for offset in (149, 228, 234, 224, 196, 41, 57, 245, 197, 210, 147, 132, 124, 203)]
+COVERING_SEEDS = [9_500_000 + offset for offset in (49, 122, 116, 25, 121, 72, 90, 93, 79, 99, 50, 113, 69, 59, 135)]
 """Together they commit every command twice. They only save time: if they miss one, the test goes on to other seeds."""
 OTHER_SEEDS = range(100)
 PLANS = range(300)
