@@ -225,7 +225,7 @@ def test_power_loss_ends_workload_bars():
     assert [(bar.what, bar.end // 1000) for bar in workloads(made.line())] == [("lost", 40), ("running", 90)]
 
 
-def test_exit_that_is_reported_after_a_reboot_does_not_prolong_the_bar():
+def test_exit_that_is_reported_after_a_reboot_does_not_extend_the_bar():
     made = SyntheticRun().fault(1000, 2000, "power", target="a1", **POWERED_OFF)
     made.at(0, "a1", "run", do="start", allocation="default/web.0", epoch=5)
     made.at(3000, "a1", "run", inc="2", do="exit", allocation="default/web.0", epoch=5, exit={"reason": "lost"})
