@@ -101,9 +101,11 @@ class Machine:
     def send(self, source, target, data, times=1):
         with self.socket(source) as sender, self.socket(target) as receiver:
             receiver.bind(("", 7000))
-            for _ in range(times):
-                sender.sendto(data, (target, 7000))
+            # A new link can lose the first ARP request, and the kernel queues few packets until the second.
+            sender.sendto(data, (target, 7000))
             receiver.recv(1)
+            for _ in range(times - 1):
+                sender.sendto(data, (target, 7000))
 
     @contextlib.asynccontextmanager
     async def recording(self, has_payloads=False):
