@@ -23,6 +23,7 @@ from typing import Final
 
 import msgspec
 
+from agents.faults.assertions import overwrites
 from agents.faults.assertions.records import AssertionReport, Parser
 from agents.faults.assertions.writers import WriterCounter
 from agents.images.hook import resolve_in
@@ -63,7 +64,6 @@ class _Cursor:
     tail: bytes = b""
     version: tuple[int, int] = (0, 0)
     has_fragment: bool = False
-    lines: int = 0
     writers: int | None = 0
 
 
@@ -140,6 +140,7 @@ class AssertionFiles:
 
     def _take_directory(self, directory: Path, channel: str) -> None:
         home, taken = directory.parent, {}
+        overwrites.watch(directory)
         self._writers.watch(directory)
         room = max(0, FILES_MAX - len(self._cursors))
         with os.scandir(directory) as listing:
@@ -186,6 +187,8 @@ class AssertionFiles:
             cursor.offset, cursor.tail = 0, b""
         raw = os.pread(fd, LINE_BYTES_MAX, cursor.offset)
         chunk = _INNER_NEWLINE.sub(b" ", raw)
+        if not cursor.offset:
+            report.gap = report.gap or _why_overwritten(fd, cursor, chunk)
         is_last = len(chunk) < LINE_BYTES_MAX
         length = chunk.rfind(b"\n") + 1
         if not is_last and not length:
@@ -205,19 +208,26 @@ class AssertionFiles:
                 self._parser.add(line[line.rfind(b'{"antithesis_assert"') :], allocation, at_s)
         cursor.offset += length
         cursor.tail = (cursor.tail + raw[:length])[-TAIL_BYTES:]
-        cursor.lines += chunk.count(b"\n")
         if is_last:
-            if cursor.writers is None:
-                if b"antithesis_assert" in chunk:
-                    cause = "its agent was down, or reached a limit in /proc/sys/fs/inotify"
-                    report.gap = report.gap or f"{cursor.member} could have overwritten its output unnoticed: {cause}"
-            elif cursor.writers > max(1, cursor.lines + bool(chunk[length:])):
-                report.gap = f"a process of {cursor.member} overwrote its own output; append to it, with >>"
             cursor.has_fragment = not self._parser.add(chunk[length:], allocation, at_s)
             cursor.version = status.st_size, status.st_ctime_ns
         if length and cursor.offset > KEPT_BYTES_MAX + TAIL_BYTES:
             with contextlib.suppress(OSError):
                 punch_hole(fd, KEPT_BYTES_MAX, cursor.offset - KEPT_BYTES_MAX - TAIL_BYTES)
+
+
+def _why_overwritten(fd: int, cursor: _Cursor, chunk: bytes) -> str:
+    """Return why a file that starts with `chunk` may have lost lines before it was read, or ""."""
+    is_intact = overwrites.is_intact(fd)
+    if is_intact is False:
+        return f"a process of {cursor.member} overwrote its own output; append to it, with >>"
+    if cursor.writers is None and b"antithesis_assert" in chunk:
+        cause = "its agent was down, or reached a limit in /proc/sys/fs/inotify"
+    elif is_intact is None and (cursor.writers or 0) > 1:
+        cause = "one process opened it several times; open it once, as with `exec 3>>FILE`, or run the agent as root"
+    else:
+        return ""
+    return f"{cursor.member} could have overwritten its output unnoticed: {cause}"
 
 
 def _move_native_library(launch: Launch) -> None:

@@ -1,6 +1,6 @@
 """Count how often a file was opened and written, from the events of inotify(7).
 
-A script that writes two lines with ``>`` leaves only the second. Such a file has had more writers than it has lines.
+A file with one writer has lost nothing to a second ``>``. Unlike `overwrites`, this works without root.
 """
 
 from __future__ import annotations

@@ -60,6 +60,7 @@ _MOUNT_ATTR_RDONLY: Final = 0x1
 _MOUNT_ATTR_NOEXEC: Final = 0x8
 _CAPABILITY_VERSION_3: Final = 0x2008_0522
 CHILD_ERROR_BYTES_MAX: Final = 4096
+_FAN_MARK_ADD: Final = 0x1
 FALLOC_FL_KEEP_SIZE: Final = 0x1
 FALLOC_FL_PUNCH_HOLE: Final = 0x2
 TICK_NS: Final = 1_000_000_000 // os.sysconf("SC_CLK_TCK")
@@ -326,6 +327,19 @@ def inotify_add_watch(fd: int, path: os.PathLike[str], mask: int) -> int:
     watch: int = _libc.inotify_add_watch(fd, os.fsencode(path), mask)
     _check(watch, "inotify_add_watch")
     return watch
+
+
+def fanotify_init(flags: int, file_flags: int) -> int:
+    """Return a fanotify(7) descriptor, whose events open their files with `file_flags`; raises OSError."""
+    fd: int = _libc.fanotify_init(flags, file_flags)
+    _check(fd, "fanotify_init")
+    return fd
+
+
+def fanotify_add_mark(fd: int, path: os.PathLike[str], mask: int) -> None:
+    """Ask for a path's events; raises OSError."""
+    result = _libc.fanotify_mark(fd, _FAN_MARK_ADD, ctypes.c_uint64(mask), _AT_FDCWD, os.fsencode(path))
+    _check(result, "fanotify_mark")
 
 
 def write_kernel_file(path: str, text: str) -> None:

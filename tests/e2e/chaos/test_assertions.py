@@ -116,6 +116,25 @@ def test_python_sdk(tmp_path, mode):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("redirection", "expected"), [(">", "unknown"), (">>", "pass")])
+def test_script_that_overwrites_its_assertions_does_not_pass(tmp_path, redirection, expected):
+    script = f"""
+        for round in 1 2 3; do
+            yes "$1" | head -n 3 | sed "s/NAME/$round/" > /data/lines$round
+        done
+        for round in 1 2 3; do
+            printf '%s\\n' "$(cat /data/lines$round)" {redirection} $ANTITHESIS_OUTPUT_DIR/sdk.jsonl
+        done
+        touch /data/ready
+        exec sleep 600"""
+    job = {"image": "bare:1", "command": ["sh", "-c", script, "sh", line("NAME").decode().strip()]}
+    with cluster_with_program(tmp_path, "/bin/sleep") as cluster:
+        verdict, claims = run(cluster, tmp_path, job)
+    assert verdict == expected, claims
+    assert ("overwrote" in claims["assertions"]["summary"]) == (redirection == ">")
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["power", "wipe"])
 def test_writers_that_truncate_lose_nothing_in_an_image_without_a_shell(tmp_path, fault):
     job = {"image": "bare:1", "command": ["sh", "-c", WRITERS, "sh", line("NAME").decode()]}

@@ -71,21 +71,41 @@ def test_container_does_not_overwrite_the_file_of_another_with_the_same_pid(file
     assert ({record.outcome for record in report.records}, report.gap) == ({"violated", "held"}, "")
 
 
+@pytest.mark.root
 @pytest.mark.parametrize("mode", ["wb", "ab"])
-def test_line_that_a_script_overwrites_before_it_is_read_is_a_gap(files, mode):
+@pytest.mark.parametrize(
+    "texts",
+    [
+        pytest.param([b"", VIOLATION, line(), line("last").rstrip()], id="single lines"),
+        pytest.param([VIOLATION, line() + line("last")], id="as many lines as writers"),
+        pytest.param([line() * 3, VIOLATION, line() * 3], id="same end"),
+        pytest.param([VIOLATION, b""], id="emptied"),
+    ],
+)
+def test_line_that_a_script_overwrites_before_it_is_read_is_a_gap(files, mode, texts):
     output = start_container(files)
-    output.write_bytes(b"")
-    for text in (VIOLATION, line(), line("last").rstrip()):
+    for text in texts:
         with output.open(mode, buffering=0) as file:
             file.write(text[:50])
             file.write(text[50:])
-    assert ("overwrote" in files.read("", 0).gap) == (mode == "wb")
+    gap = files.read("", 0).gap
+    assert "overwrote" in gap if mode == "wb" else not gap
+
+
+@pytest.mark.parametrize("opens", [1, 2])
+def test_file_that_is_opened_twice_is_a_gap_without_root(files, monkeypatch, opens):
+    monkeypatch.setattr(syscalls, "fanotify_add_mark", mock.Mock(side_effect=PermissionError))
+    output = start_container(files)
+    for _ in range(opens):
+        output.write_bytes(line() + line("last"))
+    assert ("open it once" in files.read("", 0).gap) == (opens == 2)
 
 
 @pytest.mark.parametrize("cause", ["no inotify", "overflow"])
 def test_output_whose_writers_were_not_counted_is_a_gap(files, monkeypatch, cause):
     if cause == "no inotify":
         monkeypatch.setattr(syscalls, "inotify_init", mock.Mock(side_effect=OSError))
+    monkeypatch.setattr(syscalls, "fanotify_add_mark", mock.Mock(side_effect=PermissionError))
     output = start_container(files)
     if cause == "overflow":
         with output.with_name("8").open("wb", buffering=0) as a, output.with_name("9").open("wb", buffering=0) as b:
