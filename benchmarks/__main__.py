@@ -256,7 +256,6 @@ def place(nodes: int, allocations: int, classes: int, runs: int, out: Path, docs
     "--compare-tls", "tls_rounds", type=click.IntRange(0), default=0, metavar="ROUNDS",
     help="Instead, compare the throughput with and without TLS, this many times each.",
 )  # fmt: skip
-@docs_option
 @output_option
 def submit(
     tls_rounds: int,
@@ -267,7 +266,6 @@ def submit(
     nodes: int,
     stuck: int,
     out: Path,
-    docs: Path | None,
     output: str,
 ) -> int:
     """Measure the path from HTTP submission to committed placement on three replica processes.
@@ -281,14 +279,12 @@ def submit(
     load: dict[str, Any] = {"seconds": seconds, "callers": callers, "nodes": nodes, "stuck": stuck, "say": progress}
     if tls_rounds:
         result = asyncio.run(compare_tls(owners=counts[-1], rounds=tls_rounds, **load))
-        name, table, out = "bench tls", tls_table(result), out.with_stem(f"{out.stem}-tls")
+        table, out = tls_table(result), out.with_stem(f"{out.stem}-tls")
     else:
         result = asyncio.run(run_bench(owners=counts, per_s=rate, **load))
-        name, table = "bench submit", markdown_table(result)
+        table = markdown_table(result)
     out.parent.mkdir(parents=True, exist_ok=True)
     out.write_text(json.dumps({"v": 1, **result}, indent=1) + "\n", encoding="utf-8")
-    if docs is not None:
-        rewrite_table(docs, name, table)
     print_json(result) if output == "json" else print(table)
     return 0
 
