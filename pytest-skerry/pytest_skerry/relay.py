@@ -11,7 +11,7 @@ import threading
 from typing import NamedTuple
 
 from pytest_skerry.command import Command, SkerryError
-from pytest_skerry.peers import owner_of
+from pytest_skerry.peers import Endpoint, choose_lookup
 
 CHUNK_BYTES = 64 << 10
 _RESET_ON_CLOSE = struct.pack("ii", 1, 0)
@@ -32,17 +32,20 @@ class Relay:
 
     Attributes:
         refusals: Why connections were reset instead of relayed.
+
+    Raises:
+        SkerryError: This machine cannot tell which user connects.
     """
 
     def __init__(self, command: Command, member: str, port: int, via: str) -> None:
         self._command = command
         self._route = {"member": member, "port": port, "via": via}
+        self._owner_of = choose_lookup()
         self._listener = socket.create_server(("127.0.0.1", 0))
         self._clients: set[socket.socket] = set()
         self._is_closed = False
         self.address = Address(*self._listener.getsockname())
         self.refusals: set[str] = set()
-        self._can_identify_users = owner_of(self.address) is not None
         threading.Thread(target=self._accept, daemon=True).start()
 
     def close(self) -> None:
@@ -59,31 +62,27 @@ class Relay:
             while not self._is_closed:
                 with contextlib.suppress(ConnectionError):
                     client, peer = self._listener.accept()
-                    if not self._admits(client, peer):
-                        _reset(client)
-                        client.close()
-                        continue
                     self._clients.add(client)
-                    threading.Thread(target=self._serve, args=(client,), daemon=True).start()
+                    threading.Thread(target=self._serve, args=(client, peer), daemon=True).start()
 
-    def _admits(self, client: socket.socket, peer: tuple[str, int]) -> bool:
+    def _admits(self, client: socket.socket, peer: Endpoint) -> bool:
         """Any local user can connect to loopback, but must not reach a member with the test's credentials."""
-        if not self._can_identify_users:
-            return True
-        uid = owner_of(peer, self.address)
-        if uid in (0, os.getuid(), os.geteuid()):
-            return True
-        if uid is not None:
+        uid = self._owner_of(peer, self.address)
+        if uid not in (None, 0, os.getuid(), os.geteuid()):
             self.refusals.add(f"a connection from another user (UID {uid})")
             return False
-        with contextlib.suppress(OSError):
-            if client.recv(1, socket.MSG_DONTWAIT):
-                self.refusals.add("data from a client that closed before its user was known; let it await a response")
+        # After a reset, the endpoints may already belong to a new connection, and the old one's data is still readable.
+        if uid is not None and _is_connected(client):
+            return True
+        if not _has_left_without_data(client):
+            self.refusals.add("a client that was not identified as yours; if it is, let it await a response")
         return False
 
-    def _serve(self, client: socket.socket) -> None:
+    def _serve(self, client: socket.socket, peer: Endpoint) -> None:
         with client:
             try:
+                if self._is_closed or not self._admits(client, peer):
+                    raise ConnectionRefusedError
                 client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 self._carry(client, self._command.request("connect", **self._route))
             except (SkerryError, OSError):
@@ -119,6 +118,22 @@ class Relay:
     def _release(self, connection: int) -> None:
         with contextlib.suppress(SkerryError):
             self._command.request("close", connection=connection)
+
+
+def _is_connected(client: socket.socket) -> bool:
+    try:
+        client.getpeername()
+    except OSError:
+        return False
+    return True
+
+
+def _has_left_without_data(client: socket.socket) -> bool:
+    """Such a client only checked that the port is open, and deserves no warning."""
+    try:
+        return not client.recv(1, socket.MSG_DONTWAIT)
+    except OSError as error:
+        return not isinstance(error, BlockingIOError)
 
 
 def _reset(client: socket.socket) -> None:
