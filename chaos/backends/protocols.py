@@ -20,6 +20,7 @@ from chaos.backends.simulator import Simulator
 from chaos.errors import ResponseInvalid
 from chaos.trace.events import Event
 from cluster.faults.effects import LinkEffect, LinkTraffic, NodeAction, NodeEffect, NodeEvidence, Pair
+from cluster.net.interfaces import Channel
 from cluster.serialization.responses import convert_response
 from scheduler.model.containers.images import ForeignImage, ImageRequest, PullState
 
@@ -315,22 +316,6 @@ class Program(Protocol):
         ...
 
 
-class Tunnel(Protocol):
-    """A TCP connection to an allocation, through an agent. Empty data ends a direction."""
-
-    async def send(self, data: bytes) -> None:
-        """Send at most `TUNNEL_CHUNK_BYTES`. Raises ConnectionError."""
-        ...
-
-    async def receive(self) -> bytes:
-        """Return the next bytes. Raises ConnectionError if the connection was refused or reset."""
-        ...
-
-    async def close(self) -> None:
-        """Release the connection."""
-        ...
-
-
 class FaultScope(Protocol):
     """The allocations that a fault covers if they appear while it lasts."""
 
@@ -435,8 +420,10 @@ class Workloads(Protocol):
         """End a capture before its lease does. Raises ChaosError."""
         ...
 
-    async def dial(self, allocation: str, port: int, via: str = "") -> Tunnel:
+    async def dial(self, allocation: str, port: int, via: str = "") -> Channel:
         """Connect to an allocation: from the allocation `via`, or else from its node, past all network faults.
+
+        See `agents.faults.tunnels` for the channel's messages.
 
         Raises:
             ConnectionError: One of the two is down.

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any, Final, TypeVar
+from urllib.parse import urlencode
 
 import aiohttp
 import msgspec
@@ -42,7 +43,8 @@ from chaos.backends.protocols import (
 from chaos.errors import AgentRefused, AgentUnreachable, ChaosError, SelectorUnresolved
 from cluster.faults.effects import LinkEffect, NodeEffect, Pair
 from cluster.http.problems import Problem, refusal_of
-from cluster.net.interfaces import DialRefused
+from cluster.net.interfaces import Channel, DialRefused
+from cluster.net.tcp import SocketClient
 from scheduler.model.agent_protocol import EXEC_CHUNK_BYTES, ExecStart
 from scheduler.model.containers.images import ForeignImage, ImageRequest
 
@@ -87,6 +89,7 @@ class _Agent:
         else:
             url, connector = f"http://{endpoint.address}", aiohttp.TCPConnector(limit=0)
         headers = {"Authorization": f"Bearer {endpoint.token}"}
+        self._url = url
         self.session = aiohttp.ClientSession(url, connector=connector, headers=headers)
         stack.push_async_callback(self._close)
 
@@ -104,6 +107,14 @@ class _Agent:
         if self._listing is not None and not self._listing.done() and time.monotonic() >= self._silent_at_s:
             raise self._unreachable("timed out")
         return await self._send(method, path, result, body, REQUEST_TIMEOUT_S + work_s)
+
+    async def dial(self, query: wire.Dial) -> Channel:
+        """Open a tunnel. Raises DialRefused, DialFailed or TimeoutError."""
+        path = f"/v1/dial?{urlencode(msgspec.to_builtins(query))}"
+        async with asyncio.timeout(LIST_TIMEOUT_S):
+            return await SocketClient(self.session).dial(
+                self._url, path, headers={}, frame_bytes_max=OUTPUT_BYTES_MAX, close_s=REQUEST_TIMEOUT_S
+            )
 
     async def _list(self) -> None:
         requested_s = time.monotonic()
@@ -545,7 +556,7 @@ class AgentWorkloads:
         """See `Workloads.end_capture`."""
         await self._agents[node].request("DELETE", f"/v1/captures/{self._holder.id}-{namespace}", type(None))
 
-    async def dial(self, allocation: str, port: int, via: str = "") -> _Tunnel:
+    async def dial(self, allocation: str, port: int, via: str = "") -> Channel:
         """See `Workloads.dial`."""
         ends = (via or allocation, allocation)
         if not all(map(self._is_up, ends)):
@@ -556,15 +567,13 @@ class AgentWorkloads:
         failure = f"cannot relay a connection to {allocation}"
         if via and not (source.address and target.address):
             raise ChaosError(f"{failure} from {via}: one of them uses the host's network", hint="omit via")
-        query = msgspec.to_builtins(wire.Dial(source.id, port, target.address if via else ""))
         try:
-            async with asyncio.timeout(LIST_TIMEOUT_S):
-                return _Tunnel(await self._agents[source.node].session.ws_connect("/v1/dial", params=query))
-        except aiohttp.WSServerHandshakeError as error:
-            code, why = refusal_of(DialRefused(error.status, error.headers or {}))[:2]
+            return await self._agents[source.node].dial(wire.Dial(source.id, port, target.address if via else ""))
+        except DialRefused as error:
+            code, why = refusal_of(error)[:2]
             if code == NotRunning.code:
                 raise ConnectionRefusedError from None
-        except (aiohttp.ClientError, OSError):
+        except OSError:
             why = "the agent does not respond"
         raise ChaosError(f"{failure}: {why}", hint=f"see the log of {source.node}")
 
@@ -654,29 +663,6 @@ def _decode(fault: wire.LeasedFault) -> WorkloadFault:
         return WorkloadFault(fault.name, fault.processes.kind, allocations=fault.processes.allocations)
     assert fault.network is not None, "a fault is of one kind"
     return WorkloadFault(fault.name, "network", fault.network.links, fault.network.effect)
-
-
-class _Tunnel:
-    """Implements `Tunnel`."""
-
-    def __init__(self, channel: aiohttp.ClientWebSocketResponse[Any]) -> None:
-        self._channel = channel
-
-    async def send(self, data: bytes) -> None:
-        try:
-            await self._channel.send_bytes(data)
-        except (aiohttp.ClientError, OSError):
-            raise ConnectionResetError from None
-
-    async def receive(self) -> bytes:
-        message = await self._channel.receive()
-        if message.type is not aiohttp.WSMsgType.BINARY:
-            raise ConnectionResetError
-        return bytes(message.data)
-
-    async def close(self) -> None:
-        with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._channel.close(), REQUEST_TIMEOUT_S)
 
 
 class _Program:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 from collections.abc import Callable
 from random import Random
@@ -11,8 +12,8 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from chaos.backends.protocols import Backend, Tunnel
-from chaos.backends.workloads import STOP_TIMEOUT_S
+from chaos.backends.protocols import Backend
+from chaos.backends.workloads import REQUEST_TIMEOUT_S, STOP_TIMEOUT_S
 from chaos.cluster_status import until
 from chaos.errors import ChaosError, ScenarioInvalid
 from chaos.faults.engine import Engine
@@ -29,6 +30,7 @@ from chaos.trace.members import member_name
 from chaos.verdict.claims import Claim
 from chaos.verdict.stalls import now_s
 from cluster.errors import SkerryError
+from cluster.net.interfaces import Channel
 
 TEST: Final = "test"
 """The claim that the test's own assertions held."""
@@ -70,7 +72,7 @@ class DrivenTest:
         self._say = say
         self._rng = Random(f"driver:{scenario.seed}")  # noqa: S311
         self._fault_numbers = itertools.count(1)
-        self._tunnels: dict[int, Tunnel] = {}
+        self._tunnels: dict[int, Channel] = {}
         self._marks = 0
         self._began_s = 0.0
         self._finish: wire.Finish | None = None
@@ -98,7 +100,7 @@ class DrivenTest:
         except TimeoutError:
             self.problems.append(f"the test took longer than {DURATION_S_MAX:g} s")
         finally:
-            await asyncio.gather(*(tunnel.close() for tunnel in self._tunnels.values()))
+            await asyncio.gather(*map(_close, self._tunnels.values()))
         if self._finish is not None:
             self._mark(_WHOLE_TEST, "failed" if self._finish.failure else "ok", self._driver.test)
 
@@ -167,11 +169,11 @@ class DrivenTest:
             case _ if request.connection not in self._tunnels:
                 raise ConnectionResetError
             case wire.Send():
-                await self._tunnels[request.connection].send(request.data)
+                await self._tunnels[request.connection].send_bytes(request.data)
             case wire.Receive():
                 return await self._tunnels[request.connection].receive()
             case wire.Close():
-                await self._tunnels.pop(request.connection).close()
+                await _close(self._tunnels.pop(request.connection))
         return None
 
     def _allocation(self, member: str) -> str:
@@ -252,3 +254,8 @@ class DrivenTest:
 
     def _announce(self, text: str, at_s: float) -> None:
         self._say(f"{at_s - self._began_s:.2f} s: {text}")
+
+
+async def _close(tunnel: Channel) -> None:
+    with contextlib.suppress(TimeoutError):  # the close waits behind data that a paused member does not read
+        await asyncio.wait_for(tunnel.close(), REQUEST_TIMEOUT_S)
