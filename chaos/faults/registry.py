@@ -74,6 +74,7 @@ _SYNONYMS: Final = {
     "throttle": "bandwidth",
     "split": "partition",
     "netsplit": "partition",
+    "network-partition": "partition",
     "blackhole": "isolate",
     "disconnect": "isolate",
     "crash": "kill",

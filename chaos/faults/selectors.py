@@ -183,7 +183,8 @@ def check_role(name: str, where: str) -> None:
 
 def _guess_term(term: str, jobs: Sequence[str], roles: Sequence[str]) -> str:
     """Suggest a valid term for an invalid one, in the form of `did_you_mean`."""
-    bare = term.rpartition(":")[2]
+    # The output calls an allocation db.0, but its selector is job:db/0.
+    bare = re.sub(r"\.(?=[0-9]+$)", "/", term.rpartition(":")[2])
     as_job = job_selector(f"job:{bare}")
     if as_job and as_job.among(jobs):
         return f"did you mean {as_job.text}? "
@@ -193,7 +194,10 @@ def _guess_term(term: str, jobs: Sequence[str], roles: Sequence[str]) -> str:
     with_prefix = {name.partition(":")[2]: name for name in named}
     for nearest in get_close_matches(bare[:100].lower(), with_prefix, n=1):
         return f"did you mean {with_prefix[nearest]}? "
-    return did_you_mean(term, (*_KEYWORDS, "agent:*"))
+    if guess := did_you_mean(term, (*_KEYWORDS, "agent:*")):
+        return guess
+    # `chaos inject` checks a selector before it knows the cluster's jobs.
+    return f"did you mean {as_job.text}? " if as_job and not jobs else ""
 
 
 def check_selector(selector: str, where: str, jobs: Sequence[str] = (), roles: Sequence[str] = ()) -> None:

@@ -118,6 +118,8 @@ def _value_hint(value: Any, kind: Any, path: FieldPath, example: Any) -> str:
             return guess.rstrip()
     if path == ("at",):
         return "begin each step with [[at]], in double brackets"
+    if isinstance(value, list) and {"groups", "target", "from", "to"} & set(path):
+        return 'join selectors with +, as in "job:a+job:b"'
     if type(value) in (int, float) and value >= 0 and not isinstance(example, str):
         example = f"{value}s" if _is(kind, Duration) and path[-1] in ("t", "for") else example
     written = _example(kind, example)

@@ -422,7 +422,7 @@ def _parse(text: str, source: str, params: Mapping[str, str] | None, confined: b
         with hiding(secrets_of(declared).values()):
             scenario = replace(mistakes.convert(document, Scenario, source), params=declared)
     except tomllib.TOMLDecodeError as error:
-        hint = 'strings need quotes, as in for = "5s"; docs/guides/scenario-files.md has examples'
+        hint = 'quote strings, as in for = "5s", and set each key once; docs/guides/scenario-files.md has examples'
         raise ScenarioInvalid(f"{source} is not TOML: {error}", hint=hint) from None
     except (RecursionError, ValueError):  # tomllib has no limits of its own
         raise ScenarioInvalid(f"{source} is nested too deeply, or has a number that is too long") from None
@@ -546,6 +546,9 @@ def _with_system(scenario: Scenario, source: str, confined: bool) -> Scenario:
         files=tuple(_job_file(file, source, confined) for file in system.files),
         scripts=tuple(_job_file(file, source, confined) for file in system.scripts),
     )
+    for field_name, files in (("files", system.files), ("scripts", system.scripts)):
+        with in_field("system", field_name):
+            _check_files_exist(files, source)
     for name, limit in (("timeout", system.timeout), ("converge_timeout", system.converge_timeout)):
         with in_field("system", name):
             if limit is not None and not parse_seconds(limit, f"{source}: system.{name}"):
@@ -566,6 +569,16 @@ def _with_system(scenario: Scenario, source: str, confined: bool) -> Scenario:
             if not 0 < parse_rate(clients.rate, f"{source}: clients.rate") <= CLIENT_RATE_MAX:
                 raise ScenarioInvalid(f"{source}: clients.rate must be above 0/s and at most {CLIENT_RATE_MAX}/s")
     return replace(scenario, cluster=_cluster_size(scenario))
+
+
+def _check_files_exist(files: tuple[str, ...], source: str) -> None:
+    for file in map(Path, files):
+        if not os.path.lexists(file):
+            neighbours: list[str] = []
+            with contextlib.suppress(OSError):
+                neighbours += (path.name for path in islice(file.parent.iterdir(), _FILES_COMPARED_MAX))
+            hint = f"{did_you_mean(file.name, neighbours)}paths are relative to the scenario file"
+            raise ScenarioInvalid(f"{source}: cannot read {file.name}: there is no such file", hint=hint)
 
 
 def _cluster_size(scenario: Scenario) -> ClusterSize:
@@ -912,6 +925,10 @@ def scenario_text(name_or_path: str) -> str:
     if name_or_path.endswith((".yaml", ".yml", ".json")):
         hint = f"run `skerry chaos init {shlex.quote(name_or_path)}` to write a scenario for it"
         raise ScenarioInvalid(f"{name_or_path} is not a scenario, which is a TOML file", hint=hint)
+    is_builtin = _BUILTIN_NAME.fullmatch(name_or_path) and (_BUILTIN_DIRECTORY / (name_or_path + _SUFFIX)).is_file()
+    if os.path.isdir(name_or_path) and not is_builtin:
+        hint = "pass a TOML file; `skerry chaos init FILE` writes one for a Compose file, a manifest or a job"
+        raise ScenarioInvalid(f"{name_or_path} is a directory, not a scenario", hint=hint)
     if _is_path(name_or_path):
         try:
             with Path(name_or_path).open(encoding="utf-8") as file:
@@ -919,16 +936,17 @@ def scenario_text(name_or_path: str) -> str:
         except (OSError, UnicodeDecodeError) as error:
             hint = f"{_nearest_scenario(name_or_path)}pass the path of a TOML file"
             raise ScenarioInvalid(f"cannot read {name_or_path}: {error}", hint=hint) from None
-    builtin = resources.files("chaos.scenario").joinpath("builtin", name_or_path + _SUFFIX)
-    if not _BUILTIN_NAME.fullmatch(name_or_path) or not builtin.is_file():
+    if not is_builtin:
         hint = _nearest_scenario(name_or_path) + "`skerry chaos ls` lists them, and `skerry chaos init` writes one"
         raise ScenarioInvalid(f"there is no scenario {name_or_path!r}", hint=hint)
-    return builtin.read_text(encoding="utf-8")
+    return (_BUILTIN_DIRECTORY / (name_or_path + _SUFFIX)).read_text(encoding="utf-8")
 
 
 def _nearest_scenario(name_or_path: str) -> str:
     """Suggest a built-in scenario, or a file in the same directory, in the form of `did_you_mean`."""
     names = sorted(file.stem for file in _BUILTIN_DIRECTORY.glob(f"*{_SUFFIX}"))
+    if family := [name for name in names if name.startswith(f"{name_or_path}-")]:
+        return f"did you mean {' or '.join(family)}? "
     with contextlib.suppress(OSError, ValueError):
         names += map(str, islice(Path(name_or_path).parent.glob(f"*{_SUFFIX}"), _FILES_COMPARED_MAX))
     return did_you_mean(name_or_path, (name for name in names if name != name_or_path))

@@ -204,7 +204,10 @@ def validation_error(message: str, value: object) -> JobFileError:
     if unknown := _UNKNOWN.match(text):
         field = unknown.group(1)
         full = f"{shown}.{field}" if path else field
-        return JobFileError(f"{full} is not a job field", hint=_unknown_field_hint(field, path), field=full)
+        hint = _unknown_field_hint(field, path)
+        if isinstance(value, dict) and value.keys() & {"at", "system", "lesson"}:
+            hint = "this looks like a chaos scenario; run it with `skerry chaos run FILE`"
+        return JobFileError(f"{full} is not a job field", hint=hint, field=full)
     if missing := _MISSING.match(text):
         field = missing.group(1)
         full = f"{shown}.{field}" if path else field

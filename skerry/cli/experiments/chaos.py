@@ -768,7 +768,9 @@ def fault_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 @chaos.command()
 @click.argument("fault")
-@click.option("--for", "duration", default="30s", show_default=True, metavar="DURATION", help="How long it lasts.")
+@click.option(
+    "--for", "--duration", "duration", default="30s", show_default=True, metavar="DURATION", help="How long it lasts."
+)
 @fault_options
 @click.option(
     "--role",

@@ -13,7 +13,10 @@ import pytest
 from chaos.errors import FieldPath, ScenarioInvalid
 from chaos.scenario.mistakes import convert, line_of
 from chaos.scenario.schema import PURPOSES, Scenario, parse_scenario, scenario_text
+from scheduler.errors import JobFileError
+from scheduler.jobspec.resolve import job_from_object
 from skerry.cli.experiments.chaos import list_scenarios
+from skerry.cli.main import run
 
 GOOD = '''name = "mine"
 lesson = """
@@ -78,6 +81,11 @@ def source(tmp_path: Path) -> str:
         ('fault = "delay"', 'fault = "latency"', "did you mean delay?"),
         ('fault = "kill"', 'fault = "kil"', "did you mean kill?"),
         ('target = "job:zoo1/0"', 'target = "zoo1"', "did you mean job:zoo1?"),
+        ('target = "job:zoo1/0"', 'target = "zoo1.0"', "did you mean job:zoo1/0?"),
+        ('target = "job:zoo1/0"', 'target = "job:zoo1.0"', "did you mean job:zoo1/0?"),
+        ('target = "job:zoo1/0"', 'target = ["job:zoo1/0", "leader"]', "join selectors with +"),
+        ('target = "job:zoo1/0"', 'groups = [["job:zoo1/0"], ["rest"]]', "join selectors with +"),
+        ('fault = "kill"', 'fault = "network-partition"', "did you mean partition?"),
         ('target = "job:zoo1/0"', 'target = "zoo*/0"', "did you mean job:zoo*/0?"),
         ('target = "job:zoo1/0"', 'target = "service:zooo1"', "did you mean job:zoo1?"),
         ('target = "job:zoo1/0"', 'target = "job:zoo"', "did you mean zoo1?"),
@@ -120,6 +128,23 @@ def test_missing_field_is_reported_at_its_table(source: str) -> None:
         parse_scenario(GOOD.replace('t = "16s"', ""), source)
 
 
+def test_missing_file_is_reported_at_its_line_with_the_nearest_name(source: str) -> None:
+    with pytest.raises(ScenarioInvalid, match=r"zo\.json.*did you mean zoo\.json\?") as raised:
+        parse_scenario(GOOD.replace("zoo.json", "zo.json"), source)
+    assert raised.value.details == {"line": GOOD.splitlines().index("files = [") + 1}
+
+
+def test_scenario_that_is_passed_as_a_job_is_recognised() -> None:
+    with pytest.raises(JobFileError, match="skerry chaos run"):
+        job_from_object(tomllib.loads(GOOD))
+
+
+@pytest.mark.parametrize("options", ["--target=zoo1", "--target=zoo1 --duration=5s"])
+def test_inject_suggests_the_selector_of_a_job(options: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["chaos", "inject", "isolate", *options.split()]) == 2
+    assert "did you mean job:zoo1?" in capsys.readouterr().err
+
+
 def test_generated_text_gets_no_line_number(source: str) -> None:
     with pytest.raises(ScenarioInvalid, match=r"mine\.toml: at"):
         parse_scenario(GOOD.replace('"16s"', "16"), source, is_generated=True)
@@ -159,6 +184,8 @@ def test_any_value_of_a_wrong_type_is_located_and_described(wrong: Any) -> None:
         ("mine", "did you mean mine.toml?"),
         ("mien.toml", "did you mean mine.toml?"),
         ("xyz", "skerry chaos ls"),
+        ("postgres", "did you mean postgres-fsync-off or postgres-write-skew?"),
+        (".", "skerry chaos init FILE"),
     ],
 )
 def test_wrong_scenario_name_gets_advice(
