@@ -257,7 +257,7 @@ def strips(
             text = _text(_fitted(name, WIDTH), 0, bottom + 13)
             bottom += LABEL_ROW
         parts.append(_ROW_NAME.format(title=name, text=text))
-        top, bottom = bottom, bottom + LABEL_ROW + 3
+        top, bottom = bottom, bottom + LABEL_ROW + 1
         visible = [span for span in spans if span.end >= x.low and span.start <= x.high]
         parts += _marks([span for span in visible if span.track is not None], x, top)
         parts += _bars([span for span in visible if span.track is None], x, top)

@@ -19,6 +19,7 @@ from chaos.checkers import CHECKERS, Finding
 from chaos.history.wording import COLUMNS, operation_rows
 from chaos.report.pages.markup import NOTHING, render_template
 from chaos.report.pages.members import involved_members
+from chaos.report.pages.moves import moved_allocations
 from chaos.report.pages.network import Period, bands, describe, describe_members, drawing, periods
 from chaos.report.pages.plot import COLOURS, Axis, Buckets, Plot, Point, Series, Span, figure, strips
 from chaos.report.pages.system import SystemReport
@@ -121,7 +122,7 @@ def run_headlines(trace: Trace, result: RunResult | None, findings: Sequence[Fin
     if result is None:
         return headlines(trace, findings, since_s=run_since_s(trace, "", None))
     since_s = run_since_s(trace, result.run, result.started_s)
-    return headlines(trace, findings, since_s=since_s, run=result.run, history=result.history)
+    return headlines(trace, findings, since_s=since_s, run=result.run, history=result.history, follows_verdict=True)
 
 
 class Report:
@@ -151,7 +152,8 @@ class Report:
         system = system_run(self._trace, self._run)
         history = result.history if result is not None else None
         self._system = SystemReport(timeline, system or self._run, history, self._zero_us)
-        self._system_only = bool(system) and not any(write.run for write in self._writes)
+        has_system = bool(system) or (result is not None and result.has_system)
+        self._system_only = has_system and not any(write.run for write in self._writes)
         ends = [*(write.ended for write in self._writes), *(operation.ended for operation in self._system.operations)]
         self.until_s = max([stopped_s, *(self._s(end) for end in ends if end)])
         if self._system.operations:  # minutes of repeated final reads would squeeze the faults into a corner
@@ -213,7 +215,7 @@ class Report:
     def _facts(self) -> list[str]:
         kinds = Counter(lane.kind for lane in self._timeline.lanes)
         facts = [pluralise(kinds["replica"], "replica"), pluralise(kinds["agent"], "agent")]
-        if self._system.members:  # which may have replicas of its own
+        if self._system.members or self._system_only:  # a system may have replicas of its own
             facts = [f"hosted by Skerry with {' and '.join(facts)}"]
         if (result := self._result) is not None:
             facts += [f"{result.backend} backend" if result.backend else "", f"seed {result.seed}"]
@@ -321,8 +323,14 @@ class Report:
         has_outage = any(self._outages(found) for found in self._trace.derive(outages_by_side).values())
         has_election = any(0 < self._seconds(bar.start) <= self.until_s for bar in self._leaders)
         strip = self._availability()
-        plots = [strip, *rates] if has_outage or has_election else [*rates, strip]
+        moves = moved_allocations(self._timeline, self._axis, self._marks(), self._seconds)
+        plots = [strip, moves, *rates] if has_outage or has_election else [moves, *rates, strip]
         return list(filter(None, [*plots, self._election_timeout()]))
+
+    def _marks(self) -> list[Span]:
+        """Return the faults and the first violation, which are drawn behind a plot."""
+        violation = [Span(self._s(at), self._s(at), "first violation", "bad") for _, at in self._violations[:1] if at]
+        return [*self._faults, *self._visible(violation)]
 
     def _latency(self) -> Plot:
         """Plot the latency of every request over time, with the faults and the first violation behind it."""
@@ -333,12 +341,10 @@ class Report:
             Series("read or lock", self._read_latencies(), style="dots", colour="c5"),
         ]
         note = "Each dot is one request, at the time it was first sent, and includes its retries. Log scale."
-        violation = [Span(self._s(at), self._s(at), "first violation", "bad") for _, at in self._violations[:1] if at]
-        spans = [*self._faults, *self._visible(violation)]
         # A latency near zero would stretch the logarithmic axis over many empty decades.
         fastest_ms = min((ms for line in series for _, ms in line.points if ms is not None), default=1)
         axis = Axis(log=True, unit="ms", low=0.1 if fastest_ms < 0.1 else None)
-        return Plot("Latency", x=self._axis, y=axis, series=series, spans=spans, note=note, height=200)
+        return Plot("Latency", x=self._axis, y=axis, series=series, spans=self._marks(), note=note, height=200)
 
     def _write_latencies(self, sent: Iterable[Write]) -> list[Point]:
         return [(self._s(write.first), write.latency_ms) for write in sent]
@@ -405,12 +411,12 @@ class Report:
         outage for one side while the cluster as a whole stays available.
         """
         rows = [*self._leader_rows(), *self._service_rows()]
-        legend = [("no outage", "good"), ("outage", "bad")] if self._writes else []
+        legend = [("writes succeed", "good"), ("outage", "bad")] if self._writes else []
         groups = self._result.sides if self._result is not None else {}
         note = " ".join(f"Side {side} uses {', '.join(names)}." for side, names in groups.items() if names != (side,))
         if not rows and not self._faults:
             return NOTHING
-        return strips("Leadership and availability", self._axis, rows, legend, note, self._faults)
+        return strips("Leadership and availability", self._axis, rows, legend, note, self._marks())
 
     def _leader_rows(self) -> Iterator[tuple[str, Sequence[Span]]]:
         """Yield the label and the terms of each replica that led during the run."""

@@ -54,6 +54,8 @@ ROLE_COLOURS = ("c0", "c2", "c3", "c5")
 STATE_COLOURS = {"starting": "c1", "paused": "c4"} | dict.fromkeys(DOWN_STATES, "bad")
 OUTCOMES = {"ok": ("ok", "good", 0), "fail": ("fail", "soft", 1), "info": ("outcome unknown", "warn", 2)}
 """The name, colour and track of each outcome."""
+OUTCOME_KEYS = (("operation succeeded", "good"), ("operation failed", "soft"), ("outcome unknown", "warn"))
+"""The legend. A bare "fail" would seem to describe the grey lanes, or the verdict."""
 
 
 class SystemReport:
@@ -117,7 +119,7 @@ class SystemReport:
             for outage in self._outages
         ]
         rows += [("all clients", outages)] if outages else []
-        legend = [*colours.items(), *((name, colour) for name, colour, _ in OUTCOMES.values() if clients)]
+        legend = [*colours.items(), *(OUTCOME_KEYS if clients else ())]
         legend += [("violation", "bad")] if self._cited else []
         note = "Roles are probed about once per second. " if self._roles else ""
         note += "Point at a mark to read it, or click to open that moment in the timeline."
@@ -136,7 +138,8 @@ class SystemReport:
         """
         until_s = axis.high or 0
         rows: list[tuple[str, Sequence[Span]]] = []
-        if log_lines := self._logs.get(name):
+        # Beside a client's row, the ticks would add little, and push other members off the first screen.
+        if not operations and (log_lines := self._logs.get(name)):
             rows.append(("↳ log", [Span(at_s, at_s, text, "soft", track=1) for at_s, text in log_lines]))
         if operations:
             unaffected = [self._operation(operation) for operation in operations if operation not in affected]

@@ -51,6 +51,7 @@ def headlines(
     since_s: float = 0,
     run: str = "",
     history: Verdict | None = None,
+    follows_verdict: bool = False,
 ) -> list[Headline]:
     """Return the lines. There is also one about the users of a service if the run had HTTP load.
 
@@ -63,16 +64,17 @@ def headlines(
         since_s: Ignore what happened before this Unix time, such as earlier runs on the same cluster.
         run: Measure only the load of this run.
         history: The verdict on the run's clients.
+        follows_verdict: The reader has just seen the violated claims, so leave out what only repeats them.
     """
     sent = measured_writes(trace, run, since_s)
     requests = [
         request for request in trace.derive(http_requests) if request.event.t >= since_s and run in ("", request.run)
     ]
     findings = trace.derive(check_trace).invariants if findings is None else findings
-    safety = _safety(findings)
+    safety = _safety(findings, names_only=follows_verdict)
+    is_violated = any(finding.ok is False for finding in findings)
     if never_started(trace, run):
         # An invariant that held on an idle cluster says nothing about the experiment, but a violation is still news.
-        is_violated = any(finding.ok is False for finding in findings)
         lines = {"Run": NEVER_STARTED, "Faults": _faults(trace, since_s), "Allocations": describe_roles(trace, run)}
         lines[HOST] = " ".join(filter(None, (disruption(trace, since_s), safety if is_violated else "")))
         return [Headline(label, text) for label, text in lines.items() if text]
@@ -93,7 +95,9 @@ def headlines(
         has_news = any(loss.ended.t >= since_s for loss in trace.derive(leader_losses))
         has_news = has_news and not is_only_host(trace, run, findings)
         # Readers would take a sentence about Skerry's writes for one about those of their own clients.
-        parts = (own["Leadership"] if has_news else "", disruption(trace, since_s), safety)
+        # Below the system's failure, "none was violated" would read as a contradiction.
+        host_safety = safety if is_violated or not follows_verdict else ""
+        parts = (own["Leadership"] if has_news else "", disruption(trace, since_s), host_safety)
         own = {HOST: " ".join(filter(None, parts))}
     return [Headline(label, text) for label, text in (lines | own).items() if text]
 
@@ -181,9 +185,11 @@ def _latency(trace: Trace, sent: Sequence[Write], since_s: float) -> str:
     return text
 
 
-def _safety(findings: Sequence[Finding]) -> str:
+def _safety(findings: Sequence[Finding], *, names_only: bool) -> str:
     held = [finding.name for finding in findings if finding.ok]
     if violated := [finding for finding in findings if finding.ok is False]:
+        if names_only:
+            return f"Violated {join_names([finding.name for finding in violated])}."
         others = f" Also violated: {join_names([finding.name for finding in violated[1:]])}." if violated[1:] else ""
         return f"Violated {violated[0].name}: {violated[0].detail}.{others}"
     if not held:

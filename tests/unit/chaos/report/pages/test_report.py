@@ -156,3 +156,24 @@ def test_violations_are_ordered_by_the_event_that_completed_the_first_of_each():
     findings = [Finding("no evidence", False, 1), late.finding(""), Finding("held", True, 1), early.finding("")]
     found = [(finding.name, event) for finding, event in violations(made.line(), findings)]
     assert found == [("early", b), ("late", c), ("no evidence", None)]
+
+
+def test_unknown_verdict_and_further_violations_are_explained():
+    undecided = Claim("exercised", "validity", "undecided", "kill never began")
+    assert "Inconclusive: kill never began" in _text(partitioned_run(), _result("unknown", claims=(undecided,)))
+    claims = [Claim(name, "safety", "violated", f"{name} broke") for name in ("first", "second")]
+    assert "Also violated: second broke" in _text(partitioned_run(), _result("fail", claims=claims))
+
+
+def test_lost_node_is_the_picture_if_writes_went_on():
+    made = SyntheticRun().replicas(1)
+    for ms in range(0, 9000, 100):
+        made.write(ms, 3, "n1")
+    made.at(100, "a1", "run", do="start", allocation="default/web.0", epoch=1)
+    made.at(3000, "n1", "node", do="lost", node="a1", index=5)
+    made.at(4000, "a2", "run", do="start", allocation="default/web.0", epoch=2)
+    made.at(6000, "a1", "run", do="exit", allocation="default/web.0", epoch=1)
+    text = _text(made)
+    assert "node a1 declared lost on a1 default/web.0 runs on a2 default/web.0 runs ↳ both ran twice for 2.0 s" in text
+    assert text.index("Lost nodes") < text.index("Each dot is one request")
+    assert "Lost nodes" not in _text(partitioned_run())

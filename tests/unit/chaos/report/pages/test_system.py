@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from chaos.checkers import Finding
 from chaos.history.client_operations import client_operations, client_outages
-from chaos.history.jepsen import Op, Verdict
+from chaos.history.jepsen import Dependency, Op, Verdict
 from chaos.report.pages.members import MemberTimeline
 from chaos.report.pages.network import matrix
 from chaos.report.pages.page_data import page_data
@@ -295,6 +295,23 @@ def test_reason_for_a_failure_precedes_a_history_that_passed():
     claims = (Claim("budget", "liveness", "violated", "over its budget"),)
     page = report(system().trace(), claims=claims, history=Verdict(True, "register", "Linearizable."))
     assert page.index("over its budget") < page.index("Linearizable.")
+
+
+def test_failure_is_told_once_and_its_cycle_is_the_first_picture():
+    cycle = (Dependency("T1", "r x", "rw", "T1 missed y"), Dependency("T2", "r y", "rw", "T2 missed x"))
+    history = Verdict(False, "list-append", "Write skew.", cycles=(cycle,))
+    claims = (Claim("isolation", "safety", "violated", history.summary),)
+    page = report(system().trace(), claims=claims, history=history)
+    assert page.count("Write skew.") == 1
+    assert page.index("T1 missed y") < page.index("Allocations and clients")
+
+
+def test_summary_below_a_verdict_does_not_repeat_or_contradict_it():
+    def summary(finding: Finding) -> str:
+        return " ".join(line.text for line in headlines(system().trace(), [finding], follows_verdict=True))
+
+    assert "none was violated" not in summary(Finding("election-safety", True, 1))
+    assert summary(Finding("election-safety", False, 1, detail="two leaders")).endswith("Violated election-safety.")
 
 
 def test_bold_label_ends_before_the_next_outage():
