@@ -41,6 +41,7 @@ from chaos.faults.resolution import ResolvedFault, check_resolvable, resolve_tog
 from chaos.faults.selectors import Member, Roles, job_selectors
 from chaos.faults.steps import ScheduledFault, check_fault, check_steps_supported
 from chaos.faults.triggers import LOG, SYNC, TRIGGERS, Firing, wait_for_trigger
+from chaos.progress import Detail
 from chaos.trace.members import job_of
 from cluster.errors import SkerryError
 from cluster.faults.effects import LinkTraffic, NodeAction, NodeEffect
@@ -809,7 +810,7 @@ class _ScheduleRunner:
             await proof.confirm_starts(self.backend.workloads)
         self.announce(proof.ending, proof.healed_s or None)
         for line in proof.disk_lines:
-            self.say(line)
+            self.say(Detail(line))
         if self.members is not None and self.members.jobs and proof.stopped:
             await self.members.refresh(probe=False)  # so that a restarted member's uptime counts from now
 

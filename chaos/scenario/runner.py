@@ -24,6 +24,7 @@ from chaos.faults.proof import Proof, idle_cuts
 from chaos.faults.selectors import Roles, job_selectors, needs_leader, resolve_groups
 from chaos.history.jepsen import Verdict
 from chaos.params import shown_values
+from chaos.progress import Detail, as_details
 from chaos.scenario.client_metrics import CLIENT_RECOVERY, client_recoveries, with_recovery
 from chaos.scenario.driven import DrivenTest
 from chaos.scenario.driver_protocol import Driver
@@ -41,6 +42,7 @@ from chaos.system.experiment import SystemExperiment, SystemScenario
 from chaos.system.images import prefetch
 from chaos.system.waiting import announcing_wait
 from chaos.trace.events import Trace
+from chaos.trace.sentence import pluralise
 from chaos.trace.writes import load_note
 from chaos.verdict.assertions import is_waived
 from chaos.verdict.claims import (
@@ -265,8 +267,10 @@ class Run:
             self.unknowns.append(str(error))
             return
         if self._http is not None:
-            self._say("starting the service for the HTTP load")
-            if problem := await self._http.deploy(self._live.workloads if self._live is not None else None):
+            self._say(Detail("starting the service for the HTTP load"))
+            with self._waiting_for("the service for the HTTP load"):
+                problem = await self._http.deploy(self._live.workloads if self._live is not None else None)
+            if problem:
                 self.unknowns.append(problem)
                 return
         stop, healed = asyncio.Event(), asyncio.Event()
@@ -306,7 +310,7 @@ class Run:
             if self.disturbance:
                 self.unknowns.append("the scenario was not started")
                 return None
-        self._say(f"{self._scenario.name}: steady; {status.leader} leads term {status.term}")
+        self._say(Detail(f"{self._scenario.name}: steady; {status.leader} leads term {status.term}"))
         return roles
 
     def _check_sides(self, leader: str | None) -> None:
@@ -328,7 +332,9 @@ class Run:
                 tasks.create_task(self._load.run(stop, self._sides))
                 if self._http is not None:
                     tasks.create_task(self._http.run(stop))
-                    tasks.create_task(self._http.crash_servers(fault_schedule(self._scenario), stop, self._say))
+                    tasks.create_task(
+                        self._http.crash_servers(fault_schedule(self._scenario), stop, as_details(self._say))
+                    )
                 if await self._faults():
                     # The engine may have started the timers already. See `_faults`.
                     if not self._recoveries:
@@ -368,9 +374,14 @@ class Run:
         may_omit = self._scenario.keep_majority or any(step.on for step in self._scenario.at)
         # The timers must not wait until the engine has seen killed allocations start.
         may_wait = any(step.workloads_only for step in self._scenario.at)
+        schedule, say = fault_schedule(self._scenario), self._say
+        # The summary lists the faults. Two lines for each, beside those about clients, would bury the verdict.
+        if len(schedule) > 1 or self._scenario.clients is not None:
+            say(f"running {self._duration_s:g} s of load, with {pluralise(len(schedule), 'fault step')}")
+            say = as_details(say)
         try:
             on_change = self._time_recovery if may_omit or may_wait else lambda _: None
-            await self._engine.run(fault_schedule(self._scenario), self._say, on_change)
+            await self._engine.run(schedule, say, on_change)
         except SkerryError as error:
             self.unknowns.append(str(error))
             return False
@@ -428,7 +439,7 @@ class Run:
             if claim := self._eventually.get(name):
                 self.claims.append(await self._recheck(claim, condition) if claim.status == "held" else claim)
         if self._http is not None:
-            await self._http.check_restart_count(self._say)
+            await self._http.check_restart_count(as_details(self._say))
             stall = self.stalls.describe_if_severe(self.load_s[0], now_s())
             self.claims += [claim.excused(stall) for claim in self._http.claims]
 

@@ -155,7 +155,7 @@ class Changes:
 
         while True:
             wait, began_s, replaced = self._new_wait(extra_s), now_s(), self._deployment.rollouts.replaced
-            async with self._deployment.pausing(wait.deadline):
+            async with self._deployment.pausing(wait):
                 if await wait.deadline.wait_for(passes(wait)):
                     return ""
             if self._deployment.rollouts.replaced == replaced and not others.during(began_s):

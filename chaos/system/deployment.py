@@ -27,7 +27,7 @@ from chaos.system.waiting import Obstacle, Wait
 from chaos.trace.members import job_of
 from chaos.trace.namespaces import hide_in_message
 from chaos.trace.sentence import pluralise
-from chaos.verdict.stalls import Deadline, now_s
+from chaos.verdict.stalls import now_s
 from cluster.serialization.encoding import without_defaults
 from scheduler.explain.reasons import describe_exit
 from scheduler.jobspec.manifest import Bundle, Resource
@@ -177,8 +177,9 @@ class Deployment:
         return jobs, "changed only data that the running jobs have pinned" if kinds else "changed nothing"
 
     @contextlib.asynccontextmanager
-    async def pausing(self, deadline: Deadline) -> AsyncIterator[None]:
-        """Stop a deadline's clock whenever a member waits for Skerry: for its image, or for the end of a backoff."""
+    async def pausing(self, wait: Wait) -> AsyncIterator[None]:
+        """Stop a wait's clock whenever a member waits for Skerry: for its image, or for the end of a backoff."""
+        deadline = wait.deadline
 
         async def watch() -> None:
             delayed_starts: defaultdict[str, set[object]] = defaultdict(set)
@@ -193,6 +194,7 @@ class Deployment:
                     deadline.pause_since(polled_s, is_pulling=True)
                 elif excused and deadline.paused_s - deadline.pulling_s < PAUSE_S_MAX:
                     deadline.pause_since(polled_s)
+                wait.remind()  # a slow command reports no further obstacle
 
         async with asyncio.TaskGroup() as tasks:
             watching = tasks.create_task(watch())
@@ -408,7 +410,7 @@ class Deployment:
         if exits:
             details.append(f"last exit: {describe_exit(exits[0])}")
             if lines := await last_lines(self._status, allocation, LAST_LINES):
-                details.append(f"last output: {' | '.join(excerpt(line.encode()) for line in lines)}")
+                details.append(f"last output: {' | '.join(excerpt(line.encode()) for line in lines if line.strip())}")
         text = "; ".join([f"{allocation.id} {await self._describe_state(allocation)}", *filter(None, details)])
         is_unplaced = job.counts.waiting > job.counts.backing_off and allocation.waiting
         # A node that shuts down stops its workloads, and one without a restart policy then stays down.

@@ -34,6 +34,7 @@ from chaos.history.client_operations import numbered_operations
 from chaos.history.formats import nemesis_ops, write_histories
 from chaos.history.jepsen import Op, Verdict
 from chaos.history.wording import operation_rows
+from chaos.progress import Detail
 from chaos.redaction import hide, is_hiding
 from chaos.system.assertions.collector import AssertionCollector
 from chaos.system.capture import TrafficRecorder
@@ -54,7 +55,7 @@ from chaos.system.schema import Clients, Suite, System
 from chaos.system.shells import ShellCheck
 from chaos.system.suites.run import SuiteRun
 from chaos.system.triggers import SystemTriggers
-from chaos.system.waiting import Obstacle, Wait, is_set_within
+from chaos.system.waiting import Obstacle, Wait, announcing_wait, is_set_within
 from chaos.trace.events import Trace
 from chaos.trace.members import member_name
 from chaos.trace.reader import CAPTURE_FILE
@@ -217,7 +218,7 @@ class SystemExperiment:
             FaultUnsupported: A disk fault cannot act on this system or on these nodes, or a member lacks a shell.
         """
         await self._disks.register(self._all_jobs)
-        self._say(f"deploying {', '.join(self._deployment.jobs)}")
+        self._say(Detail(f"deploying {', '.join(self._deployment.jobs)}"))
         if self._system.capture != "off":
             await self._traffic.start()
         await self._crashes.start()
@@ -257,10 +258,8 @@ class SystemExperiment:
                 self._possible_tasks.add(member)
             elif is_listening and self._pool is None:  # clients tell better whether the system works
                 self._deployment.listeners.add(member)
-        self._say(
-            "the system is ready"
-            + (f"; clients run in {pluralise(len(self._allocations), 'allocation')}" if self._pool else "")
-        )
+        placement = f"; clients run in {pluralise(len(self._allocations), 'allocation')}" if self._pool else ""
+        self._say(Detail(f"the system is ready{placement}"))
         return True
 
     async def _start_suite(self, suite: SuiteRun) -> bool:
@@ -286,7 +285,7 @@ class SystemExperiment:
                 for note in map(emulation_note, self._workloads.foreign_images(self._run)):
                     if note not in self.notes:
                         self.notes.append(note)
-                        self._say(note)
+                        self._say(Detail(note))
                 if done:
                     return preparing.result()
         finally:
@@ -302,15 +301,16 @@ class SystemExperiment:
                 listening = await self._deployment.listening()
                 names = sorted(member_name(member) for member in listening if not listening[member])
                 if names and not silent:
-                    self._say(f"waiting up to {period} (start_period) for a port or the exit of {', '.join(names)}")
+                    self._say(Detail(f"no port is open yet in {', '.join(names)}"))
                 silent[:] = names
                 # A member that is between two starts is neither silent nor ready.
                 if not names and not await self._deployment.why_not_ready():
                     return True
                 await asyncio.sleep(READY_POLL_S)
 
-        if await Deadline(parse_seconds(period, "system.start_period"), self._stalls).wait_for(have_started()):
-            return True
+        with announcing_wait(self._say, f"each member to open a port or exit, for up to {period} (start_period)"):
+            if await Deadline(parse_seconds(period, "system.start_period"), self._stalls).wait_for(have_started()):
+                return True
         if obstacle := await self._deployment.why_not_ready():
             self.unknowns.append(f"the system was not ready at the end of system.start_period: {obstacle.text}")
             return False
@@ -326,7 +326,7 @@ class SystemExperiment:
             await self._deployment.wait_until_ready(wait, after_faults=True)
             return True
 
-        async with self._deployment.pausing(wait.deadline):
+        async with self._deployment.pausing(wait):
             is_ready = await wait.deadline.wait_for(becomes_ready())
         return "" if is_ready else f"the system was not ready within {self._system.timeout}: {wait.obstacle.text}"
 
@@ -350,7 +350,7 @@ class SystemExperiment:
 
     async def _prepare(self, step: Callable[[Wait], Awaitable[bool]], failure: str) -> bool:
         wait = self._new_wait()
-        async with self._deployment.pausing(wait.deadline):
+        async with self._deployment.pausing(wait):
             if await wait.deadline.wait_for(step(wait)):
                 return True
         reasons = f"{failure}: {wait.obstacle.text}", await self._missing_network(), wait.deadline.excuse
@@ -494,7 +494,7 @@ class SystemExperiment:
         proofs = [proof for proof in self._proofs() if proof.began_s]
         first_fault_s = min((proof.injecting_s or proof.began_s for proof in proofs), default=now_s())
         healed_s = max((proof.healed_s for proof in proofs), default=now_s())
-        async with self._deployment.pausing(wait.deadline):
+        async with self._deployment.pausing(wait):
             obstacle = await ReliabilityCheck(self._pool, wait, self._stalls, (first_fault_s, healed_s)).run()
         if obstacle is None:
             return recovered
@@ -509,7 +509,7 @@ class SystemExperiment:
             self._is_ready = True
             return self._pool is None or await self._pool.recover(wait)
 
-        async with self._deployment.pausing(wait.deadline):
+        async with self._deployment.pausing(wait):
             is_working = self._is_working = bool(await wait.deadline.wait_for(works()))
         if is_working:
             operations = ", and each kind of operation worked" if self._pool else ""
@@ -545,12 +545,11 @@ class SystemExperiment:
     async def _converge(self, pool: ClientPool[Generator], recovered: Claim) -> Claim:
         if not self._is_ready:  # a system that is still recovering may lack data that it has not lost
             return Claim(CONVERGED, "liveness", "undecided", "there were no final reads, as the system was not ready")
-        if pool.clients.settle_s:
-            self._say(f"waiting for {pool.clients.settle_s:g} s (clients.settle)")
-        await asyncio.sleep(pool.clients.settle_s)
-        self._say("reading the final state")
+        with announcing_wait(self._say, f"the end of clients.settle, which is {pool.clients.settle_s:g} s"):
+            await asyncio.sleep(pool.clients.settle_s)
+        self._say(Detail("reading the final state"))
         wait = self._wait_after_faults(ProgressDeadline(self._system.converge_timeout_s, self._stalls))
-        async with self._deployment.pausing(wait.deadline):
+        async with self._deployment.pausing(wait):
             claim, self._why_reads_not_final, self._disputed_writes = await pool.generator.finish(wait)
         if recovered.status == "undecided" and not self._is_working:
             excuse = "the system may still have been recovering"
@@ -597,7 +596,7 @@ class SystemExperiment:
 
     async def remove(self) -> None:
         """Remove the system from the cluster."""
-        self._say("removing the system")
+        self._say(Detail("removing the system"))
         self._crashes.stop()
         self.assertions.stop()
         self._disk_limit = await self._disks.exceeded_limit()
@@ -606,7 +605,8 @@ class SystemExperiment:
         if self._pool is not None:
             await self._pool.aclose()
         try:
-            is_removed = await self._deployment.remove()
+            with announcing_wait(self._say, "the system to be removed"):
+                is_removed = await self._deployment.remove()
         except ResponseInvalid as error:
             is_removed = False
             self.unknowns.append(str(error))

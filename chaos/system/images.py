@@ -9,8 +9,9 @@ from typing import Final
 from agents.faults.protocol import PrefetchReport
 from chaos.backends.protocols import Workloads
 from chaos.errors import ChaosError, FaultUnsupported
+from chaos.progress import Detail
 from chaos.system.connections import excerpt
-from chaos.verdict.stalls import now_s
+from chaos.system.waiting import Reminders
 from scheduler.model.containers.images import ForeignImage, ImageRequest
 
 PROGRESS_INTERVAL_S: Final = 5.0
@@ -49,18 +50,15 @@ async def _fetch_everywhere(
     workloads: Workloads, request: ImageRequest, say: Callable[[str], None]
 ) -> list[PrefetchReport]:
     """Return each node's final report. The nodes end a download that stalls, and delay each response."""
-    say(f"fetching {request.image}")
-    said_s = now_s()
+    say(Detail(f"fetching {request.image}"))
+    reminders = Reminders(say, PROGRESS_INTERVAL_S)
     statuses: dict[str, str] = {}
 
     async def fetch(node: str) -> PrefetchReport:
-        nonlocal said_s
         try:
             while not (report := await workloads.prefetch(node, request)).is_done:
                 statuses[node] = report.status or "waiting for the registry"
-                if now_s() - said_s >= PROGRESS_INTERVAL_S:
-                    said_s = now_s()
-                    say(f"fetching {request.image}: {min(statuses.values())}")  # a percentage sorts first
+                reminders.remind(f"fetching {request.image}: {min(statuses.values())}")  # a percentage sorts first
         except ChaosError as error:
             report = PrefetchReport(error=error.message)
         statuses.pop(node, None)

@@ -10,6 +10,7 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from chaos.progress import Detail
 from chaos.redaction import as_evidence
 from chaos.system.connections import excerpt
 from chaos.trace.members import member_name
@@ -17,8 +18,8 @@ from chaos.verdict.claims import Claim
 from chaos.verdict.progress import ProgressReader
 from chaos.verdict.stalls import Deadline, now_s
 
-FIRST_PROGRESS_S: Final = 3.0
 PROGRESS_S: Final = 10.0
+REMINDER_BACKOFF: Final = 6
 
 
 @contextlib.contextmanager
@@ -29,6 +30,36 @@ def announcing_wait(say: Callable[[str], None], what: str) -> Iterator[None]:
         yield
     finally:
         timer.cancel()
+
+
+class Reminders:
+    """Repeat what a wait is for, at most once in `interval_s`.
+
+    Most of the lines are details. With an interval of 10 s, the others come after 10 s, 1 minute, 6 minutes and so on.
+    """
+
+    def __init__(self, say: Callable[[str], None], interval_s: float) -> None:
+        self._say = say
+        self._interval_s = interval_s
+        self._began_s = now_s()
+        self._next_line_s = self._next_notice_s = interval_s
+
+    @property
+    def waited_s(self) -> float:
+        """The time since the wait began."""
+        return now_s() - self._began_s
+
+    def remind(self, line: str) -> None:
+        """Say the line if one is due."""
+        waited_s = self.waited_s
+        if waited_s >= self._next_notice_s:
+            self._next_notice_s = REMINDER_BACKOFF * waited_s
+            self._say(line)
+        elif waited_s >= self._next_line_s:
+            self._say(Detail(line))
+        else:
+            return
+        self._next_line_s = waited_s + self._interval_s
 
 
 class Obstacle(Struct, frozen=True):
@@ -60,17 +91,22 @@ class Wait:
         self._progress = ProgressReader(map(as_evidence, routine))
         self.deadline = deadline
         self.obstacle = Obstacle("nothing has responded")
-        self._say = say
-        self._say_at_s = now_s() + FIRST_PROGRESS_S
+        self._reminders = Reminders(say, PROGRESS_S)
 
     def report(self, obstacle: Obstacle) -> None:
         """Record why the wait goes on, and tell the user from time to time."""
         self.obstacle = obstacle
         self.look_for_progress(obstacle.member, obstacle.response, is_response=True)
-        if now_s() >= self._say_at_s:
-            self._say_at_s = now_s() + PROGRESS_S
-            time_left = f"{self.deadline.remaining_s:.0f} s of {self.deadline.setting} left"
-            self._say(f"waiting for the system, {time_left}: {obstacle.text}")
+        self.remind()
+
+    def remind(self) -> None:
+        """Tell the user about the latest obstacle if that is due."""
+        # A countdown would stand still or rise, because pulls, stalls and progress all move the deadline.
+        limit = f"{self.deadline.setting} is {self.deadline.limit_s:g} s"
+        if self.deadline.paused_s >= PROGRESS_S / 2:
+            limit += ", and pulls and starts do not count"
+        waited = f"{self._reminders.waited_s:.0f} s so far"
+        self._reminders.remind(f"waiting for the system, {waited} ({limit}): {self.obstacle.text}")
 
     def look_for_progress(self, member: str, text: str, *, is_response: bool = False) -> None:
         """Tell the deadline if a member's log line or response shows progress."""

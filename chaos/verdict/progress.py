@@ -127,7 +127,7 @@ class ProgressDeadline(Deadline):
 
     @property
     def _cpu_needed_s(self) -> float:
-        return CPU_SHARE_MIN * self._limit_s
+        return CPU_SHARE_MIN * self.limit_s
 
 
 class RecoveryDeadline(ProgressDeadline):
@@ -143,8 +143,8 @@ class RecoveryDeadline(ProgressDeadline):
     def note_progress(self, sign: Sign, description: str) -> None:
         """See `Deadline.note_progress`."""
         super().note_progress(sign, description)
-        self._busy_until_s = self._unstalled_s + max(self._limit_s / 2, EXTENSION_S_MIN)
-        self._allowed_s = max(self._limit_s, self._busy_until_s)
+        self._busy_until_s = self._unstalled_s + max(self.limit_s / 2, EXTENSION_S_MIN)
+        self._allowed_s = max(self.limit_s, self._busy_until_s)
 
     @property
     def _is_busy(self) -> bool:
@@ -157,10 +157,10 @@ class RecoveryDeadline(ProgressDeadline):
 
     @property
     def _cpu_needed_s(self) -> float:
-        return self._limit_s if self._is_busy else super()._cpu_needed_s
+        return self.limit_s if self._is_busy else super()._cpu_needed_s
 
     def claim(self, name: str, summary: str, *, is_met: bool, met_after_s: float | None = None) -> Claim:
         """See `Deadline.claim`. A system that kept making progress is not late."""
-        if is_met and self._is_busy and self.elapsed_s > self._limit_s:
+        if is_met and self._is_busy and self.elapsed_s > self.limit_s:
             return Claim(name, "liveness", "held", f"{summary}; its progress extended {self.setting}")
         return super().claim(name, summary, is_met=is_met, met_after_s=met_after_s)

@@ -186,6 +186,7 @@ class Deadline:
     is undecided, because starvation never earns a pass.
 
     Attributes:
+        limit_s: The limit without any extension.
         paused_s: Time that does not count, because Skerry itself kept the system waiting.
         pulling_s: The part of `paused_s` in which images were pulled.
     """
@@ -198,7 +199,7 @@ class Deadline:
         self.paused_s = 0.0
         self.pulling_s = 0.0
         self._pauses: list[tuple[float, float]] = []
-        self._limit_s = limit_s
+        self.limit_s = limit_s
         self._allowed_s = limit_s
         self._stalls = stalls
         self._started_s = now_s()
@@ -211,7 +212,7 @@ class Deadline:
     @property
     def remaining_s(self) -> float:
         """The time left, unless the machine stalls again."""
-        return max(0.0, min(self._allowed_s - self._unstalled_s, self.stretch_max * self._limit_s - self.elapsed_s))
+        return max(0.0, min(self._allowed_s - self._unstalled_s, self.stretch_max * self.limit_s - self.elapsed_s))
 
     @property
     def has_passed(self) -> bool:
@@ -221,7 +222,7 @@ class Deadline:
     @property
     def excuse(self) -> str:
         """The stall, if the limit was exceeded by less than that, and otherwise ""."""
-        excess_s = self.elapsed_s - self._limit_s
+        excess_s = self.elapsed_s - self.limit_s
         # The extension ends when both are equal, and one more sample must not tip the balance.
         return describe_stall(self._stall_s, self.elapsed_s) if 0 < excess_s < self._stall_s - 2 * SAMPLE_S else ""
 
@@ -267,7 +268,7 @@ class Deadline:
         """Return the claim that something happened in time: now, or when `elapsed_s` was `met_after_s`."""
         if not is_met:
             return Claim(name, "liveness", "violated", summary).excused(self.excuse)
-        excess_s = (self.elapsed_s if met_after_s is None else met_after_s) - self._limit_s
+        excess_s = (self.elapsed_s if met_after_s is None else met_after_s) - self.limit_s
         if min(excess_s, self._stall_s) > SAMPLE_S:
             stall = describe_stall(self._stall_s, self.elapsed_s)
             return Claim(name, "liveness", "undecided", f"{summary}, which is late; but {stall}")

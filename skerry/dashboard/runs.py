@@ -383,6 +383,8 @@ class ScenarioRunner:
         if search is not None:
             arguments += [f"--trials={search.trials}", f"--max-faults={search.max_faults}"]
             arguments += ["--keep-majority"] * search.keep_majority
+        else:
+            arguments.append("--verbose")  # the page shows each step
         duration_s = parse_seconds(scenario.duration, "duration")
         search_id = directory.name if search else None
         self._current = RunProgress(scenario=scenario.name, backend=backend, duration_s=duration_s, search=search_id)

@@ -7,11 +7,13 @@ import re
 import subprocess
 import sys
 import tempfile
+import threading
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial
 from pathlib import Path
 
 from agents.images.local_registry import LocalRegistry
+from chaos.progress import Detail
 from chaos.redaction import hide, is_hiding
 from scheduler.jobspec.images import image_requests
 from scheduler.jobspec.local_files import shared_paths
@@ -22,17 +24,22 @@ from skerry.errors import PushFailed, UsageError
 
 BUILD_S_MAX = 86_400
 """A build can download for hours without printing anything, so silence does not show that it has stalled."""
+QUIET_BUILD_S = 10
+"""A quiet build that takes longer is announced."""
 _SECRET_NAME = re.compile(r"([A-Z][A-Z0-9_]*)?(PASSWORD|SECRET|TOKEN|KEY)")
 """The names that may enter Docker's environment, as in ``docker/skerry``. One like LD_PRELOAD would control it."""
 
 
-def build_and_push(builds: Sequence[Build], home: Path | None, say: Callable[[str], None]) -> dict[str, str]:
+def build_and_push(
+    builds: Sequence[Build], home: Path | None, say: Callable[[str], None], *, is_quiet: bool = False
+) -> dict[str, str]:
     """Build and push images. Return a reference with the digest for each image's name.
 
     Args:
         builds: The images. Docker's output goes to standard error.
         home: The directory of the `skerry dev` cluster, or None for the cluster that the environment names.
         say: Called with each line of progress.
+        is_quiet: Show Docker's output only if a build fails.
 
     Raises:
         UsageError: The cluster has no registry, or a program is missing.
@@ -48,17 +55,22 @@ def build_and_push(builds: Sequence[Build], home: Path | None, say: Callable[[st
     require("docker")
     references = {}
     for build in dict.fromkeys(builds):
-        say(f"building {build.image}")
+        announcement = threading.Timer(QUIET_BUILD_S, say, [f"waiting for the build of {build.image}"])
+        if is_quiet:
+            announcement.start()
+        say(Detail(f"building {build.image}"))
         command = ["docker", "build", f"--tag={build.image}", *build.arguments]
         try:
-            _run_build(command)
+            _run_build(command, is_quiet=is_quiet)
         except subprocess.SubprocessError as error:
             why = f"did not finish within {BUILD_S_MAX} s" if isinstance(error, subprocess.TimeoutExpired) else "failed"
             raise PushFailed(f"the build of {build.image} {why}", hint="see Docker's output above") from None
+        finally:
+            announcement.cancel()
         if (pushed := push_if_local(registry, build.image)) is None:
             hint = "use a builder that loads its result: docker buildx use default"
             raise PushFailed(f"Docker has no image {build.image} after the build", hint=hint)
-        say(f"pushed {pushed.name} ({pushed.digest})")
+        say(Detail(f"pushed {pushed.name} ({pushed.digest})"))
         references[build.image] = f"{pushed.name}@{pushed.digest}"
     return references
 
@@ -82,17 +94,19 @@ def _without_secrets(command: list[str]) -> tuple[list[str], dict[str, str]]:
     return arguments, variables
 
 
-def _run_build(command: list[str]) -> None:
+def _run_build(command: list[str], *, is_quiet: bool = False) -> None:
     command, variables = _without_secrets(command)
     run = partial(
         subprocess.run, command, env=os.environ | variables, stdin=subprocess.DEVNULL, timeout=BUILD_S_MAX, check=True
     )
-    if not is_hiding():
+    if not is_hiding() and not is_quiet:
         run(stdout=sys.stderr)
         return
     with tempfile.TemporaryFile() as output:  # Docker prints each step with its build arguments filled in
         try:
             run(stdout=output, stderr=output)
+            if is_quiet:
+                output.truncate(0)
         finally:
             output.seek(0)
             sys.stderr.writelines(hide(line.decode(errors="replace")) for line in output)
@@ -136,7 +150,7 @@ def push_host_images(
         if not reference.registry or str(reference) in skipped:
             continue
         if pushed := _push_host_image(find_registry(home), request, say):
-            say(f"pushed {pushed.name} ({pushed.digest})")
+            say(Detail(f"pushed {pushed.name} ({pushed.digest})"))
             if not reference.digest:  # the nodes find the copy by the job's own digest
                 references[request.image] = f"{pushed.name}@{pushed.digest}"
     return references
@@ -155,7 +169,7 @@ def _push_host_image(registry: LocalRegistry, request: ImageRequest, say: Callab
     # An earlier push hides the public image under any policy, so it must at least be as new as Docker's.
     if policy == "Always" and not _pull(request, say) and not was_pushed:
         return None
-    say(f"looking for {image} in Docker")
+    say(Detail(f"looking for {image} in Docker"))
     has_other_variant = architecture and docker_architecture(reference) not in ("", architecture)
     if has_other_variant and (policy == "Never" or not _pull(request, say)):
         architecture = ""  # the label may be wrong. If it is right, the nodes refuse the image and say why
@@ -180,4 +194,4 @@ def push_suite_images(
     skipped = set(map(full_name, already_pushed))
     for image in filter(is_local_image, (request.image for request in image_requests(jobs))):
         if full_name(image) not in skipped and (pushed := push_if_local(find_registry(home), image)):
-            say(f"pushed {pushed.name} ({pushed.digest})")
+            say(Detail(f"pushed {pushed.name} ({pushed.digest})"))

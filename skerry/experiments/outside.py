@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import secrets
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from chaos.faults.selectors import job_selectors
@@ -61,15 +61,15 @@ def _reads(scenario: Scenario, reads: LocalReads, home: Path) -> Iterator[str]:
         if outside.isdisjoint(path.parents) and not is_builtin_file(path):
             yield f"reads the {'directory' if path.is_dir() else 'file'} {path}"
     declared = {param.env for param in scenario.params.values() if isinstance(param, Parameter) and param.env}
-    for variable in sorted(reads.variables | declared):
-        yield f"reads the environment variable {variable}"
+    yield from _listing("reads the environment variable", reads.variables | declared)
 
 
 def _system(bundle: Bundle) -> Iterator[str]:
     yield from map(_build, bundle.builds)
-    built = [build.image for build in bundle.builds]
-    for job in bundle.jobs:
-        yield from _privileges(resolve_object(job).workload, built)
+    workloads = [resolve_object(job).workload for job in bundle.jobs]
+    yield from _images(workloads, built=[build.image for build in bundle.builds])
+    for workload in workloads:
+        yield from _privileges(workload)
     for resource in bundle.resources:
         if resource.kind == "Route":
             hosts = ", ".join(resource.body.get("match", {}).get("hosts", ())) or "any host"
@@ -88,7 +88,7 @@ def _build(build: Build) -> str:
     return f"runs with your Docker: docker build --tag={build.image} {' '.join(arguments)}"
 
 
-def _privileges(workload: Workload, built: list[str]) -> Iterator[str]:
+def _privileges(workload: Workload) -> Iterator[str]:
     job = f"(job {workload.job})"
     for volume in workload.task.volumes:
         if volume.host_path is not None:
@@ -99,15 +99,25 @@ def _privileges(workload: Workload, built: list[str]) -> Iterator[str]:
         yield f"opens the host port {port} {job}"
     if workload.task.realtime is not None:
         yield f"reserves real-time CPU {job}"
-    for image in images_of(workload.task):
-        if image not in built:
-            reference = parse_image(image)
-            yield f"{'pulls' if reference.registry else 'reads'} the image {reference}"
+
+
+def _images(workloads: list[Workload], built: list[str]) -> Iterator[str]:
+    images = [image for workload in workloads for image in images_of(workload.task) if image not in built]
+    references = list(map(parse_image, images))
+    yield from _listing("pulls the image", (str(reference) for reference in references if reference.registry))
+    yield from _listing("reads the image", (str(reference) for reference in references if not reference.registry))
+
+
+def _listing(action: str, names: Iterable[str]) -> Iterator[str]:
+    """Yield one line for all of the names, if there are any. `action` ends with a noun in the singular."""
+    if distinct := sorted(set(names)):
+        yield f"{action}{'s' if len(distinct) > 1 else ''} {', '.join(distinct)}"
 
 
 def _load_job(workload: Workload) -> Iterator[str]:
     """Unlike a system, the load runs in an existing namespace, and gets no user namespace without root."""
-    yield from _privileges(workload, [])
+    yield from _privileges(workload)
+    yield from _images([workload], built=[])
     for container in containers_of(workload.task).values():
         if not container.image:
             yield f"{_load_command((*container.command, *container.args))} (job {workload.job})"

@@ -19,6 +19,7 @@ from chaos.backends.netns.namespaces import check_requirements
 from chaos.errors import FaultUnsupported, RunDirectoryError, TraceUnreadable
 from chaos.history.formats import CLIENTS_FILE
 from chaos.params import as_text, secrets_of, shown_values
+from chaos.progress import Detail, as_details
 from chaos.redaction import hide, hide_bytes, hiding
 from chaos.report.pages.junit import write_run_junit
 from chaos.report.pages.page import write_report
@@ -34,6 +35,7 @@ from chaos.scenario.settings import check_settings
 from chaos.scenario.writer import without_secret_defaults
 from chaos.simulation.mutations import LIVE_ROLES, find_mutations
 from chaos.simulation.scenarios import run_scenario
+from chaos.system.waiting import announcing_wait
 from chaos.trace.reader import read_trace
 from chaos.verdict.claims import HARNESS, INTERRUPTED, Claim
 from cluster.faults import loop_disk
@@ -156,17 +158,23 @@ class Runner:
 
     Attributes:
         driver: The test that drives the next run, if any.
+        is_verbose: Whether to say each `Detail`, and to show the output of builds that succeed.
     """
 
     def __init__(
         self, backend: str, connect: Connect | None, say: Progress, images: Sequence[str] = (), home: Path | None = None
     ) -> None:
         self.driver: Driver | None = None
+        self.is_verbose = True
         self._home = home
         self._backend = backend
         self._images = images
         self._connect = connect
-        self._say: Progress = lambda line: say(hide(line))
+        self._print = say
+
+    def _say(self, line: str) -> None:
+        if self.is_verbose or not isinstance(line, Detail):
+            self._print(hide(line))
 
     @property
     def reuses_cluster(self) -> bool:
@@ -231,9 +239,7 @@ class Runner:
         )
         # A run that never began leaves nothing to judge, and must not be accused of that.
         if scenario.expect.check is not None and result.started_s is not None:
-            if not INTERRUPTION.is_requested:
-                self._say("running the check command")
-            result = asyncio.run(apply_check(result, scenario.expect.check, experiment.home, directory, INTERRUPTION))
+            result = asyncio.run(self._check(result, scenario.expect.check, experiment.home, directory))
         result = result.without_secrets()
         (directory / SCENARIO_FILE).write_text(experiment.text, encoding="utf-8")
         # The report may fail, and the kernel may kill this process for the memory of a large capture.
@@ -257,12 +263,16 @@ class Runner:
         write_result(directory, result)
         return result
 
+    async def _check(self, result: RunResult, command: str, home: Path, directory: Path) -> RunResult:
+        with announcing_wait(self._say, "the check command"):
+            return await apply_check(result, command, home, directory, INTERRUPTION)
+
     @abortable()
     def _build(self, scenario: Scenario, home: Path | None) -> None:
         """Build the system's images for each run, because they can depend on its parameters."""
         bundles = scenario.bundles().values()
         builds = dict.fromkeys(build for bundle in bundles for build in bundle.builds)
-        built = build_and_push(list(builds), home, self._say)
+        built = build_and_push(list(builds), home, self._say, is_quiet=not self.is_verbose)
         jobs = [job for bundle in bundles for job in bundle.jobs] + scenario.load.job_documents()
         push_host_images(jobs, [*built, *self._images], home, self._say)
         if scenario.suite is not None:
@@ -317,7 +327,7 @@ class Runner:
         with temporary.using(home, self._say):
             try:
                 with abortable():
-                    info = start_detached(home, [*arguments, "--temporary"], self._say)
+                    info = start_detached(home, [*arguments, "--temporary"], as_details(self._say))
                 push_images(self._images, home, self._say)
                 self._build(scenario, home)
                 return self._run_live(scenario, seed, dev_cluster(info)(home), directory / TRACE_DIRECTORY)
@@ -373,7 +383,7 @@ def push_images(sources: Sequence[str], home: Path | None, say: Progress) -> lis
     names = []
     for source in sources:
         for pushed in push(find_registry(home), source):
-            say(f"pushed {pushed.name} ({pushed.digest})")
+            say(Detail(f"pushed {pushed.name} ({pushed.digest})"))
             names.append(pushed.name)
     return names
 

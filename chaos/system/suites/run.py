@@ -13,12 +13,13 @@ from msgspec.structs import replace
 from chaos.backends.protocols import Emitter, Workloads
 from chaos.errors import ScenarioInvalid
 from chaos.faults.parameters import parse_seconds
+from chaos.progress import Detail
 from chaos.system.connections import excerpt
 from chaos.system.schema import Suite
 from chaos.system.suites import templates
 from chaos.system.suites.commands import CommandRunner
 from chaos.system.suites.templates import FINALLY, PARALLEL, SERIAL, SINGLETON, Plan, template_of, with_prefix
-from chaos.system.waiting import is_set_within
+from chaos.system.waiting import announcing_wait, is_set_within
 from chaos.trace.members import member_name
 from chaos.verdict.claims import Claim, validity_claim
 from chaos.verdict.stalls import now_s
@@ -143,15 +144,17 @@ class SuiteRun:
 
     async def _run_each(self, commands: Sequence[str]) -> bool:
         for command in commands:
-            self._say(f"running {command}")
+            self._say(Detail(f"running {command}"))
             if not await self._in_time(self._run_once(command), [command]):
                 return False
         return True
 
     async def _in_time(self, work: Awaitable[object], commands: Sequence[str]) -> bool:
         """Wait for commands. The format sets no time limit, so a command that exceeds ours is not a violation."""
+        awaited = listed(commands or ["a driver"])
         try:
-            await asyncio.wait_for(work, parse_seconds(self.settings.timeout, "suite.timeout"))
+            with announcing_wait(self._say, f"{awaited}, for up to {self.settings.timeout} (suite.timeout)"):
+                await asyncio.wait_for(work, parse_seconds(self.settings.timeout, "suite.timeout"))
         except TimeoutError:
             late = listed(sorted(+self._running) or commands or ["a driver"])
             self._problems.append(f"{late} did not finish within {self.settings.timeout} (suite.timeout)")
@@ -161,8 +164,6 @@ class SuiteRun:
     async def finish(self, *, is_ready: bool) -> None:
         """Wait for the running commands and run the checks, unless the system has not become ready again."""
         running = sorted(+self._running)
-        if running and is_ready:
-            self._say(f"waiting up to {self.settings.timeout} (suite.timeout) for {listed(running)}")
         have_finished = is_ready and await self._in_time(asyncio.wait(self._tasks), running)
         for task in self._tasks:
             task.cancel()

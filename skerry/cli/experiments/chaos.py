@@ -271,10 +271,10 @@ class ExperimentOptions(msgspec.Struct, frozen=True):
         """
         for warning in experiment.warnings:
             progress(f"warning: {escape_controls(warning)}")
-        if experiment.outside:
-            progress(f"outside its sandboxes, {experiment.scenario.name}:")
-        for line in experiment.outside:
-            progress(f"  {line}")
+        if len(experiment.outside) == 1:
+            progress(f"outside its sandboxes, {experiment.scenario.name} {experiment.outside[0]}")
+        elif experiment.outside:
+            progress("\n  ".join([f"outside its sandboxes, {experiment.scenario.name}:", *experiment.outside]))
         if self.images and self.backend == "sim":
             raise UsageError("the simulator does not run images", hint="pass --backend proxy, or leave --image out")
         if "-" in self.images:
@@ -372,7 +372,7 @@ def run_scenario(scenario: str, runs: int, driven: bool, verbose: bool, **shared
     A scenario is code. The run first lists what it executes or reads outside its sandboxes. A setting that widens
     its access to this machine must be given with --set.
 
-    It prints the verdict and what happened. --verbose adds every claim, invariant and metric.
+    It prints the verdict and what happened. --verbose adds each step, and every claim, invariant and metric.
 
     Each run writes report.html, result.json, junit.xml, the scenario and the trace to its own directory. Ctrl-C ends
     the run early, and still writes them.
@@ -392,6 +392,7 @@ def run_scenario(scenario: str, runs: int, driven: bool, verbose: bool, **shared
     experiment = prepare(scenario, options.overrides(), options.backend, text=text)
     runner = options.runner(experiment, progress)
     runner.driver = driver
+    runner.is_verbose = verbose or driven  # the plugin keeps the progress in a log
     parent = prepare_run_directory(options.out) if options.out is not None and runs > 1 else None
     results = []
     for seed in options.seeds(experiment, runs):

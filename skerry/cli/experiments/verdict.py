@@ -30,7 +30,9 @@ def print_result(result: RunResult, *, verbose: bool) -> None:
             print(escape_controls(line))
         if history.operations:
             print_table(COLUMNS, operation_rows(history.operations))
-    _print_remarks(result)
+    # A difference from Docker may explain a failure. After a pass, its count is enough.
+    folds_differences = result.verdict == "pass" and not verbose
+    _print_remarks(result, () if folds_differences else result.differences)
 
     held = [claim for claim in result.claims if claim.status == "held"]
     if verbose:
@@ -38,7 +40,10 @@ def print_result(result: RunResult, *, verbose: bool) -> None:
         _print_details(result)
     elif held:
         others = "other " if result.unmet_claims else ""
-        _print_line(f"{pluralise(len(held), f'{others}claim')} held. --verbose lists all claims and metrics.")
+        listed = "all claims and metrics"
+        if folds_differences and result.differences:
+            listed += f", and {pluralise(len(result.differences), 'difference')} from Docker"
+        _print_line(f"{pluralise(len(held), f'{others}claim')} held. --verbose lists {listed}.")
     _print_line(f"report: {result.report}" if result.report else f"trace: {result.trace}")
 
 
@@ -55,16 +60,18 @@ def _print_claims(result: RunResult, claims: Sequence[Claim]) -> None:
             _print_line(f"{'':{width}}    {line}")
 
 
-def _print_remarks(result: RunResult) -> None:
-    """Print what weakens the verdict. None of it is folded."""
+def _print_remarks(result: RunResult, differences: Sequence[str]) -> None:
+    """Print what weakens the verdict."""
+    if result.breaks:
+        _print_line(f"note: this run had a deliberate bug switched on: --break {', '.join(result.breaks)}")
     for claim in result.claims:
         for line in claim.warning_lines:
             _print_line(line)
     for note in result.notes:
         _print_line(f"note: {note}")
-    if result.differences:
+    if differences:
         _print_line("differences from Docker:")
-    for difference in result.differences:
+    for difference in differences:
         _print_line(f"  {difference}")
 
 

@@ -78,7 +78,7 @@ def run(home: Path, mode: str, *, cuts_power: bool = False, scenario: str = SCEN
     command = [sys.executable, "-m", "tests.support.unprivileged", "0"]
     if cuts_power:
         command = ["unshare", "--net", "sh", "-c", 'ip link set lo up; exec "$@"', "sh", sys.executable, "-m", "skerry"]
-    command += ["chaos", "run", "syncs.toml", "--param", f"mode={mode}"]
+    command += ["chaos", "run", "syncs.toml", "--param", f"mode={mode}", "--verbose"]
     environment = os.environ | {"PYTHONPATH": str(CHECKOUT)}
     ran = subprocess.run(command, cwd=home, env=environment, capture_output=True, text=True, timeout=240, check=False)
     return ran.returncode, ran.stderr + ran.stdout

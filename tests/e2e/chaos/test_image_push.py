@@ -76,7 +76,7 @@ def test_chaos_run_pushes_to_its_temporary_cluster(tmp_path: Path, backend: str)
     options = [f"--backend={backend}", f"--image={archive}", f"--job={tmp_path / 'job.json'}", f"--out={tmp_path}/out"]
     with isolated_network():
         cluster = CliCluster(tmp_path / "unused")
-        ran = cluster.run("chaos", "run", "leader-killed", "--temporary", *options)
+        ran = cluster.run("chaos", "run", "leader-killed", "--temporary", "--verbose", *options)
     assert "pushed myapp:dev" in ran.stderr
     assert any("image pulled" in log.read_text() for log in (tmp_path / "out/logs").glob("a*.log")), ran.stderr
 

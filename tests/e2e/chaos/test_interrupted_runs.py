@@ -49,7 +49,7 @@ def start(
 ) -> subprocess.Popen[str]:
     (home / "chaos.toml").write_text(scenario)
     (home / "db.yaml").write_text(job)
-    command = [sys.executable, *program, "chaos", "run", "chaos.toml", "--temporary", "--out=out"]
+    command = [sys.executable, *program, "chaos", "run", "chaos.toml", "--temporary", "--out=out", "--verbose"]
     environment = os.environ | {"TMPDIR": str(home)}
     return subprocess.Popen(
         command, cwd=home, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True

@@ -317,7 +317,7 @@ def test_durable_store_passes(cluster, scenario):
 
 @pytest.mark.soak
 def test_interrupted_run_removes_the_system(cluster, scenario):
-    command = [sys.executable, "-m", "skerry", "chaos", "run", scenario]
+    command = [sys.executable, "-m", "skerry", "chaos", "run", scenario, "--verbose"]
     with subprocess.Popen(command, env=cluster.environment, stderr=subprocess.PIPE, text=True) as process:
         assert any("the system is ready" in line for line in process.stderr)
         process.send_signal(signal.SIGINT)

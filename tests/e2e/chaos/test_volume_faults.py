@@ -195,7 +195,7 @@ def test_compose_volumes_are_reached_but_the_layer_is_not(tmp_path: Path) -> Non
 def test_sigkill_leaves_no_loop_device(cluster: IsolatedCluster, tmp_path: Path, kills_agent: bool) -> None:
     steps = (step("pause", "one", 0, 50), step("full-disk", "one", 0, 50), step("power", "two", 1, 50))
     file = scenario(tmp_path, [job("one"), job("two")], *steps, duration_s=60)
-    command = [sys.executable, "-m", "skerry", "chaos", "run", file, "--out", str(tmp_path / "out")]
+    command = [sys.executable, "-m", "skerry", "chaos", "run", file, "--out", str(tmp_path / "out"), "--verbose"]
     with subprocess.Popen(command, env=cluster.environment, stderr=subprocess.PIPE, text=True) as harness:
         injected = next(line for line in harness.stderr if "s: power" in line)
         harness.kill()

@@ -65,6 +65,7 @@ def test_commands_prefer_the_programs_of_the_image_and_see_no_old_data(tmp_path)
     done = run_bare(tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr
     assert "./data starts empty except for myid" in done.stdout
+    assert len((done.stdout + done.stderr).splitlines()) <= 15, done.stdout + done.stderr
     assert (tmp_path / "data/journal").read_text() == "old"
 
 

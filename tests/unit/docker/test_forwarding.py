@@ -135,3 +135,14 @@ def test_pull_goes_on_only_while_it_makes_progress(behaviour: str, code: int, pr
     assert printed in done.stderr
     assert "\033" not in done.stderr
     until(lambda: not Path("/proc", (tmp_path / "pid").read_text().strip(), "cwd").exists())
+
+
+@pytest.mark.parametrize(("is_brief", "response", "shown"), [("", "", "step 1\n"), ("yes", "step 1\n", "")])
+def test_brief_run_decides_itself_whether_to_show_a_build(
+    is_brief: str, response: str, shown: str, tmp_path: Path
+) -> None:
+    (tmp_path / "docker").write_text('#!/bin/sh\n[ $1 != build ] || echo "step 1"')
+    (tmp_path / "docker").chmod(0o700)
+    command = ["bash", "-c", f"{FUNCTIONS}\n{SETUP}\nis_brief={is_brief}; run_request build -- . 3>&2"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=30)
+    assert (done.stdout, done.stderr) == (response, shown)

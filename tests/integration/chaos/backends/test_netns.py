@@ -258,7 +258,7 @@ def output_of(*command: str) -> str:
 @pytest.mark.soak
 def test_a_killed_harness_leaves_nothing_behind(tmp_path: Path) -> None:
     (tmp_path / "endless.toml").write_text(ENDLESS)
-    command = [sys.executable, "-m", "skerry", "chaos", "run", "endless.toml", "--backend=netns"]
+    command = [sys.executable, "-m", "skerry", "chaos", "run", "endless.toml", "--backend=netns", "--verbose"]
     environment = os.environ | {"TMPDIR": str(tmp_path)}
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, cwd=tmp_path, env=environment) as harness:
         try:

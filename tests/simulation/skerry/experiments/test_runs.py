@@ -226,3 +226,16 @@ def test_run_does_not_overwrite_another(chaos):
     assert chaos("run", 'duration = "0.2s"', "--out", "out", "--runs", "2")[0] == 0
     Path("lab/scenario.toml").write_text("# another scenario")
     assert [chaos("run", "", "--out", out)[0] for out in ("out", "out/seed-1", "lab")] == [2, 2, 2]
+
+
+def test_pass_with_many_faults_prints_at_most_15_lines(tmp_path, capsys):
+    steps = "".join(f'[[at]]\nt = "{at_s}s"\nfor = "0.5s"\nfault = "pause"\ntarget = "leader"\n' for at_s in range(5))
+    (tmp_path / "many.toml").write_text(f'name = "many"\nduration = "5s"\n{steps}')
+
+    def lines(*options: str) -> list[str]:
+        out = f"--out={tmp_path}/out{len(options)}"
+        assert main.run(["chaos", "run", str(tmp_path / "many.toml"), "--backend=sim", out, *options]) == 0
+        return "".join(capsys.readouterr()).splitlines()
+
+    assert len(lines()) <= 15
+    assert sum("s: healed: pause" in line for line in lines("--verbose")) == 5

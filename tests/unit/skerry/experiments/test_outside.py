@@ -100,7 +100,9 @@ def test_inputs_of_a_compose_file_are_listed(tmp_path: Path, monkeypatch: pytest
     (tmp_path / "data").write_text("x")
     (tmp_path / "app.env").write_text("B=${IN_FILE}")
     listed = outside(tmp_path / "project", 'params.size = 1\nsystem.files = ["compose.yaml"]', compose=COMPOSE)
-    for text in (*(f"variable {name}" for name in variables), "IN_FILE", "app.env", "/data", "/source", "docker build"):
+    (line,) = (line for line in listed.splitlines() if line.startswith("reads the environment variables "))
+    assert set(line.replace(",", "").split()[4:]) == {*variables, "IN_FILE", "UNSET"}
+    for text in ("app.env", "/data", "/source", "docker build"):
         assert text in listed
-    for text in ("made-up", "LITERAL", "variable size"):
+    for text in ("made-up", "LITERAL"):
         assert text not in listed

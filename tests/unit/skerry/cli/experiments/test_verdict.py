@@ -42,8 +42,17 @@ def test_failure_leads_with_the_violation_and_its_evidence(capsys):
 
 def test_what_weakens_a_pass_is_never_folded(capsys):
     weak = Claim("exercised", "validity", "held", "it took effect", warnings=("no write succeeded",))
-    lines = printed(capsys, weak, notes=("a link was missed",), differences=("no healthcheck",))
-    assert {"warning: no write succeeded", "note: a link was missed", "no healthcheck"} <= set(lines)
+    lines = printed(capsys, weak, notes=("a link was missed",))
+    assert {"warning: no write succeeded", "note: a link was missed"} <= set(lines)
+
+
+def test_only_a_pass_folds_the_differences_from_docker(capsys):
+    differences = ("no healthcheck", "no raw sockets")
+    lines = printed(capsys, differences=differences)
+    assert lines[-2].endswith("and 2 differences from Docker.")
+    assert "no healthcheck" not in lines
+    assert "no healthcheck" in printed(capsys, differences=differences, verbose=True)
+    assert "no healthcheck" in printed(capsys, Claim("recovered", "liveness", "violated", ""), differences=differences)
 
 
 def test_verbose_lists_every_claim_and_metric(capsys):
